@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::names::{ComponentName, Timestamp};
 
 /// Whether a node accepts workload.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Availability {
     /// The node accepts new workloads.
@@ -60,7 +61,7 @@ pub struct PinnedAvailability {
 
 /// A node's progress towards its desired availability. Omitted from the status of a node that is active and has
 /// no availability change in progress.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct AvailabilityStatus {
     pub desired: Availability,
     /// Whether a master has set the availability and, for a drain, no workload is left.
@@ -107,7 +108,7 @@ pub struct RemainingWorkloads {
 }
 
 /// The decommissioning step that a master is asked to perform for a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DecommissionStep {
     /// Cancel the decommissioning and make the node active again.

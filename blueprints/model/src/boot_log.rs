@@ -2,12 +2,13 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::names::Timestamp;
 
 /// A milestone on the way from a powered-off machine to a node, in order. Virtual machines skip most of them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum BootStage {
     /// The machine was powered on.
@@ -47,7 +48,7 @@ impl fmt::Display for BootStage {
 }
 
 /// One stage of a boot, and when the machine reached it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct StageTime {
     pub stage: BootStage,
     /// `None` if the machine has not reached the stage.
@@ -65,7 +66,7 @@ pub struct BootLog {
 }
 
 /// How far a node's latest boot got.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct BootDiagnosis {
     /// The provider's stages, followed by [`BootStage::Agent`].
     pub stages: Vec<StageTime>,

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -147,7 +148,7 @@ pub struct BakePolicy {
 }
 
 /// Agent nodes that receive a change in the same round.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Batch {
     pub name: String,
     /// Earlier batches that still had a node out of service when this batch started. If one of those batches
@@ -423,7 +424,7 @@ pub struct RestoreManifest {
 }
 
 /// A content-addressed file: a component bundle, the node agent binary or a snapshot to restore.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Blob {
     pub digest: Digest,
     /// The file's size in bytes.
@@ -440,7 +441,7 @@ pub struct DirectoryManifest {
 }
 
 /// A probe that the agent runs on a node.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum Assertion {
     /// An HTTP response matches expectations.
@@ -453,7 +454,7 @@ pub enum Assertion {
 }
 
 /// An HTTP request and its expected response.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct HttpAssertion {
     /// The URL to request.
@@ -489,7 +490,7 @@ pub struct HttpAssertion {
 }
 
 /// The paths of the PEM files for a TLS connection.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TlsFiles {
     /// The CA certificates that the server's certificate is verified against.
@@ -503,7 +504,7 @@ pub struct TlsFiles {
 }
 
 /// Selects the list elements that have a given value.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ElementFilter {
     /// The JSON pointer to the value in each element.
@@ -516,7 +517,7 @@ pub struct ElementFilter {
 pub const FAILING_CHECK_SECONDS: u32 = 30;
 
 /// A check that a node runs periodically: a health check, or a precondition for changing a master.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Check {
     /// Unique within the component.
     pub name: String,

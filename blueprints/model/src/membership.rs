@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::names::{ComponentName, NodeName};
@@ -20,7 +21,7 @@ use crate::names::{ComponentName, NodeName};
 pub type MemberLists = BTreeMap<ComponentName, MemberList>;
 
 /// The members of one component.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MemberList {
     /// Incremented by every update.
@@ -32,7 +33,7 @@ pub struct MemberList {
 
 /// One member of a component. A replacement machine is a different member even though it has the same node
 /// name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
     /// The address that the other members use for this member.
@@ -44,7 +45,7 @@ pub struct Member {
 }
 
 /// How a node became a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberOrigin {
     /// The node was an initial member when the component was bootstrapped.
@@ -54,7 +55,7 @@ pub enum MemberOrigin {
 }
 
 /// A membership change that has been requested and has not completed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PendingMemberChange {
     /// The existing member that performs the change.
@@ -66,7 +67,7 @@ pub struct PendingMemberChange {
 }
 
 /// The kind of a membership change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberChange {
     /// Add a member as a non-voting learner. A `Promote` follows.

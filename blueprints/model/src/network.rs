@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use ipnet::{Ipv4Net, Ipv4Subnets};
@@ -11,7 +12,7 @@ pub use ipnet::{Ipv4Net, Ipv4Subnets};
 pub const AGENT_PORT: u16 = 7443;
 
 /// A port number (1 to 65535) with its protocol. Displayed as `8080/tcp`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Port {
     pub number: u16,
     pub protocol: Protocol,
@@ -24,7 +25,7 @@ impl fmt::Display for Port {
 }
 
 /// An inclusive range of ports with their protocol. Displayed as `30000-32767/tcp`, or as `8080/tcp`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct PortRange {
     pub protocol: Protocol,
     pub first: u16,
@@ -51,7 +52,7 @@ impl fmt::Display for PortRange {
 }
 
 /// A transport protocol.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
     /// TCP.

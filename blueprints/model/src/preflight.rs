@@ -18,6 +18,7 @@ mod requirements;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::diagnostic::Severity;
@@ -31,7 +32,7 @@ pub use platform::{PLATFORM_SCRIPT, Platform};
 pub use requirements::{ComponentRequirements, KernelRequirement, Recommendation, Requirements, ServedPort};
 
 /// A category of preflight checks. Each name is valid in a blueprint's `preflight.ignore`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum PreflightCategory {
     Cpus,
@@ -100,7 +101,7 @@ impl std::fmt::Display for PreflightCategory {
 }
 
 /// A requirement that a node does not meet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PreflightFailure {
     pub category: PreflightCategory,
     pub severity: Severity,
@@ -133,7 +134,7 @@ impl Preflight {
 }
 
 /// The result of a node's preflight checks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PreflightReport {
     pub requirements_digest: Digest,
     /// When the checks ran, by the node's clock.

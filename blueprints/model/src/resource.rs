@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::names::{Digest, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp};
@@ -11,7 +12,7 @@ use crate::network::{AGENT_PORT, Port, PortRange, Protocol};
 use crate::settings::Settings;
 
 /// The features that a provider supports, as input for the planner.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[expect(clippy::struct_excessive_bools, reason = "independent capabilities")]
 pub struct Capabilities {
     pub provider: String,
@@ -53,7 +54,7 @@ pub struct Capabilities {
 }
 
 /// Destructive side effects of creating or removing a machine, such as `overwrites the data on the root disk`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MachineWarnings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub create: Option<String>,
@@ -68,7 +69,7 @@ pub type MachineSettings = BTreeMap<String, String>;
 pub const INSTANCE_TYPE: &str = "instanceType";
 
 /// The properties of one resource, by kind.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum ResourceSpec {
     Image(ImageSpec),
@@ -126,7 +127,7 @@ fn named<'a>(kind: ResourceKind, names: impl IntoIterator<Item = &'a String>) ->
 }
 
 /// A machine image, identified by its contents.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ImageSpec {
     /// The operating system release, as in `debian-12`.
     pub release: String,
@@ -143,7 +144,7 @@ impl ImageSpec {
 }
 
 /// A vendor's disk image, raw or qcow2, that has cloud-init installed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ImageSource {
     /// An `http://` or `https://` URL, or an absolute path.
     pub location: String,
@@ -160,7 +161,7 @@ impl ImageSource {
 }
 
 /// A private network for all nodes of the cluster in this site. The provider decides its subnets, routers and gateways.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NetworkSpec {
     /// The minimum number of node addresses.
     pub nodes: u32,
@@ -177,7 +178,7 @@ pub struct NetworkSpec {
 
 /// The packet filter for all machines of a site. Inbound traffic is denied unless a rule allows it. Outbound traffic is
 /// always allowed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FirewallSpec {
     /// The name of the network resource; `None` if the site uses an existing network.
     pub network: Option<String>,
@@ -186,7 +187,7 @@ pub struct FirewallSpec {
 }
 
 /// Allows inbound traffic to the machines of one role.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct FirewallRule {
     pub to: Role,
     pub from: TrafficSource,
@@ -194,7 +195,7 @@ pub struct FirewallRule {
 }
 
 /// The source of the traffic that a firewall rule allows.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum TrafficSource {
     /// All of the cluster's machines in this site.
@@ -211,7 +212,7 @@ pub enum TrafficSource {
 }
 
 /// A block volume that outlives the machine it is attached to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct VolumeSpec {
     /// The zone, which must be that of the machine.
     pub zone: String,
@@ -219,7 +220,7 @@ pub struct VolumeSpec {
 }
 
 /// A TCP and UDP load balancer for the machines of one role.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LoadBalancerSpec {
     /// The name of the network resource; `None` if the site uses an existing network.
     pub network: Option<String>,
@@ -245,7 +246,7 @@ impl LoadBalancerSpec {
 
 /// The names of the resources in the same site that a machine is attached to. Kinds that the provider does
 /// not support stay empty.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Attachments {
     /// Set only together with `firewall`. A machine of any other provider is in its site's only network.
@@ -277,7 +278,7 @@ impl Attachments {
 }
 
 /// A machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MachineSpec {
     /// The node that runs on the machine; also the machine's host name.
     pub node: NodeName,
@@ -305,7 +306,7 @@ pub struct MachineSpec {
 }
 
 /// A host that a group lists under `machines`, and on which the provider installs the operating system.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct InventoryHost {
     /// Identifies the host in the cluster, whatever its position in the list. For example, `rack1-u07`.
     pub name: String,
@@ -348,7 +349,7 @@ impl ListedHost {
 }
 
 /// One resource as the provider observed it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ObservedResource {
     /// The resource's path, read from its label.
     pub path: ResourcePath,
@@ -368,7 +369,7 @@ pub struct ObservedResource {
 }
 
 /// The observed state of a machine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ObservedMachine {
     /// The address by which other nodes reach the machine.
     pub address: Option<IpAddr>,
@@ -382,7 +383,7 @@ pub struct ObservedMachine {
 }
 
 /// The power state of a machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum PowerState {
     On,
@@ -395,7 +396,7 @@ pub enum PowerState {
 
 /// A site, or one resource kind in it, that could not be observed. The planner never treats unobserved
 /// resources as absent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UnobservedSite {
     pub site: SiteName,
     /// The kind that could not be listed; `None` if nothing in the site could be listed.
@@ -404,7 +405,7 @@ pub struct UnobservedSite {
 }
 
 /// The CPUs, memory and root disk of a machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Size {
     pub cpus: u32,
     pub memory_mib: u64,
@@ -412,7 +413,7 @@ pub struct Size {
 }
 
 /// An additional disk.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Disk {
     pub size_gib: u64,
     /// The mount point, as an absolute path.
@@ -420,7 +421,7 @@ pub struct Disk {
 }
 
 /// A machine that exists already, reached over SSH.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ExistingMachine {
     /// A host name, an IP address, or a `Host` alias defined in `~/.ssh/config`.
     pub address: String,
@@ -454,7 +455,7 @@ impl ExistingMachine {
 }
 
 /// A machine property that can differ from the desired spec.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineProperty {
     Cpus,

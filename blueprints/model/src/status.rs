@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::availability::AvailabilityStatus;
@@ -12,7 +13,7 @@ use crate::preflight::PreflightReport;
 use crate::trust::Validity;
 
 /// The state of one node, as reported by its node agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeStatus {
     /// The version of the status format, currently 1.
     pub format_version: u32,
@@ -108,7 +109,7 @@ impl NodeStatus {
 }
 
 /// The purpose of a certificate on a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum CertificateUse {
     /// The certificate that the node agent presents.
@@ -130,7 +131,7 @@ impl CertificateUse {
 }
 
 /// The state that a node can return to if the batch of its last change is rolled back.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RollbackTarget {
     pub batch: Batch,
     /// The components that the change modified, with their previous digests.
@@ -138,7 +139,7 @@ pub struct RollbackTarget {
 }
 
 /// A change that a node rolled back because it did not become healthy, or was not drained in time.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct RolledBack {
     /// The generation that introduced the change.
     pub generation: u64,
@@ -162,7 +163,7 @@ impl RolledBack {
 }
 
 /// Why a node rolled back a change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum RollbackReason {
     /// A component kept crashing, or did not become healthy in time.
@@ -217,7 +218,7 @@ impl std::fmt::Display for RollbackReason {
 }
 
 /// The state of one component on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ComponentStatus {
     /// The [`digest`](crate::manifest::ComponentManifest::digest) that the node runs or is converging to.
     pub applied: Digest,
@@ -250,7 +251,7 @@ pub struct ComponentStatus {
 }
 
 /// When a component began to fail, relative to the last change of its node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum FailureOnset {
     /// The manifest lists the component as a known failure.
@@ -260,7 +261,7 @@ pub enum FailureOnset {
 }
 
 /// The lifecycle phase of a component on a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Phase {
     /// The component's bundle is being fetched or unpacked.
@@ -299,7 +300,7 @@ impl std::fmt::Display for Phase {
 }
 
 /// The last result of a check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct CheckResult {
     pub verdict: Verdict,
     /// When the verdict last changed.
@@ -311,7 +312,7 @@ pub struct CheckResult {
 }
 
 /// The outcome of a check. Only `Ok` counts as passing.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Verdict {
     Ok,
@@ -341,7 +342,7 @@ impl std::fmt::Display for Verdict {
 
 /// A node agent update that failed. The node retries the same binary only after a manifest has named a
 /// different one in between.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FailedAgentUpdate {
     pub agent: Digest,
     /// One line on why the update failed.

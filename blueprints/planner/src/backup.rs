@@ -11,6 +11,7 @@ use castrum_config::render::{ClusterContext, NodeContext, RenderError};
 use castrum_config::stack::ScriptKind;
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, SiteName, Timestamp};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -25,7 +26,7 @@ pub use members::{abandoned_restores, all_masters_lost, lost_members};
 pub type SnapshotSummary = BTreeMap<String, Value>;
 
 /// The metadata of one backup.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Backup {
     /// The backup's name, such as `etcd-20261126T233012Z`.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::desired::Desired;
@@ -33,7 +34,7 @@ pub enum Disk {
 }
 
 /// Something that holds a user's data.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Data {
     Claim(Volume),
@@ -61,7 +62,7 @@ impl fmt::Display for Data {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
 pub struct DataLoss {
     #[serde(flatten)]
     pub data: Data,
@@ -78,7 +79,7 @@ impl fmt::Display for DataLoss {
 }
 
 /// Whether a release is backed up before it loses data.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum PlannedBackup {
     Verified,
@@ -86,7 +87,7 @@ pub enum PlannedBackup {
 }
 
 /// All data that a plan deletes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct DataLossPlan {
     pub losses: Vec<DataLoss>,
     /// One entry for each release in `losses`.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 use similar::{Algorithm, DiffTag, capture_diff_slices};
@@ -10,7 +11,7 @@ use similar::{Algorithm, DiffTag, capture_diff_slices};
 pub type Fields = BTreeMap<String, Value>;
 
 /// The change of a field, of one item of a list, or of one line of a text.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct FieldChange {
     pub path: String,
     /// Null if the value is added.
@@ -20,7 +21,7 @@ pub struct FieldChange {
 }
 
 /// The change of a Kubernetes object, or of a part of the infrastructure.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ObjectChange {
     /// Such as `Deployment/web` or `cloud/firewall/nodes`.
     pub object: String,
@@ -28,7 +29,7 @@ pub struct ObjectChange {
     pub fields: Vec<FieldChange>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ObjectAction {
     Create,

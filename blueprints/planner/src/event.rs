@@ -6,15 +6,16 @@
 use castrum_model::boot_log::{BootDiagnosis, BootStage};
 use castrum_model::names::{ClusterId, ComponentName, NodeName, ReleaseName, Timestamp};
 use castrum_model::status::Phase;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::plan::{Blocked, PlanFailure, Progress, StepId, StepReason, with_text};
+use crate::plan::{Blocked, PlanFailure, Progress, StepId, StepReason, WithText, with_text};
 
 /// The value of [`Event::format_version`] that this program writes.
 pub const EVENT_FORMAT: u32 = 1;
 
 /// One event of a run.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Event {
     pub format_version: u32,
     pub at: Timestamp,
@@ -25,7 +26,7 @@ pub struct Event {
 }
 
 /// The kinds of events.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum EventKind {
     /// A run has begun.
@@ -35,13 +36,16 @@ pub enum EventKind {
     /// A step has started. The event is written before the step takes effect.
     StepStarted {
         #[serde(serialize_with = "with_text")]
+        #[schemars(with = "WithText<'static, StepId>")]
         id: StepId,
         #[serde(serialize_with = "with_text")]
+        #[schemars(with = "WithText<'static, StepReason>")]
         reason: StepReason,
     },
     /// A long step has transferred `done` of `total` bytes.
     StepProgress {
         #[serde(serialize_with = "with_text")]
+        #[schemars(with = "WithText<'static, StepId>")]
         id: StepId,
         done: u64,
         total: u64,
@@ -49,6 +53,7 @@ pub enum EventKind {
     /// A provider has reported what it is doing for a step.
     StepActivity {
         #[serde(serialize_with = "with_text")]
+        #[schemars(with = "WithText<'static, StepId>")]
         id: StepId,
         message: String,
         /// Whether the message differs from an earlier one only in its numbers, such as a byte count.
@@ -57,6 +62,7 @@ pub enum EventKind {
     /// The machine of a step has reached a stage of its boot.
     BootStage {
         #[serde(serialize_with = "with_text")]
+        #[schemars(with = "WithText<'static, StepId>")]
         id: StepId,
         stage: BootStage,
         message: String,
@@ -64,12 +70,14 @@ pub enum EventKind {
     /// A step has succeeded.
     StepDone {
         #[serde(serialize_with = "with_text")]
+        #[schemars(with = "WithText<'static, StepId>")]
         id: StepId,
         outcome: String,
     },
     /// A step has failed.
     StepFailed {
         #[serde(serialize_with = "with_text")]
+        #[schemars(with = "WithText<'static, StepId>")]
         id: StepId,
         message: String,
         /// Details of the failure, such as a release's pod events and log lines, with secrets removed.

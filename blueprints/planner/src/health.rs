@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use castrum_model::names::{NodeName, Timestamp};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 pub use node::{AgentReachability, ComponentProblem, MachineState, NodeHealth, NodeProblem};
@@ -125,7 +126,7 @@ impl ClusterHealth {
 }
 
 /// A [`ClusterHealth`] by layer. This is the `health` object in the JSON of `castrum status`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct HealthReport<'a> {
     pub healthy: bool,
     pub nodes: LayerHealth<'a>,
@@ -134,7 +135,7 @@ pub struct HealthReport<'a> {
 }
 
 /// The health of the nodes, the platform or the releases.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct LayerHealth<'a> {
     pub state: HealthState,
     pub problems: Vec<Finding<'a>>,
@@ -154,7 +155,7 @@ impl<'a> LayerHealth<'a> {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum HealthState {
     Healthy,
@@ -164,7 +165,7 @@ pub enum HealthState {
 }
 
 /// One problem in a [`HealthReport`].
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct Finding<'a> {
     /// The name of the node or the release.
     pub subject: &'a str,
@@ -174,7 +175,7 @@ pub struct Finding<'a> {
     problem: Problem<'a>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 enum Problem<'a> {
     ApiUnavailable {

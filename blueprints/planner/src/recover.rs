@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, ResourceKind, ResourcePath};
 use castrum_model::resource::{ObservedResource, PowerState};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::desired::Desired;
@@ -23,7 +24,7 @@ use crate::observed::Observed;
 pub use readmit::{forecast_recover, plan_recover};
 
 /// How certain it is that a resource is what its label says.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Confidence {
     /// The label and the agent agree.
@@ -54,7 +55,7 @@ impl Confidence {
 }
 
 /// The result of identifying one resource.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Finding {
     pub resource: ResourcePath,
     pub confidence: Confidence,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{Digest, ReleaseName, Timestamp};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -87,7 +88,7 @@ impl DesiredRelease {
 }
 
 /// The latest revision of a release in the cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ObservedRelease {
     pub name: String,
     pub namespace: String,
@@ -133,7 +134,7 @@ pub struct ManualEdits {
 }
 
 /// A release of the blueprint, or one that Castrum installed earlier.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct ReleaseInfo {
     pub name: String,
     /// The chart or file as the blueprint names it; `None` if the blueprint no longer declares the release.
@@ -143,7 +144,7 @@ pub struct ReleaseInfo {
 }
 
 /// Identifies a workload in the cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct WorkloadId {
     pub kind: String,
     pub namespace: String,
@@ -157,7 +158,7 @@ impl std::fmt::Display for WorkloadId {
 }
 
 /// A workload without an autoscaler that has fewer replicas than its release declares.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ScaledDown {
     pub workload: WorkloadId,
     pub replicas: u64,
@@ -165,7 +166,7 @@ pub struct ScaledDown {
 }
 
 /// A workload that lacks ready pods, or has one that keeps crashing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct WorkloadFault {
     pub workload: WorkloadId,
     /// The state of its newest failing pod, or else its number of ready pods.
@@ -174,7 +175,7 @@ pub struct WorkloadFault {
     pub events: Vec<String>,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReleaseStatus {
     #[default]
@@ -185,7 +186,7 @@ pub enum ReleaseStatus {
 }
 
 /// An object that runs containers, such as a Deployment or a Job.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Workload {
     pub kind: String,
     pub name: String,
@@ -207,7 +208,7 @@ impl Workload {
 }
 
 /// A volume that outlives its release, such as a `PersistentVolumeClaim`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Volume {
     pub namespace: String,
     pub name: String,
@@ -220,14 +221,14 @@ impl std::fmt::Display for Volume {
 }
 
 /// A claim that the change of a release deletes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct DeletedClaim {
     pub claim: Volume,
     pub release: ReleaseName,
     pub cause: String,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ReleaseAction {
     Install,
@@ -251,7 +252,7 @@ impl ReleaseAction {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ReleaseChange {
     pub name: ReleaseName,
     pub action: ReleaseAction,
@@ -280,7 +281,7 @@ pub struct ReleaseChange {
 }
 
 /// A release that cannot be deployed safely.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum ReleaseConflict {
     #[error("the release `{name}` exists in the namespace `{namespace}`, but Castrum did not install it")]
@@ -315,7 +316,7 @@ impl ReleaseConflict {
     }
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct SoftwarePlan {
     /// Uninstalls first, newest release first. Every other change follows the changes that it needs.
     pub changes: Vec<ReleaseChange>,

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use castrum_engine::ops::{Error, ErrorClass};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::args::{Format, Global};
 use crate::output::{self, note};
+use crate::view::json::{self, Document};
 use crate::view::style;
 
 /// The command succeeded.
@@ -55,9 +56,11 @@ fn error_text(error: &Error) -> String {
 }
 
 fn error_json(error: &Error, code: u8) -> Value {
-    let mut json = json!({ "format_version": 1, "error": error.lines(), "hints": error.hints, "code": code });
-    if let Some(findings) = &error.findings {
-        json["findings"] = findings.to_json()["findings"].take();
-    }
-    json
+    Document::Error(json::ErrorReport {
+        error: error.lines(),
+        hints: &error.hints,
+        code,
+        findings: error.findings.as_ref().map(|findings| findings.list.as_slice()),
+    })
+    .to_raw_value()
 }

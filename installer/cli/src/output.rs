@@ -12,6 +12,7 @@ use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 
 use crate::args::{Format, Global};
+use crate::view::json::{self, Document};
 use crate::view::progress::{HumanScreen, JsonScreen, ScreenOpts};
 use crate::view::{Opts, style};
 
@@ -36,6 +37,13 @@ pub(super) fn write_error() -> Option<&'static io::Error> {
 /// Writes data as JSON or YAML.
 pub(super) fn print_json(value: &Value, format: Format) {
     print(&if format == Format::Yaml { style::yaml(value) } else { style::json_text(value) });
+}
+
+/// With JSON or YAML output, writes the result of a command that has no other document.
+pub(super) fn print_result(changed: bool, global: &Global) {
+    if global.output != Format::Table {
+        print_json(&Document::Result(json::CommandResult { changed }).to_value(), global.output);
+    }
 }
 
 /// Writes JSON lines. For YAML, each line becomes one document of a stream.

@@ -221,3 +221,25 @@ fn a_lock_file_in_another_format_is_refused_with_the_next_step() {
         assert_eq!(std::fs::read_to_string(&path).expect("still there"), lock);
     }
 }
+
+#[test]
+fn json_output_matches_the_published_schema() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/output.schema.json");
+    let schema = serde_json::from_slice(&std::fs::read(path).expect("the schema")).expect("JSON");
+    let validator = jsonschema::validator_for(&schema).expect("a valid schema");
+    assert!(!validator.is_valid(&serde_json::json!({ "format_version": 1, "kind": "status" })));
+
+    let dir = new_project(SMALL);
+    let commands = "validate,explain name,plan,apply -y,status,status --node masters-1,preflight,graph,node list,get ports,\
+                    get firewall,get checks,get resources,keys list,run list,run timeline,run waits,state recover,\
+                    upgrade --check,package describe castrum/app,package install castrum/valkey --dry-run,destroy -y";
+    for command in commands.split(',') {
+        let args: Vec<_> = command.split(' ').chain(["-o", "json"]).collect();
+        let output = castrum(dir.path(), &args).output().expect("castrum runs");
+        assert!(!output.stdout.is_empty(), "{command}: {}", stderr(&output));
+        for document in serde_json::Deserializer::from_slice(&output.stdout).into_iter() {
+            let document: serde_json::Value = document.expect("JSON");
+            assert!(validator.is_valid(&document), "{command}: {document}");
+        }
+    }
+}

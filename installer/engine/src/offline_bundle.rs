@@ -23,6 +23,7 @@ use castrum_software::sources::{Location, satisfies};
 use castrum_state::events::Events;
 use castrum_state::text::{chain, clean};
 use russh::keys::{HashAlg, PublicKey};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::access::environment::cache;
@@ -39,7 +40,7 @@ pub use file::BundleIndex;
 const CASTRUM_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// A summary of a bundle.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct BundleInfo {
     /// The OpenSSH public key that signed the bundle.
     pub signer: String,
@@ -49,7 +50,7 @@ pub struct BundleInfo {
 }
 
 /// One item of a bundle.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct BundleContent {
     /// `program`, `node-image`, `component`, `chart`, `package-image` or `image`.
     pub kind: &'static str,

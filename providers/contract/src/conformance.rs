@@ -22,6 +22,7 @@ use async_trait::async_trait;
 use castrum_model::names::{ClusterId, NodeName, SiteName};
 use castrum_model::resource::ExistingMachine;
 use castrum_model::settings::Settings;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 pub use check::Check;
@@ -104,8 +105,9 @@ impl SuiteConfig {
 }
 
 /// The result of one check.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct CheckReport {
+    #[schemars(with = "String")]
     pub check: Check,
     #[serde(flatten)]
     pub verdict: Verdict,
@@ -113,7 +115,7 @@ pub struct CheckReport {
 }
 
 /// Whether a check passed, failed or was skipped.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(tag = "verdict", content = "reason", rename_all = "kebab-case")]
 pub enum Verdict {
     Ok,

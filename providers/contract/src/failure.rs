@@ -1,9 +1,10 @@
 //! Provider errors, classified by what the caller should do about them.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The category of a failure, which decides whether the caller retries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum FailureClass {
     /// The backend is rate limiting calls. `retry_after_ms` may give the delay.
@@ -31,7 +32,7 @@ impl FailureClass {
 }
 
 /// The error of one provider call. Must not contain secrets.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error, JsonSchema)]
 #[error("{message}")]
 pub struct Failure {
     pub class: FailureClass,

@@ -10,6 +10,7 @@ use std::process::Command;
 use castrum_model::names::Digest;
 use castrum_model::os::{Architecture, BUILDABLE};
 use castrum_provider::{Failure, FailureClass};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::host::{file_error, run};
@@ -28,7 +29,7 @@ const EXCLUDED_PATHS: [&str; 4] =
     ["/usr/share/man/*", "/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/info/*"];
 
 /// The kind of machine that an image is for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Target {
     /// A root file system without a kernel, for the `local` provider.

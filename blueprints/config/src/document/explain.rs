@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use castrum_model::diagnostic::{closest, quote};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::fields::{self, BLUEPRINT};
@@ -12,7 +13,7 @@ use crate::stack::{Setting, Stack};
 use crate::stacks;
 
 /// The documentation of one field, or of the whole blueprint if the path is empty.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
 pub struct Explanation {
     pub path: String,
     /// The provider whose schema defines the field, for provider-specific settings.
@@ -37,7 +38,7 @@ pub struct Explanation {
 }
 
 /// A field nested in the explained field.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct NestedField {
     /// The path relative to the explained field, such as `size.cpus`.
     pub path: String,

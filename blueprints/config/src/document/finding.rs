@@ -4,6 +4,7 @@ use std::fmt::{self, Write as _};
 
 use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
 use castrum_model::diagnostic::Severity;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::source::{Excerpt, HIDDEN_LINE, Source, Span};
@@ -12,7 +13,7 @@ use super::source::{Excerpt, HIDDEN_LINE, Source, Span};
 const MAX_SHOWN: usize = 100;
 
 /// The machine-readable kind of a diagnostic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Code {
     /// The input exceeds a size or nesting limit.
@@ -55,7 +56,7 @@ impl Code {
 }
 
 /// An error or warning at a position in a blueprint.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Finding {
     pub severity: Severity,
     pub code: Code,
@@ -121,16 +122,6 @@ impl Findings {
             let _ = writeln!(out, "... and {} more findings", self.omitted);
         }
         out
-    }
-
-    pub fn to_json(&self) -> serde_json::Value {
-        serde_json::json!({
-            "format_version": 1,
-            "file": self.file,
-            "valid": !self.has_errors(),
-            "findings": self.list,
-            "left_out": self.omitted,
-        })
     }
 
     /// Returns a short summary, such as `2 errors, 1 warning`.

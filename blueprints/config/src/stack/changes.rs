@@ -1,9 +1,10 @@
 //! How disruptive a change is, and whether it can be rolled back.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// How disruptive a change is for a node, ordered from least to most.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ChangeClass {
     /// Applied while the process keeps running.
@@ -28,7 +29,7 @@ impl ChangeClass {
 }
 
 /// Whether a change can be rolled back, ordered from best to worst.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Reversibility {
     /// Reverting the change restores the original state.

@@ -5,11 +5,12 @@ use std::ops::RangeInclusive;
 
 use castrum_model::network::reserved;
 use castrum_model::settings::{SettingProblem, check_prefix, check_range};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 /// A stack setting that a blueprint may override.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Setting {
     /// A one-sentence description.
@@ -41,7 +42,7 @@ pub struct Setting {
 }
 
 /// The type of a stack setting.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum SettingType {
     /// A whole number, optionally bounded by `min` and `max`.

@@ -36,7 +36,7 @@ fn invalid_blueprints_report_all_their_errors() {
 #[test]
 fn json_diagnostics_match_the_snapshot() {
     let case = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/invalid/quorum.yaml");
-    insta::assert_json_snapshot!("quorum-json", findings(&case).to_json());
+    insta::assert_json_snapshot!("quorum-json", findings(&case).list);
 }
 
 #[test]

@@ -154,7 +154,7 @@ fn quickest(bytes: &[u8], runs: usize) -> (Duration, Findings) {
     let run = |_| {
         let start = thread_cpu_time();
         let findings = findings(bytes);
-        let text = findings.render().len() + findings.to_json().to_string().len();
+        let text = findings.render().len() + serde_json::json!(findings.list).to_string().len();
         assert!(text < 512 * 1024, "{text} bytes of findings");
         (thread_cpu_time().saturating_sub(start), findings)
     };

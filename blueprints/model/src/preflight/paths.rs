@@ -1,11 +1,12 @@
 //! Measurements of the network paths between sites.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::names::{NodeName, SiteName};
 
 /// The network path from a node to a node of another site.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SitePath {
     /// The site of the node that measured the path.
     pub from: SiteName,
@@ -17,7 +18,7 @@ pub struct SitePath {
 }
 
 /// The result of measuring a [`SitePath`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum PathState {
     /// The peer accepted or refused a TCP connection.
@@ -32,7 +33,7 @@ pub enum PathState {
 }
 
 /// The largest IP packets that can be sent to a peer without fragmentation, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PathMtu {
     /// The largest packet that reaches the peer.
     pub path: u32,

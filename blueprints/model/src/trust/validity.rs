@@ -1,5 +1,6 @@
 //! Reads a certificate's validity period, for display and renewal. Does not verify the certificate.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use x509_parser::time::ASN1Time;
 
@@ -10,7 +11,7 @@ pub const EXPIRY_WARNING_DAYS: u64 = 30;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The validity period of a certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Validity {
     pub from: Timestamp,
     pub until: Timestamp,

@@ -7,6 +7,7 @@ use castrum_config::stack::ChangeClass;
 use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::os::RELEASE;
 use castrum_model::resource::{Capabilities, INSTANCE_TYPE, MachineProperty, ResourceSpec, VolumeSpec};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -18,7 +19,7 @@ use crate::lock::{
 use crate::observed::Observed;
 
 /// The differences between the applied and the desired machines of a group.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MachineChange {
     pub group: GroupName,
     /// The group's existing nodes that the change affects.

@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::stack::{ChangeClass, Reversibility, Stack};
 use castrum_model::names::{ComponentName, GroupName, NodeName};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::lock::{AppliedConfig, AppliedConfigs, Attribute, ClusterState, StateChange};
@@ -35,7 +36,7 @@ pub use machines::{
 };
 
 /// One difference between the applied and the desired configuration.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Difference {
     pub attribute: Attribute,
     /// The applied value. `None` if there was none, or if the attribute has no printable value.
@@ -69,7 +70,7 @@ impl Difference {
 }
 
 /// The differences of one component, and the nodes that they affect.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Change {
     pub component: ComponentName,
     /// The reachable nodes that run a different configuration, by group. Empty if no node that runs the

@@ -8,6 +8,7 @@ use castrum_config::render::Renderer;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::{ComponentStatus, Phase, Verdict};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::cluster::nodes::failed_agent_update;
@@ -52,7 +53,7 @@ impl NodeHealth {
 }
 
 /// The state of a node's machine at its provider.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum MachineState {
     On,
@@ -121,7 +122,7 @@ impl AgentReachability {
 }
 
 /// A problem of a machine, its node agent or its Node object.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum NodeProblem {
     /// The machine is not known to run. `note` is the provider's reason.
@@ -189,7 +190,7 @@ impl fmt::Display for NodeProblem {
 }
 
 /// A component that is not healthy on a node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct ComponentProblem {
     pub component: ComponentName,
     /// `None` if the node has not installed the component.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_config::blueprint::{Group, StackConfig};
 use castrum_config::stack::{CheckTemplate, Component, DataDirectory, Reversibility, Source, Stack};
 use castrum_model::names::{ComponentName, Digest, GroupName, Role};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -16,7 +17,7 @@ use super::{Lock, Pins};
 pub type AppliedConfigs = BTreeMap<ComponentName, Vec<AppliedConfig>>;
 
 /// The part of a component or machine that a change concerns.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", content = "name", rename_all = "kebab-case")]
 pub enum Attribute {
     /// The component was enabled, or added to the stack.

@@ -9,6 +9,7 @@ use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, SiteName};
 use castrum_model::os::{Architecture, RELEASE};
 use castrum_model::package::LockedPackage;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{LockedSite, SoftwarePins};
@@ -138,7 +139,7 @@ fn overwrite<K: Ord + Clone, V: PartialEq>(pins: &mut BTreeMap<K, V>, new: BTree
 }
 
 /// The pinned stack. `digest` covers all of the stack's files.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LockedStack {
     pub name: String,
     pub version: String,
@@ -204,7 +205,7 @@ pub struct LockedImage {
 }
 
 /// The pinned packages and bundle of a component.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LockedComponent {
     /// The digest of the source declaration in the stack. If it changes, the packages are resolved again.

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use castrum_model::names::{Digest, ReleaseName};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::LockedComponent;
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SoftwarePins {
     /// The chart of each release. An entry stays until its release is uninstalled.
@@ -33,7 +34,7 @@ impl SoftwarePins {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LockedChart {
     /// The URL or path of the chart, or `castrum/NAME`.
@@ -43,7 +44,7 @@ pub struct LockedChart {
     pub sha256: Digest,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LockedContainerImage {
     /// The digest of the recipe. If it changes, the packages are resolved again.

@@ -5,20 +5,23 @@ use std::net::IpAddr;
 use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role, SiteName, Timestamp};
 use castrum_model::preflight::PreflightFailure;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{StepId, Subject, WaitReason, with_text};
+use super::{StepId, Subject, WaitReason, WithText, with_text};
 
 /// Explains why a node agent with an expired certificate is unreachable.
 pub(crate) const CERTIFICATE_EXPIRED: &str =
     "its certificate has expired, so it cannot connect: run `castrum apply` to install a new one";
 
 /// A node, step or resource that has failed and needs an operator's attention.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PlanFailure {
     #[serde(serialize_with = "with_text")]
+    #[schemars(with = "WithText<'static, Subject>")]
     pub subject: Subject,
     #[serde(serialize_with = "with_text")]
+    #[schemars(with = "WithText<'static, FailureReason>")]
     pub reason: FailureReason,
     /// When the problem began.
     pub since: Timestamp,
@@ -26,7 +29,7 @@ pub struct PlanFailure {
 }
 
 /// The phase of the work that a failure belongs to. It determines the exit code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum FailureArea {
     /// A change was refused because it could lose or split the quorum.
@@ -49,7 +52,7 @@ pub enum FailureArea {
 ///
 /// The text follows the name of the failed subject, which it calls "it". The `message` and `last_seen`
 /// fields are for display only.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum FailureReason {
     // Steps and waits.

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
 pub(crate) use failure::CERTIFICATE_EXPIRED;
@@ -60,7 +61,7 @@ pub struct DeferredChange {
 }
 
 /// How close a cluster is to the desired state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Progress {
     /// Nothing is left to do and everything is healthy.
@@ -82,7 +83,7 @@ pub struct Forecast {
 }
 
 /// The first few names of a set of nodes, and the number of the others. Its size does not grow with the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct NodeList {
     first: Vec<NodeName>,
     more: usize,
@@ -106,7 +107,8 @@ impl fmt::Display for NodeList {
 }
 
 /// Serializes an id, a subject or a reason together with a `text` field for people. Deserialization ignores that field.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
+#[schemars(rename = "{T}WithText")]
 pub struct WithText<'a, T> {
     text: String,
     #[serde(flatten)]

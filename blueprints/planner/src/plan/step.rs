@@ -10,6 +10,7 @@ use castrum_model::manifest::{Blob, Manifest};
 use castrum_model::membership::{MemberChange, MemberList};
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role};
 use castrum_model::resource::ResourceSpec;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{FailureArea, StepId};
@@ -129,7 +130,7 @@ pub struct EnsureStep {
 }
 
 /// Why a step is planned.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum StepReason {
     // Resources and machines.

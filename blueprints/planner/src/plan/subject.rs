@@ -5,12 +5,13 @@ use std::fmt;
 use castrum_model::availability::DecommissionStep;
 use castrum_model::keys::RotationStage;
 use castrum_model::names::{ComponentName, NodeName, ReleaseName, ResourcePath, SiteName};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::software::ReleaseAction;
 
 /// Identifies a step. The same step has the same id in every round.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum StepId {
     Ensure { path: ResourcePath },
@@ -101,7 +102,7 @@ impl fmt::Display for StepId {
 }
 
 /// The object that a wait or a failure is about.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Subject {
     Step { step: StepId },

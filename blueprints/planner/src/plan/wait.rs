@@ -6,16 +6,19 @@ use castrum_model::availability::Availability;
 use castrum_model::keys::RotationStage;
 use castrum_model::membership::MemberChange;
 use castrum_model::names::{ComponentName, GroupName, NodeName, ResourcePath, SiteName, Timestamp};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{NodeList, Subject, with_text};
+use super::{NodeList, Subject, WithText, with_text};
 
 /// Work that cannot start or finish yet.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Blocked {
     #[serde(serialize_with = "with_text")]
+    #[schemars(with = "WithText<'static, Subject>")]
     pub subject: Subject,
     #[serde(serialize_with = "with_text")]
+    #[schemars(with = "WithText<'static, WaitReason>")]
     pub waits_for: WaitReason,
     /// The [`WaitReason::condition`] of `waits_for`.
     pub condition: Condition,
@@ -28,7 +31,7 @@ pub struct Blocked {
 }
 
 /// The category of a [`WaitReason`]. Each variant describes what the blocked work waits for.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Condition {
     /// The retry of a failed step.
@@ -103,7 +106,7 @@ impl Condition {
 }
 
 /// Why work is blocked. [`Condition`] is the category of the reason.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum WaitReason {
     // Failed steps and refused changes.
@@ -401,7 +404,7 @@ impl fmt::Display for WaitReason {
 }
 
 /// How many instances of a dependency are healthy on other nodes, and how many must be.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct DependencyHealth {
     pub component: ComponentName,
     /// Whether the instances run on masters rather than on agent nodes.
@@ -412,7 +415,7 @@ pub struct DependencyHealth {
 }
 
 /// A membership change that cannot begin until `condition` holds.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct BlockedMemberChange {
     pub component: ComponentName,
     pub condition: MemberCondition,
@@ -421,7 +424,7 @@ pub struct BlockedMemberChange {
 }
 
 /// A condition that must hold before a membership change starts.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum MemberCondition {
     Majority,
@@ -446,7 +449,7 @@ impl fmt::Display for MemberCondition {
 }
 
 /// A check that must pass on a master before another master is changed.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct UpgradeGate {
     /// The master that runs the check.
     pub node: NodeName,
@@ -463,7 +466,7 @@ impl UpgradeGate {
 }
 
 /// How a change failed on an agent node that already received it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum CanaryFailure {
     RolledBack,

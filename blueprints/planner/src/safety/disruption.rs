@@ -16,6 +16,7 @@ use std::fmt;
 use castrum_config::stack::ChangeClass;
 use castrum_model::membership::{MemberChange, MemberList};
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::change::Change;
@@ -38,7 +39,7 @@ pub struct DisruptionReport {
 }
 
 /// An availability rule that must hold throughout a plan.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum AvailabilityRule {
     /// Each replicated component runs on a majority of the masters.
@@ -60,14 +61,14 @@ pub enum AvailabilityRule {
 }
 
 /// A disruption that cannot be avoided because the cluster is too small.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DisruptionWarning {
     pub rule: AvailabilityRule,
     pub text: String,
 }
 
 /// A point in the plan that would break a rule, although the cluster is large enough to keep it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Violation {
     pub rule: AvailabilityRule,
     /// The 1-based round of the forecast, or `None` for a deferred change.

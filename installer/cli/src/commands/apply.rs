@@ -3,19 +3,19 @@
 use castrum_engine::ops::{
     self, ApplyOptions, ApplyResult, BlueprintEdit, Context, Error, SavedPlan, UpgradeTarget,
 };
-use serde_json::json;
 
 use super::{block_on, load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, note_opts, opts, print, print_json, print_lines};
 use crate::terminal::{Terminal, print_plan};
+use crate::view::ClusterView;
 use crate::view::changes::{Changes, upgrade_json, upgrade_text};
 use crate::view::diagnosis::diagnosis_text;
+use crate::view::json::{self, Document};
 use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
 use crate::view::software::failures_text;
 use crate::view::style::json_line;
-use crate::view::{ClusterView, document};
 
 pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
     let context = load(global)?.observer();
@@ -72,7 +72,10 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
         }
         if global.output != Format::Table {
             // Print a single line, because an upgrade that has work to do also prints one event per line.
-            print_lines(&json_line(&document("upgrade", json!({ "changed": false }))), global.output);
+            print_lines(
+                &json_line(&Document::Result(json::CommandResult { changed: false }).to_value()),
+                global.output,
+            );
         }
         return Ok(exit::SUCCESS);
     }

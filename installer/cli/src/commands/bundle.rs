@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use castrum_engine::ops::{self, BundleInfo, Error};
-use serde_json::json;
 
 use super::load;
 use crate::args::{BundleCreate, Format, Global};
@@ -11,7 +10,7 @@ use crate::exit;
 use crate::output::{note, opts, print, print_json};
 use crate::terminal::Terminal;
 use crate::view::bundle::bundle_text;
-use crate::view::document;
+use crate::view::json::Document;
 
 pub async fn create(args: &BundleCreate, global: &Global) -> Result<u8, Error> {
     let context = load(global)?;
@@ -29,6 +28,6 @@ pub fn inspect(bundle: &Path, global: &Global) -> Result<u8, Error> {
 fn show(bundle: &BundleInfo, global: &Global) {
     match global.output {
         Format::Table => print(&bundle_text(bundle, &opts(global, castrum_provider::now()))),
-        format => print_json(&document("bundle", json!(bundle)), format),
+        format => print_json(&Document::Bundle(bundle).to_value(), format),
     }
 }

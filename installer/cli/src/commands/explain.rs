@@ -3,11 +3,12 @@
 use castrum_config::document::explain::{Explanation, explain};
 use castrum_config::document::schema;
 use castrum_engine::ops::{Error, ErrorClass, explain_settings, explain_stack_setting};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, print, print_json};
+use crate::view::json::{self, Document};
 
 pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
     let stack_setting = args.path.as_deref().and_then(explain_stack_setting);
@@ -34,11 +35,11 @@ pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
 
 /// Converts an explanation to JSON. The explanation of the whole blueprint includes the schema.
 fn to_json(explanation: &Explanation) -> Value {
-    let mut json = json!({ "format_version": 1, "field": explanation });
-    if explanation.path.is_empty() {
-        json["schema"] = schema::schema();
-    }
-    json
+    Document::Explain(json::FieldHelp {
+        field: explanation,
+        schema: explanation.path.is_empty().then(schema::schema),
+    })
+    .to_raw_value()
 }
 
 #[cfg(test)]

@@ -2,15 +2,14 @@
 
 use castrum_engine::ops::{self, Error, ImageOptions};
 use castrum_image::Target;
-use serde_json::json;
 
 use super::load_quietly;
 use crate::args::{Format, Global, ImageBuild, ImagePush, ImageTarget};
 use crate::exit;
 use crate::output::{print, print_json};
 use crate::terminal::Terminal;
-use crate::view::document;
 use crate::view::image::{image_json, image_text};
+use crate::view::json::Document;
 
 pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
     let target = match args.target {
@@ -37,7 +36,7 @@ pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
     .await?;
     match global.output {
         Format::Table => print(&format!("{}\n", pushed.reference)),
-        format => print_json(&document("pushed_image", json!(pushed)), format),
+        format => print_json(&Document::PushedImage(&pushed).to_value(), format),
     }
     Ok(exit::SUCCESS)
 }

@@ -8,7 +8,6 @@ use castrum_planner::health::ClusterHealth;
 use castrum_planner::lock::Lock;
 use castrum_planner::plan::Plan;
 use castrum_state::text::clean;
-use serde_json::json;
 
 use super::{load_quietly, parse};
 use crate::args::{self, Format, Global};
@@ -22,6 +21,7 @@ use crate::view::diagnosis::diagnosis_text;
 use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
+use crate::view::json::{self, Document};
 use crate::view::preflight::{Preflight, preflight_json, preflight_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
 
@@ -46,8 +46,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
                 print(&status_text(&cluster, &opts(global, now)));
                 print(&diagnosis_text(&diagnoses, &opts(global, now)));
             } else {
-                let mut document = status_json(&cluster, now);
-                document["diagnoses"] = json!(diagnoses);
+                let document = status_json(&cluster, &diagnoses, now);
                 print_json(&document, format);
             }
         }
@@ -66,9 +65,8 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
                 print(&boot.map(|boot| boot_text(&node, &boot, &opts)).unwrap_or_default());
                 print(&diagnosis_text(&diagnoses, &opts));
             } else {
-                let mut document = node_json(&cluster, &node, now).ok_or_else(unknown)?;
-                document["diagnoses"] = json!(diagnoses);
-                document["boot"] = json!(boot);
+                let document =
+                    node_json(&cluster, &node, &diagnoses, boot.as_ref(), now).ok_or_else(unknown)?;
                 print_json(&document, format);
             }
         }
@@ -210,7 +208,10 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
         return Err(Error::new(ErrorClass::TimedOut, text).hint(format!("still waiting for {awaited}")));
     }
     if global.output != Format::Table {
-        print_json(&json!({ "format_version": 1, "condition": args.condition, "met": true }), global.output);
+        print_json(
+            &Document::WaitFor(json::MetCondition { condition: &args.condition, met: true }).to_value(),
+            global.output,
+        );
     }
     Ok(exit::SUCCESS)
 }

@@ -6,15 +6,14 @@ use castrum_planner::event::{Event, EventKind};
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 use castrum_state::store::runs;
-use serde_json::json;
 
 use super::{load_quietly, parse};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{self, note, opts, print, print_json, print_lines};
 use crate::terminal::Terminal;
-use crate::view::document;
 use crate::view::events::{EventFilter, RunInfo, events_ndjson, events_text, journal_entry, runs_table};
+use crate::view::json::Document;
 use crate::view::timeline::{timeline, timeline_json, timeline_svg, timeline_text};
 
 pub fn list(global: &Global) -> Result<u8, Error> {
@@ -24,7 +23,7 @@ pub fn list(global: &Global) -> Result<u8, Error> {
     let items: Vec<_> = all.iter().map(|run| RunInfo::new(run, project.is_run_in_progress(run))).collect();
     match global.output {
         Format::Table => print(&runs_table(&items, &opts(global, SystemClock.now()))),
-        format => print_json(&document("runs", json!({ "items": items })), format),
+        format => print_json(&Document::Runs(items.into()).to_value(), format),
     }
     Ok(exit::SUCCESS)
 }

@@ -2,16 +2,15 @@
 
 use castrum_engine::ops::{self, AdminCert, AdminCertOptions, Context, Error, ErrorClass, KeyList};
 use castrum_transport::command_line;
-use serde_json::json;
 
 use super::apply::summarize;
 use super::{load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, opts, print, print_json};
+use crate::output::{note, opts, print, print_json, print_result};
 use crate::terminal::Terminal;
+use crate::view::json::Document;
 use crate::view::keys::{KeysView, keys_json, keys_text};
-use crate::view::{FORMAT_VERSION, document};
 
 pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
     match args {
@@ -26,7 +25,7 @@ pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
             ops::reseal_keyring(&load_quietly(global)?, &Terminal::approving(global, *approval))?;
             match global.output {
                 Format::Table => note("re-encrypted the keyring\n"),
-                format => print_json(&document("reseal", json!({ "changed": true })), format),
+                _ => print_result(true, global),
             }
             Ok(exit::SUCCESS)
         }
@@ -48,9 +47,7 @@ async fn admin_cert(args: &args::AdminCert, global: &Global) -> Result<u8, Error
     let options = AdminCertOptions { user: &args.user, ttl: args.ttl, directory: &args.out };
     let issued = ops::issue_admin_cert(&load_quietly(global)?, options).await?;
     if global.output != Format::Table {
-        let mut json = json!(issued);
-        json["format_version"] = FORMAT_VERSION.into();
-        print_json(&json, global.output);
+        print_json(&Document::AdminCert(&issued).to_value(), global.output);
         return Ok(exit::SUCCESS);
     }
     let AdminCert { user, expires, certificate, key, ca, routers, .. } = issued;

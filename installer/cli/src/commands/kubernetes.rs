@@ -7,13 +7,12 @@ use std::process::Command;
 
 use castrum_engine::ops::{self, Error, ErrorClass, Kubeconfig, KubeconfigOptions};
 use castrum_software::helm::{inheritable_file, inherited_path};
-use serde_json::json;
 
 use super::load_quietly;
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, print, print_json};
-use crate::view::document;
+use crate::view::json::{self, Document};
 use crate::view::style::shell_word;
 
 /// The lifetime of the certificate for one run of kubectl, in seconds.
@@ -37,9 +36,8 @@ pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, 
         note(&format!("wrote a kubeconfig for {user} at {server}; it expires at {expires}\n"));
         print(&format!("export KUBECONFIG={}\n", shell_word(&path)));
     } else {
-        let mut fields = json!(issued);
-        fields["path"] = path.into();
-        print_json(&document("kubeconfig", fields), global.output);
+        let fields = json::WrittenKubeconfig { path, issued: &issued };
+        print_json(&Document::Kubeconfig(fields).to_value(), global.output);
     }
     Ok(exit::SUCCESS)
 }

@@ -3,14 +3,13 @@
 use castrum_engine::ops::{self, Error, NodeConsole, PowerAction, PowerChange, PowerOptions};
 use castrum_model::names::NodeName;
 use castrum_provider::{BootDevice, PowerState};
-use serde_json::json;
 
 use super::{load_quietly, parse};
 use crate::args::{self, Format, Global, Power, PowerStart, PowerStop};
 use crate::exit;
 use crate::output::{note, print, print_json, print_lines, write_error};
 use crate::terminal::Terminal;
-use crate::view::document;
+use crate::view::json::{self, Document};
 use crate::view::style::json_line;
 
 pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
@@ -37,9 +36,8 @@ pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
     if global.output == Format::Table {
         note(&power_text(&options, &change));
     } else {
-        let fields =
-            json!({ "node": options.node, "action": action, "before": change.before, "power": change.after });
-        print_json(&document("power", fields), global.output);
+        let fields = json::Power { node: &options.node, action, before: change.before, power: change.after };
+        print_json(&Document::Power(fields).to_value(), global.output);
     }
     Ok(exit::SUCCESS)
 }
@@ -66,8 +64,8 @@ pub async fn console(args: &args::Console, global: &Global) -> Result<u8, Error>
     let log = &console.log;
     let lines = &log.console[log.console.len().saturating_sub(args.lines)..];
     if global.output != Format::Table && !args.follow {
-        let fields = json!({ "node": node, "stages": log.stages, "lines": lines });
-        print_json(&document("console", fields), global.output);
+        let fields = json::Console { node: &node, stages: &log.stages, lines };
+        print_json(&Document::Console(fields).to_value(), global.output);
         return Ok(exit::SUCCESS);
     }
     if log.console.is_empty() {
@@ -86,7 +84,10 @@ fn print_console(node: &NodeName, lines: &[String], format: Format) {
         if format == Format::Table {
             print(&format!("{line}\n"));
         } else {
-            print_lines(&json_line(&document("console-line", json!({ "node": node, "line": line }))), format);
+            print_lines(
+                &json_line(&Document::ConsoleLine(json::ConsoleLine { node, line }).to_value()),
+                format,
+            );
         }
     }
 }

@@ -23,13 +23,12 @@ mod watch;
 use std::str::FromStr;
 
 use castrum_engine::ops::{self, Context, Error, ErrorClass};
-use serde_json::json;
 use tokio::runtime::Runtime;
 
 use crate::args::{Bundle, Cli, Command, Format, Global, Image, Provider, Run, State};
 use crate::exit;
 use crate::output::{note, print, print_json};
-use crate::view::document;
+use crate::view::json::{self, Document};
 
 pub fn run(cli: &mut Cli) -> Result<u8, Error> {
     cli.global.inputs = ops::read_variables(&cli.global.variable_files, &cli.global.variables)?;
@@ -91,7 +90,7 @@ pub fn run(cli: &mut Cli) -> Result<u8, Error> {
             let version = env!("CARGO_PKG_VERSION");
             match global.output {
                 Format::Table => print(&format!("castrum {version}\n")),
-                format => print_json(&document("version", json!({ "version": version })), format),
+                format => print_json(&Document::Version(json::Version { version }).to_value(), format),
             }
             Ok(exit::SUCCESS)
         }

@@ -11,7 +11,6 @@ use castrum_model::names::NodeName;
 use castrum_planner::plan::Progress;
 use castrum_state::text::clean;
 use castrum_transport::ExitStatus;
-use serde_json::json;
 
 use super::apply::summarize;
 use super::{load, load_quietly, machine, parse};
@@ -20,6 +19,7 @@ use crate::exit;
 use crate::output::{note, print, print_json};
 use crate::terminal::Terminal;
 use crate::view::get::ListKind;
+use crate::view::json::{self, Document};
 use crate::view::logs::collected_text;
 
 pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
@@ -126,7 +126,10 @@ async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
     match global.output {
         Format::Table if cancelled => note(&format!("Cancelled the replacement of {node}.\n")),
         Format::Table => note(&format!("{node} has no pending replacement.\n")),
-        format => print_json(&json!({ "format_version": 1, "node": node, "cancelled": cancelled }), format),
+        format => print_json(
+            &Document::Cancellation(json::Cancellation { node: &node, cancelled }).to_value(),
+            format,
+        ),
     }
     Ok(exit::SUCCESS)
 }

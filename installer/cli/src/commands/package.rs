@@ -5,7 +5,7 @@ use std::path::Path;
 use castrum_engine::ops::{self, ApplyOptions, BlueprintEdit, Context, Error, NewRelease};
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::apply::summarize;
 use super::{block_on, load, load_quietly, run_on};
@@ -13,11 +13,12 @@ use crate::args::{Format, Global, Package, PackageInstall, PlanApproval};
 use crate::exit;
 use crate::output::{note, note_opts, opts, print, print_json};
 use crate::terminal::Terminal;
+use crate::view::Opts;
 use crate::view::changes::Changes;
+use crate::view::json::{self, Document};
 use crate::view::package::{details_json, details_text, edit_text, packages_table};
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::software::releases_table;
-use crate::view::{Opts, document};
 
 pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
     match command {
@@ -26,9 +27,11 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
             let context = optional_context(global)?;
             let term = term.as_deref().unwrap_or_default();
             let packages = ops::search_packages(context.as_ref(), &Terminal::new(global), term).await?;
-            Ok(show(global, &document("packages", json!({ "items": packages })), |opts| {
-                packages_table(&packages, opts)
-            }))
+            Ok(show(
+                global,
+                &Document::Charts(json::List { items: packages.iter().collect() }).to_value(),
+                |opts| packages_table(&packages, opts),
+            ))
         }),
         Package::Describe { chart, version } => run_on(ops::runtime_for_provider(None)?, async {
             let context = optional_context(global)?;
@@ -43,15 +46,19 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
         }),
         Package::List => block_on(global, async {
             let releases = ops::list_releases(&load(global)?, &Terminal::new(global)).await?;
-            Ok(show(global, &document("releases", json!({ "items": releases })), |opts| {
-                releases_table(&releases, opts)
-            }))
+            Ok(show(
+                global,
+                &Document::Releases(json::List { items: releases.iter().collect() }).to_value(),
+                |opts| releases_table(&releases, opts),
+            ))
         }),
         Package::Password { name } => block_on(global, async {
             let password = ops::release_password(&load_quietly(global)?, name).await?;
-            Ok(show(global, &document("password", json!({ "name": name, "password": password })), |_| {
-                format!("{password}\n")
-            }))
+            Ok(show(
+                global,
+                &Document::Password(json::Password { name, password: &password }).to_value(),
+                |_| format!("{password}\n"),
+            ))
         }),
     }
 }
@@ -105,16 +112,13 @@ async fn apply_edit(
         return Ok(summarize(&edit.context, &result, global));
     }
     let plan = ops::plan(&edit.context, &terminal, options).await?;
-    let (changes, opts) = (Changes::of(&plan), opts(global, plan.now));
+    let changes = Changes { blueprint_diff: Some(&diff), ..Changes::of(&plan) };
+    let opts = opts(global, plan.now);
     match global.output {
         Format::Table => print(
             &(edit_text(file, &diff, &opts) + &plan_text(&plan.forecast, changes, &plan.observed, &opts)),
         ),
-        format => {
-            let mut json = plan_json(&plan.forecast, changes, &plan.observed);
-            json["blueprint_diff"] = diff.lines().collect();
-            print_json(&json, format);
-        }
+        format => print_json(&plan_json(&plan.forecast, changes, &plan.observed), format),
     }
     plan.check()?;
     Ok(exit::SUCCESS)

@@ -6,12 +6,13 @@ use castrum_engine::ops::{self, Error, ErrorClass, ProviderCheckOptions, Provide
 use castrum_provider::Clock as _;
 use castrum_provider::conformance::Verdict;
 use castrum_state::clock::SystemClock;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, opts, print, print_json};
 use crate::terminal::Terminal;
+use crate::view::json::{self, Document};
 use crate::view::provider::{listed_json, listed_text, verdict_text};
 
 pub async fn list(global: &Global) -> Result<u8, Error> {
@@ -41,7 +42,12 @@ pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Er
     };
     if global.output != Format::Table {
         let cleanup_error = cleanup.as_ref().err().map(|error| &error.message);
-        let document = json!({ "format_version": 1, "provider": args.name, "checks": outcomes, "cleanup_error": cleanup_error });
+        let document = Document::ProviderCheck(json::ProviderCheck {
+            provider: &args.name,
+            checks: &outcomes,
+            cleanup_error,
+        })
+        .to_value();
         print_json(&document, global.output);
     }
     note(&verdict_text(&args.name, &outcomes));

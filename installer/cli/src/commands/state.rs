@@ -6,7 +6,7 @@ use castrum_state::store::describe_lease;
 use super::{load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, note_opts};
+use crate::output::{note, note_opts, print_result};
 use crate::terminal::Terminal;
 use crate::view::recover::recovered_text;
 
@@ -26,6 +26,7 @@ pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error>
 pub fn forget(args: &args::Forget, global: &Global) -> Result<u8, Error> {
     ops::forget(&load_quietly(global)?, &Terminal::approving(global, args.approval), &args.name)?;
     note(&format!("`{}` is no longer tracked.\n", args.name));
+    print_result(true, global);
     Ok(exit::SUCCESS)
 }
 
@@ -33,5 +34,6 @@ pub fn unlock(args: &args::Unlock, global: &Global) -> Result<u8, Error> {
     let lease =
         ops::unlock(&load_quietly(global)?, &Terminal::approving(global, args.dry_run.into()), &args.id)?;
     note(&format!("broke the lease of {}\n", describe_lease(&lease)));
+    print_result(true, global);
     Ok(exit::SUCCESS)
 }

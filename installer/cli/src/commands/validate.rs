@@ -5,10 +5,12 @@ use castrum_config::document::Findings;
 use castrum_engine::ops::{self, Context, Error, ErrorClass};
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::Role;
+use serde_json::Value;
 
 use crate::args::{Format, Global};
 use crate::exit;
 use crate::output::{note, print_json};
+use crate::view::json::{self, Document};
 use crate::view::style::counted;
 
 pub fn run(global: &Global) -> Result<u8, Error> {
@@ -21,7 +23,7 @@ pub fn run(global: &Global) -> Result<u8, Error> {
     };
     match global.output {
         Format::Table => note(&report.render()),
-        format => print_json(&report.findings.to_json(), format),
+        format => print_json(&report.to_json(), format),
     }
     Ok(if report.blueprint.is_some() { exit::SUCCESS } else { ErrorClass::InvalidBlueprint.code() })
 }
@@ -41,6 +43,17 @@ pub struct ValidationReport {
 }
 
 impl ValidationReport {
+    fn to_json(&self) -> Value {
+        let Findings { file, list, omitted } = &self.findings;
+        Document::Validation(json::Validation {
+            file,
+            valid: self.blueprint.is_some(),
+            findings: list,
+            left_out: *omitted,
+        })
+        .to_raw_value()
+    }
+
     /// Renders the findings and a summary line as text.
     fn render(&self) -> String {
         let Self { blueprint, findings } = self;
@@ -92,7 +105,7 @@ pub(super) mod tests {
         let report = validate("cluster.yaml", GOOD.as_bytes());
         let line = "`cluster.yaml` is a valid blueprint: 3 masters, 1 agent and 1 public agent in 1 site\n";
         assert_eq!(report.render(), line);
-        assert_eq!(report.findings.to_json()["valid"], true);
+        assert_eq!(report.to_json()["valid"], true);
     }
 
     #[test]
@@ -112,7 +125,7 @@ pub(super) mod tests {
         let text = report.render();
         assert_eq!(text.matches("did you mean `count`?").count(), 3, "{text}");
         assert!(text.contains("did you mean `name`?"), "{text}");
-        assert_eq!(report.findings.to_json()["valid"], false);
+        assert_eq!(report.to_json()["valid"], false);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use castrum_model::names::ResourcePath;
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
-use serde_json::{Value, json};
+use castrum_state::text::clean;
 
 use super::load;
 use crate::args::{self, Format, Global};
@@ -21,7 +21,7 @@ use crate::exit;
 use crate::interrupt::{STOPPING, interruptible};
 use crate::output::{note, print_lines};
 use crate::terminal::{Terminal, data_loss_refusal};
-use crate::view::document;
+use crate::view::json::{self, Document};
 use crate::view::style::json_line;
 
 const ALERT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,7 +82,7 @@ impl Reporter<'_> {
             }
         }
         for action in &pass.actions {
-            self.print("", json!({ "event": "watch-action", "message": action }));
+            self.print("", action, json::WatchEvent::Action);
         }
         // A pass that is paused or waiting attempts no repair.
         let is_held = [WatchAlert::Paused, WatchAlert::Waiting].iter().any(|it| pass.alerts.contains_key(it));
@@ -110,19 +110,18 @@ impl Reporter<'_> {
         }
     }
 
-    fn print(&self, prefix: &str, mut event: Value) {
-        event["at"] = json!(SystemClock.now());
-        let event = document("watch", event);
+    fn print(&self, prefix: &str, message: &str, event: json::WatchEvent<'_>) {
+        let event = Document::Watch(json::WatchReport { at: SystemClock.now(), message, event }).to_value();
         match self.global.output {
-            Format::Table => note(&format!("{prefix}{}\n", event["message"].as_str().unwrap_or_default())),
+            Format::Table => note(&format!("{prefix}{}\n", clean(message))),
             format => print_lines(&json_line(&event), format),
         }
     }
 
     async fn alert(&self, alert: &WatchAlert, status: &str, message: &str) {
         let name = alert.name();
-        let event = json!({ "event": "watch-alert", "alert": name, "status": status, "message": message });
-        self.print(&format!("alert {name} {status}: "), event);
+        let event = json::WatchEvent::Alert { alert: name, status };
+        self.print(&format!("alert {name} {status}: "), message, event);
         let Some(command) = &self.args.alert_command else { return };
         let mut shell = tokio::process::Command::new("sh");
         shell.args(["-c", command]).stdin(Stdio::null()).stdout(std::io::stderr()).kill_on_drop(true);

@@ -67,7 +67,7 @@ impl Snapshot {
         let components = self.stack.components.iter().map(|(name, component)| {
             (name.as_str(), json!({ "description": component.description, "requires": component.requires, "roles": component.roles }))
         });
-        let mut status = status_json(&self.view(), self.now);
+        let mut status = status_json(&self.view(), &[], self.now);
         status["running"] = self.is_running.into();
         status["stack"] = json!({
             "name": self.stack.name,
@@ -78,7 +78,7 @@ impl Snapshot {
     }
 
     pub fn node(&self, name: &NodeName) -> Option<Value> {
-        node_json(&self.view(), name, self.now)
+        node_json(&self.view(), name, &[], None, self.now)
     }
 }
 

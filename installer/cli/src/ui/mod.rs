@@ -19,13 +19,12 @@ use std::io;
 use std::net::Ipv4Addr;
 
 use castrum_engine::ops::{Context, Error, ErrorClass};
-use serde_json::json;
 use tokio::net::TcpListener;
 
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, print, print_json};
-use crate::view::document;
+use crate::view::json::{self, Document};
 use access::Access;
 use worker::Worker;
 
@@ -46,7 +45,7 @@ pub fn serve(args: &args::Ui, global: &Global) -> Result<u8, Error> {
             print(&format!("{url}\n"));
             note("Open this link in a browser. It works once; restart `castrum ui` for a new one. Press Ctrl-C to stop.\n");
         } else {
-            print_json(&document("ui", json!({ "url": url })), global.output);
+            print_json(&Document::Ui(json::Dashboard { url: &url }).to_value(), global.output);
         }
         axum::serve(listener, api::router(access, Worker::new(&global.file, &global.inputs))).await.map_err(failed)?;
         Ok(exit::SUCCESS)

@@ -3,11 +3,12 @@
 use castrum_planner::backup::Backup;
 use castrum_state::backup::BackupEntry;
 use castrum_state::text::{clean, utc};
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::Opts;
+use super::json::{self, Document};
 use super::style::{Tone, bytes, comma_list};
 use super::table::{Table, cell, toned};
-use super::{Opts, document};
 
 pub fn backups_text(listed: &[BackupEntry], store: &str, opts: &Opts) -> String {
     if listed.is_empty() {
@@ -44,8 +45,8 @@ pub(super) fn contents_summary(backup: &Backup) -> String {
 
 pub fn backups_json(listed: &[BackupEntry], store: &str) -> Value {
     let items = listed.iter().map(|BackupEntry { name, metadata }| match metadata {
-        Ok(backup) => json!(backup),
-        Err(error) => json!({ "name": name, "error": error.to_string() }),
+        Ok(backup) => json::ListedBackup::Readable(backup),
+        Err(error) => json::ListedBackup::Unreadable { name, error: error.to_string() },
     });
-    document("backups", json!({ "store": store, "items": items.collect::<Vec<_>>() }))
+    Document::Backups(json::Backups { store, items: items.collect() }).to_value()
 }

@@ -8,15 +8,16 @@ use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
 use castrum_planner::data_loss::DataLossPlan;
 use castrum_planner::diff::ObjectChange;
-use castrum_planner::safety::{DisruptionReport, Violation};
+use castrum_planner::safety::DisruptionReport;
 use castrum_planner::software::SoftwarePlan;
 use castrum_state::text::clean;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::Opts;
 use super::diff::object_lines;
+use super::json::{self, Document};
 use super::names::ranges;
 use super::style::{Text, Tone};
-use super::{Opts, document};
 
 /// The maximum number of node name ranges shown per line.
 const MAX_SHOWN: usize = 6;
@@ -29,6 +30,8 @@ pub struct Changes<'a> {
     pub infrastructure: &'a [ObjectChange],
     pub disruption: &'a DisruptionReport,
     pub software: &'a SoftwarePlan,
+    /// The command's edit of the blueprint.
+    pub blueprint_diff: Option<&'a str>,
     pub data_loss: &'a DataLossPlan,
 }
 
@@ -40,7 +43,18 @@ impl<'a> Changes<'a> {
             infrastructure: &plan.infrastructure,
             disruption: &plan.disruption,
             software: &plan.software,
+            blueprint_diff: None,
             data_loss: &plan.data_loss,
+        }
+    }
+
+    pub(crate) fn json(self) -> json::Changes<'a> {
+        json::Changes {
+            changes: self.components,
+            machines: self.machines,
+            infrastructure: self.infrastructure,
+            disruption: disruption_json(self.disruption),
+            software: self.software,
         }
     }
 
@@ -52,16 +66,6 @@ impl<'a> Changes<'a> {
         change_lines(text, self.components, self.machines);
         disruption_lines(text, self.disruption);
         super::software::plan_lines(text, self.software);
-    }
-
-    /// Adds the changes and the disruption report to the JSON object `fields`.
-    pub(crate) fn add_to(self, mut fields: Value) -> Value {
-        fields["changes"] = json!(self.components);
-        fields["infrastructure"] = json!(self.infrastructure);
-        fields["machines"] = json!(self.machines);
-        fields["disruption"] = disruption_json(self.disruption);
-        fields["software"] = json!(self.software);
-        fields
     }
 }
 
@@ -134,26 +138,35 @@ pub fn upgrade_text(pin_changes: &PinChanges, changes: Changes<'_>, opts: &Opts)
 
 pub fn upgrade_json(pin_changes: &PinChanges, changes: Changes<'_>) -> Value {
     let packages = pin_changes.packages.iter().flat_map(|(component, packages)| {
-        packages.iter().map(move |(package, (from, to))| {
-            json!({ "component": component, "package": package, "from": from, "to": to })
+        packages.iter().map(move |(package, (from, to))| json::ComponentUpgrade {
+            component,
+            package,
+            from: from.as_deref(),
+            to: to.as_deref(),
         })
     });
     let software = pin_changes.software.iter().flat_map(|(name, packages)| {
-        packages.iter().map(
-            move |(package, (from, to))| json!({ "name": name, "package": package, "from": from, "to": to }),
-        )
+        packages.iter().map(move |(package, (from, to))| json::SoftwareUpgrade {
+            name,
+            package,
+            from: from.as_deref(),
+            to: to.as_deref(),
+        })
     });
-    let images = pin_changes
-        .images
-        .iter()
-        .map(|(key, (from, to))| json!({ "site": key.site, "os": key.release, "from": from, "to": to }));
-    let fields = json!({
-        "packages": packages.collect::<Vec<_>>(),
-        "software_packages": software.collect::<Vec<_>>(),
-        "images": images.collect::<Vec<_>>(),
-        "replaced": pin_changes.replaced,
+    let images = pin_changes.images.iter().map(|(key, (from, to))| json::ImageUpgrade {
+        site: &key.site,
+        os: &key.release,
+        from,
+        to,
     });
-    document("upgrade", changes.add_to(fields))
+    let fields = json::Upgrade {
+        packages: packages.collect(),
+        software_packages: software.collect(),
+        images: images.collect(),
+        replaced: &pin_changes.replaced,
+        changes: changes.json(),
+    };
+    Document::Upgrade(fields).to_value()
 }
 
 /// Writes one section for disruption warnings and one for violations. Empty sections are omitted.
@@ -173,16 +186,15 @@ fn disruption_lines(text: &mut Text, report: &DisruptionReport) {
     }
 }
 
-fn disruption_json(report: &DisruptionReport) -> Value {
-    let violation = |violation: &Violation| {
-        let mut value = json!(violation);
-        value["message"] = json!(violation.to_string());
-        value
-    };
-    json!({
-        "safe": report.is_safe(),
-        "points_checked": report.points_checked,
-        "warnings": report.warnings,
-        "violations": report.violations.iter().map(violation).collect::<Vec<_>>(),
-    })
+fn disruption_json(report: &DisruptionReport) -> json::Disruption<'_> {
+    let violations = report
+        .violations
+        .iter()
+        .map(|violation| json::DescribedViolation { message: violation.to_string(), violation });
+    json::Disruption {
+        safe: report.is_safe(),
+        points_checked: report.points_checked,
+        warnings: &report.warnings,
+        violations: violations.collect(),
+    }
 }

@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use castrum_model::names::{ResourcePath, Role};
 use castrum_model::network::Port;
 use castrum_model::resource::ResourceSpec;
-use serde_json::{Value, json};
 
-use super::ClusterView;
 use super::names::natural;
 use super::style::{Text, comma_list};
 use super::table::{Table, cell};
+use super::{ClusterView, json};
 
 /// The maximum number of endpoints shown on a terminal.
 const MAX_SHOWN: usize = 12;
@@ -63,10 +62,10 @@ pub(super) fn endpoint_section(text: &mut Text, cluster: &ClusterView<'_>) {
     }
 }
 
-pub(super) fn endpoints_json(cluster: &ClusterView<'_>) -> Vec<Value> {
-    let fields = |Endpoint { resource, role, address, ports }: Endpoint<'_>| {
+pub(super) fn endpoints_json<'a>(cluster: &ClusterView<'a>) -> Vec<json::Endpoint<'a>> {
+    let fields = |Endpoint { resource, role, address, ports }: Endpoint<'a>| {
         let ports: Vec<_> = ports.iter().map(Port::to_string).collect();
-        json!({ "resource": resource, "site": resource.site, "role": role, "address": address, "ports": ports })
+        json::Endpoint { resource, site: &resource.site, role, address, ports }
     };
     endpoints(cluster).into_iter().map(fields).collect()
 }

@@ -6,6 +6,7 @@ use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::{FailureReason, Progress, StepReason};
 use castrum_state::text::{clean, utc};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::Opts;
@@ -181,7 +182,7 @@ pub fn events_ndjson(events: &[Event], filter: &EventFilter) -> String {
 }
 
 /// One run in the journal.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 pub struct RunInfo<'a> {
     run: &'a str,
     command: &'a str,

@@ -4,11 +4,12 @@ use castrum_model::names::{NodeName, ResourcePath, Timestamp};
 use castrum_planner::explain::WaitExplanation;
 use castrum_planner::plan::{Blocked, Subject, WithText};
 use castrum_state::text::clean;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::json::{self, Document};
 use super::logs::{log_of, log_sections};
 use super::style::{Text, Tone, age, counted, paint};
-use super::{ClusterView, Opts, document};
+use super::{ClusterView, Opts};
 
 /// The maximum number of waits shown on a terminal.
 const MAX_SHOWN: usize = 20;
@@ -133,22 +134,28 @@ fn ago(at: Timestamp, now: Timestamp) -> String {
 }
 
 pub fn waits_json(cluster: &ClusterView<'_>, query: WaitQuery<'_>, now: Timestamp) -> Value {
-    let wait = |(blocked, explanation): (&Blocked, WaitExplanation)| {
-        json!({
-            "subject": WithText::new(&blocked.subject), "node": blocked.node, "condition": blocked.condition,
-            "waits_for": WithText::new(&blocked.waits_for), "since": explanation.since,
-            "last_seen": blocked.last_seen, "last_seen_at": explanation.last_seen_at,
-            "next_check": explanation.next_check, "timeout_seconds": explanation.timeout_seconds,
-            "stalled": blocked.stalled, "needs_apply": query.needs_apply(blocked),
-            "unblocks": explanation.unblocks, "command": explanation.command, "log": log_of(cluster, blocked),
-        })
-    };
-    let fields = json!({
-        "cluster": { "id": cluster.desired.cluster, "name": cluster.desired.name },
-        "now": now,
-        "run": query.run,
-        "steps": query.steps(cluster),
-        "waits": matching_waits(cluster, query).into_iter().map(wait).collect::<Value>(),
+    let waits = matching_waits(cluster, query).into_iter().map(|(blocked, explanation)| json::Wait {
+        subject: WithText::new(&blocked.subject),
+        node: blocked.node.as_ref(),
+        condition: &blocked.condition,
+        waits_for: WithText::new(&blocked.waits_for),
+        since: explanation.since,
+        last_seen: &blocked.last_seen,
+        last_seen_at: explanation.last_seen_at,
+        next_check: explanation.next_check,
+        timeout_seconds: explanation.timeout_seconds,
+        stalled: blocked.stalled,
+        needs_apply: query.needs_apply(blocked),
+        unblocks: explanation.unblocks,
+        command: explanation.command,
+        log: log_of(cluster, blocked),
     });
-    document("waits", fields)
+    let fields = json::Waits {
+        cluster: json::Cluster { id: &cluster.desired.cluster, name: &cluster.desired.name },
+        now,
+        run: query.run,
+        steps: query.steps(cluster),
+        waits: waits.collect(),
+    };
+    Document::Waits(fields).to_value()
 }

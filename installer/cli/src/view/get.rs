@@ -10,11 +10,12 @@ use std::str::FromStr;
 use castrum_model::names::{ComponentName, GroupName, Role, SiteName, Timestamp};
 use castrum_planner::desired::DesiredNode;
 use clap::ValueEnum;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::json::Document;
 use super::style::{Tone, bytes, comma_list, duration};
 use super::table::{Cell, Table, cell, toned};
-use super::{ClusterView, Opts, document};
+use super::{ClusterView, Opts};
 
 /// A kind of object that `castrum get` lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -156,24 +157,25 @@ impl Filter {
     }
 }
 
-fn items(kind: ListKind, cluster: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
-    match kind {
-        ListKind::Nodes => lists::nodes(cluster, filter, now),
-        ListKind::Components => lists::components(cluster, filter, now),
-        ListKind::Resources => lists::resources(cluster, filter),
-        ListKind::Checks => lists::checks(cluster, filter, now),
-        ListKind::Firewall => ports::firewall(cluster, filter),
-        ListKind::Waves => lists::waves(cluster, filter),
-        ListKind::Ports => ports::matrix(cluster, filter),
-        ListKind::Packages => lists::packages(cluster, filter),
-    }
+pub fn get_json(kind: ListKind, cluster: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Value {
+    let document = match kind {
+        ListKind::Nodes => Document::Nodes(lists::nodes(cluster, filter, now).into()),
+        ListKind::Components => Document::Components(lists::components(cluster, filter, now).into()),
+        ListKind::Resources => Document::Resources(lists::resources(cluster, filter).into()),
+        ListKind::Checks => Document::Checks(lists::checks(cluster, filter, now).into()),
+        ListKind::Firewall => Document::Firewall(ports::firewall(cluster, filter).into()),
+        ListKind::Waves => Document::Waves(lists::waves(cluster, filter).into()),
+        ListKind::Ports => Document::Ports(ports::matrix(cluster, filter).into()),
+        ListKind::Packages => Document::Packages(lists::packages(cluster, filter).into()),
+    };
+    document.to_value()
 }
 
 pub fn get_text(kind: ListKind, cluster: &ClusterView<'_>, filter: &Filter, opts: &Opts) -> String {
     let (heads, fields): (Vec<_>, Vec<_>) = kind.columns().iter().copied().unzip();
     let mut table = Table::new(&heads);
-    for item in items(kind, cluster, filter, opts.now) {
-        table.row(fields.iter().map(|field| field_cell(&item, field)).collect::<Vec<_>>());
+    for item in get_json(kind, cluster, filter, opts.now)["items"].as_array().into_iter().flatten() {
+        table.row(fields.iter().map(|field| field_cell(item, field)).collect::<Vec<_>>());
     }
     let noun = match kind {
         ListKind::Firewall => "firewall rules",
@@ -205,8 +207,4 @@ fn tone(text: &str) -> Tone {
         "warning" | "paused" | "off" | "differs" | "not ready" | "not created" | "surplus" => Tone::Warn,
         _ => Tone::Plain,
     }
-}
-
-pub fn get_json(kind: ListKind, cluster: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Value {
-    document(&kind.to_string(), json!({ "items": items(kind, cluster, filter, now) }))
 }

@@ -9,9 +9,10 @@ use castrum_config::stack::Stack;
 use castrum_model::names::{GroupName, NodeName, ResourceKind, Role, SiteName};
 use castrum_planner::desired::Desired;
 use castrum_state::text::clean;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Serialize;
 
-use super::document;
+use super::json::{self, Document};
 use super::names::ranges;
 use super::style::{comma_list, counted, json_text, xml};
 
@@ -29,8 +30,8 @@ pub enum GraphFormat {
 }
 
 /// A vertex of the dependency graph.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Vertex {
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub(crate) struct Vertex {
     pub(super) id: String,
     pub(super) kind: &'static str,
     pub(super) label: String,
@@ -207,11 +208,10 @@ fn mermaid(graph: &Graph) -> String {
 }
 
 fn to_json(graph: &Graph) -> String {
-    let vertex = |vertex: &Vertex| json!({ "id": vertex.id, "kind": vertex.kind, "label": vertex.label, "detail": vertex.detail, "layer": vertex.layer });
-    let edge = |(from, to): &(usize, usize)| json!({ "from": graph.vertices[*from].id, "needs": graph.vertices[*to].id });
-    let fields = json!({
-        "vertices": graph.vertices.iter().map(vertex).collect::<Vec<_>>(),
-        "edges": graph.edges.iter().map(edge).collect::<Vec<_>>(),
-    });
-    json_text(&document("graph", fields))
+    let edge = |(from, to): &(usize, usize)| json::Edge {
+        from: &graph.vertices[*from].id,
+        needs: &graph.vertices[*to].id,
+    };
+    let fields = json::Graph { vertices: &graph.vertices, edges: graph.edges.iter().map(edge).collect() };
+    json_text(&Document::Graph(fields).to_value())
 }

@@ -14,11 +14,12 @@ use castrum_planner::health::{HealthReport, HealthState, MachineState, NodeHealt
 use castrum_planner::lock::Lock;
 use castrum_planner::plan::{Blocked, PlanFailure};
 use castrum_state::text::clean;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::Serialize;
 
-use super::ClusterView;
 use super::names::{natural, ranges};
 use super::style::{Text, Tone, age, comma_list};
+use super::{ClusterView, json};
 
 /// How many problems of one layer a terminal shows.
 const MAX_PROBLEMS: usize = 5;
@@ -52,7 +53,7 @@ pub(crate) struct Problem {
     pub(crate) is_error: bool,
 }
 
-impl NodeSummary<'_> {
+impl<'a> NodeSummary<'a> {
     pub(crate) fn address(&self) -> Option<IpAddr> {
         self.machine.and_then(|machine| machine.public_address.or(machine.address))
     }
@@ -98,7 +99,7 @@ impl NodeSummary<'_> {
     }
 
     /// Returns the cordon or drain state as JSON.
-    pub(crate) fn availability_json(&self) -> Value {
+    pub(crate) fn availability_json(&self) -> json::NodeAvailability<'a> {
         let reported = self.status.and_then(|status| status.availability.as_ref());
         let want = self.pinned.map_or(Availability::Active, |pinned| pinned.desired);
         let reached =
@@ -107,15 +108,15 @@ impl NodeSummary<'_> {
         let runs_workloads = self.desired.role != Role::Master || self.desired.schedulable;
         let known = runs_workloads && (self.status.is_some() || self.pinned.is_some());
         let state = known.then(|| self.availability_text().unwrap_or_else(|| want.to_string()));
-        json!({
-            "desired": want,
-            "reached": reached,
-            "state": state,
-            "workload": reported.and_then(|reported| reported.workload),
-            "note": reported.and_then(|reported| reported.note.as_ref()),
-            "since": self.pinned.map(|pinned| pinned.since),
-            "reason": self.pinned.and_then(|pinned| pinned.reason.as_ref()),
-        })
+        json::NodeAvailability {
+            desired: want,
+            reached,
+            state,
+            workload: reported.and_then(|reported| reported.workload),
+            note: reported.and_then(|reported| reported.note.as_ref()),
+            since: self.pinned.map(|pinned| pinned.since),
+            reason: self.pinned.and_then(|pinned| pinned.reason.as_ref()),
+        }
     }
 
     pub(crate) fn component(&self, name: &ComponentName) -> Option<&ComponentStatus> {
@@ -262,7 +263,7 @@ pub(crate) fn phase_tone(phase: Phase, in_progress: Tone) -> Tone {
 
 /// On how many of its nodes one component is in each phase. `missing` nodes have not reported it, and `unknown` nodes
 /// have a machine but no status.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, JsonSchema)]
 pub(crate) struct ComponentCounts {
     pub(crate) total: usize,
     pub(crate) healthy: usize,

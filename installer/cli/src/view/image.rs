@@ -3,16 +3,17 @@
 use castrum_engine::ops::ImageOptions;
 use castrum_image::{ExportedImage, Target};
 use castrum_state::text::clean;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::document;
+use super::json::{self, Document};
 use super::style::comma_list;
 
 pub fn image_text(image: &ExportedImage, target: Target) -> String {
     let (disk, digest) = image.qcow2_disk();
     let dir = clean(&image.dir.to_string_lossy());
     // A JSON string is also a quoted YAML string.
-    let (quoted_dir, quoted_disk) = (json!(dir), json!(clean(&disk.to_string_lossy())));
+    let quoted_dir = Value::from(dir.as_str());
+    let quoted_disk = Value::from(clean(&disk.to_string_lossy()));
     let imager = if target == Target::Metal {
         format!("    settings:\n      imager: {quoted_dir}\n")
     } else {
@@ -27,12 +28,12 @@ pub fn image_text(image: &ExportedImage, target: Target) -> String {
 
 pub fn image_json(image: &ExportedImage, options: &ImageOptions<'_>) -> Value {
     let (disk, digest) = image.qcow2_disk();
-    let fields = json!({
-        "target": options.target,
-        "release": options.release,
-        "dir": image.dir.to_string_lossy(),
-        "files": image.files,
-        "image": { "path": disk.to_string_lossy(), "sha256": digest },
-    });
-    document("image", fields)
+    let fields = json::BuiltImage {
+        target: options.target,
+        release: options.release,
+        dir: image.dir.to_string_lossy().into_owned(),
+        files: &image.files,
+        image: json::ImageFile { path: disk.to_string_lossy().into_owned(), sha256: digest },
+    };
+    Document::Image(fields).to_value()
 }

@@ -6,12 +6,13 @@ use castrum_model::trust::Validity;
 use castrum_planner::observed::Observed;
 use castrum_state::keyring::{KeyInfo, KeyUse, Keyring};
 use castrum_state::text::utc;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::Opts;
+use super::json::{self, Document};
 use super::status::validity_cell;
 use super::style::Tone;
 use super::table::{Table, cell, toned};
-use super::{Opts, document};
 
 /// The inputs of the `castrum keys list` view.
 pub struct KeysView<'a> {
@@ -102,33 +103,29 @@ impl KeysView<'_> {
 }
 
 pub fn keys_json(view: &KeysView<'_>, now: Timestamp) -> Value {
-    let authorities = view.authorities.iter().map(|info| {
-        json!({
-            "authority": info.authority,
-            "use": usage_name(info.usage),
-            "from": info.validity.map(|validity| validity.from),
-            "until": info.validity.map(|validity| validity.until),
-            "verify_key": info.verify_key,
-            "login": info.login,
-            "certificates": view.signed_count(&info.authority),
-        })
+    let authorities = view.authorities.iter().map(|info| json::Authority {
+        authority: &info.authority,
+        r#use: usage_name(info.usage),
+        from: info.validity.map(|validity| validity.from),
+        until: info.validity.map(|validity| validity.until),
+        verify_key: info.verify_key.as_deref(),
+        login: info.login.as_deref(),
+        certificates: view.signed_count(&info.authority),
     });
-    let nodes = view.keys.nodes.iter().map(|(name, node_keys)| {
-        json!({
-            "node": name,
-            "authority": view.authority(name),
-            "issued": node_keys.issued,
-            "until": node_keys.expires,
-            "renewal_due_at": node_keys.due_at(name),
-            "expired": node_keys.expires <= now,
-            "in_use": view.credentials_state(name, node_keys).0,
-        })
+    let nodes = view.keys.nodes.iter().map(|(name, node_keys)| json::IssuedCertificate {
+        node: name,
+        authority: view.authority(name),
+        issued: node_keys.issued,
+        until: node_keys.expires,
+        renewal_due_at: node_keys.due_at(name),
+        expired: node_keys.expires <= now,
+        in_use: view.credentials_state(name, node_keys).0,
     });
-    let fields = json!({
-        "stage": view.keys.stage,
-        "rotation_started_at": view.keyring.rotation_started_at().map(|seconds| Timestamp(seconds * 1000)),
-        "authorities": authorities.collect::<Vec<_>>(),
-        "nodes": nodes.collect::<Vec<_>>(),
-    });
-    document("keys", fields)
+    let fields = json::Keys {
+        stage: view.keys.stage,
+        rotation_started_at: view.keyring.rotation_started_at().map(|seconds| Timestamp(seconds * 1000)),
+        authorities: authorities.collect(),
+        nodes: nodes.collect(),
+    };
+    Document::Keys(fields).to_value()
 }

@@ -6,14 +6,16 @@ use castrum_engine::ops::LogLine;
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::plan::{Blocked, Condition};
 use castrum_state::text::clean;
+use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::ClusterView;
+use super::json::{self, Document};
 use super::style::Text;
-use super::{ClusterView, document};
 
 /// The end of the systemd journal of one component on one node.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub(crate) struct Log<'a> {
     node: &'a NodeName,
     component: &'a ComponentName,
@@ -66,7 +68,5 @@ pub(crate) fn collected_text(lines: &[LogLine]) -> String {
 
 /// Unlike the text, the JSON has whole messages. Printing it escapes their control characters.
 pub(crate) fn collected_json(lines: &[LogLine]) -> Value {
-    let mut json = document("logs", json!({}));
-    json["items"] = json!(lines);
-    json
+    Document::Logs(json::List { items: lines.iter().collect() }).to_raw_value()
 }

@@ -19,6 +19,7 @@ pub mod get;
 pub mod graph;
 mod health;
 pub mod image;
+pub(crate) mod json;
 pub mod keys;
 pub(crate) mod logs;
 mod names;
@@ -46,17 +47,6 @@ use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::Lock;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
-use serde_json::Value;
-
-/// The format version of all JSON output.
-pub const FORMAT_VERSION: u32 = 1;
-
-/// Adds `format_version` and `kind` to the JSON object `fields`, and removes terminal control characters from it.
-pub(crate) fn document(kind: &str, mut fields: Value) -> Value {
-    fields["format_version"] = FORMAT_VERSION.into();
-    fields["kind"] = kind.into();
-    style::safe(fields)
-}
 
 /// The cluster state that views render.
 #[derive(Debug, Clone, Copy)]

@@ -4,11 +4,12 @@ use std::path::Path;
 
 use castrum_engine::ops::{PackageDetails, PackageInfo};
 use castrum_state::text::clean;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::Opts;
+use super::json::Document;
 use super::style::{Text, Tone, comma_list, paint};
 use super::table::{Table, cell};
-use super::{Opts, document};
 
 pub fn packages_table(packages: &[PackageInfo], opts: &Opts) -> String {
     let mut table = Table::new(&["CHART", "VERSION", "APP VERSION", "CATEGORY", "DESCRIPTION"])
@@ -61,10 +62,8 @@ pub fn details_text(details: &PackageDetails, opts: &Opts) -> String {
 }
 
 pub fn details_json(details: &PackageDetails) -> Value {
-    let mut json = document("package", json!(details));
-    // Keep the line breaks in the defaults. The JSON writer escapes control characters.
-    json["defaults"] = json!(details.defaults);
-    json
+    // The defaults keep their line breaks.
+    Document::Package(details).to_raw_value()
 }
 
 /// `diff` is that of a valid blueprint, so it has no control characters.

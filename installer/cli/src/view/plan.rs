@@ -12,17 +12,18 @@ use castrum_model::resource::ResourceSpec;
 use castrum_planner::clocks::check_clock_skew;
 use castrum_planner::data_loss::{DataLossPlan, PlannedBackup};
 use castrum_planner::observed::Observed;
-use castrum_planner::plan::{Action, EnsureStep, Forecast, Plan, Progress, Step, StepReason, WithText};
+use castrum_planner::plan::{Action, EnsureStep, Forecast, Progress, Step, StepReason, WithText};
 use castrum_state::text::clean;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::Opts;
 use super::blocked::{failure_section, wait_lines, wait_section};
 use super::changes::Changes;
 use super::events::is_routine;
+use super::json::{self, Document};
 use super::names::ranges;
 use super::preflight::clock_lines;
 use super::style::{Text, Tone, bytes, comma_list, counted};
-use super::{Opts, document};
 
 /// The maximum number of items that a terminal shows in each section of waits, failures or warnings.
 const MAX_SHOWN: usize = 8;
@@ -441,32 +442,38 @@ impl Totals {
 /// contents.
 pub fn plan_json(forecast: &Forecast, changes: Changes<'_>, observed: &Observed) -> Value {
     let mut tracker = Tracker::new(observed);
-    let round_json = |round: &Plan| {
-        let steps: Value = round.steps.iter().map(|step| step_json(step, &mut tracker)).collect();
-        json!({ "steps": steps, "blocked": round.blocked, "failures": round.failures })
-    };
-    let rounds: Value = forecast.rounds.iter().map(round_json).collect();
+    let rounds = forecast
+        .rounds
+        .iter()
+        .map(|round| json::Round {
+            steps: round.steps.iter().map(|step| step_json(step, &mut tracker)).collect(),
+            blocked: &round.blocked,
+            failures: &round.failures,
+        })
+        .collect();
     let totals = tracker.totals;
-    let fields = json!({
-        "progress": forecast.progress,
-        "rounds": rounds,
-        "data_loss": changes.data_loss,
-        "unobserved": observed.unobserved,
-        "clocks": check_clock_skew(observed, false),
-        "summary": {
-            "create": totals.created,
-            "change": totals.changed,
-            "remove": totals.removed,
-            "join": totals.joined.len(),
-            "start": totals.started,
-            "reconfigure": totals.reconfigured.len(),
-            "upload_bytes": totals.bytes,
+    let fields = json::Plan {
+        progress: forecast.progress,
+        rounds,
+        data_loss: changes.data_loss,
+        unobserved: &observed.unobserved,
+        clocks: check_clock_skew(observed, false),
+        summary: json::PlanSummary {
+            create: totals.created,
+            change: totals.changed,
+            remove: totals.removed,
+            join: totals.joined.len(),
+            start: totals.started,
+            reconfigure: totals.reconfigured.len(),
+            upload_bytes: totals.bytes,
         },
-    });
-    document("plan", changes.add_to(fields))
+        changes: changes.json(),
+        blueprint_diff: changes.blueprint_diff.map(|diff| diff.lines().collect()),
+    };
+    Document::Plan(fields).to_value()
 }
 
-fn step_json(step: &Step, tracker: &mut Tracker) -> Value {
+fn step_json<'a>(step: &'a Step, tracker: &mut Tracker) -> json::Step<'a> {
     let before = match &step.action {
         Action::Publish { manifest, .. } => tracker.agent_before(manifest).cloned(),
         _ => None,
@@ -478,37 +485,33 @@ fn step_json(step: &Step, tracker: &mut Tracker) -> Value {
         _ => "change",
     };
     let detail = match &step.action {
-        Action::Ensure(EnsureStep { path, spec, .. }) => json!({ "resource": path, "spec": spec }),
-        Action::Remove { path } => json!({ "resource": path }),
+        Action::Ensure(EnsureStep { path, spec, .. }) => json::StepDetail::Ensure { resource: path, spec },
+        Action::Remove { path } => json::StepDetail::Remove { resource: path },
         Action::Enroll { address, .. } | Action::Reenroll { address, .. } | Action::Renew { address, .. } => {
-            json!({ "address": address })
+            json::StepDetail::Connect { address: *address }
         }
-        Action::Upload { blobs, .. } => json!({ "blobs": blobs }),
-        Action::AdvanceKeyRotation { from } => json!({ "from": from }),
+        Action::Upload { blobs, .. } => json::StepDetail::Upload { blobs },
+        Action::AdvanceKeyRotation { from } => json::StepDetail::RotateKeys { from: *from },
         Action::SetMembers { component, member_list } => {
-            json!({ "component": component, "member_list": member_list })
+            json::StepDetail::SetMembers { component, member_list }
         }
-        Action::EndRestore { component, id } => {
-            json!({ "component": component, "restore": id })
-        }
-        Action::EndReplacement { .. } => json!({}),
-        Action::Decommission { node, stage } => json!({ "node": node, "stage": stage }),
-        Action::Publish { manifest, content } => {
-            let starts = if let LineKind::Start(started) = kind { started } else { Vec::new() };
-            let mut detail =
-                json!({ "generation": manifest.generation, "content": content, "starts": starts });
-            if let Some(before) = before {
-                detail["agent"] = json!({ "before": before, "after": manifest.agent.digest });
-            }
-            detail
-        }
+        Action::EndRestore { component, id } => json::StepDetail::EndRestore { component, restore: id },
+        Action::EndReplacement { node } => json::StepDetail::EndReplacement { node },
+        Action::Decommission { node, stage } => json::StepDetail::Decommission { node, stage: *stage },
+        Action::Publish { manifest, content } => json::StepDetail::Publish {
+            generation: manifest.generation,
+            content,
+            starts: if let LineKind::Start(started) = kind { started } else { Vec::new() },
+            agent: before.map(|before| json::AgentChange { before, after: &manifest.agent.digest }),
+        },
     };
-    let (node, area) = (step.action.node(), step.action.area());
-    let (id, reason) = (WithText::new(&step.id), WithText::new(&step.reason));
-    let mut fields =
-        json!({ "id": id, "change": change, "reason": reason, "node": node, "area": area, "detail": detail });
-    if let Some(warning) = &step.warning {
-        fields["warning"] = json!(warning);
+    json::Step {
+        id: WithText::new(&step.id),
+        change,
+        reason: WithText::new(&step.reason),
+        node: step.action.node(),
+        area: step.action.area(),
+        detail,
+        warning: step.warning.as_deref(),
     }
-    fields
 }

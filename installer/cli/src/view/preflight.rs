@@ -7,14 +7,15 @@ use castrum_model::preflight::{PreflightCategory, PreflightFailure, PreflightRep
 use castrum_planner::clocks::check_clock_skew;
 use castrum_planner::health::{AgentReachability, MachineState};
 use castrum_state::text::clean;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::health::{NodeSummary, nodes};
+use super::json::{self, Document};
 use super::names::ranges;
 use super::site_paths::SitePaths;
 use super::style::{Text, Tone, comma_list, counted};
 use super::table::{Table, cell, toned};
-use super::{ClusterView, Opts, document};
+use super::{ClusterView, Opts};
 
 /// The preflight results of the sites and of the selected nodes.
 pub struct Preflight<'a> {
@@ -149,8 +150,15 @@ pub(super) fn warning_section(text: &mut Text, cluster: &ClusterView<'_>, all: &
     }
 }
 
-pub(super) fn warnings_json(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>]) -> Vec<Value> {
-    let fields = |KernelWarning { failure, nodes }| json!({ "message": failure.message, "hint": failure.hint, "nodes": nodes });
+pub(super) fn warnings_json<'a>(
+    cluster: &ClusterView<'a>,
+    all: &[NodeSummary<'a>],
+) -> Vec<json::Warning<'a>> {
+    let fields = |KernelWarning { failure, nodes }| json::Warning {
+        message: &failure.message,
+        hint: &failure.hint,
+        nodes,
+    };
     kernel_warnings(cluster, all).into_iter().map(fields).collect()
 }
 
@@ -248,28 +256,27 @@ fn table(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> Str
     table.render_or("  none is declared", opts)
 }
 
-pub fn preflight_json(preflight: &Preflight<'_>) -> Value {
+pub fn preflight_json<'a>(preflight: &Preflight<'a>) -> Value {
     let Preflight { cluster, sites, nodes: all, clocks, paths } = preflight;
-    let node = |node: &NodeSummary<'_>| {
+    let node = |node: &NodeSummary<'a>| {
         let report = report(cluster, node);
-        json!({
-            "name": node.name,
-            "role": node.desired.role,
-            "state": state(report).1,
-            "blocked": is_blocked(cluster, node),
-            "attempts": report.map(|report| report.attempt),
-            "failures": report.map_or(&[][..], |report| &report.failures),
-            "unmeasured": unmeasured(cluster, node).map(|(why, hint)| json!({ "message": why, "hint": hint })),
-        })
+        json::NodePreflight {
+            name: node.name,
+            role: node.desired.role,
+            state: state(report).1.to_owned(),
+            blocked: is_blocked(cluster, node),
+            attempts: report.map(|report| report.attempt),
+            failures: report.map_or(&[][..], |report| &report.failures),
+            unmeasured: unmeasured(cluster, node).map(|(why, hint)| json::Advice { message: why, hint }),
+        }
     };
-    let site = |failure: &SiteFailure| json!({ "site": failure.site, "message": failure.message, "hint": failure.hint });
-    let fields = json!({
-        "cluster": { "id": cluster.desired.cluster, "name": cluster.desired.name },
-        "clear": preflight.is_clear(),
-        "clocks": clocks,
-        "paths": paths.json(),
-        "sites": sites.iter().map(site).collect::<Vec<_>>(),
-        "nodes": all.iter().map(node).collect::<Vec<_>>(),
-    });
-    document("preflight", fields)
+    let fields = json::Preflight {
+        cluster: json::Cluster { id: &cluster.desired.cluster, name: &cluster.desired.name },
+        clear: preflight.is_clear(),
+        clocks,
+        paths: paths.json(),
+        sites,
+        nodes: all.iter().map(node).collect(),
+    };
+    Document::Preflight(fields).to_value()
 }

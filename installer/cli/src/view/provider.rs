@@ -6,11 +6,12 @@ use castrum_engine::ops::ProviderInfo;
 use castrum_model::resource::Capabilities;
 use castrum_provider::conformance::{CheckReport, Verdict};
 use castrum_state::text::clean;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::Opts;
+use super::json::{self, Document};
 use super::style::{Tone, comma_list, counted, paint};
 use super::table::{Table, cell, toned};
-use super::{FORMAT_VERSION, Opts};
 
 pub fn listed_text(listed: &[ProviderInfo], opts: &Opts) -> String {
     let mut table = Table::new(&["PROVIDER", "LOCATION", "VERSION", "CAPABILITIES"]);
@@ -33,16 +34,14 @@ fn capabilities_text(capabilities: &Capabilities) -> String {
 }
 
 pub fn listed_json(listed: &[ProviderInfo]) -> Value {
-    let provider = |provider: &ProviderInfo| {
-        json!({
-            "name": provider.name,
-            "path": provider.path,
-            "version": provider.version,
-            "capabilities": provider.capabilities.as_ref().ok(),
-            "failure": provider.capabilities.as_ref().err(),
-        })
-    };
-    json!({ "format_version": FORMAT_VERSION, "providers": listed.iter().map(provider).collect::<Value>() })
+    let providers = listed.iter().map(|provider| json::Provider {
+        name: &provider.name,
+        path: provider.path.as_ref().map(|path| path.display().to_string()),
+        version: provider.version.as_deref(),
+        capabilities: provider.capabilities.as_ref().ok(),
+        failure: provider.capabilities.as_ref().err(),
+    });
+    Document::Providers(json::Providers { providers: providers.collect() }).to_value()
 }
 
 /// Formats one conformance check, followed by the reason if it failed or was skipped.

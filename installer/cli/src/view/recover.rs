@@ -3,12 +3,13 @@
 use castrum_planner::plan::Plan;
 use castrum_planner::recover::{Confidence, Finding};
 use castrum_state::text::clean;
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use super::Opts;
 use super::blocked::failure_section;
+use super::json::{self, Document};
 use super::style::{Text, Tone, comma_list, counted};
 use super::table::{Table, cell, toned};
-use super::{Opts, document};
 
 /// The maximum number of failures shown.
 const MAX_SHOWN: usize = 8;
@@ -53,11 +54,8 @@ fn summary(findings: &[Finding]) -> String {
 }
 
 pub fn findings_json(findings: &[Finding], keyring: bool) -> Value {
-    let fields = json!({
-        "keyring": if keyring { "present" } else { "missing" },
-        "findings": findings,
-    });
-    document("recover", fields)
+    let fields = json::Recovery { keyring: if keyring { "present" } else { "missing" }, findings };
+    Document::Recover(fields).to_value()
 }
 
 /// Renders the result of installing the new keyring's keys on the nodes. `done`: all nodes have them.

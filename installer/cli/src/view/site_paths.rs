@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::{NodeName, SiteName};
 use castrum_model::preflight::SitePath;
 use castrum_planner::desired::Desired;
-use serde_json::{Value, json};
 
+use super::json;
 use super::style::{Text, Tone};
 use super::table::{Table, cell, toned};
 
@@ -70,22 +70,26 @@ impl<'a> SitePaths<'a> {
         text.out.push_str(&table);
     }
 
-    pub(super) fn json(&self) -> Vec<Value> {
-        let measured = self.measured.iter().map(|(node, path)| {
-            json!({
-                "from": path.from,
-                "to": path.to,
-                "state": state(path).1,
-                "node": node,
-                "peer": path.peer,
-                "rtt_ms": rtt_ms(path),
-                "mtu": path.mtu().map(|mtu| mtu.path),
-                "interface_mtu": path.mtu().map(|mtu| mtu.interface),
-                "mtu_black_hole": path.mtu().map(|mtu| mtu.is_black_hole),
-            })
+    pub(super) fn json(&self) -> Vec<json::NetworkPath<'_>> {
+        let measured = self.measured.iter().map(|(node, path)| json::NetworkPath {
+            from: &path.from,
+            to: &path.to,
+            state: state(path).1,
+            measurement: Some(json::PathMeasurement {
+                node,
+                peer: &path.peer,
+                rtt_ms: rtt_ms(path),
+                mtu: path.mtu().map(|mtu| mtu.path),
+                interface_mtu: path.mtu().map(|mtu| mtu.interface),
+                mtu_black_hole: path.mtu().map(|mtu| mtu.is_black_hole),
+            }),
         });
-        let unmeasured =
-            self.unmeasured.iter().map(|(from, to)| json!({ "from": from, "to": to, "state": NOT_MEASURED }));
+        let unmeasured = self.unmeasured.iter().map(|(from, to)| json::NetworkPath {
+            from,
+            to,
+            state: NOT_MEASURED,
+            measurement: None,
+        });
         measured.chain(unmeasured).collect()
     }
 }

@@ -2,25 +2,28 @@
 
 mod node;
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use castrum_engine::ops::Diagnosis;
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::{Expiry, Validity};
 use castrum_planner::health::{AgentReachability, ClusterHealth, HealthState, MachineState, NodeHealth};
 use castrum_planner::plan::Progress;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::blocked::{failure_section, group_waits, wait_section};
 use super::endpoints::{endpoint_section, endpoints_json};
 use super::health::{ComponentCounts, NodeSummary, health_section, nodes, version};
+use super::json::{self, Document};
 use super::logs::{log_sections, logs};
 use super::names::ranges;
 use super::preflight::{warning_section, warnings_json};
 use super::software::releases_section;
 use super::style::{Text, Tone, age, counted, duration, paint};
 use super::table::{Cell, Table, cell, toned};
-use super::{ClusterView, Opts, document};
+use super::{ClusterView, Opts};
 
 pub(super) use node::{all_checks, description};
 pub use node::{node_json, node_text};
@@ -279,84 +282,88 @@ pub(super) fn category(cluster: &ClusterView<'_>, name: &ComponentName) -> Strin
     written.as_ref().and_then(Value::as_str).unwrap_or_default().to_owned()
 }
 
-pub fn status_json(cluster: &ClusterView<'_>, now: Timestamp) -> Value {
+pub fn status_json(cluster: &ClusterView<'_>, diagnoses: &[Diagnosis], now: Timestamp) -> Value {
     let all = nodes(cluster, now);
-    let waits = group_waits(&cluster.plan.blocked, usize::MAX).into_iter().map(|wait| {
-        json!({
-            "subject": wait.subject, "waits_for": wait.waits_for, "since": wait.since,
-            "last_seen": wait.last_seen, "count": wait.count, "stalled": wait.stalled,
-        })
+    let waits = group_waits(&cluster.plan.blocked, usize::MAX).into_iter().map(|wait| json::SimilarWaits {
+        subject: wait.subject,
+        waits_for: wait.waits_for,
+        since: wait.since,
+        last_seen: wait.last_seen,
+        count: wait.count,
+        stalled: wait.stalled,
     });
-    let fields = json!({
-        "cluster": { "id": cluster.desired.cluster, "name": cluster.desired.name },
-        "progress": cluster.plan.progress(),
-        "health": cluster.health(now).report(),
-        "software": cluster.api.releases(),
-        "now": now,
-        "taken_at": cluster.observed.taken_at,
-        "nodes": all.iter().map(|node| node_fields(node, now)).collect::<Vec<_>>(),
-        "components": components_json(cluster, &all),
-        "endpoints": endpoints_json(cluster),
-        "warnings": warnings_json(cluster, &all),
-        "steps": cluster.plan.steps.len(),
-        "failures": cluster.plan.failures,
-        "waits": waits.collect::<Value>(),
-        "logs": logs(cluster, &cluster.plan.blocked),
-        "unobserved": cluster.observed.unobserved,
-    });
-    document("status", fields)
+    let health = cluster.health(now);
+    let fields = json::Status {
+        cluster: json::Cluster { id: &cluster.desired.cluster, name: &cluster.desired.name },
+        progress: cluster.plan.progress(),
+        health: health.report(),
+        software: cluster.api.releases(),
+        now,
+        taken_at: cluster.observed.taken_at,
+        nodes: all.iter().map(|node| node_fields(node, now)).collect(),
+        components: components_json(cluster, &all),
+        endpoints: endpoints_json(cluster),
+        warnings: warnings_json(cluster, &all),
+        steps: cluster.plan.steps.len(),
+        failures: &cluster.plan.failures,
+        waits: waits.collect(),
+        logs: logs(cluster, &cluster.plan.blocked),
+        unobserved: &cluster.observed.unobserved,
+        diagnoses,
+    };
+    Document::Status(fields).to_value()
 }
 
 /// Returns one node's row as JSON.
-pub(super) fn node_fields(node: &NodeSummary<'_>, now: Timestamp) -> Value {
+pub(super) fn node_fields<'a>(node: &NodeSummary<'a>, now: Timestamp) -> json::Node<'a> {
     let at = node.heartbeat_at;
-    json!({
-        "name": node.name,
-        "role": node.desired.role,
-        "group": node.desired.group,
-        "site": node.desired.machine.site,
-        "address": node.address(),
-        "machine": node.health.machine.as_str(),
-        "agent": { "state": node.health.agent.as_str(), "heartbeat_at": at, "age_ms": at.map(|at| now.since(at)) },
-        "generation": node.status.map(|status| status.generation),
-        "published": node.published,
-        "components": { "healthy": node.healthy, "total": node.components.len() },
-        "healthy": node.is_healthy(),
-        "certificates": certificates_json(node, now),
-        "availability": node.availability_json(),
-        "problem": node.problem.as_ref().map(|problem| &problem.text),
-    })
+    json::Node {
+        name: node.name,
+        role: node.desired.role,
+        group: &node.desired.group,
+        site: &node.desired.machine.site,
+        address: node.address(),
+        machine: node.health.machine.as_str(),
+        agent: json::NodeAgent {
+            state: node.health.agent.as_str(),
+            heartbeat_at: at,
+            age_ms: at.map(|at| now.since(at)),
+        },
+        generation: node.status.map(|status| status.generation),
+        published: node.published,
+        components: json::HealthyCount { healthy: node.healthy, total: node.components.len() },
+        healthy: node.is_healthy(),
+        certificates: certificates_json(node, now),
+        availability: node.availability_json(),
+        problem: node.problem.as_ref().map(|problem| problem.text.clone()),
+    }
 }
 
-fn certificates_json(node: &NodeSummary<'_>, now: Timestamp) -> Value {
+fn certificates_json(
+    node: &NodeSummary<'_>,
+    now: Timestamp,
+) -> BTreeMap<&'static str, json::Certificate<'static>> {
     let fields = node.certificates.iter().map(|(usage, validity)| {
         let expiry = match validity.expiry(now) {
             Expiry::Valid => "valid",
             Expiry::ExpiringSoon => "expiring",
             Expiry::Expired => "expired",
         };
-        (usage.as_str(), json!({ "from": validity.from, "until": validity.until, "expiry": expiry }))
+        (usage.as_str(), json::Certificate { from: validity.from, until: validity.until, expiry })
     });
     fields.collect()
 }
 
-pub(super) fn components_json(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>]) -> Vec<Value> {
-    let fields = |name: &&ComponentName| {
-        let counts = ComponentCounts::new(name, all);
-        let phases: Value = counts.others.iter().map(|(phase, count)| (phase.as_str(), *count)).collect();
-        json!({
-            "name": name,
-            "category": category(cluster, name),
-            "wave": wave(cluster, name),
-            "version": version(name, cluster.stack, cluster.lock),
-            "nodes": {
-                "total": counts.total,
-                "healthy": counts.healthy,
-                "missing": counts.missing,
-                "unknown": counts.unknown,
-                "others": phases,
-            },
-        })
+pub(super) fn components_json<'a>(
+    cluster: &ClusterView<'a>,
+    all: &[NodeSummary<'a>],
+) -> Vec<json::Component<'a>> {
+    let fields = |name: &'a ComponentName| json::Component {
+        name,
+        category: category(cluster, name),
+        wave: wave(cluster, name),
+        version: version(name, cluster.stack, cluster.lock),
+        nodes: ComponentCounts::new(name, all),
     };
-    in_order(cluster).iter().map(fields).collect()
+    in_order(cluster).into_iter().map(fields).collect()
 }

@@ -14,9 +14,10 @@ use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::event::Event;
 use castrum_planner::plan::StepId;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde_json::Value;
 
-use super::document;
+use super::json::{self, Document};
 use super::names::natural;
 
 pub use svg::timeline_svg;
@@ -86,9 +87,9 @@ impl Kind {
 }
 
 /// The outcome of a span.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum SpanOutcome {
+pub(crate) enum SpanOutcome {
     Done,
     Failed,
     /// The span was unfinished when the run ended.
@@ -200,37 +201,44 @@ pub fn timeline(events: &[Event], stack: Option<&Stack>) -> Option<Timeline> {
 }
 
 /// Returns a timeline as JSON. Times are milliseconds since the start of the run.
-pub fn timeline_json(timeline: &Timeline) -> Value {
-    let span = |span: &Span| {
+pub fn timeline_json<'a>(timeline: &'a Timeline) -> Value {
+    let span = |span: &'a Span| {
         let offset = |at: Timestamp| at.since(timeline.started);
-        let phases = span.phases.iter().map(|(phase, at)| json!({ "phase": phase, "at_ms": offset(*at) }));
-        json!({
-            "kind": span.kind.as_str(),
-            "label": span.label,
-            "start_ms": span.start.since(timeline.started),
-            "end_ms": span.end.since(timeline.started),
-            "state": span.outcome,
-            "phases": phases.collect::<Vec<_>>(),
-        })
+        let phases =
+            span.phases.iter().map(|(phase, at)| json::PhaseChange { phase: *phase, at_ms: offset(*at) });
+        json::Span {
+            kind: span.kind.as_str(),
+            label: &span.label,
+            start_ms: span.start.since(timeline.started),
+            end_ms: span.end.since(timeline.started),
+            state: span.outcome,
+            phases: phases.collect(),
+        }
     };
-    let lane = |lane: &Lane| {
+    let lane = |lane: &'a Lane| {
         let name = if lane.name.is_empty() { None } else { Some(&lane.name) };
-        json!({ "node": name, "spans": lane.spans.iter().map(span).collect::<Vec<_>>() })
+        json::Lane { node: name, spans: lane.spans.iter().map(span).collect() }
     };
     let link = |link: &Link| {
         let (lane, span) = timeline.span(link);
         let node = if lane.name.is_empty() { None } else { Some(&lane.name) };
-        json!({ "node": node, "kind": span.kind.as_str(), "label": span.label, "idle_ms": link.idle, "duration_ms": span.length() })
+        json::CriticalSpan {
+            node,
+            kind: span.kind.as_str(),
+            label: &span.label,
+            idle_ms: link.idle,
+            duration_ms: span.length(),
+        }
     };
-    let fields = json!({
-        "run": timeline.run,
-        "command": timeline.verb,
-        "started": timeline.started,
-        "total_ms": timeline.total(),
-        "finished": timeline.code.is_some(),
-        "code": timeline.code,
-        "lanes": timeline.lanes.iter().map(lane).collect::<Vec<_>>(),
-        "critical": timeline.critical.iter().map(link).collect::<Vec<_>>(),
-    });
-    document("timeline", fields)
+    let fields = json::Timeline {
+        run: &timeline.run,
+        command: &timeline.verb,
+        started: timeline.started,
+        total_ms: timeline.total(),
+        finished: timeline.code.is_some(),
+        code: timeline.code,
+        lanes: timeline.lanes.iter().map(lane).collect(),
+        critical: timeline.critical.iter().map(link).collect(),
+    };
+    Document::Timeline(fields).to_value()
 }

@@ -10,6 +10,7 @@ use castrum_provider::NodeEndpoint;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::keyring::{IssuedCertificate, Keyring};
 use ring::rand::SystemRandom;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -21,7 +22,7 @@ use crate::reconcile::reach;
 const ROUTER_NAMES: [&str; 2] = ["admin-router", "router"];
 
 /// The admin router of one master.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 pub struct Router {
     /// Base URL, with a host that the master's certificate is valid for.
     pub url: String,
@@ -40,10 +41,11 @@ pub struct AdminCertOptions<'a> {
 }
 
 /// A client certificate that was issued and saved. `certificate`, `key` and `ca` are file paths.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 pub struct AdminCert {
     pub user: String,
     pub serial: String,
+    #[schemars(with = "String")]
     pub expires: jiff::Timestamp,
     pub certificate: String,
     pub key: String,

@@ -14,6 +14,7 @@ use castrum_provider::{Failure, FailureClass, NodeEndpoint};
 use castrum_state::text::{chain, clean};
 use castrum_transport::{Limits, SshError};
 use futures_util::future::join_all;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::environment::real_fleet;
@@ -41,7 +42,7 @@ journalctl --unit $unit --since=-10min --lines=200 --output=cat | grep -iE '^ *(
 "#;
 
 /// One reason why a node is unreachable or failing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Diagnosis {
     pub node: NodeName,
     pub cause: Cause,
@@ -49,7 +50,7 @@ pub struct Diagnosis {
     pub hint: String,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
     MachineGone,

@@ -18,6 +18,7 @@ use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::is_stream;
 use futures_util::future::select_ok;
 use ring::rand::SystemRandom;
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
@@ -48,10 +49,11 @@ pub struct KubeconfigOptions<'a> {
 }
 
 /// A kubeconfig with a new certificate. Serializing it leaves out the text, which contains the private key.
-#[derive(Serialize)]
+#[derive(Serialize, JsonSchema)]
 pub struct Kubeconfig {
     pub user: String,
     pub groups: BTreeSet<String>,
+    #[schemars(with = "String")]
     pub expires: jiff::Timestamp,
     pub server: String,
     #[serde(skip)]

@@ -6,6 +6,8 @@ use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_model::resource::{MachineSpec, ResourceSpec};
 use castrum_planner::lock::{ImageKey, LockedImage};
 use castrum_provider::{Failure, Provider};
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use super::bastions::bastion_failure;
 use super::preview::Preview;
@@ -17,7 +19,7 @@ use crate::reconcile::Sites;
 const RETRY_DELAYS_MS: [u64; 3] = [500, 1_500, 4_000];
 
 /// A failed preflight check of a site's provider.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct SiteFailure {
     pub site: String,
     pub message: String,

@@ -10,6 +10,7 @@ use castrum_planner::observed::Observed;
 use castrum_planner::recover::Finding;
 use castrum_provider::BootDevice;
 use castrum_state::keyring::Unlock;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::report::PlanReport;
@@ -108,7 +109,7 @@ pub enum Confirmation<'a> {
 }
 
 /// The change to a machine's power.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum PowerAction {
     On,

@@ -19,6 +19,7 @@ use castrum_model::names::{ComponentName, Digest};
 use castrum_planner::lock::{LockedComponent, LockedStack, SoftwarePins};
 use russh::keys::ssh_key::{LineEnding, SshSig};
 use russh::keys::{Algorithm, HashAlg, PrivateKey, PublicKey};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tar::{EntryType, Header};
 
@@ -32,7 +33,7 @@ const TRAILER: [u8; 2 * BLOCK] = [0; 2 * BLOCK];
 const MAX_INDEX_BYTES: u64 = 16 << 20;
 
 /// The contents of a bundle.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BundleIndex {
     /// The version of Castrum that created the bundle.
@@ -51,7 +52,7 @@ pub struct BundleIndex {
     pub blobs: BTreeMap<Digest, u64>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeImage {
     /// The image's key in the image cache.
@@ -59,7 +60,7 @@ pub struct NodeImage {
     pub archive: Digest,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ForeignImage {
     /// The digest of the image's manifest, or of its index if it has several platforms.

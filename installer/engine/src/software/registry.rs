@@ -11,6 +11,7 @@ use castrum_planner::plan::{StepId, StepReason};
 use castrum_software::recipe::{repository_and_tag, split_image};
 use castrum_state::events::Events;
 use castrum_state::text::clean;
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::images;
@@ -111,7 +112,7 @@ pub(crate) async fn push(
     Ok(PushedImage { reference: clean(reference), masters: outputs.keys().cloned().collect() })
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct PushedImage {
     /// The reference for workloads, with its digest.
     pub reference: String,

@@ -5,12 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::{ComponentName, ResourcePath, Timestamp};
 use castrum_model::resource::ObservedResource;
 use castrum_planner::desired::DesiredNode;
-use serde_json::{Value, json};
 
 use super::Filter;
-use crate::view::ClusterView;
 use crate::view::health::{self, NodeSummary};
 use crate::view::status::{all_checks, components_json, description, in_order, node_fields, wave};
+use crate::view::{ClusterView, json};
 
 fn matching<'a>(cluster: &ClusterView<'a>, filter: &Filter, now: Timestamp) -> Vec<NodeSummary<'a>> {
     let mut all = health::nodes(cluster, now);
@@ -18,38 +17,42 @@ fn matching<'a>(cluster: &ClusterView<'a>, filter: &Filter, now: Timestamp) -> V
     all
 }
 
-pub(super) fn nodes(cluster: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
+pub(super) fn nodes<'a>(cluster: &ClusterView<'a>, filter: &Filter, now: Timestamp) -> Vec<json::Node<'a>> {
     matching(cluster, filter, now).iter().map(|node| node_fields(node, now)).collect()
 }
 
-pub(super) fn components(cluster: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
+pub(super) fn components<'a>(
+    cluster: &ClusterView<'a>,
+    filter: &Filter,
+    now: Timestamp,
+) -> Vec<json::Component<'a>> {
     let mut all = components_json(cluster, &matching(cluster, filter, now));
-    all.retain(|item| filter.matches_all() || item["nodes"]["total"] != 0);
+    all.retain(|item| filter.matches_all() || item.nodes.total != 0);
     all
 }
 
-pub(super) fn checks(cluster: &ClusterView<'_>, filter: &Filter, now: Timestamp) -> Vec<Value> {
+pub(super) fn checks<'a>(cluster: &ClusterView<'a>, filter: &Filter, now: Timestamp) -> Vec<json::Check<'a>> {
     let mut items = Vec::new();
     for node in matching(cluster, filter, now) {
         for (component, check, result) in all_checks(&node) {
-            items.push(json!({
-                "node": node.name,
-                "component": component,
-                "check": check,
-                "name": format!("{component}/{check}"),
-                "verdict": result.verdict,
-                "since": result.since,
-                "age_ms": node.age_ms(result.since, now),
-                "at": result.at,
-                "output": result.output,
-                "description": description(cluster, component, check),
-            }));
+            items.push(json::Check {
+                node: node.name,
+                component,
+                check,
+                name: format!("{component}/{check}"),
+                verdict: result.verdict,
+                since: result.since,
+                age_ms: node.age_ms(result.since, now),
+                at: result.at,
+                output: &result.output,
+                description: description(cluster, component, check),
+            });
         }
     }
     items
 }
 
-pub(super) fn resources(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
+pub(super) fn resources<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::Resource<'a>> {
     let owners: BTreeMap<&ResourcePath, &DesiredNode> =
         cluster.desired.nodes.values().map(|node| (&node.machine, node)).collect();
     let by_node = filter.role.is_some() || filter.group.is_some();
@@ -63,7 +66,7 @@ pub(super) fn resources(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value
     all.filter(|path| matching(path)).map(|path| resource(cluster, path)).collect()
 }
 
-fn resource(cluster: &ClusterView<'_>, path: &ResourcePath) -> Value {
+fn resource<'a>(cluster: &ClusterView<'a>, path: &'a ResourcePath) -> json::Resource<'a> {
     let (desired, observed) = (cluster.desired.resources.get(path), cluster.observed.resources.get(path));
     let state = match (desired, observed) {
         (_, None) if cluster.observed.observation_failure(path).is_some() => "unobserved",
@@ -77,21 +80,21 @@ fn resource(cluster: &ClusterView<'_>, path: &ResourcePath) -> Value {
     };
     let machine = observed.and_then(|observed| observed.machine.as_ref());
     let address = machine.and_then(|machine| machine.public_address.or(machine.address));
-    json!({
-        "path": path,
-        "site": path.site,
-        "kind": path.kind,
-        "name": path.name,
-        "state": state,
-        "id": observed.map(|observed| &observed.id),
-        "note": observed.and_then(|observed| observed.note.as_ref()),
-        "power": machine.map(|machine| machine.power),
-        "address": address.map(|address| address.to_string()).or_else(|| observed?.address.clone()),
-        "created_at": machine.map(|machine| machine.created_at),
-    })
+    json::Resource {
+        path,
+        site: &path.site,
+        kind: path.kind,
+        name: &path.name,
+        state,
+        id: observed.map(|observed| &observed.id),
+        note: observed.and_then(|observed| observed.note.as_ref()),
+        power: machine.map(|machine| machine.power),
+        address: address.map(|address| address.to_string()).or_else(|| observed?.address.clone()),
+        created_at: machine.map(|machine| machine.created_at),
+    }
 }
 
-pub(super) fn waves(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
+pub(super) fn waves<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::Wave<'a>> {
     let roles = filter.roles(cluster);
     let mut waves: BTreeMap<u32, Vec<&ComponentName>> = BTreeMap::new();
     for name in in_order(cluster) {
@@ -102,12 +105,12 @@ pub(super) fn waves(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
     let items = waves.into_iter().map(|(wave, components)| {
         let definitions = components.iter().filter_map(|name| cluster.stack.components.get(*name));
         let requires: BTreeSet<_> = definitions.flat_map(|component| &component.requires).collect();
-        json!({ "wave": wave, "components": components, "requires": requires })
+        json::Wave { wave, components, requires: requires.iter().map(ToString::to_string).collect() }
     });
     items.collect()
 }
 
-pub(super) fn packages(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
+pub(super) fn packages<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::PinnedPackage<'a>> {
     let roles = filter.roles(cluster);
     let matching = cluster
         .lock
@@ -116,15 +119,13 @@ pub(super) fn packages(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value>
         .iter()
         .filter(|(name, _)| Filter::matches_component(&roles, cluster, name));
     let items = matching.flat_map(|(name, locked)| {
-        locked.packages.iter().map(move |package| {
-            json!({
-                "component": name,
-                "name": package.name,
-                "version": package.version,
-                "architecture": package.architecture,
-                "size_bytes": package.size,
-                "sha256": package.sha256,
-            })
+        locked.packages.iter().map(move |package| json::PinnedPackage {
+            component: name,
+            name: &package.name,
+            version: &package.version,
+            architecture: &package.architecture,
+            size_bytes: package.size,
+            sha256: &package.sha256,
         })
     });
     items.collect()

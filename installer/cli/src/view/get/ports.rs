@@ -17,10 +17,9 @@ use castrum_config::stack::PortScope;
 use castrum_model::names::{GroupName, ResourceKind, Role};
 use castrum_model::network::{AGENT_PORT, Port, Protocol};
 use castrum_model::resource::ResourceSpec;
-use serde_json::{Value, json};
 
 use super::Filter;
-use crate::view::ClusterView;
+use crate::view::{ClusterView, json};
 
 /// One port of one component.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,8 +35,8 @@ struct ListeningPort<'a> {
 }
 
 /// A port as a number, or a range as a string such as `30000-32767`.
-fn numbers(first: u16, last: Option<u16>) -> Value {
-    last.map_or_else(|| first.into(), |last| format!("{first}-{last}").into())
+fn numbers(first: u16, last: Option<u16>) -> json::Ports {
+    last.map_or(json::Ports::One(first), |last| json::Ports::Range(format!("{first}-{last}")))
 }
 
 fn zone(scope: PortScope, role: Role) -> &'static str {
@@ -98,35 +97,33 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
 }
 
 /// Returns one row per port, with the source zones that may reach it on the nodes of each role.
-pub(super) fn matrix(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
+pub(super) fn matrix<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::ListeningPort<'a>> {
     let roles = filter.roles(cluster);
     let shown =
         served(cluster).into_iter().filter(|served| served.zones.keys().any(|role| roles.contains(role)));
-    let items = shown.map(|served| {
-        let mut item = json!({
-            "port": numbers(served.port, served.last),
-            "protocol": served.protocol,
-            "component": served.component,
-            "purpose": served.purpose,
-        });
-        for role in &roles {
-            item[role.as_str()] = json!(served.zones.get(role));
-        }
-        item
+    let items = shown.map(|served| json::ListeningPort {
+        port: numbers(served.port, served.last),
+        protocol: served.protocol,
+        component: served.component,
+        purpose: served.purpose,
+        sources: roles.iter().map(|role| (role.as_str(), served.zones.get(role).cloned())).collect(),
     });
     items.collect()
 }
 
 /// Returns one rule per node group, port and source zone. Node-local ports need no rule.
-pub(super) fn firewall(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value> {
+pub(super) fn firewall<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::RequiredRule<'a>> {
     let served = served(cluster);
     let mut items = Vec::new();
     for (group, (role, extra)) in groups(cluster, filter) {
-        let rule = |port: Value, protocol: Protocol, from: &str, component: &str, purpose: &str| {
-            json!({
-                "group": group, "role": role, "port": port, "protocol": protocol,
-                "from": from, "component": component, "purpose": purpose,
-            })
+        let rule = |port, protocol, from: &'a str, component: &'a str, purpose: &'a str| json::RequiredRule {
+            group,
+            role,
+            port,
+            protocol,
+            from,
+            component,
+            purpose,
         };
         for one in &served {
             for zone in one.zones.get(&role).into_iter().flatten().filter(|zone| **zone != "node") {
@@ -140,7 +137,7 @@ pub(super) fn firewall(cluster: &ClusterView<'_>, filter: &Filter) -> Vec<Value>
             let known = same_port.any(|one| one.zones.get(&role).is_some_and(is_external));
             if !known {
                 let purpose = "opened by the blueprint";
-                items.push(rule(port.number.into(), port.protocol, "anywhere", "group", purpose));
+                items.push(rule(json::Ports::One(port.number), port.protocol, "anywhere", "group", purpose));
             }
         }
     }

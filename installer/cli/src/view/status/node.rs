@@ -1,19 +1,22 @@
 //! The detailed status of one node: its machine, its node agent and every health check.
 
+use castrum_engine::ops::Diagnosis;
+use castrum_model::boot_log::BootDiagnosis;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::status::{CertificateUse, CheckResult, UNIT_CHECK, Verdict};
 use castrum_model::trust::Validity;
 use castrum_planner::plan::{Blocked, PlanFailure};
 use castrum_state::text::clean;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{generation, node_fields, remaining_validity};
 use crate::view::blocked::{failure_section, wait_section};
 use crate::view::health::{NodeSummary, nodes, phase_tone};
+use crate::view::json::{self, Document};
 use crate::view::logs::log_sections;
 use crate::view::style::{Text, Tone, age, comma_list, counted, paint};
 use crate::view::table::{Cell, Table, cell, toned};
-use crate::view::{ClusterView, Opts, document};
+use crate::view::{ClusterView, Opts};
 
 /// Renders the details of one node as text. Returns `None` if the node is not declared.
 pub fn node_text(cluster: &ClusterView<'_>, name: &NodeName, opts: &Opts) -> Option<String> {
@@ -132,8 +135,8 @@ fn checks(cluster: &ClusterView<'_>, node: &NodeSummary<'_>, opts: &Opts) -> Str
 }
 
 pub(crate) fn all_checks<'a>(
-    node: &'a NodeSummary<'_>,
-) -> impl Iterator<Item = (&'a ComponentName, &'a String, &'a CheckResult)> {
+    node: &NodeSummary<'a>,
+) -> impl Iterator<Item = (&'a ComponentName, &'a String, &'a CheckResult)> + use<'a> {
     let components = node.status.into_iter().flat_map(|status| &status.components);
     components.flat_map(|(name, component)| {
         component.checks.iter().map(move |(check, result)| (name, check, result))
@@ -151,14 +154,24 @@ pub(crate) fn description<'a>(cluster: &ClusterView<'a>, component: &ComponentNa
 }
 
 /// Returns the details of one node as JSON, or `None` if the node is not declared.
-pub fn node_json(cluster: &ClusterView<'_>, name: &NodeName, now: Timestamp) -> Option<Value> {
+pub fn node_json(
+    cluster: &ClusterView<'_>,
+    name: &NodeName,
+    diagnoses: &[Diagnosis],
+    boot: Option<&BootDiagnosis>,
+    now: Timestamp,
+) -> Option<Value> {
     let node = nodes(cluster, now).into_iter().find(|node| node.name == name)?;
     let (failures, waits) = failures_and_waits(cluster, name);
-    let mut value = node_fields(&node, now);
-    value["labels"] = json!(node.desired.labels);
-    value["resource"] = json!(cluster.observed.resources.get(&node.desired.machine));
-    value["status"] = json!(node.status);
-    value["failures"] = json!(failures);
-    value["waits"] = json!(waits);
-    Some(document("node", value))
+    let value = json::NodeDetails {
+        node: node_fields(&node, now),
+        labels: &node.desired.labels,
+        resource: cluster.observed.resources.get(&node.desired.machine),
+        status: node.status,
+        failures,
+        waits,
+        diagnoses,
+        boot,
+    };
+    Some(Document::Node(value).to_value())
 }

@@ -27,6 +27,7 @@ pub(super) fn no_changes() -> Changes<'static> {
     Changes {
         components: &[],
         machines: &[],
+        blueprint_diff: None,
         infrastructure: &[],
         disruption: Box::leak(Box::default()),
         data_loss: Box::leak(Box::default()),

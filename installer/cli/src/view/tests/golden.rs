@@ -54,7 +54,7 @@ fn status_shows_nodes_components_and_problems() {
     let case = small();
     assert_snapshot!(status_text(&case.cluster(), &opts(110)));
     assert_snapshot!("status_narrow", status_text(&case.cluster(), &opts(40)));
-    assert_snapshot!("status_json", json_text(&status_json(&case.cluster(), NOW)));
+    assert_snapshot!("status_json", json_text(&status_json(&case.cluster(), &[], NOW)));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn status_lists_the_public_addresses_of_nodes_without_a_load_balancer() {
     for machine in case.observed.resources.values_mut().filter_map(|resource| resource.machine.as_mut()) {
         machine.public_address = Some([203, 0, 113, 7].into());
     }
-    let status = status_json(&case.cluster(), NOW);
+    let status = status_json(&case.cluster(), &[], NOW);
     let endpoints = status["endpoints"].as_array().unwrap();
     let roles: Vec<_> = endpoints.iter().map(|endpoint| endpoint["role"].as_str().unwrap()).collect();
     assert_eq!(roles, ["master", "master", "master", "public-agent"]);
@@ -116,8 +116,8 @@ fn node_status_shows_components_and_checks() {
     assert_snapshot!(node_text(&case.cluster(), &node("public-1"), &opts(110)).unwrap());
     assert_snapshot!("one_paused_node", node_text(&case.cluster(), &node("agents-2"), &opts(110)).unwrap());
     assert!(node_text(&case.cluster(), &node("agents-3"), &opts(110)).is_none());
-    assert_eq!(node_json(&case.cluster(), &node("public-1"), NOW).unwrap()["healthy"], false);
-    assert!(node_json(&case.cluster(), &node("agents-3"), NOW).is_none());
+    assert_eq!(node_json(&case.cluster(), &node("public-1"), &[], None, NOW).unwrap()["healthy"], false);
+    assert!(node_json(&case.cluster(), &node("agents-3"), &[], None, NOW).is_none());
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn software_summary_omits_only_a_healthy_platform() {
         let finish = RunSummary { cluster, errors: &[], events: &[], blueprint: "c.yaml", code: 25 };
         finish_text(&finish, &Opts { verbose: false, ..opts(0) })
     });
-    assert!(healthy.contains("not installed") && healthy.contains("`castrum apply c.yaml`"), "{healthy}");
+    assert!(healthy.contains("not installed") && healthy.contains("castrum apply -f c.yaml"), "{healthy}");
     assert!(!healthy.contains("Nodes") && !healthy.contains("destroy"), "{healthy}");
     assert!(unhealthy.contains("Nodes"), "{unhealthy}");
 }
@@ -281,7 +281,7 @@ fn status_warns_about_expiring_certificates() {
         let text = status_text(&case.cluster(), &Opts { now, ..opts(110) });
         assert_eq!(text.contains("Certificates"), !expected.is_empty(), "{text}");
         assert!(text.contains(expected), "{text}");
-        let json = status_json(&case.cluster(), now);
+        let json = status_json(&case.cluster(), &[], now);
         let expiry = &json["nodes"][0]["certificates"]["components"]["expiry"];
         assert_eq!(
             *expiry,

@@ -64,8 +64,8 @@ fn texts(case: &Case) -> Vec<(String, String)> {
     texts.push(("waits".to_owned(), waits_text(&cluster, QUERY, &opts)));
     let mut values = vec![
         plan_json(&forecast, no_changes(), &case.observed),
-        status_json(&cluster, NOW),
-        node_json(&cluster, &node("public-1"), NOW).unwrap(),
+        status_json(&cluster, &[], NOW),
+        node_json(&cluster, &node("public-1"), &[], None, NOW).unwrap(),
         timeline_json(&timeline),
         waits_json(&cluster, QUERY, NOW),
     ];

@@ -120,7 +120,7 @@ fn status_of_ten_thousand_nodes_fits_in_few_lines() {
         RunSummary { errors: &[], cluster: case.cluster(), events: &[], blueprint: "cluster.yaml", code: 30 };
     let end = finish_text(&finish, &opts(120));
     assert!(end.lines().count() < 90, "{end}");
-    status_json(&case.cluster(), NOW);
+    status_json(&case.cluster(), &[], NOW);
 }
 
 #[test]

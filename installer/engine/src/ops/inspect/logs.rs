@@ -6,6 +6,7 @@ use castrum_config::stack::CommandKind;
 use castrum_model::names::NodeName;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp};
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::access::master_command::run_on_masters;
@@ -31,7 +32,7 @@ pub struct LogQuery<'a> {
 }
 
 /// A collected log line. All fields are untrusted text.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
 pub struct LogLine {
     /// RFC 3339 in UTC with a fixed width, so that the text sorts by time.
     pub time: String,

@@ -8,6 +8,7 @@ use castrum_model::diagnostic::quote;
 use castrum_software::chart::{Chart, value_at};
 use castrum_software::repository::{Login, Repository};
 use castrum_software::sources::{Location, satisfies};
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -17,7 +18,7 @@ use crate::error::Error;
 use crate::project::context::Context;
 use crate::project::settings_schema::{Schema, join, nested_fields};
 
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct PackageDetails {
     pub info: PackageInfo,
     /// The chart's `values.schema.json`.

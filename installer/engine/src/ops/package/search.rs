@@ -9,6 +9,7 @@ use castrum_software::chart::{Chart, Metadata, parse_document};
 use castrum_software::repository::Login;
 use castrum_state::text::{chain, clean};
 use futures_util::future::join_all;
+use schemars::JsonSchema;
 use semver::Version;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +20,7 @@ use crate::project::context::Context;
 const INDEX_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The summary of a chart.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct PackageInfo {
     /// The value for a release's `chart`.
     pub chart: String,

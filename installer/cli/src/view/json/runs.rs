@@ -1,0 +1,102 @@
+//! Runs, and what they wait for.
+
+use castrum_model::names::{NodeName, Timestamp};
+use castrum_model::status::Phase;
+use castrum_planner::plan::{Condition, Subject, WaitReason, WithText};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::status::Cluster;
+use crate::view::logs::Log;
+use crate::view::timeline::SpanOutcome;
+
+#[derive(Serialize, JsonSchema)]
+pub struct Wait<'a> {
+    pub subject: WithText<'a, Subject>,
+    pub node: Option<&'a NodeName>,
+    pub condition: &'a Condition,
+    pub waits_for: WithText<'a, WaitReason>,
+    pub since: Timestamp,
+    pub last_seen: &'a str,
+    pub last_seen_at: Option<Timestamp>,
+    pub next_check: Option<Timestamp>,
+    pub timeout_seconds: Option<u32>,
+    pub stalled: bool,
+    pub needs_apply: bool,
+    pub unblocks: String,
+    pub command: Option<String>,
+    pub log: Option<Log<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Waits<'a> {
+    pub cluster: Cluster<'a>,
+    pub now: Timestamp,
+    /// Whether a run is in progress.
+    pub run: bool,
+    pub steps: usize,
+    pub waits: Vec<Wait<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct PhaseChange {
+    pub phase: Phase,
+    pub at_ms: u64,
+}
+
+/// Its times count from the start of the run.
+#[derive(Serialize, JsonSchema)]
+pub struct Span<'a> {
+    pub kind: &'a str,
+    pub label: &'a str,
+    pub start_ms: u64,
+    pub end_ms: u64,
+    pub state: SpanOutcome,
+    pub phases: Vec<PhaseChange>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Lane<'a> {
+    pub node: Option<&'a String>,
+    pub spans: Vec<Span<'a>>,
+}
+
+/// A span on the critical path.
+#[derive(Serialize, JsonSchema)]
+pub struct CriticalSpan<'a> {
+    pub node: Option<&'a String>,
+    pub kind: &'a str,
+    pub label: &'a str,
+    pub idle_ms: u64,
+    pub duration_ms: u64,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Timeline<'a> {
+    pub run: &'a str,
+    pub command: &'a str,
+    pub started: Timestamp,
+    pub total_ms: u64,
+    pub finished: bool,
+    pub code: Option<u8>,
+    pub lanes: Vec<Lane<'a>>,
+    pub critical: Vec<CriticalSpan<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+#[serde(tag = "event")]
+pub enum WatchEvent<'a> {
+    #[serde(rename = "watch-action")]
+    Action,
+    /// `status` is `firing` or `resolved`.
+    #[serde(rename = "watch-alert")]
+    Alert { alert: &'a str, status: &'a str },
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct WatchReport<'a> {
+    pub at: Timestamp,
+    pub message: &'a str,
+    #[serde(flatten)]
+    pub event: WatchEvent<'a>,
+}

@@ -1,0 +1,204 @@
+//! The state of a cluster and of its nodes.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use castrum_engine::ops::{Diagnosis, SiteFailure};
+use castrum_model::availability::Availability;
+use castrum_model::boot_log::BootDiagnosis;
+use castrum_model::names::{
+    ClusterId, ClusterName, ComponentName, GroupName, NodeName, ResourcePath, Role, SiteName, Timestamp,
+};
+use castrum_model::preflight::PreflightFailure;
+use castrum_model::resource::{ObservedResource, UnobservedSite};
+use castrum_model::status::NodeStatus;
+use castrum_planner::health::HealthReport;
+use castrum_planner::plan::{Blocked, PlanFailure, Progress};
+use castrum_planner::software::ReleaseInfo;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::view::health::ComponentCounts;
+use crate::view::logs::Log;
+
+#[derive(Serialize, JsonSchema)]
+pub struct Cluster<'a> {
+    pub id: &'a ClusterId,
+    pub name: &'a ClusterName,
+}
+
+/// Waits for the same thing, as text for people.
+#[derive(Serialize, JsonSchema)]
+pub struct SimilarWaits {
+    pub subject: String,
+    pub waits_for: String,
+    pub since: Timestamp,
+    pub last_seen: String,
+    pub count: usize,
+    pub stalled: bool,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Status<'a> {
+    pub cluster: Cluster<'a>,
+    /// Describes only the platform.
+    pub progress: Progress,
+    pub health: HealthReport<'a>,
+    pub software: &'a [ReleaseInfo],
+    pub now: Timestamp,
+    /// When the providers were observed.
+    pub taken_at: Timestamp,
+    pub nodes: Vec<Node<'a>>,
+    pub components: Vec<Component<'a>>,
+    pub endpoints: Vec<Endpoint<'a>>,
+    pub warnings: Vec<Warning<'a>>,
+    /// The number of steps that are due now.
+    pub steps: usize,
+    pub failures: &'a [PlanFailure],
+    pub waits: Vec<SimilarWaits>,
+    pub logs: Vec<Log<'a>>,
+    pub unobserved: &'a [UnobservedSite],
+    pub diagnoses: &'a [Diagnosis],
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct NodeAgent<'a> {
+    pub state: &'a str,
+    pub heartbeat_at: Option<Timestamp>,
+    pub age_ms: Option<u64>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct HealthyCount {
+    pub healthy: usize,
+    pub total: usize,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Node<'a> {
+    pub name: &'a NodeName,
+    pub role: Role,
+    pub group: &'a GroupName,
+    pub site: &'a SiteName,
+    pub address: Option<IpAddr>,
+    pub machine: &'a str,
+    pub agent: NodeAgent<'a>,
+    /// The generation of the manifest that the node has applied.
+    pub generation: Option<u64>,
+    /// The newest generation on the masters.
+    pub published: Option<u64>,
+    pub components: HealthyCount,
+    pub healthy: bool,
+    /// By their use.
+    pub certificates: BTreeMap<&'a str, Certificate<'a>>,
+    pub availability: NodeAvailability<'a>,
+    pub problem: Option<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Certificate<'a> {
+    pub from: Timestamp,
+    pub until: Timestamp,
+    /// `valid`, `expiring` or `expired`.
+    pub expiry: &'a str,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Component<'a> {
+    pub name: &'a ComponentName,
+    pub category: String,
+    pub wave: u32,
+    pub version: Option<String>,
+    pub nodes: ComponentCounts,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct NodeAvailability<'a> {
+    pub desired: Availability,
+    pub reached: bool,
+    /// Null if the node runs no workloads, or has never reported.
+    pub state: Option<String>,
+    /// The number of workloads that are left.
+    pub workload: Option<u32>,
+    pub note: Option<&'a String>,
+    pub since: Option<Timestamp>,
+    pub reason: Option<&'a String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Endpoint<'a> {
+    pub resource: &'a ResourcePath,
+    pub site: &'a SiteName,
+    pub role: Role,
+    pub address: String,
+    pub ports: Vec<String>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Warning<'a> {
+    pub message: &'a str,
+    pub hint: &'a str,
+    pub nodes: Vec<&'a NodeName>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct NodeDetails<'a> {
+    #[serde(flatten)]
+    pub node: Node<'a>,
+    pub labels: &'a BTreeMap<String, String>,
+    pub resource: Option<&'a ObservedResource>,
+    pub status: Option<&'a NodeStatus>,
+    pub failures: Vec<PlanFailure>,
+    pub waits: Vec<Blocked>,
+    pub diagnoses: &'a [Diagnosis],
+    pub boot: Option<&'a BootDiagnosis>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct NodePreflight<'a> {
+    pub name: &'a NodeName,
+    pub role: Role,
+    pub state: String,
+    pub blocked: bool,
+    pub attempts: Option<u32>,
+    pub failures: &'a [PreflightFailure],
+    /// Why the node has not been checked.
+    pub unmeasured: Option<Advice>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Advice {
+    pub message: String,
+    pub hint: String,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct Preflight<'a> {
+    pub cluster: Cluster<'a>,
+    /// Whether nothing blocks the installation.
+    pub clear: bool,
+    pub clocks: &'a [PreflightFailure],
+    pub paths: Vec<NetworkPath<'a>>,
+    pub sites: &'a [SiteFailure],
+    pub nodes: Vec<NodePreflight<'a>>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct PathMeasurement<'a> {
+    pub node: &'a NodeName,
+    pub peer: &'a NodeName,
+    pub rtt_ms: Option<f64>,
+    pub mtu: Option<u32>,
+    pub interface_mtu: Option<u32>,
+    pub mtu_black_hole: Option<bool>,
+}
+
+/// The path between two sites.
+#[derive(Serialize, JsonSchema)]
+pub struct NetworkPath<'a> {
+    pub from: &'a SiteName,
+    pub to: &'a SiteName,
+    pub state: &'a str,
+    #[serde(flatten)]
+    pub measurement: Option<PathMeasurement<'a>>,
+}
