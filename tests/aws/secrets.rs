@@ -22,7 +22,7 @@ async fn aws_provider_does_not_leak_secrets() {
         ("RUST_LOG", "trace"),
     ];
     let program = write_wrapper(&harness.emulator, dir.path(), &more);
-    let cloud = provider(&program, &harness.cluster.lock.pins.cluster_id, &settings()).await.unwrap();
+    let cloud = provider(&program, &harness.cluster.record.pins.cluster_id, &settings()).await.unwrap();
     let mut outputs = Vec::new();
     // Makes some calls fail, so that error messages are checked too.
     harness

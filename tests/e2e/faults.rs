@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use castrum_model::manifest::Manifest;
 use castrum_model::names::NodeName;
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::StepId;
 use castrum_provider::{PowerState, Publication};
 use castrum_tests::print_uncaptured;
@@ -251,7 +251,7 @@ impl FaultTest<'_> {
         for name in ["full", "filled"] {
             let expected_texts = ["`./.castrum/state.json`", "No space left on device", "free up disk space"];
             assert!(expected_texts.iter().all(|expected| read(name).contains(expected)), "{}", read(name));
-            Lock::from_text(&read(&format!("{name}.lock"))).expect("a valid lock file");
+            ClusterRecord::from_text(&read(&format!("{name}.lock"))).expect("a valid lock file");
         }
         assert_eq!(read("full.lock"), before);
     }

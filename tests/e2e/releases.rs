@@ -200,7 +200,7 @@ fn versions(world: &TestCluster, component: &str) -> BTreeSet<String> {
 /// The bundle of a component, as the lock file pins it.
 fn bundle(world: &TestCluster, component: &str) -> Digest {
     let lock = Project::for_blueprint(&world.blueprint())
-        .read_lock()
+        .read_record()
         .expect("a lock file")
         .expect("the lock file exists");
     lock.pins.components[component].bundle.as_ref().expect("a bundle").digest.clone()

@@ -112,7 +112,7 @@ fn manifests_that_are_old_or_forged_are_refused(world: &TestCluster) {
 
 fn a_corrupted_blob_is_not_unpacked(world: &TestCluster) {
     let lock = castrum_state::store::Project::for_blueprint(&world.blueprint())
-        .read_lock()
+        .read_record()
         .expect("a lock file")
         .expect("the lock file exists");
     let component: ComponentName = "web".parse().expect("a valid name");

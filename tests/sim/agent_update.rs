@@ -23,7 +23,7 @@ fn node(text: &str) -> NodeName {
 
 /// Applies with another node agent binary. Returns the outcome and when each node updated.
 async fn update_agent(harness: &Harness, binary: &Blob) -> (Outcome, Vec<(NodeName, Timestamp)>) {
-    harness.project.change(|lock| lock.pins.agent = Some(binary.clone()));
+    harness.project.change(|record| record.pins.agent = Some(binary.clone()));
     harness.world.record();
     let (outcome, _) = harness.apply().await.expect("manifests render");
     let mut updated = Vec::new();

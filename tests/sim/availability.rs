@@ -73,8 +73,8 @@ fn cordon_is_dropped_from_the_lock_file_once_the_node_is_undeclared_and_deleted(
     let unobserved =
         UnobservedSite { site: castrum_tests::cluster::site(), kind: None, reason: "no response".to_owned() };
     let forgotten = |declared: u32, exists: bool, unobserved: Option<&UnobservedSite>| {
-        let (mut lock, mut observed) = (small(1).lock, converged.observed.clone());
-        lock.state.apply(StateChange::Cordon {
+        let (mut record, mut observed) = (small(1).record, converged.observed.clone());
+        record.state.apply(StateChange::Cordon {
             node: name("agents-2"),
             cordon: pinned(Availability::Drained, &converged),
         });
@@ -82,8 +82,8 @@ fn cordon_is_dropped_from_the_lock_file_once_the_node_is_undeclared_and_deleted(
         if !exists {
             observed.record_deletion(&machine("agents-2"));
         }
-        forget_deleted_nodes(&mut lock.state, &small(declared).desired(), &observed);
-        lock.state.cordons().is_empty()
+        forget_deleted_nodes(&mut record.state, &small(declared).desired(), &observed);
+        record.state.cordons().is_empty()
     };
     assert!(forgotten(1, false, None));
     assert!(!forgotten(2, false, None), "the replacement machine is the same node");
@@ -197,7 +197,7 @@ fn slow(millis: u64) -> Settings {
 }
 
 fn set_availability(harness: &Harness, nodes: &[&str], availability: Availability) {
-    harness.project.change(|lock| {
+    harness.project.change(|record| {
         for node in nodes {
             let since = harness.world.now();
             let pinned = PinnedAvailability {
@@ -207,7 +207,7 @@ fn set_availability(harness: &Harness, nodes: &[&str], availability: Availabilit
                 timeout_seconds: None,
                 force: false,
             };
-            lock.state.apply(StateChange::Cordon { node: name(node), cordon: pinned });
+            record.state.apply(StateChange::Cordon { node: name(node), cordon: pinned });
         }
     });
 }

@@ -284,7 +284,7 @@ fn with_runtime(version: &str) -> Cluster {
     let packages =
         vec![LockedPackage { name, version: version.to_owned(), architecture, sha256, size: 1, path: None }];
     cluster
-        .lock
+        .record
         .pins
         .components
         .insert(runtime(), LockedComponent { packages, bundle, ..LockedComponent::default() });
@@ -300,13 +300,13 @@ fn irreversible_upgrade_has_no_batch_rollback() {
                 &before.stack,
                 &before.blueprint.stack,
                 &before.blueprint.groups,
-                &before.lock.pins,
+                &before.record.pins,
             );
             let harness = Harness::new(before, Settings::default());
             let observed = apply_expecting(&harness, Progress::Converged).await.observed;
-            harness.project.change(|lock| {
-                lock.pins.components.clone_from(&after.lock.pins.components);
-                lock.state.apply(StateChange::BeginRollout {
+            harness.project.change(|record| {
+                record.pins.components.clone_from(&after.record.pins.components);
+                record.state.apply(StateChange::BeginRollout {
                     components: previous,
                     undeployed: std::collections::BTreeSet::new(),
                 });

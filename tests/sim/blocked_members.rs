@@ -54,7 +54,7 @@ fn hung_master_is_replaced_even_during_a_scale_up() {
             let mut harness = converged_cluster(&Settings::default()).await;
             harness.world.hang(&name("masters-2"));
             harness.cluster = with_masters(masters);
-            harness.project.change(|lock| lock.state.request_replacement(&name("masters-2")));
+            harness.project.change(|record| record.state.request_replacement(&name("masters-2")));
             let outcome = apply(&harness).await;
             assert_eq!(outcome.progress, Some(Progress::Converged), "{masters}: {:#?}", outcome.plan);
             assert_eq!(
@@ -76,7 +76,7 @@ async fn two_of_five_hang() -> Harness {
     harness.world.record();
     for node in HUNG {
         harness.world.hang(&name(node));
-        harness.project.change(|lock| lock.state.request_replacement(&name(node)));
+        harness.project.change(|record| record.state.request_replacement(&name(node)));
     }
     harness
 }
@@ -163,7 +163,7 @@ fn hung_master_is_replaced_although_an_upgrade_gate_fails_on_the_others() {
         settings.component.alarmed_on = ["masters-1", "masters-3"].map(name).into();
         harness.set_settings(settings);
         harness.world.hang(&name("masters-2"));
-        harness.project.change(|lock| lock.state.request_replacement(&name("masters-2")));
+        harness.project.change(|record| record.state.request_replacement(&name("masters-2")));
         let outcome = apply(&harness).await;
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert_eq!(times_created(&harness, "masters-2"), 1, "the hung master should be replaced");

@@ -9,7 +9,7 @@ use castrum_model::resource::{ExistingMachine, ListedHost};
 use castrum_model::status::Phase;
 use castrum_planner::data_loss::lost_with_resources;
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{Lock, declared_nodes};
+use castrum_planner::lock::{ClusterRecord, declared_nodes};
 use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::{DecommissionStage, FailedAttempt, Observed};
 use castrum_planner::plan::{Condition, FailureArea, Progress, StepId};
@@ -150,10 +150,10 @@ fn with_existing_hosts(mut cluster: Cluster, group: &str, addresses: &[&str]) ->
 fn masters_on_unlisted_existing_hosts_are_removed() {
     let before = with_existing_hosts(small(1), "masters", &["x", "y", "z"]);
     let mut fixture = PlanFixture::converged(&before);
-    let mut lock = before.lock.clone();
-    lock.state.copy_membership(&fixture.desired.state);
-    lock.pins.pin_sites(&before.blueprint, &fixture.observed);
-    fixture.desired = with_existing_hosts(small(1), "masters", &["y"]).desired_with(&lock);
+    let mut record = before.record.clone();
+    record.state.copy_membership(&fixture.desired.state);
+    record.pins.pin_sites(&before.blueprint, &fixture.observed);
+    fixture.desired = with_existing_hosts(small(1), "masters", &["y"]).desired_with(&record);
     let all = ["masters-1", "masters-2", "masters-3"].map(name).into();
     assert_eq!(masters_to_pin(&all, &fixture.desired, &fixture.observed), Ok([name("masters-2")].into()));
     let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
@@ -170,23 +170,23 @@ fn masters_on_unlisted_existing_hosts_are_removed() {
 fn node_name_of_an_existing_host_follows_its_address_not_its_list_position() {
     let before = on_existing_hosts(&["x", "y", "z"]);
     let mut fixture = PlanFixture::converged(&before);
-    let mut lock = before.lock.clone();
-    lock.pins.pin_sites(&before.blueprint, &fixture.observed);
-    let mut with = |addresses: &[&str], lock: &Lock| {
-        fixture.desired = on_existing_hosts(addresses).desired_with(lock);
+    let mut record = before.record.clone();
+    record.pins.pin_sites(&before.blueprint, &fixture.observed);
+    let mut with = |addresses: &[&str], record: &ClusterRecord| {
+        fixture.desired = on_existing_hosts(addresses).desired_with(record);
         steps(&fixture)
     };
-    assert_eq!(with(&["z", "x", "y"], &lock), Vec::<String>::new());
-    assert_eq!(with(&["y", "z"], &lock), ["cordon agents-1"]);
-    let replaced = with(&["w", "y", "z"], &lock);
+    assert_eq!(with(&["z", "x", "y"], &record), Vec::<String>::new());
+    assert_eq!(with(&["y", "z"], &record), ["cordon agents-1"]);
+    let replaced = with(&["w", "y", "z"], &record);
     assert_eq!(replaced, ["ensure here/machine/agents-4"], "agents-1 still serves, so its name is taken");
 
     let (fewer, none) = (on_existing_hosts(&["y", "z"]).blueprint, BTreeSet::new());
-    lock.pins.pin_sites(&fewer, &fixture.observed);
-    assert!(!lock.pins.forget_unused(&fewer, &fixture.observed, &none), "the machine still exists");
+    record.pins.pin_sites(&fewer, &fixture.observed);
+    assert!(!record.pins.forget_unused(&fewer, &fixture.observed, &none), "the machine still exists");
     fixture.observed.record_deletion(&"here/machine/agents-1".parse().expect("a path"));
-    assert!(lock.pins.forget_unused(&fewer, &fixture.observed, &none));
-    fixture.desired = on_existing_hosts(&["y", "z", "w"]).desired_with(&lock);
+    assert!(record.pins.forget_unused(&fewer, &fixture.observed, &none));
+    fixture.desired = on_existing_hosts(&["y", "z", "w"]).desired_with(&record);
     assert_eq!(steps(&fixture), ["ensure here/machine/agents-1"]);
 }
 
@@ -200,9 +200,9 @@ fn existing_host_is_identified_by_its_private_address() {
         machine.private_address = Some(format!("10.0.0.{}", number + 1).parse().expect("an address"));
     };
     listed(&mut cluster, 1, "y");
-    cluster.lock.pins.pin_sites(&cluster.blueprint, &Observed::default());
+    cluster.record.pins.pin_sites(&cluster.blueprint, &Observed::default());
     listed(&mut cluster, 1, "y.example.org");
-    let nodes = declared_nodes(&cluster.blueprint, &cluster.lock.pins.sites);
+    let nodes = declared_nodes(&cluster.blueprint, &cluster.record.pins.sites);
     assert!(nodes.contains(&name("agents-2")) && !nodes.contains(&name("agents-3")), "{nodes:?}");
     assert_eq!(cluster.desired().undeclared_hosts, BTreeMap::new());
 }
@@ -413,7 +413,7 @@ fn existing_hosts_move_between_groups_one_at_a_time() {
 }
 
 fn replace(harness: &Harness, nodes: &[&str]) {
-    harness.project.change(|lock| lock.state.mark_for_replacement(nodes.iter().map(|node| name(node))));
+    harness.project.change(|record| record.state.mark_for_replacement(nodes.iter().map(|node| name(node))));
 }
 
 #[test]

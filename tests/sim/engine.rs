@@ -484,20 +484,20 @@ fn simulated_world_persists_in_its_state_file() {
     let dir = tempfile::tempdir().expect("a directory");
     let state = Some(dir.path().join("world.json").display().to_string());
     let settings = Settings { state, ..Settings::default() };
-    let mut lock = None;
+    let mut record = None;
     let mut created = None;
     let mut at = None;
     for expected in [true, false] {
         on_sim(async {
             let mut cluster = small(3);
-            cluster.lock = lock.clone().unwrap_or(cluster.lock);
+            cluster.record = record.clone().unwrap_or(cluster.record);
             let harness = Harness::new(cluster, settings.clone());
             assert!(at.is_none_or(|at| harness.world.now() >= at), "time does not go backwards");
             let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_eq!(!recorder.started().is_empty(), expected);
             assert_converged(&harness);
-            lock = Some(harness.project.lock());
+            record = Some(harness.project.lock());
             assert!(created.is_none_or(|created| created == harness.world.audit().created));
             (created, at) = (Some(harness.world.audit().created), Some(harness.world.now()));
         });
@@ -526,10 +526,10 @@ fn settled_node_is_loaded_with_its_status_and_still_recovers_from_a_crash() {
         tokio::time::sleep(std::time::Duration::from_mins(10)).await;
         saved = Some((harness.project.lock(), harness.world.summary()));
     });
-    let (lock, healthy) = saved.expect("the first run ended");
+    let (record, healthy) = saved.expect("the first run ended");
     on_sim(async {
         let mut cluster = small(3);
-        cluster.lock = lock;
+        cluster.record = record;
         let world = Harness::new(cluster, settings).world;
         assert_eq!(
             world.summary()[&agent],

@@ -7,7 +7,7 @@ use castrum_model::names::Timestamp;
 use castrum_model::resource::{InventoryHost, ListedHost, MachineWarnings, ResourceSpec};
 use castrum_planner::desired::resolve;
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{Lock, inventory};
+use castrum_planner::lock::{ClusterRecord, inventory};
 use castrum_planner::observed::{FailedAttempt, Observed};
 use castrum_planner::plan::{Progress, StepId};
 use castrum_provider_sim::{Range, Settings};
@@ -34,16 +34,16 @@ fn agents_on(names: &[&str]) -> Cluster {
 }
 
 /// A converged cluster, and its lock file after a round trip through text.
-fn converged(cluster: &Cluster) -> (PlanFixture, Lock) {
+fn converged(cluster: &Cluster) -> (PlanFixture, ClusterRecord) {
     let fixture = PlanFixture::converged(cluster);
-    let mut lock = cluster.lock.clone();
-    lock.state.copy_membership(&fixture.desired.state);
-    lock.pins.pin_sites(&cluster.blueprint, &fixture.observed);
-    (fixture, Lock::from_text(&lock.to_text()).expect("the lock file parses"))
+    let mut record = cluster.record.clone();
+    record.state.copy_membership(&fixture.desired.state);
+    record.pins.pin_sites(&cluster.blueprint, &fixture.observed);
+    (fixture, ClusterRecord::from_text(&record.to_text()).expect("the lock file parses"))
 }
 
-fn host_names(cluster: &Cluster, lock: &Lock) -> Vec<String> {
-    let hosts = inventory(&cluster.blueprint, &lock.pins.sites, &site());
+fn host_names(cluster: &Cluster, record: &ClusterRecord) -> Vec<String> {
+    let hosts = inventory(&cluster.blueprint, &record.pins.sites, &site());
     hosts.into_iter().map(|(node, host)| format!("{node} {}", host.name)).collect()
 }
 
@@ -57,24 +57,24 @@ fn inventory_host_boots_with_user_data_and_is_not_an_ssh_host() {
 
 #[test]
 fn inventory_host_keeps_its_node_name_and_stays_pinned_until_it_is_released() {
-    let (mut fixture, mut lock) = converged(&agents_on(&["x", "y", "z"]));
-    fixture.desired = agents_on(&["z", "x", "y"]).desired_with(&lock);
+    let (mut fixture, mut record) = converged(&agents_on(&["x", "y", "z"]));
+    fixture.desired = agents_on(&["z", "x", "y"]).desired_with(&record);
     assert_eq!(fixture.steps(), Vec::<String>::new());
-    assert_eq!(host_names(&agents_on(&["z", "Y", "x"]), &lock), ["agents-1 x", "agents-2 Y", "agents-3 z"]);
+    assert_eq!(host_names(&agents_on(&["z", "Y", "x"]), &record), ["agents-1 x", "agents-2 Y", "agents-3 z"]);
 
     let next = agents_on(&["w", "y", "z"]);
-    lock.pins.pin_sites(&next.blueprint, &fixture.observed);
-    assert!(!lock.pins.forget_unused(&next.blueprint, &fixture.observed, &BTreeSet::new()));
-    assert_eq!(host_names(&next, &lock), ["agents-1 x", "agents-2 y", "agents-3 z", "agents-4 w"]);
+    record.pins.pin_sites(&next.blueprint, &fixture.observed);
+    assert!(!record.pins.forget_unused(&next.blueprint, &fixture.observed, &BTreeSet::new()));
+    assert_eq!(host_names(&next, &record), ["agents-1 x", "agents-2 y", "agents-3 z", "agents-4 w"]);
     fixture.observed.record_deletion(&machine("agents-1"));
-    assert!(lock.pins.forget_unused(&next.blueprint, &fixture.observed, &BTreeSet::new()));
-    assert_eq!(host_names(&next, &lock), ["agents-2 y", "agents-3 z", "agents-4 w"]);
+    assert!(record.pins.forget_unused(&next.blueprint, &fixture.observed, &BTreeSet::new()));
+    assert_eq!(host_names(&next, &record), ["agents-2 y", "agents-3 z", "agents-4 w"]);
 }
 
 #[test]
 fn inventory_host_that_moves_to_another_group_is_released_first() {
-    let (fixture, lock) = converged(&with_hosts(agents_on(&["x", "y"]), "edges", &["e"]));
-    let desired = with_hosts(agents_on(&["x"]), "edges", &["e", "y"]).desired_with(&lock);
+    let (fixture, record) = converged(&with_hosts(agents_on(&["x", "y"]), "edges", &["e"]));
+    let desired = with_hosts(agents_on(&["x"]), "edges", &["e", "y"]).desired_with(&record);
     let preview = forecast(&desired, &fixture.observed, fixture.now).expect("manifests render");
     assert_eq!(preview.progress, Progress::Converged, "{:#?}", preview.rounds.last());
     let round =
@@ -84,7 +84,7 @@ fn inventory_host_that_moves_to_another_group_is_released_first() {
 
 #[test]
 fn warnings_are_attached_to_the_steps_that_create_and_remove_the_machine() {
-    let (fixture, lock) = converged(&agents_on(&["x", "y"]));
+    let (fixture, record) = converged(&agents_on(&["x", "y"]));
     let next = agents_on(&["y", "z"]);
     let warnings =
         MachineWarnings { create: Some("overwrites".to_owned()), remove: Some("erases".to_owned()) };
@@ -92,7 +92,7 @@ fn warnings_are_attached_to_the_steps_that_create_and_remove_the_machine() {
         provider.warnings =
             ["agents-1", "agents-2", "agents-3"].map(|node| (name(node), warnings.clone())).into();
     });
-    let desired = resolve(&next.blueprint, &next.stack, &lock, &capabilities).expect("it resolves");
+    let desired = resolve(&next.blueprint, &next.stack, &record, &capabilities).expect("it resolves");
     let preview = forecast(&desired, &fixture.observed, fixture.now).expect("manifests render");
     let steps = preview.rounds.iter().flat_map(|round| &round.steps);
     let warned: Vec<_> =

@@ -44,7 +44,7 @@ async fn apply(harness: &Harness, observed: &Observed) -> Applied {
     let diff =
         MachineDiff::new(&harness.project.lock(), machine_configs(blueprint, &capabilities), &capabilities);
     let before = desired();
-    harness.project.change(|lock| diff.record(&mut lock.state, &before, observed));
+    harness.project.change(|record| diff.record(&mut record.state, &before, observed));
     let changes = diff.changes(&harness.project.lock().state);
     let (engine, events, _canceller) = harness.engine();
     let outcome = engine.converge(desired()).await.expect("manifests render");
@@ -92,7 +92,7 @@ fn moving_the_image_file_changes_nothing() {
 fn image_is_refused_if_the_provider_cannot_boot_it() {
     let mut cluster = small(1);
     set_image(&mut cluster, "/images/node.raw", "any");
-    let refused = resolve(&cluster.blueprint, &cluster.stack, &cluster.lock, &cluster.capabilities(|_| {}));
+    let refused = resolve(&cluster.blueprint, &cluster.stack, &cluster.record, &cluster.capabilities(|_| {}));
     assert!(refused.expect_err("it is refused").to_string().contains("remove `sites.here.image`"));
 }
 
@@ -143,6 +143,6 @@ fn new_os_replaces_only_the_machines_of_that_group() {
 fn os_is_refused_if_the_provider_has_no_images() {
     let mut cluster = small(1);
     cluster.blueprint.groups.get_mut("agents").expect("a group").os = Some("debian-13".to_owned());
-    let refused = resolve(&cluster.blueprint, &cluster.stack, &cluster.lock, &cluster.capabilities(|_| {}));
+    let refused = resolve(&cluster.blueprint, &cluster.stack, &cluster.record, &cluster.capabilities(|_| {}));
     assert!(refused.expect_err("it is refused").to_string().contains("remove `groups.agents.os`"));
 }

@@ -149,7 +149,7 @@ fn firewalls_allow_the_nodes_of_other_sites() {
 #[test]
 fn site_with_firewalls_needs_the_node_ranges_of_other_sites() {
     let cluster = with_remote_masters(&[]);
-    let refused = resolve(&cluster.blueprint, &cluster.stack, &cluster.lock, &cluster.capabilities(|_| {}));
+    let refused = resolve(&cluster.blueprint, &cluster.stack, &cluster.record, &cluster.capabilities(|_| {}));
     let message = refused.expect_err("the masters' addresses are unknown").to_string();
     assert!(message.contains("`sites.there.nodeRanges`"), "{message}");
 }
@@ -179,7 +179,7 @@ fn resources_are_created_and_removed_in_dependency_order() {
         let (_, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(recorder.started(), Vec::<String>::new(), "a second apply does nothing");
         for agents in [6, 1, 0, 2] {
-            harness.cluster = Cluster { lock: harness.project.lock(), ..cloud(agents) };
+            harness.cluster = Cluster { record: harness.project.lock(), ..cloud(agents) };
             let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!((outcome.progress, recorder.failures()), (Some(Progress::Converged), 0), "{agents}");
             assert_converged(&harness);
@@ -249,7 +249,7 @@ fn site_with_an_existing_network_refers_to_no_network() {
     let capabilities =
         cluster.capabilities(|provider| provider.kinds.retain(|kind| *kind != ResourceKind::Network));
     let desired =
-        resolve(&cluster.blueprint, &cluster.stack, &cluster.lock, &capabilities).expect("it resolves");
+        resolve(&cluster.blueprint, &cluster.stack, &cluster.record, &capabilities).expect("it resolves");
     let mut needed = desired.resources.values().flat_map(ResourceSpec::dependencies);
     assert!(needed.all(|(kind, _)| kind != ResourceKind::Network));
 }
@@ -265,7 +265,7 @@ fn volumes_attach_without_firewalls_and_follow_the_zones_of_the_provider() {
             provider.zones = zones.iter().map(ToString::to_string).collect();
         });
         let desired =
-            resolve(&cluster.blueprint, &cluster.stack, &cluster.lock, &capabilities).expect("it resolves");
+            resolve(&cluster.blueprint, &cluster.stack, &cluster.record, &capabilities).expect("it resolves");
         let mut names = Vec::new();
         for (path, spec) in desired.resources.iter() {
             let ResourceSpec::Machine(machine) = spec else { continue };

@@ -30,9 +30,9 @@ impl Scenario {
 
     async fn apply(&self) -> Outcome {
         let Cluster { blueprint, stack, .. } = &self.harness.cluster;
-        self.harness.project.change(|lock| {
-            let components = component_configs(stack, &blueprint.stack, &blueprint.groups, &lock.pins);
-            lock.state.apply(StateChange::BeginRollout { components, undeployed: BTreeSet::new() });
+        self.harness.project.change(|record| {
+            let components = component_configs(stack, &blueprint.stack, &blueprint.groups, &record.pins);
+            record.state.apply(StateChange::BeginRollout { components, undeployed: BTreeSet::new() });
         });
         self.harness.world.record();
         self.harness.apply().await.expect("manifests render").0
@@ -43,8 +43,8 @@ impl Scenario {
     }
 
     fn upgrade(&self, component: &str) {
-        self.harness.project.change(|lock| {
-            lock.pins.components.get_mut(component).expect("a pin").bundle = Some(blob("newer"));
+        self.harness.project.change(|record| {
+            record.pins.components.get_mut(component).expect("a pin").bundle = Some(blob("newer"));
         });
     }
 

@@ -75,9 +75,9 @@ fn adding_an_agent_or_masters_restarts_nothing_on_the_other_nodes() {
 #[test]
 fn live_config_is_published_to_all_nodes_in_one_round() {
     let mut fixture = PlanFixture::converged(&cluster(3, 4));
-    let mut lock = cluster(3, 4).lock;
-    lock.state = fixture.desired.state.clone();
-    fixture.desired = cluster(3, 4).set("proxy", "weight", json!(2)).desired_with(&lock);
+    let mut record = cluster(3, 4).record;
+    record.state = fixture.desired.state.clone();
+    fixture.desired = cluster(3, 4).set("proxy", "weight", json!(2)).desired_with(&record);
     let steps = fixture.plan().steps;
     assert_eq!(steps.len(), 7, "{steps:#?}");
     for step in steps {
@@ -93,7 +93,7 @@ fn agents_learn_of_new_masters_before_all_old_ones_are_replaced() {
         apply(&mut harness, cluster(3, 3)).await;
         harness.world.record();
         let masters = ["masters-1", "masters-2", "masters-3"].map(name);
-        harness.project.change(|lock| lock.state.mark_for_replacement(masters.clone()));
+        harness.project.change(|record| record.state.mark_for_replacement(masters.clone()));
         // The agents get their live config only with this change, for which they wait until the masters have it.
         apply(&mut harness, cluster(3, 3).set("runtime", "level", json!(2))).await;
         let (mut removed, mut informed) = (BTreeSet::new(), BTreeSet::new());

@@ -24,7 +24,7 @@ fn component(text: &str) -> ComponentName {
 fn config_change_of_masters_waits_until_failing_undeclared_members_are_removed() {
     let converged = PlanFixture::converged(&with_masters(5));
     let mut fewer = with_masters(3).set("store", "quota", json!(11));
-    fewer.lock.state.copy_membership(&converged.desired.state);
+    fewer.record.state.copy_membership(&converged.desired.state);
     let mut fixture = PlanFixture { desired: fewer.desired(), ..converged };
     for master in ["masters-4", "masters-5"] {
         fixture.set_phase(master, "store", Phase::Failing);
@@ -41,7 +41,7 @@ fn config_change_of_masters_waits_until_failing_undeclared_members_are_removed()
 fn masters_that_have_not_joined_do_not_block_a_change() {
     let converged = PlanFixture::converged(&with_masters(3));
     let mut grown = with_masters(5).set("runtime", "level", json!(2));
-    grown.lock.state.copy_membership(&converged.desired.state);
+    grown.record.state.copy_membership(&converged.desired.state);
     let mut fixture = PlanFixture { desired: grown.desired(), ..converged };
     for master in ["masters-2", "masters-3"] {
         fixture.set_phase(master, "panel", Phase::Failing);
@@ -54,8 +54,8 @@ fn masters_that_have_not_joined_do_not_block_a_change() {
 fn unreachable_leaving_member_is_removed_before_a_healthy_one() {
     let converged = PlanFixture::converged(&with_masters(3));
     let mut fewer = with_masters(1);
-    fewer.lock.state.copy_membership(&converged.desired.state);
-    fewer.lock.state.edit_members(|members| {
+    fewer.record.state.copy_membership(&converged.desired.state);
+    fewer.record.state.edit_members(|members| {
         let store = members.get_mut("store").expect("the store has a member list");
         let (executor, node) = (name("masters-1"), name("masters-3"));
         let address = store.members[&node].address;
@@ -83,8 +83,8 @@ fn unreachable_leaving_member_is_removed_before_a_healthy_one() {
 fn adding_a_store_member_waits_for_checks_on_the_existing_members_only() {
     let converged = PlanFixture::converged(&with_masters(3));
     let mut cluster = with_masters(3);
-    cluster.lock.state.copy_membership(&converged.desired.state);
-    cluster.lock.state.edit_members(|members| {
+    cluster.record.state.copy_membership(&converged.desired.state);
+    cluster.record.state.edit_members(|members| {
         let store = members.get_mut("store").expect("the store has a member list");
         store.members.remove(&name("masters-3"));
     });
@@ -165,7 +165,7 @@ fn member_operation_goes_to_one_member_and_moves_if_that_member_is_lost() {
 fn superseded_member_addition_is_undone_by_a_removal() {
     let (store, converged) = (component("store"), PlanFixture::converged(&with_masters(3)));
     let mut grown = with_masters(5);
-    grown.lock.state.copy_membership(&converged.desired.state);
+    grown.record.state.copy_membership(&converged.desired.state);
     let (executor, node, address) =
         (name("masters-1"), name("masters-4"), "10.0.0.99".parse().expect("a valid address"));
     let pending = PendingMemberChange { executor, kind: MemberChange::Add, node: node.clone(), address };
@@ -304,7 +304,7 @@ fn renaming_the_master_group_passes_the_disruption_check() {
     let cluster = |masters| Cluster::new(stack.clone()).group(masters, Role::Master, 3);
     let converged = PlanFixture::converged(&cluster("masters"));
     let mut other = cluster("heads");
-    other.lock.state.copy_membership(&converged.desired.state);
+    other.record.state.copy_membership(&converged.desired.state);
     let desired = other.desired();
     let preview = forecast(&desired, &converged.observed, converged.now).expect("manifests render");
     assert_eq!(preview.progress, Progress::Converged);

@@ -38,8 +38,8 @@ struct MemberTracker {
 impl MemberTracker {
     /// Starts from the members that the store was bootstrapped with.
     fn new(harness: &Harness) -> Self {
-        let lock = harness.project.lock();
-        let member_list = &lock.state.members()[&component("store")];
+        let record = harness.project.lock();
+        let member_list = &record.state.members()[&component("store")];
         assert!(member_list.members.values().all(|member| member.origin == MemberOrigin::Bootstrap));
         let voters = member_list.members.iter().map(|(node, member)| (node.clone(), member.address));
         Self { voters: voters.collect(), ..Self::default() }
@@ -191,8 +191,8 @@ fn dead_master_is_removed_before_its_replacement_is_added() {
             apply(&harness, &mut tracker, &mut cursor).await;
             let changes = ["remove", "add", "promote"].map(|change| format!("{change} {lost}"));
             assert_eq!(tracker.changes, changes);
-            let lock = harness.project.lock();
-            let member = &lock.state.members()[&component("store")].members[&name(lost)];
+            let record = harness.project.lock();
+            let member = &record.state.members()[&component("store")].members[&name(lost)];
             assert!(member.address != before && member.origin == MemberOrigin::Added);
             let (_, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(recorder.started(), Vec::<String>::new(), "{lost}");

@@ -22,7 +22,7 @@ use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::state::StateFixture as _;
 
 fn replace(harness: &Harness, nodes: impl IntoIterator<Item = NodeName>) {
-    harness.project.change(|lock| lock.state.mark_for_replacement(nodes));
+    harness.project.change(|record| record.state.mark_for_replacement(nodes));
 }
 
 /// A cluster with enough spare nodes to replace any of them.
@@ -323,13 +323,13 @@ fn moved(mut cluster: Cluster, group: &str) -> Cluster {
 fn group_moves_to_another_site_in_batches() {
     for (group, nodes) in [("agents", 4), ("masters", 3)] {
         let mut fixture = PlanFixture::converged(&cluster(4, 2));
-        let lock = |fixture: &PlanFixture, cluster: &Cluster| {
-            let mut lock = cluster.lock.clone();
-            lock.state.copy_membership(&fixture.desired.state);
-            lock
+        let record = |fixture: &PlanFixture, cluster: &Cluster| {
+            let mut record = cluster.record.clone();
+            record.state.copy_membership(&fixture.desired.state);
+            record
         };
         let cluster = moved(cluster(4, 2), group);
-        fixture.desired = cluster.desired_with(&lock(&fixture, &cluster));
+        fixture.desired = cluster.desired_with(&record(&fixture, &cluster));
         let first = format!("{group}-1");
         assert!(
             !fixture.steps().iter().any(|step| step.starts_with("ensure there/machine")),
@@ -396,7 +396,7 @@ fn change_roles(harness: &mut Harness, observed: &Observed, roles: [(&str, Role)
     let replacements =
         MachineDiff::new(&harness.project.lock(), machine_configs(&harness.cluster.blueprint, &none), &none);
     let desired = harness.desired();
-    harness.project.change(|lock| replacements.record(&mut lock.state, &desired, observed));
+    harness.project.change(|record| replacements.record(&mut record.state, &desired, observed));
 }
 
 const SWAPPED_ROLES: [(&str, Role); 2] = [("agents", Role::PublicAgent), ("edges", Role::Agent)];
@@ -424,10 +424,10 @@ fn role_change_replaces_machines_while_each_role_keeps_serving() {
                 u64::from(count) * 2,
                 "each machine was re-created once"
             );
-            let lock = harness.project.lock();
+            let record = harness.project.lock();
             assert!(
-                lock.state.replaced_nodes().is_empty() && lock.state.previous_roles().next().is_none(),
-                "{lock:#?}"
+                record.state.replaced_nodes().is_empty() && record.state.previous_roles().next().is_none(),
+                "{record:#?}"
             );
             let (agents, edges) = (["agents-1", "agents-2", "agents-3"], ["edges-1", "edges-2", "edges-3"]);
             let (agents, edges) = (&agents[..count as usize], &edges[..count as usize]);
@@ -484,9 +484,9 @@ fn interrupted_role_change_can_be_finished_or_reverted() {
 fn moved_machine_is_not_created_while_its_old_site_is_unobserved() {
     let mut fixture = PlanFixture::converged(&cluster(2, 1));
     fixture.desired = moved(cluster(2, 1), "agents").desired_with(&{
-        let mut lock = cluster(2, 1).lock;
-        lock.state.copy_membership(&fixture.desired.state);
-        lock
+        let mut record = cluster(2, 1).record;
+        record.state.copy_membership(&fixture.desired.state);
+        record
     });
     let network: ResourcePath = "here/network/nodes".parse().expect("a path");
     let mut new_network = fixture.observed.resources[&network].clone();
@@ -543,18 +543,18 @@ fn replacement_marks_follow_which_observed_machines_differ_from_the_blueprint() 
     // The operator changed the size, one machine was replaced, and the change was then reverted.
     fixture.observed.resources.get_mut(&machine("agents-2")).expect("the machine exists").spec =
         Some(Digest::of(b"other"));
-    let mut begun = cluster.lock.clone();
+    let mut begun = cluster.record.clone();
     begun.state.apply(StateChange::SetAppliedMachines(other));
     begun.state.mark_for_replacement([name("agents-1")]);
     let replacements = MachineDiff::new(&begun, specs.clone(), &capabilities);
-    let mut lock = begun.clone();
-    replacements.record(&mut lock.state, &fixture.desired, &fixture.observed);
+    let mut record = begun.clone();
+    replacements.record(&mut record.state, &fixture.desired, &fixture.observed);
     assert_eq!(
-        (lock.state.replaced_nodes(), lock.state.applied_machines()),
+        (record.state.replaced_nodes(), record.state.applied_machines()),
         ([&name("agents-2")].into(), &specs)
     );
     assert_eq!(
-        replacements.changes(&lock.state)[0].nodes,
+        replacements.changes(&record.state)[0].nodes,
         [name("agents-2")].into(),
         "machines that match the blueprint are not listed"
     );
@@ -575,26 +575,26 @@ fn replacement_marks_follow_which_observed_machines_differ_from_the_blueprint() 
         *named.lifecycles(),
         nodes.into_iter().zip([cancelled, pending(false), pending(true)]).collect()
     );
-    // The machine spec of a group is first recorded in the lock file only once its machines match the
+    // The machine spec of a group is first recorded in the state file only once its machines match the
     // blueprint.
-    let unknown = MachineDiff::new(&cluster.lock, specs.clone(), &capabilities);
-    let mut lock = cluster.lock.clone();
-    unknown.record(&mut lock.state, &fixture.desired, &fixture.observed);
+    let unknown = MachineDiff::new(&cluster.record, specs.clone(), &capabilities);
+    let mut record = cluster.record.clone();
+    unknown.record(&mut record.state, &fixture.desired, &fixture.observed);
     assert!(
-        !lock.state.applied_machines().contains_key(&group)
-            && lock.state.applied_machines().len() == specs.len() - 1
+        !record.state.applied_machines().contains_key(&group)
+            && record.state.applied_machines().len() == specs.len() - 1
     );
-    assert!(lock.state.replaced_nodes().is_empty());
+    assert!(record.state.replaced_nodes().is_empty());
     // Nothing is recorded while the site is unobserved.
-    let mut lock = begun.clone();
+    let mut record = begun.clone();
     fixture.observed.unobserved.push(UnobservedSite {
         site: SITE.parse().expect("a valid name"),
         kind: None,
         reason: "asleep".to_owned(),
     });
     fixture.observed.resources.clear();
-    replacements.record(&mut lock.state, &fixture.desired, &fixture.observed);
-    assert_eq!(lock, begun);
+    replacements.record(&mut record.state, &fixture.desired, &fixture.observed);
+    assert_eq!(record, begun);
 }
 
 #[test]
@@ -602,9 +602,9 @@ fn volumes_of_a_moving_machine_are_removed_after_the_machine() {
     let before = cluster(2, 1).cloud();
     let mut fixture = PlanFixture::converged(&before);
     let after = moved(before.clone(), "agents");
-    let mut lock = after.lock.clone();
-    lock.state.copy_membership(&fixture.desired.state);
-    fixture.desired = after.desired_with(&lock);
+    let mut record = after.record.clone();
+    record.state.copy_membership(&fixture.desired.state);
+    fixture.desired = after.desired_with(&record);
     let is_volume = |path: &ResourcePath| path.kind == ResourceKind::Volume && path.site.as_str() == SITE;
     assert!(fixture.observed.resources.keys().any(is_volume));
     let rounds = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render").rounds;

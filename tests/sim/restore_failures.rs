@@ -30,7 +30,7 @@ fn begin_restore(harness: &Harness, id: &str, lost: BTreeSet<NodeName>) {
     let restore = PendingRestore { id: id.to_owned(), backup: "store-1".to_owned(), snapshot: blob(id) };
     harness
         .project
-        .change(|lock| lock.state.apply(StateChange::BeginRestore { component: store(), restore, lost }));
+        .change(|record| record.state.apply(StateChange::BeginRestore { component: store(), restore, lost }));
 }
 
 /// Asserts that a run converges, and that `masters-1` has then restored `id`.
@@ -93,7 +93,7 @@ fn membership_change_interrupted_by_a_restore_finishes_afterwards() {
             harness.set_settings(Settings::default());
             harness.cluster.blueprint.groups.get_mut("masters").expect("a group").count = masters;
             if masters == 3 {
-                harness.project.change(|lock| lock.state.request_replacement(&name("masters-3")));
+                harness.project.change(|record| record.state.request_replacement(&name("masters-3")));
             }
             apply_until_members_change(&harness).await;
 

@@ -12,7 +12,7 @@ use castrum_planner::backup::{
     lost_members,
 };
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{Lock, PendingRestore, StateChange};
+use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
 use castrum_planner::plan::{Action, FailureArea, Progress};
 use castrum_planner::safety::check_disruption;
 use castrum_provider::{PowerControl as _, PowerState, Provider as _};
@@ -35,8 +35,8 @@ fn restore(id: &str) -> PendingRestore {
     PendingRestore { id: id.to_owned(), backup: "store-1".to_owned(), snapshot: blob("snapshot") }
 }
 
-fn begin_store_restore(lock: &mut Lock) {
-    lock.state.begin_restore(&store(), restore("one"));
+fn begin_store_restore(record: &mut ClusterRecord) {
+    record.state.begin_restore(&store(), restore("one"));
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn every_master_restores_once_and_nothing_else_restarts() {
         let harness = converged_cluster().await;
         for id in ["one", "two"] {
             let before = harness.world.events().len();
-            harness.project.change(|lock| lock.state.begin_restore(&store(), restore(id)));
+            harness.project.change(|record| record.state.begin_restore(&store(), restore(id)));
             let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert!(
@@ -247,7 +247,7 @@ fn pending_restore_is_abandoned_once_a_majority_of_masters_has_no_machine() {
 #[test]
 fn a_backup_of_another_cluster_or_a_newer_engine_is_refused() {
     let cluster = small(1);
-    let (desired, mut lock) = (cluster.desired(), cluster.lock.clone());
+    let (desired, mut record) = (cluster.desired(), cluster.record.clone());
     let engine = LockedPackage {
         name: "store".to_owned(),
         version: "3.4.23-4".to_owned(),
@@ -256,20 +256,21 @@ fn a_backup_of_another_cluster_or_a_newer_engine_is_refused() {
         size: 1,
         path: None,
     };
-    lock.pins.components.get_mut("store").expect("pinned").packages.push(engine);
+    record.pins.components.get_mut("store").expect("pinned").packages.push(engine);
     let (own, other): (_, ClusterId) =
-        (lock.pins.cluster_id.clone(), "ba9876543210".parse().expect("a valid id"));
-    let refused =
-        |backup: &Backup, lock: &Lock, from| check_restorable(backup, &desired, &lock.pins, from).err();
-    assert_eq!(refused(&backup(&own, "3.4.23-1"), &lock, None), None);
+        (record.pins.cluster_id.clone(), "ba9876543210".parse().expect("a valid id"));
+    let refused = |backup: &Backup, record: &ClusterRecord, from| {
+        check_restorable(backup, &desired, &record.pins, from).err()
+    };
+    assert_eq!(refused(&backup(&own, "3.4.23-1"), &record, None), None);
     let foreign = backup(&other, "3.4.23-1");
-    assert!(matches!(refused(&foreign, &lock, None), Some(RestoreRefusal::OtherCluster { .. })));
-    assert!(matches!(refused(&foreign, &lock, Some(&own)), Some(RestoreRefusal::OtherCluster { .. })));
-    assert_eq!(refused(&foreign, &lock, Some(&other)), None);
-    let newer = refused(&backup(&own, "3.5.16-1"), &lock, None);
+    assert!(matches!(refused(&foreign, &record, None), Some(RestoreRefusal::OtherCluster { .. })));
+    assert!(matches!(refused(&foreign, &record, Some(&own)), Some(RestoreRefusal::OtherCluster { .. })));
+    assert_eq!(refused(&foreign, &record, Some(&other)), None);
+    let newer = refused(&backup(&own, "3.5.16-1"), &record, None);
     assert!(matches!(newer, Some(RestoreRefusal::Newer { .. })), "{newer:?}");
     let unknown = Backup { component: "runtime".parse().expect("a valid name"), ..backup(&own, "1") };
-    assert!(matches!(refused(&unknown, &lock, None), Some(RestoreRefusal::Unsupported { .. })));
+    assert!(matches!(refused(&unknown, &record, None), Some(RestoreRefusal::Unsupported { .. })));
 }
 
 #[test]
@@ -286,9 +287,9 @@ fn after_losing_all_masters_only_a_restore_recreates_them() {
         assert_eq!(all_masters_lost(&harness.desired(), &outcome.observed), Ok(true));
 
         let before = harness.world.events().len();
-        harness.project.change(|lock| {
-            begin_store_restore(lock);
-            lock.state.apply(StateChange::ClearMembers);
+        harness.project.change(|record| {
+            begin_store_restore(record);
+            record.state.apply(StateChange::ClearMembers);
         });
         let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);

@@ -165,7 +165,7 @@ fn node_being_replaced_does_not_count_as_serving() {
     on_sim(async {
         let mut harness = Harness::new(with_page("first"), Settings::default());
         let (outcome, _) = harness.apply().await.expect("manifests render");
-        harness.project.change(|lock| lock.state.request_replacement(&name("edges-1")));
+        harness.project.change(|record| record.state.request_replacement(&name("edges-1")));
         harness.cluster = with_page("next");
         assert_no_disruption(&harness, &outcome.observed);
         assert_converges(&harness).await;
@@ -218,7 +218,7 @@ fn with_store_version(version: &str) -> Cluster {
     let packages = vec![LockedPackage { name, version, architecture, sha256, size: 1, path: None }];
     let store = LockedComponent { packages, bundle: store, ..LockedComponent::default() };
     let panel = LockedComponent { bundle: panel, ..LockedComponent::default() };
-    cluster.lock.pins.components.extend([(component("store"), store), (component("panel"), panel)]);
+    cluster.record.pins.components.extend([(component("store"), store), (component("panel"), panel)]);
     cluster
 }
 
@@ -231,13 +231,13 @@ fn last_master_of_an_irreversible_upgrade_does_not_roll_back() {
                 &before.stack,
                 &before.blueprint.stack,
                 &before.blueprint.groups,
-                &before.lock.pins,
+                &before.record.pins,
             );
             let mut harness = Harness::new(before, Settings::default());
             harness.apply().await.expect("manifests render").0.progress.expect("the run was not cancelled");
-            harness.project.change(|lock| {
-                lock.pins.components.clone_from(&after.lock.pins.components);
-                lock.state.apply(StateChange::BeginRollout {
+            harness.project.change(|record| {
+                record.pins.components.clone_from(&after.record.pins.components);
+                record.state.apply(StateChange::BeginRollout {
                     components: applied,
                     undeployed: std::collections::BTreeSet::new(),
                 });
@@ -281,13 +281,13 @@ fn during_irreversible_upgrade(mut cluster: Cluster, current: &Desired) -> Desir
         &before.stack,
         &before.blueprint.stack,
         &before.blueprint.groups,
-        &before.lock.pins,
+        &before.record.pins,
     );
-    cluster.lock.state.apply(StateChange::BeginRollout {
+    cluster.record.state.apply(StateChange::BeginRollout {
         components: applied,
         undeployed: std::collections::BTreeSet::new(),
     });
-    cluster.lock.state.copy_membership(&current.state);
+    cluster.record.state.copy_membership(&current.state);
     cluster.desired()
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use castrum_config::stack::Stack;
 use castrum_model::names::ComponentName;
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{Lock, StateChange, component_configs};
+use castrum_planner::lock::{ClusterRecord, StateChange, component_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Progress, WaitReason};
 use castrum_provider_sim::{ComponentBehavior, Settings, SimEventKind};
@@ -41,13 +41,13 @@ fn cluster(agents: u32) -> Cluster {
 }
 
 /// Records the pinned bundles as applied, and pins new ones for `upgraded`.
-fn pin_new_bundles(lock: &mut Lock, upgraded: &[&str]) {
+fn pin_new_bundles(record: &mut ClusterRecord, upgraded: &[&str]) {
     let cluster = cluster(2);
     let components =
-        component_configs(&cluster.stack, &cluster.blueprint.stack, &cluster.blueprint.groups, &lock.pins);
-    lock.state.apply(StateChange::BeginRollout { components, undeployed: BTreeSet::new() });
+        component_configs(&cluster.stack, &cluster.blueprint.stack, &cluster.blueprint.groups, &record.pins);
+    record.state.apply(StateChange::BeginRollout { components, undeployed: BTreeSet::new() });
     for &name in upgraded {
-        lock.pins.components.get_mut(name).expect("a pin").bundle = Some(blob(&format!("new {name}")));
+        record.pins.components.get_mut(name).expect("a pin").bundle = Some(blob(&format!("new {name}")));
     }
 }
 
@@ -55,7 +55,7 @@ fn pin_new_bundles(lock: &mut Lock, upgraded: &[&str]) {
 async fn before_upgrade(settings: Settings) -> (Harness, Observed) {
     let harness = Harness::new(cluster(2), settings);
     let (outcome, _) = harness.apply().await.expect("manifests render");
-    harness.project.change(|lock| pin_new_bundles(lock, &["store", "gauge"]));
+    harness.project.change(|record| pin_new_bundles(record, &["store", "gauge"]));
     harness.world.record();
     (harness, outcome.observed)
 }
@@ -159,8 +159,8 @@ fn is_held(fixture: &PlanFixture) -> bool {
 fn upgrading(upgraded: &[&str]) -> PlanFixture {
     let mut fixture = PlanFixture::converged(&cluster(2));
     let mut target = cluster(2);
-    target.lock.state = fixture.desired.state.clone();
-    pin_new_bundles(&mut target.lock, upgraded);
+    target.record.state = fixture.desired.state.clone();
+    pin_new_bundles(&mut target.record, upgraded);
     fixture.desired = target.desired();
     fixture
 }
@@ -172,7 +172,7 @@ fn component_is_held_only_if_both_bundles_change_and_no_master_has_its_new_one()
     let mut fixture = upgrading(&["store", "gauge"]);
     assert!(is_held(&fixture));
     let mut upgraded = cluster(2);
-    pin_new_bundles(&mut upgraded.lock, &["store", "gauge"]);
+    pin_new_bundles(&mut upgraded.record, &["store", "gauge"]);
     let master = name("masters-3");
     let observed = PlanFixture::converged(&upgraded).observed.nodes[&master].clone();
     fixture.observed.nodes.insert(master, observed);

@@ -8,7 +8,7 @@ use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, ResourceKind, Role, SiteName};
 use castrum_model::resource::{Capabilities, Disk, Size};
 use castrum_planner::desired::{Desired, resolve};
-use castrum_planner::lock::{Lock, LockedComponent};
+use castrum_planner::lock::{ClusterRecord, LockedComponent};
 use serde_json::{Value, json};
 
 /// The declaration of a test cluster: all inputs that resolve to its desired state.
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 pub struct Cluster {
     pub blueprint: Blueprint,
     pub stack: Stack,
-    pub lock: Lock,
+    pub record: ClusterRecord,
 }
 
 /// The default site of every group.
@@ -34,11 +34,12 @@ impl Cluster {
     /// Creates a cluster without groups.
     pub fn new(stack: Stack) -> Self {
         let name = "demo".parse::<castrum_model::names::ClusterName>().expect("a valid name");
-        let mut lock = Lock::new("0123456789ab".parse().expect("a valid id"), name.clone());
-        lock.pins.agent = Some(blob("agent"));
+        let mut record = ClusterRecord::new("0123456789ab".parse().expect("a valid id"), name.clone());
+        record.pins.agent = Some(blob("agent"));
         for (component, declared) in &stack.components {
             let bundle = declared.source.as_ref().map(|_| blob(component.as_str()));
-            lock.pins
+            record
+                .pins
                 .components
                 .insert(component.clone(), LockedComponent { bundle, ..LockedComponent::default() });
         }
@@ -65,7 +66,7 @@ impl Cluster {
             access: Access::default(),
             state: None,
         };
-        Self { blueprint, stack, lock }
+        Self { blueprint, stack, record }
     }
 
     /// Adds a group.
@@ -130,12 +131,12 @@ impl Cluster {
     /// Resolves the desired state. The site supports networks and machines, or all resource kinds after
     /// `cloud`.
     pub fn desired(&self) -> Desired {
-        self.desired_with(&self.lock)
+        self.desired_with(&self.record)
     }
 
     /// Resolves the desired state with another lock file.
-    pub fn desired_with(&self, lock: &Lock) -> Desired {
-        resolve(&self.blueprint, &self.stack, lock, &self.capabilities(|_| {}))
+    pub fn desired_with(&self, record: &ClusterRecord) -> Desired {
+        resolve(&self.blueprint, &self.stack, record, &self.capabilities(|_| {}))
             .expect("the cluster can be resolved")
     }
 

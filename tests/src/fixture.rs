@@ -23,7 +23,7 @@ pub struct PlanFixture {
 }
 
 impl PlanFixture {
-    /// A converged, healthy cluster whose members are recorded in the lock file.
+    /// A converged, healthy cluster whose members are recorded in the state file.
     pub fn converged(cluster: &Cluster) -> Self {
         let mut fixture = None;
         on_sim(async {

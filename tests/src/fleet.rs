@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::Value;
 
@@ -129,7 +129,7 @@ fn watch_distribution(dir: &Path, master: &Node, agents: &[Node], ended: impl Fn
     };
     let mut bundle = None;
     wait("the artifact was pinned", &mut || {
-        let components = read_lock(dir).map(|lock| lock.pins.components).unwrap_or_default();
+        let components = read_record(dir).map(|record| record.pins.components).unwrap_or_default();
         let payload = components.into_iter().find(|(name, _)| name.as_str() == "payload");
         bundle = payload.and_then(|(_, pin)| pin.bundle);
         bundle.is_some()
@@ -156,8 +156,8 @@ fn copy_once(dir: &Path, node: &Node, bytes: Vec<u8>) -> Outcome<f64> {
     Ok(seconds)
 }
 
-fn read_lock(dir: &Path) -> Outcome<Lock> {
-    Ok(Lock::from_text(&fs::read_to_string(dir.join(".castrum/state.json"))?)?)
+fn read_record(dir: &Path) -> Outcome<ClusterRecord> {
+    Ok(ClusterRecord::from_text(&fs::read_to_string(dir.join(".castrum/state.json"))?)?)
 }
 
 /// A running machine of the `local` provider.
@@ -171,7 +171,7 @@ struct Node {
 
 impl Node {
     fn find(dir: &Path, name: &str) -> Outcome<Self> {
-        let cluster = Path::new("/var/lib/castrum/local").join(read_lock(dir)?.pins.cluster_id.as_str());
+        let cluster = Path::new("/var/lib/castrum/local").join(read_record(dir)?.pins.cluster_id.as_str());
         let field = |file: &str, pointer: &str| -> Outcome<Value> {
             let path = cluster.join("here/machine").join(name).join(file);
             let document: Value = serde_json::from_slice(&fs::read(&path)?)?;

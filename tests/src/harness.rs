@@ -18,7 +18,7 @@ use castrum_model::names::{ComponentName, Digest, NodeName, Role, Timestamp};
 use castrum_model::trust::JoinToken;
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::lock::{ClusterState, Lock, StateChange};
+use castrum_planner::lock::{ClusterRecord, ClusterState, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Step};
 use castrum_provider::{Clock, Failure, FailureClass, Provider, UserData};
@@ -74,7 +74,7 @@ impl Listener for EventRecorder {
 impl Harness {
     /// Creates a harness on an empty simulated world with one site.
     pub fn new(cluster: Cluster, settings: Settings) -> Self {
-        let world = World::new(cluster.lock.pins.cluster_id.clone());
+        let world = World::new(cluster.record.pins.cluster_id.clone());
         Self::with_world(world, cluster, settings)
     }
 
@@ -83,7 +83,7 @@ impl Harness {
         let settings = Settings { cloud: cluster.is_cloud(), ..settings };
         let sim =
             Arc::new(Sim::with(&world, site(), settings).expect("the simulator has no state file to load"));
-        let project = Arc::new(MemoryProject::new(cluster.lock.clone()));
+        let project = Arc::new(MemoryProject::new(cluster.record.clone()));
         project.clock.get_or_init(|| world.clock());
         Self { cluster, world, project, sim }
     }
@@ -172,7 +172,7 @@ impl Harness {
 
 /// An in-memory replacement for the project directory: the lock file and the keyring.
 pub struct MemoryProject {
-    lock: Mutex<Lock>,
+    record: Mutex<ClusterRecord>,
     keyring: Keyring,
     member_lists: Mutex<Vec<(Timestamp, ComponentName, MemberList)>>,
     clock: OnceLock<Arc<dyn Clock>>,
@@ -181,9 +181,9 @@ pub struct MemoryProject {
 
 impl MemoryProject {
     /// A project with this lock file.
-    pub fn new(lock: Lock) -> Self {
+    pub fn new(record: ClusterRecord) -> Self {
         let (keyring, clock, disk_full) = (Keyring::default(), OnceLock::new(), AtomicBool::new(false));
-        Self { lock: Mutex::new(lock), keyring, member_lists: Mutex::default(), clock, disk_full }
+        Self { record: Mutex::new(record), keyring, member_lists: Mutex::default(), clock, disk_full }
     }
 
     /// Simulates a full CLI disk: while set, writes of keys and member lists fail.
@@ -198,13 +198,13 @@ impl MemoryProject {
     }
 
     /// Edits the lock file.
-    pub fn change(&self, change: impl FnOnce(&mut Lock)) {
-        change(&mut self.lock.lock().unwrap_or_else(PoisonError::into_inner));
+    pub fn change(&self, change: impl FnOnce(&mut ClusterRecord)) {
+        change(&mut self.record.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
     /// Applies a change to the state in the lock file.
     pub fn apply(&self, change: StateChange) {
-        self.change(|lock| lock.state.apply(change));
+        self.change(|record| record.state.apply(change));
     }
 
     /// Edits the public keys in the keyring.
@@ -237,8 +237,8 @@ impl MemoryProject {
     }
 
     /// The current lock file.
-    pub fn lock(&self) -> Lock {
-        self.lock.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn lock(&self) -> ClusterRecord {
+        self.record.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use castrum_artifacts::Cache;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_software::chart::Chart;
 use castrum_software::helm;
 
@@ -122,8 +122,8 @@ fn create(castrum: &Path, dir: &Path) -> Outcome<CreationCost> {
     let elapsed = run(castrum, dir, &["apply", "--yes"])?;
     let cli = children_cpu()? - before;
 
-    let lock = Lock::from_text(&fs::read_to_string(dir.join(".castrum/state.json"))?)?;
-    let cluster = cgroup_root()?.join("castrum").join(lock.pins.cluster_id.as_str());
+    let record = ClusterRecord::from_text(&fs::read_to_string(dir.join(".castrum/state.json"))?)?;
+    let cluster = cgroup_root()?.join("castrum").join(record.pins.cluster_id.as_str());
     let agents = find_cgroups(&cluster, "castrum-agent.service");
     if agents.len() != NODES {
         return Err(format!("found {} node agents in `{}`", agents.len(), cluster.display()).into());

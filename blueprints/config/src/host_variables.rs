@@ -29,7 +29,7 @@ pub(crate) fn variables(groups: &BTreeMap<GroupName, Group>) -> BTreeMap<String,
     groups.iter().map(|(name, group)| (name.to_string(), group.host.variables(overlay_mtu))).collect()
 }
 
-/// The group, name and value of each field of `node.host`, for plans and the lock file. Digests replace file contents.
+/// The group, name and value of each field of `node.host`, for plans and the state file. Digests replace file contents.
 pub fn recorded_variables(groups: &BTreeMap<GroupName, Group>) -> Vec<(String, String, Value)> {
     let mut recorded = Vec::new();
     for (group, fields) in variables(groups) {

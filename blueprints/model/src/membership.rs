@@ -6,7 +6,7 @@
 //!   one member:  (none) ──add──▶ learner ──promote──▶ voter ──remove──▶ (none)
 //! ```
 //!
-//! A change is written to the lock file before it is requested. After an interrupted run, the next run
+//! A change is written to the state file before it is requested. After an interrupted run, the next run
 //! therefore resumes the same change and never starts a second one concurrently.
 
 use std::collections::{BTreeMap, BTreeSet};

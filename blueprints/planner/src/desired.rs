@@ -25,7 +25,7 @@ use castrum_model::resource::{Capabilities, Disk, FirewallRule, ListedHost, Mach
 use castrum_model::settings::Settings;
 
 use crate::lock::{
-    ClusterState, ImageKey, Lock, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles,
+    ClusterRecord, ClusterState, ImageKey, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles,
     node_ordinals, site_machines, undeclared_hosts,
 };
 use crate::observed::Observed;
@@ -48,7 +48,7 @@ pub struct Desired {
     pub preflight: BTreeMap<Role, Arc<Preflight>>,
     /// The address ranges of container networks. No node may have an address in one.
     pub container_ranges: Arc<[ContainerRange]>,
-    /// The state from the lock file. A run and a forecast advance it with [`Desired::apply`].
+    /// The state from the state file. A run and a forecast advance it with [`Desired::apply`].
     pub state: ClusterState,
     /// If set, the plan only cordons, drains or uncordons this node.
     pub only: Option<NodeName>,
@@ -275,13 +275,13 @@ pub enum ResolveError {
 pub fn resolve(
     blueprint: &Blueprint,
     stack: &Stack,
-    lock: &Lock,
+    record: &ClusterRecord,
     capabilities: &BTreeMap<SiteName, Capabilities>,
 ) -> Result<Desired, ResolveError> {
-    let pins = &lock.pins;
+    let pins = &record.pins;
     let agent =
         pins.agent.clone().ok_or_else(|| ResolveError::NotPinned { item: "the node agent".to_owned() })?;
-    let renderer = Arc::new(renderer(blueprint, stack, lock)?);
+    let renderer = Arc::new(renderer(blueprint, stack, record)?);
     let (mut resources, mut nodes) = (BTreeMap::new(), BTreeMap::new());
     for site in blueprint.sites.keys() {
         let provider =
@@ -329,7 +329,7 @@ pub fn resolve(
         role_components: Role::ALL.map(components).into(),
         preflight: Role::ALL.map(preflight).into(),
         container_ranges: container_ranges(blueprint, stack).into(),
-        state: lock.state.clone(),
+        state: record.state.clone(),
         only: None,
         undeclared_hosts: undeclared.collect(),
         warnings: Arc::new(machine_warnings(capabilities)),
@@ -421,19 +421,23 @@ fn pinned_image<'a>(pins: &'a Pins, key: &ImageKey) -> Result<&'a str, ResolveEr
 }
 
 /// Creates the renderer for `stack` with the blueprint's settings and the lock file's pins.
-pub fn renderer(blueprint: &Blueprint, stack: &Stack, lock: &Lock) -> Result<Renderer, RenderError> {
+pub fn renderer(
+    blueprint: &Blueprint,
+    stack: &Stack,
+    record: &ClusterRecord,
+) -> Result<Renderer, RenderError> {
     let components = stack.components.iter().map(|(name, component)| {
         let inputs = ComponentInputs {
-            bundle: lock.pins.components.get(name).and_then(|pinned| pinned.bundle.clone()),
-            retired_bundles: irreversibly_upgraded_bundles(name, component, lock),
+            bundle: record.pins.components.get(name).and_then(|pinned| pinned.bundle.clone()),
+            retired_bundles: irreversibly_upgraded_bundles(name, component, record),
         };
         (name.clone(), inputs)
     });
     let inputs = RenderInputs {
-        cluster: lock.pins.cluster_id.clone(),
-        name: lock.pins.cluster_name.clone(),
+        cluster: record.pins.cluster_id.clone(),
+        name: record.pins.cluster_name.clone(),
         components: components.collect(),
-        secrets: lock.pins.secrets.clone(),
+        secrets: record.pins.secrets.clone(),
     };
     Renderer::new(blueprint, stack, &inputs)
 }

@@ -38,7 +38,7 @@ pub const FORMAT_VERSION: u32 = 3;
 /// The pins and the state of one cluster, in the format of the state file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Lock {
+pub struct ClusterRecord {
     format_version: u32,
     /// Counts the changes of the state file. 0 if there is no state file.
     pub serial: u64,
@@ -49,7 +49,7 @@ pub struct Lock {
     pub state: ClusterState,
 }
 
-impl Lock {
+impl ClusterRecord {
     pub fn new(cluster_id: ClusterId, cluster_name: ClusterName) -> Self {
         let pins = Pins::new(cluster_id, cluster_name);
         Self { format_version: FORMAT_VERSION, serial: 0, pins, state: ClusterState::default() }

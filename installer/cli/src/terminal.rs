@@ -138,8 +138,8 @@ impl Frontend for Terminal<'_> {
                 note(&plan_text(&plan.forecast, Changes::of(plan), &plan.observed, &opts));
                 note(&blocked_removals_text(&plan.blocked_removals));
             }
-            Report::Inventory { observed, lock } if self.is_table() || !self.yes || self.dry_run => {
-                note(&inventory_text(observed, lock));
+            Report::Inventory { observed, record } if self.is_table() || !self.yes || self.dry_run => {
+                note(&inventory_text(observed, record));
             }
             Report::Recovery { findings, has_keyring, is_final, now } => match global.output {
                 Format::Table => print(&findings_text(findings, &opts(global, now))),

@@ -16,7 +16,7 @@ use castrum_artifacts::{Cache, digest_of};
 use castrum_config::blueprint::Site;
 use castrum_image::{Recipe, Target};
 use castrum_model::names::{Digest, SiteName};
-use castrum_planner::lock::{Lock, LockedComponent, Pins, upgrade_pins};
+use castrum_planner::lock::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
 use castrum_provider_local::LocalOptions;
 use castrum_software::helm;
 use castrum_software::sources::{Location, satisfies};
@@ -154,14 +154,18 @@ impl OfflineBundle {
     }
 
     /// The cluster's lock file, or a new one, with the bundle's pins.
-    pub(crate) fn next_lock(&self, context: &Context, notifier: &dyn Notifier) -> Result<Lock, Error> {
-        let mut lock = context.lock_or_new()?;
-        let changed = merge_pins(&mut lock.pins, &self.index);
+    pub(crate) fn next_record(
+        &self,
+        context: &Context,
+        notifier: &dyn Notifier,
+    ) -> Result<ClusterRecord, Error> {
+        let mut record = context.record_or_new()?;
+        let changed = merge_pins(&mut record.pins, &self.index);
         if !changed.is_empty() {
             let names = changed.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
             notifier.note(&format!("note: the bundle has other versions than the lock file for {names}; applying it is an upgrade\n"));
         }
-        Ok(lock)
+        Ok(record)
     }
 
     /// Adds the node image to the cache of the `local` provider.
@@ -209,7 +213,7 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
         ))
         .hint("create and apply a bundle with the same `castrum` binary"));
     }
-    let mut pins = context.lock_or_new()?.pins;
+    let mut pins = context.record_or_new()?.pins;
     pins.stack = Some(index.stack.clone());
     let version = context.stack_version(&pins)?;
     if index.stack.name != context.stack.name || index.stack.version != version {
@@ -395,7 +399,7 @@ mod tests {
 
     #[test]
     fn bundle_with_other_pins_is_an_upgrade_that_can_be_rolled_back() {
-        let mut pins = Lock::new("0123456789ab".parse().unwrap(), "demo".parse().unwrap()).pins;
+        let mut pins = ClusterRecord::new("0123456789ab".parse().unwrap(), "demo".parse().unwrap()).pins;
         let (first, second) = (index("1", "1"), index("2", "2"));
         assert!(merge_pins(&mut pins, &first).is_empty());
         assert_eq!(merge_pins(&mut pins, &second), ["etcd", "shop"]);

@@ -323,7 +323,7 @@ mod tests {
     use castrum_config::blueprint::StackConfig;
     use castrum_config::stack::Stack;
     use castrum_config::stacks;
-    use castrum_planner::lock::Lock;
+    use castrum_planner::lock::ClusterRecord;
 
     use super::*;
     use castrum_software::chart::Chart;
@@ -384,7 +384,7 @@ mod tests {
         };
         let etcd: ComponentName = "etcd".parse().expect("a name");
         let mut pins =
-            Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name")).pins;
+            ClusterRecord::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name")).pins;
         let released = |sources: &BTreeMap<ComponentName, ArtifactSpec>, pins: &Pins| {
             unpinned(sources, pins).remove(&etcd).map(|spec| spec.release)
         };

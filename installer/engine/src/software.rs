@@ -146,13 +146,13 @@ impl Software {
             return Ok(SoftwarePlan::default());
         }
         let has_machines = !preview.observed.resources.is_empty() || !preview.observed.unobserved.is_empty();
-        let lock = context.lock()?.filter(|_| has_machines);
-        let keyring = match &lock {
-            Some(lock) if context.has_keyring()? => Some(context.keyring(&lock.pins.cluster_id)?.open()?),
+        let record = context.record()?.filter(|_| has_machines);
+        let keyring = match &record {
+            Some(record) if context.has_keyring()? => Some(context.keyring(&record.pins.cluster_id)?.open()?),
             _ => None,
         };
         let deployments = self.deployments(context, keyring.as_ref())?;
-        if lock.is_none() {
+        if record.is_none() {
             return Ok(SoftwarePlan { delete_volumes, ..plan_for_new_cluster(context, &deployments).await? });
         }
         let plan = plan_against_cluster(context, &deployments, delete_volumes).await;
@@ -174,7 +174,7 @@ async fn plan_for_new_cluster(
     }
     let Some(cache) = context.environment().artifact_cache()? else { return Ok(plan) };
     let program = helm::program(&cache, context.blueprint.stack.channel.as_deref()).await?;
-    let version = context.stack_version(&context.lock_or_new()?.pins)?;
+    let version = context.stack_version(&context.record_or_new()?.pins)?;
 
     let reviews = stream::iter(&plan.changes)
         .map(|change| review_without_cluster(&program, version, change, &deployments[&change.name]));

@@ -261,7 +261,7 @@ fn castrum(dir: &Path, config: &Path) -> Command {
 
 fn cluster_id(dir: &Path) -> Option<ClusterId> {
     let project = castrum_state::store::Project::for_blueprint(&dir.join("cluster.yaml"));
-    Some(project.read_lock().expect("the lock file is valid")?.pins.cluster_id)
+    Some(project.read_record().expect("the lock file is valid")?.pins.cluster_id)
 }
 
 fn leftovers(id: &ClusterId) -> Vec<String> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use castrum_engine::cancel::{Cancel, Canceller};
 use castrum_engine::reconcile::{Engine, Outcome, ProjectPort, Sites};
 use castrum_planner::desired::{Desired, resolve};
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::Progress;
 use castrum_planner::planner::plan;
 use castrum_provider::{ProcessProvider, Provider};
@@ -38,7 +38,7 @@ pub struct CloudCluster {
 
 /// The state outside the account that survives a kill of the CLI and the provider: the lock file and the nodes.
 pub struct ClusterCopy {
-    lock: Lock,
+    record: ClusterRecord,
     world: Arc<World>,
     pairs: MachinePairs,
 }
@@ -46,7 +46,7 @@ pub struct ClusterCopy {
 impl ClusterCopy {
     /// Identifies the copy, ignoring timestamps.
     pub fn fingerprint(&self) -> String {
-        format!("{:?} {:?} {:?}", self.lock, self.world.summary(), self.pairs.incarnations)
+        format!("{:?} {:?} {:?}", self.record, self.world.summary(), self.pairs.incarnations)
     }
 }
 
@@ -56,16 +56,16 @@ impl CloudCluster {
         let declared = cluster.blueprint.sites.get_mut(&site()).expect("the only site");
         provider.name().clone_into(&mut declared.provider);
         let cloud =
-            start_provider(provider, &program, &cluster.lock.pins.cluster_id, &declared.settings).await;
+            start_provider(provider, &program, &cluster.record.pins.cluster_id, &declared.settings).await;
         let cloud = Arc::new(cloud.expect("the provider starts"));
-        let world = World::new(cluster.lock.pins.cluster_id.clone());
+        let world = World::new(cluster.record.pins.cluster_id.clone());
         let hybrid = Arc::new(HybridProvider::new(Arc::clone(&cloud), &world));
         let sites = Sites(BTreeMap::from([(site(), Arc::clone(&hybrid) as Arc<dyn Provider>)]));
         let wanted = castrum_planner::lock::ImageKey::all(&cluster.blueprint);
-        castrum_engine::pin::pin_images(&sites, &wanted, &mut cluster.lock.pins)
+        castrum_engine::pin::pin_images(&sites, &wanted, &mut cluster.record.pins)
             .await
             .expect("the account has images");
-        let project = Arc::new(MemoryProject::new(cluster.lock.clone()));
+        let project = Arc::new(MemoryProject::new(cluster.record.clone()));
         Self { cluster, world, project, cloud, hybrid, provider, program }
     }
 
@@ -73,7 +73,7 @@ impl CloudCluster {
     pub async fn restart(&mut self) {
         self.cloud.kill_process().await;
         let (id, settings) =
-            (&self.cluster.lock.pins.cluster_id, &self.cluster.blueprint.sites[&site()].settings);
+            (&self.cluster.record.pins.cluster_id, &self.cluster.blueprint.sites[&site()].settings);
         let cloud = start_provider(self.provider, &self.program, id, settings).await;
         self.cloud = Arc::new(cloud.expect("the provider starts"));
         self.hybrid = Arc::new(self.hybrid.with_cloud(Arc::clone(&self.cloud)));
@@ -81,13 +81,13 @@ impl CloudCluster {
 
     /// Copies the lock file and the nodes.
     pub fn copy(&self) -> ClusterCopy {
-        ClusterCopy { lock: self.project.lock(), world: self.world.copy(), pairs: self.hybrid.pairs() }
+        ClusterCopy { record: self.project.lock(), world: self.world.copy(), pairs: self.hybrid.pairs() }
     }
 
     /// Restores the lock file and the nodes, and starts a new provider process.
     pub async fn restore_copy(&mut self, copy: &ClusterCopy) {
         self.world = copy.world.copy();
-        self.project = Arc::new(MemoryProject::new(copy.lock.clone()));
+        self.project = Arc::new(MemoryProject::new(copy.record.clone()));
         self.hybrid =
             Arc::new(HybridProvider::from_pairs(Arc::clone(&self.cloud), &self.world, copy.pairs.clone()));
         self.restart().await;
@@ -98,8 +98,8 @@ impl CloudCluster {
         // Any other site has no resources.
         let mut capabilities = self.cluster.capabilities(|provider| provider.kinds.clear());
         capabilities.insert(site(), self.cloud.capabilities());
-        let lock = self.project.lock();
-        resolve(&self.cluster.blueprint, &self.cluster.stack, &lock, &capabilities)
+        let record = self.project.lock();
+        resolve(&self.cluster.blueprint, &self.cluster.stack, &record, &capabilities)
             .expect("the blueprint resolves")
     }
 

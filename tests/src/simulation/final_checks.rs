@@ -43,17 +43,17 @@ impl ScenarioRunner {
 
     /// Checks that no membership change, key rotation, replacement or restore is still in progress.
     fn check_nothing_in_progress(&mut self) {
-        let (lock, keys) = (self.harness.project.lock(), self.harness.project.keys());
-        self.checker.check_final_members(&self.harness.desired(), lock.state.members());
+        let (record, keys) = (self.harness.project.lock(), self.harness.project.keys());
+        self.checker.check_final_members(&self.harness.desired(), record.state.members());
         if keys.stage != RotationStage::Steady {
             self.checker
                 .violation("key rotations finish", format!("still in stage `{}`", keys.stage.as_str()));
         }
-        if !lock.state.replaced_nodes().is_empty() {
-            self.checker.violation("replacements finish", format!("{:?}", lock.state.replaced_nodes()));
+        if !record.state.replaced_nodes().is_empty() {
+            self.checker.violation("replacements finish", format!("{:?}", record.state.replaced_nodes()));
         }
-        if !lock.state.restores().is_empty() {
-            self.checker.violation("restores finish", format!("{:?}", lock.state.restores()));
+        if !record.state.restores().is_empty() {
+            self.checker.violation("restores finish", format!("{:?}", record.state.restores()));
         }
     }
 

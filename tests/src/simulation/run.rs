@@ -10,7 +10,7 @@ use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::lock::{Lock, PendingRestore, StateChange};
+use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
 use castrum_planner::plan::{Blocked, Condition, FailureArea, Progress, StepId, StepReason};
 use castrum_provider::Clock;
 use castrum_provider_sim::{ComponentBehavior, SimEvent};
@@ -164,9 +164,9 @@ impl ScenarioRunner {
             }
             ScenarioCommand::Upgrade(component) => {
                 let name: ComponentName = component.parse().expect("a valid name");
-                self.harness.project.change(|lock| {
+                self.harness.project.change(|record| {
                     let bundle =
-                        lock.pins.components.get_mut(&name).and_then(|locked| locked.bundle.as_mut());
+                        record.pins.components.get_mut(&name).and_then(|locked| locked.bundle.as_mut());
                     let bundle = bundle.expect("the component has a bundle");
                     let digest = Digest::of(bundle.digest.as_str().as_bytes());
                     *bundle = Blob { digest, size: bundle.size };
@@ -188,14 +188,14 @@ impl ScenarioRunner {
                 groups.insert(name.parse().expect("a valid name"), group);
             }
             ScenarioCommand::SetAvailability(node, availability) => {
-                self.harness.project.change(|lock| set_availability(lock, node, *availability, now));
+                self.harness.project.change(|record| set_availability(record, node, *availability, now));
             }
             ScenarioCommand::Recover => {
-                self.harness.project.change(|lock| begin_restore(lock, now));
+                self.harness.project.change(|record| begin_restore(record, now));
             }
             ScenarioCommand::Lose(node) => self.harness.world.lose(node),
             ScenarioCommand::Replace(node) => {
-                self.harness.project.change(|lock| lock.state.request_replacement(node));
+                self.harness.project.change(|record| record.state.request_replacement(node));
             }
             ScenarioCommand::Rotate => self.harness.project.change_keys(begin_rotation),
             ScenarioCommand::Install | ScenarioCommand::Reapply | ScenarioCommand::Destroy => {}
@@ -441,9 +441,14 @@ impl ScenarioRunner {
 }
 
 /// Records the desired availability of a node in the lock file.
-fn set_availability(lock: &mut Lock, node: &NodeName, availability: Availability, since: Timestamp) {
+fn set_availability(
+    record: &mut ClusterRecord,
+    node: &NodeName,
+    availability: Availability,
+    since: Timestamp,
+) {
     if availability.is_active() {
-        lock.state.apply(StateChange::Uncordon(node.clone()));
+        record.state.apply(StateChange::Uncordon(node.clone()));
     } else {
         let pinned = PinnedAvailability {
             desired: availability,
@@ -452,15 +457,15 @@ fn set_availability(lock: &mut Lock, node: &NodeName, availability: Availability
             timeout_seconds: None,
             force: false,
         };
-        lock.state.apply(StateChange::Cordon { node: node.clone(), cordon: pinned });
+        record.state.apply(StateChange::Cordon { node: node.clone(), cordon: pinned });
     }
 }
 
 /// Begins a restore of `store` from a fake backup that is named after the time.
-fn begin_restore(lock: &mut Lock, now: Timestamp) {
+fn begin_restore(record: &mut ClusterRecord, now: Timestamp) {
     let (id, backup) = (now.0.to_string(), format!("store-{}", now.0));
     let restore = PendingRestore { id, snapshot: blob(&backup), backup };
-    lock.state.begin_restore(&"store".parse().expect("a valid name"), restore);
+    record.state.begin_restore(&"store".parse().expect("a valid name"), restore);
 }
 
 /// The maximum age of an observation during `step`. Effectively unlimited if observations can fail.

@@ -11,7 +11,7 @@ use super::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Sessio
 use crate::stack::{BackupScripts, CommandKind, ScriptKind};
 
 impl Renderer {
-    /// Whether `name` declares scripts that change its members, so that the lock file tracks its members.
+    /// Whether `name` declares scripts that change its members, so that the state file tracks its members.
     pub fn has_member_list(&self, name: &ComponentName) -> bool {
         self.component(name).is_some_and(|component| component.members.is_some())
     }

@@ -14,7 +14,8 @@ use serde_json::Value;
 use super::Difference;
 use crate::desired::{Desired, image_name};
 use crate::lock::{
-    Attribute, ClusterState, Lock, MachineConfig, MachineConfigs, NodeLifecycle, StateChange, highest_ordinal,
+    Attribute, ClusterRecord, ClusterState, MachineConfig, MachineConfigs, NodeLifecycle, StateChange,
+    highest_ordinal,
 };
 use crate::observed::Observed;
 
@@ -44,14 +45,14 @@ pub struct MachineDiff {
 impl MachineDiff {
     /// Compares the applied machine configurations with the desired ones.
     pub fn new(
-        lock: &Lock,
+        record: &ClusterRecord,
         desired: MachineConfigs,
         capabilities: &BTreeMap<SiteName, Capabilities>,
     ) -> Self {
         let mut diff = Self { desired, ..Self::default() };
         for (group, to) in &diff.desired {
-            let Some(from) = lock.state.applied_machines().get(group) else { continue };
-            let last = highest_ordinal(&lock.pins.sites, group);
+            let Some(from) = record.state.applied_machines().get(group) else { continue };
+            let last = highest_ordinal(&record.pins.sites, group);
             let numbered =
                 |applied: &MachineConfig| MachineConfig { count: applied.count.max(last), ..applied.clone() };
             let (from, to) = (&numbered(from), &numbered(to));
@@ -201,7 +202,7 @@ pub fn shrunk_volume(
             let path =
                 ResourcePath { kind: ResourceKind::Volume, name: name.clone(), ..node.machine.clone() };
             let ResourceSpec::Volume(volume) = desired.resources.get(&path)? else { return None };
-            // The lock file also records a size that the volume failed to grow to, so compare with the observed digest.
+            // The state file also records a size that the volume failed to grow to, so compare with the observed digest.
             let recorded = ResourceSpec::Volume(VolumeSpec { size_gib: from_gib, ..volume.clone() });
             let shrinks =
                 volume.size_gib < from_gib && observed.resources.get(&path)?.spec == Some(recorded.digest());
@@ -390,20 +391,20 @@ mod tests {
         change: impl FnOnce(&mut MachineConfig),
     ) -> (Vec<String>, Vec<String>) {
         let name = "demo".parse().expect("a name");
-        let mut lock = Lock::new("0123456789ab".parse().expect("an id"), name);
+        let mut record = ClusterRecord::new("0123456789ab".parse().expect("an id"), name);
         let capabilities =
             Capabilities { immutable: immutable.iter().copied().collect(), ..Capabilities::default() };
         let capabilities = BTreeMap::from([("here".parse().expect("a name"), capabilities)]);
         let first: MachineConfigs = [(group("agents"), agents())].into();
         assert_eq!(
-            MachineDiff::new(&lock, first.clone(), &capabilities).changes,
+            MachineDiff::new(&record, first.clone(), &capabilities).changes,
             [],
             "no machines are recorded yet"
         );
-        lock.state.apply(StateChange::SetAppliedMachines(first));
+        record.state.apply(StateChange::SetAppliedMachines(first));
         let mut desired = agents();
         change(&mut desired);
-        let diff = MachineDiff::new(&lock, [(group("agents"), desired)].into(), &capabilities);
+        let diff = MachineDiff::new(&record, [(group("agents"), desired)].into(), &capabilities);
         let reported = diff.changes.iter().flat_map(|change| &change.differences);
         let reported = reported.map(|d| format!("{} {:?} {:?}", d.attribute, d.from, d.class)).collect();
         (reported, diff.differing.iter().map(ToString::to_string).collect())
@@ -454,10 +455,11 @@ mod tests {
             let capabilities = BTreeMap::from([("here".parse().expect("a name"), provider)]);
             (crate::lock::machine_configs(&blueprint, &capabilities), capabilities)
         };
-        let mut lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
-        lock.state.apply(StateChange::SetAppliedMachines(configs("small", 2).0));
+        let mut record =
+            ClusterRecord::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
+        record.state.apply(StateChange::SetAppliedMachines(configs("small", 2).0));
         let (desired, capabilities) = configs("large", 8);
-        let diff = MachineDiff::new(&lock, desired, &capabilities);
+        let diff = MachineDiff::new(&record, desired, &capabilities);
         assert_eq!((diff.changes[0].class, diff.differing.len()), (ChangeClass::Live, 0));
     }
 
@@ -476,27 +478,29 @@ mod tests {
 
     #[test]
     fn existing_hosts_are_compared_by_their_pinned_ordinals() {
-        let mut lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
+        let mut record =
+            ClusterRecord::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
         let machine: ListedHost = serde_json::from_value(serde_json::json!({ "address": "x" })).expect("one");
         let hosts = ["agents-2", "agents-4"].map(|node| (node.parse().expect("a name"), machine.clone()));
         let site = LockedSite { provider: "ssh".to_owned(), hosts: hosts.into(), ..LockedSite::default() };
-        lock.pins.sites = [("here".parse().expect("a name"), site)].into();
+        record.pins.sites = [("here".parse().expect("a name"), site)].into();
         let two = || MachineConfig { count: 2, ..agents().for_existing_hosts() };
-        lock.state.apply(StateChange::SetAppliedMachines([(group("agents"), two())].into()));
+        record.state.apply(StateChange::SetAppliedMachines([(group("agents"), two())].into()));
         let public = MachineConfig { role: Some(Role::PublicAgent), ..two() };
-        let diff = MachineDiff::new(&lock, [(group("agents"), public)].into(), &BTreeMap::new());
+        let diff = MachineDiff::new(&record, [(group("agents"), public)].into(), &BTreeMap::new());
         assert!(diff.differing.contains("agents-4"), "{:?}", diff.differing);
     }
 
     #[test]
     fn changing_an_agent_role_replaces_machines_on_every_provider() {
         let to = |from: Option<Role>, role| {
-            let mut lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
-            lock.state.apply(StateChange::SetAppliedMachines(
+            let mut record =
+                ClusterRecord::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
+            record.state.apply(StateChange::SetAppliedMachines(
                 [(group("agents"), MachineConfig { role: from, ..agents() })].into(),
             ));
             let desired = MachineConfig { role: Some(role), ..agents() };
-            let diff = MachineDiff::new(&lock, [(group("agents"), desired)].into(), &BTreeMap::new());
+            let diff = MachineDiff::new(&record, [(group("agents"), desired)].into(), &BTreeMap::new());
             let reported = diff.changes.iter().flat_map(|change| &change.differences);
             (reported.map(|d| (d.attribute.to_string(), d.class)).collect::<Vec<_>>(), diff.differing.len())
         };

@@ -2,13 +2,12 @@
 //! desired configuration gets a class, a reason and a reversibility, based on rules in the stack.
 //!
 //! ```text
-//! lock file: applied config         ─┐
+//! state file: applied config        ─┐
 //! stack, blueprint: desired config  ─┼──▶ Difference ──▶ Change, per component
 //! observed, forecast: deployed      ─┘
 //! ```
 //!
-//! The applied configuration is stored in the lock file, not in the working directory, so that losing the
-//! directory cannot make a dangerous change look harmless. During a rollout, the lock file keeps every
+//! During a rollout, the state file keeps every
 //! configuration that a node may still run until a run converges. A difference from any of them counts.
 
 mod differences;

@@ -79,14 +79,14 @@ mod tests {
     use castrum_model::resource::{ListedHost, ObservedMachine, ObservedResource, PowerState};
 
     use super::*;
-    use crate::lock::Lock;
+    use crate::lock::ClusterRecord;
 
     #[test]
     fn recorded_address_changes_only_when_the_node_is_replaced() {
         let node: NodeName = "agents-1".parse().unwrap();
         let host: ListedHost = serde_json::from_value(serde_json::json!({ "address": "worker" })).unwrap();
         let id = host.ssh().unwrap().id();
-        let mut pins = Lock::new(ClusterId::from_bytes([0; 6]), "demo".parse().unwrap()).pins;
+        let mut pins = ClusterRecord::new(ClusterId::from_bytes([0; 6]), "demo".parse().unwrap()).pins;
         let site = LockedSite { hosts: [(node.clone(), host)].into(), ..LockedSite::default() };
         pins.sites.insert("rack".parse().unwrap(), site);
         for (current, is_replaced, recorded) in

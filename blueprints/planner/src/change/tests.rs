@@ -9,7 +9,7 @@ use castrum_model::names::Digest;
 use castrum_model::package::LockedPackage;
 
 use super::*;
-use crate::lock::{Lock, LockedComponent, component_configs};
+use crate::lock::{ClusterRecord, LockedComponent, component_configs};
 
 /// Components that extend the example stack with the other kinds of change rules.
 const COMPONENTS: &str = r"
@@ -54,7 +54,7 @@ struct Platform {
     files: StackFiles,
     stack_config: StackConfig,
     groups: BTreeMap<GroupName, Group>,
-    lock: Lock,
+    record: ClusterRecord,
 }
 
 fn name(text: &str) -> ComponentName {
@@ -68,8 +68,9 @@ impl Platform {
         files.get_mut("stack.yaml").expect("the stack").push_str(COMPONENTS);
         files.extend(TEMPLATES.map(|(path, text)| (path.to_owned(), text.to_owned())));
         let stack_config = StackConfig::default();
-        let lock = Lock::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
-        let mut platform = Self { files, stack_config, groups: BTreeMap::new(), lock };
+        let record =
+            ClusterRecord::new("0123456789ab".parse().expect("an id"), "demo".parse().expect("a name"));
+        let mut platform = Self { files, stack_config, groups: BTreeMap::new(), record };
         for (component, package, version) in [
             ("etcd", "etcd-server", "3.4.23-4+b4"),
             ("runtime", "runtime", "20.10.24+dfsg1-1+b3"),
@@ -93,7 +94,7 @@ impl Platform {
             path: None,
         }];
         let locked = LockedComponent { packages, bundle, ..LockedComponent::default() };
-        self.lock.pins.components.insert(name(component), locked);
+        self.record.pins.components.insert(name(component), locked);
         self
     }
 
@@ -115,7 +116,7 @@ impl Platform {
     }
 
     fn configs(&self) -> BTreeMap<ComponentName, AppliedConfig> {
-        component_configs(&self.stack(), &self.stack_config, &self.groups, &self.lock.pins)
+        component_configs(&self.stack(), &self.stack_config, &self.groups, &self.record.pins)
     }
 
     fn applied(&self) -> AppliedConfigs {
@@ -146,7 +147,7 @@ fn all_differ() -> DeployedVersions {
     }
 }
 
-/// No node is known to differ, so only the lock file reveals changes.
+/// No node is known to differ, so only the state file reveals changes.
 fn all_same() -> DeployedVersions {
     let mut deployed = all_differ();
     for deployment in deployed.components.values_mut() {

@@ -15,7 +15,7 @@ use crate::draft::Draft;
 use crate::observed::{Heartbeat, Observed};
 use crate::plan::{StepId, UpgradeGate, WaitReason};
 
-/// Whether the stack has components with a member list, and the lock file records the list of each.
+/// Whether the stack has components with a member list, and the state file records the list of each.
 pub(crate) fn has_all_member_lists(desired: &Desired) -> bool {
     let names = desired.renderer.components_with_member_list();
     !names.is_empty() && names.iter().all(|name| member_list(desired, name).is_some())

@@ -1,4 +1,4 @@
-//! The configuration of a component, as the lock file records it when it is applied.
+//! The configuration of a component, as the state file records it when it is applied.
 //!
 //! Later plans compare the desired configuration with this record to classify each change.
 
@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{Lock, Pins};
+use super::{ClusterRecord, Pins};
 
 /// For each component, every configuration that a node may still run, the newest last.
 pub type AppliedConfigs = BTreeMap<ComponentName, Vec<AppliedConfig>>;
@@ -49,7 +49,7 @@ pub enum Attribute {
     Unit,
     /// The set of nodes that the config files list.
     Nodes,
-    /// The lock file does not record the applied configuration.
+    /// The state file does not record the applied configuration.
     Unknown,
     /// This property or provider setting of a group's machines.
     Machine(String),
@@ -252,16 +252,16 @@ fn versions(component: &Component, pins: &Pins, name: &ComponentName) -> BTreeMa
 pub(crate) fn irreversibly_upgraded_bundles(
     name: &ComponentName,
     component: &Component,
-    lock: &Lock,
+    record: &ClusterRecord,
 ) -> BTreeSet<Digest> {
     let Some(rule) = &component.changes.versions else { return BTreeSet::new() };
-    let current = versions(component, &lock.pins, name);
+    let current = versions(component, &record.pins, name);
     let is_irreversible = |applied: &&AppliedConfig| {
         let versions = applied.versions.get(&rule.package).zip(current.get(&rule.package));
         versions.is_some_and(|(from, to)| {
             rule.classify(from, to, true).reversibility == Reversibility::Irreversible
         })
     };
-    let applied = lock.state.applied_components().get(name).into_iter().flatten();
+    let applied = record.state.applied_components().get(name).into_iter().flatten();
     applied.filter(is_irreversible).filter_map(|applied| applied.bundle.clone()).collect()
 }

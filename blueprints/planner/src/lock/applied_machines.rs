@@ -1,4 +1,4 @@
-//! The machine specification of each group, as the lock file records it when it is applied.
+//! The machine specification of each group, as the state file records it when it is applied.
 //!
 //! A provider cannot change every property of an existing machine. Later plans use this record to find the machines that must
 //! be replaced.

@@ -10,7 +10,7 @@ use castrum_model::resource::{ExistingMachine, ListedHost};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Lock, Pins, StateChange, undeclared_hosts};
+use super::{ClusterRecord, Pins, StateChange, undeclared_hosts};
 
 /// A site in use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ impl Pins {
     }
 }
 
-impl Lock {
+impl ClusterRecord {
     /// The names of the pinned sites and listed hosts that are no longer declared, or are declared
     /// differently.
     pub fn former(&self, blueprint: &Blueprint) -> BTreeSet<String> {
@@ -69,7 +69,7 @@ impl Lock {
         sites.chain(machines.map(|(path, _)| path.name)).chain(unpinned).collect()
     }
 
-    /// Forgets one entry of [`Lock::former`], even if resources remain there.
+    /// Forgets one entry of [`ClusterRecord::former`], even if resources remain there.
     pub fn forget_former(&mut self, blueprint: &Blueprint, name: &str) {
         let sites = &self.pins.sites;
         let hosts = sites.keys().flat_map(|site| undeclared_hosts(blueprint, sites, site).into_keys());

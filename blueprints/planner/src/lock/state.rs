@@ -276,7 +276,7 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lock::Lock;
+    use crate::lock::ClusterRecord;
 
     fn node() -> NodeName {
         "agents-1".parse().unwrap()
@@ -284,12 +284,12 @@ mod tests {
 
     /// Applies `changes` to an empty state, and returns the node's lifecycle after a round trip through the file format.
     fn lifecycle_after(changes: &[&StateChange]) -> Option<NodeLifecycle> {
-        let mut lock = Lock::new("0123456789ab".parse().unwrap(), "demo".parse().unwrap());
+        let mut record = ClusterRecord::new("0123456789ab".parse().unwrap(), "demo".parse().unwrap());
         for &change in changes {
-            lock.state.apply(change.clone());
+            record.state.apply(change.clone());
         }
-        assert_eq!(Lock::from_text(&lock.to_text()).as_ref(), Ok(&lock));
-        lock.state.lifecycles.get(&node()).copied()
+        assert_eq!(ClusterRecord::from_text(&record.to_text()).as_ref(), Ok(&record));
+        record.state.lifecycles.get(&node()).copied()
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Checks that the declared masters can safely replace the ones recorded in the lock file.
+//! Checks that the declared masters can safely replace the ones recorded in the state file.
 //!
 //! A master that is not added as a member would bootstrap a second, empty quorum store, and the health checks of both would
 //! pass. So the names are compared before anything is planned.
@@ -58,7 +58,7 @@ fn listed(names: &BTreeSet<NodeName>) -> String {
     names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
 }
 
-/// Returns the declared masters, to be recorded in the lock file. Fails if different masters exist, or
+/// Returns the declared masters, to be recorded in the state file. Fails if different masters exist, or
 /// may exist in an unobserved site, and cannot be changed to the declared ones.
 pub fn masters_to_pin(
     pinned: &BTreeSet<NodeName>,

@@ -115,11 +115,11 @@ pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error>
 
 /// Returns the run's exit code. With table output, first prints the run's summary on standard error.
 pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8 {
-    let ApplyResult { run, api, errors, observed_at, desired, lock, events, diagnoses } = result;
+    let ApplyResult { run, api, errors, observed_at, desired, record, events, diagnoses } = result;
     let opts = note_opts(global, *observed_at);
     if global.output == Format::Table {
         let (observed, plan) = (&run.outcome.observed, &run.outcome.plan);
-        let cluster = ClusterView { desired, observed, api, plan, lock, stack: &context.stack };
+        let cluster = ClusterView { desired, observed, api, plan, record, stack: &context.stack };
         let blueprint = context.project.blueprint_path().display().to_string();
         let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };
         note(&finish_text(&finish, &opts));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use castrum_engine::ops::{self, Context, Error, ErrorClass, Inspection, Watcher};
 use castrum_model::names::NodeName;
 use castrum_planner::health::ClusterHealth;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::Plan;
 use castrum_state::text::clean;
 
@@ -37,7 +37,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     let diagnoses = if inspection.is_running {
         Vec::new()
     } else {
-        ops::diagnose_nodes(&context, cluster.lock, cluster.desired, cluster.observed, now, only.as_ref())
+        ops::diagnose_nodes(&context, cluster.record, cluster.desired, cluster.observed, now, only.as_ref())
             .await
     };
     match (only, global.output) {
@@ -76,9 +76,9 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
 
 pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
-    let lock = context.lock()?;
+    let record = context.record()?;
     let node: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
-    let inspection = ops::inspect(&context, &Terminal::new(global), lock).await?;
+    let inspection = ops::inspect(&context, &Terminal::new(global), record).await?;
     if let Some(node) = node.as_ref().filter(|node| !inspection.preview.desired.nodes.contains_key(*node)) {
         return Err(undeclared("node", node.as_str()).hint("use `-f` to specify the blueprint file"));
     }
@@ -99,9 +99,9 @@ pub async fn get(kind: ListKind, args: &args::NodeFilter, global: &Global) -> Re
     let site = args.site.as_deref().map(parse).transpose()?;
     let filter = Filter { role, group, site };
     let context = load_quietly(global)?;
-    let lock = context.lock()?;
-    check_filter(&filter, &context, lock.as_ref())?;
-    let mut inspection = ops::inspect(&context, &Terminal::new(global), lock).await?;
+    let record = context.record()?;
+    check_filter(&filter, &context, record.as_ref())?;
+    let mut inspection = ops::inspect(&context, &Terminal::new(global), record).await?;
     ops::warn_about_state(&context, &Terminal::new(global), &inspection.preview)?;
     let now = inspection.preview.clock.now();
     if matches!(kind, ListKind::Nodes) {
@@ -116,7 +116,7 @@ pub async fn get(kind: ListKind, args: &args::NodeFilter, global: &Global) -> Re
 }
 
 /// Rejects a group that the blueprint lacks, or a site that both the blueprint and the lock file lack.
-fn check_filter(filter: &Filter, context: &Context, lock: Option<&Lock>) -> Result<(), Error> {
+fn check_filter(filter: &Filter, context: &Context, record: Option<&ClusterRecord>) -> Result<(), Error> {
     let blueprint = &context.blueprint;
     let unknown =
         |kind, name| Err(undeclared(kind, name).hint(format!("use a name from `{kind}s` in the blueprint")));
@@ -124,7 +124,8 @@ fn check_filter(filter: &Filter, context: &Context, lock: Option<&Lock>) -> Resu
         return unknown("group", group.as_str());
     }
     let is_known = |site| {
-        blueprint.sites.contains_key(site) || lock.is_some_and(|lock| lock.pins.sites.contains_key(site))
+        blueprint.sites.contains_key(site)
+            || record.is_some_and(|record| record.pins.sites.contains_key(site))
     };
     match &filter.site {
         Some(site) if !is_known(site) => unknown("site", site.as_str()),
@@ -134,7 +135,7 @@ fn check_filter(filter: &Filter, context: &Context, lock: Option<&Lock>) -> Resu
 
 pub async fn graph(args: &args::Graph, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
-    let (_, desired) = context.resolve(context.lock()?).await?;
+    let (_, desired) = context.resolve(context.record()?).await?;
     let default = if global.output == Format::Table { GraphFormat::Dot } else { GraphFormat::Json };
     let text = graph_text(&desired, &context.stack, args.format.unwrap_or(default));
     if args.format.is_none() && global.output == Format::Yaml {
@@ -176,7 +177,7 @@ fn is_known_subject(cluster: &ClusterView<'_>, subject: &str) -> bool {
 /// Observes a cluster that must have a lock file, and warns if its keyring is missing.
 async fn inspect_existing(context: &Context, global: &Global) -> Result<Inspection, Error> {
     let terminal = Terminal::new(global);
-    let inspection = ops::inspect(context, &terminal, Some(context.existing_lock()?)).await?;
+    let inspection = ops::inspect(context, &terminal, Some(context.existing_record()?)).await?;
     ops::warn_about_state(context, &terminal, &inspection.preview)?;
     Ok(inspection)
 }
@@ -217,13 +218,13 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
 }
 
 fn view<'a>(context: &'a Context, inspection: &'a Inspection) -> ClusterView<'a> {
-    let Inspection { preview, plan, lock, api, .. } = inspection;
+    let Inspection { preview, plan, record, api, .. } = inspection;
     ClusterView {
         desired: &preview.desired,
         observed: &preview.observed,
         api,
         plan,
-        lock,
+        record,
         stack: &context.stack,
     }
 }

@@ -6,7 +6,7 @@ use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::health::ObservedApi;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 use castrum_planner::software::ReleaseInfo;
@@ -31,7 +31,7 @@ pub struct Snapshot {
     observed: Observed,
     api: ObservedApi,
     plan: Plan,
-    lock: Lock,
+    record: ClusterRecord,
     stack: Stack,
     now: Timestamp,
     is_running: bool,
@@ -39,11 +39,11 @@ pub struct Snapshot {
 
 impl Snapshot {
     pub async fn take(context: &Context, frontend: &dyn Frontend) -> Result<Self, Error> {
-        let mut inspection = ops::inspect(context, frontend, context.lock()?).await?;
+        let mut inspection = ops::inspect(context, frontend, context.record()?).await?;
         let now = inspection.preview.clock.now();
         inspection.observe_api(context).await;
 
-        let Inspection { preview, plan, lock, is_running, api } = inspection;
+        let Inspection { preview, plan, record, is_running, api } = inspection;
         ops::warn_about_state(context, frontend, &preview)?;
         let stack = context.stack.clone();
         Ok(Self {
@@ -51,7 +51,7 @@ impl Snapshot {
             observed: preview.observed,
             api,
             plan,
-            lock,
+            record,
             stack,
             now,
             is_running,
@@ -59,8 +59,8 @@ impl Snapshot {
     }
 
     fn view(&self) -> ClusterView<'_> {
-        let Self { desired, observed, api, plan, lock, stack, .. } = self;
-        ClusterView { desired, observed, api, plan, lock, stack }
+        let Self { desired, observed, api, plan, record, stack, .. } = self;
+        ClusterView { desired, observed, api, plan, record, stack }
     }
 
     pub fn status(&self) -> Value {
@@ -71,7 +71,7 @@ impl Snapshot {
         status["running"] = self.is_running.into();
         status["stack"] = json!({
             "name": self.stack.name,
-            "version": self.lock.pins.stack.as_ref().map(|stack| &stack.version),
+            "version": self.record.pins.stack.as_ref().map(|stack| &stack.version),
             "components": components.collect::<Value>(),
         });
         status

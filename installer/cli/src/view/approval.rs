@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::{NodeName, ResourcePath};
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_state::keyring::Unlock;
 use castrum_state::text::clean;
@@ -11,15 +11,15 @@ use castrum_state::text::clean;
 use super::style::comma_list;
 
 /// Lists the resources that `destroy` will delete, and the sites that could not be listed.
-pub fn inventory_text(inventory: &Observed, lock: &Lock) -> String {
+pub fn inventory_text(inventory: &Observed, record: &ClusterRecord) -> String {
     let mut lines = vec![match inventory.resources.len() {
-        0 => format!("No resources of the cluster `{}` were found.", lock.pins.cluster_name),
-        count => format!("Resources of the cluster `{}` to delete ({count}):", lock.pins.cluster_name),
+        0 => format!("No resources of the cluster `{}` were found.", record.pins.cluster_name),
+        count => format!("Resources of the cluster `{}` to delete ({count}):", record.pins.cluster_name),
     }];
     for (path, resource) in &inventory.resources {
         lines.push(format!("  {path}  {}", clean(&resource.id)));
     }
-    for (name, site) in &lock.pins.sites {
+    for (name, site) in &record.pins.sites {
         lines.extend(site.identity.iter().map(|identity| format!("Site `{name}`: {}", clean(identity))));
     }
     for unobserved in &inventory.unobserved {

@@ -11,7 +11,7 @@ use castrum_model::status::{CertificateUse, ComponentStatus, NodeStatus, Phase};
 use castrum_model::trust::Validity;
 use castrum_planner::desired::DesiredNode;
 use castrum_planner::health::{HealthReport, HealthState, MachineState, NodeHealth, NodeProblem};
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::{Blocked, PlanFailure};
 use castrum_state::text::clean;
 use schemars::JsonSchema;
@@ -39,7 +39,7 @@ pub(crate) struct NodeSummary<'a> {
     /// How many of `components` are healthy.
     pub(crate) healthy: usize,
     pub(crate) problem: Option<Problem>,
-    /// The cordon or drain that an operator has requested, as recorded in the lock file.
+    /// The cordon or drain that an operator has requested, as recorded in the state file.
     pub(crate) pinned: Option<&'a PinnedAvailability>,
     /// The validity period of each of the node's certificates.
     pub(crate) certificates: BTreeMap<CertificateUse, Validity>,
@@ -297,8 +297,8 @@ impl ComponentCounts {
 }
 
 /// The pinned version of a component's main package, or the bundle's digest for a file or an archive without one.
-pub(crate) fn version(name: &ComponentName, stack: &Stack, lock: &Lock) -> Option<String> {
-    let (component, locked) = (stack.components.get(name)?, lock.pins.components.get(name)?);
+pub(crate) fn version(name: &ComponentName, stack: &Stack, record: &ClusterRecord) -> Option<String> {
+    let (component, locked) = (stack.components.get(name)?, record.pins.components.get(name)?);
     if let Some(package) = locked.packages.iter().find(|package| package.name == component.main_package(name))
     {
         return Some(clean(&package.version));

@@ -44,7 +44,7 @@ use castrum_config::stack::Stack;
 use castrum_model::names::Timestamp;
 use castrum_planner::desired::Desired;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 
@@ -56,7 +56,7 @@ pub struct ClusterView<'a> {
     pub api: &'a ObservedApi,
     /// The steps that are due now, and what is waiting or has failed.
     pub plan: &'a Plan,
-    pub lock: &'a Lock,
+    pub record: &'a ClusterRecord,
     pub stack: &'a Stack,
 }
 

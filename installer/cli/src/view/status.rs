@@ -256,7 +256,7 @@ pub(super) fn components_table(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>
             cell(category(cluster, name)),
             cell(wave(cluster, name).to_string()),
             toned(tone, format!("{}/{}", counts.healthy, counts.total)),
-            cell(version(name, cluster.stack, cluster.lock).unwrap_or_default()),
+            cell(version(name, cluster.stack, cluster.record).unwrap_or_default()),
             cell(counts.unhealthy_summary()),
         ]);
     }
@@ -362,7 +362,7 @@ pub(super) fn components_json<'a>(
         name,
         category: category(cluster, name),
         wave: wave(cluster, name),
-        version: version(name, cluster.stack, cluster.lock),
+        version: version(name, cluster.stack, cluster.record),
         nodes: ComponentCounts::new(name, all),
     };
     in_order(cluster).into_iter().map(fields).collect()

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use castrum_model::trust::node_dns;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_provider::NodeEndpoint;
 use castrum_state::keyring::trust::unix_seconds;
@@ -56,14 +56,14 @@ pub struct AdminCert {
 
 /// Issues a certificate and writes it, its key and the CA bundle to files.
 pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) -> Result<AdminCert, Error> {
-    let lock = context.existing_lock()?;
-    let keyring = issuing_keyring(context, &lock)?;
+    let record = context.existing_record()?;
+    let keyring = issuing_keyring(context, &record)?;
     let keys = keyring.keys().with_class(ErrorClass::Other)?;
     if !keys.former_cas.is_empty() {
         return Err(Error::refused("the admin router still uses the CA from before `castrum state recover`")
             .hint("run `castrum keys rotate`, then repeat this command"));
     }
-    let routers = routers(context, &lock).await?;
+    let routers = routers(context, &record).await?;
     let issued = keyring.issue_admin(options.user, options.ttl, unix_seconds(), &SystemRandom::new());
     let issued = issued.with_class(ErrorClass::Other)?;
     let save = |name: &str, content: &str, mode: u32| {
@@ -81,13 +81,13 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
 }
 
 /// Opens the keyring to issue a user's certificate.
-pub(crate) fn issuing_keyring(context: &Context, lock: &Lock) -> Result<Keyring, Error> {
+pub(crate) fn issuing_keyring(context: &Context, record: &ClusterRecord) -> Result<Keyring, Error> {
     if !context.has_keyring()? {
         return Err(Error::other("cannot issue a certificate: the cluster's keyring is missing").hint(
             "run `castrum apply` to create the cluster, or `castrum state recover` if `.castrum/` was lost",
         ));
     }
-    Ok(context.keyring(&lock.pins.cluster_id)?.open()?)
+    Ok(context.keyring(&record.pins.cluster_id)?.open()?)
 }
 
 pub(crate) fn expiry(certificate: &IssuedCertificate) -> Result<jiff::Timestamp, Error> {
@@ -97,20 +97,20 @@ pub(crate) fn expiry(certificate: &IssuedCertificate) -> Result<jiff::Timestamp,
 /// Each master that has an address, with the port of its router. Empty if the stack has no router, or it is disabled.
 pub(crate) async fn router_endpoints(
     context: &Context,
-    lock: &Lock,
+    record: &ClusterRecord,
 ) -> Result<Vec<(NodeEndpoint, u16)>, Error> {
     let component = context.stack.components.iter().find(|(name, _)| ROUTER_NAMES.contains(&name.as_str()));
     let Some(port) = component.and_then(|(_, router)| router.ports.first()).map(|port| port.number) else {
         return Ok(Vec::new());
     };
-    let (sites, desired) = context.resolve(Some(lock.clone())).await?;
+    let (sites, desired) = context.resolve(Some(record.clone())).await?;
     let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
     let masters = desired.masters().filter_map(|(name, node)| reach(name, node, &desired, &observed));
     Ok(masters.map(|master| (master, port)).collect())
 }
 
-async fn routers(context: &Context, lock: &Lock) -> Result<Vec<Router>, Error> {
-    let routers = router_endpoints(context, lock).await?.into_iter().map(|(master, port)| {
+async fn routers(context: &Context, record: &ClusterRecord) -> Result<Vec<Router>, Error> {
+    let routers = router_endpoints(context, record).await?.into_iter().map(|(master, port)| {
         if master.address == master.peer.address {
             let url = format!("https://{}", SocketAddr::new(master.address, port));
             return Router { url, resolve: None };

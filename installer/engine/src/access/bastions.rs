@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use castrum_model::names::SiteName;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_provider::{Failure, FailureClass};
 use castrum_provider_ssh::SshOptions;
 use castrum_state::text::{chain, clean};
@@ -14,11 +14,11 @@ use crate::notifier::Notifier;
 use crate::project::context::Context;
 
 impl Context {
-    /// The bastions of the declared sites, and of the former sites in `lock`. Connects to none of them.
-    pub(crate) fn bastions(&self, lock: &Lock) -> &Bastions {
+    /// The bastions of the declared sites, and of the former sites in `record`. Connects to none of them.
+    pub(crate) fn bastions(&self, record: &ClusterRecord) -> &Bastions {
         self.bastions.get_or_init(|| {
             let declared = self.blueprint.sites.iter().map(|(name, site)| (name, &site.bastion));
-            let former = lock.pins.former_sites(&self.blueprint).map(|(name, site)| (name, &site.bastion));
+            let former = record.pins.former_sites(&self.blueprint).map(|(name, site)| (name, &site.bastion));
             let bastions = declared.chain(former).filter_map(|(site, host)| {
                 let host = host.as_ref()?;
                 let route = SshOptions::from_environment(self.base_dir.clone())

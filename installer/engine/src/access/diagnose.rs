@@ -8,7 +8,7 @@ use castrum_model::network::AGENT_PORT;
 use castrum_model::resource::PowerState;
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::health::{ClusterHealth, ObservedApi};
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_provider::{Failure, FailureClass, NodeEndpoint};
 use castrum_state::text::{chain, clean};
@@ -84,7 +84,7 @@ struct Suspect {
 /// diagnoses that node alone. Opens no connection for a healthy or a simulated cluster.
 pub async fn diagnose_nodes(
     context: &Context,
-    lock: &Lock,
+    record: &ClusterRecord,
     desired: &Desired,
     observed: &Observed,
     now: Timestamp,
@@ -95,11 +95,11 @@ pub async fn diagnose_nodes(
     for (name, node) in desired.nodes.iter().filter(|(name, _)| only.is_none_or(|only| only == *name)) {
         let is_reporting = !health.nodes[name].is_down();
         let is_failing = !is_reporting || health.nodes[name].has_failing_component();
-        let has_joined = observed.heartbeat(name).is_some() || member_address(lock, name).is_some();
+        let has_joined = observed.heartbeat(name).is_some() || member_address(record, name).is_some();
         let mut add = |cause, message: &str, hint| found.push(Diagnosis::new(name, cause, message, hint));
         match observed.machine(&node.machine).map(|machine| machine.power) {
             None if has_joined && is_gone(node, observed) => {
-                let hint = if node.role == Role::Master && is_quorum_gone(lock, desired, observed) {
+                let hint = if node.role == Role::Master && is_quorum_gone(record, desired, observed) {
                     "no majority of the masters is left; run `castrum backup restore` to create new ones from a backup"
                 } else {
                     "run `castrum apply` to create it again"
@@ -114,8 +114,8 @@ pub async fn diagnose_nodes(
             }
             Some(power) if is_failing || power == PowerState::Unknown => {
                 if let Some(endpoint) = reach(name, node, desired, observed) {
-                    let address = member_address(lock, name)
-                        .or_else(|| recorded_address(lock, &endpoint.site, name))
+                    let address = member_address(record, name)
+                        .or_else(|| recorded_address(record, &endpoint.site, name))
                         .unwrap_or(endpoint.peer.address);
                     suspects.push(Suspect { endpoint, address, is_reporting });
                 } else if let Some(note) = unreachable_host_note(node, desired, observed) {
@@ -131,8 +131,8 @@ pub async fn diagnose_nodes(
         return found;
     }
     // The caller has already reported a missing or locked keyring.
-    let Ok(trust) = context.trust(&lock.pins.cluster_id) else { return found };
-    let (Ok(fleet), Ok(keys)) = (real_fleet(context, lock, &trust), trust.keys()) else { return found };
+    let Ok(trust) = context.trust(&record.pins.cluster_id) else { return found };
+    let (Ok(fleet), Ok(keys)) = (real_fleet(context, record, &trust), trust.keys()) else { return found };
     fleet.remember(&endpoints(desired, observed));
     // Silent masters come first, because the other nodes report through them.
     suspects.sort_by_key(|suspect| (suspect.is_reporting, suspect.endpoint.role != Role::Master));
@@ -159,9 +159,9 @@ fn is_gone(node: &DesiredNode, observed: &Observed) -> bool {
 }
 
 /// Whether at least half of the masters that have joined have lost their machines.
-fn is_quorum_gone(lock: &Lock, desired: &Desired, observed: &Observed) -> bool {
+fn is_quorum_gone(record: &ClusterRecord, desired: &Desired, observed: &Observed) -> bool {
     let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
-    let members: Vec<_> = masters.filter(|(name, _)| member_address(lock, name).is_some()).collect();
+    let members: Vec<_> = masters.filter(|(name, _)| member_address(record, name).is_some()).collect();
     let gone = members.iter().filter(|(_, node)| is_gone(node, observed)).count();
     gone > 0 && 2 * gone >= members.len()
 }

@@ -10,7 +10,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::check::check;
 use castrum_config::document::VariableInputs;
 use castrum_model::manifest::Blob;
-use castrum_planner::lock::{Lock, upgrade_pins};
+use castrum_planner::lock::{ClusterRecord, upgrade_pins};
 use castrum_provider::{Clock, Fleet};
 use castrum_state::backup::Snapshots;
 use castrum_state::clock::SystemClock;
@@ -22,7 +22,7 @@ use tokio::runtime::{Builder, Runtime};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
 use crate::pin::{changed_archives, local_agent, pin, pin_programs};
-use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::context::{Context, record_with_placeholders};
 use crate::project::providers::{SIM, ssh_options};
 use crate::project::variables::composed_document;
 use crate::reconcile::{Noop, Sites};
@@ -149,13 +149,13 @@ pub(crate) fn simulated_fleet(sites: &Sites) -> Option<Arc<dyn Fleet>> {
 /// Access to the nodes for observing. Without a keyring, real nodes are not contacted and report nothing.
 pub(crate) fn observer_fleet(
     context: &Context,
-    lock: &Lock,
+    record: &ClusterRecord,
     sites: &Sites,
     trust: Option<&Arc<Trust>>,
 ) -> Result<Arc<dyn Fleet>, Error> {
     Ok(match (simulated_fleet(sites), trust) {
         (Some(fleet), _) => fleet,
-        (None, Some(trust)) => Arc::new(real_fleet(context, lock, trust)?),
+        (None, Some(trust)) => Arc::new(real_fleet(context, record, trust)?),
         (None, None) => Arc::new(Noop),
     })
 }
@@ -163,7 +163,7 @@ pub(crate) fn observer_fleet(
 /// Access to the nodes for a run, which can also upload the snapshots of a pending restore.
 pub(crate) fn run_fleet(
     context: &Context,
-    lock: &Lock,
+    record: &ClusterRecord,
     sites: &Sites,
     trust: &Arc<Trust>,
     manifest_sync_scope: ManifestSyncScope,
@@ -171,62 +171,75 @@ pub(crate) fn run_fleet(
     if let Some(fleet) = simulated_fleet(sites) {
         return Ok(fleet);
     }
-    let snapshots = Snapshots::from_lock(lock, &context.project);
-    let options = fleet_options(context, lock, trust)?;
+    let snapshots = Snapshots::from_record(record, &context.project);
+    let options = fleet_options(context, record, trust)?;
     Ok(Arc::new(RealFleet::new(FleetOptions { snapshots, manifest_sync_scope, ..options })))
 }
 
 /// Access to the nodes of a real cluster, over SSH and the node agent's API.
-pub(crate) fn real_fleet(context: &Context, lock: &Lock, trust: &Arc<Trust>) -> Result<RealFleet, Error> {
-    Ok(RealFleet::new(fleet_options(context, lock, trust)?))
+pub(crate) fn real_fleet(
+    context: &Context,
+    record: &ClusterRecord,
+    trust: &Arc<Trust>,
+) -> Result<RealFleet, Error> {
+    Ok(RealFleet::new(fleet_options(context, record, trust)?))
 }
 
-fn fleet_options(context: &Context, lock: &Lock, trust: &Arc<Trust>) -> Result<FleetOptions, Error> {
+fn fleet_options(
+    context: &Context,
+    record: &ClusterRecord,
+    trust: &Arc<Trust>,
+) -> Result<FleetOptions, Error> {
     context.require_machines("do not accept SSH logins")?;
     let tls = trust.tls().with_class(ErrorClass::Other)?;
     Ok(FleetOptions {
-        cluster: lock.pins.cluster_id.clone(),
+        cluster: record.pins.cluster_id.clone(),
         trust: Arc::clone(trust),
         blobs: cache()?,
         snapshots: Snapshots::default(),
         ssh: ssh_options(context.base_dir.clone())?,
-        bastions: context.bastions(lock).clone(),
+        bastions: context.bastions(record).clone(),
         tls,
         manifest_sync_scope: ManifestSyncScope::Nothing,
     })
 }
 
-/// The lock file, with the pins of Castrum's own programs replaced in memory by the local ones that `apply` would pin.
-pub(crate) fn lock_with_local_programs(context: &Context) -> Result<Option<Lock>, Error> {
-    let Some(mut lock) = context.lock()? else { return Ok(None) };
-    if let Some(agent) = &mut lock.pins.agent
+/// The record, with the pins of Castrum's own programs replaced in memory by the local ones that `apply` would pin.
+pub(crate) fn record_with_local_programs(context: &Context) -> Result<Option<ClusterRecord>, Error> {
+    let Some(mut record) = context.record()? else { return Ok(None) };
+    if let Some(agent) = &mut record.pins.agent
         && let Some(installed) = context.environment().local_agent()
     {
         *agent = installed;
-        pin_programs(&context.bundle_sources(&lock.pins).unwrap_or_default(), &mut lock.pins, None)?;
+        pin_programs(&context.bundle_sources(&record.pins).unwrap_or_default(), &mut record.pins, None)?;
     }
-    Ok(Some(lock))
+    Ok(Some(record))
 }
 
 /// Pins and caches the node agent binary and all bundles. A simulation pins placeholders.
-pub(crate) async fn pin_artifacts(context: &Context, lock: &mut Lock, events: &Events) -> Result<(), Error> {
-    let version = context.stack_version(&lock.pins)?;
-    let previous = context.pinned_version(&lock.pins).filter(|pinned| *pinned != version).map(str::to_owned);
-    context.pin_stack(&mut lock.pins, version);
-    let sources = context.bundle_sources(&lock.pins)?;
-    let changed = changed_archives(&sources, &lock.pins);
-    if previous.is_some() && !upgrade_pins(&mut lock.pins, changed.clone()).is_empty() {
-        lock.pins.previous_version = previous;
+pub(crate) async fn pin_artifacts(
+    context: &Context,
+    record: &mut ClusterRecord,
+    events: &Events,
+) -> Result<(), Error> {
+    let version = context.stack_version(&record.pins)?;
+    let previous =
+        context.pinned_version(&record.pins).filter(|pinned| *pinned != version).map(str::to_owned);
+    context.pin_stack(&mut record.pins, version);
+    let sources = context.bundle_sources(&record.pins)?;
+    let changed = changed_archives(&sources, &record.pins);
+    if previous.is_some() && !upgrade_pins(&mut record.pins, changed.clone()).is_empty() {
+        record.pins.previous_version = previous;
     }
-    lock.pins.components.extend(changed);
+    record.pins.components.extend(changed);
     let Some(cache) = context.environment().artifact_cache()? else {
-        let images = lock.pins.images.clone();
-        *lock = lock_with_placeholders(context, Some(lock.clone()));
-        lock.pins.images = images;
+        let images = record.pins.images.clone();
+        *record = record_with_placeholders(context, Some(record.clone()));
+        record.pins.images = images;
         return Ok(());
     };
     let mirror = context.blueprint.stack.debian_mirror.as_deref();
-    Ok(pin(&sources, &mut lock.pins, mirror, &cache, events).await?)
+    Ok(pin(&sources, &mut record.pins, mirror, &cache, events).await?)
 }
 
 /// Opens the user's cache of downloaded packages and built bundles.

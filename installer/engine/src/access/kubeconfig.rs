@@ -12,7 +12,7 @@ use castrum_config::stack::KubeconfigSpec;
 use castrum_model::names::Role;
 use castrum_model::resource::ResourceSpec;
 use castrum_model::secrets::{CertificateRequest, CertificateUsage};
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::is_stream;
@@ -73,16 +73,16 @@ pub async fn issue_kubeconfig(
     context: &Context,
     options: KubeconfigOptions<'_>,
 ) -> Result<Kubeconfig, Error> {
-    let (spec, lock) = (spec(context)?, context.existing_lock()?);
+    let (spec, record) = (spec(context)?, context.existing_record()?);
     let (user, groups) = match options.user {
         Some(user) => (user.to_owned(), groups_of(context, spec, user)?),
         None => (format!("castrum:admin:{}", local_user()), BTreeSet::from([spec.admin_group.clone()])),
     };
-    let keyring = issuing_keyring(context, &lock)?;
+    let keyring = issuing_keyring(context, &record)?;
     let (server, unreachable) = if let Some(server) = options.server {
         (server.to_owned(), None)
     } else {
-        let (address, is_reachable) = find_server(context, spec, &lock, options.reuse_server).await?;
+        let (address, is_reachable) = find_server(context, spec, &record, options.reuse_server).await?;
         (format!("https://{address}"), (!is_reachable).then(|| unreachable_error(context, spec, &address)))
     };
     let request = CertificateRequest {
@@ -94,7 +94,7 @@ pub async fn issue_kubeconfig(
     };
     let issued = keyring.issue_user(&request, options.ttl, unix_seconds(), &SystemRandom::new());
     let issued = issued.with_class(ErrorClass::Other)?;
-    let cluster = &lock.pins.cluster_name;
+    let cluster = &record.pins.cluster_name;
     let ca = keyring.trust_bundle(&spec.authority).with_class(ErrorClass::Other)?;
     let identity = Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));
     // The values are JSON strings, which are valid YAML whatever they contain.
@@ -118,7 +118,7 @@ users:
       client-certificate-data: {certificate}
       client-key-data: {key}
 ",
-        header = header(&lock),
+        header = header(&record),
         name = json!(format!("{}@{cluster}", options.user.unwrap_or("admin"))),
         cluster = json!(cluster),
         server = json!(server),
@@ -148,7 +148,7 @@ pub fn save_kubeconfig(
     out: Option<&Path>,
 ) -> Result<PathBuf, Error> {
     let path = if let Some(out) = out {
-        let header = header(&context.existing_lock()?);
+        let header = header(&context.existing_record()?);
         let is_ours = |bytes: Vec<u8>| bytes.is_empty() || bytes.starts_with(header.as_bytes());
         if is_stream(out) || (out.exists() && !fs::read(out).is_ok_and(is_ours)) {
             let text = format!(
@@ -169,11 +169,11 @@ pub fn save_kubeconfig(
 }
 
 /// Deletes the kubeconfig files that Castrum wrote to the work directory, and the API's last address.
-pub(crate) fn remove_kubeconfigs(context: &Context, lock: &Lock) -> std::io::Result<()> {
+pub(crate) fn remove_kubeconfigs(context: &Context, record: &ClusterRecord) -> std::io::Result<()> {
     for entry in fs::read_dir(context.project.work_dir())? {
         let entry = entry?;
         let is_kubeconfig = entry.file_name().to_string_lossy().starts_with("kubeconfig")
-            && fs::read(entry.path()).is_ok_and(|bytes| bytes.starts_with(header(lock).as_bytes()));
+            && fs::read(entry.path()).is_ok_and(|bytes| bytes.starts_with(header(record).as_bytes()));
         if is_kubeconfig || entry.file_name() == LAST_SERVER_FILE {
             fs::remove_file(entry.path())?;
         }
@@ -183,8 +183,8 @@ pub(crate) fn remove_kubeconfigs(context: &Context, lock: &Lock) -> std::io::Res
 
 /// Returns the path of the kubectl that the lock file pins, extracting it from the cached bundle on first use.
 pub fn kubectl_program(context: &Context) -> Result<PathBuf, Error> {
-    let (kubectl, lock, cache) = (&spec(context)?.kubectl, context.existing_lock()?, cache()?);
-    let pinned = lock.pins.components.get(&kubectl.component).and_then(|locked| locked.bundle.as_ref());
+    let (kubectl, record, cache) = (&spec(context)?.kubectl, context.existing_record()?, cache()?);
+    let pinned = record.pins.components.get(&kubectl.component).and_then(|locked| locked.bundle.as_ref());
     let Some(bundle) = pinned.and_then(|bundle| cache.blob(&bundle.digest)) else {
         return Err(Error::other(format!(
             "the files of `{}` are not in this machine's cache",
@@ -203,8 +203,8 @@ fn spec(context: &Context) -> Result<&KubeconfigSpec, Error> {
 }
 
 /// The first line of a kubeconfig, by which a later run recognizes the file.
-fn header(lock: &Lock) -> String {
-    format!("# Written by `castrum kubeconfig` for cluster {}.", lock.pins.cluster_id)
+fn header(record: &ClusterRecord) -> String {
+    format!("# Written by `castrum kubeconfig` for cluster {}.", record.pins.cluster_id)
 }
 
 /// The login name, shortened so that the common name has at most 64 characters (RFC 5280, appendix A.1).
@@ -230,7 +230,7 @@ fn groups_of(context: &Context, spec: &KubeconfigSpec, user: &str) -> Result<BTr
 async fn find_server(
     context: &Context,
     spec: &KubeconfigSpec,
-    lock: &Lock,
+    record: &ClusterRecord,
     reuse: bool,
 ) -> Result<(String, bool), Error> {
     let last_server = context.project.work_dir().join(LAST_SERVER_FILE);
@@ -244,7 +244,7 @@ async fn find_server(
         Ok(address) => SocketAddr::new(address, spec.port).to_string(),
         Err(_) => format!("{host}:{}", spec.port),
     };
-    let addresses: Vec<String> = api_hosts(context, spec, lock).await?.iter().map(with_port).collect();
+    let addresses: Vec<String> = api_hosts(context, spec, record).await?.iter().map(with_port).collect();
     let Some(first) = addresses.first() else {
         return Err(Error::new(ErrorClass::Infrastructure, "found no master with an address")
             .hint("check the cluster with `castrum status`, or give the API's URL with `--server`"));
@@ -260,13 +260,17 @@ async fn find_server(
 }
 
 /// The stable address from the blueprint, else the load balancers of masters, else the masters.
-async fn api_hosts(context: &Context, spec: &KubeconfigSpec, lock: &Lock) -> Result<Vec<String>, Error> {
+async fn api_hosts(
+    context: &Context,
+    spec: &KubeconfigSpec,
+    record: &ClusterRecord,
+) -> Result<Vec<String>, Error> {
     let setting = spec.address_setting.as_ref();
     let stable = setting.and_then(|name| context.stack.setting_value(&context.blueprint.stack, name));
     if let Some(address) = stable.as_ref().and_then(Value::as_str).filter(|address| !address.is_empty()) {
         return Ok(vec![address.to_owned()]);
     }
-    let (sites, desired) = context.resolve(Some(lock.clone())).await?;
+    let (sites, desired) = context.resolve(Some(record.clone())).await?;
     let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
     let balancers = desired.resources.iter().filter_map(|(path, resource)| {
         let ResourceSpec::LoadBalancer(balancer) = resource else { return None };

@@ -9,7 +9,7 @@ use castrum_model::names::{Digest, Role};
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::data_loss::Disk;
 use castrum_planner::desired::Desired;
-use castrum_planner::lock::{Lock, declared_nodes};
+use castrum_planner::lock::{ClusterRecord, declared_nodes};
 use castrum_planner::observed::Observed;
 use castrum_planner::software::{ObservedRelease, ReleaseInfo};
 use castrum_software::kubernetes::Kubernetes;
@@ -40,7 +40,7 @@ pub(crate) async fn installer(context: &Context) -> Result<Box<dyn Installer>, E
     if context.environment().has_machines() {
         return Ok(Box::new(Box::pin(kubernetes(context)).await?));
     }
-    let nodes = declared_nodes(&context.blueprint, &context.existing_lock()?.pins.sites)
+    let nodes = declared_nodes(&context.blueprint, &context.existing_record()?.pins.sites)
         .into_iter()
         .filter_map(|node| {
             let group = context.blueprint.groups.get(node.as_str().rsplit_once('-')?.0)?;
@@ -103,8 +103,8 @@ async fn forward(listener: TcpListener, session: Session, port: u16) {
     }
 }
 
-pub(crate) fn has_software(lock: &Lock) -> bool {
-    !lock.pins.software.charts.is_empty() && !lock.state.applied_components().is_empty()
+pub(crate) fn has_software(record: &ClusterRecord) -> bool {
+    !record.pins.software.charts.is_empty() && !record.state.applied_components().is_empty()
 }
 
 pub(crate) fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -> Vec<ReleaseInfo> {

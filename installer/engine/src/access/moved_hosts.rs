@@ -8,16 +8,16 @@ use std::net::IpAddr;
 
 use castrum_model::names::{NodeName, ResourcePath, SiteName};
 use castrum_model::resource::{ExistingMachine, ListedHost, ObservedResource};
-use castrum_planner::lock::{Lock, StateChange, existing_machines, undeclared_hosts};
+use castrum_planner::lock::{ClusterRecord, StateChange, existing_machines, undeclared_hosts};
 use castrum_state::text::clean;
 
 use crate::error::Error;
 use crate::notifier::Notifier;
-use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::context::{Context, record_with_placeholders};
 
 type Hosts = BTreeMap<ResourcePath, ExistingMachine>;
 
-/// A node whose host answers at another SSH address than the one in the lock file.
+/// A node whose host answers at another SSH address than the one in the state file.
 pub(crate) struct MovedHost {
     site: SiteName,
     node: NodeName,
@@ -30,13 +30,13 @@ pub(crate) struct MovedHost {
 
 impl MovedHost {
     /// Records the host's new address, and marks an agent for replacement if its cluster address has changed.
-    pub(crate) fn record(&self, lock: &mut Lock) {
-        if let Some(site) = lock.pins.sites.get_mut(&self.site) {
+    pub(crate) fn record(&self, record: &mut ClusterRecord) {
+        if let Some(site) = record.pins.sites.get_mut(&self.site) {
             site.hosts.insert(self.node.clone(), ListedHost::Ssh(self.host.clone()));
             site.node_addresses.remove(&self.node);
         }
         if self.from != self.to && !self.is_master {
-            lock.state.apply(StateChange::MarkForReplacement { node: self.node.clone(), requested: true });
+            record.state.apply(StateChange::MarkForReplacement { node: self.node.clone(), requested: true });
         }
     }
 
@@ -62,40 +62,40 @@ impl MovedHost {
 }
 
 /// The address that the member lists record for a master.
-pub(crate) fn member_address(lock: &Lock, node: &NodeName) -> Option<IpAddr> {
-    lock.state.members().values().find_map(|list| Some(list.members.get(node)?.address))
+pub(crate) fn member_address(record: &ClusterRecord, node: &NodeName) -> Option<IpAddr> {
+    record.state.members().values().find_map(|list| Some(list.members.get(node)?.address))
 }
 
 /// The address that an SSH host was installed with, if its entry in the blueprint does not state it.
-pub(crate) fn recorded_address(lock: &Lock, site: &SiteName, node: &NodeName) -> Option<IpAddr> {
-    lock.pins.sites.get(site)?.node_addresses.get(node).copied()
+pub(crate) fn recorded_address(record: &ClusterRecord, site: &SiteName, node: &NodeName) -> Option<IpAddr> {
+    record.pins.sites.get(site)?.node_addresses.get(node).copied()
 }
 
 /// Finds the moved hosts, and returns a warning for each new address that could not be checked. Contacts hosts only if
 /// the blueprint both drops and adds a host in one site.
 pub(crate) async fn find_moved_hosts(
     context: &Context,
-    lock: &Lock,
+    record: &ClusterRecord,
 ) -> Result<(Vec<MovedHost>, Vec<String>), Error> {
     let (mut moved, mut warnings) = (Vec::new(), Vec::new());
-    for (site, pinned) in lock.pins.sites.iter().filter(|(_, pinned)| !pinned.hosts.is_empty()) {
-        let former = undeclared_hosts(&context.blueprint, &lock.pins.sites, site);
+    for (site, pinned) in record.pins.sites.iter().filter(|(_, pinned)| !pinned.hosts.is_empty()) {
+        let former = undeclared_hosts(&context.blueprint, &record.pins.sites, site);
         let former: Hosts =
             former.into_iter().filter_map(|(path, host)| Some((path, host.ssh()?.clone()))).collect();
-        let mut added = existing_machines(&context.blueprint, &lock.pins.sites, site);
+        let mut added = existing_machines(&context.blueprint, &record.pins.sites, site);
         added.retain(|path, _| !pinned.hosts.contains_key(path.name.as_str()));
         if former.is_empty() || added.is_empty() {
             continue;
         }
         // Leave out the former addresses, which would only time out.
-        let mut declared_only = lock_with_placeholders(context, Some(lock.clone()));
+        let mut declared_only = record_with_placeholders(context, Some(record.clone()));
         if let Some(pinned) = declared_only.pins.sites.get_mut(site) {
             pinned.hosts.retain(|node, _| !former.contains_key(&ResourcePath::machine(site, node)));
         }
         let observation = context.sites(&declared_only).await?.observe_site(site).await;
         let found = former
             .iter()
-            .filter_map(|(path, host)| moved_host(lock, host, observation.resources.get(path)?, &added));
+            .filter_map(|(path, host)| moved_host(record, host, observation.resources.get(path)?, &added));
         moved.extend(found);
         warnings.extend(added.keys().filter_map(|path| login_warning(path, &former, &observation.resources)));
     }
@@ -129,7 +129,7 @@ fn login_warning(
 
 /// Matches the claim `resource` of the `former` host to the one added host of the same group that carries it.
 fn moved_host(
-    lock: &Lock,
+    record: &ClusterRecord,
     former: &ExistingMachine,
     resource: &ObservedResource,
     added: &Hosts,
@@ -142,7 +142,7 @@ fn moved_host(
     let node = resource.path.node()?;
     let machine = resource.machine.as_ref()?;
     let to = machine.address?;
-    let recorded = recorded_address(lock, &path.site, &node);
+    let recorded = recorded_address(record, &path.site, &node);
     // Without a record, a host name or an address behind NAT does not reveal the former cluster address. A reinstallation
     // deletes data, so an unknown address counts as unchanged.
     let is_behind_nat = host.private_address.is_none() && machine.public_address.is_some();
@@ -150,41 +150,41 @@ fn moved_host(
     let is_private = |address: IpAddr| matches!(address, IpAddr::V4(address) if address.is_private());
     let was_forwarded = |listed: IpAddr| listed.is_loopback() || (is_private(to) && !is_private(listed));
     let listed = former.address.parse().ok().filter(|listed| !is_behind_nat && !was_forwarded(*listed));
-    let from = member_address(lock, &node).or(former.private_address).or(recorded).or(listed).unwrap_or(to);
+    let from = member_address(record, &node).or(former.private_address).or(recorded).or(listed).unwrap_or(to);
     Some(MovedHost {
         site: path.site.clone(),
         host: host.clone(),
         from,
         to,
-        is_master: lock.state.masters().contains(&node),
+        is_master: record.state.masters().contains(&node),
         node,
     })
 }
 
-/// Records the moved hosts in `lock` and returns them. Refuses a master with a new cluster address, unless the operator
+/// Records the moved hosts in `record` and returns them. Refuses a master with a new cluster address, unless the operator
 /// has asked for its replacement.
 pub(crate) async fn follow_moved_hosts(
     context: &Context,
     notifier: &dyn Notifier,
-    lock: Option<&mut Lock>,
+    record: Option<&mut ClusterRecord>,
 ) -> Result<Vec<MovedHost>, Error> {
-    let Some(lock) = lock else { return Ok(Vec::new()) };
-    let (moved, warnings) = Box::pin(find_moved_hosts(context, lock)).await?;
+    let Some(record) = record else { return Ok(Vec::new()) };
+    let (moved, warnings) = Box::pin(find_moved_hosts(context, record)).await?;
     for warning in &warnings {
         notifier.note(warning);
     }
     for host in &moved {
         let MovedHost { node, from, to, .. } = host;
         if from != to {
-            if host.is_master && !lock.state.is_replaced(node) {
-                return Err(host.master_refusal(lock.state.masters().len()));
+            if host.is_master && !record.state.is_replaced(node) {
+                return Err(host.master_refusal(record.state.masters().len()));
             }
             notifier.note(&format!(
                 "note: the address of {node} has changed from {from} to {to}; the node is drained and reinstalled under the \
                  same name, which deletes its data under `/var/lib/castrum`\n"
             ));
         }
-        host.record(lock);
+        host.record(record);
     }
     Ok(moved)
 }
@@ -202,15 +202,20 @@ mod tests {
         serde_json::from_value(json!({ "address": address, "port": 2222 })).unwrap()
     }
 
-    fn lock() -> Lock {
-        let mut lock = Lock::new(ClusterId::from_bytes([0; 6]), "demo".parse().unwrap());
+    fn lock() -> ClusterRecord {
+        let mut record = ClusterRecord::new(ClusterId::from_bytes([0; 6]), "demo".parse().unwrap());
         let site = LockedSite { provider: "ssh".to_owned(), ..LockedSite::default() };
-        lock.pins.sites.insert("rack".parse().unwrap(), site);
-        lock
+        record.pins.sites.insert("rack".parse().unwrap(), site);
+        record
     }
 
     /// `rack-1` was pinned at 192.0.2.1. Its claim is found on `address`, which the blueprint lists as `listed_as`.
-    fn find(lock: &Lock, listed_as: &str, address: &str, cluster_address: &str) -> Option<MovedHost> {
+    fn find(
+        record: &ClusterRecord,
+        listed_as: &str,
+        address: &str,
+        cluster_address: &str,
+    ) -> Option<MovedHost> {
         let resource = ObservedResource {
             path: "rack/machine/rack-1".parse().unwrap(),
             id: host(address).id(),
@@ -227,7 +232,7 @@ mod tests {
             address: None,
         };
         let added = [(format!("rack/machine/{listed_as}").parse().unwrap(), host(address))].into();
-        moved_host(lock, &host("192.0.2.1"), &resource, &added)
+        moved_host(record, &host("192.0.2.1"), &resource, &added)
     }
 
     #[test]
@@ -239,10 +244,10 @@ mod tests {
             ("192.0.2.9", "10.0.0.1", false),
             ("10.0.0.1", "10.0.0.1", false),
         ] {
-            let mut lock = lock();
-            find(&lock, "rack-2", address, cluster_address).unwrap().record(&mut lock);
-            assert_eq!(lock.pins.sites["rack"].hosts[&node].ssh(), Some(&host(address)));
-            assert_eq!(lock.state.is_replaced(&node), is_replaced);
+            let mut record = lock();
+            find(&record, "rack-2", address, cluster_address).unwrap().record(&mut record);
+            assert_eq!(record.pins.sites["rack"].hosts[&node].ssh(), Some(&host(address)));
+            assert_eq!(record.state.is_replaced(&node), is_replaced);
         }
         assert!(find(&lock(), "other-1", "192.0.2.9", "192.0.2.9").is_none());
     }
@@ -251,11 +256,11 @@ mod tests {
     fn agent_behind_nat_is_replaced_if_its_recorded_address_changed() {
         let node: NodeName = "rack-1".parse().unwrap();
         for (cluster_address, is_replaced) in [("10.0.0.1", false), ("10.0.0.2", true)] {
-            let mut lock = lock();
-            let site = lock.pins.sites.get_mut("rack").unwrap();
+            let mut record = lock();
+            let site = record.pins.sites.get_mut("rack").unwrap();
             site.node_addresses.insert(node.clone(), "10.0.0.1".parse().unwrap());
-            find(&lock, "rack-2", "192.0.2.9", cluster_address).unwrap().record(&mut lock);
-            assert_eq!(lock.state.is_replaced(&node), is_replaced);
+            find(&record, "rack-2", "192.0.2.9", cluster_address).unwrap().record(&mut record);
+            assert_eq!(record.state.is_replaced(&node), is_replaced);
         }
     }
 
@@ -284,11 +289,11 @@ mod tests {
 
     #[test]
     fn refusal_of_a_moved_master_names_both_addresses_and_the_command() {
-        let mut lock = lock();
-        lock.state.apply(StateChange::SetMasters(["rack-1".parse().unwrap()].into()));
-        let moved = find(&lock, "rack-2", "192.0.2.9", "192.0.2.9").unwrap();
-        moved.record(&mut lock);
-        assert!(!lock.state.is_replaced(&moved.node));
+        let mut record = lock();
+        record.state.apply(StateChange::SetMasters(["rack-1".parse().unwrap()].into()));
+        let moved = find(&record, "rack-2", "192.0.2.9", "192.0.2.9").unwrap();
+        moved.record(&mut record);
+        assert!(!record.state.is_replaced(&moved.node));
         let refusal = moved.master_refusal(3);
         assert!(refusal.message.contains("master rack-1 has changed from 192.0.2.1 to 192.0.2.9"));
         assert!(refusal.hints[1].contains("`castrum node replace rack-1`"));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_planner::desired::Desired;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_provider::{Clock, FailureClass, Provider};
 use castrum_transport::{Session, command_line};
@@ -28,7 +28,7 @@ pub(crate) struct NodeMachine {
 impl NodeMachine {
     /// Opens the provider. The machine need not exist, so that a host whose installation failed is found too.
     pub(crate) async fn find(context: &Context, name: &NodeName) -> Result<Self, Error> {
-        let (sites, desired) = context.resolve(Some(context.existing_lock()?)).await?;
+        let (sites, desired) = context.resolve(Some(context.existing_record()?)).await?;
         let node = desired.nodes.get(name).ok_or_else(|| Error::unknown_node(name, desired.nodes.keys()))?;
         let provider = sites.provider_for(&node.machine).expect("the site of a declared node is open");
         Ok(Self {
@@ -87,17 +87,17 @@ pub async fn node_session(context: &Context, name: &NodeName) -> Result<Session,
 /// The cluster's machines, observed once for any number of SSH sessions.
 pub(crate) struct NodeAccess<'a> {
     context: &'a Context,
-    lock: Lock,
+    record: ClusterRecord,
     pub(crate) desired: Desired,
     pub(crate) observed: Observed,
 }
 
 impl<'a> NodeAccess<'a> {
     pub(crate) async fn observe(context: &'a Context) -> Result<Self, Error> {
-        let lock = context.existing_lock()?;
-        let (sites, desired) = context.resolve(Some(lock.clone())).await?;
+        let record = context.existing_record()?;
+        let (sites, desired) = context.resolve(Some(record.clone())).await?;
         let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
-        Ok(Self { context, lock, desired, observed })
+        Ok(Self { context, record, desired, observed })
     }
 
     /// A session to the first master that accepts one.
@@ -107,7 +107,7 @@ impl<'a> NodeAccess<'a> {
     }
 
     pub(crate) async fn session(&self, name: &NodeName) -> Result<Session, Error> {
-        let Self { context, lock, desired, observed } = self;
+        let Self { context, record, desired, observed } = self;
         let declared =
             desired.nodes.get(name).ok_or_else(|| Error::unknown_node(name, desired.nodes.keys()))?;
         if let Some(machine) = observed.machine(&declared.machine) {
@@ -119,11 +119,11 @@ impl<'a> NodeAccess<'a> {
                 .hint("run `castrum status` to see the cluster's machines"));
         };
         context.require_machines("do not accept SSH logins")?;
-        if let Some(failure) = bastion_failure(context.bastions(lock), &reach.site).await {
+        if let Some(failure) = bastion_failure(context.bastions(record), &reach.site).await {
             return Err(failure.into());
         }
-        let trust = context.trust(&lock.pins.cluster_id)?;
-        let fleet = real_fleet(context, lock, &trust)?;
+        let trust = context.trust(&record.pins.cluster_id)?;
+        let fleet = real_fleet(context, record, &trust)?;
         fleet.remember(&endpoints(desired, observed));
         let may_be_private = reach.role == Role::Agent && reach.existing.is_none();
         let session = fleet.session(&reach).await.map_err(|failure| match failure.class {

@@ -8,7 +8,7 @@ use castrum_model::wire::StateCopy;
 use castrum_planner::change::{DeployedVersions, MachineChange, MachineDiff};
 use castrum_planner::deployed;
 use castrum_planner::desired::Desired;
-use castrum_planner::lock::{AppliedConfig, Lock, machine_configs};
+use castrum_planner::lock::{AppliedConfig, ClusterRecord, machine_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Forecast;
 use castrum_provider::Clock;
@@ -21,14 +21,14 @@ use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::Bastions;
 use crate::notifier::{Activity, Notifier};
 use crate::pin::changed_archives;
-use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::context::{Context, record_with_placeholders};
 use crate::reconcile::{Engine, Sites};
 
 /// The input of a plan: the desired cluster and a read-only observation of it.
 pub struct Preview {
     pub desired: Desired,
     pub(crate) component_configs: BTreeMap<ComponentName, AppliedConfig>,
-    /// Differences in machine configuration that a run must record in the lock file.
+    /// Differences in machine configuration that a run must record in the state file.
     pub(crate) machine_drift: MachineDiff,
     /// `machine_drift` in the form shown to the user.
     pub(crate) machines: Vec<MachineChange>,
@@ -45,41 +45,41 @@ pub struct Preview {
 pub(crate) async fn preview(
     context: &Context,
     notifier: &dyn Notifier,
-    lock: Option<Lock>,
+    record: Option<ClusterRecord>,
 ) -> Result<Preview, Error> {
-    preview_with(context, notifier, lock, Engine::observe).await
+    preview_with(context, notifier, record, Engine::observe).await
 }
 
 /// Like [`preview`], but with a custom observation function.
 pub(crate) async fn preview_with(
     context: &Context,
     notifier: &dyn Notifier,
-    mut lock: Option<Lock>,
+    mut record: Option<ClusterRecord>,
     observe: impl AsyncFnOnce(&Engine, &Desired) -> Observed,
 ) -> Result<Preview, Error> {
-    let exists = lock.is_some();
-    if let Some(pins) = lock.as_mut().map(|lock| &mut lock.pins) {
+    let exists = record.is_some();
+    if let Some(pins) = record.as_mut().map(|record| &mut record.pins) {
         // The versions of archives are known before they are downloaded, so the plan can classify their changes.
         let changed = changed_archives(&context.bundle_sources(pins).unwrap_or_default(), pins);
         pins.components.extend(changed);
     }
-    let mut lock = lock_with_placeholders(context, lock);
-    let sites = context.sites(&lock).await?;
+    let mut record = record_with_placeholders(context, record);
+    let sites = context.sites(&record).await?;
     let capabilities = sites.capabilities();
     let machine_drift =
-        MachineDiff::new(&lock, machine_configs(&context.blueprint, &capabilities), &capabilities);
+        MachineDiff::new(&record, machine_configs(&context.blueprint, &capabilities), &capabilities);
     let trust =
-        (exists && context.has_keyring()?).then(|| context.trust(&lock.pins.cluster_id)).transpose()?;
+        (exists && context.has_keyring()?).then(|| context.trust(&record.pins.cluster_id)).transpose()?;
     let mut desired = context
-        .desired(&lock, &sites)?
+        .desired(&record, &sites)?
         .with_keys(trust.as_deref().map(Trust::keys).transpose()?.unwrap_or_default());
-    let component_configs = context.component_configs(&lock);
+    let component_configs = context.component_configs(&record);
     let clock = clock(&sites);
-    let bastions = context.bastions(&lock).clone();
+    let bastions = context.bastions(&record).clone();
     let mut newer_state = None;
     let observed = if exists {
         warn_about_bastions(&bastions, notifier).await;
-        let fleet = observer_fleet(context, &lock, &sites, trust.as_ref())?;
+        let fleet = observer_fleet(context, &record, &sites, trust.as_ref())?;
         let engine =
             Engine::observer(sites.clone(), fleet, Arc::clone(&clock), notifier.listener(Activity::Observe));
         let observed = observe(&engine, &desired).await;
@@ -89,9 +89,9 @@ pub(crate) async fn preview_with(
         // Skip the observation: the cluster was never created, so it has no resources.
         Observed { taken_at: clock.now(), ..Observed::default() }
     };
-    machine_drift.record(&mut lock.state, &desired, &observed);
-    let machines = machine_drift.changes(&lock.state);
-    desired.state = lock.state;
+    machine_drift.record(&mut record.state, &desired, &observed);
+    let machines = machine_drift.changes(&record.state);
+    desired.state = record.state;
     Ok(Preview {
         desired,
         component_configs,

@@ -4,7 +4,7 @@ use castrum_config::blueprint::Site;
 use castrum_model::names::{ResourceKind, SiteName};
 use castrum_model::resource::Capabilities;
 use castrum_model::settings::Settings;
-use castrum_planner::lock::{Lock, LockedSite};
+use castrum_planner::lock::{ClusterRecord, LockedSite};
 use serde_json::Value;
 
 use super::environment::clock;
@@ -16,8 +16,12 @@ const IDENTITY_DELAYS_MS: [u64; 5] = [0, 500, 1_500, 4_000, 8_000];
 
 /// Refuses a site whose identity, such as its cloud account and region, differs from the one in the lock file. Every later
 /// observation repeats this check.
-pub(crate) async fn verify_identity(sites: &mut Sites, site: &SiteName, lock: &Lock) -> Result<(), Error> {
-    let Some(pinned) = lock.pins.sites.get(site).and_then(|site| site.identity.as_deref()) else {
+pub(crate) async fn verify_identity(
+    sites: &mut Sites,
+    site: &SiteName,
+    record: &ClusterRecord,
+) -> Result<(), Error> {
+    let Some(pinned) = record.pins.sites.get(site).and_then(|site| site.identity.as_deref()) else {
         return Ok(());
     };
     if let Some(mismatch) = identity_mismatch(pinned, &sites.observe_site(site).await) {
@@ -35,12 +39,12 @@ pub(crate) fn refuse_changed_network(
     name: &SiteName,
     site: &Site,
     provider: &Capabilities,
-    lock: &Lock,
+    record: &ClusterRecord,
 ) -> Result<(), Error> {
     // Nothing is created in a site before its identity is pinned.
     let is_in_use = |pinned: &&LockedSite| pinned.provider == site.provider && pinned.identity.is_some();
     let is_cloud = provider.kinds.contains(&ResourceKind::Firewall);
-    let Some(pinned) = lock.pins.sites.get(name).filter(|pinned| is_cloud && is_in_use(pinned)) else {
+    let Some(pinned) = record.pins.sites.get(name).filter(|pinned| is_cloud && is_in_use(pinned)) else {
         return Ok(());
     };
     for (setting, default) in [("network", Value::Null), ("private", Value::Bool(false))] {
@@ -75,9 +79,9 @@ pub(crate) fn extends(declared: &Value, applied: &Value) -> bool {
 
 /// Pins the identity of each site that reports one and has none in the lock file yet, and the parts that the
 /// identity of a site with zones has gained.
-pub(crate) async fn pin_identities(sites: &Sites, lock: &mut Lock) -> Result<(), Error> {
+pub(crate) async fn pin_identities(sites: &Sites, record: &mut ClusterRecord) -> Result<(), Error> {
     let capabilities = sites.capabilities();
-    for (name, site) in &mut lock.pins.sites {
+    for (name, site) in &mut record.pins.sites {
         let Some(provider) = capabilities.get(name).filter(|provider| provider.identity) else { continue };
         match &mut site.identity {
             None => site.identity = Some(read_identity(sites, name).await?),

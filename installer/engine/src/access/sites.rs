@@ -10,7 +10,7 @@ use castrum_model::network::parse_cidr;
 use castrum_planner::desired::{
     conflicting_software, host_firewall_rules, listening_ports, required_platforms,
 };
-use castrum_planner::lock::{Lock, LockedSite, existing_machines, inventory, undeclared_hosts};
+use castrum_planner::lock::{ClusterRecord, LockedSite, existing_machines, inventory, undeclared_hosts};
 use castrum_provider::{Hello, Provider};
 use castrum_provider_sim::World;
 use castrum_provider_ssh::ExistingHosts;
@@ -25,9 +25,9 @@ use crate::reconcile::Sites;
 impl Context {
     /// Opens every site that may contain resources of the cluster. A site that cannot be opened is an error
     /// and is never skipped.
-    pub(crate) async fn sites(&self, lock: &Lock) -> Result<Sites, Error> {
-        self.refuse_unrecorded_site(lock)?;
-        let world = self.world(lock);
+    pub(crate) async fn sites(&self, record: &ClusterRecord) -> Result<Sites, Error> {
+        self.refuse_unrecorded_site(record)?;
+        let world = self.world(record);
         let mut sites = Sites::default();
         for (name, site) in &self.blueprint.sites {
             // Refuse external providers in a simulation, because another process cannot follow virtual time.
@@ -36,16 +36,16 @@ impl Context {
                 return Err(Error::new(ErrorClass::InvalidBlueprint, text)
                     .hint("a blueprint with a `sim` site cannot also use an external provider executable"));
             }
-            let opened = self.open(name, site, lock, &world).await;
+            let opened = self.open(name, site, record, &world).await;
             let provider = opened.map_err(|error| self.open_error(name, error))?;
-            refuse_changed_network(name, site, &provider.capabilities(), lock)?;
+            refuse_changed_network(name, site, &provider.capabilities(), record)?;
             sites.0.insert(name.clone(), Arc::clone(&provider));
-            verify_identity(&mut sites, name, lock).await?;
-            self.refuse_moved_site(name, site, &provider, lock).await?;
+            verify_identity(&mut sites, name, record).await?;
+            self.refuse_moved_site(name, site, &provider, record).await?;
         }
-        for (name, pinned) in lock.pins.former_sites(&self.blueprint) {
-            sites.0.insert(name.clone(), self.open_former(name, pinned, lock, &world).await?);
-            verify_identity(&mut sites, name, lock).await?;
+        for (name, pinned) in record.pins.former_sites(&self.blueprint) {
+            sites.0.insert(name.clone(), self.open_former(name, pinned, record, &world).await?);
+            verify_identity(&mut sites, name, record).await?;
         }
         Ok(sites)
     }
@@ -55,7 +55,7 @@ impl Context {
         &self,
         name: &SiteName,
         pinned: &LockedSite,
-        lock: &Lock,
+        record: &ClusterRecord,
         world: &Arc<World>,
     ) -> Result<Arc<dyn Provider>, Error> {
         let provider = &pinned.provider;
@@ -64,7 +64,7 @@ impl Context {
                 format!("the site `{name}`, which is no longer declared, uses the provider `{provider}`");
             return Err(moved_site_error(text, name).hint("a cluster cannot mix simulated and real nodes"));
         }
-        let opened = self.open(name, &as_declared(pinned), lock, world).await;
+        let opened = self.open(name, &as_declared(pinned), record, world).await;
         opened.map_err(|error| {
             let prefix = format!("the site `{name}` is no longer declared but may still contain resources: ");
             let hint = format!(
@@ -78,7 +78,7 @@ impl Context {
         &self,
         name: &SiteName,
         site: &Site,
-        lock: &Lock,
+        record: &ClusterRecord,
         world: &Arc<World>,
     ) -> Result<Arc<dyn Provider>, OpenError> {
         let mut settings = site.settings.clone();
@@ -87,34 +87,34 @@ impl Context {
             let state_file = self.project.work_dir().join("world.json").display().to_string();
             settings.entry("state".to_owned()).or_insert_with(|| state_file.into());
         }
-        let pinned_hosts = lock.pins.sites.get(name).into_iter().flat_map(|pinned| pinned.hosts.keys());
-        let addresses = lock.pins.sites.get(name).into_iter().flat_map(|pinned| &pinned.node_addresses);
-        let former = undeclared_hosts(&self.blueprint, &lock.pins.sites, name).into_iter();
+        let pinned_hosts = record.pins.sites.get(name).into_iter().flat_map(|pinned| pinned.hosts.keys());
+        let addresses = record.pins.sites.get(name).into_iter().flat_map(|pinned| &pinned.node_addresses);
+        let former = undeclared_hosts(&self.blueprint, &record.pins.sites, name).into_iter();
         let node_ranges = self.blueprint.sites.values().flat_map(|site| &site.node_ranges);
         let hosts = ExistingHosts {
-            machines: existing_machines(&self.blueprint, &lock.pins.sites, name),
+            machines: existing_machines(&self.blueprint, &record.pins.sites, name),
             former: former.filter_map(|(path, host)| Some((path, host.ssh()?.clone()))).collect(),
             enrolled: pinned_hosts.map(|node| ResourcePath::machine(name, node)).collect(),
             last_addresses: addresses.map(|(node, ip)| (ResourcePath::machine(name, node), *ip)).collect(),
-            listening: listening_ports(&self.blueprint, &self.stack, &lock.pins, name),
-            conflicts: conflicting_software(&self.blueprint, &self.stack, &lock.pins, name),
-            platforms: required_platforms(&self.blueprint, &self.stack, &lock.pins, name),
+            listening: listening_ports(&self.blueprint, &self.stack, &record.pins, name),
+            conflicts: conflicting_software(&self.blueprint, &self.stack, &record.pins, name),
+            platforms: required_platforms(&self.blueprint, &self.stack, &record.pins, name),
             container_ranges: container_ranges(&self.blueprint, &self.stack),
             node_ranges: node_ranges.filter_map(|range| parse_cidr(range)).collect(),
-            firewall_rules: host_firewall_rules(&self.blueprint, &self.stack, &lock.pins, name),
+            firewall_rules: host_firewall_rules(&self.blueprint, &self.stack, &record.pins, name),
             ignored: self.blueprint.preflight.ignored.clone(),
         };
         let hello = Hello {
-            hosts: inventory(&self.blueprint, &lock.pins.sites, name),
+            hosts: inventory(&self.blueprint, &record.pins.sites, name),
             base_dir: Some(self.base_dir.clone()),
-            ..Hello::new(lock.pins.cluster_id.clone(), name.clone(), settings)
+            ..Hello::new(record.pins.cluster_id.clone(), name.clone(), settings)
         };
-        let bastion = self.bastions(lock).get(name).cloned();
+        let bastion = self.bastions(record).get(name).cloned();
         Ok(providers::open(&site.provider, hello, hosts, bastion, world).await?.provider)
     }
 
-    fn world(&self, lock: &Lock) -> Arc<World> {
-        let cluster = lock.pins.cluster_id.clone();
+    fn world(&self, record: &ClusterRecord) -> Arc<World> {
+        let cluster = record.pins.cluster_id.clone();
         if self.is_observer { World::read_only(cluster) } else { World::new(cluster) }
     }
 
@@ -133,9 +133,9 @@ impl Context {
         name: &SiteName,
         site: &Site,
         provider: &Arc<dyn Provider>,
-        lock: &Lock,
+        record: &ClusterRecord,
     ) -> Result<(), Error> {
-        let Some(pinned) = lock.pins.sites.get(name).filter(|pinned| !pinned.matches(site)) else {
+        let Some(pinned) = record.pins.sites.get(name).filter(|pinned| !pinned.matches(site)) else {
             return Ok(());
         };
         if pinned.provider != site.provider {
@@ -150,8 +150,8 @@ impl Context {
         if may_have_resources(name, Arc::clone(provider)).await {
             return Ok(());
         }
-        let world = self.world(lock);
-        let former = self.open(name, &as_declared(pinned), lock, &world).await;
+        let world = self.world(record);
+        let former = self.open(name, &as_declared(pinned), record, &world).await;
         let former = former.map_err(|error| error.into_error(&format!("site `{name}`: ")))?;
         if !may_have_resources(name, former).await {
             return Ok(());
@@ -164,9 +164,9 @@ impl Context {
     }
 
     /// Refuses a new site with the same provider and settings as a removed one: renaming re-creates nodes.
-    pub(crate) fn refuse_renamed(&self, lock: Option<&Lock>) -> Result<(), Error> {
-        let Some(lock) = lock else { return Ok(()) };
-        let mut new = self.blueprint.sites.iter().filter(|(name, _)| !lock.pins.sites.contains_key(*name));
+    pub(crate) fn refuse_renamed(&self, record: Option<&ClusterRecord>) -> Result<(), Error> {
+        let Some(record) = record else { return Ok(()) };
+        let mut new = self.blueprint.sites.iter().filter(|(name, _)| !record.pins.sites.contains_key(*name));
         // Also compare the hosts, because nothing else distinguishes two sites of listed hosts.
         let shares_hosts = |name: &SiteName, pinned: &LockedSite| {
             let groups = self.blueprint.groups.values().filter(|group| group.site == *name);
@@ -175,7 +175,7 @@ impl Context {
                 || listed.any(|machine| pinned.hosts.values().any(|known| known.is_same_host(machine)))
         };
         let former = |name: &SiteName, site: &Site| {
-            let mut former = lock.pins.former_sites(&self.blueprint);
+            let mut former = record.pins.former_sites(&self.blueprint);
             former.find(|(_, pinned)| pinned.matches(site) && shares_hosts(name, pinned))
         };
         let Some((new, former)) = new.find_map(|(name, site)| Some((name, former(name, site)?.0))) else {
@@ -191,13 +191,13 @@ impl Context {
         Err(Error::refused(text).hint(format!("rename the site back to `{former}`")).hint(move_hint))
     }
 
-    /// Refuses a lock file that has machines in a site but not the site's settings. Earlier versions wrote
-    /// such lock files.
-    fn refuse_unrecorded_site(&self, lock: &Lock) -> Result<(), Error> {
+    /// Refuses a state file that has machines in a site but not the site's settings. Earlier versions wrote
+    /// such state files.
+    fn refuse_unrecorded_site(&self, record: &ClusterRecord) -> Result<(), Error> {
         let known = |site: &&SiteName| {
-            self.blueprint.sites.contains_key(*site) || lock.pins.sites.contains_key(*site)
+            self.blueprint.sites.contains_key(*site) || record.pins.sites.contains_key(*site)
         };
-        let mut applied = lock.state.applied_machines().values().map(|applied| &applied.site);
+        let mut applied = record.state.applied_machines().values().map(|applied| &applied.site);
         let Some(site) = applied.find(|site| !known(site)) else { return Ok(()) };
         let text =
             format!("machines were created in the site `{site}`, which the blueprint no longer declares");

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use castrum_planner::backup::{Backup, components_with_backups, surplus};
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_provider::Clock as _;
 use castrum_state::backup::{BackupEntry, BackupStore};
 use castrum_state::clock::SystemClock;
@@ -43,11 +43,11 @@ impl BackupList {
 pub(crate) async fn back_up_cluster(
     context: &Context,
     notifier: &dyn Notifier,
-    lock: Lock,
+    record: ClusterRecord,
     options: BackupOptions<'_>,
 ) -> Result<BackupList, Error> {
     let store = BackupStore::for_project(&context.project, options.directory);
-    let mut created = back_up_all(context, notifier, lock, &store, options.verify).await?;
+    let mut created = back_up_all(context, notifier, record, &store, options.verify).await?;
     let mut failures = Vec::new();
     for result in back_up_releases(context, notifier, &store, options.verify)
         .await
@@ -66,15 +66,19 @@ pub(crate) async fn back_up_cluster(
         return Err(Error { causes, ..error.with_hints(first.hints.clone()) });
     }
     if let Some(keep) = options.keep {
-        // Reread the lock file, which names the backups that a pending restore still needs.
-        remove_surplus(notifier, &context.existing_lock()?, &store, keep)?;
+        // Reread the state file, which names the backups that a pending restore still needs.
+        remove_surplus(notifier, &context.existing_record()?, &store, keep)?;
     }
     Ok(BackupList::new(&store, created))
 }
 
 /// This cluster's newest readable backup of each component, and of each release that the blueprint declares.
-pub(crate) fn newest(context: &Context, lock: &Lock, store: &BackupStore) -> Result<Vec<Backup>, Error> {
-    let (all, cluster) = (readable_backups(store)?, &lock.pins.cluster_id);
+pub(crate) fn newest(
+    context: &Context,
+    record: &ClusterRecord,
+    store: &BackupStore,
+) -> Result<Vec<Backup>, Error> {
+    let (all, cluster) = (readable_backups(store)?, &record.pins.cluster_id);
     let older = surplus(&all, cluster, 1);
     let is_declared = |backup: &Backup| {
         backup.chart.is_none() || context.blueprint.software.contains_key(backup.component.as_str())
@@ -87,9 +91,14 @@ pub(crate) fn newest(context: &Context, lock: &Lock, store: &BackupStore) -> Res
 }
 
 /// Removes all but the newest `keep` backups of each component, except those that a pending restore needs.
-fn remove_surplus(notifier: &dyn Notifier, lock: &Lock, store: &BackupStore, keep: u32) -> Result<(), Error> {
-    for backup in surplus(&readable_backups(store)?, &lock.pins.cluster_id, keep as usize) {
-        if lock.state.restores().values().all(|restore| restore.backup != backup.name) {
+fn remove_surplus(
+    notifier: &dyn Notifier,
+    record: &ClusterRecord,
+    store: &BackupStore,
+    keep: u32,
+) -> Result<(), Error> {
+    for backup in surplus(&readable_backups(store)?, &record.pins.cluster_id, keep as usize) {
+        if record.state.restores().values().all(|restore| restore.backup != backup.name) {
             store.remove(&backup.name)?;
             notifier.note(&format!("removed: {}\n", backup.name));
         }
@@ -101,22 +110,22 @@ fn readable_backups(store: &BackupStore) -> Result<Vec<Backup>, Error> {
     Ok(store.list()?.into_iter().filter_map(|entry| entry.metadata.ok()).collect())
 }
 
-/// Returns the lock file. Fails if the cluster does not exist, or is simulated and thus has no data.
-pub(crate) fn require_data(context: &Context) -> Result<Lock, Error> {
-    let lock = context.existing_lock()?;
+/// Returns the state file. Fails if the cluster does not exist, or is simulated and thus has no data.
+pub(crate) fn require_data(context: &Context) -> Result<ClusterRecord, Error> {
+    let record = context.existing_record()?;
     context.require_machines("have no data to back up")?;
-    Ok(lock)
+    Ok(record)
 }
 
 /// Backs up every component that supports it.
 pub(crate) async fn back_up_all(
     context: &Context,
     notifier: &dyn Notifier,
-    lock: Lock,
+    record: ClusterRecord,
     store: &BackupStore,
     verify: bool,
 ) -> Result<Vec<Backup>, Error> {
-    let cluster = backup_context(context, notifier, lock, store).await?;
+    let cluster = backup_context(context, notifier, record, store).await?;
     let mut created = Vec::new();
     for component in components_with_backups(&cluster.desired) {
         created.push(cluster.create(component, SystemClock.now(), verify).await?);
@@ -132,13 +141,13 @@ pub(crate) async fn back_up_all(
 pub(crate) async fn backup_context<'a>(
     context: &Context,
     notifier: &'a dyn Notifier,
-    lock: Lock,
+    record: ClusterRecord,
     store: &'a BackupStore,
 ) -> Result<BackupContext<'a>, Error> {
-    let Preview { desired, observed, .. } = preview(context, notifier, Some(lock.clone())).await?;
-    let fleet = real_fleet(context, &lock, &context.trust(&lock.pins.cluster_id)?)?;
-    let keyring = context.keyring(&lock.pins.cluster_id)?;
+    let Preview { desired, observed, .. } = preview(context, notifier, Some(record.clone())).await?;
+    let fleet = real_fleet(context, &record, &context.trust(&record.pins.cluster_id)?)?;
+    let keyring = context.keyring(&record.pins.cluster_id)?;
     let seed = context.stack.has_encryption_key().then_some(keyring.open()?.seeds().active_id());
     let progress = Box::new(move |text: String| notifier.note(&format!("{text}\n")));
-    Ok(BackupContext { desired, observed, lock, fleet, keyring, seed, store, progress })
+    Ok(BackupContext { desired, observed, record, fleet, keyring, seed, store, progress })
 }

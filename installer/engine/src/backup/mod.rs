@@ -21,7 +21,7 @@ use castrum_config::stack::ScriptKind;
 use castrum_model::names::{ComponentName, Digest, Timestamp};
 use castrum_planner::backup::{Backup, healthy_masters, masters, running_version, script};
 use castrum_planner::desired::Desired;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_state::backup::{
     BackupFileError, BackupReader, BackupStore, BackupWriter, Checksum, backup_name, unlocks,
@@ -40,7 +40,7 @@ pub(crate) use hooks::ReleaseHooks;
 pub(crate) struct BackupContext<'a> {
     pub desired: Desired,
     pub observed: Observed,
-    pub lock: Lock,
+    pub record: ClusterRecord,
     pub fleet: RealFleet,
     /// Backups are encrypted with the same key as this keyring.
     pub keyring: KeyringFile,
@@ -69,7 +69,13 @@ impl BackupContext<'_> {
             cluster_name: self.desired.name.clone(),
             component: component.clone(),
             chart: None,
-            version: running_version(&self.desired, &self.observed, &self.lock.pins, component, master.node),
+            version: running_version(
+                &self.desired,
+                &self.observed,
+                &self.record.pins,
+                component,
+                master.node,
+            ),
             node: master.node.clone(),
             members: masters(&self.desired).cloned().collect(),
             taken_at: now,

@@ -82,7 +82,7 @@ pub(crate) async fn verify_release(
 }
 
 pub(crate) async fn charts(context: &Context) -> Result<Charts, Error> {
-    Ok(Software::load(context, context.existing_lock()?.pins.software).await?.charts)
+    Ok(Software::load(context, context.existing_record()?.pins.software).await?.charts)
 }
 
 /// The releases in a Kubernetes cluster.
@@ -136,7 +136,7 @@ impl<'a> Releases<'a> {
     ) -> Result<Backup, Error> {
         let RunningRelease { observed, node, hooks } = self.running(name, chart).await?;
         self.notifier.note(&format!("{name}: taking a backup on {node}\n"));
-        let (pins, now) = (self.context.existing_lock()?.pins, SystemClock.now());
+        let (pins, now) = (self.context.existing_record()?.pins, SystemClock.now());
         let keyring = self.context.keyring(&pins.cluster_id)?;
         let component = name.parse().with_class(ErrorClass::Other)?;
         let suffix = if self.context.stack.components.contains_key(name) { "-release" } else { "" };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::ResourcePath;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 
 use super::check::CheckedPlan;
@@ -38,14 +38,14 @@ pub(crate) fn approve(frontend: &dyn Frontend, request: Confirmation<'_>) -> Res
 pub(crate) fn approve_destroy(
     frontend: &dyn Frontend,
     inventory: &Observed,
-    lock: &Lock,
+    record: &ClusterRecord,
     warnings: &[String],
 ) -> Result<Approval, Error> {
-    frontend.report(Report::Inventory { observed: inventory, lock });
+    frontend.report(Report::Inventory { observed: inventory, record });
     for warning in warnings {
         frontend.note(&format!("warning: {warning}\n"));
     }
-    approve(frontend, Confirmation::Destroy(&lock.pins.cluster_name))?;
+    approve(frontend, Confirmation::Destroy(&record.pins.cluster_name))?;
     Ok(Approval { removals: inventory.resources.keys().cloned().collect() })
 }
 

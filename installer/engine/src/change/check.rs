@@ -19,7 +19,7 @@ pub(crate) struct CheckedPlan<'a> {
 
 impl<'a> Plan<'a> {
     pub(crate) async fn check(self) -> Result<CheckedPlan<'a>, Error> {
-        self.preview.refuse_without_masters(self.lock.as_ref())?;
+        self.preview.refuse_without_masters(self.record.as_ref())?;
         self.refuse_stale_saved_plan()?;
         self.refuse_steps_beyond_goal()?;
         self.report.check().map_err(|error| match self.intent.goal {

@@ -9,7 +9,7 @@ use castrum_planner::change::{
 use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
-use castrum_planner::lock::{ImageKey, Lock, StateChange, machine_configs};
+use castrum_planner::lock::{ClusterRecord, ImageKey, StateChange, machine_configs};
 use castrum_planner::plan::Progress;
 use castrum_state::backup::BackupStore;
 use castrum_state::keyring::trust::unix_seconds;
@@ -40,7 +40,7 @@ use crate::fleet::ManifestSyncScope;
 use crate::offline_bundle::OfflineBundle;
 use crate::pin::pin_images;
 use crate::project::blueprint_edit::BlueprintEdit;
-use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::context::{Context, record_with_placeholders};
 use crate::project::stack_secrets::pin_secrets;
 use crate::project::variables::overridden_variables;
 use crate::reconcile::{Engine, Outcome, Sites};
@@ -60,8 +60,8 @@ pub struct ApplyResult {
     /// When the run stopped observing the nodes.
     pub observed_at: Timestamp,
     pub desired: Desired,
-    /// The lock file after the run.
-    pub lock: Lock,
+    /// The record after the run.
+    pub record: ClusterRecord,
     pub events: Vec<Event>,
     /// Why nodes are unreachable or failing. Empty unless the run failed.
     pub diagnoses: Vec<Diagnosis>,
@@ -87,7 +87,7 @@ impl<'a> ApprovedPlan<'a> {
             &report.deployed_versions,
         );
         intent.next = Box::pin(backup).await?;
-        let (mut engine, desired, lock) = Box::pin(start(operation, &approval, &mut plan, images)).await?;
+        let (mut engine, desired, record) = Box::pin(start(operation, &approval, &mut plan, images)).await?;
 
         let Plan { intent, preview, software, report, .. } = plan;
         // A simulated site saves its state when it is dropped, which after the run would undo the change.
@@ -99,13 +99,13 @@ impl<'a> ApprovedPlan<'a> {
             Execution { operation, engine, plan: &report, software, bundle: intent.bundle, requires_health };
         let result = tokio::select! {
             biased;
-            result = Box::pin(execution.run(desired.clone(), lock)) => result?,
+            result = Box::pin(execution.run(desired.clone(), record)) => result?,
             never = Box::pin(guard_deletions(context, &desired, &report, deletions)) => match never {},
         };
 
         // `watch` must not resume a change that a person has interrupted.
         if intent.goal.is_unattended() || result.run.failure != Some(ErrorClass::Interrupted) {
-            record_applied(context, &result.lock);
+            record_applied(context, &result.record);
         }
         Ok(result)
     }
@@ -132,7 +132,7 @@ struct Execution<'a> {
 }
 
 impl Execution<'_> {
-    async fn run(&self, desired: Desired, lock: Lock) -> Result<ApplyResult, Error> {
+    async fn run(&self, desired: Desired, record: ClusterRecord) -> Result<ApplyResult, Error> {
         let Self { operation, engine, plan, .. } = self;
         let context = operation.context;
 
@@ -183,7 +183,7 @@ impl Execution<'_> {
         if engine.cancel.is_set() && (failure.is_some() || !plan.software.is_empty()) {
             failure = Some(ErrorClass::Interrupted);
         } else if failure.is_some() {
-            diagnoses = diagnose_nodes(context, &lock, &desired, observed, observed_at, None).await;
+            diagnoses = diagnose_nodes(context, &record, &desired, observed, observed_at, None).await;
         }
 
         let run = RunResult::finish_with_software(engine, outcome, failure, &errors);
@@ -194,8 +194,8 @@ impl Execution<'_> {
             api,
             errors,
             desired,
-            // The run may have changed the lock file.
-            lock: context.lock().ok().flatten().unwrap_or(lock),
+            // The run may have changed the record.
+            record: context.record().ok().flatten().unwrap_or(record),
             events: runs(events).pop().unwrap_or_default(),
             diagnoses,
         })
@@ -255,61 +255,61 @@ async fn start(
     approval: &Approval,
     plan: &mut Plan<'_>,
     images: NewImages,
-) -> Result<(Engine, Desired, Lock), Error> {
+) -> Result<(Engine, Desired, ClusterRecord), Error> {
     let Plan { context, intent, preview, software, report, .. } = plan;
     let project = &context.project;
     let deployed = &report.deployed_versions;
-    let mut lock = intent.next.take().map_or_else(|| context.lock_or_new(), Ok)?;
-    let masters = preview.masters(Some(&lock))?;
-    lock.state.apply(StateChange::SetMasters(masters));
-    lock.pins.variables = overridden_variables(&context.document, &lock.pins);
-    lock.pins.pin_sites(&context.blueprint, &preview.observed);
-    project.write_lock(&lock)?;
-    context.keyring(&lock.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
-    pin_secrets(context, &mut lock.pins)?;
-    let trust = context.trust(&lock.pins.cluster_id)?;
-    let events = operation.start_run(&lock.pins.cluster_id, &preview.clock)?;
-    lock.pins.images.extend(images);
-    pin_images(&preview.sites, &ImageKey::all(&context.blueprint), &mut lock.pins).await?;
+    let mut record = intent.next.take().map_or_else(|| context.record_or_new(), Ok)?;
+    let masters = preview.masters(Some(&record))?;
+    record.state.apply(StateChange::SetMasters(masters));
+    record.pins.variables = overridden_variables(&context.document, &record.pins);
+    record.pins.pin_sites(&context.blueprint, &preview.observed);
+    project.write_record(&record)?;
+    context.keyring(&record.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
+    pin_secrets(context, &mut record.pins)?;
+    let trust = context.trust(&record.pins.cluster_id)?;
+    let events = operation.start_run(&record.pins.cluster_id, &preview.clock)?;
+    record.pins.images.extend(images);
+    pin_images(&preview.sites, &ImageKey::all(&context.blueprint), &mut record.pins).await?;
     // A bundle has pinned everything, including its own node agent.
     if intent.bundle.is_none() {
-        pin_artifacts(context, &mut lock, &events).await?;
+        pin_artifacts(context, &mut record, &events).await?;
     }
     if let Some(software) = software {
         software.pin_images(context, &events).await?;
-        software.record(context, &mut lock.pins);
+        software.record(context, &mut record.pins);
     }
-    let configs = context.component_configs(&lock);
+    let configs = context.component_configs(&record);
     // Check the changes again, because the versions of newly pinned packages were unknown in the preview.
-    let changes = context.changes(Some(&lock), &configs, deployed);
+    let changes = context.changes(Some(&record), &configs, deployed);
     refuse_forbidden(&changes)?;
-    let approved = context.changes(Some(&lock), &preview.component_configs, deployed);
+    let approved = context.changes(Some(&record), &preview.component_configs, deployed);
     refuse_unapproved_irreversible(&approved, &changes)?;
-    begin_rollout(&mut lock.state, configs, deployed);
-    preview.machine_drift.record(&mut lock.state, &preview.desired, &preview.observed);
-    begin_decommissions(&mut lock.state, &preview.desired, &preview.observed);
-    pin_identities(&preview.sites, &mut lock).await?;
-    project.write_lock(&lock)?;
-    let sites = context.sites(&lock).await?;
-    let desired = Desired { retry: preview.desired.retry.clone(), ..context.desired(&lock, &sites)? };
+    begin_rollout(&mut record.state, configs, deployed);
+    preview.machine_drift.record(&mut record.state, &preview.desired, &preview.observed);
+    begin_decommissions(&mut record.state, &preview.desired, &preview.observed);
+    pin_identities(&preview.sites, &mut record).await?;
+    project.write_record(&record)?;
+    let sites = context.sites(&record).await?;
+    let desired = Desired { retry: preview.desired.retry.clone(), ..context.desired(&record, &sites)? };
     let desired = desired.with_keys(trust.keys()?);
-    let fleet = run_fleet(context, &lock, &sites, &trust, ManifestSyncScope::All)?;
-    Ok((operation.engine(approval, sites, fleet, Some(trust), events), desired, lock))
+    let fleet = run_fleet(context, &record, &sites, &trust, ManifestSyncScope::All)?;
+    Ok((operation.engine(approval, sites, fleet, Some(trust), events), desired, record))
 }
 
 /// Backs up all components that support it, and verifies the backups, if an irreversible change puts their
-/// data at risk. Returns the lock file to continue with, which records the backup.
+/// data at risk. Returns the record to continue with, which records the backup.
 async fn back_up_before(
     context: &Context,
     frontend: &dyn Frontend,
-    next: Option<Lock>,
+    next: Option<ClusterRecord>,
     changes: &[Change],
     deployed: &DeployedVersions,
-) -> Result<Option<Lock>, Error> {
+) -> Result<Option<ClusterRecord>, Error> {
     if !context.environment().has_machines() {
         return Ok(next);
     }
-    let Some(pinned) = context.lock()? else { return Ok(next) };
+    let Some(pinned) = context.record()? else { return Ok(next) };
     let mut next = next.unwrap_or_else(|| pinned.clone());
     let irreversible = to_back_up(&context.stack, changes, deployed, &next.state);
     if !irreversible.is_empty() {
@@ -323,7 +323,7 @@ async fn back_up_before(
     Ok(Some(next))
 }
 
-/// Updates the lock file after a run: drops the state of deleted nodes, records the addresses of SSH hosts, and ends the
+/// Updates the record after a run: drops the state of deleted nodes, records the addresses of SSH hosts, and ends the
 /// rollout if the cluster converged.
 fn record_outcome(
     context: &Context,
@@ -331,21 +331,21 @@ fn record_outcome(
     sites: &Sites,
     outcome: &Outcome,
 ) -> Result<(), Error> {
-    // Reread the lock file, because the run may have changed it, for example by recording members.
-    let Some(mut lock) = context.project.read_state()? else { return Ok(()) };
-    let components = context.component_configs(&lock_with_placeholders(context, Some(lock.clone())));
-    let before = lock.clone();
-    forget_deleted_nodes(&mut lock.state, desired, &outcome.observed);
-    lock.pins.record_node_addresses(&outcome.observed, &desired.state.replaced_nodes());
+    // Reread the record, because the run may have changed it, for example by recording members.
+    let Some(mut record) = context.project.read_state()? else { return Ok(()) };
+    let components = context.component_configs(&record_with_placeholders(context, Some(record.clone())));
+    let before = record.clone();
+    forget_deleted_nodes(&mut record.state, desired, &outcome.observed);
+    record.pins.record_node_addresses(&outcome.observed, &desired.state.replaced_nodes());
     if outcome.progress == Some(Progress::Converged) {
         let machines = machine_configs(&context.blueprint, &sites.capabilities());
-        lock.state.apply(StateChange::EndRollout { components, machines });
-        lock.state.apply(StateChange::SetAppliedInfrastructure(declared_values(context, desired)));
+        record.state.apply(StateChange::EndRollout { components, machines });
+        record.state.apply(StateChange::SetAppliedInfrastructure(declared_values(context, desired)));
         let stale_sites = sites.possibly_stale(&outcome.observed);
-        lock.pins.forget_unused(&context.blueprint, &outcome.observed, &stale_sites);
+        record.pins.forget_unused(&context.blueprint, &outcome.observed, &stale_sites);
     }
-    if lock != before {
-        context.project.write_lock(&lock)?;
+    if record != before {
+        context.project.write_record(&record)?;
     }
     Ok(())
 }

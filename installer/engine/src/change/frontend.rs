@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::{ClusterName, NodeName, ResourcePath, Timestamp};
 use castrum_planner::backup::Backup;
 use castrum_planner::data_loss::DataLoss;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::recover::Finding;
 use castrum_provider::BootDevice;
@@ -51,7 +51,7 @@ pub enum Report<'a> {
     Inventory {
         /// The resources, and the sites that could not be listed.
         observed: &'a Observed,
-        lock: &'a Lock,
+        record: &'a ClusterRecord,
     },
     /// The state in which `recover` found each machine.
     Recovery {

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use castrum_planner::lock::{Lock, StateChange};
+use castrum_planner::lock::{ClusterRecord, StateChange};
 
 use super::saved_plan::SavedPlan;
 use crate::offline_bundle::OfflineBundle;
@@ -48,8 +48,8 @@ impl Goal {
 pub(crate) struct Intent<'a> {
     pub(crate) goal: Goal,
     pub(crate) options: ApplyOptions,
-    /// A changed lock file.
-    pub(crate) next: Option<Lock>,
+    /// A changed record.
+    pub(crate) next: Option<ClusterRecord>,
     /// Changes to the recorded state, such as the start of a restore.
     pub(crate) state_changes: Vec<StateChange>,
     pub(crate) edit: Option<&'a BlueprintEdit>,

@@ -133,7 +133,7 @@ impl<'a> Operation<'a> {
     }
 
     /// Builds the engine for the run. It stops when the user cancels or the lease is lost. Without `trust` it can neither
-    /// enroll nodes nor change the lock file.
+    /// enroll nodes nor change the state file.
     pub(crate) fn engine(
         &self,
         approval: &Approval,

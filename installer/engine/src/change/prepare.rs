@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 
 use castrum_model::names::SiteName;
 use castrum_planner::change::update_replacement_marks;
-use castrum_planner::lock::{Lock, StateChange};
+use castrum_planner::lock::{ClusterRecord, StateChange};
 
 use super::data_loss::plan_data_loss;
 use super::intent::{Goal, Intent};
 use super::report::PlanReport;
-use crate::access::environment::lock_with_local_programs;
+use crate::access::environment::record_with_local_programs;
 use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview};
 use crate::error::Error;
@@ -22,8 +22,8 @@ use crate::software::Software;
 pub(crate) struct Plan<'a> {
     pub(super) context: &'a Context,
     pub(super) intent: Intent<'a>,
-    /// The lock file as the intent would leave it. `None` for a new cluster.
-    pub(crate) lock: Option<Lock>,
+    /// The record as the intent would leave it. `None` for a new cluster.
+    pub(crate) record: Option<ClusterRecord>,
     pub(crate) preview: Preview,
     pub(super) software: Option<Software>,
     pub(crate) report: PlanReport,
@@ -41,22 +41,22 @@ pub(crate) async fn prepare<'a>(
         options.delete_volumes = saved.delete_volumes;
     }
     Box::pin(follow_lock_file(context, notifier, &mut intent)).await?;
-    let lock = planned_lock(context, notifier, &mut intent).await?;
+    let record = planned_record(context, notifier, &mut intent).await?;
 
     let mut software = None;
     if intent.goal.changes_software() {
-        let pins = lock.as_ref().map(|lock| lock.pins.software.clone()).unwrap_or_default();
+        let pins = record.as_ref().map(|record| record.pins.software.clone()).unwrap_or_default();
         software = Some(Software::load(context, pins).await?);
     }
 
-    let preview = Box::pin(observe(context, notifier, lock.as_ref(), &intent)).await?;
-    let mut report = preview.plan(context, lock.as_ref())?;
+    let preview = Box::pin(observe(context, notifier, record.as_ref(), &intent)).await?;
+    let mut report = preview.plan(context, record.as_ref())?;
     if let Some(software) = &software {
         report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;
     }
     report.data_loss = Box::pin(plan_data_loss(context, notifier, &preview, &report.software)).await?;
-    notifier.note(&context.release_mismatch_notes(lock.as_ref()));
-    Ok(Plan { context, intent, lock, preview, software, report })
+    notifier.note(&context.release_mismatch_notes(record.as_ref()));
+    Ok(Plan { context, intent, record, preview, software, report })
 }
 
 /// Tells the user if the lock file differs from the applied pins, as after `git revert` or in an outdated checkout. Other
@@ -66,7 +66,7 @@ async fn follow_lock_file(
     notifier: &dyn Notifier,
     intent: &mut Intent<'_>,
 ) -> Result<(), Error> {
-    let Some((applied, wanted)) = context.project.read_state()?.zip(context.lock()?) else { return Ok(()) };
+    let Some((applied, wanted)) = context.project.read_state()?.zip(context.record()?) else { return Ok(()) };
     if applied.pins == wanted.pins || applied.state.applied_components().is_empty() {
         return Ok(());
     }
@@ -85,45 +85,46 @@ async fn follow_lock_file(
     Ok(())
 }
 
-/// Returns the lock file to plan with. Adds moved hosts and the intent's state changes to it, and to `intent.next`.
-async fn planned_lock(
+/// Returns the record to plan with. Adds moved hosts and the intent's state changes to it, and to `intent.next`.
+async fn planned_record(
     context: &Context,
     notifier: &dyn Notifier,
     intent: &mut Intent<'_>,
-) -> Result<Option<Lock>, Error> {
-    let mut lock =
-        if intent.next.is_some() { intent.next.clone() } else { lock_with_local_programs(context)? };
-    let change_state =
-        |lock: &mut Lock| intent.state_changes.iter().for_each(|change| lock.state.apply(change.clone()));
-    if let Some(lock) = &mut lock {
-        change_state(lock);
+) -> Result<Option<ClusterRecord>, Error> {
+    let mut record =
+        if intent.next.is_some() { intent.next.clone() } else { record_with_local_programs(context)? };
+    let change_state = |record: &mut ClusterRecord| {
+        intent.state_changes.iter().for_each(|change| record.state.apply(change.clone()));
+    };
+    if let Some(record) = &mut record {
+        change_state(record);
     }
 
     // Following a moved host needs a person's approval.
     let moved = if intent.goal.is_unattended() {
         Vec::new()
     } else {
-        follow_moved_hosts(context, notifier, lock.as_mut()).await?
+        follow_moved_hosts(context, notifier, record.as_mut()).await?
     };
     if !moved.is_empty() || !intent.state_changes.is_empty() {
-        let mut next = intent.next.take().map_or_else(|| context.existing_lock(), Ok)?;
+        let mut next = intent.next.take().map_or_else(|| context.existing_record(), Ok)?;
         change_state(&mut next);
         for host in moved {
             host.record(&mut next);
         }
         intent.next = Some(next);
     }
-    Ok(lock)
+    Ok(record)
 }
 
 /// Observes the cluster, and refuses a blueprint that no sequence of steps can reach from there.
 async fn observe(
     context: &Context,
     notifier: &dyn Notifier,
-    lock: Option<&Lock>,
+    record: Option<&ClusterRecord>,
     intent: &Intent<'_>,
 ) -> Result<Preview, Error> {
-    let mut current = lock.cloned();
+    let mut current = record.cloned();
     if let Some(current) = &mut current {
         context.stack_version(&current.pins)?;
         pin_secrets(context, &mut current.pins)?;
@@ -142,10 +143,10 @@ async fn observe(
         preview.desired = preview.desired.with_keys(keys);
     }
 
-    context.refuse_renamed(lock)?;
+    context.refuse_renamed(record)?;
     context.refuse_overlaps(&preview)?;
-    context.refuse_fixed_settings(lock, &preview)?;
-    preview.masters(lock)?;
+    context.refuse_fixed_settings(record, &preview)?;
+    preview.masters(record)?;
     Ok(preview)
 }
 
@@ -153,7 +154,7 @@ async fn observe(
 pub(crate) async fn replace_machines(
     context: &Context,
     notifier: &dyn Notifier,
-    next: &mut Lock,
+    next: &mut ClusterRecord,
     sites: &BTreeSet<SiteName>,
 ) -> Result<(), Error> {
     if sites.is_empty() {

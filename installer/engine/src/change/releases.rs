@@ -62,7 +62,7 @@ impl Software {
     ) -> Result<Vec<Error>, Error> {
         let context = operation.context;
         let _helm_lock = lock_for_helm(context, engine).await?;
-        let keyring = context.keyring(&context.existing_lock()?.pins.cluster_id)?.open()?;
+        let keyring = context.keyring(&context.existing_record()?.pins.cluster_id)?.open()?;
         let deployments = self.deployments(context, Some(&keyring))?;
         let installer = installer(context).await?;
         let mut observed = installer.observe_with_edits().await?;
@@ -99,8 +99,8 @@ impl Software {
             observed = installer.observe().await?;
         }
         let releases = release_infos(context, observed);
-        let mut lock = context.existing_lock()?;
-        if lock
+        let mut record = context.existing_record()?;
+        if record
             .pins
             .software
             .charts
@@ -108,7 +108,7 @@ impl Software {
             .count()
             > 0
         {
-            context.project.write_lock(&lock)?;
+            context.project.write_record(&record)?;
         }
         Ok(failures)
     }

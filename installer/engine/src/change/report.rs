@@ -6,7 +6,7 @@ use castrum_model::names::{ResourcePath, Timestamp};
 use castrum_planner::change::{Change, DeployedVersions, MachineChange};
 use castrum_planner::data_loss::DataLossPlan;
 use castrum_planner::diff::ObjectChange;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Forecast, Progress};
 use castrum_planner::safety::{DisruptionReport, check_disruption};
@@ -81,10 +81,14 @@ pub(crate) fn removed_paths(forecast: &Forecast) -> impl Iterator<Item = &Resour
 }
 
 impl Preview {
-    /// Forecasts a run and lists unsafe changes without refusing them. `lock` has the last applied settings.
-    pub(crate) fn plan(&self, context: &Context, lock: Option<&Lock>) -> Result<PlanReport, Error> {
+    /// Forecasts a run and lists unsafe changes without refusing them. `record` has the last applied settings.
+    pub(crate) fn plan(
+        &self,
+        context: &Context,
+        record: Option<&ClusterRecord>,
+    ) -> Result<PlanReport, Error> {
         let (forecast, deployed_versions) = self.forecast_and_compare()?;
-        let changes = context.changes(lock, &self.component_configs, &deployed_versions);
+        let changes = context.changes(record, &self.component_configs, &deployed_versions);
         let disruption =
             check_disruption(&self.desired, &self.observed, &forecast, &changes, self.clock.now());
         let mut blocked_removals = self.removals();

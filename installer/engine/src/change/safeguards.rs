@@ -9,7 +9,7 @@ use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind};
 use castrum_planner::backup::all_masters_lost;
 use castrum_planner::change::{Change, Difference, ShrunkVolume, shrunk_volume};
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::Observed;
 use castrum_planner::safety::DisruptionReport;
@@ -26,17 +26,21 @@ const IMAGE: &str = "image";
 
 impl Context {
     /// Refuses a shrunk volume, a changed `cidr` of an existing network, and a changed pinned `image`.
-    pub(crate) fn refuse_fixed_settings(&self, lock: Option<&Lock>, preview: &Preview) -> Result<(), Error> {
-        let Some(lock) = lock else { return Ok(()) };
+    pub(crate) fn refuse_fixed_settings(
+        &self,
+        record: Option<&ClusterRecord>,
+        preview: &Preview,
+    ) -> Result<(), Error> {
+        let Some(record) = record else { return Ok(()) };
         if let Some(ShrunkVolume { path, from_gib, to_gib }) =
-            shrunk_volume(lock.state.applied_machines(), &preview.desired, &preview.observed)
+            shrunk_volume(record.state.applied_machines(), &preview.desired, &preview.observed)
         {
             let text = format!("the volume `{path}` has {from_gib} GiB and cannot shrink to {to_gib} GiB");
             return Err(Error::refused(text)
                 .hint("restore the size in `disks`, or declare a new group with the smaller disk and move the data there"));
         }
         for (name, site) in &self.blueprint.sites {
-            let Some(pinned) = lock.pins.sites.get(name) else { continue };
+            let Some(pinned) = record.pins.sites.get(name) else { continue };
             let cidr_changed = CommonSettings::read(&pinned.settings).cidr != site.common_settings().cidr;
             let mut resources = preview.observed.resources.keys();
             if cidr_changed && resources.any(|path| path.site == *name && path.kind == ResourceKind::Network)
@@ -50,7 +54,7 @@ impl Context {
             let pins_image = preview.sites.0.get(name).is_some_and(|provider| provider.images().is_some());
             if pinned.settings.get(IMAGE) != site.settings.get(IMAGE)
                 && pins_image
-                && let Some((_, image)) = lock.pins.images.iter().find(|(key, _)| key.site == *name)
+                && let Some((_, image)) = record.pins.images.iter().find(|(key, _)| key.site == *name)
             {
                 let text = format!(
                     "`sites.{name}.settings.{IMAGE}` has changed, but the lock file pins the image `{}`",
@@ -65,9 +69,9 @@ impl Context {
 
     /// Copies each site's `image` setting to the lock file, so that `refuse_fixed_settings` accepts it. Only for commands that
     /// pin images.
-    pub(crate) fn accept_image_settings(&self, lock: &mut Lock) {
+    pub(crate) fn accept_image_settings(&self, record: &mut ClusterRecord) {
         for (name, site) in &self.blueprint.sites {
-            let Some(pinned) = lock.pins.sites.get_mut(name) else { continue };
+            let Some(pinned) = record.pins.sites.get_mut(name) else { continue };
             pinned.settings.remove(IMAGE);
             pinned.settings.extend(site.settings.get(IMAGE).map(|value| (IMAGE.to_owned(), value.clone())));
         }
@@ -105,16 +109,16 @@ impl Preview {
 
     /// Returns the masters to pin in the lock file. Fails if the existing masters cannot be changed into the
     /// declared ones.
-    pub(crate) fn masters(&self, lock: Option<&Lock>) -> Result<BTreeSet<NodeName>, Error> {
-        let pinned = lock.map(|lock| lock.state.masters().clone()).unwrap_or_default();
+    pub(crate) fn masters(&self, record: Option<&ClusterRecord>) -> Result<BTreeSet<NodeName>, Error> {
+        let pinned = record.map(|record| record.state.masters().clone()).unwrap_or_default();
         masters_to_pin(&pinned, &self.desired, &self.observed)
             .map_err(|error| Error::from_error(ErrorClass::Refused, &error).hint(error.hint()))
     }
 
     /// Refuses if all masters of a bootstrapped cluster are lost, because new masters would start with no
     /// data.
-    pub(crate) fn refuse_without_masters(&self, lock: Option<&Lock>) -> Result<(), Error> {
-        let bootstrapped = lock.is_some() && self.desired.is_bootstrapped();
+    pub(crate) fn refuse_without_masters(&self, record: Option<&ClusterRecord>) -> Result<(), Error> {
+        let bootstrapped = record.is_some() && self.desired.is_bootstrapped();
         let desired = self.desired.adjusted_to(&self.observed);
         if !bootstrapped || all_masters_lost(&desired, &self.observed) != Ok(true) {
             return Ok(());

@@ -67,13 +67,13 @@ impl SavedPlan {
 pub(crate) fn plan_digest(context: &Context, plan: &PlanReport) -> Result<Digest, Error> {
     let project = &context.project;
     let blueprint = (read_blueprint(project.blueprint_path())?, context.document.data());
-    let lock = project.read_lock()?;
+    let record = project.read_record()?;
     let rounds = plan.forecast.rounds.iter();
     let steps: Vec<Vec<_>> =
         rounds.map(|round| round.steps.iter().map(|step| &step.action).collect()).collect();
     // The diffs of objects are left out, because a template may render random values.
     let software = (&plan.software.changes, plan.software.delete_volumes, &plan.software.unobserved);
-    let all = serde_json::to_vec(&(blueprint, lock, steps, software, &plan.data_loss))
+    let all = serde_json::to_vec(&(blueprint, record, steps, software, &plan.data_loss))
         .with_class(ErrorClass::Other)?;
     Ok(Digest::of(&all))
 }

@@ -41,9 +41,9 @@ pub async fn create_bundle(
         .map_err(|error| cannot_write(out, &error))?;
     let (cache, events) = (cache()?, fetch_events(notifier));
 
-    let mut lock = context.lock_or_new()?;
-    let version = context.stack_version(&lock.pins)?;
-    let mut software = Software::load(context, lock.pins.software.clone()).await?;
+    let mut record = context.record_or_new()?;
+    let version = context.stack_version(&record.pins)?;
+    let mut software = Software::load(context, record.pins.software.clone()).await?;
     software.pins.charts.retain(|name, _| context.blueprint.software.contains_key(name));
     // The blobs that are not in the cache.
     let mut files = BTreeMap::new();
@@ -62,7 +62,7 @@ pub async fn create_bundle(
             .pack(&recipe, &path, &|activity| notifier.note(&format!("{activity}\n")))?;
         node_image = Some(NodeImage { recipe: recipe.digest(), archive: add_file(&mut files, path)? });
     }
-    pin_artifacts(context, &mut lock, &events).await?;
+    pin_artifacts(context, &mut record, &events).await?;
     software.pin_images(context, &events).await?;
     let has_helm = context.stack.kubeconfig.is_some();
     if has_helm {
@@ -71,9 +71,9 @@ pub async fn create_bundle(
 
     let mut index = BundleIndex {
         castrum_version: CASTRUM_VERSION.to_owned(),
-        stack: lock.pins.stack.expect("the stack was pinned"),
-        agent: lock.pins.agent.expect("the node agent was pinned"),
-        components: lock.pins.components,
+        stack: record.pins.stack.expect("the stack was pinned"),
+        agent: record.pins.agent.expect("the node agent was pinned"),
+        components: record.pins.components,
         software: software.pins,
         helm: has_helm.then(|| helm::package().sha256),
         node_image,

@@ -202,7 +202,7 @@ fn unsupported_layout() -> Error {
 
 /// Returns the password that `generated:NAME` stands for. Fails unless one of the blueprint's releases uses it.
 pub async fn release_password(context: &Context, name: &str) -> Result<String, Error> {
-    let charts = Software::load(context, context.existing_lock()?.pins.software).await?.charts;
+    let charts = Software::load(context, context.existing_record()?.pins.software).await?.charts;
     let used = charts
         .iter()
         .flat_map(|(release, chart)| generated_names(release, &context.blueprint.software[release], chart));
@@ -219,13 +219,13 @@ pub async fn release_password(context: &Context, name: &str) -> Result<String, E
 
 /// Lists the releases with their state in the cluster. Reads no chart and no secret.
 pub async fn list_releases(context: &Context, notifier: &dyn Notifier) -> Result<Vec<ReleaseInfo>, Error> {
-    let is_installed = context.lock()?.is_some_and(|lock| has_software(&lock));
+    let is_installed = context.record()?.is_some_and(|record| has_software(&record));
     let observed = if is_installed { installer(context).await?.observe().await? } else { Vec::new() };
     let needs_address = observed.iter().flat_map(|release| &release.urls).any(|url| url.contains("://*/"));
 
     let mut releases = release_infos(context, observed);
     if needs_address {
-        let cluster = Box::pin(preview(context, notifier, context.lock()?)).await?;
+        let cluster = Box::pin(preview(context, notifier, context.record()?)).await?;
         resolve_urls(&mut releases, &cluster.desired, &cluster.observed);
     }
     Ok(releases)
@@ -233,7 +233,7 @@ pub async fn list_releases(context: &Context, notifier: &dyn Notifier) -> Result
 
 /// Returns the password that the source `generated:NAME` stands for.
 pub(crate) fn generated_password(context: &Context, name: &str) -> Result<String, Error> {
-    Ok(context.keyring(&context.existing_lock()?.pins.cluster_id)?.open()?.seeds().password(name))
+    Ok(context.keyring(&context.existing_record()?.pins.cluster_id)?.open()?.seeds().password(name))
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::unless_forced;
 use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::context::{Context, record_with_placeholders};
 use crate::project::providers::{self, BUILT_IN, OpenError};
 
 /// The names of the nodes that the checks use if the site lists no hosts.
@@ -163,7 +163,7 @@ impl ProviderUnderTest {
             return Err(Error::usage(format!("the provider of the site `{site}` is `{provider}`"))
                 .hint(format!("check the provider `{provider}` instead")));
         }
-        let pinned = context.lock()?.map(|lock| lock.pins.sites).unwrap_or_default();
+        let pinned = context.record()?.map(|record| record.pins.sites).unwrap_or_default();
         let groups = || blueprint.groups.values().filter(|group| group.site == *name);
         for (path, host) in declared_hosts(blueprint, &pinned, name).into_iter().take(NODES.len()) {
             let Some(node) = path.node() else { continue };
@@ -176,7 +176,7 @@ impl ProviderUnderTest {
             self.group_settings =
                 self.nodes().into_iter().map(|(node, _)| (node, group.settings.clone())).collect();
         }
-        self.bastion = context.bastions(&lock_with_placeholders(context, None)).get(name).cloned();
+        self.bastion = context.bastions(&record_with_placeholders(context, None)).get(name).cloned();
         self.zones = blueprint.zones(name);
         self.image.clone_from(&declared.image);
         self.base_dir = Some(context.base_dir.clone());

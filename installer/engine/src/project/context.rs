@@ -16,7 +16,7 @@ use castrum_model::os::SUITE;
 use castrum_planner::change::{Change, DeployedVersions, changes};
 use castrum_planner::desired::{Desired, renderer, resolve};
 use castrum_planner::lock::{
-    AppliedConfig, AppliedConfigs, ImageKey, Lock, LockedImage, LockedStack, Pins, component_configs,
+    AppliedConfig, AppliedConfigs, ClusterRecord, ImageKey, LockedImage, LockedStack, Pins, component_configs,
 };
 use castrum_software::sources::Charts;
 use castrum_state::keyring::trust::Trust;
@@ -93,8 +93,8 @@ impl Context {
         if !is_stream(path) {
             Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
         }
-        let lock = lock_with_placeholders(&context, None);
-        renderer(&context.blueprint, &context.stack, &lock)
+        let record = record_with_placeholders(&context, None);
+        renderer(&context.blueprint, &context.stack, &record)
             .and_then(|renderer| renderer.check_templates(&context.blueprint))
             .with_class(ErrorClass::InvalidBlueprint)?;
         Ok(context)
@@ -145,8 +145,8 @@ impl Context {
             is_observer: false,
         };
         // Parse every template now, so that a syntax error is found before anything is created.
-        let lock = lock_with_placeholders(&context, None);
-        renderer(&context.blueprint, &context.stack, &lock).with_class(ErrorClass::InvalidBlueprint)?;
+        let record = record_with_placeholders(&context, None);
+        renderer(&context.blueprint, &context.stack, &record).with_class(ErrorClass::InvalidBlueprint)?;
         Ok(context)
     }
 
@@ -156,34 +156,34 @@ impl Context {
         Self { is_observer: true, ..self }
     }
 
-    /// The lock file; `None` if nothing was ever applied. Fails if a keyring shows that the lock file was lost.
-    pub fn lock(&self) -> Result<Option<Lock>, Error> {
-        let lock = self.project.read_lock()?;
-        if lock.is_some() || !self.has_keyring()? {
-            return Ok(lock);
+    /// The record; `None` if nothing was ever applied. Fails if a keyring shows that the lock file was lost.
+    pub fn record(&self) -> Result<Option<ClusterRecord>, Error> {
+        let record = self.project.read_record()?;
+        if record.is_some() || !self.has_keyring()? {
+            return Ok(record);
         }
         // A first `apply` may have written both files meanwhile.
-        let lock = self.project.read_lock()?;
-        self.refuse_other_keyring(lock.as_ref())?;
-        Ok(lock)
+        let record = self.project.read_record()?;
+        self.refuse_other_keyring(record.as_ref())?;
+        Ok(record)
     }
 
-    /// The lock file, or a new one with a random cluster id.
-    pub(crate) fn lock_or_new(&self) -> Result<Lock, Error> {
-        self.lock()?.map_or_else(
-            || Ok(Lock::new(ClusterId::from_bytes(random_bytes()?), self.blueprint.name.clone())),
+    /// The record, or a new one with a random cluster id.
+    pub(crate) fn record_or_new(&self) -> Result<ClusterRecord, Error> {
+        self.record()?.map_or_else(
+            || Ok(ClusterRecord::new(ClusterId::from_bytes(random_bytes()?), self.blueprint.name.clone())),
             Ok,
         )
     }
 
-    /// Fails if the keyring belongs to a cluster that `lock` does not describe. Resources are found by the id in the lock
+    /// Fails if the keyring belongs to a cluster that `record` does not describe. Resources are found by the id in the lock
     /// file, so that cluster would look empty.
-    pub(crate) fn refuse_other_keyring(&self, lock: Option<&Lock>) -> Result<(), Error> {
+    pub(crate) fn refuse_other_keyring(&self, record: Option<&ClusterRecord>) -> Result<(), Error> {
         let storage = storage_of(&self.project)?;
         let Some(owner) = keyring_owner(&storage)? else { return Ok(()) };
-        let problem = match lock {
-            Some(lock) if lock.pins.cluster_id == owner => return Ok(()),
-            Some(lock) => format!("belongs to the cluster {}", lock.pins.cluster_id),
+        let problem = match record {
+            Some(record) if record.pins.cluster_id == owner => return Ok(()),
+            Some(record) => format!("belongs to the cluster {}", record.pins.cluster_id),
             None => "is missing".to_owned(),
         };
 
@@ -197,26 +197,26 @@ impl Context {
             .hint(format!("only if you have destroyed that cluster, move `{keyring}` elsewhere")))
     }
 
-    /// The lock file of a cluster that must exist.
-    pub fn existing_lock(&self) -> Result<Lock, Error> {
-        self.lock()?.ok_or_else(|| {
+    /// The record of a cluster that must exist.
+    pub fn existing_record(&self) -> Result<ClusterRecord, Error> {
+        self.record()?.ok_or_else(|| {
             let path = self.project.blueprint_path().display().to_string();
             Error::other(format!("the cluster of `{path}` does not exist yet: there is no lock file"))
                 .hint(format!("create it with `castrum apply {path}`"))
         })
     }
 
-    pub(crate) fn desired(&self, lock: &Lock, sites: &Sites) -> Result<Desired, Error> {
-        refuse_omitted_variables(&self.document, &lock.pins)?;
-        resolve(&self.blueprint, &self.stack, lock, &sites.capabilities())
+    pub(crate) fn desired(&self, record: &ClusterRecord, sites: &Sites) -> Result<Desired, Error> {
+        refuse_omitted_variables(&self.document, &record.pins)?;
+        resolve(&self.blueprint, &self.stack, record, &sites.capabilities())
             .with_class(ErrorClass::InvalidBlueprint)
     }
 
-    /// The providers and the desired cluster, with placeholders for anything that `lock` does not pin yet.
-    pub async fn resolve(&self, lock: Option<Lock>) -> Result<(Sites, Desired), Error> {
-        let lock = lock_with_placeholders(self, lock);
-        let sites = self.sites(&lock).await?;
-        let desired = self.desired(&lock, &sites)?;
+    /// The providers and the desired cluster, with placeholders for anything that `record` does not pin yet.
+    pub async fn resolve(&self, record: Option<ClusterRecord>) -> Result<(Sites, Desired), Error> {
+        let record = record_with_placeholders(self, record);
+        let sites = self.sites(&record).await?;
+        let desired = self.desired(&record, &sites)?;
         Ok((sites, desired))
     }
 
@@ -247,9 +247,9 @@ impl Context {
     }
 
     /// Returns a note for each component that is pinned from a different release than the blueprint names.
-    pub(crate) fn release_mismatch_notes(&self, lock: Option<&Lock>) -> String {
+    pub(crate) fn release_mismatch_notes(&self, record: Option<&ClusterRecord>) -> String {
         let mut text = String::new();
-        let Some(pins) = lock.map(|lock| &lock.pins) else { return text };
+        let Some(pins) = record.map(|record| &record.pins) else { return text };
         for (name, spec) in self.bundle_sources(pins).unwrap_or_default() {
             let Some(locked) = pins.components.get(&name).filter(|_| spec.is_deb()) else { continue };
             let (named, pinned) = (spec.release.as_deref(), locked.release.as_deref());
@@ -265,20 +265,25 @@ impl Context {
         text
     }
 
-    /// The desired configuration of each component: the blueprint's settings with the pins of `lock`.
-    pub(crate) fn component_configs(&self, lock: &Lock) -> BTreeMap<ComponentName, AppliedConfig> {
-        component_configs(&self.stack, &self.blueprint.stack, &self.blueprint.groups, &lock.pins)
+    /// The desired configuration of each component: the blueprint's settings with the pins of `record`.
+    pub(crate) fn component_configs(&self, record: &ClusterRecord) -> BTreeMap<ComponentName, AppliedConfig> {
+        component_configs(&self.stack, &self.blueprint.stack, &self.blueprint.groups, &record.pins)
     }
 
     /// Differences between the desired configuration and the applied configurations that nodes may still run.
     pub(crate) fn changes(
         &self,
-        lock: Option<&Lock>,
+        record: Option<&ClusterRecord>,
         configs: &BTreeMap<ComponentName, AppliedConfig>,
         deployed: &DeployedVersions,
     ) -> Vec<Change> {
         let none = AppliedConfigs::new();
-        changes(lock.map_or(&none, |lock| lock.state.applied_components()), &self.stack, configs, deployed)
+        changes(
+            record.map_or(&none, |record| record.state.applied_components()),
+            &self.stack,
+            configs,
+            deployed,
+        )
     }
 
     pub(crate) fn keyring(&self, cluster: &ClusterId) -> Result<KeyringFile, Error> {
@@ -310,27 +315,27 @@ impl Context {
 /// The placeholder that previews use for an image that is not pinned yet. The OS release follows it.
 pub(crate) const UNPINNED_IMAGE: &str = "not-pinned-yet:";
 
-/// Returns the lock file with placeholders for anything that is unpinned or whose source has changed. For
+/// Returns the record with placeholders for anything that is unpinned or whose source has changed. For
 /// previews and simulations; `apply` on a real cluster pins the real values.
-pub(crate) fn lock_with_placeholders(context: &Context, lock: Option<Lock>) -> Lock {
+pub(crate) fn record_with_placeholders(context: &Context, record: Option<ClusterRecord>) -> ClusterRecord {
     let placeholder =
         |label: &str| Blob { digest: Digest::of(format!("not pinned yet: {label}").as_bytes()), size: 0 };
-    let mut lock =
-        lock.unwrap_or_else(|| Lock::new(ClusterId::from_bytes([0; 6]), context.blueprint.name.clone()));
-    lock.pins.agent.get_or_insert_with(|| placeholder("agent"));
+    let mut record = record
+        .unwrap_or_else(|| ClusterRecord::new(ClusterId::from_bytes([0; 6]), context.blueprint.name.clone()));
+    record.pins.agent.get_or_insert_with(|| placeholder("agent"));
     for key in ImageKey::all(&context.blueprint) {
         let image =
             LockedImage { release: key.release.clone(), id: format!("{UNPINNED_IMAGE}{}", key.release) };
-        lock.pins.images.entry(key).or_insert(image);
+        record.pins.images.entry(key).or_insert(image);
     }
     // Ignore missing stack files here; `apply` reports them.
-    for (name, spec) in context.bundle_sources(&lock.pins).unwrap_or_default() {
-        let (source, locked) = (spec.digest(), lock.pins.components.entry(name.clone()).or_default());
+    for (name, spec) in context.bundle_sources(&record.pins).unwrap_or_default() {
+        let (source, locked) = (spec.digest(), record.pins.components.entry(name.clone()).or_default());
         if locked.bundle.is_none() || locked.source.as_ref() != Some(&source) {
             locked.bundle = Some(placeholder(&format!("{name} of {source}")));
         }
     }
-    lock
+    record
 }
 
 /// Makes the paths of the images absolute. The files need not exist, because only `ensure` reads them.

@@ -38,12 +38,12 @@ pub(crate) fn composed_document(path: &Path, bytes: &[u8], inputs: &VariableInpu
     compose(path, bytes, inputs, &read_base)
 }
 
-/// The lock file is committed, so it records no value.
+/// The state file is not encrypted, so it records no value.
 fn value_digest(pins: &Pins, value: &Value) -> Digest {
     Digest::of_json(&(&pins.cluster_id, value))
 }
 
-/// The digests of the inputs that differ from their variable's default, for the lock file.
+/// The digests of the inputs that differ from their variable's default, for the state file.
 pub(crate) fn overridden_variables(document: &Document, pins: &Pins) -> BTreeMap<String, Digest> {
     let overridden = document.variables.iter().filter(|(_, variable)| variable.input != variable.default);
     overridden

@@ -56,7 +56,7 @@ pub(super) enum Effect {
     Enrolled(NodeName),
     Readmitted(NodeName),
     Uploaded(NodeName, Vec<Blob>),
-    /// A state change that was written to the lock file, and its description.
+    /// A state change that was written to the state file, and its description.
     Recorded(StateChange, String),
     Renewed(NodeName, NodeCertificate),
     RotationAdvanced(PublicKeys),
@@ -117,7 +117,7 @@ pub(crate) const HOST_DEADLINE: Duration = Duration::from_hours(24);
 /// A deletion with a provider's warning gets [`HOST_DEADLINE`], because it may boot a host to erase its disk.
 const REMOVE_DEADLINE: Duration = Duration::from_mins(5);
 
-/// Turns steps into jobs. `stored` is the state as written in the lock file.
+/// Turns steps into jobs. `stored` is the state as written in the state file.
 pub(super) fn jobs<'e>(
     engine: &'e Engine,
     rate_limiter: &Arc<RateLimiter>,
@@ -266,7 +266,7 @@ async fn ensure(
     Ok(Effect::Ensured(Box::new(resource), change))
 }
 
-/// Deletes a resource. The machine of a `replaced` node is deleted only while the lock file still marks the
+/// Deletes a resource. The machine of a `replaced` node is deleted only while the state file still marks the
 /// replacement, because afterwards its path refers to the new machine.
 async fn remove(
     engine: &Engine,
@@ -318,7 +318,7 @@ async fn upload(engine: &Engine, id: StepId, node: NodeName, blobs: Vec<Blob>) -
     Ok(Effect::Uploaded(node, blobs))
 }
 
-/// Writes a change to the lock file. Fails if another run has written a different member list first.
+/// Writes a change to the state file. Fails if another run has written a different member list first.
 async fn record(engine: &Engine, change: StateChange) -> Result<Effect, Failure> {
     let stored = engine.project.change_state(change.clone()).await?;
     let outcome = match &change {
@@ -341,7 +341,7 @@ async fn record(engine: &Engine, change: StateChange) -> Result<Effect, Failure>
     Ok(Effect::Recorded(change, outcome))
 }
 
-/// Records in the lock file that the replacement of `node` begins; `false` if none is requested any more.
+/// Records in the state file that the replacement of `node` begins; `false` if none is requested any more.
 async fn begin_replacement(engine: &Engine, node: &NodeName) -> Result<bool, Failure> {
     let stored = engine.project.change_state(StateChange::BeginReplacement(node.clone())).await?;
     Ok(stored.is_replaced(node))

@@ -83,7 +83,7 @@ pub struct Engine {
     pub sites: Sites,
     pub fleet: Arc<dyn Fleet>,
     pub clock: Arc<dyn Clock>,
-    /// Access to join tokens and the lock file.
+    /// Access to join tokens and the state file.
     pub project: Arc<dyn ProjectPort>,
     pub events: Events,
     pub cancel: Cancel,
@@ -343,7 +343,7 @@ impl<'e> Run<'e> {
         }
     }
 
-    /// Starts the steps that are not running yet. `stored` is the state in the lock file, whereas
+    /// Starts the steps that are not running yet. `stored` is the state in the state file, whereas
     /// `desired.state` also has the machine replacements that the planner inferred.
     async fn start(&mut self, plan: &Plan, desired: &Desired, stored: &ClusterState, observed: &Observed) {
         let new_steps = self.claim_new_steps(plan);

@@ -1,4 +1,4 @@
-//! The [`ProjectPort`] of a real cluster: join tokens come from the keyring, and state changes go to the lock file.
+//! The [`ProjectPort`] of a real cluster: join tokens come from the keyring, and state changes go to the state file.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -78,9 +78,9 @@ impl ProjectPort for TrustedProject {
     }
 
     async fn change_state(&self, change: StateChange) -> Result<ClusterState, Failure> {
-        let stored = self.project.update_state(|lock| {
-            lock.state.apply(change);
-            lock.state.clone()
+        let stored = self.project.update_state(|record| {
+            record.state.apply(change);
+            record.state.clone()
         });
         copy_state_to_masters(&self.project, &*self.fleet).await;
         stored.map_err(|error| denied(&error))
@@ -135,7 +135,7 @@ fn downloadable_agent<'a>(desired: &'a Digest, running: impl Iterator<Item = &'a
 /// The cloud-init user data for the machine of each node.
 pub type UserDataByNode = BTreeMap<NodeName, UserData>;
 
-/// Gives steps access to the project's join tokens, keyring and lock file.
+/// Gives steps access to the project's join tokens, keyring and state file.
 #[async_trait]
 pub trait ProjectPort: Send + Sync {
     /// Renders the user data of every machine that `steps` create, in one keyring update.
@@ -146,7 +146,7 @@ pub trait ProjectPort: Send + Sync {
         steps: &[Step],
     ) -> Result<UserDataByNode, Failure>;
 
-    /// Applies `change` to the state in the lock file, and returns the new state once it is safely stored. The result may include
+    /// Applies `change` to the state in the state file, and returns the new state once it is safely stored. The result may include
     /// the changes of another run.
     async fn change_state(&self, change: StateChange) -> Result<ClusterState, Failure>;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use castrum_model::names::Digest;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use tokio::sync::mpsc;
 
 use super::file::{BackupReader, Decryption, unlocks};
@@ -17,10 +17,10 @@ use crate::store::Project;
 pub struct Snapshots(BTreeMap<Digest, (BackupStore, String)>);
 
 impl Snapshots {
-    /// Collects the snapshots of the lock file's pending restores.
-    pub fn from_lock(lock: &Lock, project: &Project) -> Self {
+    /// Collects the snapshots of the state file's pending restores.
+    pub fn from_record(record: &ClusterRecord, project: &Project) -> Self {
         let store = BackupStore::for_project(project, None);
-        let restores = lock.state.restores().values();
+        let restores = record.state.restores().values();
         Self(
             restores
                 .map(|restore| (restore.snapshot.digest.clone(), (store.clone(), restore.backup.clone())))

@@ -5,7 +5,7 @@ use std::sync::PoisonError;
 use std::{fs, io};
 
 use castrum_artifacts::atomic;
-use castrum_planner::lock::{Lock, Pins};
+use castrum_planner::lock::{ClusterRecord, Pins};
 
 use super::{Project, ProjectError, RemoteState, StateFile, lock_file};
 
@@ -13,10 +13,10 @@ impl Project {
     /// The state, with the versions of the lock file. `None` if neither exists.
     ///
     /// Without state, the result has the serial 0. It can then find the cluster, but does not describe it.
-    pub fn read_lock(&self) -> Result<Option<Lock>, ProjectError> {
+    pub fn read_record(&self) -> Result<Option<ClusterRecord>, ProjectError> {
         let Some(pins) = self.locked_pins()? else { return self.read_state() };
         let Some(mut record) = self.read_state()? else {
-            let mut record = Lock::new(pins.cluster_id.clone(), pins.cluster_name.clone());
+            let mut record = ClusterRecord::new(pins.cluster_id.clone(), pins.cluster_name.clone());
             record.pins = pins;
             return Ok(Some(record));
         };
@@ -34,7 +34,7 @@ impl Project {
     }
 
     /// The state, with the versions that were last applied. Local state counts until the bucket has some.
-    pub fn read_state(&self) -> Result<Option<Lock>, ProjectError> {
+    pub fn read_state(&self) -> Result<Option<ClusterRecord>, ProjectError> {
         if let Some(remote) = &self.remote
             && let Some(record) = self.state_in_bucket(remote)?
         {
@@ -44,7 +44,7 @@ impl Project {
     }
 
     /// Writes the lock file and the state, each only if it has changed.
-    pub fn write_lock(&self, record: &Lock) -> Result<(), ProjectError> {
+    pub fn write_record(&self, record: &ClusterRecord) -> Result<(), ProjectError> {
         if let Some(remote) = &self.remote {
             remote.require_lease()?;
         }
@@ -59,7 +59,7 @@ impl Project {
     }
 
     /// Changes the state, which must exist, and leaves the lock file alone. Serialized only within this process.
-    pub fn update_state<T>(&self, change: impl FnOnce(&mut Lock) -> T) -> Result<T, ProjectError> {
+    pub fn update_state<T>(&self, change: impl FnOnce(&mut ClusterRecord) -> T) -> Result<T, ProjectError> {
         let _writing = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
         let current =
             self.read_state()?.ok_or_else(|| ProjectError::MissingState { path: self.state_path() })?;
@@ -70,7 +70,7 @@ impl Project {
     }
 
     /// Stores `record` with its own serial.
-    pub fn replace_state(&self, record: &Lock) -> Result<(), ProjectError> {
+    pub fn replace_state(&self, record: &ClusterRecord) -> Result<(), ProjectError> {
         match &self.remote {
             Some(remote) => Ok(remote.pin(StateFile::State, record.to_text().as_bytes())?),
             None => write(self.local_state_path(), &record.to_text(), 0o600),
@@ -89,7 +89,11 @@ impl Project {
         self.work_dir().join("state.json")
     }
 
-    fn advance_state(&self, current: Option<&Lock>, mut next: Lock) -> Result<(), ProjectError> {
+    fn advance_state(
+        &self,
+        current: Option<&ClusterRecord>,
+        mut next: ClusterRecord,
+    ) -> Result<(), ProjectError> {
         next.serial = current.map_or(0, |current| current.serial);
         if current == Some(&next) {
             return Ok(());
@@ -107,18 +111,21 @@ impl Project {
         Ok(Some(pins))
     }
 
-    pub(super) fn local_state(&self) -> Result<Option<Lock>, ProjectError> {
+    pub(super) fn local_state(&self) -> Result<Option<ClusterRecord>, ProjectError> {
         let path = self.local_state_path();
         read_if_present(&path)?.map(|text| self.parse_state(&text, path)).transpose()
     }
 
-    pub(super) fn state_in_bucket(&self, remote: &RemoteState) -> Result<Option<Lock>, ProjectError> {
+    pub(super) fn state_in_bucket(
+        &self,
+        remote: &RemoteState,
+    ) -> Result<Option<ClusterRecord>, ProjectError> {
         let Some(bytes) = remote.pinned(StateFile::State)? else { return Ok(None) };
         self.parse_state(&String::from_utf8_lossy(&bytes), self.state_path()).map(Some)
     }
 
-    fn parse_state(&self, text: &str, path: PathBuf) -> Result<Lock, ProjectError> {
-        let record = Lock::from_text(text)
+    fn parse_state(&self, text: &str, path: PathBuf) -> Result<ClusterRecord, ProjectError> {
+        let record = ClusterRecord::from_text(text)
             .map_err(|source| ProjectError::UnreadableState { path: path.clone(), source })?;
         self.check_name(&record.pins, path)?;
         Ok(record)

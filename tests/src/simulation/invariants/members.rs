@@ -15,7 +15,7 @@ type Member = (NodeName, IpAddr);
 /// The members of each component.
 #[derive(Debug, Default)]
 pub(super) struct Members {
-    /// The member lists recorded in the lock file.
+    /// The member lists recorded in the state file.
     member_lists: MemberLists,
     /// The actual members of each component that is changed through member operations.
     actual: BTreeMap<ComponentName, MemberSet>,

@@ -113,7 +113,7 @@ pub(super) fn waves<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json:
 pub(super) fn packages<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::PinnedPackage<'a>> {
     let roles = filter.roles(cluster);
     let matching = cluster
-        .lock
+        .record
         .pins
         .components
         .iter()

@@ -16,7 +16,7 @@ use castrum_model::trust::Validity;
 use castrum_model::wire::ManifestVersion;
 use castrum_planner::desired::{Desired, resolve};
 use castrum_planner::health::ObservedApi;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Blocked, FailureArea, FailureReason, Plan, PlanFailure, Subject, WaitReason};
 
@@ -104,14 +104,14 @@ pub(super) struct Case {
     pub(super) desired: Desired,
     pub(super) observed: Observed,
     pub(super) plan: Plan,
-    pub(super) lock: Lock,
+    pub(super) record: ClusterRecord,
     pub(super) stack: Stack,
 }
 
 impl Case {
     pub(super) fn cluster(&self) -> ClusterView<'_> {
-        let Self { desired, observed, plan, lock, stack } = self;
-        ClusterView { desired, observed, api: &ObservedApi::Skipped, plan, lock, stack }
+        let Self { desired, observed, plan, record, stack } = self;
+        ClusterView { desired, observed, api: &ObservedApi::Skipped, plan, record, stack }
     }
 }
 
@@ -131,7 +131,7 @@ pub(super) fn blank(groups: &[(&str, &str, u32)]) -> Case {
     };
     let files = BTreeMap::from([("stack.yaml".to_owned(), STACK.to_owned())]);
     let stack = Stack::read(&files).unwrap();
-    let lock = lock(&stack);
+    let record = lock(&stack);
     let capabilities = Capabilities {
         provider: "local".to_owned(),
         kinds: vec![ResourceKind::Image, ResourceKind::Network, ResourceKind::Machine],
@@ -140,20 +140,20 @@ pub(super) fn blank(groups: &[(&str, &str, u32)]) -> Case {
         ..Capabilities::default()
     };
     let capabilities = BTreeMap::from([("here".parse().unwrap(), capabilities)]);
-    let desired = resolve(&blueprint, &stack, &lock, &capabilities).unwrap();
+    let desired = resolve(&blueprint, &stack, &record, &capabilities).unwrap();
     let observed = Observed { taken_at: NOW, ..Observed::default() };
-    Case { desired, observed, plan: Plan::default(), lock, stack }
+    Case { desired, observed, plan: Plan::default(), record, stack }
 }
 
-fn lock(stack: &Stack) -> Lock {
-    let mut lock = Lock::new("0123456789ab".parse().unwrap(), "demo".parse().unwrap());
-    lock.pins.agent = Some(Blob { digest: Digest::of(b"agent"), size: 5_000_000 });
+fn lock(stack: &Stack) -> ClusterRecord {
+    let mut record = ClusterRecord::new("0123456789ab".parse().unwrap(), "demo".parse().unwrap());
+    record.pins.agent = Some(Blob { digest: Digest::of(b"agent"), size: 5_000_000 });
     for (name, package, version) in [
         ("engine", "containerd", "1.6.20"),
         ("engine", "engine.io", "20.10.24+dfsg1"),
         ("store", "store-server", "3.4.23-4"),
     ] {
-        let locked = lock.pins.components.entry(component(name)).or_default();
+        let locked = record.pins.components.entry(component(name)).or_default();
         locked.packages.push(LockedPackage {
             name: package.to_owned(),
             version: version.to_owned(),
@@ -166,7 +166,7 @@ fn lock(stack: &Stack) -> Lock {
             Some(Digest::of(&serde_json::to_vec(&stack.components[name].source.as_ref().unwrap()).unwrap()));
         locked.bundle = Some(Blob { digest: Digest::of(name.as_bytes()), size: 31_000_000 });
     }
-    lock
+    record
 }
 
 pub(super) fn machine(case: &Case, name: &NodeName, power: PowerState, last: u8) -> ObservedResource {
@@ -365,7 +365,7 @@ pub(super) fn hostile(text: &str) -> Case {
         failure.subject = Subject::Resource { path: surplus.clone() };
         failure.reason = FailureReason::Unobserved { message: text.to_owned() };
     }
-    for locked in case.lock.pins.components.values_mut() {
+    for locked in case.record.pins.components.values_mut() {
         for package in &mut locked.packages {
             text.clone_into(&mut package.version);
         }

@@ -254,7 +254,7 @@ fn views_render_an_empty_cluster() {
     case.desired.nodes = std::sync::Arc::default();
     case.desired.resources = std::sync::Arc::default();
     case.stack.components.clear();
-    case.lock.pins.components.clear();
+    case.record.pins.components.clear();
     case.observed = castrum_planner::observed::Observed::default();
     let cluster = case.cluster();
     let mut text = status_text(&cluster, &opts(100));

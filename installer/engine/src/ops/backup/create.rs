@@ -20,7 +20,7 @@ pub async fn take_backups(
     frontend: &dyn Frontend,
     options: BackupOptions<'_>,
 ) -> Result<BackupList, Error> {
-    let lock = require_data(context)?;
+    let record = require_data(context)?;
     let _operation = Operation::begin(context, frontend, "backup")?;
     let store = BackupStore::for_project(&context.project, options.directory).name();
     let pruning = options
@@ -33,7 +33,7 @@ pub async fn take_backups(
             pruning.unwrap_or_default()
         )),
     )?;
-    back_up_cluster(context, frontend, lock, options).await
+    back_up_cluster(context, frontend, record, options).await
 }
 
 /// Lists the backups in `directory`, or those stored with the project's state.
@@ -49,10 +49,10 @@ pub async fn verify_backups(
     directory: Option<&Path>,
     names: &[String],
 ) -> Result<BackupList, Error> {
-    let lock = require_data(context)?;
+    let record = require_data(context)?;
     let store = BackupStore::for_project(&context.project, directory);
     let names = if names.is_empty() {
-        newest(context, &lock, &store)?.into_iter().map(|backup| backup.name).collect()
+        newest(context, &record, &store)?.into_iter().map(|backup| backup.name).collect()
     } else {
         names.to_vec()
     };
@@ -60,7 +60,7 @@ pub async fn verify_backups(
         let text = format!("there is no backup of this cluster in `{}`", store.name());
         return Err(Error::other(text).hint("create one with `castrum backup create`"));
     }
-    let cluster = backup_context(context, frontend, lock, &store).await?;
+    let cluster = backup_context(context, frontend, record, &store).await?;
     let mut verified = Vec::new();
     for name in names {
         let backup = store.metadata(&name)?;

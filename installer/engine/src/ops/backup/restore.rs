@@ -1,10 +1,10 @@
 //! Replaces the data of replicated stores, such as etcd, with backups. Also restores releases.
 //!
 //! ```text
-//! verify the files ──▶ safety checks ──▶ approval ──▶ copy to the backup store ──▶ record in the lock file ──▶ apply
+//! verify the files ──▶ safety checks ──▶ approval ──▶ copy to the backup store ──▶ record in the state file ──▶ apply
 //! ```
 //!
-//! Nothing changes before the restore is recorded in the lock file. After that, every `apply` continues it.
+//! Nothing changes before the restore is recorded in the state file. After that, every `apply` continues it.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,7 +15,7 @@ use castrum_model::names::{ClusterId, ComponentName, ResourceKind, Timestamp};
 use castrum_planner::backup::{
     Backup, RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable, lost_members,
 };
-use castrum_planner::lock::{Lock, PendingRestore, StateChange};
+use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
 use castrum_state::backup::{BackupFileError, BackupStore, authenticate};
 use castrum_state::store::random_bytes;
 use castrum_state::text::utc;
@@ -77,7 +77,7 @@ pub async fn restore(
         .hint("restore the components first, and then the releases with a second `castrum backup restore`"));
     }
     let result = Box::pin(restore_components(&operation, components, from.as_ref())).await?;
-    let backups = newest(context, &result.lock, &store).unwrap_or_default();
+    let backups = newest(context, &result.record, &store).unwrap_or_default();
     let names: Vec<_> =
         backups.iter().filter(|backup| backup.chart.is_some()).map(|backup| backup.name.as_str()).collect();
     if !names.is_empty() {
@@ -96,29 +96,30 @@ async fn restore_components(
     from: Option<&ClusterId>,
 ) -> Result<ApplyResult, Error> {
     let (context, frontend) = (operation.context, operation.frontend);
-    let pinned = context.existing_lock()?;
+    let pinned = context.existing_record()?;
     // Observe with retries, because a master whose machine is not observed now is permanently removed from the
     // membership.
     let preview = preview_with(context, frontend, Some(pinned.clone()), Engine::observe_for_run).await?;
-    let mut lock = pinned.clone();
+    let mut record = pinned.clone();
     let abandoned = abandoned_restores(&preview.desired, &preview.observed);
-    end_superseded_restores(frontend, &mut lock, &found, &abandoned);
+    end_superseded_restores(frontend, &mut record, &found, &abandoned);
     for (metadata, _) in &found {
-        check_restorable(metadata, &preview.desired, &lock.pins, from)?;
+        check_restorable(metadata, &preview.desired, &record.pins, from)?;
     }
-    let (in_progress, new): (Vec<_>, Vec<_>) =
-        found.into_iter().partition(|(metadata, _)| lock.state.restores().contains_key(&metadata.component));
+    let (in_progress, new): (Vec<_>, Vec<_>) = found
+        .into_iter()
+        .partition(|(metadata, _)| record.state.restores().contains_key(&metadata.component));
     for (metadata, _) in &in_progress {
         frontend.note(&format!("resuming the restore of {}\n", metadata.component));
     }
-    preview.masters(Some(&lock))?;
+    preview.masters(Some(&record))?;
     // Refuse undeclared masters, which would keep running the old etcd after the restore.
     if preview.desired.adjusted_to(&preview.observed).nodes.len() > preview.desired.nodes.len() {
         return Err(Error::refused("the masters in the blueprint differ from the existing masters")
             .hint("run `castrum apply` first, or revert the blueprint change"));
     }
-    let (mut effects, mut state_changes) = plan_restores(&new, &lock, &preview)?;
-    if lock.serial == 0 {
+    let (mut effects, mut state_changes) = plan_restores(&new, &record, &preview)?;
+    if record.serial == 0 {
         // The state was lost with the masters. The blueprint and the lock file are the best record of what the agents run.
         state_changes.push(StateChange::BeginRollout {
             components: preview.component_configs.clone(),
@@ -130,7 +131,7 @@ async fn restore_components(
     let checked =
         checked_plan(operation, Intent { goal: Goal::Restore, state_changes, ..Intent::default() }).await?;
     for (metadata, _) in &new {
-        refuse_unknown_encryption_key(context, &lock, metadata)?;
+        refuse_unknown_encryption_key(context, &record, metadata)?;
     }
     let plan = checked.plan();
     effects.removed = removed_paths(&plan.report.forecast)
@@ -142,7 +143,7 @@ async fn restore_components(
     let request = if new.is_empty() {
         Confirmation::Apply
     } else {
-        Confirmation::Restore { cluster: &lock.pins.cluster_name, preview: &effects }
+        Confirmation::Restore { cluster: &record.pins.cluster_name, preview: &effects }
     };
     let approved = checked.approve(frontend, request)?;
 
@@ -153,9 +154,13 @@ async fn restore_components(
 }
 
 /// Fails if the backup's data was encrypted with keys that this cluster's keyring cannot derive.
-fn refuse_unknown_encryption_key(context: &Context, lock: &Lock, backup: &Backup) -> Result<(), Error> {
+fn refuse_unknown_encryption_key(
+    context: &Context,
+    record: &ClusterRecord,
+    backup: &Backup,
+) -> Result<(), Error> {
     let Some(seed) = &backup.seed else { return Ok(()) };
-    if context.has_keyring()? && context.keyring(&lock.pins.cluster_id)?.open()?.seeds().contains(seed) {
+    if context.has_keyring()? && context.keyring(&record.pins.cluster_id)?.open()?.seeds().contains(seed) {
         return Ok(());
     }
     let Backup { name, cluster, .. } = backup;
@@ -166,21 +171,21 @@ fn refuse_unknown_encryption_key(context: &Context, lock: &Lock, backup: &Backup
     )))
 }
 
-/// In `lock`, cancels the pending restores that are `abandoned` or that another backup in `found` replaces.
+/// In `record`, cancels the pending restores that are `abandoned` or that another backup in `found` replaces.
 fn end_superseded_restores(
     frontend: &dyn Frontend,
-    lock: &mut Lock,
+    record: &mut ClusterRecord,
     found: &[LocatedBackup],
     abandoned: &BTreeSet<ComponentName>,
 ) {
-    for (component, pending) in lock.state.restores().clone() {
+    for (component, pending) in record.state.restores().clone() {
         let backup = &pending.backup;
         let is_superseded = found.iter().any(|(next, _)| next.component == component && next.name != *backup);
         if is_superseded {
             frontend.note(&format!("abandoning the unfinished restore of {component} from `{backup}`\n"));
         }
         if is_superseded || abandoned.contains(&component) {
-            lock.state.apply(StateChange::EndRestore { component, id: pending.id });
+            record.state.apply(StateChange::EndRestore { component, id: pending.id });
         }
     }
 }
@@ -267,7 +272,7 @@ impl From<RestoreRefusal> for Error {
 /// caller fills in `RestorePreview::removed`.
 fn plan_restores<'a>(
     new: &'a [LocatedBackup],
-    lock: &Lock,
+    record: &ClusterRecord,
     preview: &Preview,
 ) -> Result<(RestorePreview<'a>, Vec<StateChange>), Error> {
     let Preview { desired, observed, clock, .. } = preview;
@@ -275,7 +280,7 @@ fn plan_restores<'a>(
     let masters: BTreeSet<_> = desired.masters().map(|(name, _)| name.clone()).collect();
     let mut changes = Vec::new();
     // A restore in progress may have re-created only some masters, so look for lost masters only at the start.
-    let lost = if !lock.state.restores().is_empty() || new.is_empty() {
+    let lost = if !record.state.restores().is_empty() || new.is_empty() {
         BTreeSet::new()
     } else if all_masters_lost(desired, observed)? {
         changes.push(StateChange::ClearMembers);
@@ -308,7 +313,7 @@ pub(crate) async fn restore_releases(
     from: Option<&ClusterId>,
 ) -> Result<Vec<Backup>, Error> {
     let (context, frontend) = (operation.context, operation.frontend);
-    let pins = context.existing_lock()?.pins;
+    let pins = context.existing_record()?.pins;
     let (backups, files): (Vec<_>, Vec<_>) = found.into_iter().unzip();
     if let Some(foreign) =
         backups.iter().find(|backup| backup.cluster != pins.cluster_id && from != Some(&backup.cluster))

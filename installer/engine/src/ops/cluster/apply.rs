@@ -22,13 +22,13 @@ pub async fn plan(
     options: ApplyOptions,
 ) -> Result<PlanReport, Error> {
     let next = match &options.bundle {
-        Some(path) => Some(OfflineBundle::load(context, path).await?.next_lock(context, frontend)?),
+        Some(path) => Some(OfflineBundle::load(context, path).await?.next_record(context, frontend)?),
         None => None,
     };
     let intent = Intent { options, next, ..Intent::default() };
-    let Plan { lock, preview, report, .. } = Box::pin(prepare(context, frontend, intent)).await?;
+    let Plan { record, preview, report, .. } = Box::pin(prepare(context, frontend, intent)).await?;
     warn_about_state(context, frontend, &preview)?;
-    if lock.is_none() && context.environment().has_machines() {
+    if record.is_none() && context.environment().has_machines() {
         for (site, _) in preview.sites.0.iter().filter(|(_, provider)| !is_cloud(provider.as_ref())) {
             frontend.note(&format!(
                 "note: site `{site}` was not contacted, because the cluster does not exist yet; `castrum preflight` checks it\n"
@@ -52,7 +52,7 @@ pub async fn apply(
         if !frontend.is_dry_run() {
             loaded.import_node_image(context)?;
         }
-        next = Some(loaded.next_lock(context, frontend)?);
+        next = Some(loaded.next_record(context, frontend)?);
         bundle = Some(loaded);
     }
     converge(&operation, Intent { options, next, bundle: bundle.as_ref(), ..Intent::default() }).await

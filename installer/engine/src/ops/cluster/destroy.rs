@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use castrum_planner::desired::machine_warnings;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_state::keyring::{Keyring, KeyringError};
 use castrum_state::text::clean;
@@ -23,28 +23,28 @@ use crate::reconcile::{Engine, Noop, Sites};
 /// Deletes the cluster after listing its resources and asking for approval. Returns `None` if the cluster was never created.
 pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
     let operation = Operation::begin(context, frontend, "destroy")?;
-    let Some(lock) = context.lock()? else { return Ok(None) };
-    context.refuse_other_keyring(Some(&lock))?;
+    let Some(record) = context.record()? else { return Ok(None) };
+    context.refuse_other_keyring(Some(&record))?;
     // A variable may select the region or account in which the resources are.
-    refuse_omitted_variables(&context.document, &lock.pins)?;
-    let sites = context.sites(&lock).await?;
+    refuse_omitted_variables(&context.document, &record.pins)?;
+    let sites = context.sites(&record).await?;
     refuse_inaccessible_clouds(&sites).await?;
     let clock = clock(&sites);
     let inventory =
         Engine::observer(sites.clone(), Arc::new(Noop), Arc::clone(&clock), None).inventory().await;
-    let approval = approve_destroy(frontend, &inventory, &lock, &warnings(&sites, &inventory, &lock))?;
+    let approval = approve_destroy(frontend, &inventory, &record, &warnings(&sites, &inventory, &record))?;
 
-    let events = operation.start_run(&lock.pins.cluster_id, &clock)?;
+    let events = operation.start_run(&record.pins.cluster_id, &clock)?;
     let engine = operation.engine(&approval, sites, Arc::new(Noop), None, events);
     let outcome = operation.run(&engine, engine.destroy()).await?;
     let failure = classify_progress(&outcome);
     if failure.is_none() {
-        clear_node_state(context, frontend, lock)?;
+        clear_node_state(context, frontend, record)?;
     }
     Ok(Some(RunResult::finish(&engine, outcome, failure)))
 }
 
-fn warnings(sites: &Sites, inventory: &Observed, lock: &Lock) -> Vec<String> {
+fn warnings(sites: &Sites, inventory: &Observed, record: &ClusterRecord) -> Vec<String> {
     let mut all = Vec::new();
     for (path, warnings) in machine_warnings(&sites.capabilities()) {
         if let Some(warning) = warnings.remove
@@ -53,7 +53,7 @@ fn warnings(sites: &Sites, inventory: &Observed, lock: &Lock) -> Vec<String> {
             all.push(format!("removing `{path}` {}", clean(&warning)));
         }
     }
-    let releases: Vec<_> = lock.pins.software.charts.keys().map(ToString::to_string).collect();
+    let releases: Vec<_> = record.pins.software.charts.keys().map(ToString::to_string).collect();
     if !releases.is_empty() && !inventory.resources.is_empty() {
         all.push(format!(
             "these releases and their volumes are deleted with the machines: {}",
@@ -64,16 +64,20 @@ fn warnings(sites: &Sites, inventory: &Observed, lock: &Lock) -> Vec<String> {
 }
 
 /// Forgets the destroyed nodes in the keyring, and empties the state. The lock file stays as it is.
-fn clear_node_state(context: &Context, frontend: &dyn Frontend, mut lock: Lock) -> Result<(), Error> {
-    if let Err(error) = remove_kubeconfigs(context, &lock) {
+fn clear_node_state(
+    context: &Context,
+    frontend: &dyn Frontend,
+    mut record: ClusterRecord,
+) -> Result<(), Error> {
+    if let Err(error) = remove_kubeconfigs(context, &record) {
         frontend.note(&format!("warning: failed to remove the cluster's kubeconfig: {error}\n"));
     }
-    lock.reset();
-    lock.serial += 1;
-    context.project.replace_state(&lock)?;
+    record.reset();
+    record.serial += 1;
+    context.project.replace_state(&record)?;
     let _ = std::fs::remove_file(context.project.work_dir().join(SIMULATED_RELEASES_FILE));
     if context.has_keyring()? {
-        let file = context.keyring(&lock.pins.cluster_id)?;
+        let file = context.keyring(&record.pins.cluster_id)?;
         if let Err(error) = file.open() {
             let path = file.path().display();
             // All nodes are deleted, so an unreadable keyring is only a warning.

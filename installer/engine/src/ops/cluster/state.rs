@@ -12,8 +12,8 @@ use crate::project::context::Context;
 /// is forgotten, every run checks it for leftover resources.
 pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<(), Error> {
     let _operation = Operation::begin(context, frontend, "forget")?;
-    let lock = context.existing_lock()?;
-    let former = lock.former(&context.blueprint);
+    let record = context.existing_record()?;
+    let former = record.former(&context.blueprint);
     if !former.contains(name) {
         let known: Vec<&str> = former.iter().map(String::as_str).collect();
         let hint = if known.is_empty() {

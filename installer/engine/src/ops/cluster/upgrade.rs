@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, NodeName, ReleaseName};
 use castrum_planner::lock::{
-    AppliedConfig, ImageKey, Lock, LockedChart, LockedComponent, PinRollbackError, SoftwarePins,
+    AppliedConfig, ClusterRecord, ImageKey, LockedChart, LockedComponent, PinRollbackError, SoftwarePins,
     roll_back_pins, upgrade_pins,
 };
 use castrum_planner::software::SoftwarePlan;
@@ -27,7 +27,7 @@ use crate::change::safeguards::refuse_forbidden;
 use crate::error::{Error, ErrorClass};
 use crate::notifier::fetch_events;
 use crate::pin::{changed_archives, pin_newest_images, resolve_newest};
-use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::context::{Context, record_with_placeholders};
 use crate::software::Software;
 use crate::software::upgrade::{roll_back_software, upgrade_software};
 
@@ -58,16 +58,17 @@ pub struct PinChanges {
 type Versions = (Option<String>, Option<String>);
 
 impl PinChanges {
-    fn between(before: &Lock, after: &Lock) -> Self {
-        let components = |lock: &Lock| {
-            lock.pins
+    fn between(before: &ClusterRecord, after: &ClusterRecord) -> Self {
+        let components = |record: &ClusterRecord| {
+            record
+                .pins
                 .components
                 .iter()
                 .map(|(name, locked)| (name.clone(), package_versions([locked])))
                 .collect()
         };
-        let software = |lock: &Lock| {
-            let SoftwarePins { charts, images } = &lock.pins.software;
+        let software = |record: &ClusterRecord| {
+            let SoftwarePins { charts, images } = &record.pins.software;
             let version = |chart: &LockedChart| format!("{} ({})", chart.version, chart.sha256.short());
             let charts = charts
                 .iter()
@@ -121,12 +122,12 @@ pub async fn check_upgrade(
     frontend: &dyn Frontend,
     target: UpgradeTarget<'_>,
 ) -> Result<(PinChanges, PlanReport), Error> {
-    let lock = context.existing_lock()?;
-    let next = pin_newest(context, frontend, &lock, target, &fetch_events(frontend)).await?;
-    let pins = PinChanges::between(&lock, &next);
+    let record = context.existing_record()?;
+    let next = pin_newest(context, frontend, &record, target, &fetch_events(frontend)).await?;
+    let pins = PinChanges::between(&record, &next);
     let software = plan_software(context, frontend, &next).await?;
     let preview = preview(context, frontend, Some(next)).await?;
-    let mut plan = PlanReport { software, ..preview.plan(context, Some(&lock))? };
+    let mut plan = PlanReport { software, ..preview.plan(context, Some(&record))? };
     plan.changes.retain(|change| pins.packages.contains_key(&change.component));
     plan.machines.clear();
     Ok((pins, plan))
@@ -141,10 +142,10 @@ pub async fn upgrade(
     target: UpgradeTarget<'_>,
 ) -> Result<Option<ApplyResult>, Error> {
     if matches!(target, UpgradeTarget::Packages(_)) && context.environment().artifact_cache()?.is_some() {
-        let lock = context.lock_or_new()?;
-        if lock.pins.components.is_empty() {
+        let record = context.record_or_new()?;
+        if record.pins.components.is_empty() {
             approve(frontend, Confirmation::Implied("This refreshes the cached package lists."))?;
-            pin_newest(context, frontend, &lock, target, &fetch_events(frontend)).await?;
+            pin_newest(context, frontend, &record, target, &fetch_events(frontend)).await?;
             frontend.note(
                 "The cluster has no pinned packages yet. The next `castrum apply` or `castrum bundle create` on this \
                  machine pins the newest versions.\n",
@@ -153,43 +154,45 @@ pub async fn upgrade(
         }
     }
     let operation = Operation::begin(context, frontend, "upgrade")?;
-    let (lock, events) = (context.existing_lock()?, fetch_events(frontend));
-    let mut next = pin_newest(context, frontend, &lock, target, &events).await?;
-    if PinChanges::between(&lock, &next).is_empty() && next.pins.sites == lock.pins.sites {
+    let (record, events) = (context.existing_record()?, fetch_events(frontend));
+    let mut next = pin_newest(context, frontend, &record, target, &events).await?;
+    if PinChanges::between(&record, &next).is_empty() && next.pins.sites == record.pins.sites {
         frontend.note("The pinned versions are already the newest.\n");
-        if is_fully_rolled_out(context, &lock) && plan_software(context, frontend, &lock).await?.is_empty() {
+        if is_fully_rolled_out(context, &record)
+            && plan_software(context, frontend, &record).await?.is_empty()
+        {
             return Ok(None);
         }
         frontend.note("Some nodes or releases do not run them yet:\n");
         return converge(&operation, Intent::default()).await.map(Some);
     }
-    refuse_forbidden_version(context, frontend, &lock, &next).await?;
+    refuse_forbidden_version(context, frontend, &record, &next).await?;
     pin_artifacts(context, &mut next, &events).await?;
     converge(&operation, Intent { next: Some(next), ..Intent::default() }).await.map(Some)
 }
 
-/// The changes to releases that applying `lock` would make.
+/// The changes to releases that applying `record` would make.
 async fn plan_software(
     context: &Context,
     frontend: &dyn Frontend,
-    lock: &Lock,
+    record: &ClusterRecord,
 ) -> Result<SoftwarePlan, Error> {
     if context.blueprint.software.is_empty() {
         return Ok(SoftwarePlan::default());
     }
-    let software = Software::load(context, lock.pins.software.clone()).await?;
-    software.plan(context, &preview(context, frontend, Some(lock.clone())).await?, false).await
+    let software = Software::load(context, record.pins.software.clone()).await?;
+    software.plan(context, &preview(context, frontend, Some(record.clone())).await?, false).await
 }
 
-/// Returns a copy of `lock` that pins the newest versions of `target`.
+/// Returns a copy of `record` that pins the newest versions of `target`.
 async fn pin_newest(
     context: &Context,
     frontend: &dyn Frontend,
-    lock: &Lock,
+    record: &ClusterRecord,
     target: UpgradeTarget<'_>,
     events: &Events,
-) -> Result<Lock, Error> {
-    let mut next = lock.clone();
+) -> Result<ClusterRecord, Error> {
+    let mut next = record.clone();
     match target {
         UpgradeTarget::Packages(names) => {
             let (chosen, releases) = chosen(context, names)?;
@@ -197,10 +200,10 @@ async fn pin_newest(
                 upgrade_software(context, &mut next.pins, &releases, events).await?;
             }
             if names.is_empty() || !chosen.is_empty() {
-                pin_newest_components(context, lock, &mut next, &chosen, events).await?;
+                pin_newest_components(context, record, &mut next, &chosen, events).await?;
             }
             // A rollback undoes only the last upgrade, whichever layer that changed.
-            let changes = PinChanges::between(lock, &next);
+            let changes = PinChanges::between(record, &next);
             if changes.software.is_empty() && !changes.packages.is_empty() {
                 next.pins.previous_software = SoftwarePins::default();
             } else if changes.packages.is_empty() && !changes.software.is_empty() {
@@ -209,7 +212,7 @@ async fn pin_newest(
         }
         UpgradeTarget::Images => {
             let wanted = ImageKey::all(&context.blueprint);
-            let changed = pin_newest_images(&context.sites(lock).await?, &wanted, &mut next.pins).await?;
+            let changed = pin_newest_images(&context.sites(record).await?, &wanted, &mut next.pins).await?;
             context.accept_image_settings(&mut next);
             replace_machines(context, frontend, &mut next, &changed).await?;
         }
@@ -219,12 +222,12 @@ async fn pin_newest(
 
 async fn pin_newest_components(
     context: &Context,
-    lock: &Lock,
-    next: &mut Lock,
+    record: &ClusterRecord,
+    next: &mut ClusterRecord,
     chosen: &BTreeSet<ComponentName>,
     events: &Events,
 ) -> Result<(), Error> {
-    let pinned = context.pinned_version(&lock.pins);
+    let pinned = context.pinned_version(&record.pins);
     let newest = context.stack.newest_version(context.blueprint.stack.version.as_deref(), pinned);
     if let Some(newest) = newest {
         move_version(context, next, newest, chosen, "upgrade")?;
@@ -246,15 +249,15 @@ async fn pin_newest_components(
 /// the version selects can only move together.
 fn move_version(
     context: &Context,
-    lock: &mut Lock,
+    record: &mut ClusterRecord,
     version: &str,
     chosen: &BTreeSet<ComponentName>,
     verb: &str,
 ) -> Result<(), Error> {
     if chosen.is_empty() {
-        context.pin_stack(&mut lock.pins, version);
+        context.pin_stack(&mut record.pins, version);
     } else if let Some(name) = chosen.iter().find(|name| context.stack.is_versioned(name))
-        && context.stack_version(&lock.pins).ok() != Some(version)
+        && context.stack_version(&record.pins).ok() != Some(version)
     {
         let text = format!("`{name}` cannot move to version {version} without the stack's other components");
         return Err(Error::usage(text).hint(format!("run `castrum {verb}` without naming components")));
@@ -266,27 +269,27 @@ fn move_version(
 async fn refuse_forbidden_version(
     context: &Context,
     frontend: &dyn Frontend,
-    lock: &Lock,
-    next: &Lock,
+    record: &ClusterRecord,
+    next: &ClusterRecord,
 ) -> Result<(), Error> {
     if context.stack.versions.is_empty()
-        || context.pinned_version(&lock.pins) == context.pinned_version(&next.pins)
+        || context.pinned_version(&record.pins) == context.pinned_version(&next.pins)
     {
         return Ok(());
     }
     refuse_forbidden(
-        &preview(context, frontend, Some(next.clone())).await?.plan(context, Some(lock))?.changes,
+        &preview(context, frontend, Some(next.clone())).await?.plan(context, Some(record))?.changes,
     )
 }
 
-/// Whether the lock file records no older version that nodes may still run, and no pending replacement.
-fn is_fully_rolled_out(context: &Context, lock: &Lock) -> bool {
-    let desired = context.component_configs(&lock_with_placeholders(context, Some(lock.clone())));
+/// Whether the state file records no older version that nodes may still run, and no pending replacement.
+fn is_fully_rolled_out(context: &Context, record: &ClusterRecord) -> bool {
+    let desired = context.component_configs(&record_with_placeholders(context, Some(record.clone())));
     let is_current = |(name, applied): (&ComponentName, &Vec<AppliedConfig>)| {
         let Some(desired) = desired.get(name) else { return true };
         applied.iter().all(|config| config.bundle == desired.bundle && config.versions == desired.versions)
     };
-    lock.state.replaced_nodes().is_empty() && lock.state.applied_components().iter().all(is_current)
+    record.state.replaced_nodes().is_empty() && record.state.applied_components().iter().all(is_current)
 }
 
 /// Restores the package or image pins from before the last upgrade, and applies them to the cluster.
@@ -296,8 +299,8 @@ pub async fn rollback(
     target: UpgradeTarget<'_>,
 ) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "rollback")?;
-    let lock = context.existing_lock()?;
-    let mut next = lock.clone();
+    let record = context.existing_record()?;
+    let mut next = record.clone();
     match target {
         UpgradeTarget::Packages(names) => {
             let (chosen, releases) = chosen(context, names)?;
@@ -305,11 +308,11 @@ pub async fn rollback(
                 && roll_back_software(context, &mut next.pins, &releases).await?;
             if chosen.is_empty()
                 && has_software
-                && (!names.is_empty() || lock.pins.previous_components.is_empty())
+                && (!names.is_empty() || record.pins.previous_components.is_empty())
             {
                 return converge(&operation, Intent { next: Some(next), ..Intent::default() }).await;
             }
-            if let Some(previous) = &lock.pins.previous_version {
+            if let Some(previous) = &record.pins.previous_version {
                 move_version(context, &mut next, previous, &chosen, "rollback")?;
                 next.pins.previous_version.take_if(|_| chosen.is_empty());
             }
@@ -326,7 +329,7 @@ pub async fn rollback(
             replace_machines(context, frontend, &mut next, &sites).await?;
         }
     }
-    refuse_forbidden_version(context, frontend, &lock, &next).await?;
+    refuse_forbidden_version(context, frontend, &record, &next).await?;
     pin_artifacts(context, &mut next, &fetch_events(frontend)).await?;
     converge(&operation, Intent { next: Some(next), ..Intent::default() }).await
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::health::{ClusterHealth, ObservedApi};
-use castrum_planner::lock::{Lock, NodeLifecycle, StateChange};
+use castrum_planner::lock::{ClusterRecord, NodeLifecycle, StateChange};
 use castrum_planner::plan::Action;
 use castrum_planner::software::{ReleaseAction, SoftwarePlan};
 use castrum_provider::Clock as _;
@@ -144,9 +144,9 @@ enum Repair {
 impl Watch {
     /// Fails if the cluster does not exist, if an applied variable is not set, or if backups are requested for a simulated one.
     pub fn new(context: &Context, options: WatchOptions) -> Result<Self, Error> {
-        let lock =
-            if options.backup_every.is_some() { require_data(context) } else { context.existing_lock() }?;
-        refuse_omitted_variables(&context.document, &lock.pins)?;
+        let record =
+            if options.backup_every.is_some() { require_data(context) } else { context.existing_record() }?;
+        refuse_omitted_variables(&context.document, &record.pins)?;
         Ok(Self {
             options,
             down_since: BTreeMap::new(),
@@ -191,14 +191,14 @@ impl Watch {
         pass: &mut WatchPass,
     ) -> Result<(), Error> {
         let operation = Operation::begin(context, frontend, "watch")?;
-        let lock = context.existing_lock()?;
-        if let Some(input) = unapplied_input(context, &lock)? {
+        let record = context.existing_record()?;
+        if let Some(input) = unapplied_input(context, &record)? {
             pass.alerts.extend([waiting(input)]);
             return Ok(());
         }
-        let preview = preview(context, frontend, Some(lock.clone())).await?;
+        let preview = preview(context, frontend, Some(record.clone())).await?;
         let nodes = watched_nodes(&preview);
-        let plan = preview.plan(context, Some(&lock))?;
+        let plan = preview.plan(context, Some(&record))?;
         pass.alerts.extend(hold(&preview, &plan, &nodes, self.options.max_unhealthy));
         if pass.alerts.contains_key(&WatchAlert::Paused) {
             return Ok(());
@@ -220,7 +220,7 @@ impl Watch {
         } else if has_possible_steps(&preview, &plan, &nodes) {
             Repair::Platform
         } else {
-            let software = Software::load(context, lock.pins.software.clone()).await?;
+            let software = Software::load(context, record.pins.software.clone()).await?;
             let software = software.plan(context, &preview, false).await?;
             if let Some(alert) = software_hold(&software) {
                 pass.alerts.extend([alert]);
@@ -235,7 +235,7 @@ impl Watch {
         // A simulated site saves its state when it is dropped, which after the run would undo the repair.
         drop(preview);
         if self.repairs.take_turn() {
-            match self.run(&operation, lock, &repair).await {
+            match self.run(&operation, record, &repair).await {
                 Ok(action) => {
                     self.repairs = Backoff::default();
                     pass.actions.push(action);
@@ -279,18 +279,24 @@ impl Watch {
     }
 
     /// Runs a repair, and returns a sentence that describes it.
-    async fn run(&self, operation: &Operation<'_>, mut lock: Lock, repair: &Repair) -> Result<String, Error> {
+    async fn run(
+        &self,
+        operation: &Operation<'_>,
+        mut record: ClusterRecord,
+        repair: &Repair,
+    ) -> Result<String, Error> {
         let (replaced, action) = match repair {
             Repair::Platform => (None, "repaired the cluster".to_owned()),
             Repair::Software => (None, "repaired the software".to_owned()),
             Repair::Replace(node) => {
-                lock.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
+                record.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
                 (Some(node), format!("replaced {node}"))
             }
         };
         let goal =
             if matches!(repair, Repair::Software) { Goal::RepairSoftware } else { Goal::RepairPlatform };
-        let checked = checked_plan(operation, Intent { goal, next: Some(lock), ..Intent::default() }).await?;
+        let checked =
+            checked_plan(operation, Intent { goal, next: Some(record), ..Intent::default() }).await?;
 
         // This plan is from a new observation, so the policy must hold for it too.
         let Plan { preview, report, .. } = checked.plan();
@@ -326,7 +332,7 @@ impl Watch {
             return Ok(Vec::new());
         }
         let store = BackupStore::for_project(&context.project, None);
-        let backups = newest(context, &context.existing_lock()?, &store)?;
+        let backups = newest(context, &context.existing_record()?, &store)?;
         // The last backup of a component that was since removed must not keep a backup due forever.
         let current = backups.iter().filter(|backup| {
             backup.chart.is_none() && context.stack.components.contains_key(&backup.component)

@@ -120,13 +120,13 @@ impl AdminRouter {
                 "this needs `{missing}`, which is disabled or not part of the stack `{stack}`"
             )));
         }
-        let lock = context.existing_lock()?;
-        let endpoints = router_endpoints(context, &lock).await?;
+        let record = context.existing_record()?;
+        let endpoints = router_endpoints(context, &record).await?;
         if endpoints.is_empty() {
             return Err(Error::new(ErrorClass::Platform, "no master runs the admin router")
                 .hint("enable it in `stack.settings` if it is disabled, and run `castrum apply`"));
         }
-        let keyring = issuing_keyring(context, &lock)?;
+        let keyring = issuing_keyring(context, &record)?;
         let authorities = keyring.keys().with_class(ErrorClass::Other)?.authorities.concat();
         let issued =
             keyring.issue_admin(CERTIFICATE_USER, CERTIFICATE_TTL, unix_seconds(), &SystemRandom::new());

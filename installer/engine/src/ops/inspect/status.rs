@@ -8,7 +8,7 @@ use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::history::{WaitTracker, failures_from_journal};
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 use castrum_planner::planner::plan;
@@ -23,7 +23,7 @@ use crate::access::node::stop_times;
 use crate::access::preview::{Preview, preview};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::notifier::Notifier;
-use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::context::{Context, record_with_placeholders};
 use crate::reconcile::Engine;
 
 /// A cluster as observed once.
@@ -31,8 +31,8 @@ pub struct Inspection {
     pub preview: Preview,
     /// The steps that are due now. Step failures and the start times of waits come from the journal.
     pub plan: Plan,
-    /// The lock file, with placeholders for anything that is not pinned yet.
-    pub lock: Lock,
+    /// The record, with placeholders for anything that is not pinned yet.
+    pub record: ClusterRecord,
     pub is_running: bool,
     /// Skipped until [`Self::observe_api`] is called.
     pub api: ObservedApi,
@@ -46,19 +46,19 @@ impl Inspection {
     }
 }
 
-/// Observes the cluster that `lock` describes. Without a lock file, the cluster has no resources.
+/// Observes the cluster that `record` describes. Without a lock file, the cluster has no resources.
 pub async fn inspect(
     context: &Context,
     notifier: &dyn Notifier,
-    mut lock: Option<Lock>,
+    mut record: Option<ClusterRecord>,
 ) -> Result<Inspection, Error> {
-    if let Some(lock) = &mut lock {
-        for host in Box::pin(find_moved_hosts(context, lock)).await?.0 {
-            host.record(lock);
+    if let Some(record) = &mut record {
+        for host in Box::pin(find_moved_hosts(context, record)).await?.0 {
+            host.record(record);
         }
     }
-    let mut preview = preview(context, notifier, lock.clone()).await?;
-    let lock = lock_with_placeholders(context, lock);
+    let mut preview = preview(context, notifier, record.clone()).await?;
+    let record = record_with_placeholders(context, record);
     // Treat an unreadable journal as empty, so that it does not prevent the inspection.
     let events = context.project.last_events().unwrap_or_default();
     let is_running = context.project.is_run_in_progress(&events);
@@ -66,7 +66,7 @@ pub async fn inspect(
     let plan = plan(&preview.desired, &preview.observed, preview.clock.now());
     let mut plan = plan.with_class(ErrorClass::InvalidBlueprint)?;
     WaitTracker::from_journal(&events).track(&mut plan);
-    Ok(Inspection { preview, plan, lock, is_running, api: ObservedApi::Skipped })
+    Ok(Inspection { preview, plan, record, is_running, api: ObservedApi::Skipped })
 }
 
 /// Watches a cluster for a limited time.
@@ -82,12 +82,12 @@ impl Watcher {
     /// Starts the timeout and connects to the cluster, waiting for it if another command is still creating it.
     pub async fn open(context: &Context, notifier: &dyn Notifier, timeout: Duration) -> Result<Self, Error> {
         let started = Instant::now();
-        let lock = wait_for_lock_file(context, notifier, started, timeout).await?;
-        let (sites, desired) = context.resolve(Some(lock.clone())).await?;
-        let trust = context.trust(&lock.pins.cluster_id)?;
+        let record = wait_for_lock_file(context, notifier, started, timeout).await?;
+        let (sites, desired) = context.resolve(Some(record.clone())).await?;
+        let trust = context.trust(&record.pins.cluster_id)?;
         let desired = desired.with_keys(trust.keys()?);
-        warn_about_bastions(context.bastions(&lock), notifier).await;
-        let (fleet, clock) = (observer_fleet(context, &lock, &sites, Some(&trust))?, clock(&sites));
+        warn_about_bastions(context.bastions(&record), notifier).await;
+        let (fleet, clock) = (observer_fleet(context, &record, &sites, Some(&trust))?, clock(&sites));
         let engine = Engine::observer(sites, fleet, clock, None);
         Ok(Self { desired, engine, stop_times: stop_times(context), started, timeout })
     }
@@ -124,16 +124,16 @@ async fn wait_for_lock_file(
     notifier: &dyn Notifier,
     started: Instant,
     timeout: Duration,
-) -> Result<Lock, Error> {
+) -> Result<ClusterRecord, Error> {
     let mut notified = false;
     loop {
-        let lock = context.lock()?;
-        let is_new = lock.as_ref().is_none_or(|lock| lock.state.members().is_empty());
+        let record = context.record()?;
+        let is_new = record.as_ref().is_none_or(|record| record.state.members().is_empty());
         if !is_new || context.has_keyring()? {
-            return lock.map_or_else(|| context.existing_lock(), Ok);
+            return record.map_or_else(|| context.existing_record(), Ok);
         }
         if started.elapsed() >= timeout {
-            return context.existing_lock().map_err(|error| Error { class: ErrorClass::TimedOut, ..error });
+            return context.existing_record().map_err(|error| Error { class: ErrorClass::TimedOut, ..error });
         }
         if !std::mem::replace(&mut notified, true) {
             notifier.note("waiting for the cluster to be created\n");

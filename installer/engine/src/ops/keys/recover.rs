@@ -13,7 +13,7 @@ use std::sync::Arc;
 use castrum_model::names::{Digest, ResourcePath};
 use castrum_model::resource::PowerState;
 use castrum_planner::desired::Desired;
-use castrum_planner::lock::Lock;
+use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::recover::{
     Confidence, Finding, OldCaNodes, ProbeResult, ProbeResults, assess, forecast_recover, is_refused,
@@ -36,7 +36,7 @@ use crate::fleet::identify::{
     IdentifyOptions, IdentifyResults, fingerprint, identify_all, identity_from_status,
 };
 use crate::pin::pin_agent;
-use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::context::{Context, record_with_placeholders};
 use crate::project::providers::ssh_options;
 use crate::reconcile::reach;
 
@@ -45,7 +45,7 @@ struct Discovery<'a> {
     context: &'a Context,
     /// The user's own SSH login. `None` for simulated machines, which have no SSH server.
     login: Option<SshOptions>,
-    lock: Lock,
+    record: ClusterRecord,
     preview: Preview,
     trust: Option<Arc<Trust>>,
     responses: ProbeResults,
@@ -55,7 +55,7 @@ struct Discovery<'a> {
 /// Replaces missing or stale state with the masters' copy, and re-enrolls the nodes that trust a lost keyring. `None` if no
 /// node needs that.
 pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
-    let mut discovery = Discovery::begin(context, frontend, context.existing_lock()?).await?;
+    let mut discovery = Discovery::begin(context, frontend, context.existing_record()?).await?;
     let (desired, observed) = (&discovery.preview.desired, &discovery.preview.observed);
     let findings = assess(desired, observed, &discovery.responses);
     let to_readmit = old_ca_nodes(desired, observed, &discovery.responses);
@@ -101,9 +101,13 @@ fn ambiguity_error(findings: &[Finding]) -> Error {
 }
 
 impl<'a> Discovery<'a> {
-    async fn begin(context: &'a Context, frontend: &dyn Frontend, lock: Lock) -> Result<Self, Error> {
-        let preview = preview(context, frontend, Some(lock.clone())).await?;
-        let trust = context.has_keyring()?.then(|| context.trust(&lock.pins.cluster_id)).transpose()?;
+    async fn begin(
+        context: &'a Context,
+        frontend: &dyn Frontend,
+        record: ClusterRecord,
+    ) -> Result<Self, Error> {
+        let preview = preview(context, frontend, Some(record.clone())).await?;
+        let trust = context.has_keyring()?.then(|| context.trust(&record.pins.cluster_id)).transpose()?;
         let authority = trust.as_ref().and_then(|trust| fingerprint(&trust.ca_pem()));
         let mut discovery = Self {
             responses: ProbeResults { answers: BTreeMap::new(), authority },
@@ -114,7 +118,7 @@ impl<'a> Discovery<'a> {
                 .then(|| ssh_options(context.base_dir.clone()))
                 .transpose()?,
             context,
-            lock,
+            record,
             preview,
             trust,
         };
@@ -147,8 +151,9 @@ impl<'a> Discovery<'a> {
         machines
             .retain(|path, _| !matches!(self.responses.answers.get(path), Some(ProbeResult::Identified(_))));
         let trust = self.trust.as_deref();
-        let bastions = self.context.bastions(&self.lock);
-        let options = IdentifyOptions { cluster: &self.lock.pins.cluster_id, ssh, bastions, trust, accepted };
+        let bastions = self.context.bastions(&self.record);
+        let options =
+            IdentifyOptions { cluster: &self.record.pins.cluster_id, ssh, bastions, trust, accepted };
         let identified = identify_all(&options, &machines).await;
         self.responses.answers.extend(identified.answers.clone());
         self.identified.sessions.extend(identified.sessions);
@@ -196,8 +201,8 @@ impl<'a> Discovery<'a> {
             });
         };
 
-        let recovered = Lock::from_text(&copy.text).with_class(ErrorClass::Other)?;
-        if recovered.pins.cluster_id != self.lock.pins.cluster_id {
+        let recovered = ClusterRecord::from_text(&copy.text).with_class(ErrorClass::Other)?;
+        if recovered.pins.cluster_id != self.record.pins.cluster_id {
             return Err(Error::refused(format!(
                 "the masters have the state of the cluster {}",
                 recovered.pins.cluster_id
@@ -206,7 +211,7 @@ impl<'a> Discovery<'a> {
         // Castrum opens every recorded site with the user's credentials, so a master must not choose their endpoints.
         for (name, site) in &recovered.pins.sites {
             let is_locked = self
-                .lock
+                .record
                 .pins
                 .sites
                 .get(name)
@@ -223,7 +228,7 @@ impl<'a> Discovery<'a> {
         approve(frontend, Confirmation::RecoverState)?;
         context.project.replace_state(&recovered)?;
         frontend.note(&format!("recovered `{}` from the masters\n", context.project.state_path().display()));
-        self.lock = context.existing_lock()?;
+        self.record = context.existing_record()?;
         Ok(true)
     }
 
@@ -239,18 +244,18 @@ impl<'a> Discovery<'a> {
         }
         let approval = approve(frontend, Confirmation::Recover)?;
         let trust = self.new_keyring(seeds)?;
-        let events = operation.start_run(&self.lock.pins.cluster_id, clock)?;
+        let events = operation.start_run(&self.record.pins.cluster_id, clock)?;
         // Use the local node agent binary, because the installed ones may be too old to switch keyrings.
-        let Self { context, mut lock, preview, identified, .. } = self;
+        let Self { context, mut record, preview, identified, .. } = self;
         if let Some(cache) = context.environment().artifact_cache()? {
-            pin_agent(&mut lock.pins, &cache)?;
+            pin_agent(&mut record.pins, &cache)?;
         }
-        let lock = lock_with_placeholders(context, Some(lock));
-        let desired = context.desired(&lock, &preview.sites)?;
+        let record = record_with_placeholders(context, Some(record));
+        let desired = context.desired(&record, &preview.sites)?;
         let fleet: Arc<dyn Fleet> = if let Some(fleet) = simulated_fleet(&preview.sites) {
             fleet
         } else {
-            let fleet = real_fleet(context, &lock, &trust)?;
+            let fleet = real_fleet(context, &record, &trust)?;
             fleet.adopt_sessions(identified.sessions, identified.node_states).await;
             Arc::new(fleet)
         };
@@ -263,12 +268,12 @@ impl<'a> Discovery<'a> {
     /// Opens the keyring, creating it if it is missing. Components keep trusting the CAs of the lost keyring.
     fn new_keyring(&self, seeds: Option<Seeds>) -> Result<Arc<Trust>, Error> {
         if self.trust.is_none() {
-            let agreed: BTreeSet<Digest> = self.responses.accepted_cas(&self.lock.pins.cluster_id);
+            let agreed: BTreeSet<Digest> = self.responses.accepted_cas(&self.record.pins.cluster_id);
             let former = agreed.iter().filter_map(|known| self.identified.authorities.get(known).cloned());
-            let file = self.context.keyring(&self.lock.pins.cluster_id)?;
+            let file = self.context.keyring(&self.record.pins.cluster_id)?;
             file.create_replacement(former.collect(), seeds, unix_seconds(), &SystemRandom::new())?;
         }
-        self.context.trust(&self.lock.pins.cluster_id)
+        self.context.trust(&self.record.pins.cluster_id)
     }
 }
 

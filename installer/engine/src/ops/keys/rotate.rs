@@ -23,9 +23,9 @@ pub struct KeyList {
 }
 
 pub async fn list_keys(context: &Context, frontend: &dyn Frontend) -> Result<KeyList, Error> {
-    let lock = context.existing_lock()?;
-    let preview = preview(context, frontend, Some(lock.clone())).await?;
-    let keyring = context.trust(&lock.pins.cluster_id)?.keyring()?;
+    let record = context.existing_record()?;
+    let preview = preview(context, frontend, Some(record.clone())).await?;
+    let keyring = context.trust(&record.pins.cluster_id)?.keyring()?;
     let authorities = keyring.key_infos().map_err(KeyringError::from)?;
     Ok(KeyList { preview, keyring, authorities })
 }
@@ -33,7 +33,7 @@ pub async fn list_keys(context: &Context, frontend: &dyn Frontend) -> Result<Key
 /// Rotates the CA and the signing, SSH and join keys on a running cluster. Refuses if machines would change.
 pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "keys rotate")?;
-    let cluster = context.existing_lock()?.pins.cluster_id;
+    let cluster = context.existing_record()?.pins.cluster_id;
     let stage =
         if context.has_keyring()? { context.trust(&cluster)?.keys()?.stage } else { RotationStage::Steady };
     if stage != RotationStage::Steady {
@@ -59,18 +59,18 @@ pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<A
 /// Encrypts the keyring and future backups with a new passphrase or key file. No node is contacted.
 pub fn reseal_keyring(context: &Context, frontend: &dyn Frontend) -> Result<(), Error> {
     let _operation = Operation::begin(context, frontend, "keys reseal")?;
-    let lock = context.existing_lock()?;
+    let record = context.existing_record()?;
     refuse_without_keys(context)?;
-    if !lock.state.restores().is_empty() {
+    if !record.state.restores().is_empty() {
         let blueprint = context.project.blueprint_path().display();
         let text = "a restore is in progress, and its backup is encrypted with the current key";
         return Err(
             Error::refused(text).hint(format!("run `castrum apply {blueprint}` to finish the restore first"))
         );
     }
-    let mut keyring = context.keyring(&lock.pins.cluster_id)?;
+    let mut keyring = context.keyring(&record.pins.cluster_id)?;
     keyring.open()?;
-    let next = Unlock::next_from_env(&lock.pins.cluster_id, &|name| std::env::var_os(name))?;
+    let next = Unlock::next_from_env(&record.pins.cluster_id, &|name| std::env::var_os(name))?;
     approve(frontend, Confirmation::Reseal(&next))?;
     keyring.reseal(next)?;
     Ok(())

@@ -2,7 +2,7 @@
 
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::names::{NodeName, Role, Timestamp};
-use castrum_planner::lock::{Lock, StateChange};
+use castrum_planner::lock::{ClusterRecord, StateChange};
 
 use crate::access::environment::run_fleet;
 use crate::access::preview::{Preview, preview};
@@ -12,7 +12,7 @@ use crate::change::operation::{Operation, RunResult, classify};
 use crate::change::safeguards::refuse_without_keyring;
 use crate::error::{Error, ErrorClass};
 use crate::fleet::ManifestSyncScope;
-use crate::project::context::{Context, lock_with_placeholders};
+use crate::project::context::{Context, record_with_placeholders};
 use crate::reconcile::Outcome;
 
 /// The availability to give a node.
@@ -28,9 +28,9 @@ pub struct AvailabilityOptions {
 }
 
 impl AvailabilityOptions {
-    fn record(&self, lock: &mut Lock, now: Timestamp) {
+    fn record(&self, record: &mut ClusterRecord, now: Timestamp) {
         if self.want.is_active() {
-            lock.state.apply(StateChange::Uncordon(self.node.clone()));
+            record.state.apply(StateChange::Uncordon(self.node.clone()));
             return;
         }
         let cordon = PinnedAvailability {
@@ -40,7 +40,7 @@ impl AvailabilityOptions {
             timeout_seconds: self.timeout,
             force: self.force,
         };
-        lock.state.apply(StateChange::Cordon { node: self.node.clone(), cordon });
+        record.state.apply(StateChange::Cordon { node: self.node.clone(), cordon });
     }
 
     /// Whether the node reports that it has reached this availability.
@@ -74,7 +74,7 @@ impl AvailabilityOptions {
     }
 }
 
-/// Records the wanted availability in the lock file, and waits until the node reaches it or the run fails.
+/// Records the wanted availability in the state file, and waits until the node reaches it or the run fails.
 pub async fn set_availability(
     context: &Context,
     frontend: &dyn Frontend,
@@ -87,13 +87,13 @@ pub async fn set_availability(
         Availability::Drained => "node drain",
     };
     let operation = Operation::begin(context, frontend, verb)?;
-    let mut lock = context.existing_lock()?;
-    let mut current = preview(context, frontend, Some(lock.clone())).await?;
+    let mut record = context.existing_record()?;
+    let mut current = preview(context, frontend, Some(record.clone())).await?;
     current.refuse_outdated_state(context)?;
     options.check(&current)?;
     refuse_without_keyring(context, &current.observed)?;
-    options.record(&mut lock, current.clock.now());
-    let pinned = context.desired(&as_pinned(context, &lock), &current.sites)?;
+    options.record(&mut record, current.clock.now());
+    let pinned = context.desired(&as_pinned(context, &record), &current.sites)?;
     let keys = (*current.desired.keys).clone();
     current.desired = pinned.with_keys(keys).only(node.clone());
     let (forecast, deployed) = current.forecast_and_compare()?;
@@ -113,10 +113,10 @@ pub async fn set_availability(
     } else {
         approve(frontend, Confirmation::Implied(&format!("This marks {node} as {}.", options.want)))?
     };
-    context.project.update_state(|stored| stored.state = lock.state.clone())?;
-    let trust = context.trust(&lock.pins.cluster_id)?;
-    let fleet = run_fleet(context, &lock, &current.sites, &trust, ManifestSyncScope::Node(node.clone()))?;
-    let events = operation.start_run(&lock.pins.cluster_id, &current.clock)?;
+    context.project.update_state(|stored| stored.state = record.state.clone())?;
+    let trust = context.trust(&record.pins.cluster_id)?;
+    let fleet = run_fleet(context, &record, &current.sites, &trust, ManifestSyncScope::Node(node.clone()))?;
+    let events = operation.start_run(&record.pins.cluster_id, &current.clock)?;
     let engine = operation.engine(&approval, current.sites, fleet, Some(trust), events);
     let outcome = operation.run(&engine, engine.converge(current.desired.clone())).await??;
     // Check the node's availability itself: a run also converges if the node is powered off.
@@ -125,11 +125,11 @@ pub async fn set_availability(
     Ok(RunResult::finish(&engine, outcome, failure))
 }
 
-/// Like `lock_with_placeholders`, but keeps every pinned bundle, so that the node keeps its versions even if
+/// Like `record_with_placeholders`, but keeps every pinned bundle, so that the node keeps its versions even if
 /// the stack's sources have changed.
-fn as_pinned(context: &Context, lock: &Lock) -> Lock {
-    let mut assumed = lock_with_placeholders(context, Some(lock.clone()));
-    let pinned = lock.pins.components.iter().filter(|(_, component)| component.bundle.is_some());
+fn as_pinned(context: &Context, record: &ClusterRecord) -> ClusterRecord {
+    let mut assumed = record_with_placeholders(context, Some(record.clone()));
+    let pinned = record.pins.components.iter().filter(|(_, component)| component.bundle.is_some());
     assumed.pins.components.extend(pinned.map(|(name, component)| (name.clone(), component.clone())));
     assumed
 }

@@ -52,7 +52,7 @@ pub async fn set_power(
     let stops = *action != PowerAction::On && before != PowerState::Off;
     if stops {
         if role == Role::Master {
-            check_quorum(&preview(context, frontend, context.lock()?).await?, frontend, options)?;
+            check_quorum(&preview(context, frontend, context.record()?).await?, frontend, options)?;
         }
         approve(frontend, Confirmation::Power(options))?;
     } else {

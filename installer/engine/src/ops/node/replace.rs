@@ -3,7 +3,7 @@
 use castrum_model::membership::{MemberChange, MemberList};
 use castrum_model::names::{NodeName, Role};
 use castrum_planner::change::matches_desired_spec;
-use castrum_planner::lock::{Lock, NodeLifecycle, StateChange, declared_nodes};
+use castrum_planner::lock::{ClusterRecord, NodeLifecycle, StateChange, declared_nodes};
 
 use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview};
@@ -23,7 +23,7 @@ pub async fn replace_node(
     node: &NodeName,
 ) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "node replace")?;
-    let mut next = context.existing_lock()?;
+    let mut next = context.existing_record()?;
     next.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
     follow_moved_hosts(context, frontend, Some(&mut next)).await?;
     require_declared(context, &next, node)?;
@@ -37,9 +37,9 @@ pub async fn cancel_replacement(
     node: &NodeName,
 ) -> Result<bool, Error> {
     let _operation = Operation::begin(context, frontend, "node replace")?;
-    let lock = context.existing_lock()?;
-    require_declared(context, &lock, node)?;
-    let current = preview(context, frontend, Some(lock.clone())).await?;
+    let record = context.existing_record()?;
+    require_declared(context, &record, node)?;
+    let current = preview(context, frontend, Some(record.clone())).await?;
     current.refuse_outdated_state(context)?;
     let Preview { desired, observed, .. } = current;
     let machine = &desired.nodes[node].machine;
@@ -52,9 +52,9 @@ pub async fn cancel_replacement(
         let text = format!("the machine of {node} was already deleted, or its replacement is being created");
         return Err(Error::refused(text).hint(finish_hint));
     }
-    let is_pending = lock.state.is_replaced(node);
-    let has_started = matches!(lock.state.lifecycles().get(node), Some(NodeLifecycle::Replacing { .. }));
-    if has_started || (is_pending && is_leaving_membership(&lock, desired.nodes[node].role, node)) {
+    let is_pending = record.state.is_replaced(node);
+    let has_started = matches!(record.state.lifecycles().get(node), Some(NodeLifecycle::Replacing { .. }));
+    if has_started || (is_pending && is_leaving_membership(&record, desired.nodes[node].role, node)) {
         return Err(Error::refused(format!("{node} is already being decommissioned")).hint(finish_hint));
     }
     if is_pending && matches_desired_spec(node, &desired, &observed) == Some(false) {
@@ -72,15 +72,15 @@ pub async fn cancel_replacement(
 }
 
 /// Whether `node` is a master that some component's member list lacks or is about to remove.
-fn is_leaving_membership(lock: &Lock, role: Role, node: &NodeName) -> bool {
+fn is_leaving_membership(record: &ClusterRecord, role: Role, node: &NodeName) -> bool {
     let leaves = |members: &MemberList| {
         let removal = members.change.as_ref().filter(|change| change.kind == MemberChange::Remove);
         !members.members.contains_key(node) || removal.is_some_and(|change| change.node == *node)
     };
-    role == Role::Master && lock.state.members().values().any(leaves)
+    role == Role::Master && record.state.members().values().any(leaves)
 }
 
-fn require_declared(context: &Context, lock: &Lock, node: &NodeName) -> Result<(), Error> {
-    let nodes = declared_nodes(&context.blueprint, &lock.pins.sites);
+fn require_declared(context: &Context, record: &ClusterRecord, node: &NodeName) -> Result<(), Error> {
+    let nodes = declared_nodes(&context.blueprint, &record.pins.sites);
     if nodes.contains(node) { Ok(()) } else { Err(Error::unknown_node(node, nodes.iter())) }
 }
