@@ -27,7 +27,7 @@ pub enum ErrorClass {
     Preflight = 11,
     /// Another command holds the cluster's lock or lease.
     Locked = 12,
-    /// A saved plan, the blueprint or the lock file is out of date.
+    /// A saved plan, the blueprint or the state is out of date.
     Stale = 13,
     /// Infrastructure could not be created or observed.
     Infrastructure = 20,
