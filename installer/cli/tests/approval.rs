@@ -256,6 +256,7 @@ fn missing_or_stale_state_is_refused_until_it_is_recovered() {
     };
 
     fs::write(&path, earlier).expect("written");
+    project.run("destroy --yes", STALE);
     assert_recovery(STALE, "is stale");
     fs::remove_file(&path).expect("removed");
     assert_recovery(REFUSED, "is missing");

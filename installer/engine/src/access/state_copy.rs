@@ -1,6 +1,7 @@
 //! Compares the project's state with the copies that the masters keep.
 
 use castrum_model::wire::StateCopy;
+use castrum_planner::lock::{ClusterRecord, ClusterState};
 use castrum_provider::Fleet;
 
 use crate::error::Error;
@@ -19,6 +20,11 @@ pub(crate) fn newer_copy(
 ) -> Result<Option<StateCopy>, Error> {
     let Some(newest) = copies.into_iter().max_by_key(|copy| copy.serial) else { return Ok(None) };
     // Read the state only now, because a concurrent run writes it before it sends it to the masters.
-    let own = context.project.read_state()?.map(|record| record.to_copy());
+    let own = state_of_running_cluster(context)?.map(|record| record.to_copy());
     Ok(own.is_none_or(|own| own.serial <= newest.serial && own != newest).then_some(newest))
+}
+
+/// `None` also for the empty state that `destroy` leaves, because another checkout may have created the cluster again.
+pub(crate) fn state_of_running_cluster(context: &Context) -> Result<Option<ClusterRecord>, Error> {
+    Ok(context.project.read_state()?.filter(|record| record.state != ClusterState::default()))
 }

@@ -17,6 +17,7 @@ use castrum_state::keyring::storage_of;
 use castrum_state::store::ProjectError;
 
 use crate::access::preview::Preview;
+use crate::access::state_copy::state_of_running_cluster;
 use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
@@ -82,13 +83,13 @@ impl Preview {
     /// Refuses to plan with missing or stale state, which would forget members, cordons and operations in progress.
     pub(crate) fn refuse_outdated_state(&self, context: &Context) -> Result<(), Error> {
         let path = context.project.state_path();
-        if context.project.read_state()?.is_none() {
+        if state_of_running_cluster(context)?.is_none() {
             if self.observed.resources.values().any(|resource| resource.machine.is_some()) {
                 return Err(ProjectError::MissingState { path }.into());
             }
             if let Some(unobserved) = self.observed.unobserved.first() {
                 return Err(Error::unreachable_site(format!(
-                    "`{}` is missing, and the cluster may exist in the site `{}`: {}",
+                    "`{}` is missing or empty, and the cluster may exist in the site `{}`: {}",
                     path.display(),
                     unobserved.site,
                     unobserved.reason

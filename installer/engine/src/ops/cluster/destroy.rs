@@ -1,16 +1,19 @@
 //! Deletes every resource of a cluster and clears the cluster's recorded state.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use castrum_planner::desired::machine_warnings;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_state::keyring::{Keyring, KeyringError};
 use castrum_state::text::clean;
+use tokio::time::timeout;
 
 use crate::access::environment::clock;
 use crate::access::kubeconfig::remove_kubeconfigs;
 use crate::access::kubernetes::SIMULATED_RELEASES_FILE;
+use crate::access::preview::preview;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::change::approve::approve_destroy;
 use crate::change::frontend::Frontend;
@@ -20,6 +23,8 @@ use crate::project::context::Context;
 use crate::project::variables::refuse_omitted_variables;
 use crate::reconcile::{Engine, Noop, Sites};
 
+const STATE_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Deletes the cluster after listing its resources and asking for approval. Returns `None` if the cluster was never created.
 pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
     let operation = Operation::begin(context, frontend, "destroy")?;
@@ -27,6 +32,7 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     context.refuse_other_keyring(Some(&record))?;
     // A variable may select the region or account in which the resources are.
     refuse_omitted_variables(&context.document, &record.pins)?;
+    Box::pin(refuse_stale_state(context, frontend, &record)).await?;
     let sites = context.sites(&record).await?;
     refuse_inaccessible_clouds(&sites).await?;
     let clock = clock(&sites);
@@ -42,6 +48,21 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
         clear_node_state(context, frontend, record)?;
     }
     Ok(Some(RunResult::finish(&engine, outcome, failure)))
+}
+
+/// Stale state may lack a site, whose resources would then stay. Any other problem must not prevent `destroy`.
+async fn refuse_stale_state(
+    context: &Context,
+    frontend: &dyn Frontend,
+    record: &ClusterRecord,
+) -> Result<(), Error> {
+    if context.project.remote().is_some() || record.state.members().is_empty() {
+        return Ok(());
+    }
+    match timeout(STATE_CHECK_TIMEOUT, preview(context, frontend, Some(record.clone()))).await {
+        Ok(Ok(current)) if current.newer_state.is_some() => current.refuse_outdated_state(context),
+        _ => Ok(()),
+    }
 }
 
 fn warnings(sites: &Sites, inventory: &Observed, record: &ClusterRecord) -> Vec<String> {
