@@ -50,12 +50,18 @@ impl Project {
         }
 
         // The lock file comes first. After a crash, an older one would ask for a downgrade.
-        let path = self.lock_path();
-        let text = lock_file::to_text(&record.pins);
-        if read_if_present(&path)?.as_ref() != Some(&text) {
-            write(path, &text, 0o644)?;
-        }
+        self.write_lock_file(&record.pins)?;
         self.advance_state(self.read_state()?.as_ref(), record.clone())
+    }
+
+    /// Writes the lock file if it has changed, and leaves the state alone.
+    pub fn write_lock_file(&self, pins: &Pins) -> Result<(), ProjectError> {
+        let path = self.lock_path();
+        let text = lock_file::to_text(pins);
+        if read_if_present(&path)?.as_ref() == Some(&text) {
+            return Ok(());
+        }
+        write(path, &text, 0o644)
     }
 
     /// Changes the state, which must exist, and leaves the lock file alone. Serialized only within this process.

@@ -12,7 +12,7 @@ use crate::project::context::Context;
 /// is forgotten, every run checks it for leftover resources.
 pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<(), Error> {
     let _operation = Operation::begin(context, frontend, "forget")?;
-    let record = context.existing_record()?;
+    let mut record = context.existing_record()?;
     let former = record.former(&context.blueprint);
     if !former.contains(name) {
         let known: Vec<&str> = former.iter().map(String::as_str).collect();
@@ -27,7 +27,11 @@ pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<
         return Err(Error::usage(text).hint(hint));
     }
     approve(frontend, Confirmation::Forget(name))?;
-    Ok(context.project.update_state(|stored| stored.forget_former(&context.blueprint, name))?)
+    if record.serial > 0 {
+        context.project.update_state(|stored| stored.forget_former(&context.blueprint, name))?;
+    }
+    record.forget_former(&context.blueprint, name);
+    Ok(context.project.write_lock_file(&record.pins)?)
 }
 
 /// Breaks the lease `id` on the remote state and returns it. For a command that died while holding the lease.
