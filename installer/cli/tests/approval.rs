@@ -275,6 +275,7 @@ fn reverted_pins_go_through_the_downgrade_checks() {
     for (file, content) in commit {
         fs::write(project.0.path().join(file), content).expect("written");
     }
+    project.run("rollback --yes", STALE);
     let [_, error] = project.run("apply --yes", REFUSED);
     assert!(error.contains("pins other versions") && error.contains("forbidden change"), "{error}");
 }

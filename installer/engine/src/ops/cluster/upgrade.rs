@@ -15,6 +15,7 @@ use castrum_state::events::Events;
 
 use crate::access::environment::pin_artifacts;
 use crate::access::preview::preview;
+use crate::access::state_copy::state_of_running_cluster;
 use crate::change::approve::approve;
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
@@ -154,6 +155,7 @@ pub async fn upgrade(
         }
     }
     let operation = Operation::begin(context, frontend, "upgrade")?;
+    refuse_unapplied_pins(context)?;
     let (record, events) = (context.existing_record()?, fetch_events(frontend));
     let mut next = pin_newest(context, frontend, &record, target, &events).await?;
     if PinChanges::between(&record, &next).is_empty() && next.pins.sites == record.pins.sites {
@@ -169,6 +171,19 @@ pub async fn upgrade(
     refuse_forbidden_version(context, frontend, &record, &next).await?;
     pin_artifacts(context, &mut next, &events).await?;
     converge(&operation, Intent { next: Some(next), ..Intent::default() }).await.map(Some)
+}
+
+/// An upgrade or a rollback starts from the lock file, so that must pin what the cluster runs.
+fn refuse_unapplied_pins(context: &Context) -> Result<(), Error> {
+    let Some(applied) = state_of_running_cluster(context)? else { return Ok(()) };
+    if applied.pins == context.existing_record()?.pins {
+        return Ok(());
+    }
+    let text =
+        format!("`{}` pins other versions than the last `apply` used", context.project.lock_path().display());
+    Err(Error::new(ErrorClass::Stale, text)
+        .hint("pull its newest version, or delete it to continue from the applied versions")
+        .hint("to install the versions that it pins, run `castrum apply`"))
 }
 
 /// The changes to releases that applying `record` would make.
@@ -299,6 +314,7 @@ pub async fn rollback(
     target: UpgradeTarget<'_>,
 ) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "rollback")?;
+    refuse_unapplied_pins(context)?;
     let record = context.existing_record()?;
     let mut next = record.clone();
     match target {
