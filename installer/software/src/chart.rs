@@ -235,6 +235,8 @@ pub fn documents(stream: &str) -> impl Iterator<Item = &str> {
 /// Parses one YAML document as leniently as Helm: a later duplicate key wins, and CRDs may be very large.
 pub fn parse_document<T: DeserializeOwned>(document: &str) -> Result<T, String> {
     let mut options = serde_saphyr::Options::default();
+    // Kubernetes and Helm read YAML 1.1, in which a file mode such as 0555 is octal.
+    options.legacy_octal_numbers = true;
     (options.budget, options.duplicate_keys) = (None, serde_saphyr::DuplicateKeyPolicy::LastWins);
     // A snippet could show a secret.
     options.with_snippet = false;
