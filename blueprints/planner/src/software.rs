@@ -296,6 +296,8 @@ pub enum ReleaseConflict {
     Downgrade { name: ReleaseName, from: String, to: String },
     #[error("the chart of the release `{name}` cannot be rendered: {cause}")]
     Template { name: ReleaseName, cause: String },
+    #[error("adopting the release `{name}` would delete {object}, with all its objects")]
+    AdoptionDeletes { name: ReleaseName, object: String },
 }
 
 impl ReleaseConflict {
@@ -303,6 +305,9 @@ impl ReleaseConflict {
         match self {
             Self::Foreign { .. } => {
                 "give the entry another name, or set `adopt: true`, which needs a deployed release of the same chart"
+            }
+            Self::AdoptionDeletes { .. } => {
+                "adopt the release with its current values, which `helm get values` shows"
             }
             Self::Template { .. } => "correct the chart, or the release's values",
             Self::Moved { .. } => "restore `namespace`, or declare the release under a new name",

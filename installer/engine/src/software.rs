@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use castrum_config::software::SecretSource;
 use castrum_model::names::{Digest, ReleaseName};
+use castrum_planner::diff::{ObjectAction, ObjectChange};
 use castrum_planner::lock::{Pins, SoftwarePins};
 use castrum_planner::software::{
     DeletedClaim, DesiredRelease, ObservedRelease, ReleaseAction, ReleaseChange, ReleaseConflict,
@@ -222,17 +223,22 @@ async fn plan_against_cluster(
     for (change, review) in plan.changes.iter().zip(reviews) {
         match review {
             Ok(review) => {
+                plan.conflicts.extend(unsafe_adoption(change, &review.objects));
                 plan.deleted_claims.extend(review.deleted_claims);
                 plan.objects.insert(change.name.clone(), review.objects);
             }
             // The same run may upgrade Kubernetes first.
-            Err(error) if error.mentions("requires kubeVersion") => {}
+            Err(error) if error.mentions("requires kubeVersion") && change.action != ReleaseAction::Adopt => {
+            }
             Err(error) if error.kind == ErrorKind::Template => {
                 // The chart may look for an API or an object that does not exist until an earlier step has run.
                 let chart = &deployments[&change.name].chart;
                 let follows_changes = chart.files.keys().any(|path| path.contains("crds/"))
                     || plan.changes.iter().any(|other| change.needs.contains(&other.name));
-                if !(follows_changes && chart.may_read_cluster()) {
+                if !(follows_changes && chart.may_read_cluster())
+                    || error.mentions("parse error at")
+                    || change.action == ReleaseAction::Adopt
+                {
                     let cause = redact(deployments, error.into()).causes.join(" ");
                     plan.conflicts.push(ReleaseConflict::Template { name: change.name.clone(), cause });
                 }
@@ -248,6 +254,18 @@ async fn plan_against_cluster(
         }
     }
     Ok(plan)
+}
+
+/// Castrum marks the CRDs and Namespaces of its own releases, so that Helm keeps them. A foreign release lacks those marks.
+fn unsafe_adoption(change: &ReleaseChange, objects: &[ObjectChange]) -> Option<ReleaseConflict> {
+    if change.action != ReleaseAction::Adopt {
+        return None;
+    }
+    let deleted = objects.iter().find(|change| {
+        change.action == ObjectAction::Delete
+            && matches!(change.object.split_once('/'), Some(("CustomResourceDefinition" | "Namespace", _)))
+    })?;
+    Some(ReleaseConflict::AdoptionDeletes { name: change.name.clone(), object: deleted.object.clone() })
 }
 
 /// Gives each `castrum/app` a variable with a digest of the secrets of the releases in its `envFromSecrets`, so that a new
