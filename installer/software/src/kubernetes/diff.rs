@@ -110,18 +110,14 @@ pub(super) async fn manual_edits(api: &Api, revision: &Revision) -> ManualEdits 
 
 /// Reverts the edits that Helm cannot. Its client-side apply ignores the live state of custom resources, and its
 /// server-side apply fails if an edit has changed the key of a list item, such as the number of a Service's port.
+/// `next` has the objects after the change, so that no field passes through its old value.
 pub(super) async fn revert_edits(
     api: &Api,
     change: &ReleaseChange,
     deployment: &Deployment,
+    next: &[Value],
 ) -> Result<(), Error> {
-    if change.edited.is_empty() {
-        return Ok(());
-    }
-    let Some(revision) = Revision::of(api, &change.namespace, change.name.as_str()).await? else {
-        return Ok(());
-    };
-    for declared in revision.objects.iter().filter(|object| change.edited.contains(&display_name(object))) {
+    for declared in next.iter().filter(|object| change.edited.contains(&display_name(object))) {
         let Some(object) = LiveObject::find(api, &change.namespace, declared).await? else { continue };
         let is_client_side_extension =
             !deployment.release.server_side_apply && string(declared, "/apiVersion").contains('.');

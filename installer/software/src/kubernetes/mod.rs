@@ -361,7 +361,10 @@ impl Installer for Kubernetes {
         if change.action == ReleaseAction::Repair {
             self.restore_replicas(&change.scaled_down).await?;
         }
-        diff::revert_edits(&self.api, change, deployment).await?;
+        if !change.edited.is_empty() {
+            diff::revert_edits(&self.api, change, deployment, &self.render(change, deployment).await?)
+                .await?;
+        }
         let Err(mut error) = self.upgrade(change, deployment, number, report).await else { return Ok(()) };
         let failed = format!("failed to {} `{}`", change.action.as_str(), change.name);
         error.causes.extend(error.causes.is_empty().then(|| error.message.clone()));
