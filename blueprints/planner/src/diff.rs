@@ -111,6 +111,17 @@ pub fn compare(old: &Fields, new: &Fields, is_sensitive: impl Fn(&str, &Value) -
     changes
 }
 
+/// All strings and numbers in `value`, as text.
+pub fn scalars(value: &Value) -> Vec<String> {
+    match value {
+        Value::Array(items) => items.iter().flat_map(scalars).collect(),
+        Value::Object(map) => map.values().flat_map(scalars).collect(),
+        Value::String(text) => vec![text.clone()],
+        Value::Number(number) => vec![number.to_string()],
+        Value::Bool(_) | Value::Null => Vec::new(),
+    }
+}
+
 /// The lines of a text, or the items of a list.
 fn parts(value: &Value) -> Vec<String> {
     match value {

@@ -2,13 +2,17 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use castrum_planner::diff::fields;
+use castrum_planner::diff::{fields, scalars};
 use serde_json::Value;
 
 use crate::Deployment;
 
 /// A shorter value that only might be secret is not searched for, because it would match ordinary text.
 const MIN_INFERRED_BYTES: usize = 8;
+
+/// The keys of values that are never secret, and whose removal a reader must see.
+const PUBLIC_KEYS: [&str; 8] =
+    ["type", "image", "repository", "tag", "host", "pullPolicy", "storageClass", "storageClassName"];
 
 pub(crate) struct KnownSecrets {
     /// The lines of each secret, and its base64 form. The longest come first, because one may contain another.
@@ -26,8 +30,11 @@ impl KnownSecrets {
         let values = fields(&deployment.values.clone().into());
         let mut inferred = Vec::new();
         for (path, installed) in fields(installed_values) {
+            if path.rsplit('.').next().is_some_and(|key| PUBLIC_KEYS.contains(&key)) {
+                continue;
+            }
             if values.get(&path).is_none_or(|value| deployment.secrets.iter().any(|secret| value == secret)) {
-                inferred.extend(installed.as_str().map(str::to_owned));
+                inferred.extend(scalars(&installed));
             }
         }
         for secret in objects.filter(|object| object["kind"] == "Secret") {

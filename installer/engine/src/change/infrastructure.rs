@@ -7,8 +7,8 @@ use castrum_config::host::HostFile;
 use castrum_model::names::Digest;
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::desired::Desired;
-use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare, fields};
-use serde_json::{Value, json};
+use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare, fields, scalars};
+use serde_json::json;
 
 use crate::project::context::Context;
 
@@ -49,9 +49,8 @@ pub(super) fn declared_values(context: &Context, desired: &Desired) -> BTreeMap<
 fn recorded_content(context: &Context, desired: &Desired, file: &HostFile) -> String {
     let content = file.content.clone().unwrap_or_default();
     let is_public = u32::from_str_radix(&file.mode, 8).is_ok_and(|mode| mode & 0o004 != 0);
-    let mut inputs = context.document.variables.values().filter_map(|variable| variable.input.as_ref());
-    let is_in_content = |input: &Value| content.contains(input.as_str().unwrap_or(&input.to_string()));
-    if is_public && !inputs.any(is_in_content) {
+    let inputs = context.document.variables.values().filter_map(|variable| variable.input.as_ref());
+    if is_public && !inputs.flat_map(scalars).any(|input| content.contains(&input)) {
         return content;
     }
     format!("{HIDDEN}{}", Digest::of_json(&(&desired.cluster, content)))
