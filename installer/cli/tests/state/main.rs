@@ -13,9 +13,9 @@ use rustix::process::Signal;
 use s3::S3Emulator;
 use team::{Checkout, Running, Team};
 
-/// Emulator rule that delays a request in the middle of an `apply`: the upload of the lock file that records
+/// Emulator rule that delays a request in the middle of an `apply`: the upload of the state that records
 /// the first bootstrap node. The caller appends the rule's action.
-const MID_RUN: &str = "rule?part=lock/&skip=2&times=1&do=";
+const MID_RUN: &str = "rule?part=state/&skip=2&times=1&do=";
 
 const APPLY: [&str; 2] = ["apply", "--yes"];
 
@@ -42,7 +42,7 @@ fn checkouts_share_one_lock_file_keyring_and_journal() {
     assert!(!ben.path("castrum.lock").exists(), "a plan writes nothing");
     ben.run(&APPLY).assert(0, &["everything is healthy"]);
     assert_eq!(ada.lock(), ben.lock());
-    assert!(ada.lock().contains("\"members\": {\n      \"etcd\""), "{}", ada.lock());
+    assert!(!ada.lock().contains("members") && s3.dump().values().any(|text| text.contains("\"members\"")));
     let events = ben.run(&["run", "events", "--all", "-o", "json"]).assert(0, &[]).out;
     assert_eq!(events.matches("run-started").count(), 2, "{events}");
     assert!(ben.run(&["run", "timeline"]).assert(0, &[]).out.contains("masters-1"));
@@ -124,20 +124,20 @@ fn assert_paused_run_is_fenced(lease: u32, how: &str, rule: &str) {
     assert_eq!(steps_begun(&ada), begun, "{how} {rule}: the resumed run started a step");
     assert_eq!(ada.lock(), lock, "{how} {rule}: the resumed run wrote its lock file");
     assert_eq!(s3.lease_json()["token"], 2);
-    // The lock file of the first user, Ada, is now out of date, but still usable.
+    // Ada's checkout is still usable, and Ben's run has changed no pin.
     assert_eq!(ada.run(&["plan", "--detailed-exitcode"]).code, 2);
-    assert_ne!(ada.lock(), ben.lock());
+    assert_eq!(ada.lock(), ben.lock());
 }
 
 #[test]
 fn run_suspended_until_its_lease_expires_writes_no_more_state() {
-    assert_paused_run_is_fenced(4, "after", "part=lock/&skip=2");
+    assert_paused_run_is_fenced(4, "after", "part=state/&skip=2");
 }
 
 #[test]
-fn lock_file_write_delayed_past_a_lease_takeover_is_rejected() {
-    // Delay the third lock file update, which records a bootstrap node.
-    assert_paused_run_is_fenced(15, "before", "part=lease.json&new=lock&skip=2");
+fn state_write_delayed_past_a_lease_takeover_is_rejected() {
+    // Delay the third update of the state, which records a bootstrap node.
+    assert_paused_run_is_fenced(15, "before", "part=lease.json&new=state&skip=2");
 }
 
 #[test]
@@ -169,7 +169,7 @@ fn apply_survives_lost_s3_responses() {
     let team = Team::with_emulator(s3.port, 20);
     let ada = team.checkout("ada");
     s3.control("rule?do=lose&part=lease.json&times=0");
-    s3.control("rule?do=lose&part=lock/&times=2");
+    s3.control("rule?do=lose&part=state/&times=2");
     ada.run(&APPLY).assert(0, &["everything is healthy"]);
     assert_eq!((&s3.lease_json()["token"], &s3.lease_json()["lease"]), (&1.into(), &serde_json::Value::Null));
 }

@@ -8,9 +8,10 @@ use serde_json::Value;
 /// Replaces the state with `json`, as its next version. Removes the lock file, whose pins would take precedence.
 pub fn write_state(dir: &Path, json: &str) {
     let path = dir.join(".castrum/state.json");
-    let current: Value = serde_json::from_slice(&fs::read(&path).expect("a state file")).expect("JSON");
+    fs::create_dir_all(dir.join(".castrum")).expect("a directory");
+    let current: Value = serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
     let mut next: Value = serde_json::from_str(json).expect("JSON");
-    next["serial"] = (current["serial"].as_u64().expect("a serial") + 1).into();
+    next["serial"] = (current["serial"].as_u64().unwrap_or(0) + 1).into();
     fs::write(path, next.to_string()).expect("written");
     let _ = fs::remove_file(dir.join("castrum.lock"));
 }
