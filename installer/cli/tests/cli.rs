@@ -65,7 +65,7 @@ fn every_command_has_help() {
 }
 
 #[test]
-fn a_plan_shows_every_round_and_changes_nothing() {
+fn a_plan_shows_the_changes_and_changes_nothing() {
     let dir = new_project(SMALL);
     let output = castrum(dir.path(), &["plan"]);
     assert_eq!(code(&output), 0, "{}", text(&output.stderr));

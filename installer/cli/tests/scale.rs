@@ -169,13 +169,13 @@ fn machines_are_replaced_if_the_provider_cannot_update_them_in_place() {
     let before = cluster.ids();
     let cpus = REPLACEMENT_BLUEPRINT.replace("cpus: 2", "cpus: 4");
     cluster.write_blueprint(&cpus);
-    let output = cluster.run(&["plan"], 0).0;
+    let output = cluster.run(&["plan", "-v"], 0).0;
     assert!(output.contains("machines of agents on agents-1, agents-2: live"), "{output}");
     cluster.run(&["apply", "--yes"], 0);
     assert_eq!(replaced(&before, &cluster.ids()), Vec::<String>::new());
     let memory = cpus.replace("4GiB", "8GiB");
     cluster.write_blueprint(&memory);
-    let output = cluster.run(&["plan"], 0).0;
+    let output = cluster.run(&["plan", "-v"], 0).0;
     for expected in
         ["machines of agents on agents-1, agents-2: recreate", "4096 MiB -> 8192 MiB", "re-create agents-1"]
     {
@@ -208,7 +208,7 @@ fn changing_the_role_of_a_group_replaces_its_machines() {
     cluster.run(&["plan", "--detailed-exitcode"], 0);
     write_state(cluster.0.path(), &known);
     cluster.write_blueprint(&declared("public-agent", "agent"));
-    let output = cluster.run(&["plan"], 0).0;
+    let output = cluster.run(&["plan", "-v"], 0).0;
     for expected in
         ["machines of agents on agents-1, agents-2: recreate", "role of its machines, agent -> public-agent"]
     {
@@ -270,7 +270,7 @@ fn unrelated_commands_do_not_start_pending_replacements() {
     cluster.run(&["node", "cordon", "agents-1"], 0);
     assert!(!cluster.lock().contains("replac"), "{}", cluster.lock());
     assert!(
-        cluster.run(&["plan"], 0).0.contains("recreate"),
+        cluster.run(&["plan", "-v"], 0).0.contains("recreate"),
         "`plan` should still show the pending replacement"
     );
     let output = cluster.run(&["keys", "rotate", "--yes"], 24).1;
@@ -293,11 +293,11 @@ fn machines_move_out_of_zones_removed_from_the_site() {
     let cluster = applied(&zoned("[a, b]"));
     let before = cluster.ids();
     cluster.write_blueprint(&zoned("[a, b, c]"));
-    let output = cluster.run(&["plan"], 0).0;
+    let output = cluster.run(&["plan", "-v"], 0).0;
     assert!(output.contains("machines of masters on masters-3: recreate"), "{output}");
     assert!(output.contains("zone of its machines, a, b -> a, b, c (recreate)"), "{output}");
     cluster.write_blueprint(&zoned("[a, c]"));
-    let output = cluster.run(&["plan"], 0).0;
+    let output = cluster.run(&["plan", "-v"], 0).0;
     assert!(output.contains("zone of its machines, a, b -> a, c (recreate)"), "{output}");
     for expected in ["re-create masters-2", "re-create agents-2"] {
         assert!(output.contains(expected), "{expected}: {output}");
@@ -334,7 +334,10 @@ fn pending_replacement_can_be_cancelled() {
     assert!(cancel("masters-2", 0).contains("Cancelled the replacement of masters-2"));
     let output = cluster.run(&["node", "replace", "agents-1", "--cancel", "-o", "json"], 0).0;
     let output: serde_json::Value = serde_json::from_str(&output).expect("JSON");
-    assert_eq!(output, serde_json::json!({"format_version": 1, "node": "agents-1", "cancelled": true}));
+    assert_eq!(
+        output,
+        serde_json::json!({"format_version": 1, "kind": "cancellation", "node": "agents-1", "cancelled": true})
+    );
     assert!(
         !cluster.lock().contains("replac") && !cluster.lock().contains("requested"),
         "{}",

@@ -91,7 +91,7 @@ fn one_edit_moves_nodes_to_a_new_site_and_removes_the_old_one() {
     cluster.write_blueprint(
         &THREE_MASTERS.replace("here: { provider: sim }", "there: { provider: sim, settings: { seed: 7 } }"),
     );
-    let output = cluster.run(&["plan"], 0);
+    let output = cluster.run(&["plan", "-v"], 0);
     assert!(output.contains("remove here/machine/masters-1"), "{output}");
     assert_eq!(cluster.sites_with_resources(), ["here"]);
     cluster.run(&["apply", "--yes"], 0);
@@ -116,7 +116,7 @@ fn sites_with_firewalls_need_known_and_disjoint_ranges() {
     let cluster = TestDir::applied(&with_ranges("10.1.0.0/16", there));
     cluster.run(&["plan", "--detailed-exitcode"], 0);
     cluster.write_blueprint(&with_ranges("10.2.0.0/16", there));
-    for args in [&["validate"][..], &["plan"], &["apply", "--yes"]] {
+    for args in [&["validate"][..], &["plan", "-v"], &["apply", "--yes"]] {
         let output = cluster.run(args, 10);
         assert!(
             output.contains("10.2.0.0/24 of site `there` overlaps the range 10.2.0.0/16 of site `here`"),
@@ -124,7 +124,7 @@ fn sites_with_firewalls_need_known_and_disjoint_ranges() {
         );
     }
     cluster.write_blueprint(&with_ranges("10.1.0.0/16", ""));
-    let output = cluster.run(&["plan"], 10);
+    let output = cluster.run(&["plan", "-v"], 10);
     assert!(output.contains("`sites.there.nodeRanges`"), "{output}");
 }
 
@@ -132,7 +132,7 @@ fn sites_with_firewalls_need_known_and_disjoint_ranges() {
 fn renamed_site_is_refused_by_plan_and_apply_but_not_by_destroy() {
     let cluster = TestDir::applied(THREE_MASTERS);
     cluster.write_blueprint(&THREE_MASTERS.replace("here:", "there:"));
-    for args in [&["plan"][..], &["apply", "--yes"]] {
+    for args in [&["plan", "-v"][..], &["apply", "--yes"]] {
         let output = cluster.run(args, 24);
         assert!(
             output.contains("rename the site back to `here`") && !output.contains("are lost"),
@@ -232,7 +232,7 @@ fn changing_the_provider_or_location_of_a_site_is_refused() {
     let cluster = TestDir::applied(&at("one"));
     for other in [at("two"), THREE_MASTERS.replace("provider: sim", "provider: local")] {
         cluster.write_blueprint(&other);
-        for args in [&["plan"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
+        for args in [&["plan", "-v"][..], &["apply", "--yes"], &["destroy", "--yes"]] {
             let output = cluster.run(args, 24);
             assert!(output.contains("a site with another name"), "{args:?}: {output}");
         }
@@ -267,9 +267,9 @@ fn ssh_site_with_different_hosts_is_not_treated_as_a_rename() {
             + &format!("groups: {{ masters: {{ role: master, {machines} }} }}\n")
     };
     cluster.write_blueprint(&listed(1));
-    assert!(cluster.run(&["plan"], 24).contains("rename the site back to `rack1`"));
+    assert!(cluster.run(&["plan", "-v"], 24).contains("rename the site back to `rack1`"));
     cluster.write_blueprint(&listed(2));
-    cluster.run(&["plan"], 0);
+    cluster.run(&["plan", "-v"], 0);
 }
 
 impl TestDir {
@@ -384,7 +384,7 @@ fn no_machine_is_removed_if_its_replacement_cannot_be_created() {
 fn first_plan_and_apply_check_the_new_machines_with_their_image() {
     let cluster = TestDir(tempfile::tempdir().expect("a directory"));
     cluster.write_blueprint(&with_settings("newestImage: one, faults: { missingImages: [one] }"));
-    for args in [&["plan"][..], &["apply", "--yes"]] {
+    for args in [&["plan", "-v"][..], &["apply", "--yes"]] {
         let output = cluster.run(args, 11);
         assert!(output.contains("site `here`: simulated: the image `one` does not exist"), "{output}");
         assert!(!cluster.0.path().join("castrum.lock").exists());
@@ -405,7 +405,7 @@ fn additional_machine_that_cannot_be_created_is_refused() {
 fn first_plan_names_the_sites_that_it_did_not_contact() {
     let cluster = TestDir(tempfile::tempdir().expect("a directory"));
     cluster.write_blueprint(&THREE_MASTERS.replace("provider: sim", "provider: local"));
-    assert!(cluster.run(&["plan"], 0).contains("site `here` was not contacted"));
+    assert!(cluster.run(&["plan", "-v"], 0).contains("site `here` was not contacted"));
 }
 
 #[test]
@@ -455,7 +455,7 @@ fn a_replacement_waits_for_the_resources_that_the_new_machine_needs() {
 fn a_changed_machine_setting_replaces_the_machines() {
     let cluster = TestDir::applied(THREE_MASTERS);
     cluster.write_blueprint(&with_settings("instanceType: large"));
-    let plan = cluster.run(&["plan", "--detailed-exitcode"], 2);
+    let plan = cluster.run(&["plan", "-v", "--detailed-exitcode"], 2);
     for text in ["instanceType", "- machine in here: agents-1", "- machine in here: masters-1"] {
         assert!(plan.contains(text), "{text}: {plan}");
     }
@@ -473,7 +473,7 @@ fn a_size_that_the_instance_type_overrides_replaces_no_machine() {
     let settings = "instanceType: large, fixed: [cpus, memory]";
     let cluster = TestDir::applied(&with_agents(settings, "size: { cpus: 2, memory: 4GiB }"));
     cluster.write_blueprint(&with_agents(settings, "size: { cpus: 8, memory: 16GiB }"));
-    let plan = cluster.run(&["plan"], 0);
+    let plan = cluster.run(&["plan", "-v"], 0);
     assert!(plan.contains("cpus of its machines, 2 -> 8 (live)") && !plan.contains("- machine"), "{plan}");
     let events = cluster.run(&["apply", "--yes", "-o", "json"], 0);
     assert!(!events.contains("remove here/machine"), "{events}");
@@ -487,7 +487,7 @@ fn a_root_volume_grows_in_place_and_shrinks_by_replacing_the_machine() {
     let cluster = TestDir::applied(&with_agents(CLOUD, "size: { disk: 30GiB }"));
     for (size, is_replaced) in [(40, false), (20, true)] {
         cluster.write_blueprint(&with_agents(CLOUD, &format!("size: {{ disk: {size}GiB }}")));
-        let plan = cluster.run(&["plan", "--detailed-exitcode"], 2);
+        let plan = cluster.run(&["plan", "-v", "--detailed-exitcode"], 2);
         assert_eq!(plan.contains("- machine in here: agents-1"), is_replaced, "{plan}");
     }
 }

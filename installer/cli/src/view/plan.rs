@@ -112,6 +112,8 @@ fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
         });
     }
 
+    let is_rolling = forecast.rounds.iter().filter(|round| !round.steps.is_empty()).count() > 1
+        && platform.iter().any(|line| line.sign != '+' && line.subjects.len() > 1);
     for (heading, lines) in [("Infrastructure", infrastructure), ("Platform", platform)] {
         if !lines.is_empty() {
             text.heading(heading);
@@ -119,6 +121,13 @@ fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
         for line in lines {
             line.write(text);
         }
+    }
+    if is_rolling {
+        text.styled(
+            Tone::Dim,
+            2,
+            "  These steps run in several rounds; `-v` shows which nodes change together.",
+        );
     }
 }
 
