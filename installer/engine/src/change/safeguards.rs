@@ -87,9 +87,11 @@ impl Preview {
             if self.observed.resources.values().any(|resource| resource.machine.is_some()) {
                 return Err(ProjectError::MissingState { path }.into());
             }
-            if let Some(unobserved) = self.observed.unobserved.first() {
+            if let Some(unobserved) = self.observed.unobserved.first()
+                && context.project.read_state()?.is_none()
+            {
                 return Err(Error::unreachable_site(format!(
-                    "`{}` is missing or empty, and the cluster may exist in the site `{}`: {}",
+                    "`{}` is missing, and the cluster may exist in the site `{}`: {}",
                     path.display(),
                     unobserved.site,
                     unobserved.reason
