@@ -35,6 +35,9 @@ pub use upgrade::{PinRollbackError, roll_back_pins, upgrade_pins};
 /// The version of the state file and of the lock file that this build reads and writes.
 pub const FORMAT_VERSION: u32 = 3;
 
+/// How many earlier versions of the state file are recognized.
+const MAX_ANCESTORS: usize = 200;
+
 /// The pins and the state of one cluster, in the format of the state file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -47,12 +50,21 @@ pub struct ClusterRecord {
     /// The members, the operations in progress and the applied configuration.
     #[serde(default)]
     pub state: ClusterState,
+    /// The short digests of the most recent earlier versions of the state file, oldest first.
+    #[serde(default)]
+    pub ancestors: Vec<String>,
 }
 
 impl ClusterRecord {
     pub fn new(cluster_id: ClusterId, cluster_name: ClusterName) -> Self {
         let pins = Pins::new(cluster_id, cluster_name);
-        Self { format_version: FORMAT_VERSION, serial: 0, pins, state: ClusterState::default() }
+        Self {
+            format_version: FORMAT_VERSION,
+            serial: 0,
+            pins,
+            state: ClusterState::default(),
+            ancestors: Vec::new(),
+        }
     }
 
     /// Forgets the sites, images and state of a destroyed cluster. Its ID and package pins stay.
@@ -76,6 +88,23 @@ impl ClusterRecord {
         let unreadable = |error: serde_json::Error| LockError::Unreadable(error.to_string());
         serde_json::from_str::<Header>(text).map_err(unreadable)?.check()?;
         serde_json::from_str(text).map_err(unreadable)
+    }
+
+    /// Returns the next version of this record, with the pins and the state of `next`.
+    #[must_use]
+    pub fn followed_by(&self, next: Self) -> Self {
+        let mut ancestors = self.ancestors[self.ancestors.len().saturating_sub(MAX_ANCESTORS - 1)..].to_vec();
+        ancestors.push(self.to_copy().digest().short().to_owned());
+        Self { serial: self.serial + 1, ancestors, ..next }
+    }
+
+    /// Whether `copy` is this version or an earlier one. A serial alone cannot tell, because two directories may each
+    /// have changed the same version. A copy that is older than all known ancestors is trusted to be one.
+    pub fn includes(&self, copy: &StateCopy) -> bool {
+        let digest = copy.digest();
+        self.serial.saturating_sub(copy.serial) > self.ancestors.len() as u64
+            || self.ancestors.iter().any(|ancestor| ancestor == digest.short())
+            || self.to_copy() == *copy
     }
 
     /// The form in which the masters store the record.

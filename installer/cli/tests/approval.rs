@@ -354,3 +354,19 @@ fn random_scenario_deletes_only_named_data() {
 fn many_random_scenarios_delete_only_named_data() {
     assert!((1..=12).map(random_changes_delete_only_named_data).sum::<usize>() > 12);
 }
+
+#[test]
+fn state_that_has_diverged_is_stale_despite_a_higher_serial() {
+    let project = Project::applied(&json!([]));
+    let earlier = project.read(STATE);
+    project.run("node cordon agents-1", 0);
+    project.run("node power off masters-1 --yes --allow-quorum-loss", 0);
+
+    fs::write(project.0.path().join(STATE), earlier).expect("written");
+    for command in ["node cordon agents-2", "node uncordon agents-2"] {
+        project.run(command, 21);
+    }
+    project.run("node power on masters-1", 0);
+    project.run("wait-for quorum", 0);
+    project.run("plan", STALE);
+}

@@ -20,8 +20,8 @@ pub(crate) fn newer_copy(
 ) -> Result<Option<StateCopy>, Error> {
     let Some(newest) = copies.into_iter().max_by_key(|copy| copy.serial) else { return Ok(None) };
     // Read the state only now, because a concurrent run writes it before it sends it to the masters.
-    let own = state_of_running_cluster(context)?.map(|record| record.to_copy());
-    Ok(own.is_none_or(|own| own.serial <= newest.serial && own != newest).then_some(newest))
+    let own = state_of_running_cluster(context)?;
+    Ok(own.is_none_or(|own| !own.includes(&newest)).then_some(newest))
 }
 
 /// `None` also for the empty state that `destroy` leaves, because another checkout may have created the cluster again.

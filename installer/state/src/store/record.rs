@@ -100,12 +100,14 @@ impl Project {
         current: Option<&ClusterRecord>,
         mut next: ClusterRecord,
     ) -> Result<(), ProjectError> {
-        next.serial = current.map_or(0, |current| current.serial);
-        if current == Some(&next) {
-            return Ok(());
+        match current {
+            None => {
+                next.serial = 1;
+                self.replace_state(&next)
+            }
+            Some(current) if current.pins == next.pins && current.state == next.state => Ok(()),
+            Some(current) => self.replace_state(&current.followed_by(next)),
         }
-        next.serial += 1;
-        self.replace_state(&next)
     }
 
     pub(super) fn locked_pins(&self) -> Result<Option<Pins>, ProjectError> {
