@@ -370,3 +370,13 @@ fn state_that_has_diverged_is_stale_despite_a_higher_serial() {
     project.run("wait-for quorum", 0);
     project.run("plan", STALE);
 }
+
+#[test]
+fn renamed_blueprint_is_not_taken_for_a_new_cluster() {
+    let project = Project::applied(&json!([]));
+    fs::rename(project.0.path().join("cluster.yaml"), project.0.path().join("prod.yaml")).expect("renamed");
+    for command in ["apply", "destroy"] {
+        let [_, error] = project.run(&format!("{command} -f prod.yaml --yes"), REFUSED);
+        assert!(error.contains("rename the blueprint back"), "{error}");
+    }
+}

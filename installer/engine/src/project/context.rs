@@ -159,6 +159,22 @@ impl Context {
     /// The record; `None` if nothing was ever applied. Fails if a keyring shows that the lock file was lost.
     pub fn record(&self) -> Result<Option<ClusterRecord>, Error> {
         let record = self.project.read_record()?;
+        if record.is_none()
+            && let Some(orphan) = self.project.orphaned_lock_file()
+        {
+            let text = format!(
+                "`{}` belongs to the cluster `{}`, but to a blueprint with another file name",
+                orphan.display(),
+                self.blueprint.name
+            );
+            return Err(Error::refused(text)
+                .hint(format!(
+                    "rename the blueprint back, or move that file to `{}` and its state and keyring to `{}`",
+                    self.project.lock_path().display(),
+                    self.project.work_dir().display()
+                ))
+                .hint("only if you have destroyed that cluster, delete the file"));
+        }
         if record.is_some() || !self.has_keyring()? {
             return Ok(record);
         }

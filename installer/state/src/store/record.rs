@@ -91,6 +91,18 @@ impl Project {
         }
     }
 
+    /// A lock file of this cluster's name in the same directory, whose blueprint is gone. The blueprint was probably renamed.
+    pub fn orphaned_lock_file(&self) -> Option<PathBuf> {
+        let paths: Vec<_> = fs::read_dir(&self.dir).ok()?.flatten().map(|entry| entry.path()).collect();
+        let (locks, others): (Vec<_>, Vec<_>) =
+            paths.into_iter().partition(|path| path.to_string_lossy().ends_with("castrum.lock"));
+        locks.into_iter().find(|path| {
+            let pins = fs::read_to_string(path).ok().and_then(|text| lock_file::from_text(&text).ok());
+            pins.is_some_and(|pins| Some(pins.cluster_name) == self.name)
+                && others.iter().all(|other| Self::for_blueprint(other).lock_path() != *path)
+        })
+    }
+
     fn local_state_path(&self) -> PathBuf {
         self.work_dir().join("state.json")
     }
