@@ -85,7 +85,12 @@ pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Optio
         return Ok(None);
     }
     discovery.check_access(&to_readmit)?;
-    discovery.recover_state(frontend)?;
+    // A dry run ends at its first approval, and the new keyring is the larger change.
+    if frontend.is_dry_run() {
+        frontend.note("Missing or stale state is first replaced with the masters' copy.\n");
+    } else {
+        discovery.recover_state(frontend)?;
+    }
     discovery.readmit(frontend, &to_readmit).await.map(Some)
 }
 
