@@ -24,6 +24,7 @@ pub fn fail(error: &Error, global: &Global) -> u8 {
     // Print no error for an interruption, because the signal handler has already printed a message.
     if error.class != ErrorClass::Interrupted {
         note(&error_text(error));
+        note(&blueprint_hint(error, global));
     }
     note_json(error, error.class.code(), global);
     error.class.code()
@@ -44,6 +45,20 @@ pub fn finish(code: u8, global: &Global) -> u8 {
         }
         _ => code,
     }
+}
+
+/// Without `-f`, a suggested command would act on the cluster in the current directory.
+fn blueprint_hint(error: &Error, global: &Global) -> String {
+    let file = global.file.display().to_string();
+    let is_other_blueprint = file != "cluster.yaml"
+        && global.file.is_file()
+        && matches!(file.rsplit('.').next(), Some("yaml" | "yml"));
+    if is_other_blueprint
+        && error.hints.iter().any(|hint| hint.contains("`castrum ") && !hint.contains(&file))
+    {
+        return format!("hint: pass `-f {}` to these commands too\n", style::shell_word(&file));
+    }
+    String::new()
 }
 
 fn error_text(error: &Error) -> String {

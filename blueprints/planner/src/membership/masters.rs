@@ -44,11 +44,11 @@ impl MasterChangeError {
             }
             Self::OnlyMember { .. } => {
                 "keep the current machine; or add more masters and apply that first; or run `castrum \
-                 backup`, then `castrum backup restore` onto new masters"
+                 backup create`, then `castrum backup restore` onto new masters"
             }
             Self::NoMajority { .. } => {
                 "bring the machines back at their provider; if they are permanently lost, run `castrum \
-                 restore` to recover from a backup"
+                 backup restore` to recover from a backup"
             }
         }
     }
