@@ -401,8 +401,13 @@ fn objects_are_replaced_and_pruned(world: &TestCluster) {
 }
 
 fn deleted_node_registers_again_with_its_volume(world: &TestCluster) {
-    world.kubectl(&["delete", "node", AGENT_NODE]);
-    await_fault(world, &["the Node does not exist"]);
+    // The Node can be back before `status` sees that it is missing.
+    poll_until(SETTLE_TIMEOUT, "`status` to report the missing Node", || {
+        world.kubectl(&["delete", "node", AGENT_NODE, "--ignore-not-found"]);
+        std::thread::sleep(Duration::from_secs(2));
+        let ran = world.start(&["status"]).wait(SETTLE_TIMEOUT);
+        if printed(&ran, "the Node does not exist") { Ok(()) } else { Err(ran.tail()) }
+    });
     await_healthy(world);
     workloads::assert_volume_has_data(world);
 }
