@@ -32,7 +32,7 @@ pub enum PinError {
     AgentArchitecture { path: String, architecture: Architecture },
     #[error("site `{}`: failed to find an image for {}", .key.site, .key.release)]
     Image { key: Box<ImageKey>, source: Failure },
-    #[error("the cluster runs version {pinned}, which the stack no longer has")]
+    #[error("the lock file pins version {pinned}, which the stack no longer has")]
     UnknownVersion { pinned: String, available: String },
     #[error("the bundle of {component} has the digest {built}, but the lock file pins {pinned}")]
     BundleMismatch { component: ComponentName, built: Digest, pinned: Digest },

@@ -12,6 +12,7 @@ use super::report::PlanReport;
 use crate::access::environment::record_with_local_programs;
 use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview};
+use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
@@ -131,8 +132,12 @@ async fn observe(
     }
     let mut preview = preview(context, notifier, current).await?;
     // A restore that starts with new masters needs nothing of the state that was lost with the old ones.
-    if !intent.state_changes.contains(&StateChange::ClearMembers) {
-        preview.refuse_outdated_state(context)?;
+    if !intent.state_changes.contains(&StateChange::ClearMembers)
+        && let Err(refusal) = preview.refuse_outdated_state(context)
+    {
+        // Wrong credentials or settings explain better why a site cannot be observed.
+        refuse_inaccessible_clouds(&preview.sites).await?;
+        return Err(refusal);
     }
     if intent.options.retry {
         preview.desired = preview.desired.with_retries(&preview.observed);
