@@ -318,6 +318,8 @@ fn random_changes_delete_only_named_data(seed: u32) -> usize {
     let mut group = "agents".to_owned();
     let mut deleted = 0;
     for _ in 0..8 {
+        let applied = project.read("cluster.yaml");
+        let applied_group = group.clone();
         for _ in 0..2 {
             project.edit(|blueprint| match draw(6) {
                 0 => blueprint["groups"][&group]["count"] = json!(1 + draw(3)),
@@ -337,6 +339,15 @@ fn random_changes_delete_only_named_data(seed: u32) -> usize {
         }
         let command =
             ["apply", "apply --delete-volumes", &format!("node replace {group}-1")][draw(3)].to_owned();
+        let dry_run: Vec<_> = command.split(' ').chain(["--dry-run"]).collect();
+        if program::castrum(project.0.path(), &dry_run).status.code() == Some(REFUSED) {
+            // Consent to data loss overrides no other safety check.
+            project.run(&format!("{command} --yes --allow-data-loss"), REFUSED);
+            fs::write(project.0.path().join("cluster.yaml"), applied).expect("written");
+            group = applied_group;
+            continue;
+        }
+
         let [named, lost] = project.named_and_lost(&command);
         assert!(lost.is_subset(&named), "seed {seed}: `{command}` deleted {lost:?}, but named {named:?}");
         deleted += lost.len();
