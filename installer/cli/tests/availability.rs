@@ -95,7 +95,8 @@ fn drain_neither_waits_for_nor_applies_changes_on_other_nodes() {
     run(&["node", "uncordon", "agents-1"], 0);
 
     declare("containerd: { extraArgs: { log-level: warn } }, prometheus: { scrapeSeconds: 7 }");
-    let (drained, lock) = (["node", "drain", "agents-1", "--yes"], || read(".castrum/state.json"));
+    let drained = ["node", "drain", "agents-1", "--yes"];
+    let lock = || read(".castrum/state.json");
     run(&drained, 0);
     assert!(lock().contains("drained") && !lock().contains("\"scrapeSeconds\": 7"), "{}", lock());
     declare("containerd: { extraArgs: { log-level: error } }");

@@ -298,7 +298,8 @@ impl ComponentCounts {
 
 /// The pinned version of a component's main package, or the bundle's digest for a file or an archive without one.
 pub(crate) fn version(name: &ComponentName, stack: &Stack, record: &ClusterRecord) -> Option<String> {
-    let (component, locked) = (stack.components.get(name)?, record.pins.components.get(name)?);
+    let component = stack.components.get(name)?;
+    let locked = record.pins.components.get(name)?;
     if let Some(package) = locked.packages.iter().find(|package| package.name == component.main_package(name))
     {
         return Some(clean(&package.version));

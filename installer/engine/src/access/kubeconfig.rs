@@ -73,7 +73,8 @@ pub async fn issue_kubeconfig(
     context: &Context,
     options: KubeconfigOptions<'_>,
 ) -> Result<Kubeconfig, Error> {
-    let (spec, record) = (spec(context)?, context.existing_record()?);
+    let spec = spec(context)?;
+    let record = context.existing_record()?;
     let (user, groups) = match options.user {
         Some(user) => (user.to_owned(), groups_of(context, spec, user)?),
         None => (format!("castrum:admin:{}", local_user()), BTreeSet::from([spec.admin_group.clone()])),
@@ -183,7 +184,9 @@ pub(crate) fn remove_kubeconfigs(context: &Context, record: &ClusterRecord) -> s
 
 /// Returns the path of the kubectl that the lock file pins, extracting it from the cached bundle on first use.
 pub fn kubectl_program(context: &Context) -> Result<PathBuf, Error> {
-    let (kubectl, record, cache) = (&spec(context)?.kubectl, context.existing_record()?, cache()?);
+    let kubectl = &spec(context)?.kubectl;
+    let record = context.existing_record()?;
+    let cache = cache()?;
     let pinned = record.pins.components.get(&kubectl.component).and_then(|locked| locked.bundle.as_ref());
     let Some(bundle) = pinned.and_then(|bundle| cache.blob(&bundle.digest)) else {
         return Err(Error::other(format!(

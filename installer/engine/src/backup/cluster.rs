@@ -78,7 +78,8 @@ pub(crate) fn newest(
     record: &ClusterRecord,
     store: &BackupStore,
 ) -> Result<Vec<Backup>, Error> {
-    let (all, cluster) = (readable_backups(store)?, &record.pins.cluster_id);
+    let all = readable_backups(store)?;
+    let cluster = &record.pins.cluster_id;
     let older = surplus(&all, cluster, 1);
     let is_declared = |backup: &Backup| {
         backup.chart.is_none() || context.blueprint.software.contains_key(backup.component.as_str())
