@@ -38,10 +38,10 @@ pub async fn record_machine_changes(harness: &MotoCluster) -> Vec<(ChangeClass, 
     let (engine, _events, _canceller) = harness.engine();
     let (capabilities, desired) = (engine.sites.capabilities(), harness.desired());
     let desired_machines = machine_configs(&harness.cluster.blueprint, &capabilities);
-    let diff = MachineDiff::new(&harness.project.lock(), desired_machines, &capabilities);
+    let diff = MachineDiff::new(&harness.project.cluster_record(), desired_machines, &capabilities);
     let observed = engine.observe(&desired).await;
     harness.project.change(|lock| diff.record(&mut lock.state, &desired, &observed));
-    let reported = diff.changes(&harness.project.lock().state).into_iter();
+    let reported = diff.changes(&harness.project.cluster_record().state).into_iter();
     reported.map(|change| (change.class, change.nodes.iter().map(ToString::to_string).collect())).collect()
 }
 
@@ -55,7 +55,7 @@ pub async fn assert_apply_replaces(harness: &MotoCluster, nodes: &[&str]) {
     println!("replacing {nodes:?}: {calls:?}");
     assert_eq!(replaced(&before, &instances(harness).await), nodes);
     assert_eq!(calls.get("RunInstances"), Some(&nodes.len()), "{calls:?}");
-    assert!(harness.project.lock().state.replaced_nodes().is_empty());
+    assert!(harness.project.cluster_record().state.replaced_nodes().is_empty());
     assert_nothing_to_do(harness).await;
 }
 
@@ -94,7 +94,7 @@ async fn pinning_a_newer_image_replaces_all_machines() {
     let (outcome, _) = harness.apply().await;
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
     let (engine, _events, _canceller) = harness.engine();
-    let mut next = harness.project.lock();
+    let mut next = harness.project.cluster_record();
     assert_eq!(
         pin_newest_images(&engine.sites, &[key.clone()].into(), &mut next.pins).await.unwrap(),
         [site()].into()

@@ -238,7 +238,7 @@ fn draining_and_uncordoning_several_nodes_restarts_no_component() {
                 if round == 0 { (3, true) } else { (0, false) }
             );
         }
-        for node in harness.project.lock().state.cordons().keys() {
+        for node in harness.project.cluster_record().state.cordons().keys() {
             harness.project.apply(StateChange::Uncordon(node.clone()));
         }
         let (outcome, recorder) = harness.apply().await.expect("manifests render");

@@ -35,7 +35,7 @@ async fn apply(harness: &Harness) -> Outcome {
 }
 
 fn store(harness: &Harness) -> MemberList {
-    harness.project.lock().state.members()["store"].clone()
+    harness.project.cluster_record().state.members()["store"].clone()
 }
 
 /// How often the machine of a node was created since event recording began.
@@ -100,7 +100,8 @@ fn hung_masters_do_not_block_each_other() {
 fn masters_that_recover_halfway_through_removal_are_still_replaced() {
     on_sim(async {
         let harness = two_of_five_hang().await;
-        let members = |component: &str| harness.project.lock().state.members()[component].members.len();
+        let members =
+            |component: &str| harness.project.cluster_record().state.members()[component].members.len();
         let (engine, _, _canceller) = harness.engine();
         let mut run = pin!(engine.converge(harness.desired()));
         until(run.as_mut(), || members("pool") == 3).await;

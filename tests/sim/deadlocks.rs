@@ -101,10 +101,15 @@ fn member_missing_from_a_stale_observation_is_not_treated_as_dead() {
             let faults = Faults { stale: 60_000, ..Faults::default() };
             let harness = Harness::new(with_masters(5), Settings { seed, faults, ..Settings::default() });
             harness.apply().await.expect("manifests render");
-            let members = harness.project.lock().state.members().clone();
+            let members = harness.project.cluster_record().state.members().clone();
             tokio::time::sleep(std::time::Duration::from_secs(45)).await;
             let (outcome, recorder) = harness.apply().await.expect("manifests render");
-            assert_eq!(harness.project.lock().state.members(), &members, "{:#?}", recorder.started());
+            assert_eq!(
+                harness.project.cluster_record().state.members(),
+                &members,
+                "{:#?}",
+                recorder.started()
+            );
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         });
     }

@@ -432,7 +432,7 @@ fn replaced_node_is_decommissioned_and_recreated_in_one_run() {
             .collect();
         assert_eq!(stages, ["cordoned", "drained", "off"].map(|stage| ("agents-2".to_owned(), stage)));
         assert!(recorder.started().contains(&"end replacement of agents-2".to_owned()));
-        assert!(harness.project.lock().state.replaced_nodes().is_empty());
+        assert!(harness.project.cluster_record().state.replaced_nodes().is_empty());
         let (outcome, recorder) = harness.apply().await.expect("manifests render");
         let again = (outcome.progress, recorder.started());
         assert_eq!(

@@ -497,7 +497,7 @@ fn simulated_world_persists_in_its_state_file() {
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_eq!(!recorder.started().is_empty(), expected);
             assert_converged(&harness);
-            record = Some(harness.project.lock());
+            record = Some(harness.project.cluster_record());
             assert!(created.is_none_or(|created| created == harness.world.audit().created));
             (created, at) = (Some(harness.world.audit().created), Some(harness.world.now()));
         });
@@ -524,7 +524,7 @@ fn settled_node_is_loaded_with_its_status_and_still_recovers_from_a_crash() {
         let harness = Harness::new(small(3), settings.clone());
         harness.apply().await.expect("manifests render");
         tokio::time::sleep(std::time::Duration::from_mins(10)).await;
-        saved = Some((harness.project.lock(), harness.world.summary()));
+        saved = Some((harness.project.cluster_record(), harness.world.summary()));
     });
     let (record, healthy) = saved.expect("the first run ended");
     on_sim(async {

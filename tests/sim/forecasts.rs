@@ -91,7 +91,7 @@ fn preview_of_a_change_lists_exactly_the_steps_of_the_run() {
         let (outcome, _) = harness.apply().await.expect("manifests render");
         harness.cluster =
             small(5).set("runtime", "level", json!(3)).limits(|limits| limits.max_unavailable = 2);
-        harness.cluster.record = harness.project.lock();
+        harness.cluster.record = harness.project.cluster_record();
         let expected = previewed_steps(&harness.cluster, &outcome.observed, harness.world.now());
         let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);

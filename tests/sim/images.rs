@@ -40,12 +40,16 @@ struct Applied {
 async fn apply(harness: &Harness, observed: &Observed) -> Applied {
     let Cluster { blueprint, stack, .. } = &harness.cluster;
     let capabilities = capabilities(&harness.cluster);
-    let desired = || resolve(blueprint, stack, &harness.project.lock(), &capabilities).expect("it resolves");
-    let diff =
-        MachineDiff::new(&harness.project.lock(), machine_configs(blueprint, &capabilities), &capabilities);
+    let desired =
+        || resolve(blueprint, stack, &harness.project.cluster_record(), &capabilities).expect("it resolves");
+    let diff = MachineDiff::new(
+        &harness.project.cluster_record(),
+        machine_configs(blueprint, &capabilities),
+        &capabilities,
+    );
     let before = desired();
     harness.project.change(|record| diff.record(&mut record.state, &before, observed));
-    let changes = diff.changes(&harness.project.lock().state);
+    let changes = diff.changes(&harness.project.cluster_record().state);
     let (engine, events, _canceller) = harness.engine();
     let outcome = engine.converge(desired()).await.expect("manifests render");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);

@@ -179,7 +179,7 @@ fn resources_are_created_and_removed_in_dependency_order() {
         let (_, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(recorder.started(), Vec::<String>::new(), "a second apply does nothing");
         for agents in [6, 1, 0, 2] {
-            harness.cluster = Cluster { record: harness.project.lock(), ..cloud(agents) };
+            harness.cluster = Cluster { record: harness.project.cluster_record(), ..cloud(agents) };
             let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!((outcome.progress, recorder.failures()), (Some(Progress::Converged), 0), "{agents}");
             assert_converged(&harness);

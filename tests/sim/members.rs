@@ -38,7 +38,7 @@ struct MemberTracker {
 impl MemberTracker {
     /// Starts from the members that the store was bootstrapped with.
     fn new(harness: &Harness) -> Self {
-        let record = harness.project.lock();
+        let record = harness.project.cluster_record();
         let member_list = &record.state.members()[&component("store")];
         assert!(member_list.members.values().all(|member| member.origin == MemberOrigin::Bootstrap));
         let voters = member_list.members.iter().map(|(node, member)| (node.clone(), member.address));
@@ -141,7 +141,7 @@ fn assert_settled(harness: &Harness, tracker: &MemberTracker) {
     let desired = harness.desired();
     let masters = desired.nodes.iter().filter(|(_, node)| node.role == Role::Master);
     let masters: BTreeSet<NodeName> = masters.map(|(name, _)| name.clone()).collect();
-    for (component, member_list) in harness.project.lock().state.members().clone() {
+    for (component, member_list) in harness.project.cluster_record().state.members().clone() {
         assert_eq!(member_list.change, None, "{component}");
         let voters: BTreeSet<NodeName> = member_list.voters().map(|(node, _)| node.clone()).collect();
         assert_eq!(voters, masters, "{component}");
@@ -185,13 +185,14 @@ fn dead_master_is_removed_before_its_replacement_is_added() {
     for lost in ["masters-1", "masters-2", "masters-3"] {
         on_sim(async {
             let (harness, mut tracker, mut cursor) = converged_cluster(small(2), Settings::default()).await;
-            let before =
-                harness.project.lock().state.members()[&component("store")].members[&name(lost)].address;
+            let before = harness.project.cluster_record().state.members()[&component("store")].members
+                [&name(lost)]
+                .address;
             harness.sim.remove(&machine(lost)).await.expect("the machine is deleted");
             apply(&harness, &mut tracker, &mut cursor).await;
             let changes = ["remove", "add", "promote"].map(|change| format!("{change} {lost}"));
             assert_eq!(tracker.changes, changes);
-            let record = harness.project.lock();
+            let record = harness.project.cluster_record();
             let member = &record.state.members()[&component("store")].members[&name(lost)];
             assert!(member.address != before && member.origin == MemberOrigin::Added);
             let (_, recorder) = harness.apply().await.expect("manifests render");
@@ -234,7 +235,7 @@ fn undeclared_learner_is_removed() {
             converged_cluster(with_masters(3), Settings::default()).await;
         harness.cluster = with_masters(5);
         let has_learner = || {
-            let member_lists = harness.project.lock().state.members().clone();
+            let member_lists = harness.project.cluster_record().state.members().clone();
             member_lists[&component("store")].members.values().any(|member| member.is_learner)
         };
         {
@@ -246,7 +247,7 @@ fn undeclared_learner_is_removed() {
             });
             until_learner_added.await;
         }
-        let learner = harness.project.lock().state.members()[&component("store")].clone();
+        let learner = harness.project.cluster_record().state.members()[&component("store")].clone();
         let learner = learner
             .members
             .into_iter()
@@ -286,7 +287,8 @@ fn removing_a_dead_member_preempts_a_pending_membership_change() {
                 let (mut harness, mut tracker, mut cursor) =
                     converged_cluster(with_masters(3), Settings::default()).await;
                 harness.cluster = with_masters(count);
-                let pending = || harness.project.lock().state.members()[&component("store")].change.clone();
+                let pending =
+                    || harness.project.cluster_record().state.members()[&component("store")].change.clone();
                 let (engine, _, canceller) = harness.engine();
                 let is_pending = || pending().is_some_and(|pending| pending.kind == change);
                 until(engine.converge(harness.desired()), is_pending).await;
@@ -304,7 +306,8 @@ fn losing_the_remaining_master_during_a_scale_down_ends_the_run_with_a_failure()
     on_sim(async {
         let (mut harness, _, _) = converged_cluster(with_masters(3), Settings::default()).await;
         harness.cluster = with_masters(1);
-        let two_remain = || harness.project.lock().state.members()[&component("store")].members.len() == 2;
+        let two_remain =
+            || harness.project.cluster_record().state.members()[&component("store")].members.len() == 2;
         let (engine, _, canceller) = harness.engine();
         until(engine.converge(harness.desired()), two_remain).await;
         drop((engine, canceller));
@@ -381,7 +384,7 @@ fn without_a_majority_no_master_is_removed_or_created() {
         for lost in ["masters-2", "masters-3"] {
             harness.sim.remove(&machine(lost)).await.expect("the machine is deleted");
         }
-        let before = harness.project.lock();
+        let before = harness.project.cluster_record();
         let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
         assert!(
@@ -396,7 +399,7 @@ fn without_a_majority_no_master_is_removed_or_created() {
         );
         process_new_events(&harness, &mut tracker, &mut cursor);
         assert_eq!(
-            (harness.project.lock().state.members(), tracker.changes),
+            (harness.project.cluster_record().state.members(), tracker.changes),
             (before.state.members(), Vec::new())
         );
     });

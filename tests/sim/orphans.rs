@@ -51,7 +51,7 @@ impl KillCase {
         let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         harness.set_settings(Self::settings());
-        harness.cluster = Cluster { record: harness.project.lock(), ..self.cluster.clone() };
+        harness.cluster = Cluster { record: harness.project.cluster_record(), ..self.cluster.clone() };
         harness
     }
 
@@ -78,7 +78,7 @@ impl KillCase {
         } else {
             assert_converged(harness);
         }
-        FinalState { summary, resources, audit, record: harness.project.lock() }
+        FinalState { summary, resources, audit, record: harness.project.cluster_record() }
     }
 
     /// Runs the command without a kill.
@@ -354,7 +354,7 @@ fn destroy_removes_all_resources_despite_stale_observations() {
             assert_converged(&harness);
             assert_created_once(&harness);
             for cluster in [twelve_nodes(), small(4)] {
-                harness.cluster = Cluster { record: harness.project.lock(), ..cluster };
+                harness.cluster = Cluster { record: harness.project.cluster_record(), ..cluster };
                 // Wait until the provider lists the previous run's resources, because a new run has no other
                 // way to find them.
                 let clock = harness.world.clock();

@@ -91,7 +91,7 @@ fn replacing_all_machines_starts_with_masters_and_proceeds_in_batches() {
             nodes.len() as u64,
             "each machine was re-created once"
         );
-        assert!(harness.project.lock().state.replaced_nodes().is_empty());
+        assert!(harness.project.cluster_record().state.replaced_nodes().is_empty());
         let all = outages(&harness, 0);
         let role = |node: &NodeName| harness.desired().nodes[node].role;
         let outages_of = |expected: Role| {
@@ -393,8 +393,11 @@ fn change_roles(harness: &mut Harness, observed: &Observed, roles: [(&str, Role)
     for (group, role) in roles {
         harness.cluster.blueprint.groups.get_mut(group).expect("a group").role = role;
     }
-    let replacements =
-        MachineDiff::new(&harness.project.lock(), machine_configs(&harness.cluster.blueprint, &none), &none);
+    let replacements = MachineDiff::new(
+        &harness.project.cluster_record(),
+        machine_configs(&harness.cluster.blueprint, &none),
+        &none,
+    );
     let desired = harness.desired();
     harness.project.change(|record| replacements.record(&mut record.state, &desired, observed));
 }
@@ -424,7 +427,7 @@ fn role_change_replaces_machines_while_each_role_keeps_serving() {
                 u64::from(count) * 2,
                 "each machine was re-created once"
             );
-            let record = harness.project.lock();
+            let record = harness.project.cluster_record();
             assert!(
                 record.state.replaced_nodes().is_empty() && record.state.previous_roles().next().is_none(),
                 "{record:#?}"
@@ -640,7 +643,7 @@ fn single_node_groups_can_be_replaced() {
             let ended = tokio::time::timeout(std::time::Duration::from_hours(2), harness.apply()).await;
             let (outcome, _) = ended.expect("the run ends").expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-            assert!(harness.project.lock().state.replaced_nodes().is_empty());
+            assert!(harness.project.cluster_record().state.replaced_nodes().is_empty());
         });
     }
 }

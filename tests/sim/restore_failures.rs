@@ -39,7 +39,7 @@ async fn assert_restores(harness: &Harness, id: &str) {
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
     let status = &outcome.observed.nodes["masters-1"].heartbeat.as_ref().expect("a heartbeat").status;
     assert_eq!(status.components["store"].restored.as_deref(), Some(id));
-    assert!(harness.project.lock().state.restores().is_empty());
+    assert!(harness.project.cluster_record().state.restores().is_empty());
     assert_converged(harness);
 }
 
@@ -99,7 +99,10 @@ fn membership_change_interrupted_by_a_restore_finishes_afterwards() {
 
             begin_restore(&harness, "one", BTreeSet::new());
             assert_restores(&harness, "one").await;
-            assert_eq!(harness.project.lock().state.members()["store"].members.len(), masters as usize);
+            assert_eq!(
+                harness.project.cluster_record().state.members()["store"].members.len(),
+                masters as usize
+            );
         });
     }
 }
@@ -108,7 +111,7 @@ async fn apply_until_members_change(harness: &Harness) {
     let (engine, _, _canceller) = harness.engine();
     let clock = harness.world.clock();
     let change_begins = async {
-        while harness.project.lock().state.members()["store"].change.is_none() {
+        while harness.project.cluster_record().state.members()["store"].change.is_none() {
             clock.sleep_until(clock.now().plus(10)).await;
         }
     };

@@ -126,7 +126,7 @@ fn every_master_restores_once_and_nothing_else_restarts() {
             let (outcome, recorder) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert!(
-                harness.project.lock().state.restores().is_empty(),
+                harness.project.cluster_record().state.restores().is_empty(),
                 "the restore is cleared from the lock file"
             );
             assert_eq!(recorder.failures(), 0);
@@ -160,13 +160,17 @@ fn restore_stays_pending_until_a_paused_master_returns() {
         harness.project.change(begin_store_restore);
         let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", outcome.plan);
-        assert_eq!(harness.project.lock().state.restores().len(), 1, "one master has not restored yet");
+        assert_eq!(
+            harness.project.cluster_record().state.restores().len(),
+            1,
+            "one master has not restored yet"
+        );
         assert_eq!(starts(&harness, before).len(), 2);
         harness.sim.set(&machine("masters-3"), PowerState::On).await.expect("the machine is resumed");
         let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         assert_eq!(starts(&harness, before), one_start_per_master());
-        assert!(harness.project.lock().state.restores().is_empty());
+        assert!(harness.project.cluster_record().state.restores().is_empty());
         assert_converged(&harness);
     });
 }
@@ -205,7 +209,7 @@ fn a_restore_killed_at_any_call_or_write_is_completed_by_one_more_run() {
                     outcome.plan
                 );
                 assert_eq!(starts(&harness, before), one_start_per_master(), "{operation} {point:?}");
-                assert!(harness.project.lock().state.restores().is_empty());
+                assert!(harness.project.cluster_record().state.restores().is_empty());
             });
         }
     }
@@ -299,7 +303,7 @@ fn after_losing_all_masters_only_a_restore_recreates_them() {
             let status = &outcome.observed.nodes[master].heartbeat.as_ref().expect("a heartbeat").status;
             assert_eq!(status.components["store"].restored.as_deref(), Some("one"), "{master}");
         }
-        assert!(harness.project.lock().state.restores().is_empty());
+        assert!(harness.project.cluster_record().state.restores().is_empty());
         assert_eq!(harness.apply().await.expect("manifests render").1.started(), Vec::<String>::new());
     });
 }

@@ -34,7 +34,7 @@ pub struct Harness {
     pub cluster: Cluster,
     /// The simulated world.
     pub world: Arc<World>,
-    /// The lock file and keyring.
+    /// The state file and keyring.
     pub project: Arc<MemoryProject>,
     /// The simulated provider.
     pub sim: Arc<Sim>,
@@ -96,9 +96,10 @@ impl Harness {
         );
     }
 
-    /// Resolves the desired state from the current blueprint and lock file.
+    /// Resolves the desired state from the current blueprint and state file.
     pub fn desired(&self) -> Desired {
-        let mut desired = self.cluster.desired_with(&self.project.lock()).with_keys(self.project.keys());
+        let mut desired =
+            self.cluster.desired_with(&self.project.cluster_record()).with_keys(self.project.keys());
         desired.eventually_consistent_sites =
             (self.sim.capabilities().stale_ms > 0).then(site).into_iter().collect();
         desired
@@ -170,7 +171,7 @@ impl Harness {
     }
 }
 
-/// An in-memory replacement for the project directory: the lock file and the keyring.
+/// An in-memory replacement for the project directory: the state file and the keyring.
 pub struct MemoryProject {
     record: Mutex<ClusterRecord>,
     keyring: Keyring,
@@ -180,7 +181,7 @@ pub struct MemoryProject {
 }
 
 impl MemoryProject {
-    /// A project with this lock file.
+    /// A project with this state file.
     pub fn new(record: ClusterRecord) -> Self {
         let (keyring, clock, disk_full) = (Keyring::default(), OnceLock::new(), AtomicBool::new(false));
         Self { record: Mutex::new(record), keyring, member_lists: Mutex::default(), clock, disk_full }
@@ -197,12 +198,12 @@ impl MemoryProject {
         if self.disk_full.load(Ordering::Relaxed) { Err(full()) } else { Ok(()) }
     }
 
-    /// Edits the lock file.
+    /// Edits the state file.
     pub fn change(&self, change: impl FnOnce(&mut ClusterRecord)) {
         change(&mut self.record.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// Applies a change to the state in the lock file.
+    /// Applies a change to the state.
     pub fn apply(&self, change: StateChange) {
         self.change(|record| record.state.apply(change));
     }
@@ -236,8 +237,8 @@ impl MemoryProject {
         self.clock.get().map(|clock| clock.now()).unwrap_or_default()
     }
 
-    /// The current lock file.
-    pub fn lock(&self) -> ClusterRecord {
+    /// The current state file.
+    pub fn cluster_record(&self) -> ClusterRecord {
         self.record.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
@@ -277,7 +278,7 @@ impl ProjectPort for MemoryProject {
             self.check_writable()?;
         }
         self.apply(change.clone());
-        let state = self.lock().state;
+        let state = self.cluster_record().state;
         if let StateChange::SetMembers { component, members } = change
             && state.members().get(&component) == Some(&members)
         {

@@ -42,7 +42,7 @@ impl TestDir {
         std::fs::write(self.0.path().join("cluster.yaml"), blueprint).expect("written");
     }
 
-    fn lock(&self) -> String {
+    fn state_file(&self) -> String {
         std::fs::read_to_string(self.0.path().join(".castrum/state.json")).expect("a lock file")
     }
 
@@ -100,7 +100,7 @@ fn scale_updates_the_blueprint_and_the_cluster() {
     }
     assert_eq!(cluster.blueprint(), SMALL.replace("count: 3 ", "count: 1 "));
     assert_eq!(cluster.machines(), ["masters-1", "agents-1"]);
-    let lock: serde_json::Value = serde_json::from_str(&cluster.lock()).expect("JSON");
+    let lock: serde_json::Value = serde_json::from_str(&cluster.state_file()).expect("JSON");
     let cordoned = lock["state"]["cordons"].as_object().expect("pins").keys().collect::<Vec<_>>();
     assert_eq!(
         cordoned,
@@ -138,7 +138,7 @@ fn node_replace_recreates_the_machine() {
         assert!(output.contains(expected), "{expected}: {output}");
     }
     assert_ne!(created(&cluster), before);
-    let lock = cluster.lock();
+    let lock = cluster.state_file();
     assert!(!lock.contains("replac") && !lock.contains("cordons"), "{lock}");
     cluster.run(&["plan", "--detailed-exitcode"], 0);
 }
@@ -199,7 +199,7 @@ fn changing_the_role_of_a_group_replaces_its_machines() {
     };
     let cluster = applied(&declared("agent", "public-agent"));
     let before = cluster.ids();
-    let known = cluster.lock();
+    let known = cluster.state_file();
     let mut unknown: serde_json::Value = serde_json::from_str(&known).expect("JSON");
     for machines in unknown["state"]["applied_machines"].as_object_mut().expect("machines").values_mut() {
         assert!(machines.as_object_mut().expect("one").remove("role").is_some());
@@ -218,7 +218,7 @@ fn changing_the_role_of_a_group_replaces_its_machines() {
     assert!(output.contains("would re-create the machines of group agents"), "{output}");
     cluster.run(&["apply", "--yes"], 0);
     assert_eq!(replaced(&before, &cluster.ids()), ["agents-1", "agents-2", "edges-1"]);
-    assert!(!cluster.lock().contains("previous_role"), "{}", cluster.lock());
+    assert!(!cluster.state_file().contains("previous_role"), "{}", cluster.state_file());
     cluster.run(&["plan", "--detailed-exitcode"], 0);
 }
 
@@ -228,7 +228,7 @@ fn image_upgrade_and_rollback_replace_all_machines() {
     let before = cluster.ids();
     cluster.write_blueprint(&REPLACEMENT_BLUEPRINT.replace("image-1", "image-2"));
     cluster.run(&["plan", "--detailed-exitcode"], 0);
-    assert!(cluster.lock().contains("image-1"), "a newer image changes nothing by itself");
+    assert!(cluster.state_file().contains("image-1"), "a newer image changes nothing by itself");
     let output = cluster.run(&["upgrade", "--images", "--check"], 0).0;
     for expected in
         ["image of the site here: image-1 -> image-2", "agents-1, agents-2,", "masters-1..masters-3"]
@@ -238,14 +238,14 @@ fn image_upgrade_and_rollback_replace_all_machines() {
     cluster.run(&["upgrade", "--images", "--check", "--detailed-exitcode"], 2);
     cluster.run(&["upgrade", "--images"], 64);
     assert!(
-        cluster.lock().contains("image-1") && !cluster.lock().contains("replac"),
+        cluster.state_file().contains("image-1") && !cluster.state_file().contains("replac"),
         "an unconfirmed upgrade should pin nothing"
     );
     let output = cluster.run(&["upgrade", "--images", "--yes"], 0).1;
     assert!(output.contains("will remove masters-3"), "{output}");
     let newer = cluster.ids();
     assert_eq!(replaced(&before, &newer).len(), 5);
-    assert!(!cluster.lock().contains("replac"), "{}", cluster.lock());
+    assert!(!cluster.state_file().contains("replac"), "{}", cluster.state_file());
     let output = cluster.run(&["upgrade", "--images", "--yes"], 0).1;
     assert!(output.contains("already the newest"), "{output}");
     cluster.run(&["rollback", "--images", "--yes"], 0);
@@ -257,7 +257,7 @@ fn image_upgrade_and_rollback_replace_all_machines() {
     );
     let output = alone.run(&["upgrade", "--images", "--yes"], 24).1;
     assert!(output.contains("no other master is a member"), "{output}");
-    assert!(alone.lock().contains("image-1") && !alone.lock().contains("replac"));
+    assert!(alone.state_file().contains("image-1") && !alone.state_file().contains("replac"));
     let output = alone.run(&["rollback", "--images", "--yes"], 1).1;
     assert!(output.contains("error"), "{output}");
 }
@@ -268,7 +268,7 @@ fn unrelated_commands_do_not_start_pending_replacements() {
     let before = cluster.ids();
     cluster.write_blueprint(&REPLACEMENT_BLUEPRINT.replace("4GiB", "8GiB"));
     cluster.run(&["node", "cordon", "agents-1"], 0);
-    assert!(!cluster.lock().contains("replac"), "{}", cluster.lock());
+    assert!(!cluster.state_file().contains("replac"), "{}", cluster.state_file());
     assert!(
         cluster.run(&["plan", "-v"], 0).0.contains("recreate"),
         "`plan` should still show the pending replacement"
@@ -312,7 +312,7 @@ fn machines_move_out_of_zones_removed_from_the_site() {
 
 /// Records pending replacements in the lock file, as a run does that is killed before its first step.
 fn pin_replacements(cluster: &TestDir, requested: bool, nodes: &[&str]) {
-    let mut lock: serde_json::Value = serde_json::from_str(&cluster.lock()).expect("JSON");
+    let mut lock: serde_json::Value = serde_json::from_str(&cluster.state_file()).expect("JSON");
     for node in nodes {
         lock["state"]["lifecycles"][node] =
             serde_json::json!({ "phase": "replacement-pending", "requested": requested });
@@ -339,9 +339,9 @@ fn pending_replacement_can_be_cancelled() {
         serde_json::json!({"format_version": 1, "kind": "cancellation", "node": "agents-1", "cancelled": true})
     );
     assert!(
-        !cluster.lock().contains("replac") && !cluster.lock().contains("requested"),
+        !cluster.state_file().contains("replac") && !cluster.state_file().contains("requested"),
         "{}",
-        cluster.lock()
+        cluster.state_file()
     );
     cluster.run(&["apply", "--yes"], 0);
     assert_eq!(replaced(&before, &cluster.ids()), Vec::<String>::new());
@@ -357,14 +357,14 @@ fn replacement_cannot_be_cancelled_once_started_or_while_the_blueprint_needs_it(
     cluster.write_blueprint(&dead);
     let output = castrum(cluster.0.path(), &["node", "replace", "agents-1", "--yes"]);
     assert_ne!(output.status.code(), Some(0), "{output:?}");
-    assert!(cluster.lock().contains("replacing"), "{}", cluster.lock());
+    assert!(cluster.state_file().contains("replacing"), "{}", cluster.state_file());
     assert!(cancel("agents-1").contains("agents-1 is already being decommissioned"));
     cluster.write_blueprint(REPLACEMENT_BLUEPRINT);
     cluster.run(&["apply", "--yes"], 0);
     assert!(
-        !cluster.lock().contains("replac") && !cluster.lock().contains("replacing"),
+        !cluster.state_file().contains("replac") && !cluster.state_file().contains("replacing"),
         "{}",
-        cluster.lock()
+        cluster.state_file()
     );
     cluster.write_blueprint(&REPLACEMENT_BLUEPRINT.replace("4GiB", "8GiB"));
     pin_replacements(&cluster, false, &["agents-2"]);
@@ -382,11 +382,11 @@ fn image_rollback_keeps_requested_replacements() {
     cluster.write_blueprint(&REPLACEMENT_BLUEPRINT.replace("image-1", "image-2"));
     cluster.run(&["upgrade", "--images", "--yes"], 0);
     let read = |text: String| -> serde_json::Value { serde_json::from_str(&text).expect("JSON") };
-    let newer = read(cluster.lock())["pins"]["images"].clone();
+    let newer = read(cluster.state_file())["pins"]["images"].clone();
     cluster.run(&["rollback", "--images", "--yes"], 0);
     let before = cluster.ids();
     pin_replacements(&cluster, true, &["agents-2"]);
-    let mut lock = read(cluster.lock());
+    let mut lock = read(cluster.state_file());
     // Simulates an upgrade that has replaced no machine yet, so all machines still use the rollback image.
     lock["pins"]["previous_images"] = std::mem::replace(&mut lock["pins"]["images"], newer);
     write_state(cluster.0.path(), &lock.to_string());

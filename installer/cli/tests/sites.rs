@@ -61,14 +61,14 @@ impl TestDir {
         output.split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
-    fn lock(&self) -> Value {
+    fn state_file(&self) -> Value {
         let text = std::fs::read(self.0.path().join(".castrum/state.json")).expect("a lock file");
         serde_json::from_slice(&text).expect("JSON")
     }
 
     /// The sites that the lock file pins.
     fn pinned_sites(&self) -> Vec<String> {
-        let lock = self.lock();
+        let lock = self.state_file();
         lock["pins"]["sites"].as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect()
     }
 
@@ -149,7 +149,7 @@ fn renamed_site_is_refused_by_plan_and_apply_but_not_by_destroy() {
 fn removed_site_without_pinned_settings_blocks_destroy() {
     let cluster = TestDir::applied(THREE_MASTERS);
     cluster.write_blueprint(&THREE_MASTERS.replace("here:", "there:"));
-    let mut lock = cluster.lock();
+    let mut lock = cluster.state_file();
     lock["pins"].as_object_mut().expect("an object").remove("sites").expect("pins");
     write_state(cluster.0.path(), &lock.to_string());
     let output = cluster.run(&["destroy", "--yes"], 24);
@@ -188,7 +188,7 @@ fn unreachable_removed_site_is_reported_until_castrum_forget() {
     let alone = TWO_SITES.replace(", there: { provider: sim }", "");
     cluster.write_blueprint(&alone.replace("  agents: { role: agent, count: 2, site: there }\n", ""));
     let pin = |site: Value| {
-        let mut lock = cluster.lock();
+        let mut lock = cluster.state_file();
         lock["pins"]["sites"]["there"] = site;
         write_state(cluster.0.path(), &lock.to_string());
     };
@@ -240,7 +240,7 @@ fn changing_the_provider_or_location_of_a_site_is_refused() {
     cluster.write_blueprint(&at("one").replace("state:", "seed: 7, state:"));
     cluster.run(&["apply", "--yes"], 0);
     assert_eq!(
-        cluster.lock()["pins"]["sites"]["here"]["settings"]["seed"],
+        cluster.state_file()["pins"]["sites"]["here"]["settings"]["seed"],
         7,
         "other site settings should be changeable"
     );
@@ -277,7 +277,7 @@ impl TestDir {
     fn snapshot(&self) -> (Value, Value) {
         let world = std::fs::read_to_string(self.0.path().join(".castrum/world.json")).expect("it exists");
         let mut world: Value = serde_json::from_str(world.lines().next().expect("a line")).expect("JSON");
-        (self.lock(), world["resources"].take())
+        (self.state_file(), world["resources"].take())
     }
 
     /// Asserts that each command exits with `code`, prints `message` and changes nothing.
@@ -341,7 +341,7 @@ fn destroy_lists_the_resources_before_it_asks() {
 #[test]
 fn site_whose_credentials_reach_another_account_is_refused() {
     let cluster = TestDir::applied(&with_settings("account: prod"));
-    assert_eq!(cluster.lock()["pins"]["sites"]["here"]["identity"], "prod");
+    assert_eq!(cluster.state_file()["pins"]["sites"]["here"]["identity"], "prod");
     cluster.run(&["state", "forget", "here", "--yes"], 64);
     cluster.write_blueprint(&with_settings("account: staging"));
     cluster.refuses(&OBSERVING, 24, "pins `prod`, but the provider reports `staging`");
@@ -349,7 +349,7 @@ fn site_whose_credentials_reach_another_account_is_refused() {
     cluster.refuses(&["destroy --yes"], 24, "pins `prod`");
     // Simulate changed credentials: restore the applied blueprint, but pin another account.
     cluster.write_blueprint(&with_settings("account: prod"));
-    let lock = cluster.lock().to_string().replace("\"identity\":\"prod\"", "\"identity\":\"closed\"");
+    let lock = cluster.state_file().to_string().replace("\"identity\":\"prod\"", "\"identity\":\"closed\"");
     write_state(cluster.0.path(), &lock);
     cluster.refuses(&["destroy --yes"], 24, "pins `closed`");
     // Refuse `forget` too, or wrong credentials could make Castrum lose track of a running cluster.
@@ -411,7 +411,7 @@ fn first_plan_names_the_sites_that_it_did_not_contact() {
 #[test]
 fn changed_private_setting_is_refused_by_name() {
     let cluster = TestDir::applied(&with_settings(&format!("{CLOUD}, account: prod")));
-    let mut lock = cluster.lock();
+    let mut lock = cluster.state_file();
     lock["pins"]["sites"]["here"]["settings"]["private"] = true.into();
     write_state(cluster.0.path(), &lock.to_string());
     cluster.refuses(&["plan", "apply --yes"], 24, "`sites.here.settings.private` cannot change");
@@ -440,7 +440,7 @@ fn a_replacement_waits_for_the_resources_that_the_new_machine_needs() {
             .replace("role: master", "role: master, disks: [{ size: 10GiB, mount: /data }]")
     };
     let cluster = TestDir::applied(&in_zone("a"));
-    let members = cluster.lock()["state"]["members"].take();
+    let members = cluster.state_file()["state"]["members"].take();
     cluster.write_blueprint(&in_zone("b"));
     let output = castrum(cluster.0.path(), &["apply", "--yes", "--allow-data-loss", "-o", "json"]);
     let events = String::from_utf8_lossy(&output.stdout);
@@ -448,7 +448,7 @@ fn a_replacement_waits_for_the_resources_that_the_new_machine_needs() {
     let started = events.lines().filter(|event| event.contains("step-started")).collect::<String>();
     assert!(started.contains("ensure here/volume/masters-1-1-b"), "{started}");
     assert!(!started.contains("remove here/machine") && !started.contains("cordon"), "{started}");
-    assert_eq!(cluster.lock()["state"]["members"], members);
+    assert_eq!(cluster.state_file()["state"]["members"], members);
 }
 
 #[test]

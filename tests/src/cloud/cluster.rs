@@ -81,7 +81,11 @@ impl CloudCluster {
 
     /// Copies the lock file and the nodes.
     pub fn copy(&self) -> ClusterCopy {
-        ClusterCopy { record: self.project.lock(), world: self.world.copy(), pairs: self.hybrid.pairs() }
+        ClusterCopy {
+            record: self.project.cluster_record(),
+            world: self.world.copy(),
+            pairs: self.hybrid.pairs(),
+        }
     }
 
     /// Restores the lock file and the nodes, and starts a new provider process.
@@ -98,7 +102,7 @@ impl CloudCluster {
         // Any other site has no resources.
         let mut capabilities = self.cluster.capabilities(|provider| provider.kinds.clear());
         capabilities.insert(site(), self.cloud.capabilities());
-        let record = self.project.lock();
+        let record = self.project.cluster_record();
         resolve(&self.cluster.blueprint, &self.cluster.stack, &record, &capabilities)
             .expect("the blueprint resolves")
     }

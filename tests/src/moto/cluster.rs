@@ -102,7 +102,7 @@ impl MotoCluster {
 
     /// Replaces the declared cluster and keeps the lock file.
     pub fn declare(&mut self, cluster: Cluster) {
-        self.inner.cluster = Cluster { record: self.project.lock(), ..cluster };
+        self.inner.cluster = Cluster { record: self.project.cluster_record(), ..cluster };
         adapt_to_aws(&mut self.inner.cluster.blueprint);
     }
 }
