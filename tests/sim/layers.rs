@@ -39,6 +39,10 @@ fn engine_modules_import_only_lower_layers() {
             LAYERS[layer + 1..].iter().map(|higher| format!("crate::{higher}::")).collect();
         if name.starts_with("ops/") {
             forbidden.extend(["crate::ops::", "super::super::"].map(str::to_owned));
+            // Below `ops/NOUN/`, `super` reaches the other operations of that noun.
+            for sibling in files(path.parent().expect("a directory"), "rs", usize::MAX) {
+                forbidden.push(format!("super::{}", sibling.file_stem().expect("a name").display()));
+            }
         }
         for line in read(&path).lines().filter(|line| !line.trim_start().starts_with("//")) {
             if forbidden.iter().any(|import| line.contains(import)) {
