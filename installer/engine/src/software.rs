@@ -18,11 +18,11 @@ use castrum_planner::software::{
 use castrum_provider::SecretRef;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
 use castrum_software::kubernetes::review_without_cluster;
+use castrum_software::secrets::KnownSecrets;
 use castrum_software::sources::{self, Charts};
 use castrum_software::{Deployment, ErrorKind, helm};
 use castrum_state::events::Events;
 use castrum_state::keyring::Keyring;
-use castrum_state::text::clean;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Map, Value};
@@ -37,9 +37,6 @@ use images::ImageBuilder;
 
 /// The most releases that change at once. Each Helm process takes about 100 MiB.
 pub(crate) const MAX_PARALLEL: usize = 8;
-
-/// Shorter secrets are not searched for in errors, because they would match ordinary text.
-const MIN_REDACTED_BYTES: usize = 4;
 
 /// The charts of a blueprint's releases, with their pins.
 pub(crate) struct Software {
@@ -344,18 +341,9 @@ fn data_format(chart: &Chart, values: &Map<String, Value>) -> Result<Option<Stri
 
 /// Removes the secrets of all releases from an error, because Helm and a container's log may print them.
 pub(crate) fn redact(deployments: &BTreeMap<ReleaseName, Deployment>, mut error: Error) -> Error {
-    let secrets =
-        deployments.values().flat_map(|deployment| &deployment.secrets).flat_map(|secret| secret.lines());
-    let mut secrets: Vec<String> = secrets
-        .map(|secret| clean(secret.trim()))
-        .filter(|secret| secret.len() >= MIN_REDACTED_BYTES)
-        .collect();
-    // A secret may contain a shorter one.
-    secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
-    for secret in &secrets {
-        for line in error.causes.iter_mut().chain([&mut error.message]) {
-            *line = line.replace(secret, "(secret)");
-        }
+    let secrets = KnownSecrets::declared(deployments.values());
+    for line in error.causes.iter_mut().chain([&mut error.message]) {
+        *line = secrets.redact(line);
     }
     error
 }

@@ -13,7 +13,7 @@ pub mod kubernetes;
 pub mod post_render;
 pub mod recipe;
 pub mod repository;
-mod secrets;
+pub mod secrets;
 pub mod simulated;
 pub mod sources;
 

@@ -1,8 +1,9 @@
-//! Recognizes the secrets of a release in rendered objects and in its notes.
+//! Recognizes the secrets of a release in rendered objects, in its notes and in errors.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use castrum_planner::diff::{fields, scalars};
+use castrum_state::text::clean;
 use serde_json::Value;
 
 use crate::Deployment;
@@ -10,16 +11,27 @@ use crate::Deployment;
 /// A shorter value that only might be secret is not searched for, because it would match ordinary text.
 const MIN_INFERRED_BYTES: usize = 8;
 
+/// The same limit for declared secrets in errors.
+const MIN_DECLARED_BYTES: usize = 4;
+
 /// The keys of values that are never secret, and whose removal a reader must see.
 const PUBLIC_KEYS: [&str; 8] =
     ["type", "image", "repository", "tag", "host", "pullPolicy", "storageClass", "storageClassName"];
 
-pub(crate) struct KnownSecrets {
+/// The texts that must not appear in output.
+pub struct KnownSecrets {
     /// The lines of each secret, and its base64 form. The longest come first, because one may contain another.
     texts: Vec<String>,
 }
 
 impl KnownSecrets {
+    /// The secrets that the blueprint passes to `deployments`, also in the form in which errors quote them.
+    pub fn declared<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Self {
+        let secrets = deployments.flat_map(|deployment| &deployment.secrets);
+        let texts = secrets.flat_map(|secret| forms(secret, MIN_DECLARED_BYTES));
+        Self::from_texts(texts.flat_map(|text| [clean(&text), text]).collect())
+    }
+
     /// Collects the secrets of `deployment`, the data of the Secrets among `objects`, and those `installed_values` that may
     /// have been secrets: the blueprint no longer says whether a removed value was one.
     pub(crate) fn new<'a>(
@@ -49,6 +61,10 @@ impl KnownSecrets {
         let mut texts: Vec<String> =
             inferred.iter().flat_map(|text| forms(text, MIN_INFERRED_BYTES)).collect();
         texts.extend(deployment.secrets.iter().flat_map(|text| forms(text, 2)));
+        Self::from_texts(texts)
+    }
+
+    fn from_texts(mut texts: Vec<String>) -> Self {
         texts.sort_by_key(|text| std::cmp::Reverse(text.len()));
         Self { texts }
     }
@@ -62,7 +78,7 @@ impl KnownSecrets {
         }
     }
 
-    pub(crate) fn redact(&self, text: &str) -> String {
+    pub fn redact(&self, text: &str) -> String {
         self.texts.iter().fold(text.to_owned(), |text, secret| text.replace(secret, "(sensitive)"))
     }
 }
@@ -75,4 +91,19 @@ fn forms(secret: &str, min_bytes: usize) -> Vec<String> {
         forms.push(BASE64.encode(secret));
     }
     forms
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn secret_is_found_inside_lists_and_in_base64() {
+        let secrets = KnownSecrets::from_texts(forms("hunter2", MIN_DECLARED_BYTES));
+        assert!(secrets.occur_in(&json!([{ "args": ["--password=hunter2"] }])));
+        assert!(!secrets.occur_in(&json!([{ "args": ["--user=hunter"] }])));
+        assert_eq!(secrets.redact("invalid value aHVudGVyMg=="), "invalid value (sensitive)");
+    }
 }

@@ -320,7 +320,7 @@ fn failed_release_is_explained_and_rolled_back(world: &TestCluster) {
         "failed to upgrade `shop`; it was rolled back to revision 1",
         "failed to install `new`; it was uninstalled again",
         "Started",
-        "cannot log in with (secret)",
+        "cannot log in with (sensitive)",
         "`timeout`",
         "skipped `dependent`, because it needs `shop`",
     ] {
