@@ -98,6 +98,11 @@ pub fn command(program: &Path) -> Command {
     command
 }
 
+/// The arguments that render the release `name` for this `version` of Kubernetes.
+pub fn template_args<'a>(name: &'a str, version: &'a str) -> [&'a str; 6] {
+    ["template", name, "--skip-tests", "--skip-schema-validation", "--kube-version", version]
+}
+
 /// A file in memory that child processes can open as [`inherited_path`].
 pub fn inheritable_file(content: &[u8]) -> io::Result<File> {
     let file = memory_file(content)?;

@@ -110,15 +110,8 @@ pub(super) async fn required(
         }
         let mut command =
             helm::command(&helm::program(&cache()?, context.blueprint.stack.channel.as_deref()).await?);
-        command.args([
-            "template",
-            name.as_str(),
-            "--namespace",
-            &release.namespace,
-            "--kube-version",
-            stack_version,
-        ]);
-        command.args(["--skip-tests", "--skip-schema-validation"]);
+        command.args(helm::template_args(name.as_str(), stack_version));
+        command.args(["--namespace", &release.namespace]);
         let message = format!("failed to render `software.{name}` to find its images");
         let rendered = StagedChart::new(chart)?
             .run(command, &values)

@@ -78,7 +78,7 @@ impl Kubernetes {
     async fn template(&self, change: &ReleaseChange) -> Result<Command, Error> {
         let version = self.api.get("/version").await?;
         let mut command = self.helm(&change.namespace).await?;
-        command.args(template_args(change, string(&version, "/gitVersion")));
+        command.args(helm::template_args(change.name.as_str(), string(&version, "/gitVersion")));
         Ok(command)
     }
 
@@ -305,7 +305,11 @@ pub async fn review_without_cluster(
     deployment: &Deployment,
 ) -> Result<Review, Error> {
     let mut command = helm::command(program);
-    command.args(template_args(change, version)).args(["--include-crds", "--namespace", &change.namespace]);
+    command.args(helm::template_args(change.name.as_str(), version)).args([
+        "--include-crds",
+        "--namespace",
+        &change.namespace,
+    ]);
     match StagedChart::new(&deployment.chart)?.run(command, &deployment.values).await {
         Ok(text) => {
             Ok(Review { objects: diff::creations(&releases::parse_objects(&text)), ..Review::default() })
@@ -315,10 +319,6 @@ pub async fn review_without_cluster(
         }
         Err(error) => Err(Error { kind: ErrorKind::Template, ..error }),
     }
-}
-
-fn template_args<'a>(change: &'a ReleaseChange, version: &'a str) -> [&'a str; 6] {
-    ["template", change.name.as_str(), "--skip-tests", "--skip-schema-validation", "--kube-version", version]
 }
 
 fn apply_flags(release: &Release) -> &'static [&'static str] {
