@@ -332,6 +332,8 @@ pub struct SoftwarePlan {
     pub deleted_claims: Vec<DeletedClaim>,
     /// The effect of each change on the release's objects, with secrets masked.
     pub objects: BTreeMap<ReleaseName, Vec<ObjectChange>>,
+    /// The parts of each change that could not be previewed, or that are skipped.
+    pub warnings: BTreeMap<ReleaseName, Vec<String>>,
     /// The fields that people have added to objects, as `KIND/NAME PATH`. They stay.
     pub kept_edits: Vec<String>,
     /// Why the cluster's releases are unknown. `changes` is then empty.

@@ -177,7 +177,7 @@ async fn plan_for_new_cluster(
     let reviews = stream::iter(&plan.changes)
         .map(|change| review_without_cluster(&program, version, change, &deployments[&change.name]));
     let reviews: Vec<_> = reviews.buffered(MAX_PARALLEL).collect().await;
-    for (change, review) in plan.changes.iter().zip(reviews) {
+    for (change, review) in plan.changes.clone().iter().zip(reviews) {
         let name = change.name.clone();
         let has_placeholder = deployments[&name]
             .release
@@ -188,13 +188,11 @@ async fn plan_for_new_cluster(
             Ok(review) => {
                 plan.objects.insert(name, review.objects);
             }
-            // The chart may have rejected the placeholder of a password.
-            Err(error) if has_placeholder && error.mentions("execution error") => {}
             Err(error) if error.kind == ErrorKind::Template => {
-                plan.conflicts.push(ReleaseConflict::Template {
-                    name,
-                    cause: redact(deployments, error.into()).causes.join(" "),
-                });
+                // The chart may have rejected the placeholder of a password.
+                let may_pass = (has_placeholder && error.mentions("execution error"))
+                    || deployments[&name].chart.may_read_cluster();
+                add_render_failure(&mut plan, change, &redact(deployments, error.into()), may_pass);
             }
             Err(error) => return Err(error.into()),
         }
@@ -217,28 +215,25 @@ async fn plan_against_cluster(
         stream::iter(&plan.changes).map(|change| installer.review(change, deployments.get(&change.name)));
     let reviews: Vec<_> = reviews.buffered(MAX_PARALLEL).collect().await;
 
-    for (change, review) in plan.changes.iter().zip(reviews) {
+    for (change, review) in plan.changes.clone().iter().zip(reviews) {
         match review {
             Ok(review) => {
                 plan.conflicts.extend(unsafe_adoption(change, &review.objects));
                 plan.deleted_claims.extend(review.deleted_claims);
                 plan.objects.insert(change.name.clone(), review.objects);
-            }
-            // The same run may upgrade Kubernetes first.
-            Err(error) if error.mentions("requires kubeVersion") && change.action != ReleaseAction::Adopt => {
+                if !review.warnings.is_empty() {
+                    plan.warnings.insert(change.name.clone(), review.warnings);
+                }
             }
             Err(error) if error.kind == ErrorKind::Template => {
                 // The chart may look for an API or an object that does not exist until an earlier step has run.
                 let chart = &deployments[&change.name].chart;
                 let follows_changes = chart.files.keys().any(|path| path.contains("crds/"))
                     || plan.changes.iter().any(|other| change.needs.contains(&other.name));
-                if !(follows_changes && chart.may_read_cluster())
-                    || error.mentions("parse error at")
-                    || change.action == ReleaseAction::Adopt
-                {
-                    let cause = redact(deployments, error.into()).causes.join(" ");
-                    plan.conflicts.push(ReleaseConflict::Template { name: change.name.clone(), cause });
-                }
+                // The same run may also upgrade Kubernetes first.
+                let may_pass =
+                    (follows_changes && chart.may_read_cluster()) || error.mentions("requires kubeVersion");
+                add_render_failure(&mut plan, change, &redact(deployments, error.into()), may_pass);
             }
             Err(error) => return Err(error.into()),
         }
@@ -251,6 +246,18 @@ async fn plan_against_cluster(
         }
     }
     Ok(plan)
+}
+
+/// A chart that does not render stops the command, unless an earlier step of the run may remove the cause (`may_pass`).
+fn add_render_failure(plan: &mut SoftwarePlan, change: &ReleaseChange, error: &Error, may_pass: bool) {
+    let name = change.name.clone();
+    let cause = error.causes.join(" ");
+    if may_pass && !cause.contains("parse error at") && change.action != ReleaseAction::Adopt {
+        let warning = format!("its objects are unknown, because the chart does not render yet: {cause}");
+        plan.warnings.insert(name, vec![warning]);
+    } else {
+        plan.conflicts.push(ReleaseConflict::Template { name, cause });
+    }
 }
 
 /// Castrum marks the CRDs and Namespaces of its own releases, so that Helm keeps them. A foreign release lacks those marks.

@@ -47,6 +47,8 @@ pub struct Review {
     /// The claims that Helm or Kubernetes would delete.
     pub deleted_claims: Vec<DeletedClaim>,
     pub objects: Vec<ObjectChange>,
+    /// The parts of the chart that are skipped, each as a sentence.
+    pub warnings: Vec<String>,
 }
 
 /// Receives what a long operation is waiting for.

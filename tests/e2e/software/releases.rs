@@ -88,6 +88,10 @@ fn template_error_creates_no_machine(world: &TestCluster) {
     world.set("software", json!({ "broken": { "chart": "./broken" } }));
     assert_printed(&world.apply(), &["cannot be rendered", "set a host"]);
     assert!(!world.dir().join("castrum.lock").exists());
+
+    let reader = r#"{{ required "no such Secret" (lookup "v1" "Secret" "default" "db").data }}"#;
+    write(world, "broken/templates/all.yaml", reader);
+    assert_printed(&world.run_ok(&["plan"]), &["its objects are unknown", "no such Secret"]);
 }
 
 fn deleted_object_is_planned_and_repaired(world: &TestCluster) {
@@ -293,7 +297,7 @@ fn chart_changes_only_its_own_crds(world: &TestCluster) {
             "software.other",
             json!({ "chart": "./other", "values": { "sub": { "enabled": enabled } } }),
         );
-        world.apply_ok();
+        assert_eq!(printed(&world.apply_ok(), "the CRDs that the release `widget` installed"), enabled);
         assert_eq!(world.try_kubectl(&["get", "crd/sprockets.example.org"]).is_ok(), enabled);
         assert_eq!(world.kubectl(&["get", "widget/w", "--output=jsonpath={.spec}"]), r#"{"old":"1.0.0"}"#);
     }

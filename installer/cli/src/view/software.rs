@@ -22,6 +22,9 @@ pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
     for change in &plan.changes {
         change_lines(text, change, &plan.deleted_claims);
         object_lines(text, plan.objects.get(&change.name).map_or(&[], Vec::as_slice), 6);
+        for warning in plan.warnings.get(&change.name).into_iter().flatten() {
+            text.styled(Tone::Warn, 8, &format!("      warning: {}", clean(warning)));
+        }
     }
     for field in &plan.kept_edits {
         text.styled(Tone::Dim, 4, &format!("  = added by hand, and left as it is: {}", clean(field)));

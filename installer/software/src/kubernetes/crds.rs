@@ -1,5 +1,6 @@
 //! Installs and upgrades the CRDs in a chart's `crds` directories. Helm itself never upgrades them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use castrum_planner::software::ReleaseChange;
@@ -65,22 +66,34 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// The CRDs that [`Self::apply_crds`] would apply.
-    pub(super) async fn own_crds(
+    /// The CRDs that [`Self::apply_crds`] would apply, and a warning for each owner of the others.
+    pub(super) async fn review_crds(
         &self,
         change: &ReleaseChange,
         deployment: &Deployment,
-    ) -> Result<Vec<Value>, Error> {
+    ) -> Result<(Vec<Value>, Vec<String>), Error> {
         let mut own = Vec::new();
+        let mut by_owner: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for definition in parse_objects(&self.render_crds(change, deployment).await?) {
-            let path = format!("{CRDS_PATH}/{}", string(&definition, "/metadata/name"));
-            if definition["kind"] == "CustomResourceDefinition"
-                && self.other_owner(&path, change.name.as_str()).await?.is_none()
-            {
-                own.push(definition);
+            if definition["kind"] != "CustomResourceDefinition" {
+                continue;
+            }
+            let name = string(&definition, "/metadata/name").to_owned();
+            match self.other_owner(&format!("{CRDS_PATH}/{name}"), change.name.as_str()).await? {
+                Some(owner) => by_owner.entry(owner).or_default().push(name),
+                None => own.push(definition),
             }
         }
-        Ok(own)
+
+        let warnings = by_owner.iter().map(|(owner, names)| {
+            format!(
+                "the CRDs that {owner} installed are not upgraded; to let this release upgrade them, run \
+                 `kubectl annotate --overwrite crd {} {OWNER_ANNOTATION}={}`",
+                names.join(" "),
+                change.name
+            )
+        });
+        Ok((own, warnings.collect()))
     }
 
     /// Unlike `helm show crds`, this omits the subcharts that the release's values disable.
@@ -102,6 +115,9 @@ impl Kubernetes {
     /// Describes the owner of the CRD at `path`, unless that is `release` or a release that has been uninstalled.
     async fn other_owner(&self, path: &str, release: &str) -> Result<Option<String>, Error> {
         let Some(AnyObject { metadata }) = parse(&self.api.get(path).await?)? else { return Ok(None) };
+        if metadata.annotations.get(OWNER_ANNOTATION).is_some_and(|owner| owner == release) {
+            return Ok(None);
+        }
         let annotated = ["meta.helm.sh/release-name", OWNER_ANNOTATION]
             .iter()
             .find_map(|key| metadata.annotations.get(*key));

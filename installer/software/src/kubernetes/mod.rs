@@ -310,15 +310,9 @@ pub async fn review_without_cluster(
         "--namespace",
         &change.namespace,
     ]);
-    match StagedChart::new(&deployment.chart)?.run(command, &deployment.values).await {
-        Ok(text) => {
-            Ok(Review { objects: diff::creations(&releases::parse_objects(&text)), ..Review::default() })
-        }
-        Err(error) if deployment.chart.may_read_cluster() && !error.mentions("parse error at") => {
-            Ok(Review::default())
-        }
-        Err(error) => Err(Error { kind: ErrorKind::Template, ..error }),
-    }
+    let rendered = StagedChart::new(&deployment.chart)?.run(command, &deployment.values).await;
+    let text = rendered.map_err(|error| Error { kind: ErrorKind::Template, ..error })?;
+    Ok(Review { objects: diff::creations(&releases::parse_objects(&text)), ..Review::default() })
 }
 
 fn apply_flags(release: &Release) -> &'static [&'static str] {
@@ -438,13 +432,16 @@ impl Installer for Kubernetes {
     }
 
     async fn review(&self, change: &ReleaseChange, deployment: Option<&Deployment>) -> Result<Review, Error> {
-        let next = match deployment {
-            Some(deployment) => {
-                [self.render(change, deployment).await?, self.own_crds(change, deployment).await?].concat()
-            }
-            None => Vec::new(),
-        };
+        let mut next = Vec::new();
+        let mut warnings = Vec::new();
+        if let Some(deployment) = deployment {
+            next = self.render(change, deployment).await?;
+            let (crds, skipped) = self.review_crds(change, deployment).await?;
+            next.extend(crds);
+            warnings = skipped;
+        }
         Ok(Review {
+            warnings,
             deleted_claims: claims::deleted_by(&self.api, change, &next).await?,
             objects: diff::object_changes(&self.api, change, deployment, &next).await?,
         })
