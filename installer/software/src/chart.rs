@@ -361,6 +361,11 @@ mod tests {
     use super::*;
 
     #[test]
+    fn file_mode_with_a_leading_zero_is_octal() {
+        assert_eq!(parse_document::<Value>("defaultMode: 0555").unwrap()["defaultMode"], 0o555);
+    }
+
+    #[test]
     fn every_package_of_the_catalog_is_valid() {
         assert!(Chart::built_in_names().any(|name| name == "postgresql"));
         for name in Chart::built_in_names() {

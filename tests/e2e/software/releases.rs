@@ -4,12 +4,16 @@ use std::fs;
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
+use castrum_artifacts::Cache;
+use castrum_software::helm;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::{Step, install, printed, run_steps};
+use crate::watch::await_output;
 use crate::world::{
-    APPLY_TIMEOUT, Partition, RunOutput, RunningProcess, SETTLE_TIMEOUT, TestCluster, ok_if, poll_until,
+    APPLY_TIMEOUT, Partition, RunOutput, RunningProcess, SETTLE_TIMEOUT, TestCluster, block_on, ok_if,
+    poll_until,
 };
 
 const IMAGE: &str = "castrum.internal/system:1";
@@ -130,6 +134,9 @@ fn edits_by_hand_are_shown_and_reverted(world: &TestCluster) {
     world.kubectl(&["set", "env", "deployment/web", "MODE=edited", "EXTRA=added"]);
     let port = json!([{ "op": "replace", "path": "/spec/ports/0/port", "value": 8181 }]);
     world.kubectl(&["patch", "service/web", "--type=json", &format!("--patch={port}")]);
+    let watch = world.start(&["watch"]);
+    await_output(&watch, "the repair of the release `web` needs approval");
+    watch.kill();
     assert_printed(
         &world.apply_ok(),
         &["env[MODE].value: edited -> declared", "port: 8181 -> ", "left as it is: Deployment/web"],
@@ -165,16 +172,41 @@ fn upgrade_shows_its_diff_without_secrets(world: &TestCluster) {
     world.run_ok(&["apply", "saved.plan", "--yes"]);
 }
 
-fn foreign_release_is_adopted_on_request(world: &TestCluster) {
-    let uid = || world.kubectl(&["get", "configmap/site", "--output=jsonpath={.metadata.uid}"]);
-    let before = uid();
-    world.kubectl(&["label", "secrets", "--selector=owner=helm,name=site", "castrum.internal/digest-"]);
-    assert_printed(&world.apply(), &["Castrum did not install it", "adopt: true"]);
+/// Runs Helm as a user would, without Castrum.
+fn run_helm(world: &TestCluster, args: &[&str]) {
+    let cache = Cache::open(Cache::default_root()).expect("the cache");
+    let mut command = Command::new(block_on(helm::program(&cache, None)).expect("Helm"));
+    write(world, "helm.kubeconfig", &world.run_ok(&["kubeconfig", "--out=-"]).stdout);
+    command.args(args).arg("--kubeconfig=helm.kubeconfig").env("NO_PROXY", "*").current_dir(world.dir());
+    let ran = RunningProcess::start(command, world.dir()).wait(APPLY_TIMEOUT);
+    assert_eq!(ran.code, 0, "{}", ran.tail());
+}
 
-    world.set("software.site.adopt", json!(true));
-    assert_printed(&world.apply_ok(), &["adopt site"]);
+fn foreign_release_is_adopted_on_request(world: &TestCluster) {
+    write(world, "legacy/Chart.yaml", "{apiVersion: v2, name: legacy, version: 1.0.0}");
+    write(world, "legacy/crds/bolt.yaml", &crd("bolt", &json!({})));
+    let optional = ["{{ if .Values.nuts }}\n", &crd("nut", &json!({})), "{{ end }}"].concat();
+    write(world, "legacy/templates/nut.yaml", &optional);
+    run_helm(world, &["install", "legacy", "./legacy", "--set=nuts=true", "--server-side=false"]);
+    let uid = || world.kubectl(&["get", "crd/nuts.example.org", "--output=jsonpath={.metadata.uid}"]);
+    let before = uid();
+
+    world.set("software", json!({ "legacy": { "chart": "./legacy" } }));
+    assert_printed(&world.apply(), &["Castrum did not install it", "adopt: true"]);
+    world.set("software.legacy.adopt", json!(true));
+    let refused = world.apply();
+    assert!(refused.code == 24 && printed(&refused, "nuts.example.org"), "{}", refused.tail());
+
+    world.set("software.legacy.values", json!({ "nuts": true }));
+    let hand_over = "annotate --overwrite crd bolts.example.org castrum.internal/release=legacy";
+    assert_printed(&world.apply_ok(), &["adopt legacy", hand_over]);
     assert_eq!(planned(world), Vec::<String>::new());
     assert_eq!(uid(), before);
+
+    world.kubectl(&hand_over.split(' ').collect::<Vec<_>>());
+    write(world, "legacy/crds/bolt.yaml", &crd("bolt", &json!({ "thread": { "type": "string" } })));
+    world.apply_ok();
+    assert!(world.kubectl(&["get", "crd/bolts.example.org", "--output=json"]).contains("thread"));
 }
 
 /// The Deployment has a duplicate variable, and never gets a node.
@@ -412,6 +444,9 @@ fn unused_claim_is_explained_and_installs_once_mounted(world: &TestCluster) {
     let ran = world.apply();
     assert!(ran.code == 25 && printed(&ran, "no pod mounts `idle`"), "{}", ran.tail());
     assert!(printed(&ran, "failed to install `invalid`") && !printed(&ran, "`timeout`"), "{}", ran.tail());
+    let mut without_waiting = stopped.clone();
+    without_waiting["wait"] = json!(false);
+    install(world, json!({ "idle": without_waiting }));
     install(world, json!({ "idle": running }));
     install(world, json!({ "idle": stopped }));
 }
