@@ -9,7 +9,7 @@ use futures_util::{StreamExt as _, stream};
 use serde_json::Value;
 
 use super::api::{Api, PatchType, string};
-use super::ownership::{HELM, Owner, without_fields_of};
+use super::ownership::{HELM, Owner, has_client_side_fields, without_fields_of};
 use super::releases::Revision;
 use crate::secrets::KnownSecrets;
 use crate::{Deployment, Error};
@@ -179,7 +179,9 @@ async fn object_change(
     if let Some(objects) = prediction {
         let [live, mut predicted] = objects.each_ref().map(visible_fields);
         // Helm also removes the fields that an earlier client-side apply has set.
-        predicted.retain(|path, value| after.contains_key(path) || before.get(path) != Some(value));
+        if has_client_side_fields(&objects[0]) {
+            predicted.retain(|path, value| after.contains_key(path) || before.get(path) != Some(value));
+        }
         before = live;
         after = predicted;
     }

@@ -32,6 +32,13 @@ impl Owner {
     }
 }
 
+/// Whether Helm has set fields of `live` by client-side apply.
+pub(super) fn has_client_side_fields(live: &Value) -> bool {
+    list(live, "/metadata/managedFields")
+        .iter()
+        .any(|entry| entry["manager"] == HELM && entry["operation"] == "Update")
+}
+
 /// Returns `object` without the fields that `owner` has set in `live`.
 pub(super) fn without_fields_of(owner: Owner, live: &Value, object: &Value) -> Value {
     let mut object = object.clone();
