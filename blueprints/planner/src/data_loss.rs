@@ -20,6 +20,8 @@ pub struct ObservedVolume {
     /// The node whose disks hold the data. `None` for network storage.
     pub node: Option<NodeName>,
     pub disk: Disk,
+    /// The CSI driver that spreads the data over the disks of the nodes, such as `driver.longhorn.io`.
+    pub replicated_by: Option<String>,
     /// Whether the data stays when the claim is deleted.
     pub is_retained: bool,
 }
@@ -45,6 +47,11 @@ pub enum Data {
     DataDisk {
         resource: ResourcePath,
     },
+    /// The share of a node in the volumes of a storage system that runs in the cluster.
+    Replicas {
+        node: NodeName,
+        driver: String,
+    },
     /// Any workload data on a node whose volumes cannot be listed.
     Node {
         node: NodeName,
@@ -57,6 +64,7 @@ impl fmt::Display for Data {
             Self::Claim(claim) => write!(f, "the claim {claim}"),
             Self::Volume { name } => write!(f, "the retained volume {name}"),
             Self::DataDisk { resource } => write!(f, "the data disk {}", resource.name),
+            Self::Replicas { node, driver } => write!(f, "any replicas of {driver} on {node}"),
             Self::Node { node } => write!(f, "any data on {node}"),
         }
     }
@@ -127,6 +135,17 @@ pub fn lost_with_resources(
     }
 
     let removed_nodes: BTreeSet<_> = removals.iter().filter_map(ResourcePath::node).collect();
+    let drivers: BTreeSet<_> =
+        volumes.into_iter().flatten().filter_map(|volume| volume.replicated_by.as_ref()).collect();
+    for driver in drivers {
+        for node in &removed_nodes {
+            lose(
+                Data::Replicas { node: node.clone(), driver: driver.clone() },
+                "Castrum does not wait for other nodes to rebuild them".to_owned(),
+            );
+        }
+    }
+
     for volume in volumes.unwrap_or_default() {
         let Some(node) = &volume.node else { continue };
         // Some providers keep data disks inside the machine, and not as resources.

@@ -391,3 +391,17 @@ fn renamed_blueprint_is_not_taken_for_a_new_cluster() {
         assert!(error.contains("rename the blueprint back"), "{error}");
     }
 }
+
+#[test]
+fn node_that_may_hold_replicas_needs_consent() {
+    let project = Project::applied(&json!([]));
+    let file = ".castrum/releases.json";
+    let mut software: Value = serde_json::from_slice(&project.read(file)).expect("JSON");
+    software["volumes"]["db"]["node"] = Value::Null;
+    software["volumes"]["db"]["replicated_by"] = json!("driver.longhorn.io");
+    fs::write(project.0.path().join(file), software.to_string()).expect("written");
+
+    let [_, error] = project.run("node replace agents-2 --yes", REFUSED);
+    assert!(error.contains("any replicas of driver.longhorn.io on agents-2"), "{error}");
+    project.run("node replace agents-2 --yes --allow-data-loss", 0);
+}

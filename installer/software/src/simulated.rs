@@ -106,6 +106,7 @@ impl Installer for SimulatedInstaller {
                 claim: Some(Volume { namespace: change.namespace.clone(), name: format!("data-{name}-0") }),
                 node: Some(node.clone()),
                 disk: *disk,
+                replicated_by: None,
                 is_retained: false,
             });
         }

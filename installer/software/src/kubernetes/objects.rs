@@ -176,6 +176,13 @@ pub struct VolumeSpec {
     pub claim_ref: Option<Reference>,
     pub persistent_volume_reclaim_policy: String,
     pub node_affinity: VolumeNodeAffinity,
+    pub csi: CsiSource,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct CsiSource {
+    pub driver: String,
 }
 
 #[derive(Default, Deserialize)]

@@ -21,6 +21,16 @@ const VOLUMES: &str = "/api/v1/persistentvolumes";
 const DISK_ANNOTATION: &str = "castrum.internal/disk";
 /// Marks a volume whose reclaim policy was `Delete`, so that a later run can restore that.
 const PROTECTED_LABEL: &str = "castrum.internal/protected";
+/// The endings of the names of CSI drivers that keep replicas on the nodes. Rook puts its namespace before Ceph's names.
+/// See <https://kubernetes-csi.github.io/docs/drivers.html>.
+const REPLICATING_DRIVERS: [&str; 6] = [
+    "driver.longhorn.io",
+    ".rbd.csi.ceph.com",
+    ".cephfs.csi.ceph.com",
+    "linstor.csi.linbit.com",
+    "io.openebs.csi-mayastor",
+    "pxd.portworx.com",
+];
 /// How long a deleted claim may take to disappear.
 const RELEASE_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -64,6 +74,7 @@ fn observed(
         [name] => nodes.get(name).cloned(),
         _ => None,
     });
+    let is_replicated = REPLICATING_DRIVERS.iter().any(|name| spec.csi.driver.ends_with(name));
     Some(ObservedVolume {
         name: metadata.name.clone(),
         claim: claim.map(|claim| Volume { namespace: claim.namespace.clone(), name: claim.name.clone() }),
@@ -73,6 +84,7 @@ fn observed(
             Some("data") => Disk::Data,
             _ => Disk::Unknown,
         },
+        replicated_by: is_replicated.then(|| spec.csi.driver.clone()),
         is_retained: is_kept && !metadata.labels.contains_key(PROTECTED_LABEL),
     })
 }
@@ -125,6 +137,18 @@ pub async fn end_protection(api: &Api) -> Result<Vec<Volume>, Error> {
 mod tests {
     use super::*;
     use crate::chart::parse_document;
+
+    #[test]
+    fn only_storage_inside_the_cluster_has_replicas_on_the_nodes() {
+        for (driver, is_replicated) in
+            [("rook-ceph.rbd.csi.ceph.com", true), ("rbd.csi.ceph.com", false), ("ebs.csi.aws.com", false)]
+        {
+            let spec = json!({ "claimRef": {}, "persistentVolumeReclaimPolicy": "Retain", "csi": { "driver": driver } });
+            let volume = parse(&json!({ "spec": spec })).unwrap();
+            let volume = observed(&volume, &BTreeMap::new(), &BTreeMap::new()).unwrap();
+            assert_eq!(volume.replicated_by.is_some(), is_replicated, "{driver}");
+        }
+    }
 
     #[test]
     fn volume_of_another_provisioner_counts_while_its_data_is_wanted() {
