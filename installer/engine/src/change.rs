@@ -9,7 +9,7 @@
 pub(crate) mod applied;
 pub(crate) mod approve;
 pub(crate) mod check;
-mod data_loss;
+pub(crate) mod data_loss;
 pub(crate) mod execute;
 pub(crate) mod frontend;
 mod infrastructure;

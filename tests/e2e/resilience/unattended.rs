@@ -34,7 +34,7 @@ fn watch_repairs_the_cluster_and_leaves_an_edit_alone(world: &TestCluster) {
     backdate_certificate(world, "agents-1", 300);
     world.exec("agents-1", "systemctl restart castrum-agent");
     assert!(!certificate_lasts_100_days(world));
-    let options = "watch --interval 1s --backup-every 1h --replace-after 1s --allow-data-loss";
+    let options = "watch --interval 1s --backup-every 1h --replace-after 1s";
     let watch = world.start(&options.split(' ').collect::<Vec<_>>());
     await_output(&watch, "created backup");
     await_output(&watch, "repaired the cluster");

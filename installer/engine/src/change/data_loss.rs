@@ -21,7 +21,7 @@ use crate::project::context::Context;
 use crate::reconcile::DeletionRequest;
 
 /// `None` if the volumes cannot be listed.
-async fn observe_volumes(context: &Context, desired: &Desired) -> Option<Vec<ObservedVolume>> {
+pub(crate) async fn observe_volumes(context: &Context, desired: &Desired) -> Option<Vec<ObservedVolume>> {
     context.stack.kubeconfig.as_ref()?;
     let list = async { Ok::<_, Error>(installer(context).await?.volumes().await?) };
     match list.await {

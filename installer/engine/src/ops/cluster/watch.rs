@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use castrum_model::names::{ComponentName, NodeName};
+use castrum_planner::data_loss::lost_with_resources;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, NodeLifecycle, StateChange};
 use castrum_planner::plan::Action;
@@ -20,6 +21,7 @@ use crate::access::preview::{Preview, preview};
 use crate::backup::cluster::{BackupOptions, back_up_cluster, newest, require_data};
 use crate::change::applied::unapplied_input;
 use crate::change::checked_plan;
+use crate::change::data_loss::observe_volumes;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::intent::{Goal, Intent};
 use crate::change::operation::Operation;
@@ -197,7 +199,7 @@ impl Watch {
             return Ok(());
         }
         let preview = preview(context, frontend, Some(record.clone())).await?;
-        let nodes = watched_nodes(&preview);
+        let mut nodes = watched_nodes(&preview);
         let plan = preview.plan(context, Some(&record))?;
         pass.alerts.extend(hold(&preview, &plan, &nodes, self.options.max_unhealthy));
         if pass.alerts.contains_key(&WatchAlert::Paused) {
@@ -210,6 +212,9 @@ impl Watch {
         pass.has_checked_api = health.api_error.is_none();
         pass.problems.clone_from(&self.unhealthy);
 
+        if self.options.replace_after.is_some() && nodes.iter().any(|node| node.is_down) {
+            name_lost_data(context, &preview, &mut nodes).await;
+        }
         let dead_agent = self.dead_agent(&preview, &nodes, down_since, pass);
         pass.has_checked_nodes = true;
         if pass.alerts.contains_key(&WatchAlert::Waiting) {
@@ -364,6 +369,18 @@ fn watched_nodes(preview: &Preview) -> Vec<WatchedNode> {
         data_loss: desired.data_loss(&node.machine),
     });
     nodes.collect()
+}
+
+/// Replaces the general warning of each node that is down with the data that it holds, if the volumes can be listed.
+async fn name_lost_data(context: &Context, preview: &Preview, nodes: &mut [WatchedNode]) {
+    let Preview { desired, observed, .. } = preview;
+    let Some(volumes) = observe_volumes(context, desired).await else { return };
+    for node in nodes.iter_mut().filter(|node| node.is_down) {
+        let machine = desired.nodes[&node.name].machine.clone();
+        let losses = lost_with_resources(desired, observed, &[machine].into(), Some(&volumes));
+        let names: Vec<_> = losses.iter().map(|loss| loss.data.to_string()).collect();
+        node.data_loss = (!names.is_empty()).then(|| format!("loses {}", names.join(", ")));
+    }
 }
 
 /// Whether `plan` has steps other than those for SSH hosts that do not answer. A run for those would fail in every
