@@ -20,6 +20,7 @@ use crate::interrupt::{STOPPING, interruptible};
 use crate::output::{self, note, note_opts, opts, print, print_json};
 use crate::view::approval::{blocked_removals_text, inventory_text, reencrypt_text, rotation_text};
 use crate::view::changes::Changes;
+use crate::view::json::{self, Document};
 use crate::view::plan::{plan_json, plan_text};
 use crate::view::progress::HumanScreen;
 use crate::view::provider::checked_line;
@@ -150,7 +151,13 @@ impl Frontend for Terminal<'_> {
             Report::ProviderCheck(outcome) if self.is_table() => {
                 print(&checked_line(outcome, &opts(global, SystemClock.now())));
             }
-            Report::Plan { .. } | Report::Inventory { .. } | Report::ProviderCheck(_) => {}
+            Report::DryRun { removals } if !self.is_table() => {
+                print_json(&Document::DryRun(json::DryRun { removals }).to_value(), global.output);
+            }
+            Report::Plan { .. }
+            | Report::Inventory { .. }
+            | Report::DryRun { .. }
+            | Report::ProviderCheck(_) => {}
         }
     }
 

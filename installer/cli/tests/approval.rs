@@ -250,6 +250,8 @@ fn missing_or_stale_state_is_refused_until_it_is_recovered() {
             assert!(project.run(command, code)[1].contains(problem), "{command}");
         }
         assert!(project.run("get nodes", 0)[1].contains(problem));
+        project.run("state recover --dry-run", 0);
+        assert_ne!(project.read(STATE), current);
         project.run("state recover --yes", 0);
         assert_eq!(project.read(STATE), current);
         project.run("plan --detailed-exitcode", 0);

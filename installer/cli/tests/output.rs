@@ -232,7 +232,8 @@ fn json_output_matches_the_published_schema() {
     let dir = new_project(SMALL);
     let commands = "validate,explain name,plan,apply -y,status,status --node masters-1,preflight,graph,node list,get ports,\
                     get firewall,get checks,get resources,keys list,run list,run timeline,run waits,state recover,\
-                    upgrade --check,package describe castrum/app,package install castrum/valkey --dry-run,destroy -y";
+                    upgrade --check,package describe castrum/app,package install castrum/valkey --dry-run,\
+                    node power on masters-1 --dry-run,destroy --dry-run,destroy -y";
     for command in commands.split(',') {
         let args: Vec<_> = command.split(' ').chain(["-o", "json"]).collect();
         let output = castrum(dir.path(), &args).output().expect("castrum runs");

@@ -71,6 +71,10 @@ pub struct Error {
 }
 
 impl Error {
+    pub fn end_of_dry_run() -> Self {
+        Self::new(ErrorClass::DryRun, "This was a dry run. Nothing was changed.")
+    }
+
     pub fn new(class: ErrorClass, message: impl Into<String>) -> Self {
         Self { class, message: message.into(), causes: Vec::new(), hints: Vec::new(), findings: None }
     }

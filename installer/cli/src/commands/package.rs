@@ -121,5 +121,5 @@ async fn apply_edit(
         format => print_json(&plan_json(&plan.forecast, changes, &plan.observed), format),
     }
     plan.check()?;
-    Ok(exit::SUCCESS)
+    Err(Error::end_of_dry_run())
 }

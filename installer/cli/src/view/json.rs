@@ -74,6 +74,8 @@ pub enum Document<'a> {
     Upgrade(Upgrade<'a>),
     /// `plan`, and the dry run of a command that has a plan.
     Plan(Plan<'a>),
+    /// The dry run of a command that has no plan.
+    DryRun(DryRun<'a>),
     /// `graph`.
     Graph(Graph<'a>),
     /// `image build`.

@@ -10,7 +10,7 @@ use super::check::CheckedPlan;
 use super::frontend::{Confirmation, Frontend, Report};
 use super::prepare::Plan;
 use super::safeguards::irreversible_differences;
-use crate::error::{Error, ErrorClass};
+use crate::error::Error;
 use crate::text::difference_sentence;
 
 /// Proof that a change was shown and approved. Only this module creates one, and no run starts without one.
@@ -27,11 +27,30 @@ impl Approval {
 
 /// Asks for the approval of a change that deletes no resource.
 pub(crate) fn approve(frontend: &dyn Frontend, request: Confirmation<'_>) -> Result<Approval, Error> {
+    approve_without_plan(frontend, request, BTreeSet::new())
+}
+
+fn approve_without_plan(
+    frontend: &dyn Frontend,
+    request: Confirmation<'_>,
+    removals: BTreeSet<ResourcePath>,
+) -> Result<Approval, Error> {
+    if frontend.is_dry_run() {
+        frontend.report(Report::DryRun { removals: &removals });
+    }
+    ask(frontend, request, removals)
+}
+
+fn ask(
+    frontend: &dyn Frontend,
+    request: Confirmation<'_>,
+    removals: BTreeSet<ResourcePath>,
+) -> Result<Approval, Error> {
     frontend.confirm(request)?;
     if frontend.is_dry_run() {
-        return Err(Error::new(ErrorClass::DryRun, "This was a dry run. Nothing was changed."));
+        return Err(Error::end_of_dry_run());
     }
-    Ok(Approval { removals: BTreeSet::new() })
+    Ok(Approval { removals })
 }
 
 /// Shows the cluster's resources and `warnings`, and asks for approval to delete them all.
@@ -45,8 +64,8 @@ pub(crate) fn approve_destroy(
     for warning in warnings {
         frontend.note(&format!("warning: {warning}\n"));
     }
-    approve(frontend, Confirmation::Destroy(&record.pins.cluster_name))?;
-    Ok(Approval { removals: inventory.resources.keys().cloned().collect() })
+    let removals = inventory.resources.keys().cloned().collect();
+    approve_without_plan(frontend, Confirmation::Destroy(&record.pins.cluster_name), removals)
 }
 
 /// The only input of the executor.
@@ -82,8 +101,7 @@ impl<'a> CheckedPlan<'a> {
         if !report.data_loss.losses.is_empty() {
             frontend.confirm(Confirmation::DataLoss(&report.data_loss.losses))?;
         }
-        approve(frontend, request)?;
-        let approval = Approval { removals: preview.removals() };
+        let approval = ask(frontend, request, preview.removals())?;
         Ok(ApprovedPlan { checked: self, approval })
     }
 }

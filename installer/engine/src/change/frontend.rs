@@ -53,6 +53,8 @@ pub enum Report<'a> {
         observed: &'a Observed,
         record: &'a ClusterRecord,
     },
+    /// The end of a dry run that has no plan, with the resources that the command would delete.
+    DryRun { removals: &'a BTreeSet<ResourcePath> },
     /// The state in which `recover` found each machine.
     Recovery {
         findings: &'a [Finding],

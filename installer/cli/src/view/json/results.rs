@@ -1,12 +1,12 @@
 //! The results of the other commands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::document;
 use castrum_config::document::explain::Explanation;
 use castrum_engine::ops::{Kubeconfig, PowerAction};
 use castrum_image::Target;
-use castrum_model::names::{Digest, NodeName};
+use castrum_model::names::{Digest, NodeName, ResourcePath};
 use castrum_planner::recover;
 use castrum_provider::conformance::CheckReport;
 use castrum_provider::{PowerState, StageTime};
@@ -145,4 +145,10 @@ pub struct ErrorReport<'a> {
     pub code: u8,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub findings: Option<&'a [document::Finding]>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct DryRun<'a> {
+    /// The resources that the command would delete.
+    pub removals: &'a BTreeSet<ResourcePath>,
 }
