@@ -295,10 +295,12 @@ fn plan_shows_old_and_new_values_except_of_private_files() {
         let agents = &mut blueprint["groups"]["agents"];
         agents["host"] = host("new");
         agents["disks"][0]["size"] = json!("20GiB");
+        agents["openPorts"] = json!(["8080/tcp"]);
     });
 
     let [plan, _] = project.run("plan", 0);
     for line in [
+        "+ rules: 8080/tcp from ",
         "disks[/data].size: 10GiB -> 20GiB",
         "[/etc/motd]: old -> new",
         "[/etc/token]: (sensitive) -> (sensitive)",

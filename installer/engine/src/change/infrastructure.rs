@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use castrum_config::host::HostFile;
 use castrum_model::names::Digest;
-use castrum_model::resource::ResourceSpec;
+use castrum_model::resource::{FirewallRule, ResourceSpec, TrafficSource};
 use castrum_planner::desired::Desired;
 use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare, fields, scalars};
 use serde_json::json;
@@ -22,9 +22,16 @@ pub(super) fn declared_values(context: &Context, desired: &Desired) -> BTreeMap<
         all.insert(format!("site {name}"), fields(&json!({ "settings": site.settings })));
     }
     for (path, spec) in desired.resources.iter() {
-        if matches!(spec, ResourceSpec::Firewall(_) | ResourceSpec::LoadBalancer(_)) {
-            all.insert(path.to_string(), fields(&json!(spec)));
-        }
+        let (key, items) = match spec {
+            ResourceSpec::Firewall(firewall) => ("rules", firewall.rules.iter().map(rule_text).collect()),
+            ResourceSpec::LoadBalancer(balancer) => {
+                ("ports", balancer.ports.iter().map(ToString::to_string).collect())
+            }
+            _ => continue,
+        };
+        let mut values = fields(&json!(spec));
+        values.insert(key.to_owned(), items);
+        all.insert(path.to_string(), values);
     }
 
     for (name, group) in &context.blueprint.groups {
@@ -43,6 +50,19 @@ pub(super) fn declared_values(context: &Context, desired: &Desired) -> BTreeMap<
         all.insert(format!("group {name}"), values);
     }
     all
+}
+
+/// Such as `443/tcp from anywhere to public-agent nodes`.
+fn rule_text(rule: &FirewallRule) -> String {
+    let source = match &rule.from {
+        TrafficSource::Nodes => "all nodes",
+        TrafficSource::Role(role) => &format!("{role} nodes"),
+        TrafficSource::LoadBalancer => "the load balancer",
+        TrafficSource::Admin => "administrators",
+        TrafficSource::Anywhere => "anywhere",
+        TrafficSource::Cidr(range) => range,
+    };
+    format!("{} from {source} to {} nodes", rule.ports, rule.to)
 }
 
 /// Hides a file that not every user of the node may read, or that contains a value which was passed for a variable.
