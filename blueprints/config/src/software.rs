@@ -20,6 +20,9 @@ pub struct Release {
     /// YAML files with values, lowest precedence first. Loading a project merges them into `values`.
     pub values_files: Vec<String>,
     pub values: Map<String, Value>,
+    /// The values file that last set each dotted path of `values`, for error messages.
+    #[serde(skip)]
+    pub value_origins: BTreeMap<String, String>,
     /// Secret values, by their dotted path in the chart's values.
     pub secrets: BTreeMap<String, SecretSource>,
     /// The releases that must be ready first.

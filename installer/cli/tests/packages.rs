@@ -287,3 +287,12 @@ fn search_covers_the_repositories_of_the_blueprint() {
     assert_contains(&warnings, &["`hub` was not searched"]);
     assert_eq!(server.join().expect("a request")[0], "GET /stable/index.yaml HTTP/1.1");
 }
+
+#[test]
+fn invalid_value_names_its_values_file() {
+    let dir = TestDir::new(&format!(
+        "{SMALL}software: {{ db: {{ chart: castrum/postgresql, valuesFiles: [db.yaml] }} }}"
+    ));
+    dir.write("db.yaml", "storag: 2Gi");
+    assert_contains(&dir.run("plan", 10).1, &["in the values file `db.yaml`", "did you mean `storage`?"]);
+}

@@ -178,6 +178,7 @@ pub(super) fn build_release(raw: &RawRelease) -> Option<Release> {
         needs: needs?,
         timeout_seconds: raw.timeout_seconds?,
         values_files: raw.values_files.clone(),
+        value_origins: BTreeMap::new(),
         wait: raw.wait?,
         server_side_apply: raw.server_side_apply?,
         adopt: raw.adopt?,

@@ -318,6 +318,10 @@ fn schema_problems(
             Some(secret) => problem.keys = vec!["secrets".to_owned(), secret.clone()],
             None => problem.keys.insert(0, "values".to_owned()),
         }
+        if let Some(file) = release.value_origins.get(&path) {
+            problem.message = format!("in the values file `{file}`: {}", problem.message);
+            problem.keys = vec!["valuesFiles".to_owned()];
+        }
     }
     below(&["software", name.as_str()], problems)
 }

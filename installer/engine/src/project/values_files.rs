@@ -21,7 +21,10 @@ pub(super) fn merge_values_files(
         let mut merged = Map::new();
         for file in &release.values_files {
             match read(&dir.join(file)) {
-                Ok(values) => merge(&mut merged, values),
+                Ok(values) => {
+                    release.value_origins.extend(paths(&values).into_iter().map(|path| (path, file.clone())));
+                    merge(&mut merged, values);
+                }
                 Err(cause) => problems.push(unknown_reference(
                     &["software", name.as_str(), "valuesFiles"],
                     format!("cannot use the values file `{file}`: {cause}"),
@@ -32,6 +35,9 @@ pub(super) fn merge_values_files(
                 )),
             }
         }
+        for path in paths(&release.values) {
+            release.value_origins.remove(&path);
+        }
         merge(&mut merged, std::mem::take(&mut release.values));
         release.values = merged;
     }
@@ -41,6 +47,16 @@ pub(super) fn merge_values_files(
 fn read(path: &Path) -> Result<Map<String, Value>, String> {
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
     parse_document(&text).map(Option::unwrap_or_default)
+}
+
+/// The dotted path of every key, at any depth.
+fn paths(values: &Map<String, Value>) -> Vec<String> {
+    let mut all = Vec::new();
+    for (key, value) in values {
+        all.push(key.clone());
+        all.extend(value.as_object().into_iter().flat_map(paths).map(|inner| format!("{key}.{inner}")));
+    }
+    all
 }
 
 /// Merges as Helm does for `--values`: maps merge, and anything else replaces. A null stays, to remove the chart's default.
