@@ -5,11 +5,14 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use castrum_provider::PowerState;
+
 use crate::killed::kill_when;
 use crate::world::{APPLY_TIMEOUT, RunningProcess, SMALL, TestCluster, is_event};
 
 /// Exit code of a run that finds the cluster locked.
 const LOCKED: i32 = 12;
+const STALE: i32 = 13;
 
 #[test]
 fn concurrent_applies_in_one_directory_create_one_cluster() {
@@ -40,6 +43,25 @@ fn concurrent_applies_in_copied_directories_create_one_cluster() {
         assert_eq!(ran.code, 0, "{}\n{}", ended[0].tail(), ended[1].tail());
     }
     assert_converged_without_duplicates(&world);
+    world.destroy_ok();
+}
+
+#[test]
+fn run_with_stale_state_stops_when_it_has_started_the_master() {
+    let world = TestCluster::new("stale", &[("masters", "master", 1), ("agents", "agent", 1)], "");
+    world.apply_ok();
+    let state = world.dir().join(".castrum/state.json");
+    let earlier = fs::read(&state).expect("the state");
+    world.run_ok(&["node", "cordon", "agents-1"]);
+    let current = fs::read(&state).expect("the state");
+
+    world.set_power(&["masters-1"], PowerState::Off);
+    fs::write(&state, earlier).expect("written");
+    let ran = world.apply();
+    assert_eq!(ran.code, STALE, "{}", ran.tail());
+
+    world.run_ok(&["state", "recover", "--yes"]);
+    assert_eq!(fs::read(&state).expect("the state"), current);
     world.destroy_ok();
 }
 

@@ -80,6 +80,11 @@ pub trait Fleet: Send + Sync {
         Vec::new()
     }
 
+    /// Returns once a master that could not be asked during the plan turns out to have newer state than this run.
+    async fn wait_for_newer_state(&self) {
+        std::future::pending::<()>().await;
+    }
+
     /// Waits for at least one event and returns all queued events.
     async fn next_events(&self) -> Vec<FleetEvent>;
 }

@@ -167,13 +167,14 @@ pub(crate) fn run_fleet(
     sites: &Sites,
     trust: &Arc<Trust>,
     manifest_sync_scope: ManifestSyncScope,
+    compare_state: bool,
 ) -> Result<Arc<dyn Fleet>, Error> {
     if let Some(fleet) = simulated_fleet(sites) {
         return Ok(fleet);
     }
     let snapshots = Snapshots::from_record(record, &context.project);
     let options = fleet_options(context, record, trust)?;
-    Ok(Arc::new(RealFleet::new(FleetOptions { snapshots, manifest_sync_scope, ..options })))
+    Ok(Arc::new(RealFleet::new(FleetOptions { snapshots, manifest_sync_scope, compare_state, ..options })))
 }
 
 /// Access to the nodes of a real cluster, over SSH and the node agent's API.
@@ -201,6 +202,7 @@ fn fleet_options(
         bastions: context.bastions(record).clone(),
         tls,
         manifest_sync_scope: ManifestSyncScope::Nothing,
+        compare_state: false,
     })
 }
 

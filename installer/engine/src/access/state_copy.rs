@@ -4,7 +4,7 @@ use castrum_model::wire::StateCopy;
 use castrum_planner::lock::{ClusterRecord, ClusterState};
 use castrum_provider::Fleet;
 
-use crate::error::Error;
+use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
 
 /// Asks the reachable masters for a copy that has changes which the project's state lacks.
@@ -27,4 +27,14 @@ pub(crate) fn newer_copy(
 /// `None` also for the empty state that `destroy` leaves, because another checkout may have created the cluster again.
 pub(crate) fn state_of_running_cluster(context: &Context) -> Result<Option<ClusterRecord>, Error> {
     Ok(context.project.read_state()?.filter(|record| record.state != ClusterState::default()))
+}
+
+pub(crate) fn stale_state(context: &Context) -> Error {
+    let text = format!(
+        "the state `{}` is stale: the cluster was changed from another directory",
+        context.project.state_path().display()
+    );
+    Error::new(ErrorClass::Stale, text)
+        .hint("pull the blueprint's repository, and run `castrum state recover` to fetch the masters' copy")
+        .hint("to share the state between people or machines, set `state.url`")
 }

@@ -293,7 +293,8 @@ async fn start(
     let sites = context.sites(&record).await?;
     let desired = Desired { retry: preview.desired.retry.clone(), ..context.desired(&record, &sites)? };
     let desired = desired.with_keys(trust.keys()?);
-    let fleet = run_fleet(context, &record, &sites, &trust, ManifestSyncScope::All)?;
+    let fleet =
+        run_fleet(context, &record, &sites, &trust, ManifestSyncScope::All, preview.has_unverified_state())?;
     Ok((operation.engine(approval, sites, fleet, Some(trust), events), desired, record))
 }
 

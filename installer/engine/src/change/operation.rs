@@ -18,6 +18,7 @@ use castrum_state::store::{
 use super::approve::Approval;
 use super::frontend::Frontend;
 use crate::access::environment::clock;
+use crate::access::state_copy::stale_state;
 use crate::cancel::Cancel;
 use crate::error::{Error, ErrorClass};
 use crate::files::cannot_write;
@@ -161,7 +162,11 @@ impl<'a> Operation<'a> {
     pub(crate) async fn run<T>(&self, engine: &Engine, work: impl Future<Output = T>) -> Result<T, Error> {
         let copy_state = || copy_state_to_masters(&self.context.project, &*engine.fleet);
         copy_state().await;
-        let output = unless_forced(&engine.cancel, Box::pin(work)).await?;
+        let output = tokio::select! {
+            biased;
+            () = engine.fleet.wait_for_newer_state() => return Err(stale_state(self.context)),
+            output = unless_forced(&engine.cancel, Box::pin(work)) => output?,
+        };
         copy_state().await;
         if let Some(remote) = self.context.project.remote() {
             remote.require_lease()?;

@@ -17,7 +17,7 @@ use castrum_state::keyring::storage_of;
 use castrum_state::store::ProjectError;
 
 use crate::access::preview::Preview;
-use crate::access::state_copy::state_of_running_cluster;
+use crate::access::state_copy::{stale_state, state_of_running_cluster};
 use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
@@ -99,15 +99,15 @@ impl Preview {
             }
         }
         if self.newer_state.is_some() {
-            let text = format!(
-                "the state `{}` is stale: the cluster was changed from another directory",
-                path.display()
-            );
-            return Err(Error::new(ErrorClass::Stale, text)
-                .hint("pull the blueprint's repository, and run `castrum state recover` to fetch the masters' copy")
-                .hint("to share the state between people or machines, set `state.url`"));
+            return Err(stale_state(context));
         }
         Ok(())
+    }
+
+    /// Whether the cluster has formed, but no master answered, so that the state could not be compared with their copy.
+    pub(crate) fn has_unverified_state(&self) -> bool {
+        !self.desired.state.members().is_empty()
+            && self.desired.masters().all(|(name, _)| self.observed.heartbeat(name).is_none())
     }
 
     /// Returns the masters to pin in the lock file. Fails if the existing masters cannot be changed into the

@@ -14,6 +14,7 @@ use std::time::Duration;
 use castrum_model::manifest::SignedManifest;
 use castrum_model::names::NodeName;
 use castrum_model::wire::WatchResponse;
+use castrum_planner::lock::ClusterRecord;
 use castrum_provider::{Failure, FailureClass, FleetEvent, NodeEndpoint};
 use castrum_state::text::chain;
 use futures_util::future::join_all;
@@ -87,7 +88,11 @@ async fn watch_loop(handle: MasterHandle, attempted: watch::Sender<bool>, retry_
             };
             backoff = INITIAL_BACKOFF;
             if after == 0 {
-                handle.catch_up(&response).await;
+                match handle.has_newer_state().await {
+                    Ok(false) => handle.catch_up(&response).await,
+                    Ok(true) => return handle.shared.found_newer_state.notify_one(),
+                    Err(error) => break error,
+                }
             } else if !handle.up.swap(true, Ordering::Relaxed) {
                 // A publish to this master failed in the meantime. Restart the watch so that the master catches up.
                 after = 0;
@@ -113,6 +118,15 @@ async fn watch_loop(handle: MasterHandle, attempted: watch::Sender<bool>, retry_
 }
 
 impl MasterHandle {
+    async fn has_newer_state(&self) -> Result<bool, MasterApiError> {
+        if !self.shared.compare_state {
+            return Ok(false);
+        }
+        let Some(stored) = self.client.state_copy(None).await? else { return Ok(false) };
+        let Some(own) = lock(&self.shared.state_copy).clone() else { return Ok(false) };
+        Ok(ClusterRecord::from_text(&own.text).is_ok_and(|own| !own.includes(&stored)))
+    }
+
     /// A failure is only logged, because the next change and the next run send the state again.
     pub(super) async fn send_state(&self) {
         let Some(copy) = lock(&self.shared.state_copy).clone() else { return };

@@ -31,7 +31,7 @@ use castrum_state::keyring::trust::Trust;
 use castrum_state::text::chain;
 use castrum_transport::{Bastion, Session};
 use futures_util::future::join_all;
-use tokio::sync::{Mutex as AsyncMutex, mpsc};
+use tokio::sync::{Mutex as AsyncMutex, Notify, mpsc};
 
 use crate::text::denied;
 use connection::{MasterConnection, MasterHandle};
@@ -64,6 +64,8 @@ struct FleetShared {
     latest: Mutex<BTreeMap<NodeName, SignedManifest>>,
     /// The newest state of this run, which a master receives when it connects.
     state_copy: Mutex<Option<StateCopy>>,
+    compare_state: bool,
+    found_newer_state: Notify,
     distribution: Mutex<ManifestDistribution>,
     sessions: AsyncMutex<BTreeMap<NodeName, Session>>,
     endpoints: Mutex<BTreeMap<NodeName, NodeEndpoint>>,
@@ -85,14 +87,25 @@ pub struct FleetOptions {
     pub tls: ClientTls,
     /// The nodes whose manifests are synced between masters after connecting.
     pub manifest_sync_scope: ManifestSyncScope,
+    /// Whether a master receives nothing until its copy of the state has been compared with this run's.
+    pub compare_state: bool,
 }
 
 impl RealFleet {
     /// Creates a fleet without connecting to any node.
     pub fn new(options: FleetOptions) -> Self {
         let (updates_sender, updates_receiver) = mpsc::unbounded_channel();
-        let FleetOptions { cluster, trust, blobs, snapshots, ssh, bastions, tls, manifest_sync_scope } =
-            options;
+        let FleetOptions {
+            cluster,
+            trust,
+            blobs,
+            snapshots,
+            ssh,
+            bastions,
+            tls,
+            manifest_sync_scope,
+            compare_state,
+        } = options;
         let shared = FleetShared {
             cluster,
             trust,
@@ -103,6 +116,8 @@ impl RealFleet {
             tls,
             latest: Mutex::default(),
             state_copy: Mutex::default(),
+            compare_state,
+            found_newer_state: Notify::new(),
             distribution: Mutex::default(),
             sessions: AsyncMutex::default(),
             endpoints: Mutex::default(),
@@ -249,6 +264,10 @@ impl Fleet for RealFleet {
             }
         }
         copies
+    }
+
+    async fn wait_for_newer_state(&self) {
+        self.shared.found_newer_state.notified().await;
     }
 
     async fn next_events(&self) -> Vec<FleetEvent> {
