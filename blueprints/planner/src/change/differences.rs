@@ -285,7 +285,7 @@ impl ComponentComparison<'_> {
         let (class, _) = self.variable_impact(reads);
         let reason = match class {
             ChangeClass::Live => "no process reads it",
-            _ => "its files list the cluster's nodes, which have changed",
+            _ => "its files depend on the nodes or their disks",
         };
         Difference::new(Attribute::Nodes, class, reason)
     }

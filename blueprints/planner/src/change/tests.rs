@@ -419,10 +419,7 @@ fn node_changes_affect_only_components_whose_files_list_nodes() {
     };
     assert_eq!(
         lines_for("metrics"),
-        [
-            "metrics restart reversible: nodes of the cluster -- its files list the cluster's nodes, which have \
-             changed"
-        ]
+        ["metrics restart reversible: nodes of the cluster -- its files depend on the nodes or their disks"]
     );
     assert_eq!(lines_for("probe"), ["probe live reversible: nodes of the cluster -- no process reads it"]);
 }
