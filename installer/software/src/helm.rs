@@ -149,9 +149,20 @@ pub async fn run(mut command: Command, input: &[u8]) -> Result<String, Error> {
     // Helm reports a timeout in the last line, after one line for each unready object.
     let last = lines.next_back();
     Err(Error {
-        causes: lines.take(MAX_ERROR_LINES - 1).chain(last).map(clean).collect(),
+        causes: lines.take(MAX_ERROR_LINES - 1).chain(last).map(error_line).collect(),
         ..Error::other(format!("Helm failed ({status})"))
     })
+}
+
+/// When the API rejects a Secret, its error may quote the whole object, with passwords that the chart has just generated.
+fn error_line(line: &str) -> String {
+    match line.split_once('{') {
+        Some((before, quoted)) if line.contains("kind Secret") || line.contains("Kind=Secret") => {
+            let after = quoted.rsplit_once('}').map_or("", |(_, after)| after);
+            clean(&format!("{before}(sensitive){after}"))
+        }
+        _ => clean(line),
+    }
 }
 
 struct StopOnDrop(Child);
@@ -168,4 +179,17 @@ impl Drop for StopOnDrop {
 #[expect(clippy::needless_pass_by_value, reason = "the function is passed to `map_err`")]
 pub fn cannot_run(error: io::Error) -> Error {
     Error::other(format!("cannot run Helm: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_does_not_quote_a_secret() {
+        let line =
+            r#"cannot patch "db" with kind Secret: "{\"data\":{\"key\":\"c2VjcmV0\"}}": illegal base64"#;
+        assert_eq!(error_line(line), r#"cannot patch "db" with kind Secret: "(sensitive)": illegal base64"#);
+        assert!(error_line(&line.replace("Secret", "ConfigMap")).contains("c2VjcmV0"));
+    }
 }
