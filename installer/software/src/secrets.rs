@@ -20,7 +20,7 @@ const PUBLIC_KEYS: [&str; 8] =
 
 /// The texts that must not appear in output.
 pub struct KnownSecrets {
-    /// The lines of each secret, and its base64 form. The longest come first, because one may contain another.
+    /// The [`forms`] of each secret. The longest come first, because one may contain another.
     texts: Vec<String>,
 }
 
@@ -83,14 +83,34 @@ impl KnownSecrets {
     }
 }
 
-/// The texts that reveal `secret`: its lines, which a template may indent, and its base64 form.
+/// The texts that reveal `secret`: its lines, which a template may indent or escape, and its base64 forms.
 fn forms(secret: &str, min_bytes: usize) -> Vec<String> {
-    let mut forms: Vec<_> =
-        secret.lines().map(str::trim).filter(|line| line.len() >= min_bytes).map(str::to_owned).collect();
+    let mut forms = Vec::new();
+    for line in secret.lines().map(str::trim).filter(|line| line.len() >= min_bytes) {
+        // The results of the template functions `quote`, `toJson`, `toYaml` and `urlquery`.
+        let quoted = line.replace('\\', r"\\").replace('"', "\\\"");
+        let json = quoted.replace('<', r"\u003c").replace('>', r"\u003e").replace('&', r"\u0026");
+        let query = form_urlencoded::byte_serialize(line.as_bytes())
+            .collect::<String>()
+            .replace('*', "%2A")
+            .replace("%7E", "~");
+        forms.extend([line.to_owned(), quoted, json, line.replace('\'', "''"), query]);
+    }
+    forms.dedup();
     if !forms.is_empty() {
         forms.push(BASE64.encode(secret));
+        forms.extend(base64_fragments(secret.as_bytes()));
     }
     forms
+}
+
+/// The base64 form of any text that contains `secret`, such as `USER:PASSWORD`, contains one of these. Base64 encodes
+/// groups of three bytes, so there is one fragment for each alignment.
+fn base64_fragments(secret: &[u8]) -> impl Iterator<Item = String> {
+    let tails = (0..3).filter_map(|skipped| secret.get(skipped..));
+    tails
+        .map(|tail| BASE64.encode(&tail[..tail.len() / 3 * 3]))
+        .filter(|fragment| fragment.len() >= MIN_INFERRED_BYTES)
 }
 
 #[cfg(test)]
@@ -98,6 +118,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn secret_is_found_after_a_template_has_escaped_it() {
+        let secret = "open\"se<sa&me 1";
+        let secrets = KnownSecrets::from_texts(forms(secret, MIN_DECLARED_BYTES));
+        for text in [r#"open\"se<sa&me 1"#, r#"open\"se\u003csa\u0026me 1"#, "open%22se%3Csa%26me+1"] {
+            assert_eq!(secrets.redact(text), "(sensitive)");
+        }
+        for user in ["a", "ab", "abc"] {
+            assert!(secrets.occur_in(&BASE64.encode(format!("{user}:{secret}@db")).into()), "{user}");
+        }
+    }
 
     #[test]
     fn secret_is_found_inside_lists_and_in_base64() {
