@@ -211,8 +211,10 @@ async fn plan_against_cluster(
         delete_volumes,
         ..plan_deployments(deployments, &installer.observe_with_edits().await?)
     };
-    let reviews =
-        stream::iter(&plan.changes).map(|change| installer.review(change, deployments.get(&change.name)));
+    let reviews = stream::iter(&plan.changes).map(|change| match deployments.get(&change.name) {
+        Some(deployment) => installer.review(change, deployment),
+        None => installer.review_uninstall(change, delete_volumes),
+    });
     let reviews: Vec<_> = reviews.buffered(MAX_PARALLEL).collect().await;
 
     for (change, review) in plan.changes.clone().iter().zip(reviews) {

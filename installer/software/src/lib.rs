@@ -72,9 +72,12 @@ pub trait Installer {
 
     async fn volumes(&self) -> Result<Vec<ObservedVolume>, Error>;
 
-    /// Renders the chart of `deployment`, which is `None` for an uninstall, and compares it with the cluster.
+    /// Renders the chart of `deployment`, and compares it with the cluster.
     /// Fails with [`ErrorKind::Template`] if the chart does not render.
-    async fn review(&self, change: &ReleaseChange, deployment: Option<&Deployment>) -> Result<Review, Error>;
+    async fn review(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<Review, Error>;
+
+    /// The effects of [`Self::uninstall`], except for the deletion of `change.volumes`.
+    async fn review_uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<Review, Error>;
 
     /// Whether the installed release has an admission webhook.
     async fn has_webhook(&self, change: &ReleaseChange) -> Result<bool, Error>;

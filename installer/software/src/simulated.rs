@@ -72,7 +72,11 @@ impl Installer for SimulatedInstaller {
     }
 
     // Without hooks and controllers, only `uninstall` deletes claims.
-    async fn review(&self, _: &ReleaseChange, _: Option<&Deployment>) -> Result<Review, Error> {
+    async fn review(&self, _: &ReleaseChange, _: &Deployment) -> Result<Review, Error> {
+        Ok(Review::default())
+    }
+
+    async fn review_uninstall(&self, _: &ReleaseChange, _: bool) -> Result<Review, Error> {
         Ok(Review::default())
     }
 

@@ -32,6 +32,7 @@ const STEPS: &[Step] = &[
     ("killed install", killed_install_is_completed),
     ("operation of someone else", pending_operation_from_elsewhere_is_left_alone),
     ("volumes", volumes_are_deleted_only_on_request),
+    ("generated password", generated_password_stays_with_the_volume),
     ("unused claim", unused_claim_is_explained_and_installs_once_mounted),
     ("tunnel", releases_are_installed_through_ssh),
     ("destroy", TestCluster::destroy_ok),
@@ -430,6 +431,39 @@ fn volumes_are_deleted_only_on_request(world: &TestCluster) {
     );
     install(world, json!({}));
     world.await_kubectl(&["get", "persistentvolumeclaims", "--output=name"], str::is_empty);
+}
+
+fn generated_password_stays_with_the_volume(world: &TestCluster) {
+    let objects = r#"
+apiVersion: v1
+kind: Secret
+metadata: {name: vault}
+data: {key: {{ ((lookup "v1" "Secret" "default" "vault").data).key | default (randAlpha 12 | b64enc) }} }
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: vault}
+spec: {accessModes: [{{ .Values.mode | default "ReadWriteOnce" }}], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: vault}
+"#;
+    write(world, "vault/Chart.yaml", "{apiVersion: v2, name: vault, version: 1.0.0}");
+    write(world, "vault/templates/all.yaml", objects);
+    let software = json!({ "vault": { "chart": "./vault", "wait": false } });
+    let password = || world.try_kubectl(&["get", "secret/vault", "--output=jsonpath={.data.key}"]);
+    install(world, software.clone());
+    let first = password().expect("a password");
+
+    world.set("software", json!({}));
+    assert_printed(&world.apply_ok(), &["Secret/vault stays"]);
+    assert!(world.try_kubectl(&["get", "configmap/vault"]).is_err());
+    install(world, software);
+    assert_eq!(password(), Ok(first));
+
+    install(world, json!({}));
+    assert!(password().is_err());
 }
 
 fn unused_claim_is_explained_and_installs_once_mounted(world: &TestCluster) {

@@ -218,7 +218,7 @@ fn visible_fields(object: &Value) -> Fields {
     all
 }
 
-fn display_name(object: &Value) -> String {
+pub(super) fn display_name(object: &Value) -> String {
     format!("{}/{}", string(object, "/kind"), string(object, "/metadata/name"))
 }
 

@@ -395,7 +395,14 @@ impl Installer for Kubernetes {
     }
 
     async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {
-        let revisions = Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?;
+        let mut revisions =
+            Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?;
+        if let Some(revision) = revisions.first_mut()
+            && !delete_volumes
+            && !revision.secrets_for_volumes().is_empty()
+        {
+            revision.orphan_secrets(&self.api).await?;
+        }
         self.run_uninstall(change, &revisions).await?;
         // Helm's own `--wait` sometimes fails at once on an object that is still terminating.
         let deleted = async {
@@ -431,20 +438,32 @@ impl Installer for Kubernetes {
         volumes::observe(&self.api).await
     }
 
-    async fn review(&self, change: &ReleaseChange, deployment: Option<&Deployment>) -> Result<Review, Error> {
-        let mut next = Vec::new();
-        let mut warnings = Vec::new();
-        if let Some(deployment) = deployment {
-            next = self.render(change, deployment).await?;
-            let (crds, skipped) = self.review_crds(change, deployment).await?;
-            next.extend(crds);
-            warnings = skipped;
-        }
+    async fn review(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<Review, Error> {
+        let mut next = self.render(change, deployment).await?;
+        let (crds, warnings) = self.review_crds(change, deployment).await?;
+        next.extend(crds);
         Ok(Review {
-            warnings,
             deleted_claims: claims::deleted_by(&self.api, change, &next).await?,
-            objects: diff::object_changes(&self.api, change, deployment, &next).await?,
+            objects: diff::object_changes(&self.api, change, Some(deployment), &next).await?,
+            warnings,
         })
+    }
+
+    async fn review_uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<Review, Error> {
+        let mut review = Review::default();
+        let mut kept = Vec::new();
+        if !delete_volumes
+            && let Some(revision) = Revision::of(&self.api, &change.namespace, change.name.as_str()).await?
+        {
+            kept.extend(revision.secrets_for_volumes().into_iter().cloned());
+        }
+        for secret in &kept {
+            let name = diff::display_name(secret);
+            review.warnings.push(format!("{name} stays, because it may have the password for a kept volume"));
+        }
+        review.deleted_claims = claims::deleted_by(&self.api, change, &kept).await?;
+        review.objects = diff::object_changes(&self.api, change, None, &kept).await?;
+        Ok(review)
     }
 
     async fn observe_with_edits(&self) -> Result<Vec<ObservedRelease>, Error> {

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use super::api::{Api, list, parse, string, version_path};
 use super::health::LiveWorkload;
 use crate::Error;
-use crate::chart::{Chart, Files, documents, parse_document};
+use crate::chart::{Chart, Files, documents, kind_of, parse_document};
 
 /// The label that marks a release as Castrum's. Its value is the digest of the chart and the blueprint's values.
 pub const DIGEST_LABEL: &str = "castrum.internal/digest";
@@ -162,6 +162,39 @@ impl Revision {
     /// Ends an operation whose Helm process has died. Fails if the revision has changed since it was read.
     pub async fn mark_failed(mut self, api: &Api) -> Result<(), Error> {
         self.record["info"]["status"] = "failed".into();
+        self.store(api).await
+    }
+
+    /// The Secrets without which the release's volumes may be useless, because the chart may have generated their
+    /// passwords. The passwords of a package come from the keyring instead, and those of `manifests` from their files.
+    pub fn secrets_for_volumes(&self) -> Vec<&Value> {
+        let has_claim = |object: &Value| {
+            object["kind"] == "PersistentVolumeClaim"
+                || !list(object, "/spec/volumeClaimTemplates").is_empty()
+                || list(object, "/spec/template/spec/volumes")
+                    .iter()
+                    .any(|volume| volume.get("persistentVolumeClaim").is_some())
+        };
+        let is_reproducible = self.chart().is_some_and(|chart| {
+            chart.files.contains_key("castrum.yaml") || chart.metadata.name == "manifests"
+        });
+        if is_reproducible || !self.objects.iter().any(has_claim) {
+            return Vec::new();
+        }
+        self.objects.iter().filter(|object| object["kind"] == "Secret").collect()
+    }
+
+    /// Removes the Secrets from the stored manifest, from which `helm uninstall` reads what to delete. They keep Helm's
+    /// annotations, so a new release with the same name takes them over.
+    pub async fn orphan_secrets(&mut self, api: &Api) -> Result<(), Error> {
+        self.objects.retain(|object| object["kind"] != "Secret");
+        let others = documents(string(&self.record, "/manifest"))
+            .filter(|document| kind_of(document).as_deref() != Some("Secret"));
+        self.record["manifest"] = others.collect::<Vec<_>>().join("\n---\n").into();
+        self.store(api).await
+    }
+
+    async fn store(&self, api: &Api) -> Result<(), Error> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         let compressed =
             encoder.write_all(self.record.to_string().as_bytes()).and_then(|()| encoder.finish());
@@ -172,7 +205,8 @@ impl Revision {
             string(&self.secret, "/metadata/name")
         );
         let version = string(&self.secret, "/metadata/resourceVersion");
-        let metadata = json!({ "labels": { "status": "failed" }, "resourceVersion": version });
+        let metadata =
+            json!({ "labels": { "status": self.record["info"]["status"] }, "resourceVersion": version });
         api.patch(&path, &json!({ "metadata": metadata, "data": { "release": release } })).await
     }
 
