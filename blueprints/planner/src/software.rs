@@ -332,7 +332,7 @@ pub struct SoftwarePlan {
     pub deleted_claims: Vec<DeletedClaim>,
     /// The effect of each change on the release's objects, with secrets masked.
     pub objects: BTreeMap<ReleaseName, Vec<ObjectChange>>,
-    /// The parts of each change that could not be previewed, or that are skipped.
+    /// The parts of each change that could not be previewed, are skipped or may fail.
     pub warnings: BTreeMap<ReleaseName, Vec<String>>,
     /// The fields that people have added to objects, as `KIND/NAME PATH`. They stay.
     pub kept_edits: Vec<String>,

@@ -47,7 +47,7 @@ pub struct Review {
     /// The claims that Helm or Kubernetes would delete.
     pub deleted_claims: Vec<DeletedClaim>,
     pub objects: Vec<ObjectChange>,
-    /// The parts of the chart that are skipped, each as a sentence.
+    /// The parts of the change that are skipped or may fail, each as a sentence.
     pub warnings: Vec<String>,
 }
 

@@ -462,6 +462,12 @@ metadata: {name: vault}
     install(world, software);
     assert_eq!(password(), Ok(first));
 
+    world.set("software.vault.values.mode", json!("ReadWriteMany"));
+    assert_printed(
+        &world.run_ok(&["plan"]),
+        &["rejects the change to PersistentVolumeClaim/vault", "immutable"],
+    );
+
     install(world, json!({}));
     assert!(password().is_err());
 }

@@ -46,20 +46,28 @@ impl<'a> LiveObject<'a> {
         Ok((!live.is_null()).then_some(Self { api, path, declared, live }))
     }
 
-    async fn dry_run(&self, patch: PatchType) -> Option<Value> {
-        let result = self
-            .api
+    async fn dry_run(&self, patch: PatchType) -> Result<Value, Error> {
+        self.api
             .patch_as(&self.path, patch, &[("fieldManager", HELM), ("dryRun", "All")], self.declared)
-            .await;
-        result.ok().filter(Value::is_object)
+            .await
     }
 
     /// The object after it is applied. `None` if the API would reject it now.
     async fn predict(&self) -> Option<Value> {
-        match self.dry_run(PatchType::Apply).await {
-            Some(predicted) => Some(predicted),
-            None => self.dry_run(PatchType::Merge).await,
+        let predicted = match self.dry_run(PatchType::Apply).await {
+            Ok(predicted) => predicted,
+            Err(_) => self.dry_run(PatchType::Merge).await.ok()?,
+        };
+        predicted.is_object().then_some(predicted)
+    }
+
+    /// Why the API finds the change invalid, for example because a field is immutable.
+    async fn rejection(&self, is_server_side: bool) -> Option<String> {
+        let error = self.dry_run(PatchType::Apply).await.err()?;
+        if !is_server_side && self.dry_run(PatchType::Merge).await.is_ok() {
+            return None;
         }
+        Some(error.message.split_once(" is invalid: ")?.1.to_owned())
     }
 
     /// An edit that cannot be reverted, such as the growth of a claim, is not among the reverted ones.
@@ -121,7 +129,7 @@ pub(super) async fn revert_edits(
         let Some(object) = LiveObject::find(api, &change.namespace, declared).await? else { continue };
         let is_client_side_extension =
             !deployment.release.server_side_apply && string(declared, "/apiVersion").contains('.');
-        if is_client_side_extension || object.dry_run(PatchType::Apply).await.is_none() {
+        if is_client_side_extension || object.dry_run(PatchType::Apply).await.is_err() {
             api.patch_as(&object.path, PatchType::Merge, &[("fieldManager", HELM)], declared).await?;
         }
     }
@@ -193,6 +201,40 @@ async fn object_change(
         fields: compare(&before, &after, is_sensitive),
         ..whole_object(declared, ObjectAction::Update)
     }
+}
+
+/// A warning for each of the `changed` objects that the API rejects in a dry run. That is no error, because a hook may
+/// delete the object first.
+pub(super) async fn rejections(
+    api: &Api,
+    change: &ReleaseChange,
+    deployment: &Deployment,
+    next: &[Value],
+    changed: &[ObjectChange],
+) -> Vec<String> {
+    let secrets = KnownSecrets::new(deployment, &Value::Null, next.iter());
+    let mut warnings = Vec::new();
+    for declared in next {
+        let name = display_name(declared);
+        let is_updated =
+            changed.iter().any(|other| other.object == name && other.action == ObjectAction::Update);
+        // The run reverts edits and upgrades CRDs first.
+        let is_prepared = change.edited.contains(&name)
+            || next.iter().any(|definition| definition["spec"]["names"]["kind"] == declared["kind"]);
+        if is_updated
+            && !is_prepared
+            && let Ok(Some(object)) = LiveObject::find(api, &change.namespace, declared).await
+            && let Some(cause) = object.rejection(deployment.release.server_side_apply).await
+        {
+            let cause = secrets.redact(&cause);
+            // The rest quotes or compares whole objects.
+            let cause = cause.split('{').next().unwrap_or_default();
+            warnings.push(format!(
+                "the API rejects the change to {name}, so the upgrade is likely to fail: {cause}"
+            ));
+        }
+    }
+    warnings
 }
 
 /// The changes that install `objects` in an empty cluster.

@@ -278,6 +278,11 @@ impl Kubernetes {
                 "the chart has a duplicate or unknown field; correct it, or set `software.{name}.serverSideApply: false`"
             )];
         }
+        if causes.iter().any(|line| line.contains("rollingUpdate: Forbidden")) {
+            return vec![format!(
+                "server-side apply cannot remove a default; set `software.{name}.serverSideApply: false`"
+            )];
+        }
         let timed_out = causes.iter().any(|line| line.contains("context deadline exceeded"));
         // The claim of a pod that cannot be scheduled is unbound too.
         if timed_out
@@ -440,13 +445,12 @@ impl Installer for Kubernetes {
 
     async fn review(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<Review, Error> {
         let mut next = self.render(change, deployment).await?;
-        let (crds, warnings) = self.review_crds(change, deployment).await?;
+        let (crds, mut warnings) = self.review_crds(change, deployment).await?;
         next.extend(crds);
-        Ok(Review {
-            deleted_claims: claims::deleted_by(&self.api, change, &next).await?,
-            objects: diff::object_changes(&self.api, change, Some(deployment), &next).await?,
-            warnings,
-        })
+        let objects = diff::object_changes(&self.api, change, Some(deployment), &next).await?;
+        warnings.extend(diff::rejections(&self.api, change, deployment, &next, &objects).await);
+
+        Ok(Review { deleted_claims: claims::deleted_by(&self.api, change, &next).await?, objects, warnings })
     }
 
     async fn review_uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<Review, Error> {
