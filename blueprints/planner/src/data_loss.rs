@@ -47,6 +47,11 @@ pub enum Data {
     DataDisk {
         resource: ResourcePath,
     },
+    /// A field, such as `.spec.size`, of the custom resources with the CRD `resource`.
+    Field {
+        resource: String,
+        path: String,
+    },
     /// The share of a node in the volumes of a storage system that runs in the cluster.
     Replicas {
         node: NodeName,
@@ -64,6 +69,7 @@ impl fmt::Display for Data {
             Self::Claim(claim) => write!(f, "the claim {claim}"),
             Self::Volume { name } => write!(f, "the retained volume {name}"),
             Self::DataDisk { resource } => write!(f, "the data disk {}", resource.name),
+            Self::Field { resource, path } => write!(f, "the field {path} of {resource}"),
             Self::Replicas { node, driver } => write!(f, "any replicas of {driver} on {node}"),
             Self::Node { node } => write!(f, "any data on {node}"),
         }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::backup::is_newer;
+use crate::data_loss::DataLoss;
 use crate::diff::ObjectChange;
 
 /// The digest of each scalar and list in a release's values, by dotted path. The values may be secret.
@@ -330,6 +331,8 @@ pub struct SoftwarePlan {
     pub delete_volumes: bool,
     /// The claims that Castrum, Helm or Kubernetes would delete because of `changes`.
     pub deleted_claims: Vec<DeletedClaim>,
+    /// The fields of custom resources that are lost with the change of a CRD.
+    pub lost_fields: Vec<DataLoss>,
     /// The effect of each change on the release's objects, with secrets masked.
     pub objects: BTreeMap<ReleaseName, Vec<ObjectChange>>,
     /// The parts of each change that could not be previewed, are skipped or may fail.

@@ -222,6 +222,7 @@ async fn plan_against_cluster(
             Ok(review) => {
                 plan.conflicts.extend(unsafe_adoption(change, &review.objects));
                 plan.deleted_claims.extend(review.deleted_claims);
+                plan.lost_fields.extend(review.lost_fields);
                 plan.objects.insert(change.name.clone(), review.objects);
                 if !review.warnings.is_empty() {
                     plan.warnings.insert(change.name.clone(), review.warnings);

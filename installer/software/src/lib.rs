@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use castrum_config::software::Release;
-use castrum_planner::data_loss::ObservedVolume;
+use castrum_planner::data_loss::{DataLoss, ObservedVolume};
 use castrum_planner::diff::ObjectChange;
 use castrum_planner::software::{DeletedClaim, DesiredRelease, ObservedRelease, ReleaseChange, Volume};
 use serde_json::{Map, Value};
@@ -46,6 +46,8 @@ pub struct Deployment {
 pub struct Review {
     /// The claims that Helm or Kubernetes would delete.
     pub deleted_claims: Vec<DeletedClaim>,
+    /// The fields of custom resources that are lost with the change of a CRD.
+    pub lost_fields: Vec<DataLoss>,
     pub objects: Vec<ObjectChange>,
     /// The parts of the change that are skipped or may fail, each as a sentence.
     pub warnings: Vec<String>,

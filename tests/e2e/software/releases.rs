@@ -302,6 +302,15 @@ fn chart_stays_pinned_until_upgrade(world: &TestCluster) {
         &["~ CustomResourceDefinition/widgets", "properties.new.type: string"],
     );
     assert_eq!(spec(), r#"{"new":"1.1.0"}"#, "the CRD was not upgraded");
+
+    world.apply_object(&json!({ "apiVersion": "example.org/v1", "kind": "WIDGET", "metadata": { "name": "mine" }, "spec": { "new": "set" } }));
+    let refused = run(world, &["rollback", "--yes"]);
+    assert!(
+        refused.code == 24 && printed(&refused, "the field .spec.new of widgets.example.org"),
+        "{}",
+        refused.tail()
+    );
+    world.kubectl(&["delete", "widget/mine"]);
     world.run_ok(&["rollback", "--yes"]);
     assert_eq!(spec(), r#"{"old":"1.0.0"}"#);
 }

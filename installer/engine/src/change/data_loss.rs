@@ -44,7 +44,7 @@ pub(super) async fn plan_data_loss(
     preview: &Preview,
     software: &SoftwarePlan,
 ) -> Result<DataLossPlan, Error> {
-    let mut plan = DataLossPlan::default();
+    let mut plan = DataLossPlan { losses: software.lost_fields.clone(), ..DataLossPlan::default() };
     let mut removals = preview.removals();
     removals.retain(|path| matches!(path.kind, ResourceKind::Machine | ResourceKind::Volume));
     if removals.is_empty() && software.deleted_claims.is_empty() {
@@ -52,7 +52,7 @@ pub(super) async fn plan_data_loss(
     }
 
     let volumes = observe_volumes(context, &preview.desired).await;
-    plan.losses = lost_with_claims(&software.deleted_claims, volumes.as_deref());
+    plan.losses.extend(lost_with_claims(&software.deleted_claims, volumes.as_deref()));
     plan.losses.extend(lost_with_resources(
         &preview.desired,
         &preview.observed,

@@ -10,6 +10,7 @@ mod objects;
 mod ownership;
 mod pending;
 pub mod probe;
+mod pruning;
 mod releases;
 mod volumes;
 
@@ -450,7 +451,12 @@ impl Installer for Kubernetes {
         let objects = diff::object_changes(&self.api, change, Some(deployment), &next).await?;
         warnings.extend(diff::rejections(&self.api, change, deployment, &next, &objects).await);
 
-        Ok(Review { deleted_claims: claims::deleted_by(&self.api, change, &next).await?, objects, warnings })
+        Ok(Review {
+            deleted_claims: claims::deleted_by(&self.api, change, &next).await?,
+            lost_fields: pruning::lost_fields(&self.api, change, &next).await?,
+            objects,
+            warnings,
+        })
     }
 
     async fn review_uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<Review, Error> {

@@ -1,0 +1,127 @@
+//! Finds the fields that custom resources lose when their CRD changes.
+//!
+//! The API server drops every field that the schema does not specify. See
+//! <https://kubernetes.io/docs/tasks/extend-kubernetes/custom-resources/custom-resource-definitions/#field-pruning>.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_planner::data_loss::{Data, DataLoss};
+use castrum_planner::software::ReleaseChange;
+use serde_json::Value;
+
+use super::api::{Api, list, parse, string};
+use super::objects::AnyObject;
+use crate::Error;
+
+/// The top-level fields that are not the user's data.
+const IGNORED_FIELDS: [&str; 4] = ["apiVersion", "kind", "metadata", "status"];
+
+/// The fields that are lost if the CRDs among `next` are applied. The release's own objects do not count, because its
+/// chart declares them.
+pub(super) async fn lost_fields(
+    api: &Api,
+    change: &ReleaseChange,
+    next: &[Value],
+) -> Result<Vec<DataLoss>, Error> {
+    let mut losses = Vec::new();
+    for definition in next.iter().filter(|object| object["kind"] == "CustomResourceDefinition") {
+        let resource = string(definition, "/metadata/name");
+        for (path, count) in count_users(api, change, definition).await? {
+            losses.push(DataLoss {
+                data: Data::Field { resource: resource.to_owned(), path },
+                release: None,
+                cause: format!(
+                    "`{}` removes it from the CRD, and it is set in {count} of the objects",
+                    change.name
+                ),
+            });
+        }
+    }
+    Ok(losses)
+}
+
+/// The number of objects that set each field which `definition` no longer has.
+async fn count_users(
+    api: &Api,
+    change: &ReleaseChange,
+    definition: &Value,
+) -> Result<BTreeMap<String, usize>, Error> {
+    let mut users = BTreeMap::new();
+    let Some(path) = api.path_of(definition, "").await? else { return Ok(users) };
+    let live = api.get(&path).await?;
+    let Some(stored) = list(&live, "/spec/versions").iter().find(|version| version["storage"] == true) else {
+        return Ok(users);
+    };
+    // The API refuses to remove a version in which objects are stored.
+    let next = list(definition, "/spec/versions").iter().find(|version| version["name"] == stored["name"]);
+    let Some(next) = next.filter(|next| next["schema"] != stored["schema"]) else { return Ok(users) };
+    let [old, new] = [stored, next].map(|version| &version["schema"]["openAPIV3Schema"]);
+
+    let collection = format!(
+        "/apis/{}/{}/{}",
+        string(&live, "/spec/group"),
+        string(stored, "/name"),
+        string(&live, "/spec/names/plural")
+    );
+    for object in api.list(&collection, &[]).await? {
+        let AnyObject { metadata } = parse(&object)?;
+        if metadata
+            .annotations
+            .get("meta.helm.sh/release-name")
+            .is_some_and(|name| name == change.name.as_str())
+        {
+            continue;
+        }
+        for path in pruned("", &object, old, new) {
+            *users.entry(path).or_default() += 1;
+        }
+    }
+    Ok(users)
+}
+
+/// The paths in `value` that the schema `new` lacks, except those that only have the default of the schema `old`.
+fn pruned(path: &str, value: &Value, old: &Value, new: &Value) -> BTreeSet<String> {
+    let keeps_unknown = new["x-kubernetes-preserve-unknown-fields"] == true;
+    let is_resource = path.is_empty() || new["x-kubernetes-embedded-resource"] == true;
+    let mut paths = BTreeSet::new();
+    if let Some(items) = value.as_array()
+        && !keeps_unknown
+    {
+        for item in items {
+            paths.extend(pruned(&format!("{path}[]"), item, &old["items"], &new["items"]));
+        }
+    }
+    for (key, value) in value.as_object().into_iter().flatten() {
+        if is_resource && IGNORED_FIELDS.contains(&key.as_str()) {
+            continue;
+        }
+        let path = format!("{path}.{key}");
+        let [old, new] =
+            [old, new].map(|schema| schema["properties"].get(key).unwrap_or(&schema["additionalProperties"]));
+        if !new.is_null() {
+            paths.extend(pruned(&path, value, old, new));
+        } else if !keeps_unknown && old["default"] != *value {
+            paths.insert(path);
+        }
+    }
+    paths
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chart::parse_document;
+
+    #[test]
+    fn only_values_that_someone_has_set_are_lost() {
+        let [object, old, new] = [
+"{metadata: {name: a}, size: 3, mode: fast, ports: [{name: a, tls: true}], labels: {a: b}, extra: {a: b}}",
+"properties: {mode: {default: fast}}",
+"properties:
+               ports: {items: {properties: {name: {}}}}
+               labels: {additionalProperties: {}}
+               extra: {x-kubernetes-preserve-unknown-fields: true}",
+].map(|text| parse_document(text).unwrap());
+        assert_eq!(Vec::from_iter(pruned("", &object, &old, &new)), [".ports[].tls", ".size"]);
+    }
+}
