@@ -71,7 +71,12 @@ fn flatten(path: &str, value: &Value, fields: &mut Fields) {
 }
 
 fn by_name(items: &[Value]) -> BTreeMap<&str, &Value> {
-    items.iter().filter_map(|item| Some((item["name"].as_str()?, item))).collect()
+    items
+        .iter()
+        .filter_map(|item| {
+            Some((item.get("name").or_else(|| item.pointer("/metadata/name"))?.as_str()?, item))
+        })
+        .collect()
 }
 
 /// The differences between `old` and `new`. If `is_sensitive` holds for the path and one value of a field, both are masked.

@@ -97,6 +97,8 @@ impl<'a> LiveObject<'a> {
 
         let unedited = visible_fields(&without_fields_of(Owner::Person, live, live));
         let added = current.keys().filter(|path| !unedited.contains_key(*path) && !is_declared(path));
+        // The API allocates node ports.
+        let added = added.filter(|path| path.rsplit('.').next() != Some("nodePort"));
         edits.kept.extend(added.map(|path| format!("{} {path}", display_name(declared))));
         edits
     }

@@ -203,7 +203,7 @@ impl Kubernetes {
                 let unready = diagnosis::unready(&self.api, namespace, name).await.unwrap_or_default();
                 let waiting =
                     unready.iter().map(|workload| workload.summary.as_str()).collect::<Vec<_>>().join(", ");
-                if !waiting.is_empty() && waiting != last {
+                if deployment.release.wait && !waiting.is_empty() && waiting != last {
                     report(format!("waiting for {waiting}"));
                 }
                 last = waiting;
