@@ -357,12 +357,11 @@ impl InvariantChecker {
         let (renderer, tracked) = (&context.desired.renderer, &self.nodes[node]);
         let hosts_workload =
             |name: &&ComponentName| renderer.has_availability(name) && depends_on(renderer, name, component);
-        let member = tracked
-            .joined
-            .iter()
-            .find(hosts_workload)
-            .filter(|_| tracked.availability != Availability::Drained);
-        if let Some(member) = member {
+        // A node may have joined a component that the stack no longer has.
+        let member = renderer.names().filter(|name| tracked.joined.contains(*name)).find(hosts_workload);
+        if let Some(member) = member
+            && tracked.availability != Availability::Drained
+        {
             let detail = format!("{component} restarted on {node} while the node ran workload of {member}");
             self.violation("nodes are drained before a restart", detail);
         }
