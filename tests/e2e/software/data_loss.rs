@@ -75,6 +75,11 @@ fn retention_policy_needs_consent(world: &TestCluster) {
     assert_ran(&ran, REFUSED, &["default/data-store-1 of the release `store`", "whenScaled"]);
     assert!(!printed(&ran, "data-store-0"), "{}", ran.tail());
 
+    let mut autoscaled = stateful_set("store", 2, &policy);
+    autoscaled["spec"].as_object_mut().expect("a map").remove("replicas");
+    write(world, "store/all.yaml", &format!("# The store.\n{autoscaled}\n"));
+    assert_ran(&world.apply(), REFUSED, &["default/data-store-1", "whenScaled"]);
+
     world.set("software", json!({}));
     let ran = world.apply();
     assert_ran(&ran, REFUSED, &["default/data-store-0", "whenDeleted", "`store` cannot be backed up"]);

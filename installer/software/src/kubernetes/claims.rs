@@ -58,10 +58,14 @@ fn deletes_claims(set: &Value, when: &str) -> bool {
     set["spec"]["persistentVolumeClaimRetentionPolicy"][when] == "Delete"
 }
 
-/// Whether the `StatefulSet` has a pod with this ordinal. `None` if it leaves its replicas to an autoscaler.
-fn has_ordinal(set: &Value, ordinal: u64) -> Option<bool> {
+/// Whether the `StatefulSet` has a pod with this ordinal. `default_replicas` applies if it states none.
+fn has_ordinal(set: &Value, ordinal: u64, default_replicas: u64) -> bool {
     let start = set["spec"]["ordinals"]["start"].as_u64().unwrap_or(0);
-    Some((start..start + set["spec"]["replicas"].as_u64()?).contains(&ordinal))
+    (start..start + replicas(set).unwrap_or(default_replicas)).contains(&ordinal)
+}
+
+fn replicas(set: &Value) -> Option<u64> {
+    set["spec"]["replicas"].as_u64()
 }
 
 impl ManifestDiff<'_> {
@@ -95,7 +99,10 @@ impl ManifestDiff<'_> {
         }
 
         let next = self.find(self.next, "StatefulSet", namespace, name)?;
-        let loses_pod = has_ordinal(live, ordinal)? && !has_ordinal(next, ordinal)?;
+        // If a chart stops stating the replicas, for example for an autoscaler, the API resets them to one.
+        let was_stated = self.find(self.current, "StatefulSet", namespace, name).and_then(replicas).is_some();
+        let default_replicas = if was_stated { 1 } else { replicas(live)? };
+        let loses_pod = has_ordinal(live, ordinal, 1) && !has_ordinal(next, ordinal, default_replicas);
         (loses_pod && deletes_claims(next, "whenScaled"))
             .then(|| format!("StatefulSet/{name} scales down, and has `whenScaled: Delete`"))
     }
@@ -156,6 +163,12 @@ mod tests {
 
     fn claim(annotations: &str) -> String {
         format!("{{kind: {CLAIM}, metadata: {{name: data-db-1, annotations: {{{annotations}}}}}}}")
+    }
+
+    #[test]
+    fn dropping_the_replicas_scales_down_to_one() {
+        let stated = set(2, "whenScaled: Delete");
+        assert!(cause(&stated, &stated.replace("replicas: 2, ", "")).contains("scales down"));
     }
 
     #[test]

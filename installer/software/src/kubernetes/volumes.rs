@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::POLL_INTERVAL;
 use super::api::{Api, parse};
 use super::health::NODE_LABEL;
-use super::objects::{AnyObject, PersistentVolume};
+use super::objects::{AnyObject, Metadata, PersistentVolume};
 use crate::Error;
 
 const VOLUMES: &str = "/api/v1/persistentvolumes";
@@ -59,10 +59,7 @@ fn observed(
     let PersistentVolume { metadata, spec } = volume;
     let claim = claims.get(spec.claim_ref.as_ref()?.uid.as_str()).map(|claim| &claim.metadata);
     let is_kept = spec.persistent_volume_reclaim_policy == "Retain";
-    // A generic ephemeral volume ends with its pod.
-    let is_temporary = claim.is_none_or(|claim| {
-        claim.deletion_timestamp.is_some() || claim.owner_references.iter().any(|owner| owner.kind == "Pod")
-    });
+    let is_temporary = claim.is_none_or(is_ending);
     if is_temporary && !is_kept {
         return None;
     }
@@ -87,6 +84,11 @@ fn observed(
         replicated_by: is_replicated.then(|| spec.csi.driver.clone()),
         is_retained: is_kept && !metadata.labels.contains_key(PROTECTED_LABEL),
     })
+}
+
+/// A pod owns the claim of a generic ephemeral volume, and the claim that a `StatefulSet` deletes as it scales down.
+fn is_ending(claim: &Metadata) -> bool {
+    claim.deletion_timestamp.is_some() || claim.owner_references.iter().any(|owner| owner.kind == "Pod")
 }
 
 async fn patch(api: &Api, volume: &str, label: Option<&str>, spec: Value) -> Result<(), Error> {
@@ -115,7 +117,7 @@ pub async fn end_protection(api: &Api) -> Result<Vec<Volume>, Error> {
         };
 
         let mut claim = read_claim().await?;
-        if claim.as_ref().is_some_and(|claim| claim.deletion_timestamp.is_none()) {
+        if claim.as_ref().is_some_and(|claim| !is_ending(claim)) {
             patch(api, name, None, json!({ "persistentVolumeReclaimPolicy": "Delete" })).await?;
             continue;
         }
