@@ -281,6 +281,14 @@ pub struct ReleaseChange {
     pub volumes: Vec<Volume>,
 }
 
+impl ReleaseChange {
+    /// Whether a Secret of a deployed revision was deleted.
+    pub fn restores_secret(&self) -> bool {
+        self.status == Some(ReleaseStatus::Deployed)
+            && self.missing.iter().any(|object| object.starts_with("Secret/"))
+    }
+}
+
 /// A release that cannot be deployed safely.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]

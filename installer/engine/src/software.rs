@@ -232,6 +232,7 @@ async fn plan_against_cluster(
                 // The chart may look for an API or an object that does not exist until an earlier step has run.
                 let chart = &deployments[&change.name].chart;
                 let follows_changes = chart.files.keys().any(|path| path.contains("crds/"))
+                    || change.restores_secret()
                     || plan.changes.iter().any(|other| change.needs.contains(&other.name));
                 // The same run may also upgrade Kubernetes first.
                 let may_pass =

@@ -469,6 +469,10 @@ metadata: {name: vault}
     assert_printed(&world.apply_ok(), &["Secret/vault stays"]);
     assert!(world.try_kubectl(&["get", "configmap/vault"]).is_err());
     install(world, software);
+    assert_eq!(password().as_ref(), Ok(&first));
+
+    world.kubectl(&["delete", "secret/vault"]);
+    world.apply_ok();
     assert_eq!(password(), Ok(first));
 
     world.set("software.vault.values.mode", json!("ReadWriteMany"));

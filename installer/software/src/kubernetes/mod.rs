@@ -36,8 +36,9 @@ use crate::chart::Chart;
 use crate::helm::{self, StagedChart};
 use crate::secrets::KnownSecrets;
 use crate::{Deployment, Error, ErrorKind, Installer, Reporter, Review};
-use api::{Api, string};
+use api::{Api, PatchType, string};
 use objects::AnyObject;
+use ownership::HELM;
 use releases::{DATA_FORMAT_LABEL, DIGEST_LABEL, LiveObjects, Revision};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -165,6 +166,20 @@ impl Kubernetes {
                 format!("/apis/apps/v1/namespaces/{}/{kind}s/{}/scale", workload.namespace, workload.name);
             let spec = Value::from_iter([("replicas", *declared)]);
             self.api.patch(&path, &Value::from_iter([("spec", spec)])).await?;
+        }
+        Ok(())
+    }
+
+    /// Creates deleted Secrets again from the last revision. The chart would generate other passwords, or refuse to render.
+    async fn restore_secrets(&self, change: &ReleaseChange) -> Result<(), Error> {
+        let Some(revision) = Revision::of(&self.api, &change.namespace, change.name.as_str()).await? else {
+            return Ok(());
+        };
+        for secret in revision.objects.iter().filter(|object| object["kind"] == "Secret") {
+            let Some(path) = self.api.path_of(secret, &change.namespace).await? else { continue };
+            if self.api.get(&path).await?.is_null() {
+                self.api.patch_as(&path, PatchType::Apply, &[("fieldManager", HELM)], secret).await?;
+            }
         }
         Ok(())
     }
@@ -360,6 +375,9 @@ impl Installer for Kubernetes {
         let number = self.await_idle(change, limit, report).await?;
         if change.action == ReleaseAction::Repair {
             self.restore_replicas(&change.scaled_down).await?;
+        }
+        if change.restores_secret() {
+            self.restore_secrets(change).await?;
         }
         if !change.edited.is_empty() {
             diff::revert_edits(&self.api, change, deployment, &self.render(change, deployment).await?)
