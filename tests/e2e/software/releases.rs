@@ -475,10 +475,15 @@ metadata: {name: vault}
     world.apply_ok();
     assert_eq!(password(), Ok(first));
 
+    world.set("software.twin", json!({ "chart": "./vault" }));
     world.set("software.vault.values.mode", json!("ReadWriteMany"));
     assert_printed(
         &world.run_ok(&["plan"]),
-        &["rejects the change to PersistentVolumeClaim/vault", "immutable"],
+        &[
+            "rejects the change to PersistentVolumeClaim/vault",
+            "immutable",
+            "not the release's: Secret/vault",
+        ],
     );
 
     install(world, json!({}));

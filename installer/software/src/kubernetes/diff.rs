@@ -239,6 +239,35 @@ pub(super) async fn rejections(
     warnings
 }
 
+/// A warning for the objects that `next` adds to the release, but that already exist. Helm refuses to take those over.
+pub(super) async fn ownership_conflict(
+    api: &Api,
+    change: &ReleaseChange,
+    next: &[Value],
+) -> Result<Option<String>, Error> {
+    let namespace = change.namespace.as_str();
+    let installed = Revision::of(api, namespace, change.name.as_str())
+        .await?
+        .map(|revision| revision.objects)
+        .unwrap_or_default();
+    let mut taken = Vec::new();
+    for declared in
+        next.iter().filter(|object| !is_hook(object) && find(&installed, object, namespace).is_none())
+    {
+        if let Ok(Some(object)) = LiveObject::find(api, namespace, declared).await
+            && object.live["metadata"]["annotations"]["meta.helm.sh/release-name"] != change.name.as_str()
+        {
+            taken.push(display_name(declared));
+        }
+    }
+    Ok((!taken.is_empty()).then(|| {
+        format!(
+            "Helm fails if these objects still exist by then, because they are not the release's: {}",
+            taken.join(", ")
+        )
+    }))
+}
+
 /// The changes that install `objects` in an empty cluster.
 pub(super) fn creations(objects: &[Value]) -> Vec<ObjectChange> {
     objects

@@ -299,6 +299,11 @@ impl Kubernetes {
                 "server-side apply cannot remove a default; set `software.{name}.serverSideApply: false`"
             )];
         }
+        if causes.iter().any(|line| line.contains("invalid ownership metadata")) {
+            return vec![format!(
+                "remove the object from `software.{name}`, or hand it over by setting the label and annotations that the error names"
+            )];
+        }
         let timed_out = causes.iter().any(|line| line.contains("context deadline exceeded"));
         // The claim of a pod that cannot be scheduled is unbound too.
         if timed_out
@@ -465,6 +470,7 @@ impl Installer for Kubernetes {
     async fn review(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<Review, Error> {
         let mut next = self.render(change, deployment).await?;
         let (crds, mut warnings) = self.review_crds(change, deployment).await?;
+        warnings.extend(diff::ownership_conflict(&self.api, change, &next).await?);
         next.extend(crds);
         let objects = diff::object_changes(&self.api, change, Some(deployment), &next).await?;
         warnings.extend(diff::rejections(&self.api, change, deployment, &next, &objects).await);
