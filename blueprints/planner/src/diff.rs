@@ -37,7 +37,7 @@ pub enum ObjectAction {
     Delete,
 }
 
-/// Flattens maps, and lists whose items have distinct names. Leaves out nulls and empty collections.
+/// Flattens maps, and lists whose items have names. Leaves out nulls and empty collections.
 pub fn fields(document: &Value) -> Fields {
     let mut fields = Fields::new();
     flatten("", document, &mut fields);
@@ -70,13 +70,18 @@ fn flatten(path: &str, value: &Value, fields: &mut Fields) {
     }
 }
 
-fn by_name(items: &[Value]) -> BTreeMap<&str, &Value> {
-    items
-        .iter()
-        .filter_map(|item| {
-            Some((item.get("name").or_else(|| item.pointer("/metadata/name"))?.as_str()?, item))
-        })
-        .collect()
+/// A repeated name, as in two mounts of one volume, gets the suffix `#2`.
+fn by_name(items: &[Value]) -> BTreeMap<String, &Value> {
+    let mut named = BTreeMap::new();
+    let mut counts = BTreeMap::new();
+    for item in items {
+        let Some(name) = item["name"].as_str().or_else(|| item["metadata"]["name"].as_str()) else {
+            continue;
+        };
+        let count = *counts.entry(name).and_modify(|count| *count += 1).or_insert(1);
+        named.insert(if count == 1 { name.to_owned() } else { format!("{name}#{count}") }, item);
+    }
+    named
 }
 
 /// The differences between `old` and `new`. If `is_sensitive` holds for the path and one value of a field, both are masked.
@@ -148,6 +153,12 @@ mod tests {
             format!("{}: {}>{}", change.path, change.from.unwrap_or_default(), change.to.unwrap_or_default())
         })
         .collect()
+    }
+
+    #[test]
+    fn second_item_with_the_same_name_is_one_addition() {
+        let [first, second] = ["/a", "/b"].map(|path| json!({ "name": "config", "path": path }));
+        assert_eq!(changes(&json!([first]), &json!([first, second])), ["[config#2].path: >/b"]);
     }
 
     #[test]
