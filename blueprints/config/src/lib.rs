@@ -16,3 +16,4 @@ pub mod stack;
 pub mod stacks;
 mod url;
 pub mod user_data;
+pub mod value_path;

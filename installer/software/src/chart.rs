@@ -6,6 +6,7 @@ use std::path::{Component, Path};
 use std::{fs, str};
 
 use castrum_config::software::{Release, SecretSource};
+use castrum_config::value_path::{Segment, segments};
 use castrum_model::names::{Digest, ReleaseName};
 use include_dir::{Dir, DirEntry, include_dir};
 use serde::de::DeserializeOwned;
@@ -199,20 +200,38 @@ impl Chart {
     }
 }
 
-/// The value at a dotted path.
+/// The value at a [path](castrum_config::value_path).
 pub fn value_at<'a>(values: &'a Map<String, Value>, path: &str) -> Option<&'a Value> {
-    match path.split_once('.') {
-        Some((key, rest)) => value_at(values.get(key)?.as_object()?, rest),
-        None => values.get(path),
+    let mut found = None;
+    for Segment { key, index } in segments(path) {
+        let value = found.map_or(Some(values), Value::as_object)?.get(&key)?;
+        found = Some(index.map_or(Some(value), |index| value.get(usize::from(index)))?);
     }
+    found
 }
 
-/// Sets the value at a dotted path, and creates the maps above it.
+/// Sets the value at a [path](castrum_config::value_path), and creates the maps and lists above it.
 pub fn set_value(values: &mut Map<String, Value>, path: &str, value: Value) {
-    let Some((key, rest)) = path.split_once('.') else { return drop(values.insert(path.to_owned(), value)) };
-    let mut inner = if let Some(Value::Object(inner)) = values.remove(key) { inner } else { Map::new() };
-    set_value(&mut inner, rest, value);
-    values.insert(key.to_owned(), inner.into());
+    set_at(values, &segments(path), value);
+}
+
+fn set_at(values: &mut Map<String, Value>, path: &[Segment], value: Value) {
+    let Some((first, rest)) = path.split_first() else { return };
+    let mut place = values.entry(&first.key).or_insert(Value::Null);
+    if let Some(index) = first.index.map(usize::from) {
+        let mut items = if let Value::Array(items) = place.take() { items } else { Vec::new() };
+        items.resize(items.len().max(index + 1), Value::Null);
+        *place = items.into();
+        place = &mut place[index];
+    }
+
+    if rest.is_empty() {
+        *place = value;
+    } else {
+        let mut inner = if let Value::Object(inner) = place.take() { inner } else { Map::new() };
+        set_at(&mut inner, rest, value);
+        *place = inner.into();
+    }
 }
 
 /// The documents of a YAML stream, without their separators.
@@ -359,6 +378,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn path_reaches_list_items_and_keys_with_dots() {
+        let mut values = parse_document("users: [{name: ada}]").unwrap();
+        for path in ["users[0].key", r"app\.ini.keys[1]"] {
+            set_value(&mut values, path, "x".into());
+            assert_eq!(value_at(&values, path), Some(&json!("x")));
+        }
+        assert_eq!(
+            Value::from(values),
+            json!({ "users": [{ "name": "ada", "key": "x" }], "app.ini": { "keys": [null, "x"] } })
+        );
+    }
 
     #[test]
     fn file_mode_with_a_leading_zero_is_octal() {

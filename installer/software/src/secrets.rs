@@ -45,7 +45,10 @@ impl KnownSecrets {
             if path.rsplit('.').next().is_some_and(|key| PUBLIC_KEYS.contains(&key)) {
                 continue;
             }
-            if values.get(&path).is_none_or(|value| deployment.secrets.iter().any(|secret| value == secret)) {
+            if values
+                .get(&path)
+                .is_none_or(|value| scalars(value).iter().any(|text| deployment.secrets.contains(text)))
+            {
                 inferred.extend(scalars(&installed));
             }
         }

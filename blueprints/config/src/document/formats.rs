@@ -269,8 +269,8 @@ impl StringFormat {
             }
             Self::ValuePath => (
                 "the path of a value",
-                "^[A-Za-z0-9_-]+(\\.[A-Za-z0-9_-]+){0,15}$",
-                "join keys of letters, digits, `_` and `-` with dots, as in `auth.password`",
+                "^([A-Za-z0-9_-]|\\\\\\.)+(\\[[0-9]{1,2}\\])?(\\.([A-Za-z0-9_-]|\\\\\\.)+(\\[[0-9]{1,2}\\])?){0,15}$",
+                "join keys of letters, digits, `_` and `-` with dots, as in `auth.password`, `users[0].key` or `app\\.ini.key`",
             ),
             Self::Secret => (
                 "a secret reference",
@@ -387,8 +387,10 @@ impl StringFormat {
                 matches_charset(text, 63, edge, |b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
             }
             Self::ValuePath => {
-                text.split('.').count() <= 16
-                    && text.split('.').all(|key| matches_charset(key, 200, dotted, dotted))
+                let segments = crate::value_path::segments(text);
+                !text.ends_with('\\')
+                    && segments.len() <= 16
+                    && segments.iter().all(|segment| matches_charset(&segment.key, 200, dotted, dotted))
             }
             Self::Secret => parse_secret(text).is_some(),
             Self::Image => matches_charset(text, 512, alphanumeric, |b| dotted(b) || b":/@".contains(&b)),

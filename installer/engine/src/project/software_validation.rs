@@ -288,14 +288,14 @@ fn effective_values(
     release: &Release,
     chart: &Chart,
 ) -> Result<Map<String, Value>, Error> {
-    let mut values = chart.with_defaults(&release.values)?;
+    let mut values = release.values.clone();
     // All recipes count, so that a value that selects none of them is the only error.
     let images = chart.package.images.iter().map(|recipe| recipe.value.clone());
     let images = images.filter(|path| value_at(&release.values, path).is_none());
     for path in images.chain(secret_sources(name, release, chart).into_keys()) {
         set_value(&mut values, &path, UNKNOWN_STRING.into());
     }
-    Ok(values)
+    Ok(chart.with_defaults(&values)?)
 }
 
 /// Moves the violations of the schema to their place in the blueprint: under `secrets` or under `values`.
