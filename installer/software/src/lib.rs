@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use castrum_config::software::Release;
-use castrum_planner::data_loss::{DataLoss, ObservedVolume};
+use castrum_planner::data_loss::{DataLoss, DataLossPlan, ObservedVolume};
 use castrum_planner::diff::ObjectChange;
 use castrum_planner::software::{DeletedClaim, DesiredRelease, ObservedRelease, ReleaseChange, Volume};
 use serde_json::{Map, Value};
@@ -96,6 +96,7 @@ pub trait Installer {
         &self,
         change: &ReleaseChange,
         deployment: &Deployment,
+        approved: &DataLossPlan,
         report: Reporter<'_>,
     ) -> Result<(), Error>;
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use castrum_artifacts::atomic;
 use castrum_model::names::NodeName;
-use castrum_planner::data_loss::{Disk, ObservedVolume};
+use castrum_planner::data_loss::{DataLossPlan, Disk, ObservedVolume};
 use castrum_planner::software::{DesiredRelease, ObservedRelease, ReleaseChange, Volume};
 use serde::{Deserialize, Serialize};
 
@@ -96,6 +96,7 @@ impl Installer for SimulatedInstaller {
         &self,
         change: &ReleaseChange,
         deployment: &Deployment,
+        _: &DataLossPlan,
         _: Reporter<'_>,
     ) -> Result<(), Error> {
         let mut state = self.read()?;

@@ -93,8 +93,9 @@ impl Software {
             deployments: &deployments,
             delete_volumes: approved.software.delete_volumes,
             has_images,
+            approved_losses: &approved.data_loss,
         };
-        failures.extend(run.execute_with_protection(&plan.changes, &approved.data_loss).await);
+        failures.extend(run.execute_with_protection(&plan.changes).await);
         if !plan.changes.is_empty() {
             observed = installer.observe().await?;
         }
@@ -140,18 +141,15 @@ struct Run<'a> {
     installer: &'a dyn Installer,
     deployments: &'a BTreeMap<ReleaseName, Deployment>,
     delete_volumes: bool,
+    approved_losses: &'a DataLossPlan,
     /// Whether the cluster's registry has the images that Castrum builds. Only some releases need them.
     has_images: bool,
 }
 
 impl Run<'_> {
-    /// A hook or an operator can delete any claim. So while releases change, every volume that `approved` does not name
+    /// A hook or an operator can delete any claim. So while releases change, every volume that the plan does not name
     /// outlives its claim.
-    async fn execute_with_protection(
-        &self,
-        changes: &[ReleaseChange],
-        approved: &DataLossPlan,
-    ) -> Vec<Error> {
+    async fn execute_with_protection(&self, changes: &[ReleaseChange]) -> Vec<Error> {
         // A killed run may have left volumes protected.
         self.end_protection().await;
         if changes.is_empty() {
@@ -162,7 +160,10 @@ impl Run<'_> {
             let volumes = self.installer.volumes().await?;
             let unapproved = volumes.iter().filter(|volume| {
                 !volume.is_retained
-                    && volume.claim.clone().is_some_and(|claim| !approved.names(&Data::Claim(claim)))
+                    && volume
+                        .claim
+                        .clone()
+                        .is_some_and(|claim| !self.approved_losses.names(&Data::Claim(claim)))
             });
             self.installer.protect(&unapproved.map(|volume| volume.name.as_str()).collect::<Vec<_>>()).await
         };
@@ -281,7 +282,7 @@ impl Run<'_> {
                 )
                 .await?;
             }
-            self.installer.deploy(change, deployment, &report).await?;
+            self.installer.deploy(change, deployment, self.approved_losses, &report).await?;
             let notes = self.installer.notes(change, deployment).await.unwrap_or_default();
             let lines: Vec<_> = notes.trim().lines().map(clean).collect();
             if !lines.is_empty() && change.action != ReleaseAction::Repair {

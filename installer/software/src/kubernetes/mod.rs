@@ -21,7 +21,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_artifacts::Cache;
 use castrum_config::software::Release;
-use castrum_planner::data_loss::ObservedVolume;
+use castrum_planner::data_loss::{DataLossPlan, ObservedVolume};
 use castrum_planner::software::{
     ObservedRelease, ReleaseAction, ReleaseChange, ReleaseStatus, ScaledDown, Volume,
 };
@@ -374,10 +374,14 @@ impl Installer for Kubernetes {
         &self,
         change: &ReleaseChange,
         deployment: &Deployment,
+        approved: &DataLossPlan,
         report: Reporter<'_>,
     ) -> Result<(), Error> {
         let limit = Duration::from_secs(deployment.release.timeout_seconds.into());
         let number = self.await_idle(change, limit, report).await?;
+        let (crds, _) = self.review_crds(change, deployment).await?;
+        pruning::refuse_unapproved(&self.api, change, &crds, approved).await?;
+
         if change.action == ReleaseAction::Repair {
             self.restore_replicas(&change.scaled_down).await?;
         }

@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_planner::data_loss::{Data, DataLoss};
+use castrum_planner::data_loss::{Data, DataLoss, DataLossPlan};
 use castrum_planner::software::ReleaseChange;
 use serde_json::Value;
 
 use super::api::{Api, list, parse, string};
 use super::objects::AnyObject;
-use crate::Error;
+use crate::{Error, ErrorKind};
 
 /// The top-level fields that are not the user's data.
 const IGNORED_FIELDS: [&str; 4] = ["apiVersion", "kind", "metadata", "status"];
@@ -40,6 +40,21 @@ pub(super) async fn lost_fields(
     Ok(losses)
 }
 
+/// Checks `definitions` again just before they are applied, because the plan may not have been able to render them.
+pub(super) async fn refuse_unapproved(
+    api: &Api,
+    change: &ReleaseChange,
+    definitions: &[Value],
+    approved: &DataLossPlan,
+) -> Result<(), Error> {
+    let losses = lost_fields(api, change, definitions).await?;
+    let Some(loss) = losses.iter().find(|loss| !approved.names(&loss.data)) else { return Ok(()) };
+    let text =
+        format!("`{}` was not changed, because the approved plan did not name {}", change.name, loss.data);
+    Err(Error::new(ErrorKind::Refused, text)
+        .hint("run `castrum apply` to review the loss, or remove the field from the objects"))
+}
+
 /// The number of objects that set each field which `definition` no longer has.
 async fn count_users(
     api: &Api,
@@ -52,8 +67,11 @@ async fn count_users(
     let Some(stored) = list(&live, "/spec/versions").iter().find(|version| version["storage"] == true) else {
         return Ok(users);
     };
-    // The API refuses to remove a version in which objects are stored.
-    let next = list(definition, "/spec/versions").iter().find(|version| version["name"] == stored["name"]);
+    // Without a conversion webhook, the next write stores an object unchanged under the new storage version.
+    let is_converted = definition["spec"]["conversion"]["strategy"] == "Webhook";
+    let next = list(definition, "/spec/versions").iter().find(|version| {
+        if is_converted { version["name"] == stored["name"] } else { version["storage"] == true }
+    });
     let Some(next) = next.filter(|next| next["schema"] != stored["schema"]) else { return Ok(users) };
     let [old, new] = [stored, next].map(|version| &version["schema"]["openAPIV3Schema"]);
 

@@ -434,6 +434,9 @@ fn software_hold(plan: &SoftwarePlan) -> Option<(WatchAlert, String)> {
     if let Some(reason) = &plan.unobserved {
         return Some((WatchAlert::CheckFailed, format!("the software cannot be observed: {reason}")));
     }
+    if !plan.lost_fields.is_empty() || !plan.deleted_claims.is_empty() {
+        return Some(waiting("the repair of a release would delete data"));
+    }
     // Someone may have stopped a database on purpose, for example to restore its files.
     let change = plan.changes.iter().find(|change| {
         change.action != ReleaseAction::Repair || !change.scaled_down.is_empty() || !change.edited.is_empty()
