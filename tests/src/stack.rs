@@ -123,9 +123,13 @@ pub fn stack_with_certificates() -> Stack {
 /// The test stack in which `pool` has a member list, like `store`.
 pub fn stack_with_two_member_lists() -> Stack {
     let mut stack = stack();
+    add_second_member_list(&mut stack);
+    stack
+}
+
+pub(crate) fn add_second_member_list(stack: &mut Stack) {
     let scripts = stack.components["store"].members.clone();
     stack.components.get_mut("pool").expect("a component").members = scripts;
-    stack
 }
 
 /// The parsed test stack.

@@ -139,9 +139,12 @@ impl Scenario {
             min_ready_seconds: (rng.count(1, 2), rng.count(0, 10)).1,
             ..Limits::default()
         };
-        let mut cluster = Cluster::new(crate::stack::stack_with_certificates())
-            .group("masters", Role::Master, masters)
-            .group("agents", Role::Agent, agents);
+        let mut stack = crate::stack::stack_with_certificates();
+        if seed % 8 == 7 {
+            crate::stack::add_second_member_list(&mut stack);
+        }
+        let mut cluster =
+            Cluster::new(stack).group("masters", Role::Master, masters).group("agents", Role::Agent, agents);
         if edges > 0 {
             cluster = cluster.group("edges", Role::PublicAgent, edges);
         }
