@@ -22,6 +22,7 @@ const TOKEN: &str = "token-that-must-stay-secret";
 const STEPS: &[Step] = &[
     ("template error on a new cluster", template_error_creates_no_machine),
     ("manifests and drift", deleted_object_is_planned_and_repaired),
+    ("moved object", object_that_was_handed_over_is_not_deleted),
     ("edits by hand", edits_by_hand_are_shown_and_reverted),
     ("values files, secrets and notes", upgrade_shows_its_diff_without_secrets),
     ("adoption", foreign_release_is_adopted_on_request),
@@ -118,6 +119,27 @@ fn assert_printed(ran: &RunOutput, texts: &[&str]) {
     for text in texts {
         assert!(printed(ran, text), "`{text}` is missing\n{}", ran.tail());
     }
+}
+
+fn object_that_was_handed_over_is_not_deleted(world: &TestCluster) {
+    let uid = || {
+        world.kubectl(&["get", "--namespace=extra", "configmap/plain", "--output=jsonpath={.metadata.uid}"])
+    };
+    let before = uid();
+    write(world, "extra/all.yaml", "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: other}\n");
+    write(world, "heir/all.yaml", "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: plain}\n");
+    world.set("software.heir", json!({ "manifests": "./heir", "namespace": "extra" }));
+    world.kubectl(&[
+        "annotate",
+        "--namespace=extra",
+        "--overwrite",
+        "configmap/plain",
+        "meta.helm.sh/release-name=heir",
+    ]);
+
+    let ran = world.apply_ok();
+    assert!(printed(&ran, "- GADGET/one") && !printed(&ran, "- ConfigMap/plain"), "{}", ran.tail());
+    assert_eq!(uid(), before);
 }
 
 fn edits_by_hand_are_shown_and_reverted(world: &TestCluster) {

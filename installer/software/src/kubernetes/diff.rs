@@ -163,7 +163,13 @@ pub(super) async fn object_changes(
         });
     }
 
-    let is_kept = |object: &Value| object["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep";
+    let handed_over = match &revision {
+        Some(revision) => revision.handed_over(api).await?,
+        None => Vec::new(),
+    };
+    let is_kept = |object: &Value| {
+        handed_over.contains(object) || object["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+    };
     let deleted =
         installed.iter().filter(|object| find(next, object, namespace).is_none() && !is_kept(object));
     changes.extend(deleted.map(|object| whole_object(object, ObjectAction::Delete)));

@@ -385,6 +385,10 @@ impl Installer for Kubernetes {
         if change.action == ReleaseAction::Repair {
             self.restore_replicas(&change.scaled_down).await?;
         }
+        if let Some(mut revision) = Revision::of(&self.api, &change.namespace, change.name.as_str()).await? {
+            let handed_over = revision.handed_over(&self.api).await?;
+            revision.orphan(&self.api, &handed_over).await?;
+        }
         if change.restores_secret() {
             self.restore_secrets(change).await?;
         }
@@ -430,11 +434,9 @@ impl Installer for Kubernetes {
     async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {
         let mut revisions =
             Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?;
-        if let Some(revision) = revisions.first_mut()
-            && !delete_volumes
-            && !revision.secrets_for_volumes().is_empty()
-        {
-            revision.orphan_secrets(&self.api).await?;
+        if let Some(revision) = revisions.first_mut() {
+            let kept = revision.kept_by_uninstall(&self.api, delete_volumes).await?;
+            revision.orphan(&self.api, &kept).await?;
         }
         self.run_uninstall(change, &revisions).await?;
         // Helm's own `--wait` sometimes fails at once on an object that is still terminating.

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use super::api::{Api, list, parse, string, version_path};
 use super::health::LiveWorkload;
 use crate::Error;
-use crate::chart::{Chart, Files, documents, kind_of, parse_document};
+use crate::chart::{Chart, Files, documents, parse_document};
 
 /// The label that marks a release as Castrum's. Its value is the digest of the chart and the blueprint's values.
 pub const DIGEST_LABEL: &str = "castrum.internal/digest";
@@ -184,13 +184,48 @@ impl Revision {
         self.objects.iter().filter(|object| object["kind"] == "Secret").collect()
     }
 
-    /// Removes the Secrets from the stored manifest, from which `helm uninstall` reads what to delete. They keep Helm's
-    /// annotations, so a new release with the same name takes them over.
-    pub async fn orphan_secrets(&mut self, api: &Api) -> Result<(), Error> {
-        self.objects.retain(|object| object["kind"] != "Secret");
-        let others = documents(string(&self.record, "/manifest"))
-            .filter(|document| kind_of(document).as_deref() != Some("Secret"));
-        self.record["manifest"] = others.collect::<Vec<_>>().join("\n---\n").into();
+    /// The objects that someone has given to another release, by changing Helm's annotation.
+    pub async fn handed_over(&self, api: &Api) -> Result<Vec<Value>, Error> {
+        let live = LiveObjects::of(api, std::slice::from_ref(self)).await?;
+        let owner = |object| {
+            self.find(object, &live)?["metadata"]["annotations"]["meta.helm.sh/release-name"].as_str()
+        };
+        Ok(self
+            .objects
+            .iter()
+            .filter(|object| owner(object).is_some_and(|owner| owner != self.release()))
+            .cloned()
+            .collect())
+    }
+
+    /// The objects that an uninstall must leave in place, although Helm would delete them.
+    pub async fn kept_by_uninstall(&self, api: &Api, delete_volumes: bool) -> Result<Vec<Value>, Error> {
+        let mut kept = self.handed_over(api).await?;
+        if !delete_volumes {
+            kept.extend(self.secrets_for_volumes().into_iter().cloned());
+        }
+        Ok(kept)
+    }
+
+    /// Removes `objects` from the stored manifest, from which Helm reads what to delete. They keep Helm's annotations, so a
+    /// later release with that name takes them over.
+    pub async fn orphan(&mut self, api: &Api, objects: &[Value]) -> Result<(), Error> {
+        if objects.is_empty() {
+            return Ok(());
+        }
+        let mut remaining = Vec::new();
+        for document in documents(string(&self.record, "/manifest")) {
+            // A `List` has several objects.
+            let (orphans, others): (Vec<_>, Vec<_>) =
+                parse_objects(document).into_iter().partition(|object| objects.contains(object));
+            if orphans.is_empty() {
+                remaining.push(document.to_owned());
+            } else {
+                remaining.extend(others.iter().map(|object| format!("# From a List.\n{object}\n")));
+            }
+        }
+        self.objects.retain(|object| !objects.contains(object));
+        self.record["manifest"] = remaining.join("---\n").into();
         self.store(api).await
     }
 
