@@ -73,7 +73,8 @@ fn cordon_is_dropped_from_the_lock_file_once_the_node_is_undeclared_and_deleted(
     let unobserved =
         UnobservedSite { site: castrum_tests::cluster::site(), kind: None, reason: "no response".to_owned() };
     let forgotten = |declared: u32, exists: bool, unobserved: Option<&UnobservedSite>| {
-        let (mut record, mut observed) = (small(1).record, converged.observed.clone());
+        let mut record = small(1).record;
+        let mut observed = converged.observed.clone();
         record.state.apply(StateChange::Cordon {
             node: name("agents-2"),
             cordon: pinned(Availability::Drained, &converged),

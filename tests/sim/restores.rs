@@ -251,7 +251,8 @@ fn pending_restore_is_abandoned_once_a_majority_of_masters_has_no_machine() {
 #[test]
 fn a_backup_of_another_cluster_or_a_newer_engine_is_refused() {
     let cluster = small(1);
-    let (desired, mut record) = (cluster.desired(), cluster.record.clone());
+    let desired = cluster.desired();
+    let mut record = cluster.record.clone();
     let engine = LockedPackage {
         name: "store".to_owned(),
         version: "3.4.23-4".to_owned(),

@@ -43,7 +43,8 @@ impl ScenarioRunner {
 
     /// Checks that no membership change, key rotation, replacement or restore is still in progress.
     fn check_nothing_in_progress(&mut self) {
-        let (record, keys) = (self.harness.project.cluster_record(), self.harness.project.keys());
+        let record = self.harness.project.cluster_record();
+        let keys = self.harness.project.keys();
         self.checker.check_final_members(&self.harness.desired(), record.state.members());
         if keys.stage != RotationStage::Steady {
             self.checker

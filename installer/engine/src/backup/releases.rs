@@ -136,7 +136,8 @@ impl<'a> Releases<'a> {
     ) -> Result<Backup, Error> {
         let RunningRelease { observed, node, hooks } = self.running(name, chart).await?;
         self.notifier.note(&format!("{name}: taking a backup on {node}\n"));
-        let (pins, now) = (self.context.existing_record()?.pins, SystemClock.now());
+        let pins = self.context.existing_record()?.pins;
+        let now = SystemClock.now();
         let keyring = self.context.keyring(&pins.cluster_id)?;
         let component = name.parse().with_class(ErrorClass::Other)?;
         let suffix = if self.context.stack.components.contains_key(name) { "-release" } else { "" };

@@ -346,7 +346,8 @@ pub(crate) fn record_with_placeholders(context: &Context, record: Option<Cluster
     }
     // Ignore missing stack files here; `apply` reports them.
     for (name, spec) in context.bundle_sources(&record.pins).unwrap_or_default() {
-        let (source, locked) = (spec.digest(), record.pins.components.entry(name.clone()).or_default());
+        let source = spec.digest();
+        let locked = record.pins.components.entry(name.clone()).or_default();
         if locked.bundle.is_none() || locked.source.as_ref() != Some(&source) {
             locked.bundle = Some(placeholder(&format!("{name} of {source}")));
         }

@@ -156,7 +156,8 @@ pub async fn upgrade(
     }
     let operation = Operation::begin(context, frontend, "upgrade")?;
     refuse_unapplied_pins(context)?;
-    let (record, events) = (context.existing_record()?, fetch_events(frontend));
+    let record = context.existing_record()?;
+    let events = fetch_events(frontend);
     let mut next = pin_newest(context, frontend, &record, target, &events).await?;
     if PinChanges::between(&record, &next).is_empty() && next.pins.sites == record.pins.sites {
         frontend.note("The pinned versions are already the newest.\n");

@@ -87,7 +87,8 @@ impl Watcher {
         let trust = context.trust(&record.pins.cluster_id)?;
         let desired = desired.with_keys(trust.keys()?);
         warn_about_bastions(context.bastions(&record), notifier).await;
-        let (fleet, clock) = (observer_fleet(context, &record, &sites, Some(&trust))?, clock(&sites));
+        let fleet = observer_fleet(context, &record, &sites, Some(&trust))?;
+        let clock = clock(&sites);
         let engine = Engine::observer(sites, fleet, clock, None);
         Ok(Self { desired, engine, stop_times: stop_times(context), started, timeout })
     }
