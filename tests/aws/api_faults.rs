@@ -1,7 +1,7 @@
 //! Tests against a faulty AWS API: lost responses, server errors, throttling and stale reads. Every resource
 //! must exist exactly once after `apply`, and none after `destroy`.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use castrum_planner::plan::Progress;
 use castrum_tests::cluster::{Cluster, small};
@@ -11,6 +11,9 @@ use serde_json::{Value, json};
 use crate::support::{
     all_points, apply, assert_destroy_restores_account, assert_same, minimal, mutating_calls,
 };
+
+/// Ends a test in which one call is retried forever.
+const APPLY_TIMEOUT: Duration = Duration::from_mins(20);
 
 /// The API faults to inject, and the cluster to create under them.
 struct FaultScenario {
@@ -44,7 +47,8 @@ async fn run_scenario(scenario: FaultScenario) {
     harness.emulator.settings(limits).await;
     harness.emulator.faults(faults).await;
     let began = Instant::now();
-    let (outcome, runs) = harness.apply_until_converged().await;
+    let apply = tokio::time::timeout(APPLY_TIMEOUT, Box::pin(harness.apply_until_converged()));
+    let (outcome, runs) = apply.await.expect("the runs end");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{scenario}: {:#?}", outcome.plan);
     let (calls, applied) = (harness.emulator.calls().await, began.elapsed());
     // Printed only if the next assertion fails, to show which calls were missing.

@@ -246,15 +246,25 @@ async fn ensure_port(
         }
         delete_listener(aws, listener).await?;
     }
-    let delay =
-        TargetGroupAttribute::builder().key("deregistration_delay.timeout_seconds").value(DRAIN_SECONDS);
-    let call = aws.elb.modify_target_group_attributes().target_group_arn(&targets).attributes(delay.build());
-    call.send().await.classify("ModifyTargetGroupAttributes")?;
+    ensure_deregistration_delay(aws, &targets).await?;
     let action = Action::builder().r#type(ActionTypeEnum::Forward).target_group_arn(&targets).build();
     let call = aws.elb.create_listener().load_balancer_arn(&balancer.id).protocol(port.protocol.clone());
     let call = call.port(port.number).default_actions(action).set_tags(Some(elb_tags(&tags)));
     call.send().await.classify("CreateListener")?;
     Ok((targets, true))
+}
+
+async fn ensure_deregistration_delay(aws: &Aws, arn: &str) -> Result<(), Failure> {
+    let attributes = aws.elb.describe_target_group_attributes().target_group_arn(arn).send().await;
+    let delay = TargetGroupAttribute::builder()
+        .key("deregistration_delay.timeout_seconds")
+        .value(DRAIN_SECONDS)
+        .build();
+    if !attributes.classify("DescribeTargetGroupAttributes")?.attributes().contains(&delay) {
+        let call = aws.elb.modify_target_group_attributes().target_group_arn(arn).attributes(delay);
+        call.send().await.classify("ModifyTargetGroupAttributes")?;
+    }
+    Ok(())
 }
 
 async fn create_targets(
