@@ -9,7 +9,8 @@ DIST := $(TARGET)/dist
 unexport RUSTC_WRAPPER
 # `make demo DEMO=blueprints/examples/custom-stack.yaml` runs the example stack instead of Kubernetes.
 DEMO ?= blueprints/examples/demo.yaml
-VM_PROVIDERS := castrum-provider-libvirt castrum-provider-metal
+DEMO_PROGRAMS := castrum castrum-agent castrum-kube castrum-provider-local
+LINUX_PROVIDERS := $(addprefix castrum-provider-,libvirt local metal)
 export CASTRUM_BMC_VENV := $(abspath $(TARGET)/bmc-venv)
 OIDC_VERSION := 8.8.1
 export CASTRUM_OIDC_PREFIX := $(abspath $(TARGET)/oidc-provider-$(OIDC_VERSION))
@@ -65,19 +66,19 @@ setup:
 
 # Lightly optimized, and the binaries share their compiled dependencies.
 build-quick:
-	cargo build --profile quick --package castrum --package castrum-agent --package castrum-kube
-	install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,castrum castrum-agent castrum-kube)
+	cargo build --profile quick $(DEMO_PROGRAMS:%=--package %)
+	install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,$(DEMO_PROGRAMS))
 
 # With the providers `libvirt` and `metal`. Emulated machines need the optimized agent and imager.
 build-quick-vm: agent kube imager
-	cargo build --profile quick --package castrum $(VM_PROVIDERS:%=--package %)
-	install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,castrum $(VM_PROVIDERS))
+	cargo build --profile quick --package castrum $(LINUX_PROVIDERS:%=--package %)
+	install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,castrum $(LINUX_PROVIDERS))
 
 # Fully optimized, for production use.
 build: agent kube imager
 	$(if $(DEBIAN_MIRROR),,@echo 'warning: no Debian mirror was found, so the CLI gets no default one; set DEBIAN_MIRROR=URL' >&2)
-	cargo build --release --package castrum $(VM_PROVIDERS:%=--package %)
-	install -D -t $(DIST) $(addprefix $(TARGET)/release/,castrum $(VM_PROVIDERS))
+	cargo build --release --package castrum $(LINUX_PROVIDERS:%=--package %)
+	install -D -t $(DIST) $(addprefix $(TARGET)/release/,castrum $(LINUX_PROVIDERS))
 
 # Small static files that run on any distribution. Each is built alone, so that it gets no dependency feature of the other.
 agent kube:
@@ -213,8 +214,8 @@ test-%: export CASTRUM_BIN := $(TESTED)/castrum
 # integration tests. Naming a test makes `cargo build` use the same dependency features.
 lint: format
 	$(CARGO_TEST) --no-run --lib --bins --test '*'
-	$(CARGO) build --bin castrum-kube $(VM_PROVIDERS:%=--bin %) --test testbed
-	install -D --strip -t $(TESTED) $(addprefix $(TARGET)/debug/,castrum castrum-agent castrum-kube castrum-imager $(VM_PROVIDERS))
+	$(CARGO) build --bin castrum-kube $(LINUX_PROVIDERS:%=--bin %) --test testbed
+	install -D --strip -t $(TESTED) $(addprefix $(TARGET)/debug/,castrum castrum-agent castrum-kube castrum-imager $(LINUX_PROVIDERS))
 
 $(CLOUDS:%=lint-%): lint-%:
 	$(CARGO) build --package castrum-provider-$* --all-targets
@@ -258,12 +259,12 @@ test-aws-faults: lint lint-aws
 
 # With the release agent, whose size and memory use these tests check. ONLY=backup:: selects tests by name.
 test-scenarios: lint agent
-	install -D -t $(TESTED)/release $(TESTED)/castrum $(TESTED)/castrum-kube $(DIST)/castrum-agent
+	install -D -t $(TESTED)/release $(TESTED)/castrum{,-kube,-provider-local} $(DIST)/castrum-agent
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- $(patsubst %,--skip %::,distributions kubernetes resilience software ssh) $(ONLY)
 
 # One cluster at a time, because each needs all CPUs. ONLY=upgrade selects a test by name.
 test-scenarios-kubernetes: lint agent
-	install -D -t $(TESTED)/release $(TESTED)/castrum $(TESTED)/castrum-kube $(DIST)/castrum-agent
+	install -D -t $(TESTED)/release $(TESTED)/castrum{,-kube,-provider-local} $(DIST)/castrum-agent
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --test-threads 1 --skip $(SMOKE) kubernetes::$(ONLY)
 
 # ONLY='DNS.*Conformance' selects upstream tests by a regular expression.
@@ -291,7 +292,7 @@ test-scenarios-sources: lint
 
 # Emulated machines need the optimized agent and imager, and all CPUs. ONLY=mixed selects a test by name.
 test-scenarios-vm: lint agent kube imager
-	install -D -t $(TESTED)/release $(addprefix $(TESTED)/,castrum $(VM_PROVIDERS)) $(addprefix $(DIST)/castrum-,agent kube imager)
+	install -D -t $(TESTED)/release $(addprefix $(TESTED)/,castrum $(LINUX_PROVIDERS)) $(addprefix $(DIST)/castrum-,agent kube imager)
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --ignored --nocapture --test-threads 1 vm::$(ONLY)
 
 test-soak-sim: lint

@@ -13,7 +13,7 @@ export LC_ALL=C
 
 repository=$(dirname "$(readlink -f "$0")")/..
 destination=${DESTDIR:-}${PREFIX:-/usr/local}
-programs=(castrum castrum-{agent,imager,kube} castrum-provider-{aws,azure,gcp,libvirt,metal,openstack})
+programs=(castrum castrum-{agent,imager,kube} castrum-provider-{aws,azure,gcp,libvirt,local,metal,openstack})
 declare -A completions=(
     [bash]=share/bash-completion/completions/castrum
     [fish]=share/fish/vendor_completions.d/castrum.fish

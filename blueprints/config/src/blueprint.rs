@@ -83,7 +83,7 @@ fn image_spec(os: Option<&str>, source: Option<&ImageSource>) -> ImageSpec {
 /// A location, such as a cloud region, in which one provider creates nodes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Site {
-    /// The provider's name: `local`, `ssh`, `sim`, or that of an executable `castrum-provider-NAME`.
+    /// The provider's name: `ssh`, `sim`, or that of an executable `castrum-provider-NAME`.
     pub provider: String,
     /// The OS release of the groups that choose no image, as written.
     #[serde(default, skip_serializing_if = "Option::is_none")]

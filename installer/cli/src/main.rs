@@ -6,10 +6,6 @@ use std::process::ExitCode;
 use castrum_software::post_render;
 
 fn main() -> ExitCode {
-    // The `local` provider re-executes this binary to start a node. Such a process never gets past this call.
-    if let Some(code) = castrum_provider_local::maybe_run_node_init() {
-        return code;
-    }
     if std::env::args_os().skip(1).eq([post_render::COMMAND]) {
         return filter_for_helm();
     }

@@ -14,10 +14,9 @@ use std::path::Path;
 
 use castrum_artifacts::{Cache, digest_of};
 use castrum_config::blueprint::Site;
-use castrum_image::{Recipe, Target};
+use castrum_image::{ImageCache, Recipe, Target};
 use castrum_model::names::{Digest, SiteName};
 use castrum_planner::lock::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
-use castrum_provider_local::LocalOptions;
 use castrum_software::helm;
 use castrum_software::sources::{Location, satisfies};
 use castrum_state::events::Events;
@@ -171,7 +170,7 @@ impl OfflineBundle {
     /// Adds the node image to the cache of the `local` provider.
     pub(crate) fn import_node_image(&self, context: &Context) -> Result<(), Error> {
         if let (Some(recipe), Some(image)) = (node_image_recipe(context)?, &self.index.node_image) {
-            LocalOptions::default().images().unpack(&recipe, &cache()?.blob_path(&image.archive))?;
+            ImageCache::default().unpack(&recipe, &cache()?.blob_path(&image.archive))?;
         }
         Ok(())
     }

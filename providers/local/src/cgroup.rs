@@ -187,7 +187,7 @@ fn enable_controllers(dir: &Path) {
             && let Err(error) = fs::write(dir.join("cgroup.subtree_control"), format!("+{controller}"))
         {
             // Carry on: nodes still run, but resource limits inside them are not enforced.
-            tracing::debug!(dir = %dir.display(), controller, %error, "failed to enable a cgroup controller");
+            eprintln!("failed to enable the cgroup controller {controller} in `{}`: {error}", dir.display());
         }
     }
 }

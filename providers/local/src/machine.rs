@@ -283,7 +283,7 @@ fn image_dir(store: &Store, details: &MachineDetails) -> Result<PathBuf> {
             && record.details == (ResourceDetails::Image { digest: digest.clone() })
             && image::recipe(spec)?.digest() == *digest
         {
-            store.options.images().build(&image::recipe(spec)?, &|activity| tracing::info!(activity))?;
+            store.options.images().build(&image::recipe(spec)?, &|activity| eprintln!("{activity}"))?;
             return Ok(rootfs);
         }
     }

@@ -34,7 +34,7 @@ pub(crate) fn stop(cgroup: &Cgroup, dir: &Path) -> Result<()> {
         if signalled.is_ok() && wait_for_exit(&process, SHUTDOWN) {
             return cgroup.wait_empty();
         }
-        tracing::warn!(node = %dir.display(), "the node did not shut down in time; killing it");
+        eprintln!("warning: the node in `{}` did not shut down in time; killing it", dir.display());
     }
     cgroup.kill()
 }

@@ -61,8 +61,8 @@ pub(crate) fn raise_inotify_limit() -> Result<()> {
     let read = || fs::read_to_string(INOTIFY_FILE).ok()?.trim().parse::<u64>().ok();
     let Some(limit) = read().filter(|limit| *limit < INOTIFY_INSTANCES) else { return Ok(()) };
     if fs::write(INOTIFY_FILE, INOTIFY_INSTANCES.to_string()).is_ok() {
-        tracing::warn!(
-            "raised `fs.inotify.max_user_instances` of this machine from {limit} to {INOTIFY_INSTANCES}: every node needs several"
+        eprintln!(
+            "warning: raised `fs.inotify.max_user_instances` of this machine from {limit} to {INOTIFY_INSTANCES}: every node needs several"
         );
         return Ok(());
     }

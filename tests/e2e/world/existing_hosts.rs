@@ -268,7 +268,11 @@ pub(super) fn delete_hosts(dir: &Path) -> Vec<String> {
 }
 
 fn local(cluster: &ClusterId, addresses: BTreeMap<NodeName, Ipv4Addr>) -> LocalProvider {
-    let options = LocalOptions { launcher: castrum_binary(), addresses, ..LocalOptions::default() };
+    let options = LocalOptions {
+        launcher: castrum_binary().with_file_name("castrum-provider-local"),
+        addresses,
+        ..LocalOptions::default()
+    };
     LocalProvider::new(cluster.clone(), "onprem".parse().expect("a valid name"), options)
 }
 

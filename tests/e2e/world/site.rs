@@ -28,7 +28,10 @@ pub fn block_on<T>(work: impl Future<Output = T>) -> T {
 
 impl TestCluster {
     fn local(&self) -> LocalProvider {
-        let options = LocalOptions { launcher: castrum_binary(), ..LocalOptions::default() };
+        let options = LocalOptions {
+            launcher: castrum_binary().with_file_name("castrum-provider-local"),
+            ..LocalOptions::default()
+        };
         LocalProvider::new(self.id(), site(), options)
     }
 

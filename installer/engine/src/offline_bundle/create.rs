@@ -6,8 +6,8 @@ use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 
 use castrum_artifacts::{atomic, digest_of};
+use castrum_image::ImageCache;
 use castrum_model::names::Digest;
-use castrum_provider_local::LocalOptions;
 use castrum_software::helm;
 use russh::keys::{Algorithm, PrivateKey, decode_secret_key};
 use zeroize::Zeroizing;
@@ -57,9 +57,7 @@ pub async fn create_bundle(
     let mut node_image = None;
     if let Some(recipe) = node_image_recipe(context)? {
         let path = scratch.path().join("node-image");
-        LocalOptions::default()
-            .images()
-            .pack(&recipe, &path, &|activity| notifier.note(&format!("{activity}\n")))?;
+        ImageCache::default().pack(&recipe, &path, &|activity| notifier.note(&format!("{activity}\n")))?;
         node_image = Some(NodeImage { recipe: recipe.digest(), archive: add_file(&mut files, path)? });
     }
     pin_artifacts(context, &mut record, &BTreeSet::new(), &events).await?;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use castrum_provider::conformance::ProviderInstance;
 use castrum_provider::{CallTimeouts, EXECUTABLE_PREFIX, Executable, Failure, Hello, ProcessProvider};
-use castrum_provider_local::{LocalOptions, LocalProvider};
 use castrum_provider_sim::{Sim, World};
 use castrum_provider_ssh::{ExistingHosts, SshOptions, SshProvider};
 use castrum_transport::Bastion;
@@ -16,7 +15,7 @@ use crate::reconcile::HOST_DEADLINE;
 /// The name of the provider whose time is virtual.
 pub(crate) const SIM: &str = "sim";
 /// The built-in providers. They take precedence over executables with the same name.
-pub(crate) const BUILT_IN: [&str; 3] = ["local", SIM, "ssh"];
+pub(crate) const BUILT_IN: [&str; 2] = [SIM, "ssh"];
 
 /// An error from opening a provider.
 pub(crate) enum OpenError {
@@ -71,9 +70,6 @@ pub(crate) async fn open(
 ) -> Result<ProviderInstance, OpenError> {
     let (cluster, site) = (hello.cluster.clone(), hello.site.clone());
     match name {
-        "local" => {
-            Ok(ProviderInstance::in_process(LocalProvider::new(cluster, site, LocalOptions::default())))
-        }
         "ssh" => {
             let options = ssh_options(hello.base_dir.unwrap_or_default()).map_err(OpenError::Other)?;
             let options = SshOptions { bastion, ..options };

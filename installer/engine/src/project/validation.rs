@@ -234,7 +234,6 @@ pub(crate) fn ask_provider(
     request: &ValidationRequest,
 ) -> Result<Validation, String> {
     match provider {
-        "local" => Ok(castrum_provider_local::validate(request)),
         "ssh" => Ok(castrum_provider_ssh::validate(request)),
         providers::SIM => Ok(castrum_provider_sim::validate(request)),
         _ => validate_with_executable(provider, site, request),

@@ -1,0 +1,18 @@
+//! The `local` provider executable.
+
+use std::process::ExitCode;
+
+use castrum_provider::ProviderMetadata;
+use castrum_provider_local::{LocalOptions, LocalProvider, maybe_run_node_init, validate};
+
+fn main() -> ExitCode {
+    // The provider re-executes this binary to start a node.
+    if let Some(code) = maybe_run_node_init() {
+        return code;
+    }
+
+    let metadata = ProviderMetadata { name: "local", version: env!("CARGO_PKG_VERSION"), validate };
+    castrum_provider::run(metadata, async |hello| {
+        Ok(LocalProvider::new(hello.cluster, hello.site, LocalOptions::default()))
+    })
+}
