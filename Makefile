@@ -42,6 +42,9 @@ build build-quick build-quick-vm bench: export CASTRUM_DEFAULT_DEBIAN_MIRROR = $
 # A stale mirror must not break the demo or the tests.
 demo demo-libvirt demo-metal bench: export CASTRUM_ACCEPT_EXPIRED_LISTS ?= 1
 test-%: export CASTRUM_ACCEPT_EXPIRED_LISTS ?= 1
+# The nodes of tests and benchmarks have no route out.
+bench: export CASTRUM_LOCAL_OUTBOUND := 0
+test-%: export CASTRUM_LOCAL_OUTBOUND := 0
 
 ## Using Castrum
 

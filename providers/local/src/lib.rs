@@ -13,6 +13,7 @@
 mod cgroup;
 mod cidr;
 mod error;
+mod firewall;
 mod image;
 mod init;
 mod ip;
@@ -52,6 +53,11 @@ pub fn validate(request: &ValidationRequest) -> Validation {
                 "description": "The IPv4 range of the nodes, from /9 to /24. Defaults to a free range in 10.0.0.0/8.",
                 "examples": ["10.20.0.0/24"],
             },
+            "outbound": {
+                "type": "boolean",
+                "description": "Whether nodes reach other networks through NAT, and use this machine's DNS server. \
+                    Defaults to true, unless `CASTRUM_LOCAL_OUTBOUND` is 0. A change replaces the machines.",
+            },
         },
     });
     let cidr = request.settings.get("cidr");
@@ -62,7 +68,7 @@ pub fn validate(request: &ValidationRequest) -> Validation {
         creates_network: true,
         isolated: Some(SettingProblem {
             path: Vec::new(),
-            message: "the nodes of provider `local` have no route to other networks".to_owned(),
+            message: "the nodes of provider `local` are not reachable from other networks".to_owned(),
             hint: Some("put all groups in this site, or use another provider for it".to_owned()),
         }),
         default_pool: Some("10.0.0.0/8".to_owned()),
@@ -81,6 +87,8 @@ pub struct LocalOptions {
     pub launcher: PathBuf,
     /// The addresses for the new machines of these nodes. Any other machine gets the lowest free address.
     pub addresses: BTreeMap<NodeName, Ipv4Addr>,
+    /// Whether nodes get a default route, NAT and DNS.
+    pub outbound: bool,
 }
 
 impl LocalOptions {
@@ -98,6 +106,7 @@ impl Default for LocalOptions {
             image_cache: named.unwrap_or_else(|| "/var/cache/castrum/images".into()),
             launcher: "/proc/self/exe".into(),
             addresses: BTreeMap::new(),
+            outbound: false,
         }
     }
 }

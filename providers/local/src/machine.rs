@@ -132,7 +132,7 @@ fn write_initial_record(store: &Store, request: &EnsureRequest, spec: &MachineSp
     let _address_lock = DirLock::acquire(&store.site_dir())?;
     let image = image_of(store, spec)?;
     let network = store.records(ResourceKind::Network)?.into_iter().next().map(|record| record.details);
-    let Some(ResourceDetails::Network { bridge, range }) = network else {
+    let Some(ResourceDetails::Network { bridge, range, .. }) = network else {
         return Err(error::not_ready(format!("site `{}` has no network yet", store.site)));
     };
     let address = match store.options.addresses.get(&spec.node) {
@@ -154,6 +154,7 @@ fn write_initial_record(store: &Store, request: &EnsureRequest, spec: &MachineSp
             mac: mac_of(store, &request.path),
             address,
             prefix: range.prefix_len(),
+            gateway: store.options.outbound.then(|| cidr::bridge_address(range)),
             incarnation: format!("i-{}", Digest::of(seed.as_bytes()).short()),
         }),
     };

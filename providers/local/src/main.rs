@@ -13,6 +13,13 @@ fn main() -> ExitCode {
 
     let metadata = ProviderMetadata { name: "local", version: env!("CARGO_PKG_VERSION"), validate };
     castrum_provider::run(metadata, async |hello| {
-        Ok(LocalProvider::new(hello.cluster, hello.site, LocalOptions::default()))
+        let by_default = !std::env::var("CASTRUM_LOCAL_OUTBOUND").is_ok_and(|value| value == "0");
+        let outbound =
+            hello.settings.get("outbound").and_then(serde_json::Value::as_bool).unwrap_or(by_default);
+        Ok(LocalProvider::new(
+            hello.cluster,
+            hello.site,
+            LocalOptions { outbound, ..LocalOptions::default() },
+        ))
     })
 }

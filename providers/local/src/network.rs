@@ -8,6 +8,7 @@ use ipnet::Ipv4Net;
 
 use crate::cidr;
 use crate::error::{self, Result};
+use crate::firewall::{self, Firewall};
 use crate::ip::{self, Link};
 use crate::store::{DirLock, Record, ResourceDetails, Store};
 
@@ -28,7 +29,14 @@ pub(crate) fn ensure(store: &Store, request: &EnsureRequest, spec: &NetworkSpec)
     let old = store.read(&request.path)?;
     verify_ownership(store, &request.path, found.as_ref(), old.is_some())?;
     let range = choose_range(store, request, spec, old.as_ref(), found.as_ref())?;
-    let record = store.new_record(request, old.as_ref(), ResourceDetails::Network { bridge, range });
+    let record_with = |rules_failed| {
+        store.new_record(
+            request,
+            old.as_ref(),
+            ResourceDetails::Network { bridge: bridge.clone(), range, rules_failed },
+        )
+    };
+    let mut record = record_with(false);
     if old.as_ref() != Some(&record) {
         store.write(&record)?;
     }
@@ -36,6 +44,20 @@ pub(crate) fn ensure(store: &Store, request: &EnsureRequest, spec: &NetworkSpec)
     if !intact {
         configure_bridge(store, &request.path, range, found.is_some())?;
     }
+
+    let firewall = Firewall::new(&bridge, range, store.options.outbound);
+    let intact = intact && firewall.is_current();
+    if !intact && let Err(failure) = firewall.install() {
+        eprintln!(
+            "warning: nodes have no outbound access, and a firewall may block the traffic between them: {}; check that \
+             `iptables` is installed and works",
+            failure.message
+        );
+        // Without the program, `is_current` is true until the user installs it.
+        record = record_with(!firewall.is_current());
+        store.write(&record)?;
+    }
+
     let change = match (&old, found.is_some()) {
         (Some(old), true) if intact && *old == record => Change::Unchanged,
         (None, _) | (_, false) => Change::Created,
@@ -55,6 +77,7 @@ pub(crate) fn remove(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome
     if (has_record || found.is_some()) && !users.is_empty() {
         return Err(error::not_ready(format!("network `{path}` is still used by `{}`", users.join("`, `"))));
     }
+    firewall::remove(&bridge)?;
     let mut removed = RemoveOutcome::Absent;
     if found.is_some() && ip::delete(&bridge)? {
         removed = RemoveOutcome::Removed;
@@ -68,9 +91,10 @@ pub(crate) fn remove(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome
 
 /// Whether the record's bridge exists and is configured as recorded.
 pub(crate) fn bridge_matches_record(store: &Store, record: &Record, links: &[Link]) -> bool {
-    let ResourceDetails::Network { bridge, range } = &record.details else { return false };
+    let ResourceDetails::Network { bridge, range, rules_failed } = &record.details else { return false };
     let found = links.iter().find(|link| link.ifname == *bridge);
     found.is_some_and(|link| is_intact(link, store, &record.path, *range))
+        && (*rules_failed || Firewall::new(bridge, *range, store.options.outbound).is_current())
 }
 
 fn is_intact(link: &Link, store: &Store, path: &ResourcePath, range: Ipv4Net) -> bool {

@@ -86,7 +86,8 @@ pub(crate) fn status_of(store: &Store, record: &Record, links: &[Link]) -> Resul
         id,
         spec: Some(record.spec.digest()),
         ready,
-        note: (!ready).then(|| "the resource was only partly created; apply again to complete it".to_owned()),
+        note: (!ready)
+            .then(|| "the resource is incomplete or out of date; apply again to repair it".to_owned()),
         machine,
         address: None,
     })

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use castrum_image::{Recipe, Target};
 use castrum_model::os::BUILDABLE;
@@ -50,7 +50,6 @@ pub(crate) fn check(options: &LocalOptions) -> Vec<Failure> {
         check_dir(&options.state_root),
         check_dir(&options.image_cache),
         raise_inotify_limit(),
-        check_bridge_filter(),
     ];
     found.extend(checks.into_iter().filter_map(Result::err));
     found
@@ -127,24 +126,6 @@ fn check_dir(dir: &Path) -> Result<()> {
         ));
     }
     Ok(())
-}
-
-/// Fails if iptables filters bridged frames with a `FORWARD` policy of `DROP`, which isolates the nodes.
-fn check_bridge_filter() -> Result<()> {
-    let filtered = fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables").unwrap_or_default();
-    if filtered.trim() != "1" {
-        return Ok(());
-    }
-    let Ok(rules) = Command::new("iptables").args(["-S", "FORWARD"]).stdin(Stdio::null()).output() else {
-        return Ok(());
-    };
-    if !String::from_utf8_lossy(&rules.stdout).lines().any(|line| line == "-P FORWARD DROP") {
-        return Ok(());
-    }
-    Err(error::unsuitable_host(
-        "this host's packet filter drops traffic between nodes on the same bridge",
-        "run `sysctl -w net.bridge.bridge-nf-call-iptables=0`",
-    ))
 }
 
 #[cfg(test)]

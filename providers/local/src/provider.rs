@@ -2,8 +2,8 @@
 //! thread.
 
 use async_trait::async_trait;
-use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, SiteName};
-use castrum_model::resource::MachineProperty;
+use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::resource::{MachineProperty, MachineSettings};
 use castrum_provider::{
     Capabilities, EnsureRequest, EnsureResponse, Failure, FailureClass, Observation, PowerControl,
     PowerState, Progress, Provider, RemoveOutcome, ResourceSpec,
@@ -88,7 +88,13 @@ fn no_machine(path: &ResourcePath) -> Failure {
 #[async_trait]
 impl Provider for LocalProvider {
     fn capabilities(&self) -> Capabilities {
+        // A machine's route and resolver are part of its seed.
+        let mut settings = MachineSettings::new();
+        if !self.store.options.outbound {
+            settings.insert("outbound".to_owned(), "false".to_owned());
+        }
         Capabilities {
+            machine_settings: Role::ALL.map(|role| (role, settings.clone())).into(),
             provider: "local".to_owned(),
             kinds: observe::KINDS.to_vec(),
             user_data: true,

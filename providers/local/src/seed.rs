@@ -1,5 +1,5 @@
 //! Writes a node's `NoCloud` seed, which cloud-init reads instead of a metadata service, and its
-//! `/etc/hosts`, because there is no DNS server.
+//! `/etc/hosts` and `/etc/resolv.conf`.
 
 use std::fs;
 use std::path::Path;
@@ -21,6 +21,9 @@ pub(crate) fn write(upper: &Path, host: &str, details: &MachineDetails, user_dat
     write_file(&dir.join("network-config"), network_config(details), PRIVATE)?;
     // Only root may read the user data, because it holds a one-time join token.
     write_file(&dir.join("user-data"), user_data.expose(), PRIVATE)?;
+    if let Some(gateway) = details.gateway {
+        write_file(&upper.join("etc/resolv.conf"), format!("nameserver {gateway}\n"), 0o644)?;
+    }
     write_file(&upper.join(HOSTS), hosts(host, details), 0o644).map(drop)
 }
 
@@ -30,11 +33,12 @@ fn hosts(host: &str, details: &MachineDetails) -> String {
 }
 
 /// The node's cloud-init network config. It matches by MAC, because the networkd renderer ignores a match by
-/// name. There is no gateway, so connections to other networks fail immediately.
+/// name. Without a gateway, connections to other networks fail immediately.
 fn network_config(details: &MachineDetails) -> String {
+    let gateway = details.gateway.map(|address| format!("    gateway4: {address}\n")).unwrap_or_default();
     format!(
         "version: 2\nethernets:\n  eth0:\n    match: {{macaddress: \"{}\"}}\n    set-name: eth0\n    accept-ra: false\n    \
-         addresses: [{}/{}]\n",
+         addresses: [{}/{}]\n{gateway}",
         details.mac, details.address, details.prefix
     )
 }

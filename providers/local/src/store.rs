@@ -43,6 +43,9 @@ pub(crate) enum ResourceDetails {
         bridge: String,
         #[serde(with = "crate::cidr")]
         range: Ipv4Net,
+        /// Whether the host refused the packet filter rules. The network then counts as complete without them.
+        #[serde(default)]
+        rules_failed: bool,
     },
     Machine(MachineDetails),
 }
@@ -56,6 +59,8 @@ pub(crate) struct MachineDetails {
     pub mac: String,
     pub address: Ipv4Addr,
     pub prefix: u8,
+    /// The router and DNS server. `None` if the node has no outbound access.
+    pub gateway: Option<Ipv4Addr>,
     pub incarnation: String,
 }
 
