@@ -34,11 +34,15 @@ PROVIDERS ?= local libvirt metal $(EMULATED)
 .NOTPARALLEL:
 
 # The Debian mirror for machines without apt. The default is the one in this machine's apt sources, without its login.
-# Debian's cloud images keep the URL in a mirror list.
+# Debian's cloud images keep the URL in a mirror list. Other distributions get the default of mmdebstrap.
 DEBIAN_MIRROR ?= $(shell { apt-get indextargets --format '$$(SITE)' 'Origin: Debian'; cat /etc/apt/mirrors/debian.list; \
-	apt-get indextargets --no-release-info --format '$$(SITE)' 'Component: main'; } 2>/dev/null | \
+	grep -qx ID=debian /etc/os-release && apt-get indextargets --no-release-info --format '$$(SITE)' 'Component: main'; \
+	grep -o 'http://[a-z.]*/debian' /usr/bin/mmdebstrap; } 2>/dev/null | \
 	grep -m1 '^http[^@]*/debian$$')
 build build-quick build-quick-vm bench: export CASTRUM_DEFAULT_DEBIAN_MIRROR = $(DEBIAN_MIRROR)
+ifeq ($(shell grep -sx ID=debian /etc/os-release),)
+test-%: export CASTRUM_DEBIAN_MIRROR ?= $(DEBIAN_MIRROR)
+endif
 # A stale mirror must not break the demo or the tests.
 demo demo-libvirt demo-metal bench: export CASTRUM_ACCEPT_EXPIRED_LISTS ?= 1
 test-%: export CASTRUM_ACCEPT_EXPIRED_LISTS ?= 1
@@ -188,7 +192,7 @@ setup-browser:
 	@tests/packages.sh browser
 
 setup-conformance:
-	@tests/packages.sh build demo conformance
+	@tests/packages.sh build demo
 	@DEBIAN_MIRROR="$(DEBIAN_MIRROR)" tests/conformance/build.sh $(CASTRUM_CONFORMANCE)
 	@DEBIAN_MIRROR="$(DEBIAN_MIRROR)" tests/conformance/images.sh $(CASTRUM_CONFORMANCE)
 

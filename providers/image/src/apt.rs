@@ -1,5 +1,6 @@
 //! Reads the host's apt sources and proxy options, so that image builds use the same mirrors.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -8,6 +9,9 @@ use castrum_provider::{Failure, FailureClass};
 
 use crate::host::{file_error, run};
 
+/// The mirror that `make` found on the build machine.
+const DEFAULT_MIRROR: Option<&str> = option_env!("CASTRUM_DEFAULT_DEBIAN_MIRROR");
+
 /// The host's apt configuration that `mmdebstrap` needs.
 #[derive(Debug)]
 pub(crate) struct Sources {
@@ -15,6 +19,8 @@ pub(crate) struct Sources {
     pub lines: String,
     /// Options such as proxies.
     pub options: String,
+    /// The image's own `sources.list`, without credentials and without paths of this host.
+    pub for_image: String,
 }
 
 /// One package index, as `apt-get indextargets` lists it.
@@ -33,22 +39,53 @@ struct Index {
 /// The sources of `suite` (with its updates and security suites).
 pub(crate) fn host_sources(suite: &str) -> Result<Sources, Failure> {
     let targets = run(Command::new("apt-get").args(["indextargets", "Created-By: Packages"]), "")?;
-    let indexes = select(parse_targets(&targets), suite, host_suite().ok().as_deref());
-    let mut lines: Vec<String> = indexes.into_iter().map(|index| line(index, declared_keyring)).collect();
-    lines.sort();
-    lines.dedup();
-    if lines.is_empty() {
-        let message = format!("apt on this host has no source for Debian `{suite}`");
-        let hint =
-            format!("add a `deb` source for `{suite}` in /etc/apt/sources.list.d and run `apt-get update`");
-        return Err(Failure::new(FailureClass::Invalid, message).with_hint(hint));
+    let mut indexes = select(parse_targets(&targets), suite, host_suite().ok().as_deref());
+    let named = std::env::var("CASTRUM_DEBIAN_MIRROR").ok().filter(|url| !url.is_empty());
+    if named.is_some() || indexes.is_empty() {
+        let mirror = named.as_deref().or(DEFAULT_MIRROR).filter(|url| !url.is_empty()).ok_or_else(|| {
+            Failure::new(
+                FailureClass::Invalid,
+                format!("apt on this host has no source for Debian `{suite}`"),
+            )
+            .with_hint("run `apt-get update`, or set `CASTRUM_DEBIAN_MIRROR` to the URL of a Debian mirror")
+        })?;
+        indexes = indexes_on(mirror.trim_end_matches('/'), suite);
     }
+    let for_image: BTreeSet<_> = indexes.iter().filter_map(line_for_image).collect();
+    let lines: BTreeSet<_> = indexes.into_iter().map(|index| line(index, declared_keyring) + "\n").collect();
+
     let dump = run(Command::new("apt-config").arg("dump"), "")?;
     let mut options = network_options(&dump);
     if std::env::var(castrum_model::os::ACCEPT_EXPIRED_LISTS).is_ok_and(|value| value == "1") {
         options.push_str("Acquire::Check-Valid-Until \"false\";\n");
     }
-    Ok(Sources { lines: lines.join("\n") + "\n", options })
+    Ok(Sources { lines: String::from_iter(lines), options, for_image: String::from_iter(for_image) })
+}
+
+/// The indexes of `suite` on a mirror that the host's apt does not use, as on Ubuntu.
+fn indexes_on(mirror: &str, suite: &str) -> Vec<Index> {
+    let index = |(archive, suffix)| Index {
+        repo: format!("{mirror}{archive}"),
+        suite: format!("{suite}{suffix}"),
+        component: "main".to_owned(),
+        origin: "Debian".to_owned(),
+        signed_by: Some("/usr/share/keyrings/debian-archive-keyring.gpg".to_owned()),
+        entry: String::new(),
+    };
+    [("", ""), ("", "-updates"), ("-security", "-security")].map(index).into()
+}
+
+/// `None` for a source that a node could not use, because the node has neither this host's files nor its keys.
+fn line_for_image(index: &Index) -> Option<String> {
+    let urls = match index.repo.strip_prefix("mirror+file:") {
+        Some(list) => fs::read_to_string(list.trim_end_matches('/')).ok()?,
+        None => index.repo.clone(),
+    };
+    let url = urls.lines().find(|line| line.starts_with("http"))?.split_whitespace().next()?;
+    let (scheme, rest) = url.split_once("://")?;
+    let location = rest.rsplit('@').next()?;
+    (index.origin == "Debian")
+        .then(|| format!("deb {scheme}://{location} {} {}\n", index.suite, index.component))
 }
 
 /// The indexes of `suite`. If the host has none, they are derived from the Debian archives of its own suite.
@@ -170,6 +207,14 @@ mod tests {
         let indexes = select(parse_targets(&targets), "bullseye", Some("bookworm"));
         let suites: Vec<_> = indexes.iter().map(|index| index.suite.as_str()).collect();
         assert_eq!(suites, ["bullseye", "bullseye-security"]);
+    }
+
+    #[test]
+    fn image_gets_the_sources_without_the_login() {
+        let indexes = indexes_on("https://me:p@ss@mirror.invalid/debian", "trixie");
+        let expected = "deb https://mirror.invalid/debian-security trixie-security main\n";
+        assert_eq!(line_for_image(&indexes[2]).as_deref(), Some(expected));
+        assert_eq!(line_for_image(&indexes_on("file:///srv/debian", "trixie")[0]), None);
     }
 
     #[test]

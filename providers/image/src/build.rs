@@ -196,6 +196,7 @@ fn bootstrap(recipe: &Recipe, dir: &Path, root: &Path) -> Result<(), Failure> {
         file.and_then(|mut file| file.write_all(text.as_bytes())).map_err(file_error("write", &path))?;
         Ok::<_, Failure>(path.clone())
     };
+    write_input("sources.list", &sources.for_image)?;
     let mut command = Command::new("setpriv");
     command.args([
         "--pdeathsig",

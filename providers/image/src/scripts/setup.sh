@@ -71,5 +71,6 @@ echo localhost > "$root/etc/hostname"
 rm -f "$root"/etc/ssh/ssh_host_* "$root/var/lib/dbus/machine-id"
 : > "$root/etc/machine-id"
 rm -rf "$root"/var/lib/cloud/* "$root"/var/log/* "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/*
-rm -f "$root/etc/apt/sources.list" "$root/etc/apt/apt.conf.d/99mmdebstrap" "$root/etc/dpkg/dpkg.cfg.d/99mmdebstrap"
+install -m 644 "$CASTRUM_INPUTS/sources.list" "$root/etc/apt/sources.list"
+rm -f "$root/etc/apt/apt.conf.d/99mmdebstrap" "$root/etc/dpkg/dpkg.cfg.d/99mmdebstrap"
 mkdir -p "$root/var/log/journal" "$root/var/lib/castrum"
