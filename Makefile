@@ -5,6 +5,8 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 TRIPLE := x86_64-unknown-linux-gnu
 # The binaries for users: the CLI, and the node agent and provider executables beside it.
 DIST := $(TARGET)/dist
+# Cargo runs as the user. Only commands that install packages or create nodes run as root, and so do the test programs.
+AS_ROOT := $(CURDIR)/tests/as-root.sh
 # It would replace the wrapper that links the agent statically (.cargo/config.toml).
 unexport RUSTC_WRAPPER
 # `make demo DEMO=blueprints/examples/custom-stack.yaml` runs the example stack instead of Kubernetes.
@@ -53,20 +55,20 @@ test-%: export CASTRUM_LOCAL_OUTBOUND := 0
 ## Using Castrum
 
 demo: setup build-quick
-	$(DIST)/castrum apply $(DEMO) --yes
-	@tests/workload.sh $(DIST)/castrum $(DEMO)
-	@tests/dashboard.sh start $(DIST)/castrum $(DEMO)
+	$(AS_ROOT) $(DIST)/castrum apply $(DEMO) --yes
+	@$(AS_ROOT) tests/workload.sh $(DIST)/castrum $(DEMO)
+	@$(AS_ROOT) tests/dashboard.sh start $(DIST)/castrum $(DEMO)
 
 clean-demo:
-	@tests/dashboard.sh stop $(DIST)/castrum $(DEMO)
-	$(DIST)/castrum destroy $(DEMO) --yes
+	@$(AS_ROOT) tests/dashboard.sh stop $(DIST)/castrum $(DEMO)
+	$(AS_ROOT) $(DIST)/castrum destroy $(DEMO) --yes
 
 # Each has its own testbed of virtual machines. They are emulated, unless you add KVM=1.
 demo-libvirt demo-metal: demo-%: setup-vm build-quick-vm
-	tests/vm/demo.sh $(DIST)/castrum $* $(if $(KVM),--kvm)
+	$(AS_ROOT) tests/vm/demo.sh $(DIST)/castrum $* $(if $(KVM),--kvm)
 
 clean-demo-libvirt clean-demo-metal: clean-%:
-	tests/vm/testbed.sh down $*
+	$(AS_ROOT) tests/vm/testbed.sh down $*
 
 setup:
 	@tests/packages.sh build demo
@@ -212,7 +214,9 @@ format:
 SEPARATOR := __CLIPPY_HACKERY__
 CARGO := env RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS="--no-deps$(SEPARATOR)--deny$(SEPARATOR)warnings$(SEPARATOR)" cargo
 # Always the default members: another selection would rebuild dependencies with other features.
-CARGO_TEST := $(CARGO) test --no-fail-fast
+CARGO_TEST := $(CARGO) test --no-fail-fast --config 'target."cfg(unix)".runner=["$(AS_ROOT)"]'
+# Otherwise the snapshot tests would run Cargo to find the directory.
+export INSTA_WORKSPACE_ROOT := $(CURDIR)
 # The binaries that tests run, stripped because every node gets a copy of the agent.
 TESTED := $(abspath $(TARGET)/tested)
 test-%: export CASTRUM_BIN := $(TESTED)/castrum
@@ -230,7 +234,7 @@ $(CLOUDS:%=lint-%): lint-%:
 
 # Regenerates installer/artifacts/data/pins.tsv from the mirror's current package lists.
 pins:
-	UPDATE_PINS=1 CASTRUM_DEBIAN_MIRROR="$(DEBIAN_MIRROR)" $(CARGO_TEST) --lib shipped_pins_cover
+	UPDATE_PINS=1 CASTRUM_DEBIAN_MIRROR="$(DEBIAN_MIRROR)" $(CARGO) test --lib shipped_pins_cover
 
 # Many of these tests wait for a timer or a child process, so more threads than cores finish sooner.
 test-unit: lint
