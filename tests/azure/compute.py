@@ -18,7 +18,7 @@ SIZES = {
 }
 # The subscription may not use this size in this zone.
 RESTRICTED = ("Standard_D8s_v5", "2")
-IMAGE = ("debian", "debian-12", "12-gen2")
+IMAGE = ("debian", "debian-13", "13-gen2")
 # In the API's order, which is alphabetical.
 IMAGE_VERSIONS = ["0.20250210.1000", "0.20250210.999"]
 IMAGE_GIB = 30

@@ -203,8 +203,8 @@ async fn preflight_names_missing_permissions_and_unusable_settings() {
         assert!(failures.contains(expected), "{value}: {failures}");
     }
     let failures =
-        preflight(&cluster, |machine| machine.image = Some("Debian:debian-12:12-gen2:0.1".to_owned())).await;
-    assert!(failures.contains("12-gen2:0.1` does not exist"), "{failures}");
+        preflight(&cluster, |machine| machine.image = Some("Debian:debian-13:13-gen2:0.1".to_owned())).await;
+    assert!(failures.contains("13-gen2:0.1` does not exist"), "{failures}");
 
     let mut declared = single_master();
     *site_settings(&mut declared) = account.private_site_in_existing_network("10.77.1.0/24").await;

@@ -1,4 +1,4 @@
-//! Runs Kubernetes on minimal Debian 11 and 13. The other tests use Debian 12.
+//! Runs Kubernetes on minimal Debian 11 and 12. The other tests use Debian 13.
 //!
 //! There are two clusters, so that every role runs on each release. `make test-distributions` runs these tests.
 
@@ -11,13 +11,13 @@ use crate::world::{SMALL, TestCluster};
 type Versions = (u32, u32);
 
 #[test]
-fn kubernetes_with_the_master_on_debian_11_and_agents_on_13() {
-    kubernetes("k-11-13", (11, 13));
+fn kubernetes_with_the_master_on_debian_11_and_agents_on_12() {
+    kubernetes("k-11-12", (11, 12));
 }
 
 #[test]
-fn kubernetes_with_the_master_on_debian_13_and_agents_on_11() {
-    kubernetes("k-13-11", (13, 11));
+fn kubernetes_with_the_master_on_debian_12_and_agents_on_11() {
+    kubernetes("k-12-11", (12, 11));
 }
 
 fn kubernetes(name: &str, versions: Versions) {

@@ -24,7 +24,7 @@ const HOST_SETTINGS: &str = "{ dns: { servers: [192.0.2.53], search: [example.or
 fn kubernetes_enforces_a_memory_limit_on_a_single_machine() {
     let Some(testbed) = Testbed::enter("--uplink") else { return };
     let world = TestCluster::with_blueprint("kubernetes", include_str!("../vm/kubernetes.yaml"));
-    let image = build_image(&world, &testbed, "debian-12", "vm");
+    let image = build_image(&world, &testbed, "debian-13", "vm");
     world.edit("provider: libvirt,", &format!("provider: libvirt, image: {image},"));
     assert_becomes_healthy(&world);
 
@@ -64,14 +64,14 @@ fn kubernetes_enforces_a_memory_limit_on_a_single_machine() {
 fn libvirt_cluster_serves_a_workload() {
     let Some(testbed) = Testbed::enter("--uplink") else { return };
     let world = TestCluster::with_blueprint("libvirt", include_str!("../vm/libvirt.yaml"));
-    // The other tests boot Debian 12. Only a virtual machine has the release's own kernel.
-    world.edit("role: master,", "role: master, os: debian-13,");
+    // The other tests boot Debian 13. Only a virtual machine has the release's own kernel.
+    world.edit("role: master,", "role: master, os: debian-12,");
     // Debian 11's security archive lists a cloud kernel that some mirrors no longer serve.
     let image = build_image(&world, &testbed, "debian-11", "metal");
     world.edit("role: agent,", &format!("role: agent, image: {image}, host: {HOST_SETTINGS},"));
     assert_becomes_healthy(&world);
     assert_workload_runs(&world);
-    assert!(ssh(&world, "masters-1", "cat /etc/debian_version").starts_with("13."));
+    assert!(ssh(&world, "masters-1", "cat /etc/debian_version").starts_with("12."));
     assert!(ssh(&world, "agents-1", "cat /proc/sys/kernel/osrelease").starts_with("5.10."));
     assert_host_settings_are_in_effect(&world);
 
@@ -103,7 +103,7 @@ fn mixed_cluster_of_libvirt_ssh_and_metal_becomes_healthy() {
         .replace("@CERTIFICATE@", &std::env::var("BMC_CERTIFICATE_SHA256").expect("a testbed with BMCs"))
         .replace("\"@SSH_HOST@\"", &hosts.blueprint_entries(1..=1));
     fs::write(world.blueprint(), blueprint).expect("a blueprint");
-    build_image(&world, &testbed, "debian-12", "metal");
+    build_image(&world, &testbed, "debian-13", "metal");
 
     let is_written =
         |event: &Event| matches!(event.kind, EventKind::BootStage { stage: BootStage::ImageWritten, .. });

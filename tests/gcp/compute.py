@@ -8,7 +8,7 @@ from store import URL, ApiError, Store, collection_of, name_of, page, relative, 
 
 PROJECT, REGION = "castrum-test", "europe-west3"
 ZONES = [f"{REGION}-{letter}" for letter in "abc"]
-IMAGE = "projects/debian-cloud/global/images/debian-12-bookworm-v20260101"
+IMAGE = "projects/debian-cloud/global/images/debian-13-trixie-v20260101"
 # CPUs and memory in MiB.
 MACHINE_TYPES = {
     "e2-medium": (2, 4096),
@@ -43,7 +43,7 @@ class Compute(Store):
         self.limits = {"CPUS": 2000, "N2_CPUS": 2000, "INSTANCES": 1000, "SSD_TOTAL_GB": 50000, "IN_USE_ADDRESSES": 200}
         self.fails_launches = False
         self.unreachable_zone = None
-        self.add(IMAGE, {"family": "debian-12", "status": "READY", "architecture": "X86_64", "diskSizeGb": "10"})
+        self.add(IMAGE, {"family": "debian-13", "status": "READY", "architecture": "X86_64", "diskSizeGb": "10"})
 
     # Methods of all types
 

@@ -244,7 +244,7 @@ class Project(Fake):
         for volume in self.list("volumes")[:1]:
             self.create("volumes", name=volume["name"] + "-clone", metadata=volume["metadata"], size=1)
         for server in self.list("servers")[:1]:
-            source = {"flavorRef": self.cloud.compute.find_flavor("small").id, "imageRef": self.cloud.image.find_image("Debian 12").id}
+            source = {"flavorRef": self.cloud.compute.find_flavor("small").id, "imageRef": self.cloud.image.find_image("Debian 13").id}
             self.create("servers", name=server["name"] + "-clone", metadata=server["metadata"], networks="none", **source)
         wait_for(lambda: all(item["status"] not in ("BUILD", "creating") for item in self.list("servers") + self.list("volumes")))
 

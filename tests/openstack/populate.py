@@ -49,9 +49,9 @@ def resources(cloud):
     for name in FLAVORS.keys() - {flavor.name for flavor in cloud.compute.flavors()}:
         cpus, memory, disk = FLAVORS[name]
         cloud.compute.create_flavor(name=name, vcpus=cpus, ram=memory * 1024, disk=disk)
-    if not cloud.image.find_image("Debian 12"):
-        properties = {"os_distro": "debian", "os_version": "12", "visibility": "public"}
-        cloud.image.create_image("Debian 12", data=bytes(1024), disk_format="raw", container_format="bare", **properties)
+    if not cloud.image.find_image("Debian 13"):
+        properties = {"os_distro": "debian", "os_version": "13", "visibility": "public"}
+        cloud.image.create_image("Debian 13", data=bytes(1024), disk_format="raw", container_format="bare", **properties)
     if not cloud.network.find_network("public"):
         network = cloud.network.create_network(name="public", is_router_external=True)
         cloud.network.create_subnet(network_id=network.id, cidr="198.18.0.0/22", ip_version=4, is_dhcp_enabled=False)

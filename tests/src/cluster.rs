@@ -52,6 +52,7 @@ impl Cluster {
             settings: BTreeMap::new(),
         };
         let blueprint = Blueprint {
+            default_os: castrum_model::os::RELEASE.to_owned(),
             software: BTreeMap::new(),
             repositories: BTreeMap::new(),
             repository_credentials: BTreeMap::new(),

@@ -24,6 +24,8 @@ pub struct Blueprint {
     pub sites: BTreeMap<SiteName, Site>,
     /// The groups of nodes; at least one has the role `master`.
     pub groups: BTreeMap<GroupName, Group>,
+    /// The OS release of the sites that choose none. For an existing cluster, the engine takes it from the lock file.
+    pub default_os: String,
     pub stack: StackConfig,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub software: BTreeMap<ReleaseName, Release>,
@@ -65,19 +67,24 @@ impl Blueprint {
     /// The image that a group's machines boot from. The group's `image` or `os` overrides both fields of its site.
     pub fn image_of(&self, group: &Group) -> ImageSpec {
         match self.sites.get(&group.site) {
-            Some(site) if group.os.is_none() && group.image.is_none() => site.default_image(),
-            _ => image_spec(group.os.as_deref(), group.image.as_ref()),
+            Some(site) if group.os.is_none() && group.image.is_none() => self.default_image(site),
+            _ => self.image_spec(group.os.as_deref(), group.image.as_ref()),
         }
+    }
+
+    /// The image of a site's groups that choose none.
+    pub fn default_image(&self, site: &Site) -> ImageSpec {
+        self.image_spec(site.os.as_deref(), site.image.as_ref())
+    }
+
+    fn image_spec(&self, os: Option<&str>, source: Option<&ImageSource>) -> ImageSpec {
+        ImageSpec { source: source.cloned(), ..ImageSpec::of_release(os.unwrap_or(&self.default_os)) }
     }
 
     /// The groups of a site that have at least one node.
     pub fn populated_groups<'a>(&'a self, site: &'a SiteName) -> impl Iterator<Item = &'a Group> {
         self.groups.values().filter(move |group| group.site == *site && group.count > 0)
     }
-}
-
-fn image_spec(os: Option<&str>, source: Option<&ImageSource>) -> ImageSpec {
-    ImageSpec { release: os.unwrap_or(castrum_model::os::RELEASE).to_owned(), source: source.cloned() }
 }
 
 /// A location, such as a cloud region, in which one provider creates nodes.
@@ -103,11 +110,6 @@ pub struct Site {
 }
 
 impl Site {
-    /// The image of the groups that choose none.
-    pub fn default_image(&self) -> ImageSpec {
-        image_spec(self.os.as_deref(), self.image.as_ref())
-    }
-
     pub fn common_settings(&self) -> CommonSettings {
         CommonSettings::read(&self.settings)
     }

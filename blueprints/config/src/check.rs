@@ -311,6 +311,7 @@ impl<'a> Validator<'a> {
             .iter()
             .map(|(name, release)| Some((name.parse().ok()?, software::build_release(release)?)));
         Some(Blueprint {
+            default_os: castrum_model::os::RELEASE.to_owned(),
             name: raw.name.as_ref()?.parse().ok()?,
             sites: sites.collect::<Option<_>>()?,
             groups: groups.collect::<Option<_>>()?,

@@ -4,10 +4,15 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The OS release of the nodes whose group and site choose none.
-pub const RELEASE: &str = "debian-12";
+/// The OS release of a new cluster's nodes, unless their group or site chooses one.
+pub const RELEASE: &str = "debian-13";
 
-/// The Debian suite name of [`RELEASE`].
+/// The default OS release of a cluster whose lock file or state records none.
+pub fn unrecorded_release() -> String {
+    "debian-12".to_owned()
+}
+
+/// The Debian suite of the packages whose source names none. Bundles bring their libraries, so it is independent of [`RELEASE`].
 pub const SUITE: &str = "bookworm";
 
 /// The environment variable that, if it is `1`, accepts Debian package lists that are signed but have expired.

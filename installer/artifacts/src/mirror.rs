@@ -287,7 +287,7 @@ impl Mirror {
     }
 }
 
-/// Groups the Debian sources among `specs` by release. `None` is the nodes' release.
+/// Groups the Debian sources among `specs` by release. `None` is the default suite.
 fn by_release<'a, K: Copy>(
     specs: impl IntoIterator<Item = (K, &'a ArtifactSpec)>,
 ) -> BTreeMap<Option<String>, Vec<(K, ArtifactSpec)>> {

@@ -33,7 +33,7 @@ pub struct ArtifactSpec {
     pub image: Option<OciImage>,
     /// Whether the bundle is a layer of a container image, which brings its own C library and may have other layers.
     pub is_layer: bool,
-    /// The Debian release to take packages from; `None` means the nodes' release. Changing it does not
+    /// The Debian release to take packages from; `None` means the default suite. Changing it does not
     /// invalidate existing pins.
     pub release: Option<String>,
 }

@@ -56,7 +56,7 @@ impl TestDir {
         self.run(&["plan", "--detailed-exitcode"], 0);
         let lock = fs::read_to_string(self.path(".castrum/state.json")).expect("a lock file");
         let lock: serde_json::Value = serde_json::from_str(&lock).expect("JSON");
-        lock["pins"]["images"]["here"]["id"].as_str().expect("an image").to_owned()
+        lock["pins"]["images"]["here/debian-13"]["id"].as_str().expect("an image").to_owned()
     }
 
     /// Runs `castrum` on a terminal. At the confirmation prompt, calls `meanwhile` and answers yes. Returns

@@ -230,9 +230,11 @@ fn image_upgrade_and_rollback_replace_all_machines() {
     cluster.run(&["plan", "--detailed-exitcode"], 0);
     assert!(cluster.state_file().contains("image-1"), "a newer image changes nothing by itself");
     let output = cluster.run(&["upgrade", "--images", "--check"], 0).0;
-    for expected in
-        ["image of the site here: image-1 -> image-2", "agents-1, agents-2,", "masters-1..masters-3"]
-    {
+    for expected in [
+        "image of the site here/debian-13: image-1 -> image-2",
+        "agents-1, agents-2,",
+        "masters-1..masters-3",
+    ] {
         assert!(output.contains(expected), "{expected}: {output}");
     }
     cluster.run(&["upgrade", "--images", "--check", "--detailed-exitcode"], 2);

@@ -20,7 +20,7 @@ use crate::store::{Phase, Record, Store};
 use crate::{blocking, disks};
 
 /// The release whose kernel runs the imager, unless the site names a directory.
-const IMAGER_RELEASE: &str = "debian-12";
+const IMAGER_RELEASE: &str = castrum_model::os::RELEASE;
 /// How long `observe` waits for a BMC, so that a hung BMC does not delay the other hosts.
 const OBSERVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an operating system may take to shut down before its power is cut.

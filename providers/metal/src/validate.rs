@@ -179,7 +179,7 @@ fn site_schema() -> Value {
             "description": "The directory that records which cluster owns each host. Do not change it later.",
         },
         "imager": text("A directory from `castrum image build --target metal`, whose kernel boots the imager. By \
-            default, Castrum builds Debian 12."),
+            default, Castrum builds Debian 13."),
         "stageTimeout": timeout("How long a host may take to reach the next boot stage, such as `90s` or `10m`."),
         "bootTimeout": timeout("How long the installed system may take to answer on its SSH port."),
     });

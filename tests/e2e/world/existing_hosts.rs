@@ -44,7 +44,7 @@ impl ExistingHosts {
         let cluster: ClusterId = Digest::of(unique.as_bytes()).short().parse().expect("a valid id");
         fs::write(dir.join(HOSTS_ID_FILE), cluster.as_str()).expect("a note");
         let (image, network) =
-            (ResourceSpec::Image(ImageSpec::of_release("debian-12")), ResourceSpec::Network(network));
+            (ResourceSpec::Image(ImageSpec::of_release("debian-13")), ResourceSpec::Network(network));
         for (name, spec) in [("base", image), ("main", network)] {
             let request = ensure_request(spec.kind(), name, spec, None);
             block_on(local(&cluster, BTreeMap::new()).ensure(&request))

@@ -76,9 +76,9 @@ mod tests {
 
     #[test]
     fn group_overrides_the_os_of_its_site() {
-        assert_eq!(release("local", "count: 1").unwrap(), "debian-12");
-        assert_eq!(release("local, os: debian-13", "count: 1").unwrap(), "debian-13");
-        assert_eq!(release("local, os: debian-13", "os: debian-11").unwrap(), "debian-11");
+        assert_eq!(release("local", "count: 1").unwrap(), "debian-13");
+        assert_eq!(release("local, os: debian-12", "count: 1").unwrap(), "debian-12");
+        assert_eq!(release("local, os: debian-12", "os: debian-11").unwrap(), "debian-11");
     }
 
     #[test]

@@ -200,7 +200,9 @@ static SITE: Record = Record {
         Field {
             key: "os",
             shape: OS,
-            presence: Presence::Optional("`debian-12`"),
+            presence: Presence::Optional(
+                "`debian-13`; an existing cluster keeps the default in its lock file",
+            ),
             description: "The operating system of the groups that set neither `os` nor `image`. Not with `image`.",
             example: "debian-13",
         },

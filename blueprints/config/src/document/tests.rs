@@ -203,7 +203,7 @@ state: { url: \"s3://b/p\" }
     let changes = [
         ("name", "name: base", "name: other"),
         ("sites.NAME.provider", "provider: sim", "provider: local"),
-        ("sites.NAME.os", "provider: sim", "provider: sim, os: debian-13"),
+        ("sites.NAME.os", "provider: sim", "provider: sim, os: debian-12"),
         ("sites.NAME.image.url", "path: i.raw", "url: \"https://h/i.raw\""),
         ("sites.NAME.image.path", "i.raw", "j.raw"),
         ("sites.NAME.image.sha256", "sha256: a", "sha256: b"),
@@ -274,7 +274,7 @@ state: { url: \"s3://b/p\" }
         ("groups.NAME.role", workers, "role: public-agent, site: here"),
         ("groups.NAME.site", workers, "role: agent, site: there"),
         ("groups.NAME.count", "count: 3", "count: 5"),
-        ("groups.NAME.os", "count: 3", "count: 3, os: debian-13"),
+        ("groups.NAME.os", "count: 3", "count: 3, os: debian-12"),
         ("groups.NAME.image.url", "path: g.raw", "url: \"https://h/g.raw\""),
         ("groups.NAME.image.path", "g.raw", "h.raw"),
         ("groups.NAME.image.sha256", "sha256: d", "sha256: e"),

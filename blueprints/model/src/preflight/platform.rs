@@ -9,7 +9,7 @@ use crate::os::{Architecture, MIN_SYSTEMD};
 /// Defines the shell function `describe_platform`, whose output [`Platform::unmet`] reads.
 pub const PLATFORM_SCRIPT: &str = include_str!("platform.sh");
 
-const NEWER_OS_HINT: &str = "use a newer operating system, such as Debian 12";
+const NEWER_OS_HINT: &str = "use a newer operating system, such as Debian 13";
 
 /// The requirements on a machine's CPU and operating system.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

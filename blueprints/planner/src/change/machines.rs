@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::stack::ChangeClass;
 use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
-use castrum_model::os::RELEASE;
 use castrum_model::resource::{Capabilities, INSTANCE_TYPE, MachineProperty, ResourceSpec, VolumeSpec};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -273,8 +272,7 @@ impl Comparison<'_> {
         all.extend(setting_differences("settings.", &from.group_settings, &to.group_settings, text));
         let reason = || format!("a machine keeps the image that it was created from: {REPLACED}");
         if from.os != to.os {
-            let [from, to] = [from, to].map(|config| config.os.as_deref().unwrap_or(RELEASE));
-            all.push(difference("os", ChangeClass::Recreate, reason()).with_values(from, to));
+            all.push(difference("os", ChangeClass::Recreate, reason()).with_values(&from.os, &to.os));
         }
         if from.image != to.image {
             let name = |image: Option<&Digest>| image.map_or_else(|| "default".to_owned(), image_name);

@@ -108,7 +108,7 @@ impl<'a> Infrastructure<'a> {
     pub(super) fn resources(&self) -> BTreeMap<ResourcePath, ResourceSpec> {
         let mut images: Vec<_> = self.groups().map(|(_, group)| self.blueprint.image_of(group)).collect();
         if images.is_empty() {
-            images.push(self.blueprint.sites[self.site].default_image());
+            images.push(self.blueprint.default_image(&self.blueprint.sites[self.site]));
         }
         let mut specs: Vec<_> =
             images.into_iter().map(|image| (resource_name(&image), ResourceSpec::Image(image))).collect();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use castrum_config::blueprint::{Blueprint, Group};
 use castrum_model::names::{Digest, GroupName, Role, SiteName};
-use castrum_model::os::RELEASE;
+use castrum_model::os::unrecorded_release;
 use castrum_model::resource::{Capabilities, MachineSettings};
 use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
@@ -40,9 +40,9 @@ pub struct MachineConfig {
     /// The group's own `settings`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub group_settings: Settings,
-    /// The OS release; `None` for the default release.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub os: Option<String>,
+    /// The OS release.
+    #[serde(default = "unrecorded_release")]
+    pub os: String,
     /// The digest of the group's or the site's `image`; `None` for the provider's own image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<Digest>,
@@ -71,7 +71,7 @@ pub fn machine_configs(
             zones: provider.map_or_else(|| group.zones.clone(), |provider| group_zones(group, provider)),
             settings: provider.map(|provider| inherited_settings(group, provider)).unwrap_or_default(),
             group_settings: group.settings.clone(),
-            os: Some(image.release).filter(|release| release != RELEASE),
+            os: image.release,
             image: image.source.map(|source| source.sha256),
         };
         if group.machines.is_empty() { config } else { config.for_existing_hosts() }

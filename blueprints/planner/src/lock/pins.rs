@@ -7,7 +7,7 @@ use std::str::FromStr;
 use castrum_config::blueprint::{Blueprint, Group};
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, SiteName};
-use castrum_model::os::{Architecture, RELEASE};
+use castrum_model::os::{Architecture, RELEASE, unrecorded_release};
 use castrum_model::package::LockedPackage;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,9 @@ pub struct Pins {
     pub cluster_id: ClusterId,
     /// The name of the cluster. A blueprint with another name is refused.
     pub cluster_name: ClusterName,
+    /// The default OS release when the cluster was created. A newer default must not replace the machines.
+    #[serde(default = "unrecorded_release")]
+    pub default_os: String,
     /// The CPU architecture of `agent` and of the bundles in `components`.
     #[serde(default)]
     pub architecture: Architecture,
@@ -67,6 +70,7 @@ impl Pins {
         Self {
             cluster_id,
             cluster_name,
+            default_os: RELEASE.to_owned(),
             architecture: Architecture::default(),
             variables: BTreeMap::new(),
             stack: None,
@@ -108,6 +112,7 @@ impl Pins {
             self.previous_software = software;
         }
 
+        self.default_os = locked.default_os;
         self.stack = locked.stack.or(self.stack.take());
         self.agent = locked.agent.or(self.agent.take());
     }
@@ -146,7 +151,7 @@ pub struct LockedStack {
     pub digest: Digest,
 }
 
-/// The site and the OS release of a pinned image. Written as `SITE/RELEASE`, or as `SITE` for the default release.
+/// The site and the OS release of a pinned image. Written as `SITE/RELEASE`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ImageKey {
@@ -168,7 +173,7 @@ impl ImageKey {
 impl fmt::Display for ImageKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { site, release } = self;
-        if release == RELEASE { write!(f, "{site}") } else { write!(f, "{site}/{release}") }
+        write!(f, "{site}/{release}")
     }
 }
 
@@ -176,7 +181,8 @@ impl FromStr for ImageKey {
     type Err = <SiteName as FromStr>::Err;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (site, release) = text.split_once('/').unwrap_or((text, RELEASE));
+        let unrecorded = unrecorded_release();
+        let (site, release) = text.split_once('/').unwrap_or((text, &unrecorded));
         Ok(Self { site: site.parse()?, release: release.to_owned() })
     }
 }
@@ -210,7 +216,7 @@ pub struct LockedImage {
 pub struct LockedComponent {
     /// The digest of the source declaration in the stack. If it changes, the packages are resolved again.
     pub source: Option<Digest>,
-    /// The Debian release that the packages come from. `None` means the nodes' own release.
+    /// The Debian release that the packages come from. `None` means the default suite.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub release: Option<String>,
     /// The packages, in order of name.
@@ -231,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_architecture_is_amd64_and_a_plain_site_key_is_the_default_release() {
+    fn pins_without_a_platform_are_for_debian_12_on_amd64() {
         let image = |release| json!({ "release": release, "id": "a" });
         let images = json!({ "here": image("debian-12"), "here/rocky-9": image("rocky-9") });
         let written = json!({ "cluster_id": "0123456789ab", "cluster_name": "demo", "images": images });
@@ -241,7 +247,6 @@ mod tests {
                 .iter()
                 .all(|(key, image)| key.site.as_str() == "here" && key.release == image.release)
         );
-        let again = serde_json::to_value(&pins).unwrap();
-        assert_eq!((&again["architecture"], &again["images"]), (&json!("amd64"), &images));
+        assert_eq!((pins.architecture, pins.default_os.as_str()), (Architecture::Amd64, "debian-12"));
     }
 }

@@ -80,9 +80,14 @@ impl Context {
 
     /// Like [`Self::load`], but uses `bytes` as the content of the file at `path`.
     pub(crate) fn from_bytes(path: &Path, bytes: &[u8], inputs: &VariableInputs) -> Result<Self, Error> {
-        let context = Self::validated(path, bytes, inputs)?;
+        let mut context = Self::validated(path, bytes, inputs)?;
         let project = Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
         let project = project.with_state(context.blueprint.state.as_ref())?;
+        // Commands that need the lock file or the state report its errors when they read it.
+        let pins = project.locked_pins().ok().flatten().or_else(|| Some(project.read_record().ok()??.pins));
+        if let Some(pins) = pins {
+            context.blueprint.default_os = pins.default_os;
+        }
         Ok(Self { project: Arc::new(project), ..context })
     }
 

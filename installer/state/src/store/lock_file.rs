@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, ReleaseName, SiteName};
-use castrum_model::os::Architecture;
+use castrum_model::os::{Architecture, unrecorded_release};
 use castrum_model::package::LockedPackage;
 use castrum_planner::lock::{
     FORMAT_VERSION, Header, ImageKey, LockError, LockedChart, LockedComponent, LockedContainerImage,
@@ -25,6 +25,8 @@ struct LockFile {
     format_version: u32,
     cluster_id: ClusterId,
     cluster_name: ClusterName,
+    #[serde(default = "unrecorded_release")]
+    default_os: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     stack: Option<LockedStack>,
     /// The account of each site, and the node name of each listed host. They lead to the masters if the state is lost.
@@ -104,6 +106,7 @@ pub(super) fn to_text(pins: &Pins) -> String {
         format_version: FORMAT_VERSION,
         cluster_id: pins.cluster_id.clone(),
         cluster_name: pins.cluster_name.clone(),
+        default_os: pins.default_os.clone(),
         stack: pins.stack.clone(),
         sites: map_values(&pins.sites, |site| LockedSite { node_addresses: BTreeMap::new(), ..site.clone() }),
         charts: map_values(&pins.software.charts, |chart| FlowMap(chart.clone())),
@@ -136,6 +139,7 @@ pub(super) fn from_text(text: &str) -> Result<Pins, LockError> {
 
     Ok(Pins {
         architecture,
+        default_os: file.default_os,
         stack: file.stack,
         agent: binaries.agent.map(|agent| agent.0),
         sites: file.sites,

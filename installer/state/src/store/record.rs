@@ -122,7 +122,8 @@ impl Project {
         }
     }
 
-    pub(super) fn locked_pins(&self) -> Result<Option<Pins>, ProjectError> {
+    /// The content of the lock file; `None` if there is no such file.
+    pub fn locked_pins(&self) -> Result<Option<Pins>, ProjectError> {
         let path = self.lock_path();
         let Some(text) = read_if_present(&path)? else { return Ok(None) };
         let pins = lock_file::from_text(&text)

@@ -12,7 +12,7 @@ use crate::{
 
 const MEMORY_MIB: u64 = 512;
 const VOLUME_GIB: u64 = 1;
-const RELEASE: &str = "debian-12";
+const RELEASE: &str = "debian-13";
 const NETWORK: &str = "nodes";
 const PORT: Port = Port { number: 7443, protocol: Protocol::Tcp };
 

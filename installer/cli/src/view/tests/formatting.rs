@@ -57,7 +57,7 @@ fn subject_of_a_step_or_wait_names_its_node_if_it_has_one() {
         (ensure("here/machine/agents-2"), Some("agents-2")),
         (Subject::Component { component: component("etcd"), node: node("agents-2") }, Some("agents-2")),
         (Subject::Node { node: node("agents-2") }, Some("agents-2")),
-        (ensure("here/image/debian-12"), None),
+        (ensure("here/image/debian-13"), None),
         (StepId::EndRestore { component: component("tasks") }.into(), None),
         (StepId::ResolvePackages.into(), None),
         (Subject::Certificates, None),

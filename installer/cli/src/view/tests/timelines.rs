@@ -51,10 +51,10 @@ pub(super) fn apply_events() -> Vec<Event> {
     let mut events = vec![
         at(0, EventKind::RunStarted { command: "apply".to_owned(), cluster }),
         at(100, EventKind::Refreshed { resources: 0, reachable: 0, unobserved: 0 }),
-        begin(150, ensure("here/image/debian-12")),
+        begin(150, ensure("here/image/debian-13")),
         begin(150, ensure("here/network/nodes")),
         done(400, ensure("here/network/nodes")),
-        done(3_000, ensure("here/image/debian-12")),
+        done(3_000, ensure("here/image/debian-13")),
     ];
     for name in ["masters-1", "masters-2", "masters-3", "agents-1", "agents-2", "public-1"] {
         let id = ensure(&format!("here/machine/{name}"));
@@ -147,7 +147,7 @@ fn critical_path_follows_dependencies() {
     let timeline = timeline(&apply_events(), Some(&case.stack)).unwrap();
     let labels: Vec<_> = timeline.critical.iter().map(|link| timeline.span(link).1.label.clone()).collect();
     assert_eq!(labels.last().map(String::as_str), Some("edge"));
-    assert_eq!(labels.first().map(String::as_str), Some("ensure here/image/debian-12"));
+    assert_eq!(labels.first().map(String::as_str), Some("ensure here/image/debian-13"));
     let at = |name: &str| labels.iter().position(|label| label == name).unwrap();
     assert!(
         at("machine") < at("upload")
