@@ -24,6 +24,7 @@ mod killed;
 mod kubernetes;
 mod lifecycle;
 mod members;
+mod os_update;
 mod preflight;
 mod recover;
 mod releases;

@@ -28,6 +28,7 @@ mod markdown;
 mod member_lists;
 mod members;
 mod orphans;
+mod os_update;
 mod plan;
 mod preflight;
 mod random_scenarios;

@@ -29,6 +29,7 @@ fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
         check::check(&document::read("lint.yaml", BLUEPRINT.as_bytes())).expect("valid").blueprint;
     let unpinned = ComponentInputs { bundle: None, retired_bundles: BTreeSet::new() };
     let inputs = RenderInputs {
+        os_update: None,
         cluster: ClusterId::from_bytes([0; 6]),
         name: blueprint.name.clone(),
         components: stack.components.keys().map(|name| (name.clone(), unpinned.clone())).collect(),

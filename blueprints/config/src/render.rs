@@ -124,6 +124,8 @@ pub struct RenderInputs {
     pub components: BTreeMap<ComponentName, ComponentInputs>,
     /// The fingerprint of each of the user's secrets, by reference.
     pub secrets: BTreeMap<String, Digest>,
+    /// The number of the last OS update.
+    pub os_update: Option<u32>,
 }
 
 /// The values from the lock file that rendering needs for one component.
@@ -142,6 +144,7 @@ pub struct Renderer {
     secrets: BTreeMap<String, SharedSecret>,
     /// The variable `node.host`, by group.
     hosts: BTreeMap<String, Value>,
+    os_update: Option<u32>,
 }
 
 #[derive(Debug, Clone)]
@@ -207,7 +210,13 @@ impl Renderer {
             (name.clone(), prepared)
         });
         let hosts = crate::host_variables::variables(&blueprint.groups);
-        Ok(Self { components: components.collect(), templates, hosts, secrets: stack.secrets.clone() })
+        Ok(Self {
+            components: components.collect(),
+            templates,
+            hosts,
+            secrets: stack.secrets.clone(),
+            os_update: inputs.os_update,
+        })
     }
 
     /// The components that must be healthy before `name` is started.
@@ -446,6 +455,7 @@ impl Session<'_> {
                 .map(|paths| expander.availability(paths))
                 .transpose()?,
             credentials: None,
+            os_update: self.renderer.os_update,
             secrets: expander.secret_files(component, &self.renderer.secrets, provided_secrets, node.role)?,
             sealed: None,
             digest: Digest::of(b""),
@@ -637,6 +647,7 @@ mod tests {
         let stack = Stack::read(files).expect("a valid stack").without_disabled(&blueprint.stack);
         let unpinned = ComponentInputs { bundle: None, retired_bundles: BTreeSet::new() };
         let inputs = RenderInputs {
+            os_update: None,
             secrets: BTreeMap::new(),
             cluster: ClusterId::from_bytes([1; 6]),
             name: blueprint.name.clone(),

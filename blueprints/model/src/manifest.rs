@@ -216,6 +216,11 @@ impl Manifest {
         self.bake.as_ref().is_some_and(|policy| policy.known_failures.contains(component))
     }
 
+    /// See [`ComponentManifest::os_update`].
+    pub fn os_update(&self) -> Option<u32> {
+        self.components.iter().filter_map(|component| component.os_update).max()
+    }
+
     pub fn is_placeholder(&self) -> bool {
         self.incarnation.as_deref() == Some(NO_MACHINE)
     }
@@ -299,6 +304,10 @@ pub struct ComponentManifest {
     /// unchanged since the node joined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
+    /// The number of the cluster's last OS update. It is part of every component, because a reboot interrupts them all.
+    /// A node installs its distribution's updates when the number grows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub os_update: Option<u32>,
     /// Describes the files in the component's `secrets` directory. They are issued again when `credentials` changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secrets: Option<SecretFiles>,
@@ -368,7 +377,7 @@ impl ComponentManifest {
                 Digest::of_json(&(&self.bundle, &self.account, &self.config, &self.unit, credentials))
             }
         };
-        self.digests.process.get_or_init(|| self.with_secrets(compute())).clone()
+        self.digests.process.get_or_init(|| self.extend_digest(compute())).clone()
     }
 
     pub fn unit_digest(&self) -> Digest {
@@ -376,12 +385,15 @@ impl ComponentManifest {
     }
 
     pub fn config_digest(&self) -> Digest {
-        let compute = || self.with_secrets(Digest::of_json(&(&self.config, &self.unit)));
+        let compute = || self.extend_digest(Digest::of_json(&(&self.config, &self.unit)));
         self.digests.config.get_or_init(compute).clone()
     }
 
-    /// Extends `digest` with the inputs of the secret files, if the component has any.
-    fn with_secrets(&self, digest: Digest) -> Digest {
+    /// Extends `digest` with the OS update and the inputs of the secret files, if the component has any.
+    fn extend_digest(&self, mut digest: Digest) -> Digest {
+        if let Some(number) = self.os_update {
+            digest = Digest::of_json(&(digest, number));
+        }
         match &self.secrets {
             None => digest,
             Some(secrets) => Digest::of_json(&(digest, secrets, &self.credentials, &self.account)),

@@ -26,6 +26,9 @@ pub const RELEASES: [&str; 6] =
 pub const BUILDABLE: [(&str, &str); 3] =
     [("debian-11", "bullseye"), ("debian-12", "bookworm"), ("debian-13", "trixie")];
 
+/// How many seconds a node may take to install its distribution's updates.
+pub const OS_UPDATE_SECONDS: u32 = 3600;
+
 /// The oldest systemd that runs the stacks' units. It introduced `LoadCredential=`.
 pub const MIN_SYSTEMD: u32 = 247;
 

@@ -63,6 +63,12 @@ pub struct NodeStatus {
     /// The progress of a cordon, drain or uncordon; `None` if the node is active and none is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub availability: Option<AvailabilityStatus>,
+    /// Whether the node has yet to finish an OS update, and may therefore reboot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub updating_os: bool,
+    /// Whether installed updates take effect only after a reboot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reboot_required: bool,
     /// An error that prevents the whole node from converging.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
@@ -102,6 +108,8 @@ impl NodeStatus {
             rolled_back: None,
             rollback_target: None,
             availability: None,
+            updating_os: false,
+            reboot_required: false,
             problem: None,
             problem_since: None,
         }
@@ -184,13 +192,15 @@ pub enum RollbackReason {
     },
     /// A hook failed. If it was `before`, nothing was restarted.
     Hook { stage: HookStage, error: String },
+    /// The package manager or the reboot failed. Packages that were installed stay.
+    OsUpdate { error: String },
 }
 
 impl RollbackReason {
     pub fn component(&self) -> Option<&ComponentName> {
         match self {
             Self::Unhealthy { component, .. } => Some(component),
-            Self::DrainTimeout { .. } | Self::Hook { .. } => None,
+            Self::DrainTimeout { .. } | Self::Hook { .. } | Self::OsUpdate { .. } => None,
         }
     }
 }
@@ -203,6 +213,7 @@ impl std::fmt::Display for RollbackReason {
                 (Some(phase), None) => write!(f, "{component} {phase}"),
                 (None, _) => write!(f, "{component} was never started"),
             },
+            Self::OsUpdate { error } => write!(f, "{error}; `castrum rollback --os` cancels the update"),
             Self::Hook { stage, error } => write!(f, "the `{stage}` hook failed: {error}"),
             Self::DrainTimeout { seconds, workloads, note } => {
                 write!(f, "the node was not drained within {seconds} s: ")?;

@@ -20,6 +20,7 @@ use castrum_model::names::{
     ClusterId, ClusterName, ComponentName, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName,
 };
 use castrum_model::network::{ContainerRange, Port};
+use castrum_model::os::OS_UPDATE_SECONDS;
 use castrum_model::preflight::{Conflict, Platform, Preflight, PreflightCategory};
 use castrum_model::resource::{Capabilities, Disk, FirewallRule, ListedHost, MachineWarnings, ResourceSpec};
 use castrum_model::settings::Settings;
@@ -60,6 +61,8 @@ pub struct Desired {
     pub workload_data: Arc<WorkloadData>,
     pub agent: Blob,
     pub limits: Limits,
+    /// The seconds that an unfinished OS update, with its reboot, adds to the time in which a node must become healthy.
+    pub os_update_seconds: u32,
     /// SSH public keys that may log in to the machines that Castrum created.
     pub authorized_keys: Vec<String>,
     /// The hooks of the groups that have any.
@@ -336,6 +339,11 @@ pub fn resolve(
         workload_data: Arc::new(WorkloadData::new(blueprint, stack)),
         agent,
         limits: blueprint.limits,
+        os_update_seconds: if record.is_updating_os() {
+            OS_UPDATE_SECONDS.saturating_add(blueprint.limits.boot_seconds)
+        } else {
+            0
+        },
         authorized_keys: blueprint.access.authorized_keys.clone(),
         hooks: groups()
             .filter_map(|(name, group)| Some((name.to_string(), group.hooks.clone()?.into())))
@@ -438,6 +446,7 @@ pub fn renderer(
         name: record.pins.cluster_name.clone(),
         components: components.collect(),
         secrets: record.pins.secrets.clone(),
+        os_update: record.pins.os_update,
     };
     Renderer::new(blueprint, stack, &inputs)
 }

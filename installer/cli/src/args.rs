@@ -344,6 +344,9 @@ pub struct Upgrade {
     /// Upgrade machine images instead of packages; machines with an older image are replaced in batches
     #[arg(long, conflicts_with = "components")]
     pub images: bool,
+    /// Install the updates of each node's distribution instead, and reboot the nodes that need it
+    #[arg(long, conflicts_with_all = ["components", "images", "check"])]
+    pub os: bool,
     #[command(flatten)]
     pub preview: UpgradeCheck,
     #[command(flatten)]
@@ -385,6 +388,9 @@ pub struct Rollback {
     /// Roll back machine images instead of packages; machines with the newer image are replaced
     #[arg(long, conflicts_with = "components")]
     pub images: bool,
+    /// Cancel an unfinished `upgrade --os` instead; packages that it installed stay
+    #[arg(long, conflicts_with_all = ["components", "images"])]
+    pub os: bool,
     #[command(flatten)]
     pub approval: PlanApproval,
 }

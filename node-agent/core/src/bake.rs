@@ -181,11 +181,17 @@ impl Bake {
             if let Some(error) = facts.attempt(&action).and_then(|attempt| attempt.error.clone()) {
                 return BakeOutcome::Failed(RollbackReason::Hook { stage: run.stage, error });
             }
-            // A running hook has its own timeout, so the other timers start again.
             if decision.actions.contains(&action) {
-                (self.since, self.drained, self.healthy_since, self.relapsed) = (now, None, None, None);
-                return BakeOutcome::Pending(now.plus(EVALUATION_INTERVAL_MS));
+                return self.restart_timers(now);
             }
+        }
+        if facts.os_update_pending
+            && let Some(error) = facts.attempt(&Action::UpdateOs).and_then(|attempt| attempt.error.clone())
+        {
+            return BakeOutcome::Failed(RollbackReason::OsUpdate { error });
+        }
+        if decision.actions.contains(&Action::UpdateOs) {
+            return self.restart_timers(now);
         }
         if awaits_drain(next, facts) {
             return self.await_drain(policy.drain_timeout, decision, now);
@@ -218,6 +224,15 @@ impl Bake {
         let waits = |component: &&ComponentManifest| decision.phase(&component.name) == Some(Phase::Waiting);
         let cause = watched().filter(unhealthy).find(|component| !waits(component)).unwrap_or(first);
         if end <= now { failed(cause, decision) } else { BakeOutcome::Pending(end) }
+    }
+
+    /// Starts the timers again, while an action with its own timeout runs.
+    fn restart_timers(&mut self, now: Timestamp) -> BakeOutcome {
+        self.since = now;
+        self.drained = None;
+        self.healthy_since = None;
+        self.relapsed = None;
+        BakeOutcome::Pending(now.plus(EVALUATION_INTERVAL_MS))
     }
 
     /// The time at which an unhealthy component fails the change. A relapse after all were healthy, as in a

@@ -76,8 +76,12 @@ pub fn decide(manifest: &Manifest, facts: &NodeFacts, now: Timestamp) -> Decisio
     let may_begin = unprepared.is_empty() && facts.hooks.before.is_none();
     let obsolete_removed = decider.remove_obsolete(may_begin);
     // Whether the node has switched to the manifest's credentials, files and units. No process starts before that.
-    let switched =
-        decider.install_credentials() && may_begin && obsolete_removed && !draining && decider.activate();
+    let switched = decider.install_credentials()
+        && may_begin
+        && obsolete_removed
+        && !draining
+        && decider.update_os()
+        && decider.activate();
     for component in &manifest.components {
         if !unprepared.contains(&component.name) {
             decider.run(component, switched, &unprepared);
@@ -221,6 +225,14 @@ impl Decider<'_> {
         is_current
     }
 
+    /// Schedules a pending OS update. Returns whether none is pending.
+    fn update_os(&mut self) -> bool {
+        if self.facts.os_update_pending {
+            self.schedule(Action::UpdateOs);
+        }
+        !self.facts.os_update_pending
+    }
+
     /// Schedules the next of two steps: activate the manifest's release, then make systemd reload its unit
     /// files. Returns whether both are already done.
     fn activate(&mut self) -> bool {
@@ -260,6 +272,9 @@ impl Decider<'_> {
             let note = match unprepared.first() {
                 Some(other) => format!("waits for the files of `{other}`"),
                 None if self.draining => "waits for the node to drain".to_owned(),
+                None if self.facts.os_update_pending => {
+                    self.error_of(&Action::UpdateOs).unwrap_or_else(|| "waits for the OS update".to_owned())
+                }
                 None => "waits for its release to be activated".to_owned(),
             };
             let mut switch_attempts =

@@ -53,6 +53,9 @@ pub struct NodeFacts {
     pub baking: bool,
     #[serde(default, skip_serializing_if = "PendingHooks::is_empty")]
     pub hooks: PendingHooks,
+    /// Whether the node must install its distribution's updates before it activates the manifest.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub os_update_pending: bool,
     /// Recent actions that failed or have not had their effect yet. They determine the backoff.
     pub attempts: Vec<Attempt>,
 }
@@ -234,6 +237,8 @@ pub enum Action {
     ChangeMembers { component: ComponentName, serial: u64 },
     /// Run one of the operator's hooks.
     RunHook { run: HookRun },
+    /// Install the distribution's updates, and reboot if they need it. After a reboot, the action runs again and succeeds.
+    UpdateOs,
     /// Delete files that are no longer used.
     CollectGarbage {
         stores: BTreeSet<String>,
@@ -264,6 +269,7 @@ impl Action {
             Self::Preflight { .. }
             | Self::AuthorizeKeys
             | Self::RunHook { .. }
+            | Self::UpdateOs
             | Self::InstallCredentials { .. }
             | Self::Activate { .. }
             | Self::Reload { .. }
@@ -330,6 +336,7 @@ impl Action {
             Self::SetAvailability { .. } => "set-availability",
             Self::ChangeMembers { .. } => "change-members",
             Self::RunHook { .. } => "run-hook",
+            Self::UpdateOs => "update-os",
             Self::CollectGarbage { .. } => "collect-garbage",
         }
     }
@@ -354,7 +361,7 @@ pub fn backoff(action: &Action, count: u32) -> u64 {
         Action::Preflight { .. } => (1_000, PREFLIGHT_RETRY_MS),
         // A draining node repeats this request until its workloads have ended.
         Action::SetAvailability { .. } => (1_000, 4_000),
-        Action::RunHook { .. } => (5_000, 60_000),
+        Action::RunHook { .. } | Action::UpdateOs => (5_000, 60_000),
         _ => (200, 10_000),
     };
     (initial_ms << count.saturating_sub(1).min(16)).min(max_ms)

@@ -278,6 +278,7 @@ impl<B: Backend> NodeMachine<B> {
             preflight: self.state.preflight.clone(),
             baking: self.bake.is_some(),
             hooks: self.state.hooks.clone(),
+            os_update_pending: self.state.os_update_pending,
             attempts: self.attempts.values().cloned().collect(),
             ..files
         }

@@ -39,6 +39,9 @@ pub struct NodeState<E> {
     pub preflight: Option<PreflightReport>,
     #[serde(default, skip_serializing_if = "PendingHooks::is_empty")]
     pub hooks: PendingHooks,
+    /// Whether the node must install its distribution's updates before it activates the manifest.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub os_update_pending: bool,
     pub components: BTreeMap<ComponentName, ComponentState>,
 }
 
@@ -53,6 +56,7 @@ impl<E> Default for NodeState<E> {
             units_loaded: None,
             preflight: None,
             hooks: PendingHooks::default(),
+            os_update_pending: false,
             components: BTreeMap::new(),
         }
     }

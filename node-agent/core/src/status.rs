@@ -19,6 +19,7 @@ pub fn resume_status(initial: NodeStatus, last: Option<NodeStatus>) -> NodeStatu
             components: last.components,
             preflight: last.preflight,
             availability: last.availability,
+            updating_os: last.updating_os,
             ..initial
         },
         None => initial,

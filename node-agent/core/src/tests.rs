@@ -44,6 +44,7 @@ fn component(text: &str, wave: u32, requires: &[&str], version: u32) -> Componen
         digest: Digest::of(b""),
         secrets: None,
         sealed: None,
+        os_update: None,
         digests: castrum_model::manifest::DigestCache::default(),
     }
 }

@@ -5,6 +5,7 @@ pub(crate) mod availability;
 mod bundle;
 pub mod facts;
 mod live_config;
+pub(crate) mod os_update;
 mod script;
 mod secrets;
 #[cfg(test)]
@@ -55,6 +56,8 @@ pub enum ActionError {
     MemberOperation(#[source] ScriptError),
     #[error(transparent)]
     Hook(ScriptError),
+    #[error("failed to update the operating system")]
+    OsUpdate(#[source] ScriptError),
     #[error("failed to request a change of this node's availability")]
     Availability(#[from] MasterRequestError),
     #[error("failed to change this master's availability: {0}")]
@@ -179,6 +182,7 @@ impl ActionExecutor {
                     entry.ok_or_else(|| ActionError::Outdated(format!("member operation {serial}")))?;
                 run_member_operation(paths, component, entry).await.map_err(ActionError::MemberOperation)?;
             }
+            Action::UpdateOs => os_update::update_os(paths).await.map_err(ActionError::OsUpdate)?,
             Action::RunHook { run } => {
                 run_hook(paths, &manifest.node, run).await.map_err(ActionError::Hook)?;
             }

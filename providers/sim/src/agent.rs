@@ -114,6 +114,7 @@ impl NodeContext<'_> {
                 self.log_event(|| SimEventKind::Restarting(component.clone(), before, process.clone()));
             }
             Action::Start { component, .. } => self.log_event(|| SimEventKind::Starting(component.clone())),
+            Action::UpdateOs => self.log_event(|| SimEventKind::UpdatingOs),
             _ => {}
         }
         if let Action::Start { component, .. } | Action::Restart { component, .. } = action {
@@ -134,6 +135,8 @@ impl NodeContext<'_> {
             (Action::Fetch { .. }, Some(behavior)) => behavior.fetch,
             (Action::Start { .. } | Action::Restart { .. }, Some(behavior)) => behavior.start,
             (Action::SetAvailability { .. } | Action::ChangeMembers { .. }, Some(behavior)) => behavior.join,
+            // Longer than the default ready timeout.
+            (Action::UpdateOs, _) => Range::exactly(15 * 60_000),
             _ => Range::exactly(0),
         };
         let failures = round.facts.attempts.iter().filter(|attempt| attempt.error.is_some()).count();
@@ -174,6 +177,7 @@ impl NodeContext<'_> {
             {
                 Some(DISK_FULL.to_owned())
             }
+            Action::UpdateOs if faults.no_package_mirror => Some("no package mirror is reachable".to_owned()),
             Action::Fetch { .. } if faults.cut_off => Some("no master is reachable".to_owned()),
             Action::Fetch { blob, .. } if !self.peers.serves(&blob.digest) => {
                 Some(format!("no master serves {}", blob.digest.short()))

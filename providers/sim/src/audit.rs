@@ -46,6 +46,8 @@ pub enum SimEventKind {
     CredentialsInstalled(Arc<Credentials>),
     /// A running process is about to be restarted, with its old and its new process digest.
     Restarting(ComponentName, Option<Digest>, Digest),
+    /// The node begins to install its distribution's updates.
+    UpdatingOs,
     /// A process is about to be started.
     Starting(ComponentName),
     /// An action of the node agent failed, with this error.

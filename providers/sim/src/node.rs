@@ -35,6 +35,8 @@ pub struct NodeFaults {
     /// callers that connect to it.
     pub cut_off: bool,
     pub disk_full: bool,
+    /// OS updates fail.
+    pub no_package_mirror: bool,
     /// The node serves corrupt blobs and superseded manifests.
     pub serves_bad_data: bool,
     /// How far the node's clock is ahead, in milliseconds.

@@ -100,6 +100,14 @@ impl ComponentComparison<'_> {
             let reason = "the process must restart to read its new credentials";
             all.push(Difference::new(Attribute::Credentials, self.process_impact(), reason));
         }
+        if before.os_update != self.desired.os_update {
+            let reason = if before.os_update < self.desired.os_update {
+                "the node installs its distribution's updates, and reboots if they need it"
+            } else {
+                "the OS update is cancelled; packages that it installed stay"
+            };
+            all.push(Difference::new(Attribute::OperatingSystem, self.process_impact(), reason));
+        }
         all.extend(self.directories(before));
         let settings = changed_values(&before.settings, &self.desired.settings);
         all.extend(settings.map(|(name, from, to)| self.setting(name, from, to)));

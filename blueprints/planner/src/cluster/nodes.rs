@@ -291,7 +291,8 @@ pub(crate) fn ready_timeout_seconds(desired: &Desired, heartbeat: &Heartbeat) ->
     let limits = &desired.limits;
     let availability = heartbeat.status.availability.as_ref();
     let drains = availability.is_some_and(|availability| availability.desired == Availability::Drained);
-    if drains { limits.ready_seconds.saturating_add(limits.drain_seconds) } else { limits.ready_seconds }
+    let seconds = limits.ready_seconds.saturating_add(desired.os_update_seconds);
+    if drains { seconds.saturating_add(limits.drain_seconds) } else { seconds }
 }
 
 /// Returns `None` if the check passed after `after`. Otherwise returns since when it is unmet, and why. The

@@ -97,6 +97,10 @@ fn plan_node<'a>(
         fail_node(draft, name, WaitReason::PausedAgent, FailureReason::MachinePaused, since);
         return None;
     }
+    // The last status of a rebooting node shows no healthy component, so the rollout waits for the node.
+    if heartbeat.is_some_and(|heartbeat| may_be_rebooting(draft, heartbeat)) {
+        return heartbeat;
+    }
     if machine.power == PowerState::Off {
         return None;
     }
@@ -112,8 +116,12 @@ fn plan_node<'a>(
         return None;
     };
     let generation = heartbeat.status.generation;
-    if let Some(since) = draft.observed.listening_since
-        && !draft.overdue(since, timeout)
+    let observed = draft.observed;
+    let masters: Vec<_> = draft.masters().filter_map(|(master, _)| observed.heartbeat(master)).collect();
+    // Agent nodes report through the masters.
+    let has_no_relay = matches!(masters[..], [only] if may_be_rebooting(draft, only));
+    if let Some(since) = observed.listening_since
+        && (has_no_relay || !draft.overdue(since, timeout))
     {
         // Give the node time to reconnect, since it may have resumed just before the CLI began to listen.
         let last_seen = format!("the node was at generation {generation}");
@@ -124,6 +132,10 @@ fn plan_node<'a>(
         fail_node(draft, name, WaitReason::Agent { reconnect: true }, reason, heartbeat.at);
     }
     None
+}
+
+fn may_be_rebooting(draft: &mut Draft<'_>, heartbeat: &Heartbeat) -> bool {
+    heartbeat.status.updating_os && !draft.overdue(heartbeat.at, draft.desired.limits.boot_seconds)
 }
 
 fn plan_unreachable_node(

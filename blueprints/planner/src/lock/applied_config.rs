@@ -27,6 +27,8 @@ pub enum Attribute {
     /// The component was removed from the stack.
     Removed,
     Credentials,
+    /// The packages of the node's distribution.
+    OperatingSystem,
     /// The files of the bundle.
     Files,
     Checks,
@@ -62,6 +64,7 @@ impl std::fmt::Display for Attribute {
             Self::Disabled => write!(f, "the component is disabled"),
             Self::Removed => write!(f, "the component is no longer in the stack"),
             Self::Credentials => write!(f, "certificates and keys"),
+            Self::OperatingSystem => write!(f, "operating system"),
             Self::Files => write!(f, "files"),
             Self::Checks => write!(f, "checks or dependencies"),
             Self::Roles => write!(f, "roles"),
@@ -110,6 +113,8 @@ pub struct AppliedConfig {
     /// The digest of the component's `credentials` section.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub os_update: Option<u32>,
     /// The owner and mode of each data directory, by path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub directories: BTreeMap<String, String>,
@@ -134,6 +139,17 @@ pub struct AppliedConfig {
     pub unit: Option<Digest>,
     /// The digest of the parts whose change restarts nothing: checks, availability scripts and dependencies.
     pub metadata: Digest,
+}
+
+impl ClusterRecord {
+    /// Whether some node may not have finished the last OS update.
+    pub fn is_updating_os(&self) -> bool {
+        self.state
+            .applied_components()
+            .values()
+            .flatten()
+            .any(|config| config.os_update < self.pins.os_update)
+    }
 }
 
 /// The configuration of each component of `stack`, with the blueprint's settings and the lock file's pins.
@@ -180,6 +196,7 @@ fn component_config(
         quorum: component.quorum,
         versions: versions(component, pins, name),
         bundle: pins.components.get(name).and_then(|locked| Some(locked.bundle.as_ref()?.digest.clone())),
+        os_update: pins.os_update,
         account: component.account.clone(),
         credentials: component.credentials.as_ref().map(Digest::of_json),
         directories: component.directories.iter().map(directory).collect(),

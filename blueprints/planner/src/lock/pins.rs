@@ -55,6 +55,9 @@ pub struct Pins {
     /// The stack's version before the last upgrade, if that upgrade changed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_version: Option<String>,
+    /// The number of the last OS update; `None` before the first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub os_update: Option<u32>,
     /// A keyed fingerprint of each secret that the blueprint gives to a component, by reference.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Digest>,
@@ -81,6 +84,7 @@ impl Pins {
             components: BTreeMap::new(),
             previous_components: BTreeMap::new(),
             previous_version: None,
+            os_update: None,
             secrets: BTreeMap::new(),
             software: SoftwarePins::default(),
             previous_software: SoftwarePins::default(),

@@ -484,6 +484,7 @@ mod blocked_install {
             digest: Digest::of(b""),
             secrets: None,
             sealed: None,
+            os_update: None,
             digests: DigestCache::default(),
         };
         Manifest {

@@ -176,7 +176,14 @@ fn uncordon_is_overdue(draft: &Draft<'_>, node_state: &NodeState<'_>) -> bool {
     let limits = &draft.desired.limits;
     let since = node_state.observed.and_then(|observation| observation.published_at).unwrap_or(draft.now);
     is_uncordoning(node_state)
-        && has_elapsed(draft, since, limits.ready_seconds.saturating_add(limits.drain_seconds))
+        && has_elapsed(
+            draft,
+            since,
+            limits
+                .ready_seconds
+                .saturating_add(limits.drain_seconds)
+                .saturating_add(draft.desired.os_update_seconds),
+        )
 }
 
 /// Whether membership can no longer change in this run: a member is stuck, the majority is gone, an operation

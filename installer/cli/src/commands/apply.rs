@@ -66,6 +66,9 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
     let context = load(global)?;
     let (terminal, target) =
         (Terminal::approving_plan(global, args.approval), target(args.images, &args.components));
+    if args.os {
+        return Ok(summarize(&context, &ops::update_os(&context, &terminal).await?, global));
+    }
     if !args.preview.check {
         if let Some(result) = ops::upgrade(&context, &terminal, target).await? {
             return Ok(summarize(&context, &result, global));
@@ -93,6 +96,9 @@ pub async fn rollback(args: &args::Rollback, global: &Global) -> Result<u8, Erro
     let context = load(global)?;
     let (terminal, target) =
         (Terminal::approving_plan(global, args.approval), target(args.images, &args.components));
+    if args.os {
+        return Ok(summarize(&context, &ops::cancel_os_update(&context, &terminal).await?, global));
+    }
     Ok(summarize(&context, &ops::rollback(&context, &terminal, target).await?, global))
 }
 

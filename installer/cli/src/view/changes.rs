@@ -8,10 +8,12 @@ use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
 use castrum_planner::data_loss::DataLossPlan;
 use castrum_planner::diff::ObjectChange;
+use castrum_planner::lock::Attribute;
 use castrum_planner::safety::DisruptionReport;
 use castrum_planner::software::SoftwarePlan;
 use castrum_state::text::clean;
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 use super::Opts;
 use super::diff::object_lines;
@@ -81,6 +83,16 @@ fn change_lines(text: &mut Text, components: &[Change], machines: &[MachineChang
         let subject = format!("machines of {}", change.group);
         impact_line(text, &subject, &change.nodes, change.class, Reversibility::Reversible);
         difference_lines(text, &change.differences);
+    }
+    // An OS update changes every component in the same way.
+    let (os_updates, components): (Vec<_>, Vec<_>) = components.iter().partition(|change| {
+        change.differences.iter().all(|difference| difference.attribute == Attribute::OperatingSystem)
+    });
+    if let Some(worst) = os_updates.iter().max_by_key(|change| change.class) {
+        let nodes: BTreeSet<_> =
+            os_updates.iter().flat_map(|change| change.nodes.values().flatten()).collect();
+        impact_line(text, "every component", nodes, worst.class, worst.reversibility);
+        difference_lines(text, &worst.differences);
     }
     for change in components {
         let (subject, nodes) = (change.component.as_str(), change.nodes.values().flatten());

@@ -119,19 +119,19 @@ pub(super) fn clock_lines(text: &mut Text, clocks: &[PreflightFailure], limit: u
     }
 }
 
-/// A warning about a missing kernel feature, and the nodes that report it.
-struct KernelWarning<'a> {
-    failure: &'a PreflightFailure,
-    nodes: Vec<&'a NodeName>,
-}
-
-fn kernel_warnings<'a>(cluster: &ClusterView<'_>, all: &[NodeSummary<'a>]) -> Vec<KernelWarning<'a>> {
-    let mut warnings: Vec<KernelWarning<'a>> = Vec::new();
+/// Missing kernel features and pending reboots, each with the nodes that report it.
+pub(super) fn warnings<'a>(cluster: &ClusterView<'_>, all: &[NodeSummary<'a>]) -> Vec<json::Warning<'a>> {
+    const REBOOT: (&str, &str) =
+        ("a reboot is pending for installed OS updates", "run `castrum upgrade --os`");
+    let mut warnings: Vec<json::Warning<'a>> = Vec::new();
     for node in all {
-        for failure in report(cluster, node).into_iter().flat_map(PreflightReport::kernel_warnings) {
-            match warnings.iter_mut().find(|warning| warning.failure == failure) {
+        let kernel = report(cluster, node).into_iter().flat_map(PreflightReport::kernel_warnings);
+        let kernel = kernel.map(|failure| (failure.message.as_str(), failure.hint.as_str()));
+        let reboot = node.status.is_some_and(|status| status.reboot_required).then_some(REBOOT);
+        for (message, hint) in kernel.chain(reboot) {
+            match warnings.iter_mut().find(|warning| warning.message == message) {
                 Some(warning) => warning.nodes.push(node.name),
-                None => warnings.push(KernelWarning { failure, nodes: vec![node.name] }),
+                None => warnings.push(json::Warning { message, hint, nodes: vec![node.name] }),
             }
         }
     }
@@ -140,26 +140,14 @@ fn kernel_warnings<'a>(cluster: &ClusterView<'_>, all: &[NodeSummary<'a>]) -> Ve
 
 /// Writes a section with the kernel features that nodes run without, if any. Each warning appears once.
 pub(super) fn warning_section(text: &mut Text, cluster: &ClusterView<'_>, all: &[NodeSummary<'_>]) {
-    let warnings = kernel_warnings(cluster, all);
+    let warnings = warnings(cluster, all);
     if !warnings.is_empty() {
         text.heading("Warnings");
     }
-    for KernelWarning { failure, nodes } in warnings {
-        let message = format!("{} (on {})", failure.message, ranges(nodes, text.opts.limit(4)));
-        message_with_hint(text, Tone::Warn, &message, &failure.hint);
+    for json::Warning { message, hint, nodes } in warnings {
+        let message = format!("{message} (on {})", ranges(nodes, text.opts.limit(4)));
+        message_with_hint(text, Tone::Warn, &message, hint);
     }
-}
-
-pub(super) fn warnings_json<'a>(
-    cluster: &ClusterView<'a>,
-    all: &[NodeSummary<'a>],
-) -> Vec<json::Warning<'a>> {
-    let fields = |KernelWarning { failure, nodes }| json::Warning {
-        message: &failure.message,
-        hint: &failure.hint,
-        nodes,
-    };
-    kernel_warnings(cluster, all).into_iter().map(fields).collect()
 }
 
 fn state(report: Option<&PreflightReport>) -> (Tone, &'static str) {

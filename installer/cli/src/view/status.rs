@@ -19,7 +19,7 @@ use super::health::{ComponentCounts, NodeSummary, health_section, nodes, version
 use super::json::{self, Document};
 use super::logs::{log_sections, logs};
 use super::names::ranges;
-use super::preflight::{warning_section, warnings_json};
+use super::preflight::{warning_section, warnings};
 use super::software::releases_section;
 use super::style::{Text, Tone, age, counted, duration, paint};
 use super::table::{Cell, Table, cell, toned};
@@ -303,7 +303,7 @@ pub fn status_json(cluster: &ClusterView<'_>, diagnoses: &[Diagnosis], now: Time
         nodes: all.iter().map(|node| node_fields(node, now)).collect(),
         components: components_json(cluster, &all),
         endpoints: endpoints_json(cluster),
-        warnings: warnings_json(cluster, &all),
+        warnings: warnings(cluster, &all),
         steps: cluster.plan.steps.len(),
         failures: &cluster.plan.failures,
         waits: waits.collect(),

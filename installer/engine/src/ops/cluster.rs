@@ -2,6 +2,7 @@
 
 pub(super) mod apply;
 pub(super) mod destroy;
+pub(super) mod os_update;
 pub(super) mod scale;
 pub(super) mod state;
 pub(super) mod upgrade;

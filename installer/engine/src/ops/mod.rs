@@ -17,6 +17,7 @@ pub use backup::create::{list_backups, take_backups, verify_backups};
 pub use backup::restore::{RestoreOptions, Restored, restore};
 pub use cluster::apply::{apply, plan};
 pub use cluster::destroy::destroy;
+pub use cluster::os_update::{cancel_os_update, update_os};
 pub use cluster::state::{forget, unlock};
 pub use cluster::upgrade::{PinChanges, UpgradeTarget, check_upgrade, rollback, upgrade};
 pub use cluster::watch::{MaxUnhealthy, Watch, WatchAlert, WatchOptions, WatchPass};

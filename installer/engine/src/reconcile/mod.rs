@@ -322,7 +322,9 @@ impl<'e> Run<'e> {
     /// has made no progress for the longest configured timeout plus `STALL_MS`.
     fn is_stuck(&self, plan: &Plan, desired: &Desired) -> bool {
         let drain_timeouts = desired.state.cordons().values().filter_map(|cordon| cordon.timeout_seconds);
-        let longest = drain_timeouts.fold(desired.limits.longest_wait_seconds(), u32::max);
+        let longest = drain_timeouts
+            .fold(desired.limits.longest_wait_seconds(), u32::max)
+            .saturating_add(desired.os_update_seconds);
         let idle_ms = self.engine.clock.now().since(self.progressed_at);
         plan.steps.is_empty() && (plan.wake_at.is_none() || idle_ms > u64::from(longest) * 1000 + STALL_MS)
     }

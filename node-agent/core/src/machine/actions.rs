@@ -121,6 +121,7 @@ impl<B: Backend> NodeMachine<B> {
                 self.update_component(component, |state| state.needs_reload = false)
             }
             Action::Reload { units } => self.update(|state| state.units_loaded = Some(units.clone())),
+            Action::UpdateOs => self.update(|state| state.os_update_pending = false),
             Action::Restore { component, id } => self.record_restore(component, id),
             Action::ChangeMembers { component, serial } => {
                 self.update_component(component, |state| state.last_member_operation = Some(*serial))

@@ -139,7 +139,11 @@ impl<B: Backend> NodeMachine<B> {
             at,
         };
         let hooks = self.state.hooks.for_rollback();
-        self.update(|state| (state.rolled_back, state.hooks) = (Some(rolled_back), hooks))?;
+        self.update(|state| {
+            state.rolled_back = Some(rolled_back);
+            state.hooks = hooks;
+            state.os_update_pending = false;
+        })?;
         self.bake = None;
         self.attempts.clear();
         self.keep_newest_live_config();
@@ -169,6 +173,7 @@ impl<B: Backend> NodeMachine<B> {
         let manifest = apply_batch_rollback(manifest, self.pre_batch.as_deref());
         let last_good = self.last_good_for(&manifest);
         let hooks = self.state.hooks.for_manifest(self.manifest().map(AsRef::as_ref), &manifest);
+        let os_update_pending = self.needs_os_update(&manifest);
         let (retained, target) =
             (self.state.pre_batch.clone().zip(self.pre_batch.clone()), self.rollback_target());
         let retained =
@@ -181,9 +186,21 @@ impl<B: Backend> NodeMachine<B> {
         self.update(|state| {
             (state.manifest, state.rolled_back, state.hooks) = (Some(envelope), None, hooks);
             (state.last_good, state.pre_batch) = (stored_last_good, stored_pre_batch);
+            state.os_update_pending = os_update_pending;
         })?;
         (self.accepted, self.last_good, self.pre_batch) = (Some(manifest), last_good, pre_batch);
         Ok(())
+    }
+
+    /// Whether `next` begins or continues an OS update. A new machine joins without one, so that a replacement does not depend
+    /// on a package mirror. Neither does a restore.
+    fn needs_os_update(&self, next: &Manifest) -> bool {
+        let Some(current) = self.manifest().filter(|current| !current.components.is_empty()) else {
+            return false;
+        };
+        let continues = self.state.os_update_pending && next.os_update() == current.os_update();
+        let restores = next.components.iter().any(|component| component.restore.is_some());
+        (continues || next.os_update() > current.os_update()) && !restores
     }
 
     /// The manifest to roll back to if `next` fails; `None` if `next` applies without a bake or rollback.

@@ -34,6 +34,7 @@ impl<B: Backend> NodeMachine<B> {
         status.generation = self.generation();
         status.content = Some(manifest.content.clone());
         status.rolled_back.clone_from(&self.state.rolled_back);
+        status.updating_os = facts.os_update_pending;
         status.rollback_target = self.rollback_target();
         status.blobs.clone_from(&facts.blobs);
         status.preflight = facts.preflight.clone().map(|report| PreflightReport {

@@ -29,6 +29,7 @@ fn component() -> ComponentManifest {
         digest: Digest::of(b""),
         secrets: None,
         sealed: None,
+        os_update: None,
         digests: DigestCache::default(),
     }
 }

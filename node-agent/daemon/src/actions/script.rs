@@ -91,13 +91,13 @@ async fn lock_scripts(
     lock.map_err(|source| ScriptError::Lock(path.display().to_string(), source))
 }
 
-fn shell(script: &str) -> Command {
+pub(super) fn shell(script: &str) -> Command {
     let mut command = Command::new("sh");
     command.arg("-euc").arg(format!("{INHERIT_LOCK}{script}"));
     command
 }
 
-async fn run(
+pub(super) async fn run(
     paths: &Paths,
     component: &ComponentName,
     mut command: Command,

@@ -38,6 +38,7 @@ fn component(name: &str, unit: bool) -> ComponentManifest {
         digest: Digest::of(b""),
         secrets: None,
         sealed: None,
+        os_update: None,
         digests: castrum_model::manifest::DigestCache::default(),
     }
 }

@@ -8,6 +8,7 @@ use castrum_model::names::Digest;
 use castrum_model::status::{FailedAgentUpdate, NodeStatus};
 use tokio::sync::watch;
 
+use crate::actions::os_update::is_reboot_required;
 use crate::clock::wall_clock;
 use crate::error::chain;
 use crate::host::files::{FileError, make_dir, write_unsynced};
@@ -101,7 +102,8 @@ impl StatusPublisher {
                 }
             }
             machine.write_status(round, status, wall_clock());
-        });
+status.reboot_required = is_reboot_required(&self.paths);
+});
     }
 
     fn publish(&self, change: impl FnOnce(&mut NodeStatus)) {

@@ -463,6 +463,7 @@ fn empty_component() -> ComponentManifest {
         digest: Digest::of(b""),
         secrets: None,
         sealed: None,
+        os_update: None,
         digests: castrum_model::manifest::DigestCache::default(),
     }
 }

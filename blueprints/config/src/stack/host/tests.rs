@@ -32,6 +32,7 @@ fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentM
     let stack = stack(blueprint).unwrap();
     let unpinned = ComponentInputs { bundle: None, retired_bundles: BTreeSet::new() };
     let inputs = RenderInputs {
+        os_update: None,
         secrets: BTreeMap::new(),
         cluster: ClusterId::from_bytes([1; 6]),
         name: blueprint.name.clone(),

@@ -1,0 +1,74 @@
+//! Installs the distribution's updates, and reboots if they need it.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
+
+use castrum_model::names::ComponentName;
+use castrum_model::os::OS_UPDATE_SECONDS;
+
+use super::script::{ScriptError, run, shell};
+use crate::paths::Paths;
+
+/// How long systemd may take to stop the node agent for a reboot.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_mins(10);
+/// Writes the boot ID `$2` to the file `$1`, and reboots.
+const REBOOT: &str = r#"printf %s "$2" >"$1"; sync; systemctl reboot || { rm "$1"; exit 1; }"#;
+
+/// Does not return if the node reboots. The first call after that reboot succeeds at once, so a node never reboots in a loop.
+pub(super) async fn update_os(paths: &Paths) -> Result<(), ScriptError> {
+    let marker = paths.state().join("os-update-boot-id");
+    let boot_id = fs::read_to_string(paths.at("/proc/sys/kernel/random/boot_id")).unwrap_or_default();
+    if fs::read_to_string(&marker).is_ok_and(|rebooted_from| rebooted_from != boot_id) {
+        return fs::remove_file(&marker)
+            .map_err(|error| ScriptError::Failed(format!("cannot remove `{}`: {error}", marker.display())));
+    }
+
+    let lock: ComponentName = "castrum-os-update".parse().expect("a valid name");
+    run(paths, &lock, shell(include_str!("os_update.sh")), Duration::from_secs(OS_UPDATE_SECONDS.into()))
+        .await?;
+    if !is_reboot_required(paths) {
+        return Ok(());
+    }
+
+    tracing::info!("rebooting to finish the OS update");
+    let mut reboot = shell(REBOOT);
+    reboot.arg("reboot").arg(marker).arg(boot_id);
+    run(paths, &lock, reboot, SHUTDOWN_TIMEOUT).await?;
+    tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+    Err(ScriptError::Failed("the node did not reboot".to_owned()))
+}
+
+/// Whether a package has asked for a reboot, or a kernel was installed since the boot. Debian's kernel packages do not ask.
+pub(crate) fn is_reboot_required(paths: &Paths) -> bool {
+    let stat = fs::read_to_string(paths.at("/proc/stat")).unwrap_or_default();
+    let booted_at =
+        stat.lines().find_map(|line| line.strip_prefix("btime ")?.parse().ok()).unwrap_or(i64::MAX);
+    // Package managers preserve the modification time, so only the change time shows the installation.
+    let is_new_kernel = |entry: fs::DirEntry| {
+        entry.file_name().as_encoded_bytes().starts_with(b"vmlinuz-")
+            && entry.metadata().is_ok_and(|metadata| metadata.ctime() > booted_at)
+    };
+    paths.at("/run/reboot-required").exists()
+        || fs::read_dir(paths.at("/boot")).is_ok_and(|entries| entries.flatten().any(is_new_kernel))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_kernel_from_after_the_boot_needs_a_reboot() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::new(root.path());
+        fs::create_dir(paths.at("/boot")).unwrap();
+        fs::create_dir(paths.at("/proc")).unwrap();
+        fs::write(paths.at("/boot/vmlinuz-6.12.0"), "").unwrap();
+        let installed_at = fs::metadata(paths.at("/boot/vmlinuz-6.12.0")).unwrap().ctime();
+
+        for (booted_at, expected) in [(installed_at - 1, true), (installed_at + 1, false)] {
+            fs::write(paths.at("/proc/stat"), format!("ctxt 1\nbtime {booted_at}\n")).unwrap();
+            assert_eq!(is_reboot_required(&paths), expected);
+        }
+    }
+}
