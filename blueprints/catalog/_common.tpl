@@ -139,7 +139,8 @@ spec:
 
 {{- /*
 A pod template that ends inside its list of volumes. Options: `annotations`; `spread`, which puts every replica on a
-different node; `serviceAccount`, which mounts the token of the ServiceAccount that is named after the release.
+different node; `serviceAccount`, which mounts the token of the ServiceAccount that is named after the release; `architecture`, for an
+image that exists only for that one.
 */ -}}
 {{- define "castrum.pod" -}}
 metadata:
@@ -156,6 +157,9 @@ spec:
   automountServiceAccountToken: false
   {{- end }}
   enableServiceLinks: false
+  {{- with .architecture }}
+  nodeSelector: {kubernetes.io/arch: {{ . | quote }} }
+  {{- end }}
   securityContext:
     runAsNonRoot: true
     runAsUser: 10001

@@ -36,7 +36,7 @@ async fn preflight_reports_images_disks_quota_and_permissions() {
         machine.disks = machine.disks.iter().cycle().take(12).cloned().collect();
     })
     .await;
-    assert_reports(&harness, &["x86-64"], |machine| {
+    assert_reports(&harness, &["amd64"], |machine| {
         machine.group_settings.insert("instanceType".to_owned(), json!("t4g.micro"));
     })
     .await;

@@ -159,10 +159,10 @@ class Api(Fake):
                 used = len(self.store.all("publicIPAddresses"))
                 return self.page(request, [usage("PublicIPAddresses", used, network.PUBLIC_ADDRESS_LIMIT)])
             case ["locations", region, "publishers", publisher, _, _, "offers", offer, "skus", sku, "versions", *version]:
-                if (publisher.lower(), offer, sku) != compute.IMAGE or not set(version) <= set(compute.IMAGE_VERSIONS):
+                if (publisher.lower(), offer, sku) not in compute.IMAGES or not set(version) <= set(compute.IMAGE_VERSIONS):
                     raise error(404, "NotFound", "Artifact: VMImage was not found.")
                 if version:
-                    properties = {"hyperVGeneration": "V2"}
+                    properties = {"hyperVGeneration": "V2", "architecture": compute.IMAGES[publisher.lower(), offer, sku]}
                     return Response(200, {"name": version[0], "location": region, "properties": properties})
                 return Response(200, [{"name": name, "location": region} for name in compute.IMAGE_VERSIONS])
         raise NotImplementedError(request.path)

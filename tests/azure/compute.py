@@ -18,7 +18,7 @@ SIZES = {
 }
 # The subscription may not use this size in this zone.
 RESTRICTED = ("Standard_D8s_v5", "2")
-IMAGE = ("debian", "debian-13", "13-gen2")
+IMAGES = {("debian", "debian-13", "13-gen2"): "x64", ("debian", "debian-13", "13-arm64"): "Arm64"}
 # In the API's order, which is alphabetical.
 IMAGE_VERSIONS = ["0.20250210.1000", "0.20250210.999"]
 IMAGE_GIB = 30
@@ -116,7 +116,7 @@ class Compute:
         if size not in SIZES or (size, *machine.body.get("zones", [])) == RESTRICTED:
             raise error(409, "SkuNotAvailable", f"The size {size} is not available in this location or zone.")
         image, os_disk = storage["imageReference"], storage["osDisk"]
-        if (image["publisher"].lower(), image["offer"], image["sku"]) != IMAGE or image["version"] not in IMAGE_VERSIONS:
+        if (image["publisher"].lower(), image["offer"], image["sku"]) not in IMAGES or image["version"] not in IMAGE_VERSIONS:
             raise error(404, "PlatformImageNotFound", "The platform image is not available.")
         if os_disk["diskSizeGB"] < IMAGE_GIB:
             raise error(409, "OperationNotAllowed", "The specified disk size is smaller than that of the image.")

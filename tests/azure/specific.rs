@@ -191,7 +191,7 @@ async fn preflight_names_missing_permissions_and_unusable_settings() {
     let missing_identity = format!("{GROUP}/providers/Microsoft.ManagedIdentity/userAssignedIdentities/none");
     for (setting, value, expected) in [
         (INSTANCE_TYPE, "Standard_A2_v2", "does not support premium disks"),
-        (INSTANCE_TYPE, "Standard_D2ps_v5", "x86-64"),
+        (INSTANCE_TYPE, "Standard_D2ps_v5", "amd64"),
         (INSTANCE_TYPE, "Standard_D8s_v5", "not offered in the zone `2`"),
         ("identity", &missing_identity, "/none` does not exist"),
     ] {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_model::names::ClusterId;
-use castrum_model::os::RELEASE;
+use castrum_model::os::{Architecture, RELEASE};
 use castrum_model::settings::Settings;
 use castrum_provider::Failure;
 use castrum_provider::conformance::{ProviderFactory, ProviderInstance, Suite, SuiteConfig, Verdict};
@@ -44,7 +44,7 @@ pub async fn conformance_suite_passes(account: &Account) {
     let before = account.inventory().await;
     let clusters = [ClusterId::from_bytes([7; 6]), ClusterId::from_bytes([8; 6])];
     let provider = factory.open(&clusters[0]).await.unwrap().provider;
-    let image = provider.images().unwrap().find(RELEASE).await.unwrap();
+    let image = provider.images().unwrap().find(RELEASE, Architecture::Amd64).await.unwrap();
     let config =
         SuiteConfig { image: Some(image), ..SuiteConfig::new(site(), clusters, Duration::from_mins(8)) };
     let suite = Suite::new(&factory, &config);

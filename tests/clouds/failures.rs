@@ -1,13 +1,15 @@
 //! Final errors are reported early and once. Transient errors are retried, and only by the engine.
 
-use castrum_model::names::ResourceKind;
+use castrum_model::names::{ResourceKind, Role};
+use castrum_model::os::Architecture;
 use castrum_model::resource::INSTANCE_TYPE;
 use castrum_planner::plan::Progress;
 use castrum_provider::{EnsureRequest, Failure, FailureClass, MachineSpec, Provider as _, ResourceSpec};
 use castrum_tests::cloud::{Account, CallKind, Cloud, CloudCluster, Fault};
+use castrum_tests::cluster::blob;
 use serde_json::{Value, json};
 
-use crate::support::{Command, large_type, mutations, single_master, three_roles};
+use crate::support::{Command, group, large_type, mutations, single_master, three_roles};
 
 /// The preflight failures for the cluster's machines, after `change` to each.
 async fn preflight(cluster: &CloudCluster, change: impl Fn(&mut MachineSpec)) -> Vec<Failure> {
@@ -90,4 +92,22 @@ pub async fn throttled_calls_are_retried_by_the_engine(account: &Account) {
     Command::Destroy.run(&cluster).await;
     assert_eq!(account.proxy.stop_injecting(), 4);
     account.inventory().await.assert_eq(&before, "after `destroy`");
+}
+
+pub async fn arm64_group_gets_a_matching_image_and_machine_type(account: &Account) {
+    let mut declared = single_master().group("agents", Role::Agent, 1);
+    group(&mut declared, "agents").architecture = Architecture::Arm64;
+    declared.record.pins.agent_variants.insert(Architecture::Arm64, blob("arm64 agent"));
+    let cluster = account.declare(declared).await;
+    let images = cluster.project.cluster_record().pins.images.into_values().collect::<Vec<_>>();
+    assert!(images.len() == 2 && images[0].id != images[1].id, "{images:?}");
+    assert_eq!(preflight(&cluster, |_| {}).await, []);
+
+    // Nova's flavors have no architecture.
+    if account.cloud != Cloud::OpenStack {
+        let amd64_type = [(INSTANCE_TYPE.to_owned(), json!(large_type(account.cloud)))];
+        let failures =
+            preflight(&cluster, |machine| machine.group_settings = amd64_type.clone().into()).await;
+        assert!(failures.iter().any(|failure| failure.message.contains("cannot run arm64")), "{failures:#?}");
+    }
 }

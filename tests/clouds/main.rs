@@ -40,6 +40,7 @@ macro_rules! cloud_tests {
 cloud_tests!(
     commands::example_is_valid_and_can_be_planned,
     conformance::conformance_suite_passes,
+    failures::arm64_group_gets_a_matching_image_and_machine_type,
     failures::failed_launch_is_reported_and_not_repeated,
     failures::preflight_rejects_unknown_type_unknown_zone_and_exceeded_quota,
     failures::throttled_calls_are_retried_by_the_engine,

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use crate::kubernetes::{Step, apply, await_ready_nodes, printed, run_steps, workloads};
 use crate::world::{APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, TestCluster, poll_until};
 
-const PROJECTS: [&str; 7] = ["cni-plugins", "containerd", "coredns", "etcd", "kubernetes", "runc", "traefik"];
+const PROJECTS: [&str; 8] =
+    ["cni-plugins", "containerd", "coredns", "crane", "etcd", "kubernetes", "runc", "traefik"];
 
 #[test]
 #[ignore = "make test-sources"]

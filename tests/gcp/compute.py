@@ -9,6 +9,7 @@ from store import URL, ApiError, Store, collection_of, name_of, page, relative, 
 PROJECT, REGION = "castrum-test", "europe-west3"
 ZONES = [f"{REGION}-{letter}" for letter in "abc"]
 IMAGE = "projects/debian-cloud/global/images/debian-13-trixie-v20260101"
+ARM64_IMAGE = "projects/debian-cloud/global/images/debian-13-trixie-arm64-v20260101"
 # CPUs and memory in MiB.
 MACHINE_TYPES = {
     "e2-medium": (2, 4096),
@@ -44,6 +45,7 @@ class Compute(Store):
         self.fails_launches = False
         self.unreachable_zone = None
         self.add(IMAGE, {"family": "debian-13", "status": "READY", "architecture": "X86_64", "diskSizeGb": "10"})
+        self.add(ARM64_IMAGE, {"family": "debian-13-arm64", "status": "READY", "architecture": "ARM64", "diskSizeGb": "10"})
 
     # Methods of all types
 

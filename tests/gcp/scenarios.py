@@ -3,7 +3,7 @@
 import json
 import re
 
-from compute import IMAGE, LAUNCH_FAILURE, PROJECT, REGION, ZONES, interface
+from compute import ARM64_IMAGE, IMAGE, LAUNCH_FAILURE, PROJECT, REGION, ZONES, interface
 from store import collection_of, name_of, relative
 
 TOKEN = "test-access-token"
@@ -72,7 +72,7 @@ class Scenarios:
         self.compute.finish_due()
         lines = [f"member {name_of(member)} of {name_of(group)}" for group, member in self.compute.members]
         for link, body in self.compute.objects.items():
-            if link != IMAGE:
+            if link not in (IMAGE, ARM64_IMAGE):
                 fields = essence({**body, "labels": labels_of(body), "description": None})
                 lines.append(f"{collection_of(link)} {name_of(link)} {json.dumps(fields, sort_keys=True)}")
         return sorted(lines)

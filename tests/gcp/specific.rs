@@ -5,7 +5,7 @@ use std::fs;
 use castrum_config::blueprint::Group;
 use castrum_model::names::Role;
 use castrum_model::network::{AGENT_PORT, Port, Protocol};
-use castrum_model::os::RELEASE;
+use castrum_model::os::{Architecture, RELEASE};
 use castrum_model::resource::Disk;
 use castrum_planner::plan::Progress;
 use castrum_provider::{
@@ -79,7 +79,7 @@ async fn call_with(
     let program = write_wrapper(Cloud::Gcp, dir.path(), &environment.collect());
     let provider =
         start_provider(Cloud::Gcp, &program, &"0123456789ab".parse().unwrap(), &account.settings).await?;
-    provider.images().unwrap().find(RELEASE).await
+    provider.images().unwrap().find(RELEASE, Architecture::Amd64).await
 }
 
 #[tokio::test]
@@ -310,7 +310,8 @@ async fn preflight_reports_permissions_identity_subnet_disk_type_and_image() {
     for permission in ["compute.disks.resize", "compute.networks.create"] {
         account.ask::<Value>("revoke", json!({ "permission": permission })).await;
     }
-    edit(&account, &object(&account, "images", "").await, json!({ "diskSizeGb": "50" })).await;
+    edit(&account, &object(&account, "images", "trixie-v20260101").await, json!({ "diskSizeGb": "50" }))
+        .await;
     let ResourceSpec::Machine(machine) =
         &cluster.desired().resources[&"here/machine/masters-1".parse().unwrap()]
     else {

@@ -52,6 +52,7 @@ def resources(cloud):
     if not cloud.image.find_image("Debian 13"):
         properties = {"os_distro": "debian", "os_version": "13", "visibility": "public"}
         cloud.image.create_image("Debian 13", data=bytes(1024), disk_format="raw", container_format="bare", **properties)
+        cloud.image.create_image("Debian 13 arm64", data=bytes(1024), disk_format="raw", container_format="bare", **properties)
     if not cloud.network.find_network("public"):
         network = cloud.network.create_network(name="public", is_router_external=True)
         cloud.network.create_subnet(network_id=network.id, cidr="198.18.0.0/22", ip_version=4, is_dhcp_enabled=False)

@@ -105,7 +105,7 @@ fn failed_agent_update_keeps_the_old_agent_and_stops_the_rollout() {
 #[test]
 fn agent_update_waits_until_the_binary_is_uploaded() {
     let mut fixture = PlanFixture::converged(&small(2));
-    fixture.desired.agent = agent("next");
+    fixture.desired.agents.insert(fixture.desired.architecture, agent("next"));
     let plan = fixture.plan();
     assert!(plan.steps.iter().all(|step| matches!(step.action, Action::Upload { .. })), "{:#?}", plan.steps);
     assert_eq!(fixture.condition("change of masters-1"), Some(Condition::AgentBinary));

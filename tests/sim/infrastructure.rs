@@ -7,6 +7,7 @@ use castrum_config::blueprint::Site;
 use castrum_config::stack::{PortScope, ServicePort};
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
 use castrum_model::network::{AGENT_PORT, Port, Protocol};
+use castrum_model::os::Architecture;
 use castrum_model::resource::{Disk, FirewallRule, ResourceSpec, TrafficSource};
 use castrum_planner::desired::resolve;
 use castrum_planner::plan::{Action, Progress};
@@ -85,7 +86,10 @@ fn port_range_is_only_opened_in_the_firewall_and_a_repeated_port_is_checked_once
     };
     assert_eq!(balancer.ports, [Port { number: 443, protocol: Protocol::Tcp }]);
     let desired = cluster.desired();
-    let [served] = &desired.preflight[&Role::PublicAgent].requirements.ports[..] else { panic!("one port") };
+    let [served] = &desired.preflight[&(Role::PublicAgent, Architecture::Amd64)].requirements.ports[..]
+    else {
+        panic!("one port")
+    };
     assert_eq!((served.port.number, &served.from), (443, &Role::ALL.into()));
 }
 

@@ -1,12 +1,13 @@
 //! Runs `shellcheck` on the scripts of the built-in stack and the example, as a master receives them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::process::Command;
 
 use castrum_config::render::{ClusterContext, ComponentInputs, NodeContext, RenderInputs, Renderer};
 use castrum_config::stack::Stack;
 use castrum_config::{check, document, stacks};
 use castrum_model::names::{ClusterId, Role};
+use castrum_model::os::Architecture;
 
 const BLUEPRINT: &str = "
 apiVersion: castrum/v1
@@ -27,7 +28,7 @@ fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
 
     let blueprint =
         check::check(&document::read("lint.yaml", BLUEPRINT.as_bytes())).expect("valid").blueprint;
-    let unpinned = ComponentInputs { bundle: None, retired_bundles: BTreeSet::new() };
+    let unpinned = ComponentInputs::default();
     let inputs = RenderInputs {
         os_update: None,
         cluster: ClusterId::from_bytes([0; 6]),
@@ -36,6 +37,7 @@ fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
         secrets: BTreeMap::new(),
     };
     let nodes = [NodeContext {
+        architecture: Architecture::Amd64,
         name: &"masters-1".parse().expect("a name"),
         role: Role::Master,
         address: [192, 0, 2, 1].into(),

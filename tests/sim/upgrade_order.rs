@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use castrum_config::stack::Stack;
 use castrum_model::names::ComponentName;
+use castrum_model::os::Architecture;
 use castrum_planner::forecast::forecast;
-use castrum_planner::lock::{ClusterRecord, StateChange, component_configs};
+use castrum_planner::lock::{ClusterRecord, LockedComponent, StateChange, component_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Progress, WaitReason};
 use castrum_provider_sim::{ComponentBehavior, Settings, SimEventKind};
@@ -81,6 +82,42 @@ fn masters_are_upgraded_in_two_passes_and_agents_once() {
         assert_eq!(restarts(&harness), IN_ORDER);
         let steps = recorder.started();
         assert_eq!(steps.iter().filter(|id| id.starts_with("publish agents-")).count(), 2, "{steps:?}");
+    });
+}
+
+#[test]
+fn agents_of_another_architecture_get_their_own_builds_in_the_same_order() {
+    let pin_variants = |record: &mut ClusterRecord| {
+        record.pins.agent_variants.insert(Architecture::Arm64, blob("arm64 agent"));
+        for locked in record.pins.components.values_mut() {
+            let bundle = locked.bundle.as_ref().map(|bundle| blob(&format!("arm64 {}", bundle.digest)));
+            locked
+                .variants
+                .insert(Architecture::Arm64, LockedComponent { bundle, ..LockedComponent::default() });
+        }
+    };
+    on_sim(async {
+        let mut cluster = cluster(2);
+        cluster.blueprint.groups.get_mut("agents").expect("a group").architecture = Architecture::Arm64;
+        pin_variants(&mut cluster.record);
+        let harness = Harness::new(cluster, Settings::default());
+        harness.apply().await.expect("manifests render");
+        harness.project.change(|record| {
+            record.pins.previous_components = record.pins.components.clone();
+            pin_new_bundles(record, &["store", "gauge"]);
+            pin_variants(record);
+        });
+        harness.world.record();
+
+        let (outcome, _) = harness.apply().await.expect("manifests render");
+        assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
+        assert_eq!(restarts(&harness), IN_ORDER);
+        let status = &outcome.observed.heartbeat(&name("agents-1")).expect("a heartbeat").status;
+        let amd64 = blob("new gauge").digest;
+        assert_eq!(status.agent, Some(blob("arm64 agent").digest));
+        assert!(
+            status.blobs.contains(&blob(&format!("arm64 {amd64}")).digest) && !status.blobs.contains(&amd64)
+        );
     });
 }
 

@@ -6,6 +6,7 @@ use castrum_config::blueprint::{Access, Blueprint, Group, Limits, PreflightConfi
 use castrum_config::stack::Stack;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, ResourceKind, Role, SiteName};
+use castrum_model::os::Architecture;
 use castrum_model::resource::{Capabilities, Disk, Size};
 use castrum_planner::desired::{Desired, resolve};
 use castrum_planner::lock::{ClusterRecord, LockedComponent};
@@ -77,6 +78,7 @@ impl Cluster {
             role,
             site: site(),
             count,
+            architecture: Architecture::Amd64,
             os: None,
             image: None,
             size: Size { cpus: 2, memory_mib: 2048, disk_gib: 20 },
@@ -149,6 +151,7 @@ impl Cluster {
         let mut capabilities = Capabilities {
             provider: "sim".to_owned(),
             kinds: ResourceKind::ALL.into_iter().filter(supported).collect(),
+            architectures: Architecture::ALL.into(),
             user_data: true,
             power: true,
             zones: self

@@ -310,7 +310,7 @@ fn node_user_data(desired: &Desired, masters: &[Peer], node: &NodeName, joins: b
         masters: masters.to_vec(),
         ca: "the certificate of the cluster".to_owned(),
         verify_key: "the key of manifests".to_owned(),
-        agent: Some(desired.agent.digest.clone()),
+        agent: Some(desired.agent(node).digest.clone()),
         api_port: BootConfig::PORT,
         former_cas: Vec::new(),
         authorities: Vec::new(),

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use castrum_model::names::{ClusterId, NodeName, ResourcePath, Role};
+use castrum_model::os::Architecture;
 use castrum_model::resource::Size;
 use castrum_provider::{
     Attachments, CallTimeouts, EnsureRequest, Executable, Failure, FailureClass, Hello, ImageSource,
@@ -71,12 +72,13 @@ impl Site {
 
     pub fn image_request(&self) -> EnsureRequest {
         let source = Some(self.image.clone());
-        request(IMAGE, ResourceSpec::Image(ImageSpec { release: "debian-12".to_owned(), source }))
+        request(IMAGE, ResourceSpec::Image(ImageSpec { source, ..ImageSpec::of_release("debian-13") }))
     }
 
     pub fn machine_request(&self, name: &str) -> EnsureRequest {
         let node: NodeName = name.parse().expect("a valid name");
         let spec = MachineSpec {
+            architecture: Architecture::Amd64,
             host: self.hosts.get(&node).cloned(),
             node,
             role: Role::Agent,

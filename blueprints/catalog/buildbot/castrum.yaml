@@ -18,5 +18,5 @@ images:
             - usr/lib/git-core/git-shell
             - usr/lib/git-core/scalar
             - usr/lib/python3/dist-packages/twisted/*/test
-            - usr/lib/x86_64-linux-gnu/gconv
+            - usr/lib/*-linux-gnu/gconv
           links: {usr/bin/env: busybox, usr/bin/sh: busybox}

@@ -17,7 +17,7 @@ images:
             - usr/lib/git-core/git-imap-send
             - usr/lib/git-core/git-shell
             - usr/lib/git-core/scalar
-            - usr/lib/x86_64-linux-gnu/gconv
+            - usr/lib/*-linux-gnu/gconv
           # Gitea's Git hooks start with `#!/usr/bin/env sh`.
           links: {usr/bin/env: busybox, usr/bin/sh: busybox}
       - conda:

@@ -12,7 +12,7 @@ images:
           # libc-bin has the locale C.UTF-8.
           packages: [postgresql-17, libc-bin, busybox-static]
           without: [debconf, libllvm19, locales, postgresql-client-common, postgresql-common, sensible-utils, ssl-cert]
-          drop: [usr/lib/postgresql/17/lib/bitcode, usr/lib/postgresql/17/lib/llvmjit*, usr/lib/x86_64-linux-gnu/gconv]
+          drop: [usr/lib/postgresql/17/lib/bitcode, usr/lib/postgresql/17/lib/llvmjit*, usr/lib/*-linux-gnu/gconv]
           links:
             usr/bin/sh: busybox
             usr/bin/psql: ../lib/postgresql/17/bin/psql
@@ -27,7 +27,7 @@ images:
           # libc-bin has the locale C.UTF-8.
           packages: [postgresql-15, libc-bin, busybox-static]
           without: [debconf, libllvm14, locales, postgresql-client-common, postgresql-common, sensible-utils, ssl-cert]
-          drop: [usr/lib/postgresql/15/lib/bitcode, usr/lib/postgresql/15/lib/llvmjit*, usr/lib/x86_64-linux-gnu/gconv]
+          drop: [usr/lib/postgresql/15/lib/bitcode, usr/lib/postgresql/15/lib/llvmjit*, usr/lib/*-linux-gnu/gconv]
           links:
             usr/bin/sh: busybox
             usr/bin/psql: ../lib/postgresql/15/bin/psql

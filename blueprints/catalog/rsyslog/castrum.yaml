@@ -7,5 +7,5 @@ images:
       - deb:
           release: trixie
           packages: [busybox-static, rsyslog]
-          drop: [usr/lib/x86_64-linux-gnu/gconv]
+          drop: [usr/lib/*-linux-gnu/gconv]
           links: {usr/bin/sh: busybox}

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::hooks::Hooks;
 use castrum_model::names::{ClusterName, Digest, GroupName, ReleaseName, Role, SiteName};
 use castrum_model::network::{Ipv4Net, Port, parse_cidr};
+use castrum_model::os::Architecture;
 use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, ImageSource, ImageSpec, ListedHost, Size};
 use castrum_model::settings::Settings;
@@ -66,10 +67,30 @@ impl Blueprint {
 
     /// The image that a group's machines boot from. The group's `image` or `os` overrides both fields of its site.
     pub fn image_of(&self, group: &Group) -> ImageSpec {
-        match self.sites.get(&group.site) {
+        let image = match self.sites.get(&group.site) {
             Some(site) if group.os.is_none() && group.image.is_none() => self.default_image(site),
             _ => self.image_spec(group.os.as_deref(), group.image.as_ref()),
+        };
+        ImageSpec { architecture: group.architecture, ..image }
+    }
+
+    /// The CPU architecture that all masters have.
+    pub fn master_architecture(&self) -> Architecture {
+        self.groups
+            .values()
+            .find(|group| group.role == Role::Master)
+            .map(|group| group.architecture)
+            .unwrap_or_default()
+    }
+
+    /// The roles of the groups that have nodes, for each CPU architecture other than that of the masters.
+    pub fn other_architectures(&self) -> BTreeMap<Architecture, BTreeSet<Role>> {
+        let mut roles: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for group in self.groups.values().filter(|group| group.count > 0) {
+            roles.entry(group.architecture).or_default().insert(group.role);
         }
+        roles.remove(&self.master_architecture());
+        roles
     }
 
     /// The image of a site's groups that choose none.
@@ -121,6 +142,8 @@ pub struct Group {
     pub role: Role,
     pub site: SiteName,
     pub count: u32,
+    #[serde(default, skip_serializing_if = "Architecture::is_default")]
+    pub architecture: Architecture,
     /// The group's own OS release. [`Blueprint::image_of`] applies the defaults.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub os: Option<String>,

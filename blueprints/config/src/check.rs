@@ -65,6 +65,7 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
             validator.host_settings("groups", &group.name, &group.host);
         }
         validator.images();
+        validator.architectures();
         validator.ssh_defaults();
         validator.check_unique_machines();
     }

@@ -23,6 +23,7 @@ use castrum_model::manifest::{
 };
 use castrum_model::membership::{MemberLists, MemberOrigin};
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
+use castrum_model::os::Architecture;
 use castrum_model::resource::Disk;
 use castrum_model::secrets::ProvidedSecret;
 use handlebars::{Context, Handlebars, RenderErrorReason};
@@ -53,6 +54,7 @@ pub enum RenderError {
 pub struct NodeContext<'a> {
     pub name: &'a NodeName,
     pub role: Role,
+    pub architecture: Architecture,
     /// The node's address inside the cluster.
     pub address: IpAddr,
     pub group: &'a str,
@@ -129,9 +131,9 @@ pub struct RenderInputs {
 }
 
 /// The values from the lock file that rendering needs for one component.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct ComponentInputs {
-    pub bundle: Option<Blob>,
+    pub bundles: BTreeMap<Architecture, Blob>,
     /// Earlier bundles that a node must not roll back to.
     pub retired_bundles: BTreeSet<Digest>,
 }
@@ -154,8 +156,8 @@ struct PreparedComponent {
     wave: u32,
     /// The file that defines the component, for error messages.
     file: String,
-    /// The template variables that depend on no node.
-    constants: Value,
+    /// The template variables that depend only on a node's architecture.
+    constants: BTreeMap<Architecture, Value>,
     provided_secrets: BTreeMap<String, ProvidedSecret>,
     read: Variables,
     is_per_node: bool,
@@ -200,7 +202,14 @@ impl Renderer {
                 inputs: inputs.components[name].clone(),
                 wave: stack.waves[name],
                 file: stack.component_files.get(name).map_or("stack.yaml", String::as_str).to_owned(),
-                constants: variables::constants(name, &read, stack, blueprint, inputs),
+                constants: Architecture::ALL
+                    .map(|architecture| {
+                        (
+                            architecture,
+                            variables::constants(name, &read, stack, blueprint, inputs, architecture),
+                        )
+                    })
+                    .into(),
                 is_per_node: read.differ_within_role(),
                 read,
             };
@@ -244,8 +253,13 @@ impl Renderer {
         &self.components[name].component.roles
     }
 
-    pub fn bundle(&self, name: &ComponentName) -> Option<&Blob> {
-        self.components[name].inputs.bundle.as_ref()
+    pub fn bundle(&self, name: &ComponentName, architecture: Architecture) -> Option<&Blob> {
+        self.components[name].inputs.bundles.get(&architecture)
+    }
+
+    /// The bundles of `name` for all architectures.
+    pub fn bundles(&self, name: &ComponentName) -> impl Iterator<Item = &Blob> + use<'_> {
+        self.components[name].inputs.bundles.values()
     }
 
     /// The bundles of `name` from before an irreversible upgrade that is still being rolled out.
@@ -314,7 +328,10 @@ impl Renderer {
     /// The setting that an upgrade gate of `name` lists in `repairedBy`, with its desired value.
     pub fn repair_setting(&self, name: &ComponentName, gate: &str) -> Option<(&str, &Value)> {
         let setting = self.checks(name).find(|check| check.name == gate)?.repaired_by.as_deref()?;
-        Some((setting, self.components[name].constants.get("settings")?.get(setting)?))
+        Some((
+            setting,
+            self.components[name].constants[&Architecture::default()].get("settings")?.get(setting)?,
+        ))
     }
 
     /// Whether the instances of `name` on the masters hold shared state, so that each one's health matters to the others.
@@ -343,6 +360,7 @@ impl Renderer {
         let nodes = samples.iter().map(|(name, group_name, group)| NodeContext {
             name,
             role: group.role,
+            architecture: group.architecture,
             address,
             group: group_name.as_str(),
             site: group.site.as_str(),
@@ -387,8 +405,8 @@ impl Renderer {
 pub struct Session<'a> {
     renderer: &'a Renderer,
     cluster: &'a ClusterContext<'a>,
-    shared: BTreeMap<(ComponentName, Role), Rendered>,
-    shared_files: BTreeMap<(ComponentName, Role), SharedFiles>,
+    shared: BTreeMap<(ComponentName, Role, Architecture), Rendered>,
+    shared_files: BTreeMap<(ComponentName, Role, Architecture), SharedFiles>,
     /// The results of [`Self::render_sample`], by group.
     samples: BTreeMap<(ComponentName, String), Rendered>,
 }
@@ -401,7 +419,7 @@ impl Session<'_> {
         if self.renderer.components[name].is_per_node {
             return self.render_one(name, node);
         }
-        let key = (name.clone(), node.role);
+        let key = (name.clone(), node.role, node.architecture);
         if let Some(rendered) = self.shared.get(&key) {
             return Ok(rendered.clone());
         }
@@ -432,7 +450,10 @@ impl Session<'_> {
         let PreparedComponent { component, inputs, wave, provided_secrets, shared_templates, .. } =
             &self.renderer.components[name];
         let unrendered = || shared_templates.iter().map(|path| (path.clone(), OnceCell::new())).collect();
-        let shared = &*self.shared_files.entry((name.clone(), node.role)).or_insert_with(unrendered);
+        let shared = &*self
+            .shared_files
+            .entry((name.clone(), node.role, node.architecture))
+            .or_insert_with(unrendered);
         let expander =
             TemplateExpander { shared: Some(shared), ..self.renderer.expander(name, node, self.cluster) };
         let is_on_node = |required: &&ComponentName| self.renderer.roles(required).contains(&node.role);
@@ -440,7 +461,7 @@ impl Session<'_> {
             name: name.clone(),
             wave: *wave,
             requires: component.requires.iter().filter(is_on_node).cloned().collect(),
-            bundle: inputs.bundle.clone(),
+            bundle: inputs.bundles.get(&node.architecture).cloned(),
             account: component.account.clone(),
             directories: directories(component),
             config: expander.files(&component.config)?,
@@ -645,7 +666,7 @@ mod tests {
 
     fn renderer(blueprint: &Blueprint, files: &StackFiles) -> Result<Renderer, RenderError> {
         let stack = Stack::read(files).expect("a valid stack").without_disabled(&blueprint.stack);
-        let unpinned = ComponentInputs { bundle: None, retired_bundles: BTreeSet::new() };
+        let unpinned = ComponentInputs::default();
         let inputs = RenderInputs {
             os_update: None,
             secrets: BTreeMap::new(),
@@ -744,6 +765,7 @@ mod tests {
         let names: [NodeName; 2] = ["agents-1", "agents-2"].map(|name| name.parse().unwrap());
         let labels = BTreeMap::new();
         let nodes = names.each_ref().map(|name| NodeContext {
+            architecture: Architecture::Amd64,
             name,
             role: Role::Agent,
             address: IpAddr::from([192, 0, 2, 1]),

@@ -75,6 +75,9 @@ pub struct Manifest {
     /// The digest of all fields except `generation`, `bake` and the components' `bootstrap_config`.
     pub content: Digest,
     pub agent: Blob,
+    /// On a master: the node agents for other CPU architectures, which new machines download before they join.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_agents: Vec<Blob>,
     /// The masters, sorted by name. The node fetches manifests and blobs from them and sends them its status.
     pub masters: Vec<Peer>,
     /// The requirements that the machine must meet before anything is installed; `None` if there are none.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The OS release of a new cluster's nodes, unless their group or site chooses one.
@@ -38,18 +39,41 @@ pub fn suite_in(os_release: &str) -> Option<&str> {
 }
 
 /// The CPU architecture that bundles and the node agent are built for.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Architecture {
     #[default]
     Amd64,
+    Arm64,
 }
 
 impl Architecture {
+    pub const ALL: [Self; 2] = [Self::Amd64, Self::Arm64];
+    /// The architecture of this program.
+    pub const HOST: Self = if cfg!(target_arch = "aarch64") { Self::Arm64 } else { Self::Amd64 };
+
+    /// The inverse of [`Self::as_str`].
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|architecture| architecture.as_str() == name)
+    }
+
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// The directory of shared libraries in Debian packages, below `/` or `/usr`.
+    pub const fn library_dir(self) -> &'static str {
+        match self {
+            Self::Amd64 => "lib/x86_64-linux-gnu",
+            Self::Arm64 => "lib/aarch64-linux-gnu",
+        }
+    }
+
     /// The name that Debian packages and container images use.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Amd64 => "amd64",
+            Self::Arm64 => "arm64",
         }
     }
 
@@ -57,6 +81,7 @@ impl Architecture {
     pub const fn machine(self) -> &'static str {
         match self {
             Self::Amd64 => "x86_64",
+            Self::Arm64 => "aarch64",
         }
     }
 
@@ -65,6 +90,7 @@ impl Architecture {
         // `e_machine`, from the System V ABI.
         let machine: u16 = match self {
             Self::Amd64 => 62,
+            Self::Arm64 => 183,
         };
         header.starts_with(b"\x7fELF") && header.get(18..20) != Some(&machine.to_le_bytes()[..])
     }
@@ -72,7 +98,7 @@ impl Architecture {
 
 impl fmt::Display for Architecture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.as_str(), self.machine())
+        f.pad(self.as_str())
     }
 }
 

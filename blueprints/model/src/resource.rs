@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::names::{Digest, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp};
 use crate::network::{AGENT_PORT, Port, PortRange, Protocol};
+use crate::os::Architecture;
 use crate::settings::Settings;
 
 /// The features that a provider supports, as input for the planner.
@@ -36,6 +37,9 @@ pub struct Capabilities {
     /// The site settings that apply to new machines of each role. Changing one replaces the machines of that role.
     #[serde(default)]
     pub machine_settings: BTreeMap<Role, MachineSettings>,
+    /// The CPU architectures that machines can have. Empty means only `amd64`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub architectures: BTreeSet<Architecture>,
     /// Whether machines can boot from an [`ImageSource`].
     #[serde(default)]
     pub image_sources: bool,
@@ -114,11 +118,11 @@ impl ResourceSpec {
     ///
     /// An image's location is not covered, because its `sha256` identifies it wherever the file is.
     pub fn digest(&self) -> Digest {
-        let Self::Image(ImageSpec { release, source: Some(source) }) = self else {
+        let Self::Image(spec @ ImageSpec { source: Some(source), .. }) = self else {
             return Digest::of_json(self);
         };
         let source = Some(ImageSource { location: String::new(), sha256: source.sha256.clone() });
-        Digest::of_json(&Self::Image(ImageSpec { release: release.clone(), source }))
+        Digest::of_json(&Self::Image(ImageSpec { source, ..spec.clone() }))
     }
 }
 
@@ -131,6 +135,8 @@ fn named<'a>(kind: ResourceKind, names: impl IntoIterator<Item = &'a String>) ->
 pub struct ImageSpec {
     /// The operating system release, as in `debian-12`.
     pub release: String,
+    #[serde(default, skip_serializing_if = "Architecture::is_default")]
+    pub architecture: Architecture,
     /// The file to boot from; `None`: the provider supplies an image of the release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<ImageSource>,
@@ -139,7 +145,7 @@ pub struct ImageSpec {
 impl ImageSpec {
     /// The provider's own image of `release`.
     pub fn of_release(release: &str) -> Self {
-        Self { release: release.to_owned(), source: None }
+        Self { release: release.to_owned(), architecture: Architecture::default(), source: None }
     }
 }
 
@@ -283,6 +289,8 @@ pub struct MachineSpec {
     /// The node that runs on the machine; also the machine's host name.
     pub node: NodeName,
     pub role: Role,
+    #[serde(default, skip_serializing_if = "Architecture::is_default")]
+    pub architecture: Architecture,
     pub size: Size,
     pub disks: Vec<Disk>,
     pub zone: Option<String>,

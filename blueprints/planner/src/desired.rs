@@ -17,10 +17,11 @@ use castrum_model::hooks::Hooks;
 use castrum_model::keys::PublicKeys;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{
-    ClusterId, ClusterName, ComponentName, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName,
+    ClusterId, ClusterName, ComponentName, Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role,
+    SiteName,
 };
 use castrum_model::network::{ContainerRange, Port};
-use castrum_model::os::OS_UPDATE_SECONDS;
+use castrum_model::os::{Architecture, OS_UPDATE_SECONDS};
 use castrum_model::preflight::{Conflict, Platform, Preflight, PreflightCategory};
 use castrum_model::resource::{Capabilities, Disk, FirewallRule, ListedHost, MachineWarnings, ResourceSpec};
 use castrum_model::settings::Settings;
@@ -46,7 +47,7 @@ pub struct Desired {
     /// The components that each role runs, in boot order.
     pub role_components: BTreeMap<Role, Vec<ComponentName>>,
     /// The requirements that each role's machines must meet before anything is installed.
-    pub preflight: BTreeMap<Role, Arc<Preflight>>,
+    pub preflight: BTreeMap<(Role, Architecture), Arc<Preflight>>,
     /// The address ranges of container networks. No node may have an address in one.
     pub container_ranges: Arc<[ContainerRange]>,
     /// The state from the state file. A run and a forecast advance it with [`Desired::apply`].
@@ -59,7 +60,12 @@ pub struct Desired {
     pub warnings: Arc<BTreeMap<ResourcePath, MachineWarnings>>,
     /// The data that workloads lose when a machine is removed.
     pub workload_data: Arc<WorkloadData>,
-    pub agent: Blob,
+    /// The CPU architecture of the masters.
+    pub architecture: Architecture,
+    /// The node agent for each architecture that a node has.
+    pub agents: BTreeMap<Architecture, Blob>,
+    /// For each bundle of the masters from before the last upgrade, its builds for other architectures.
+    pub previous_variants: Arc<BTreeMap<(Digest, Architecture), Blob>>,
     pub limits: Limits,
     /// The seconds that an unfinished OS update, with its reboot, adds to the time in which a node must become healthy.
     pub os_update_seconds: u32,
@@ -124,6 +130,15 @@ impl Desired {
                 node.role = role;
             }
         }
+    }
+
+    /// The node agent that `node` should run. For an undeclared node, that of the masters.
+    pub fn agent(&self, node: &NodeName) -> &Blob {
+        &self.agents[&self.nodes.get(node).map_or(self.architecture, |node| node.architecture)]
+    }
+
+    pub fn preflight_of(&self, node: &DesiredNode) -> &Arc<Preflight> {
+        &self.preflight[&(node.role, node.architecture)]
     }
 
     pub fn masters(&self) -> impl Iterator<Item = (&NodeName, &DesiredNode)> {
@@ -210,6 +225,7 @@ pub struct DesiredNode {
     /// The role of the node's next machine. It differs from `role` if the blueprint changed the role after
     /// the machine was created.
     pub next_role: Role,
+    pub architecture: Architecture,
     pub group: GroupName,
     pub machine: ResourcePath,
     /// The site of its next machine. It differs from the site of `machine` while the node moves.
@@ -232,6 +248,7 @@ impl DesiredNode {
         NodeContext {
             name,
             role: self.role,
+            architecture: self.architecture,
             address,
             group: self.group.as_str(),
             site: self.machine.site.as_str(),
@@ -270,6 +287,13 @@ pub enum ResolveError {
         "the provider of group `{group}` does not pass user data to machines: remove `groups.{group}.cloudInit`"
     )]
     CloudInitUnsupported { group: GroupName },
+    #[error("provider `{provider}` has no {architecture} machines: change `groups.{group}.architecture`")]
+    ArchitectureUnsupported { group: GroupName, provider: String, architecture: Architecture },
+    #[error(
+        "the CPU architecture of running nodes cannot change: set `groups.{group}.architecture` to {applied}; to move agents, add \
+         a new group and then remove the old one"
+    )]
+    ArchitectureChanged { group: GroupName, applied: Architecture },
     #[error("failed to render the stack")]
     Render(#[from] RenderError),
 }
@@ -282,8 +306,14 @@ pub fn resolve(
     capabilities: &BTreeMap<SiteName, Capabilities>,
 ) -> Result<Desired, ResolveError> {
     let pins = &record.pins;
-    let agent =
-        pins.agent.clone().ok_or_else(|| ResolveError::NotPinned { item: "the node agent".to_owned() })?;
+    check_architectures(blueprint, &record.state)?;
+    let not_pinned = || ResolveError::NotPinned { item: "the node agent".to_owned() };
+    let architecture = blueprint.master_architecture();
+    let mut agents = BTreeMap::from([(architecture, pins.agent.clone().ok_or_else(not_pinned)?)]);
+    for other in blueprint.other_architectures().into_keys() {
+        agents.insert(other, pins.agent_variants.get(&other).cloned().ok_or_else(not_pinned)?);
+    }
+
     let renderer = Arc::new(renderer(blueprint, stack, record)?);
     let (mut resources, mut nodes) = (BTreeMap::new(), BTreeMap::new());
     for site in blueprint.sites.keys() {
@@ -305,6 +335,7 @@ pub fn resolve(
                 let node = DesiredNode {
                     role: group.role,
                     next_role: group.role,
+                    architecture: group.architecture,
                     group: name.clone(),
                     machine: ResourcePath::machine(site, &node_name),
                     next_site: site.clone(),
@@ -320,7 +351,10 @@ pub fn resolve(
         }
     }
     let components = |role| (role, stack.components_of(role).into_iter().cloned().collect());
-    let preflight = |role| (role, Arc::new(Preflight::new(for_role(role, blueprint, stack, pins))));
+    let platforms = agents.keys().flat_map(|&architecture| Role::ALL.map(|role| (role, architecture)));
+    let preflight = platforms.map(|(role, architecture)| {
+        ((role, architecture), Arc::new(Preflight::new(for_role(role, architecture, blueprint, stack, pins))))
+    });
     let undeclared = pins.sites.keys().flat_map(|site| undeclared_hosts(blueprint, &pins.sites, site));
     let eventually_consistent = capabilities.iter().filter(|(_, provider)| provider.stale_ms > 0);
     let groups = || blueprint.groups.iter();
@@ -330,14 +364,16 @@ pub fn resolve(
         resources: Arc::new(resources),
         nodes: Arc::new(nodes),
         role_components: Role::ALL.map(components).into(),
-        preflight: Role::ALL.map(preflight).into(),
+        preflight: preflight.collect(),
         container_ranges: container_ranges(blueprint, stack).into(),
         state: record.state.clone(),
         only: None,
         undeclared_hosts: undeclared.collect(),
         warnings: Arc::new(machine_warnings(capabilities)),
         workload_data: Arc::new(WorkloadData::new(blueprint, stack)),
-        agent,
+        architecture,
+        agents,
+        previous_variants: Arc::new(previous_variants(pins)),
         limits: blueprint.limits,
         os_update_seconds: if record.is_updating_os() {
             OS_UPDATE_SECONDS.saturating_add(blueprint.limits.boot_seconds)
@@ -356,6 +392,33 @@ pub fn resolve(
         eventually_consistent_sites: eventually_consistent.map(|(site, _)| site.clone()).collect(),
         renderer,
     })
+}
+
+/// Fails if a running node would get programs that it cannot run.
+fn check_architectures(blueprint: &Blueprint, state: &ClusterState) -> Result<(), ResolveError> {
+    let applied = state.applied_machines();
+    let masters = applied.values().find(|config| config.role == Some(Role::Master));
+    for (name, group) in &blueprint.groups {
+        let running = if group.role == Role::Master { masters } else { applied.get(name) };
+        if let Some(config) =
+            running.filter(|config| config.count > 0 && config.architecture != group.architecture)
+        {
+            return Err(ResolveError::ArchitectureChanged {
+                group: name.clone(),
+                applied: config.architecture,
+            });
+        }
+    }
+    Ok(())
+}
+
+fn previous_variants(pins: &Pins) -> BTreeMap<(Digest, Architecture), Blob> {
+    let variants = pins.previous_components.values().flat_map(|locked| {
+        locked.variants.iter().filter_map(|(&architecture, variant)| {
+            Some(((locked.bundle.clone()?.digest, architecture), variant.bundle.clone()?))
+        })
+    });
+    variants.collect()
 }
 
 /// The warnings of all providers, by the path of the machine.
@@ -402,7 +465,7 @@ pub fn conflicting_software(
     if blueprint.preflight.ignored.contains(&PreflightCategory::Conflicts) {
         return BTreeMap::new();
     }
-    let conflicts = |role| for_role(role, blueprint, stack, pins).conflicts;
+    let conflicts = |role| for_role(role, pins.architecture, blueprint, stack, pins).conflicts;
     site_machines(blueprint, &pins.sites, site)
         .map(|(path, group, _)| (path, conflicts(group.role)))
         .collect()
@@ -420,7 +483,7 @@ pub fn required_platforms(
     }
     let hosts =
         site_machines(blueprint, &pins.sites, site).filter(|(_, group, _)| !group.machines.is_empty());
-    hosts.map(|(path, group, _)| (path, platform(group.role, stack, pins))).collect()
+    hosts.map(|(path, group, _)| (path, platform(group.role, group.architecture, stack, pins))).collect()
 }
 
 fn pinned_image<'a>(pins: &'a Pins, key: &ImageKey) -> Result<&'a str, ResolveError> {
@@ -435,8 +498,10 @@ pub fn renderer(
     record: &ClusterRecord,
 ) -> Result<Renderer, RenderError> {
     let components = stack.components.iter().map(|(name, component)| {
+        let bundle =
+            |architecture| Some((architecture, record.pins.component(name, architecture)?.bundle.clone()?));
         let inputs = ComponentInputs {
-            bundle: record.pins.components.get(name).and_then(|pinned| pinned.bundle.clone()),
+            bundles: Architecture::ALL.into_iter().filter_map(bundle).collect(),
             retired_bundles: irreversibly_upgraded_bundles(name, component, record),
         };
         (name.clone(), inputs)

@@ -290,7 +290,7 @@ fn initial_status(desired: &Desired, node: &NodeName, now: Timestamp) -> NodeSta
     let (cluster, incarnation) = (desired.cluster.clone(), "assumed".to_owned());
     NodeStatus {
         agent_version: String::new(),
-        agent: Some(desired.agent.digest.clone()),
+        agent: Some(desired.agent(node).digest.clone()),
         ..NodeStatus::initial(cluster, node.clone(), incarnation, String::new(), now)
     }
 }

@@ -61,7 +61,7 @@ impl Planner {
             step.warning = warning(step, desired, observed);
         }
         Ok(match &desired.only {
-            Some(node) => availability::restrict_to_node(plan, node, &desired.agent),
+            Some(node) => availability::restrict_to_node(plan, node, desired.agent(node)),
             None => plan,
         })
     }

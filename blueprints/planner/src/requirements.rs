@@ -6,6 +6,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::{Component, PortScope, Stack};
 use castrum_model::manifest::{STATE_DIR, STORE_DIR};
 use castrum_model::names::{ComponentName, Role};
+use castrum_model::os::Architecture;
 use castrum_model::preflight::{ComponentRequirements, Conflict, Platform, Requirements, ServedPort};
 
 use crate::lock::Pins;
@@ -18,8 +19,15 @@ const UNPACK_RATIO: u64 = 4;
 const MIB: u64 = 1 << 20;
 
 /// The machine requirements of `role`.
-pub fn for_role(role: Role, blueprint: &Blueprint, stack: &Stack, pins: &Pins) -> Requirements {
-    let (ignored, platform) = (blueprint.preflight.ignored.clone(), Some(platform(role, stack, pins)));
+pub fn for_role(
+    role: Role,
+    architecture: Architecture,
+    blueprint: &Blueprint,
+    stack: &Stack,
+    pins: &Pins,
+) -> Requirements {
+    let (ignored, platform) =
+        (blueprint.preflight.ignored.clone(), Some(platform(role, architecture, stack, pins)));
     let mut requirements = Requirements { ignored, platform, ..Requirements::default() };
     let sites: BTreeSet<_> = blueprint.groups.values().map(|group| &group.site).collect();
     if sites.len() > 1 {
@@ -43,12 +51,12 @@ pub fn for_role(role: Role, blueprint: &Blueprint, stack: &Stack, pins: &Pins) -
 }
 
 /// The requirements of `role` on a machine's CPU and operating system.
-pub(crate) fn platform(role: Role, stack: &Stack, pins: &Pins) -> Platform {
+pub(crate) fn platform(role: Role, architecture: Architecture, stack: &Stack, pins: &Pins) -> Platform {
     let components = || stack.components.iter().filter(|(_, component)| component.roles.contains(&role));
     let programs = components().flat_map(|(_, component)| component.requirements.programs.iter().cloned());
     Platform {
-        architecture: pins.architecture,
-        glibc: components().filter_map(|(name, _)| pins.components.get(name)?.glibc).max(),
+        architecture,
+        glibc: components().filter_map(|(name, _)| pins.component(name, architecture)?.glibc).max(),
         // Preflight itself runs `awk`.
         programs: programs.chain(["awk".to_owned()]).collect(),
     }

@@ -99,6 +99,11 @@ upstream:
       checksums: "{path}.sha256"
       version: 1.14.7
       supported: "^1.8.4"
+    crane:
+      goModule: github.com/google/go-containerregistry
+      url: https://github.com/google/go-containerregistry/releases/download
+      checksums: "v{version}/checksums.txt"
+      version: 0.21.6
     etcd:
       goModule: go.etcd.io/etcd
       url: https://github.com/etcd-io/etcd/releases/download

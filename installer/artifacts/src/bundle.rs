@@ -14,9 +14,9 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 use super::cache::HashingWriter;
-use super::elf::{GLIBC_LIBRARIES, LOADER, Version};
+use super::elf::{GLIBC_LIBRARIES, Version, loader};
 use super::relocate::relocate;
-use super::tree::{EntryError, Filter, LIBRARY_DIR, Tree};
+use super::tree::{EntryError, Filter, Tree};
 use super::{
     Archive, ArtifactError, ArtifactSpec, Cache, Listener, Progress, ResolvedSource, Result, Stage, fetch,
     oci, pack, paths, unpack,
@@ -143,7 +143,7 @@ impl BundleJob {
             return Err(ArtifactError::Empty { component: self.name() });
         }
         if let Some(image) = &self.spec.image {
-            let archive = oci::archive(image, &nodes, &spool).map_err(spool_error)?;
+            let archive = oci::archive(image, self.spec.architecture, &nodes, &spool).map_err(spool_error)?;
             (nodes, spool) =
                 single_file_tree(&image.name, oci::FILE_NAME, 0o644, &archive, new_spool()?)?.finish();
         }
@@ -185,8 +185,8 @@ impl BundleJob {
         if self.spec.image.is_some() {
             return tree.check_libraries(&[]).map(|()| None);
         }
-        if self.spec.is_deb() && tree.library(LOADER).is_some() {
-            return relocate(tree).map(|()| None);
+        if self.spec.is_deb() && tree.library(loader(self.spec.architecture)).is_some() {
+            return relocate(tree, self.spec.architecture).map(|()| None);
         }
         if self.spec.self_contained {
             tree.check_libraries(&GLIBC_LIBRARIES)?;
@@ -213,7 +213,7 @@ impl BundleJob {
         unpack::add_archive(tree, name, &self.cached_path(name, &archive.sha256)?, archive)?;
         tree.check_parents_are_dirs()?;
         // An upstream build may need none of the libraries that a Debian build needs.
-        let is_library = |pattern: &str| pattern.contains(LIBRARY_DIR) || pattern.contains(".so");
+        let is_library = |pattern: &str| pattern.contains("-linux-gnu") || pattern.contains(".so");
         let is_missing = |pattern: &&String| {
             !is_library(pattern) && !archive.links.contains_key(*pattern) && !tree.has_match(pattern)
         };

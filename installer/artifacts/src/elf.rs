@@ -3,6 +3,7 @@
 
 use std::io::{Read, Seek};
 
+use castrum_model::os::Architecture;
 use object::elf::{DT_NEEDED, DT_SONAME, FileHeader64, PT_INTERP};
 use object::read::elf::{FileHeader as _, ProgramHeader as _};
 use object::{Endianness, ReadCache};
@@ -11,11 +12,17 @@ use object::{Endianness, ReadCache};
 pub(crate) type Version = (u32, u32);
 
 /// The file name of glibc's dynamic loader.
-pub(crate) const LOADER: &str = "ld-linux-x86-64.so.2";
+pub(crate) const fn loader(architecture: Architecture) -> &'static str {
+    match architecture {
+        Architecture::Amd64 => "ld-linux-x86-64.so.2",
+        Architecture::Arm64 => "ld-linux-aarch64.so.1",
+    }
+}
 
 /// The libraries of Debian's `libc6` that programs link against.
-pub(crate) const GLIBC_LIBRARIES: [&str; 11] = [
-    LOADER,
+pub(crate) const GLIBC_LIBRARIES: [&str; 12] = [
+    loader(Architecture::Amd64),
+    loader(Architecture::Arm64),
     "libanl.so.1",
     "libBrokenLocale.so.1",
     "libc.so.6",

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use castrum_config::stack::DebSource;
 use castrum_model::names::{Digest, is_label};
+use castrum_model::os::Architecture;
 use rattler_conda_types::Subdir;
 use serde::{Deserialize, Serialize};
 
@@ -65,8 +66,13 @@ impl Layer {
         }
     }
 
+    pub fn exists_for(&self, architecture: Architecture) -> bool {
+        architecture == Architecture::Amd64
+            || !matches!(self, Self::Conda(CondaLayer { subdir: CondaSubdir::Linux64, .. }))
+    }
+
     /// The spec of the layer's bundle. `channel` is the blueprint's conda channel.
-    pub fn spec(&self, channel: Option<&str>) -> Result<ArtifactSpec> {
+    pub fn spec(&self, channel: Option<&str>, architecture: Architecture) -> Result<ArtifactSpec> {
         let spec = match self {
             Self::Deb(deb) => ArtifactSpec {
                 provided: deb.without.clone(),
@@ -75,7 +81,7 @@ impl Layer {
             },
             Self::Conda(conda) => ArtifactSpec::new(ResolvedSource::Archive(conda.archive(channel)?)),
         };
-        Ok(ArtifactSpec { is_layer: true, ..spec })
+        Ok(ArtifactSpec { is_layer: true, architecture, ..spec })
     }
 }
 

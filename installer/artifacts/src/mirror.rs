@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io::Read as _;
 
 use castrum_model::names::{ComponentName, Digest};
-use castrum_model::os::{ACCEPT_EXPIRED_LISTS, SUITE};
+use castrum_model::os::{ACCEPT_EXPIRED_LISTS, Architecture, SUITE};
 use castrum_model::package::LockedPackage;
 use futures_util::future::{self, FutureExt as _};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -24,7 +24,6 @@ use self::urls::ArchiveUrls;
 use super::download::Downloader;
 use super::fetch::{fetch_archive, fetch_file, missing_files};
 use super::packages::parse_paragraphs;
-use super::spec::ARCHITECTURE;
 use super::{Archive, ArtifactError, ArtifactSpec, Cache, Listener, Result};
 
 /// The entries of Debian's package lists that the built-in stacks and the catalog need.
@@ -51,6 +50,7 @@ pub enum ListFreshness {
 pub struct Mirror {
     /// The blueprint's mirror.
     url: Option<String>,
+    architecture: Architecture,
     /// Found on the first download, because cached packages need no mirror.
     archives: OnceCell<Option<ArchiveUrls>>,
     pub(crate) accepts_expired: bool,
@@ -66,9 +66,19 @@ impl Mirror {
         Self { accepts_expired, ..Self::with_data(url, DEBIAN_KEYS, SHIPPED_PINS) }
     }
 
+    /// A client for `specs`, which must all have the same architecture.
+    pub fn for_specs(url: Option<&str>, specs: &Specs) -> Self {
+        match specs.values().map(|spec| spec.architecture).find(|architecture| !architecture.is_default()) {
+            // The shipped pins are for the default architecture.
+            Some(architecture) => Self { architecture, pins: String::new(), ..Self::new(url) },
+            None => Self::new(url),
+        }
+    }
+
     pub(crate) fn with_data(url: Option<&str>, keys: &[u8], pins: &str) -> Self {
         Self {
             url: url.map(str::to_owned),
+            architecture: Architecture::default(),
             archives: OnceCell::new(),
             accepts_expired: false,
             keys: keys.to_vec(),
@@ -212,7 +222,7 @@ impl Mirror {
 
     /// Includes the shipped pins, so that a newer Castrum prefers its pins to the lists that an older one cached.
     fn lists_key(&self, release: &str) -> Digest {
-        Digest::of_json(&("lists", &self.url, release, Digest::of(self.pins.as_bytes())))
+        Digest::of_json(&("lists", &self.url, release, self.architecture, Digest::of(self.pins.as_bytes())))
     }
 
     /// The blobs that hold the verified package lists of `release`.
@@ -264,7 +274,7 @@ impl Mirror {
             return Err(ArtifactError::Expired { suite: suite.to_owned() });
         }
 
-        let directory = format!("main/binary-{ARCHITECTURE}");
+        let directory = format!("main/binary-{}", self.architecture);
         let digest =
             signature::digest_of(&release, &format!("{directory}/Packages.xz")).ok_or_else(|| {
                 ArtifactError::Untrusted {

@@ -1,7 +1,7 @@
 //! Packs files as a container image, reproducibly. The archive follows "OCI Image Layout" of the OCI Image Format
 //! Specification 1.1.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use castrum_config::stack::OciImage;
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
+use castrum_model::os::Architecture;
 use castrum_model::package::LockedPackage;
 use serde_json::{Value, json};
 use tar::{Builder, EntryType};
 
 use super::cache::{HashingWriter, Staging};
-use super::spec::ARCHITECTURE;
 use super::tree::{Node, Spool};
 use super::{ArtifactError, Cache, Result, pack};
 
@@ -23,6 +23,7 @@ pub(crate) const FILE_NAME: &str = "image.tar";
 
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const TAR_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 const ZSTD_LAYER: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
@@ -31,9 +32,15 @@ const USER: &str = "10001:10001";
 const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\napp:x:10001:10001:app:/tmp:/bin/sh\n";
 const GROUP: &str = "root:x:0:\napp:x:10001:\n";
 
-/// A container image: any number of cached bundles as its lower layers, and a top layer in memory.
-#[derive(Debug)]
+/// A container image for one or more architectures.
+#[derive(Debug, Default)]
 pub struct ContainerImage {
+    platforms: BTreeMap<Architecture, PlatformImage>,
+}
+
+/// The image for one architecture: any number of cached bundles as its lower layers, and a top layer in memory.
+#[derive(Debug)]
+struct PlatformImage {
     lower_layers: Vec<CachedLayer>,
     /// An uncompressed tar.
     top_layer: Vec<u8>,
@@ -63,36 +70,41 @@ impl AsRef<Path> for ImageArchive {
 }
 
 impl ContainerImage {
-    /// The image of a package: the cached bundles `layers`, lowest first, and a layer with the files that every such
+    /// Adds the image of a package: the cached bundles `layers`, lowest first, and a layer with the files that every such
     /// image has. That layer lists `packages`. It is on top, so that images can share their unpacked lower layers.
-    pub fn from_layers(cache: &Cache, layers: &[Blob], packages: &[LockedPackage]) -> Result<Self> {
+    pub fn with_layers(
+        mut self,
+        architecture: Architecture,
+        cache: &Cache,
+        layers: &[Blob],
+        packages: &[LockedPackage],
+    ) -> Result<Self> {
         let lower_layers = layers.iter().map(|blob| CachedLayer::new(cache, blob)).collect::<Result<_>>()?;
         let top_layer = common_layer(packages).expect("a tar with valid paths can be written to memory");
-        Ok(Self::new(lower_layers, top_layer, &json!({ "Env": [PATH], "User": USER })))
-    }
-
-    fn new(lower_layers: Vec<CachedLayer>, top_layer: Vec<u8>, process: &Value) -> Self {
-        let top = blob_of(&top_layer);
-        let diff_ids = lower_layers.iter().map(|layer| &layer.diff_id).chain([&top.digest]);
-        let diff_ids: Vec<_> = diff_ids.map(|digest| format!("sha256:{digest}")).collect();
-        let rootfs = json!({ "diff_ids": diff_ids, "type": "layers" });
-        let config =
-            json!({ "architecture": ARCHITECTURE, "config": process, "os": "linux", "rootfs": rootfs });
-        let config = config.to_string().into_bytes();
-        let layers = lower_layers.iter().map(|layer| descriptor(ZSTD_LAYER, &layer.blob));
-        let layers: Vec<_> = layers.chain([descriptor(TAR_LAYER, &top)]).collect();
-        let manifest = json!({
-            "config": descriptor(CONFIG, &blob_of(&config)),
-            "layers": layers,
-            "mediaType": MANIFEST,
-            "schemaVersion": 2,
-        });
-        Self { lower_layers, top_layer, config, manifest: manifest.to_string().into_bytes() }
+        let process = json!({ "Env": [PATH], "User": USER });
+        self.platforms
+            .insert(architecture, PlatformImage::new(architecture, lower_layers, top_layer, &process));
+        Ok(self)
     }
 
     /// The digest of the manifest, by which registries identify the image.
     pub fn digest(&self) -> Digest {
-        Digest::of(&self.manifest)
+        Digest::of(&self.root_manifest().1)
+    }
+
+    /// The media type and the content of the only manifest, or else of the index of all manifests.
+    fn root_manifest(&self) -> (&'static str, Vec<u8>) {
+        if let [only] = self.platforms.values().collect::<Vec<_>>()[..] {
+            return (MANIFEST, only.manifest.clone());
+        }
+        let manifests = self.platforms.iter().map(|(architecture, image)| {
+            let mut manifest = descriptor(MANIFEST, &blob_of(&image.manifest));
+            manifest["platform"] = json!({ "architecture": architecture, "os": "linux" });
+            manifest
+        });
+        let index =
+            json!({ "manifests": manifests.collect::<Value>(), "mediaType": INDEX, "schemaVersion": 2 });
+        (INDEX, index.to_string().into_bytes())
     }
 
     /// Writes an archive from which a container runtime imports the image as `name`.
@@ -106,13 +118,20 @@ impl ContainerImage {
 
     fn write<W: Write>(&self, name: &str, out: W) -> io::Result<W> {
         let mut tar = Builder::new(out);
-        for layer in &self.lower_layers {
-            add_blob(&mut tar, &layer.blob, File::open(&layer.path)?)?;
+        let (media_type, root) = self.root_manifest();
+        let mut written = BTreeSet::new();
+        for image in self.platforms.values() {
+            for layer in image.lower_layers.iter().filter(|layer| written.insert(layer.blob.digest.clone())) {
+                add_blob(&mut tar, &layer.blob, File::open(&layer.path)?)?;
+            }
+            for bytes in [&image.top_layer, &image.config, &image.manifest, &root] {
+                let blob = blob_of(bytes);
+                if written.insert(blob.digest.clone()) {
+                    add_blob(&mut tar, &blob, bytes.as_slice())?;
+                }
+            }
         }
-        for bytes in [&self.top_layer, &self.config, &self.manifest] {
-            add_blob(&mut tar, &blob_of(bytes), bytes.as_slice())?;
-        }
-        let mut manifest = descriptor(MANIFEST, &blob_of(&self.manifest));
+        let mut manifest = descriptor(media_type, &blob_of(&root));
         manifest["annotations"] = json!({ "io.containerd.image.name": name });
         add_file(
             &mut tar,
@@ -121,6 +140,32 @@ impl ContainerImage {
         )?;
         add_file(&mut tar, "oci-layout", r#"{"imageLayoutVersion":"1.0.0"}"#)?;
         tar.into_inner()
+    }
+}
+
+impl PlatformImage {
+    fn new(
+        architecture: Architecture,
+        lower_layers: Vec<CachedLayer>,
+        top_layer: Vec<u8>,
+        process: &Value,
+    ) -> Self {
+        let top = blob_of(&top_layer);
+        let diff_ids = lower_layers.iter().map(|layer| &layer.diff_id).chain([&top.digest]);
+        let diff_ids: Vec<_> = diff_ids.map(|digest| format!("sha256:{digest}")).collect();
+        let rootfs = json!({ "diff_ids": diff_ids, "type": "layers" });
+        let config =
+            json!({ "architecture": architecture, "config": process, "os": "linux", "rootfs": rootfs });
+        let config = config.to_string().into_bytes();
+        let layers = lower_layers.iter().map(|layer| descriptor(ZSTD_LAYER, &layer.blob));
+        let layers: Vec<_> = layers.chain([descriptor(TAR_LAYER, &top)]).collect();
+        let manifest = json!({
+            "config": descriptor(CONFIG, &blob_of(&config)),
+            "layers": layers,
+            "mediaType": MANIFEST,
+            "schemaVersion": 2,
+        });
+        Self { lower_layers, top_layer, config, manifest: manifest.to_string().into_bytes() }
     }
 }
 
@@ -143,12 +188,14 @@ impl CachedLayer {
 /// bundle is.
 pub(crate) fn archive(
     image: &OciImage,
+    architecture: Architecture,
     nodes: &BTreeMap<String, Node>,
     spool: &Spool,
 ) -> io::Result<Vec<u8>> {
     let layer = pack::write_tar(nodes, spool, Vec::new(), &mut |_| Ok(()))?;
     let process = json!({ "Entrypoint": image.entrypoint, "Env": [PATH], "User": image.user });
-    ContainerImage::new(Vec::new(), layer, &process).write(&image.name, Vec::new())
+    let platforms = [(architecture, PlatformImage::new(architecture, Vec::new(), layer, &process))].into();
+    ContainerImage { platforms }.write(&image.name, Vec::new())
 }
 
 /// The files that the image of every package has. Any change to them changes the digests that lock files pin.

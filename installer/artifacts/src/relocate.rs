@@ -13,13 +13,20 @@ use std::io::{self, Cursor, Read as _};
 
 use castrum_model::manifest::{BUNDLE_RUNTIME_DIR, RUNTIME_DIR};
 use castrum_model::names::Digest;
+use castrum_model::os::Architecture;
 use elb::{DynamicTag, Elf, ElfPatcher, SegmentKind};
 
-use super::elf::{LOADER, is_dynamic_program, needed_libraries};
+use super::elf::{is_dynamic_program, loader, needed_libraries};
 use super::tree::{Content, Tree};
 use super::{ArtifactError, Result, digest_of};
 
-const PAGE_SIZE: u64 = 4096;
+/// The largest page size that a kernel may use.
+const fn page_size(architecture: Architecture) -> u64 {
+    match architecture {
+        Architecture::Amd64 => 4096,
+        Architecture::Arm64 => 65_536,
+    }
+}
 
 /// The libraries that glibc, or a plugin of the host such as an NSS module, may load at run time. The host's copies would
 /// not match the bundle's glibc.
@@ -27,8 +34,8 @@ const LOADED_ON_DEMAND: [&str; 6] =
     ["libdl.so.2", "libgcc_s.so.1", "libm.so.6", "libpthread.so.0", "libresolv.so.2", "librt.so.1"];
 
 /// Adds a runtime to `tree` and patches its programs. Does nothing if no file needs a library.
-pub(crate) fn relocate(tree: &mut Tree) -> Result<()> {
-    let libraries = needed_closure(tree)?;
+pub(crate) fn relocate(tree: &mut Tree, architecture: Architecture) -> Result<()> {
+    let libraries = needed_closure(tree, architecture)?;
     if libraries.is_empty() {
         return Ok(());
     }
@@ -46,7 +53,8 @@ pub(crate) fn relocate(tree: &mut Tree) -> Result<()> {
         tree.read(content).read_to_end(&mut bytes).map_err(spool_error)?;
         let failed =
             |error| ArtifactError::Corrupt { package, detail: format!("failed to patch `{path}`: {error}") };
-        tree.replace_content(content, &patch(bytes, &directory).map_err(failed)?).map_err(spool_error)?;
+        tree.replace_content(content, &patch(bytes, &directory, architecture).map_err(failed)?)
+            .map_err(spool_error)?;
     }
     for (name, content) in libraries {
         tree.add_library(format!("{BUNDLE_RUNTIME_DIR}/{}/{name}", id.short()), content);
@@ -55,7 +63,7 @@ pub(crate) fn relocate(tree: &mut Tree) -> Result<()> {
 }
 
 /// The libraries that the files of `tree` need, directly or through other libraries, by name.
-fn needed_closure(tree: &Tree) -> Result<BTreeMap<String, Content>> {
+fn needed_closure(tree: &Tree, architecture: Architecture) -> Result<BTreeMap<String, Content>> {
     let mut found = BTreeMap::new();
     for (path, content, package) in tree.files() {
         let mut waiting = needed_libraries(tree.read(content)).unwrap_or_default();
@@ -70,35 +78,35 @@ fn needed_closure(tree: &Tree) -> Result<BTreeMap<String, Content>> {
         }
     }
     if !found.is_empty() {
-        let names = LOADED_ON_DEMAND.into_iter().chain([LOADER]);
+        let names = LOADED_ON_DEMAND.into_iter().chain([loader(architecture)]);
         found.extend(names.filter_map(|name| Some((name.to_owned(), tree.library(name)?))));
     }
     Ok(found)
 }
 
 /// Makes `program` use the loader and the libraries in `directory`.
-fn patch(program: Vec<u8>, directory: &str) -> Result<Vec<u8>, elb::Error> {
+fn patch(program: Vec<u8>, directory: &str, architecture: Architecture) -> Result<Vec<u8>, elb::Error> {
     let text = |text: String| CString::new(text).expect("a directory name has no NUL");
     let mut file = Cursor::new(program);
-    let mut patcher = ElfPatcher::new(Elf::read(&mut file, PAGE_SIZE)?, file);
-    patcher.set_interpreter(&text(format!("{directory}/{LOADER}")))?;
+    let mut patcher = ElfPatcher::new(Elf::read(&mut file, page_size(architecture))?, file);
+    patcher.set_interpreter(&text(format!("{directory}/{}", loader(architecture))))?;
     // Unlike `RUNPATH`, `RPATH` also applies to the dependencies of libraries and plugins.
     patcher.remove_dynamic_tag(DynamicTag::Runpath)?;
     patcher.set_dynamic_tag(DynamicTag::Rpath, text(directory.to_owned()).as_c_str())?;
     let mut file = patcher.finish()?;
-    move_program_headers(&mut file)?;
+    move_program_headers(&mut file, page_size(architecture))?;
     Ok(file.into_inner())
 }
 
 /// Moves the program headers to an offset in the file that equals their offset in memory. Linux before 5.18 assumes that
 /// the two are equal (commit 0da1d5002745), and the program crashes otherwise.
-fn move_program_headers(file: &mut Cursor<Vec<u8>>) -> Result<(), elb::Error> {
-    let mut elf = Elf::read(file, PAGE_SIZE)?;
+fn move_program_headers(file: &mut Cursor<Vec<u8>>, page_size: u64) -> Result<(), elb::Error> {
+    let mut elf = Elf::read(file, page_size)?;
     let loaded = || elf.segments.iter().filter(|segment| segment.kind == SegmentKind::Loadable);
     let base = loaded().next().map_or(0, |first| first.virtual_address - first.offset);
     let memory_end =
         loaded().map(|segment| segment.virtual_address + segment.memory_size).max().unwrap_or(base);
-    let offset = (memory_end - base).max(file.get_ref().len() as u64).next_multiple_of(PAGE_SIZE);
+    let offset = (memory_end - base).max(file.get_ref().len() as u64).next_multiple_of(page_size);
     // The patcher put the headers into a loadable segment of their own, so two segments start there.
     let current = std::mem::replace(&mut elf.header.program_header_offset, offset);
     for segment in elf.segments.iter_mut().filter(|segment| segment.offset == current) {
@@ -121,14 +129,14 @@ mod tests {
     fn patched_program_loads_only_the_given_libraries_and_suits_old_kernels() {
         let dir = tempfile::tempdir().unwrap();
         let mapped = fs::read_to_string("/proc/self/maps").unwrap();
-        for name in [LOADER, "libc.so.6"] {
+        for name in [loader(Architecture::HOST), "libc.so.6"] {
             let path = mapped.split_whitespace().find(|word| word.ends_with(name)).unwrap();
             fs::copy(path, dir.path().join(name)).unwrap();
         }
         let directory = dir.path().to_str().unwrap();
-        let patched = patch(fs::read("/bin/cat").unwrap(), directory).unwrap();
+        let patched = patch(fs::read("/bin/cat").unwrap(), directory, Architecture::HOST).unwrap();
 
-        let elf = Elf::read(&mut Cursor::new(&patched), PAGE_SIZE).unwrap();
+        let elf = Elf::read(&mut Cursor::new(&patched), page_size(Architecture::HOST)).unwrap();
         let first = |kind| elf.segments.iter().find(|segment| segment.kind == kind).unwrap();
         let base = first(SegmentKind::Loadable).virtual_address;
         assert_eq!(

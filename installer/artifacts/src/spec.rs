@@ -7,6 +7,7 @@ use castrum_config::stack::{
     Component, DebSource, FileSource, OciImage, Source, Stack, StackFiles, TarballSource, UpstreamFile,
 };
 use castrum_model::names::{ComponentName, Digest};
+use castrum_model::os::Architecture;
 use castrum_model::package::LockedPackage;
 use rattler_conda_types::{Channel, ChannelConfig, Subdir};
 use serde::Serialize;
@@ -15,13 +16,11 @@ use super::{ArtifactError, Result, UpstreamSource};
 
 const DEFAULT_CHANNEL: &str = "conda-forge";
 
-/// The Debian and OCI name of the nodes' architecture.
-pub(crate) const ARCHITECTURE: &str = "amd64";
-
 /// All inputs needed to resolve and bundle one component.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ArtifactSpec {
     pub source: ResolvedSource,
+    pub architecture: Architecture,
     /// Archives whose files join those of Debian packages.
     pub extra: Vec<Archive>,
     /// Packages that the node's operating system provides. Bundles omit them and the dependencies that only
@@ -83,7 +82,7 @@ impl Archive {
 
     pub(crate) fn locked_package(&self) -> Option<LockedPackage> {
         let (name, version) = self.package.clone()?;
-        let architecture = ARCHITECTURE.to_owned();
+        let architecture = Architecture::Amd64.to_string();
         Some(LockedPackage { name, version, architecture, sha256: self.sha256.clone(), size: 0, path: None })
     }
 }
@@ -92,6 +91,7 @@ impl ArtifactSpec {
     pub fn new(source: ResolvedSource) -> Self {
         Self {
             source,
+            architecture: Architecture::default(),
             extra: Vec::new(),
             provided: BTreeSet::new(),
             self_contained: false,
@@ -103,8 +103,17 @@ impl ArtifactSpec {
 
     /// The digest of the inputs that select the files. If the lock file has another, the pins are resolved again.
     pub fn digest(&self) -> Digest {
-        let digest = Digest::of_json(&(&self.source, self.is_deb().then_some(&self.provided), &self.image));
+        let mut digest =
+            Digest::of_json(&(&self.source, self.is_deb().then_some(&self.provided), &self.image));
+        if !self.architecture.is_default() {
+            digest = Digest::of_json(&(digest, self.architecture));
+        }
         if self.extra.is_empty() { digest } else { Digest::of_json(&(digest, &self.extra)) }
+    }
+
+    /// Whether the bundle has files of a conda package or a tarball, which a stack or a blueprint names only for amd64.
+    pub fn has_fixed_archive(&self) -> bool {
+        matches!(self.source, ResolvedSource::Archive(_)) || !self.extra.is_empty()
     }
 
     pub fn is_deb(&self) -> bool {
@@ -152,6 +161,7 @@ pub fn artifact_specs(
     files: &StackFiles,
     choice: &StackConfig,
     version: &str,
+    architecture: Architecture,
 ) -> Result<BTreeMap<ComponentName, ArtifactSpec>> {
     let self_contained = stack.provided.iter().all(|name| name == "libc6" || !name.starts_with("lib"));
     let mut specs = BTreeMap::new();
@@ -160,7 +170,11 @@ pub fn artifact_specs(
         let source = match (choice.sources.get(name.as_str()), declared) {
             (Some(archive), _) => ResolvedSource::Archive(override_archive(name, component, archive)),
             (None, _) if stack.uses_upstream(name, choice, version) => ResolvedSource::Upstream(
-                component.upstream.iter().map(|file| upstream_source(stack, choice, version, file)).collect(),
+                component
+                    .upstream
+                    .iter()
+                    .map(|file| upstream_source(stack, choice, version, file, architecture))
+                    .collect(),
             ),
             (None, Source::Deb(deb)) => ResolvedSource::Deb(DebSource { release: None, ..deb.clone() }),
             (None, Source::Conda(conda)) => ResolvedSource::Archive(Archive {
@@ -194,7 +208,16 @@ pub fn artifact_specs(
         let image = component.image.clone();
         specs.insert(
             name.clone(),
-            ArtifactSpec { source, extra, provided, self_contained, image, is_layer: false, release },
+            ArtifactSpec {
+                source,
+                architecture,
+                extra,
+                provided,
+                self_contained,
+                image,
+                is_layer: false,
+                release,
+            },
         );
     }
     Ok(specs)
@@ -205,6 +228,7 @@ fn upstream_source(
     choice: &StackConfig,
     version: &str,
     file: &UpstreamFile,
+    architecture: Architecture,
 ) -> UpstreamSource {
     let project = &stack.upstream.projects[&file.project];
     UpstreamSource {
@@ -214,7 +238,8 @@ fn upstream_source(
         },
         url: stack.upstream.url(&file.project, choice).to_owned(),
         checksums: project.checksums.clone(),
-        file: file.clone(),
+        file: file.for_architecture(architecture),
+        architecture,
     }
 }
 

@@ -4,6 +4,7 @@
 //! Packages arrive in any order but a bundle is written in path order, so the content must be buffered. An
 //! anonymous file needs no memory and disappears however the process ends.
 
+use castrum_model::os::Architecture;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write as _};
@@ -16,8 +17,6 @@ use super::{ArtifactError, Result, paths};
 const MAX_BYTES: u64 = 8 << 30;
 const MAX_NODES: usize = 1_000_000;
 const SETUID_OR_SETGID: u32 = 0o6000;
-/// The directory of shared libraries in Debian packages, below `/` or `/usr`.
-pub(crate) const LIBRARY_DIR: &str = "lib/x86_64-linux-gnu";
 /// The kernel follows at most this many symlinks (`path_resolution(7)`).
 const MAX_SYMLINKS: u32 = 40;
 
@@ -75,7 +74,7 @@ pub(crate) struct Tree {
     current: HashMap<String, (u32, Content)>,
     /// Directories that a package ships non-empty, even if the filter excludes all of their entries.
     parents: HashSet<String>,
-    /// The entries directly in [`LIBRARY_DIR`] by name, including filtered ones.
+    /// The entries directly in [`Architecture::library_dir`] by name, including filtered ones.
     libraries: HashMap<String, Node>,
     spool: Spool,
 }
@@ -136,7 +135,9 @@ impl Tree {
     fn insert(&mut self, path: String, mut node: Node) -> Result<(), EntryError> {
         self.parents.insert(paths::parent(&path).to_owned());
         if let Some((dir, name)) = path.rsplit_once('/')
-            && dir.strip_prefix("usr/").unwrap_or(dir) == LIBRARY_DIR
+            && Architecture::ALL
+                .map(Architecture::library_dir)
+                .contains(&dir.strip_prefix("usr/").unwrap_or(dir))
         {
             self.libraries.insert(name.to_owned(), node.clone());
         }

@@ -2,18 +2,20 @@
 
 use castrum_config::stack::UpstreamFile;
 use castrum_model::names::Digest;
+use castrum_model::os::Architecture;
 use castrum_model::package::LockedPackage;
 use serde::Serialize;
 
 use super::download::Downloader;
 use super::fetch::file_name;
-use super::spec::ARCHITECTURE;
 use super::{Archive, ArtifactError, Cache, Result};
 
 /// A file of an upstream project, whose version and digest come from the lock file.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct UpstreamSource {
     pub file: UpstreamFile,
+    #[serde(skip)]
+    pub architecture: Architecture,
     /// The version that the blueprint names.
     pub version: Option<String>,
     /// The project's URL. Not part of any digest, so that a change of mirror changes nothing in the cluster.
@@ -67,7 +69,7 @@ impl UpstreamClient {
         Ok(LockedPackage {
             name: source.file.package.clone(),
             version: version.to_owned(),
-            architecture: ARCHITECTURE.to_owned(),
+            architecture: source.architecture.to_string(),
             sha256: sha256.ok_or_else(|| unexpected(&url, format!("the SHA-256 of `{name}`")))?,
             size: 0,
             path: Some(path),

@@ -8,8 +8,10 @@ use std::path::PathBuf;
 use castrum_config::stack::Stack;
 use castrum_config::stacks;
 use castrum_model::names::Digest;
+use castrum_model::os::Architecture;
 use serde_json::{Value, json};
 
+const INVALID: i32 = 10;
 const PREFLIGHT: i32 = 11;
 const REFUSED: i32 = 24;
 
@@ -40,7 +42,10 @@ impl Project {
 
     fn publish(&self, name: &str, version: &str) {
         let files = self.stack.components.values().flat_map(|component| &component.upstream);
-        for path in files.filter(|file| file.project == name).map(|file| file.path_in(version)) {
+        for path in files
+            .filter(|file| file.project == name)
+            .map(|file| file.for_architecture(Architecture::Amd64).path_in(version))
+        {
             let checksums = self.stack.upstream.projects[name]
                 .checksums
                 .replace("{version}", version)
@@ -133,4 +138,40 @@ fn missing_and_unsupported_versions_fail_before_anything_is_written() {
         project.expect("apply --yes", code, text);
         assert!(!project.path("castrum.lock").exists());
     }
+}
+
+#[test]
+fn arm64_agents_need_an_upstream_release_and_keep_their_architecture() {
+    let project = Project::new();
+    let select = |version: &str, architecture: &str| {
+        project.select(json!({ "version": version }));
+        let mut blueprint: Value =
+            serde_json::from_slice(&fs::read(project.path("cluster.yaml")).unwrap()).unwrap();
+        blueprint["groups"]["arm"] = json!({ "role": "agent", "count": 1, "architecture": architecture });
+        project.write("cluster.yaml", &format!("{blueprint:#}"));
+    };
+    select("1.34", "arm64");
+    project.expect("validate", INVALID, "set `stack.version` to an upstream release");
+
+    select("1.37", "arm64");
+    project.expect("apply --yes", 0, "");
+    project.expect("plan --detailed-exitcode", 0, "");
+    select("1.37", "amd64");
+    project.expect("apply --yes", INVALID, "set `groups.arm.architecture` to arm64");
+}
+
+#[test]
+fn cluster_keeps_the_default_os_that_it_was_created_with() {
+    let project = Project::new();
+    project.select(json!({}));
+    project.expect("apply --yes", 0, "");
+    project.expect("destroy --yes", 0, "");
+    let lock = fs::read_to_string(project.path("castrum.lock")).unwrap();
+    project.write("castrum.lock", &lock.replace("default_os: debian-13\n", ""));
+    project.expect("apply --yes", 0, "");
+
+    fs::remove_file(project.path("castrum.lock")).unwrap();
+    project.expect("plan --detailed-exitcode", 0, "");
+    project.expect("apply --yes", 0, "");
+    assert!(fs::read_to_string(project.path("castrum.lock")).unwrap().contains("default_os: debian-12"));
 }

@@ -227,8 +227,8 @@ impl From<PinError> for Error {
             PinError::UnknownVersion { available, .. } => {
                 Some(format!("run `castrum upgrade`, or set `stack.version` to one of {available}"))
             }
-            PinError::AgentArchitecture { architecture, .. } => {
-                Some(format!("set `CASTRUM_AGENT` to a `castrum-agent` for {architecture}"))
+            PinError::NoBuild { architecture, .. } => {
+                Some(format!("build it on Linux with `make nodes-{architecture}`"))
             }
             PinError::NoProgram { .. } => {
                 Some("install all programs of Castrum, or build them with `make build`".to_owned())

@@ -16,6 +16,7 @@ use castrum_artifacts::{Cache, digest_of};
 use castrum_config::blueprint::Site;
 use castrum_image::{ImageCache, Recipe, Target};
 use castrum_model::names::{Digest, SiteName};
+use castrum_model::os::Architecture;
 use castrum_planner::lock::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
 use castrum_software::helm;
 use castrum_software::sources::{Location, satisfies};
@@ -68,9 +69,16 @@ impl BundleInfo {
 impl BundleIndex {
     fn contents(&self) -> Vec<BundleContent> {
         let blobs_of = |parts: &[LockedComponent]| -> Vec<Digest> {
-            parts.iter().filter_map(|part| Some(part.bundle.as_ref()?.digest.clone())).collect()
+            parts
+                .iter()
+                .flat_map(LockedComponent::builds)
+                .filter_map(|part| Some(part.bundle.as_ref()?.digest.clone()))
+                .collect()
         };
         let mut all = vec![("program", "castrum-agent".to_owned(), vec![self.agent.digest.clone()])];
+        all.extend(self.agent_variants.iter().map(|(architecture, agent)| {
+            ("program", format!("castrum-agent-{architecture}"), vec![agent.digest.clone()])
+        }));
         all.extend(self.helm.iter().map(|helm| ("program", "helm".to_owned(), vec![helm.clone()])));
         all.extend(
             self.node_image
@@ -160,6 +168,7 @@ impl OfflineBundle {
     ) -> Result<ClusterRecord, Error> {
         let mut record = context.record_or_new()?;
         let changed = merge_pins(&mut record.pins, &self.index);
+        record.pins.select_architectures(&context.blueprint);
         if !changed.is_empty() {
             let names = changed.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
             notifier.note(&format!("note: the bundle has other versions than the lock file for {names}; applying it is an upgrade\n"));
@@ -226,6 +235,13 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
             return Err(not_covered(&format!("the component `{name}`")));
         }
     }
+    for (architecture, sources) in context.variant_sources(&pins)? {
+        if let Some(name) =
+            sources.keys().find(|name| !index.components[*name].variants.contains_key(&architecture))
+        {
+            return Err(not_covered(&format!("the component `{name}` for {architecture}")));
+        }
+    }
     let bundled_recipe = index.node_image.as_ref().map(|image| &image.recipe);
     if node_image_recipe(context)?.is_some_and(|recipe| bundled_recipe != Some(&recipe.digest())) {
         return Err(not_covered("the node image of the provider `local`"));
@@ -274,6 +290,7 @@ fn merge_pins(pins: &mut Pins, index: &BundleIndex) -> Vec<String> {
         pins.previous_software = replaced;
     }
     (pins.agent, pins.components) = (Some(index.agent.clone()), index.components.clone());
+    pins.agent_variants.clone_from(&index.agent_variants);
     changed
 }
 
@@ -308,7 +325,7 @@ fn node_image_recipe(context: &Context) -> Result<Option<Recipe>, Error> {
             format!("a bundle holds one image for `local` nodes, but they use `{release}` and `{other}`");
         return Err(Error::refused(text).hint("give all groups of `local` sites the same `os`"));
     }
-    Ok(Some(Recipe::new(&release, Target::Container)?))
+    Ok(Some(Recipe::new(&release, Architecture::HOST, Target::Container)?))
 }
 
 /// An error for each site that would build or download a disk image, which a bundle does not hold.
@@ -389,6 +406,7 @@ mod tests {
                 charts: [("shop".parse().unwrap(), chart)].into(),
                 ..SoftwarePins::default()
             },
+            agent_variants: BTreeMap::new(),
             helm: None,
             node_image: None,
             images: BTreeMap::new(),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use castrum_artifacts::{
@@ -28,8 +29,10 @@ pub enum PinError {
     NoAgent,
     #[error("the stack needs the program `{name}`, which was not found next to `castrum`")]
     NoProgram { name: String },
-    #[error("the node agent `{path}` is not built for {architecture}")]
-    AgentArchitecture { path: String, architecture: Architecture },
+    #[error(
+        "{architecture} nodes need the program `{name}-{architecture}`, which was not found next to `castrum`"
+    )]
+    NoBuild { name: String, architecture: Architecture },
     #[error("site `{}`: failed to find an image for {}", .key.site, .key.release)]
     Image { key: Box<ImageKey>, source: Failure },
     #[error("the lock file pins version {pinned}, which the stack no longer has")]
@@ -62,7 +65,11 @@ pub async fn pin(
 
 /// The digests of the bundles in `pins`.
 pub(crate) fn pinned_bundles(pins: &Pins) -> BTreeSet<Digest> {
-    pins.components.values().filter_map(|locked| Some(locked.bundle.as_ref()?.digest.clone())).collect()
+    pins.components
+        .values()
+        .flat_map(LockedComponent::builds)
+        .filter_map(|locked| Some(locked.bundle.as_ref()?.digest.clone()))
+        .collect()
 }
 
 /// Re-resolves the Debian packages of the `chosen` components (all if empty) against fresh package lists.
@@ -95,8 +102,7 @@ pub fn changed_archives(
                 source,
                 release: spec.release,
                 packages,
-                bundle: None,
-                glibc: None,
+                ..LockedComponent::default()
             }),
         ))
     });
@@ -115,7 +121,7 @@ pub(crate) async fn resolve_step(
     events: &Events,
 ) -> Result<BTreeMap<ComponentName, LockedComponent>, ArtifactError> {
     events.emit(EventKind::StepStarted { id: id.clone(), reason });
-    let mirror = Mirror::new(mirror);
+    let mirror = Mirror::for_specs(mirror, &sources);
     let mut resolved = match freshness {
         ListFreshness::Fresh => mirror.resolve(cache, &sources, freshness).await?,
         ListFreshness::Cached => {
@@ -132,8 +138,7 @@ pub(crate) async fn resolve_step(
                 source: Some(spec.digest()),
                 release: spec.release,
                 packages,
-                bundle: None,
-                glibc: None,
+                ..LockedComponent::default()
             },
         )
     });
@@ -146,7 +151,7 @@ pub async fn pin_images(sites: &Sites, wanted: &BTreeSet<ImageKey>, pins: &mut P
     pins.images.retain(|key, image| lookup(key).is_some() && image.release == key.release);
     for key in wanted {
         let Some(images) = lookup(key).filter(|_| !pins.images.contains_key(key)) else { continue };
-        let found = images.find(&key.release).await;
+        let found = images.find(&key.release, key.architecture).await;
         let id = found.map_err(|source| PinError::Image { key: Box::new(key.clone()), source })?;
         pins.images.insert(key.clone(), LockedImage { release: key.release.clone(), id });
     }
@@ -176,8 +181,8 @@ pub async fn pin_newest_images(
 }
 
 /// The digest and size of the local node agent binary, which `apply` would pin; `None` if unreadable.
-pub fn local_agent() -> Option<Blob> {
-    blob_of(&agent_binary().ok()?)
+pub fn local_agent(architecture: Architecture) -> Option<Blob> {
+    blob_of(&agent_binary(architecture).ok()?)
 }
 
 fn blob_of(path: &Path) -> Option<Blob> {
@@ -187,13 +192,10 @@ fn blob_of(path: &Path) -> Option<Blob> {
 
 /// Pins and caches the node agent binary from `CASTRUM_AGENT`, or from next to this executable.
 pub fn pin_agent(pins: &mut Pins, cache: &Cache) -> Result<(), PinError> {
-    let (path, architecture, mut header) = (agent_binary()?, pins.architecture, [0; 20]);
-    let read =
-        std::fs::File::open(&path).and_then(|mut file| std::io::Read::read_exact(&mut file, &mut header));
-    if read.is_ok() && architecture.is_foreign_elf(&header) {
-        return Err(PinError::AgentArchitecture { path: path.display().to_string(), architecture });
+    pins.agent = Some(cache.import_file(&agent_binary(pins.architecture)?)?);
+    for (&architecture, agent) in &mut pins.agent_variants {
+        *agent = cache.import_file(&agent_binary(architecture)?)?;
     }
-    pins.agent = Some(cache.import_file(&path)?);
     Ok(())
 }
 
@@ -207,7 +209,7 @@ pub fn pin_programs(
     for (component, spec) in sources {
         let Some(name) = spec.program() else { continue };
         let missing = || PinError::NoProgram { name: name.to_owned() };
-        let path = next_to_castrum(name).filter(|path| path.is_file()).ok_or_else(missing)?;
+        let path = node_program(name, None, pins.architecture)?.ok_or_else(missing)?;
         let blob = match cache {
             Some(cache) => cache.import_file(&path)?,
             None => blob_of(&path).ok_or_else(missing)?,
@@ -232,7 +234,7 @@ pub fn pin_programs(
 
 /// Selects the components that are unpinned or whose source has changed. A component with pinned packages
 /// stays on its pinned release; only an upgrade switches releases.
-fn unpinned(
+pub(crate) fn unpinned(
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
     pins: &Pins,
 ) -> BTreeMap<ComponentName, ArtifactSpec> {
@@ -298,7 +300,7 @@ pub(crate) async fn build_bundles(
         spec.release.clone_from(&locked[name].release);
     }
     let listener = progress_listener(events);
-    Mirror::new(mirror).fetch(cache, &specs, &packages, &listener).await?;
+    Mirror::for_specs(mirror, &specs).fetch(cache, &specs, &packages, &listener).await?;
     bundle_all(cache, &specs, &packages, &listener).await
 }
 
@@ -320,9 +322,30 @@ pub(crate) fn pin_bundle(locked: &mut LockedComponent, bundle: Blob, cache: &Cac
 }
 
 /// The path in `CASTRUM_AGENT`, or else `castrum-agent` next to this executable.
-fn agent_binary() -> Result<PathBuf, PinError> {
+fn agent_binary(architecture: Architecture) -> Result<PathBuf, PinError> {
     let named = std::env::var_os("CASTRUM_AGENT").map(PathBuf::from);
-    named.or_else(|| next_to_castrum("castrum-agent")).filter(|path| path.is_file()).ok_or(PinError::NoAgent)
+    node_program("castrum-agent", named, architecture)?.ok_or(PinError::NoAgent)
+}
+
+/// The file `named`, or else `NAME` next to this executable. If that does not run on nodes of `architecture`, the result is
+/// `NAME-ARCHITECTURE` next to this executable.
+fn node_program(
+    name: &str,
+    named: Option<PathBuf>,
+    architecture: Architecture,
+) -> Result<Option<PathBuf>, PinError> {
+    let is_named = named.is_some();
+    let plain = named.or_else(|| next_to_castrum(name)).filter(|path| path.is_file());
+    let is_foreign = plain.as_ref().is_some_and(|path| {
+        let mut header = [0; 20];
+        File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok()
+            && architecture.is_foreign_elf(&header)
+    });
+    if !is_foreign && (is_named || cfg!(target_os = "linux")) {
+        return Ok(plain);
+    }
+    let built = next_to_castrum(&format!("{name}-{architecture}")).filter(|path| path.is_file());
+    built.map(Some).ok_or_else(|| PinError::NoBuild { name: name.to_owned(), architecture })
 }
 
 fn next_to_castrum(name: &str) -> Option<PathBuf> {
@@ -347,12 +370,14 @@ mod tests {
             let stack = Stack::read(&files).expect("valid");
             let name = &stack.name;
             let specs =
-                artifact_specs(&stack, &files, &StackConfig::default(), &stack.version).expect("specs");
+                artifact_specs(&stack, &files, &StackConfig::default(), &stack.version, Architecture::Amd64)
+                    .expect("specs");
             sources.extend(specs.into_iter().map(|(component, spec)| (format!("{name}/{component}"), spec)));
         }
         for chart in Chart::built_in_names().filter_map(Chart::built_in) {
             for image in &chart.package.images {
-                let specs = image.layers.iter().map(|layer| layer.spec(None).expect("a spec"));
+                let specs =
+                    image.layers.iter().map(|layer| layer.spec(None, Architecture::Amd64).expect("a spec"));
                 sources.extend(specs.map(|spec| (image.name.clone(), spec)));
             }
         }
@@ -392,7 +417,8 @@ mod tests {
         let specs_of = |paths: &str, release| {
             let files = files(paths);
             let stack = Stack::read(&files).expect("valid");
-            artifact_specs(&stack, &files, &choice(release), &stack.version).expect("artifact specs")
+            artifact_specs(&stack, &files, &choice(release), &stack.version, Architecture::Amd64)
+                .expect("artifact specs")
         };
         let etcd: ComponentName = "etcd".parse().expect("a name");
         let mut pins =

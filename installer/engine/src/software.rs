@@ -112,7 +112,9 @@ impl Software {
                 secrets.push(secret);
             }
             for recipe in recipes_of(&release, chart)? {
-                let reference = recipe.reference(&self.pins.images).unwrap_or_else(|| PLACEHOLDER.to_owned());
+                let reference = images::for_cluster(recipe, context)?
+                    .reference(&self.pins.images)
+                    .unwrap_or_else(|| PLACEHOLDER.to_owned());
                 set_value(&mut values, &recipe.value, reference.into());
             }
             let is_known =

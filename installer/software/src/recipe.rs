@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use castrum_artifacts::Layer;
+use castrum_config::blueprint::Blueprint;
 use castrum_model::names::Digest;
+use castrum_model::os::Architecture;
 use castrum_planner::lock::LockedContainerImage;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
@@ -30,9 +32,24 @@ pub struct ImageRecipe {
     /// Lowest first.
     #[serde(deserialize_with = "checked_layers")]
     pub layers: Vec<Layer>,
+    /// The architectures to build for; at least one. The layers of all but the first are pinned as variants.
+    #[serde(skip, default = "default_architectures")]
+    pub architectures: Vec<Architecture>,
+}
+
+fn default_architectures() -> Vec<Architecture> {
+    vec![Architecture::default()]
 }
 
 impl ImageRecipe {
+    /// The recipe for the architectures of a cluster's nodes that have all its layers. `None` if there is no such node.
+    pub fn for_cluster(&self, blueprint: &Blueprint) -> Option<Self> {
+        let mut architectures = vec![blueprint.master_architecture()];
+        architectures.extend(blueprint.other_architectures().into_keys());
+        architectures.retain(|&architecture| self.layers.iter().all(|layer| layer.exists_for(architecture)));
+        (!architectures.is_empty()).then(|| Self { architectures, ..self.clone() })
+    }
+
     /// The reference for workloads, with its digest. `None` unless an image of this very recipe is pinned and built.
     pub fn reference(&self, pins: &ImagePins) -> Option<String> {
         let digest = self.current_pin(pins)?.digest.as_ref()?;
@@ -40,7 +57,11 @@ impl ImageRecipe {
     }
 
     pub fn digest(&self) -> Digest {
-        Digest::of_json(&self.layers)
+        if self.architectures == default_architectures() {
+            Digest::of_json(&self.layers)
+        } else {
+            Digest::of_json(&(&self.layers, &self.architectures))
+        }
     }
 
     pub fn current_pin<'a>(&self, pins: &'a ImagePins) -> Option<&'a LockedContainerImage> {

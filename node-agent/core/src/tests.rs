@@ -76,6 +76,7 @@ fn manifest(role: Role, generation: u64, components: Vec<ComponentManifest>) -> 
         incarnation: None,
         failed_peers: BTreeSet::new(),
         authorized_keys: Vec::new(),
+        other_agents: Vec::new(),
         hooks: None,
         bake: None,
         availability: castrum_model::availability::Availability::Active,

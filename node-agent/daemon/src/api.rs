@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use castrum_model::availability::{Availability, DecommissionProgress, DecommissionStep, RemainingWorkloads};
-use castrum_model::manifest::Peer;
+use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::preflight::Preflight;
 use castrum_model::status::NodeStatus;
@@ -199,11 +199,12 @@ impl Context {
         }))
     }
 
-    /// Records the list of masters and the agent binary's digest from the newest manifest. The masters from
+    /// Records the list of masters and the agent binaries from the newest manifest. The masters from
     /// the last enrollment are kept as a fallback, because all masters in the manifest may be lost.
-    pub fn update_from_manifest(&self, masters: &[Peer], agent: &Digest) {
-        self.cluster.masters.replace(masters, &self.identity.masters);
-        self.agents.record(agent);
+    pub fn update_from_manifest(&self, manifest: &Manifest) {
+        self.cluster.masters.replace(&manifest.masters, &self.identity.masters);
+        let agents = [&manifest.agent].into_iter().chain(&manifest.other_agents);
+        self.agents.record(&agents.map(|agent| agent.digest.clone()).collect::<Vec<_>>());
     }
 
     /// Returns the agent binaries that unauthenticated machines may download: the cluster's current and

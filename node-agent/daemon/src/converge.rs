@@ -201,7 +201,7 @@ impl Converger {
     /// Passes the accepted manifest to the API server, and tells the systemd client which components to watch.
     fn announce_manifest(&self) {
         let Some(manifest) = self.machine.manifest() else { return };
-        self.executor.context.update_from_manifest(&manifest.masters, &manifest.agent.digest);
+        self.executor.context.update_from_manifest(manifest);
         let is_fresh = self.machine.state().components.is_empty();
         self.executor.context.set_preflight(manifest.preflight.clone(), is_fresh);
         self.accepted.send_replace(Some(Arc::clone(manifest)));

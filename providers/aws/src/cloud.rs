@@ -17,6 +17,7 @@ use castrum_kit::settings::{CloudSettings, parse};
 use castrum_kit::sizes::MachineType;
 use castrum_kit::{Cloud, PowerAction, Site};
 use castrum_model::network::Ipv4Net;
+use castrum_model::os::Architecture;
 use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{Capabilities, Failure, ObservedResource};
 use tokio::sync::OnceCell;
@@ -31,7 +32,10 @@ use crate::{images, preflight, settings};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The instance families from which a machine's size selects a type. The first one with a type of that size wins.
-const FAMILIES: [&str; 11] = ["t3", "c7i", "m7i-flex", "m7i", "r7i", "c6i", "m6i", "r6i", "c5", "m5", "r5"];
+const FAMILIES: [&str; 18] = [
+    "t3", "c7i", "m7i-flex", "m7i", "r7i", "c6i", "m6i", "r6i", "c5", "m5", "r5", "t4g", "c7g", "m7g", "r7g",
+    "c6g", "m6g", "r6g",
+];
 
 /// The provider for one AWS site.
 pub(crate) struct Aws {
@@ -68,11 +72,17 @@ fn machine_type(info: &InstanceTypeInfo) -> Option<MachineType> {
     let (family, size) = name.split_once('.')?;
     // A `nano` instance has too little memory for a node.
     let is_special = size == "nano" || size.starts_with("metal");
+    let architecture =
+        info.processor_info()?.supported_architectures().iter().find_map(|kind| match kind {
+            ArchitectureType::X8664 => Some(Architecture::Amd64),
+            ArchitectureType::Arm64 => Some(Architecture::Arm64),
+            _ => None,
+        })?;
     Some(MachineType {
         name: name.to_owned(),
         cpus: info.v_cpu_info()?.default_v_cpus()?.try_into().ok()?,
         memory_mib: info.memory_info()?.size_in_mib()?.try_into().ok()?,
-        is_x86_64: info.processor_info()?.supported_architectures().contains(&ArchitectureType::X8664),
+        architecture: Some(architecture),
         preference: FAMILIES.iter().position(|known| *known == family).filter(|_| !is_special),
         reference: String::new(),
     })
@@ -141,8 +151,8 @@ impl Cloud for Aws {
         }
     }
 
-    async fn find_image(&self, release: &str) -> Result<String, Failure> {
-        images::find(self, release).await
+    async fn find_image(&self, release: &str, architecture: Architecture) -> Result<String, Failure> {
+        images::find(self, release, architecture).await
     }
 
     async fn zones(&self) -> Result<Vec<String>, Failure> {

@@ -3,7 +3,7 @@
 use aws_sdk_ec2::types::{Image, ImageState};
 use castrum_kit::failure::invalid;
 use castrum_kit::images::vendor_image;
-use castrum_model::os::RELEASE;
+use castrum_model::os::{Architecture, RELEASE};
 use castrum_provider::{Failure, MachineSpec};
 
 use crate::cloud::Aws;
@@ -20,15 +20,19 @@ pub(crate) struct RootVolume {
 }
 
 /// The newest AMI that matches the site's `image` setting, or else the newest official one of `release`.
-pub(crate) async fn find(aws: &Aws, release: &str) -> Result<String, Failure> {
-    let vendor = vendor_image(release)?;
+pub(crate) async fn find(aws: &Aws, release: &str, architecture: Architecture) -> Result<String, Failure> {
+    let vendor = vendor_image(release, architecture)?;
     let official = || ImageName { owner: vendor.aws_owner.to_owned(), name: vendor.aws_name.to_owned() };
     let ImageName { owner, name } = aws.settings.image.clone().unwrap_or_else(official);
+    let processor = match architecture {
+        Architecture::Amd64 => "x86_64",
+        Architecture::Arm64 => "arm64",
+    };
     let call = aws.ec2.describe_images().owners(&owner).filters(filter("name", &name));
-    let call = call.filters(filter("state", "available")).filters(filter("architecture", "x86_64"));
+    let call = call.filters(filter("state", "available")).filters(filter("architecture", processor));
     let found = call.into_paginator().items().send().try_collect().await.classify("DescribeImages")?;
     newest(&found).ok_or_else(|| {
-        invalid(format!("found no {release} image named `{name}` and owned by {owner}"))
+        invalid(format!("found no {release} image named `{name}` and owned by {owner} for {architecture}"))
             .with_hint("set `image: {owner: ACCOUNT, name: PATTERN}` for the site")
     })
 }
@@ -42,7 +46,7 @@ fn newest(images: &[Image]) -> Option<String> {
 pub(crate) async fn of_machine(aws: &Aws, machine: &MachineSpec) -> Result<String, Failure> {
     match &machine.image {
         Some(id) => Ok(id.clone()),
-        None => find(aws, RELEASE).await,
+        None => find(aws, RELEASE, machine.architecture).await,
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use castrum_kit::failure::invalid;
 use castrum_kit::json::{items, text};
 use castrum_kit::sizes::MachineType;
+use castrum_model::os::Architecture;
 use castrum_provider::Failure;
 use serde_json::{Value, json};
 
@@ -13,7 +14,7 @@ use crate::arm::{COMPUTE_API, GALLERY_API, SKU_API};
 use crate::json::{named, reference};
 
 /// The families from which a size is selected automatically, best first. All support premium disks over SCSI.
-const FAMILIES: [&str; 8] = [
+const FAMILIES: [&str; 11] = [
     "standardDSv5Family",
     "standardDASv5Family",
     "standardDLSv5Family",
@@ -22,6 +23,9 @@ const FAMILIES: [&str; 8] = [
     "standardFSv2Family",
     "standardESv5Family",
     "standardEASv5Family",
+    "standardDPSv5Family",
+    "standardDPLSv5Family",
+    "standardEPSv5Family",
 ];
 
 /// A virtual machine entry of the Resource SKUs API.
@@ -63,7 +67,10 @@ impl Size {
             cpus: self.capability("vCPUs").parse().unwrap_or_default(),
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a memory size")]
             memory_mib: memory_mib as u64,
-            is_x86_64: self.capability("CpuArchitectureType") != "Arm64",
+            architecture: Some(match self.capability("CpuArchitectureType") {
+                "Arm64" => Architecture::Arm64,
+                _ => Architecture::Amd64,
+            }),
             preference: FAMILIES
                 .iter()
                 .position(|known| known.eq_ignore_ascii_case(family) && !is_constrained),
@@ -141,8 +148,12 @@ impl Azure {
         format!("{region}/publishers/{publisher}/artifacttypes/vmimage/offers/{offer}/skus/{sku}/versions")
     }
 
-    pub(crate) async fn newest_image(&self, release: &str) -> Result<String, Failure> {
-        let official = castrum_kit::images::vendor_image(release)?.azure.map(str::to_owned);
+    pub(crate) async fn newest_image(
+        &self,
+        release: &str,
+        architecture: Architecture,
+    ) -> Result<String, Failure> {
+        let official = castrum_kit::images::vendor_image(release, architecture)?.azure.map(str::to_owned);
         let unknown = || {
             invalid(format!("no Azure image is known for `{release}`")).with_hint("set the site's `image`")
         };

@@ -25,6 +25,7 @@ use castrum_kit::settings::{self, CloudSettings};
 use castrum_kit::sizes::MachineType;
 use castrum_kit::{Cloud, PowerAction, Site};
 use castrum_model::network::Ipv4Net;
+use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
 use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{Capabilities, Failure, ObservedResource};
@@ -151,8 +152,8 @@ impl Cloud for Azure {
             .to_lowercase())
     }
 
-    async fn find_image(&self, release: &str) -> Result<String, Failure> {
-        self.newest_image(release).await
+    async fn find_image(&self, release: &str, architecture: Architecture) -> Result<String, Failure> {
+        self.newest_image(release, architecture).await
     }
 
     async fn zones(&self) -> Result<Vec<String>, Failure> {

@@ -6,6 +6,7 @@ use castrum_kit::failure::{invalid, matches};
 use castrum_kit::json::{items, text};
 use castrum_kit::preflight::{Demand, NewMachine, Quota};
 use castrum_model::names::ResourceKind;
+use castrum_model::os::Architecture;
 use castrum_provider::{Failure, FailureClass};
 use serde_json::Value;
 
@@ -40,11 +41,25 @@ async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let (mut failures, mut generations) = (Vec::new(), BTreeMap::new());
     for id in demand.images() {
         let properties = &azure.image(id).await?["properties"];
-        if properties["plan"].is_object() || properties["architecture"] == "Arm64" {
-            let text = format!(
-                "the image `{id}` needs a purchase plan or an Arm machine, which Castrum does not support"
-            );
-            failures.push(invalid(text).with_hint("change the site's `image` setting"));
+        let unusable = |problem: &str| {
+            invalid(format!("the image `{id}` {problem}")).with_hint("change the site's `image` setting")
+        };
+        if properties["plan"].is_object() {
+            failures.push(unusable("needs a purchase plan, which Castrum does not support"));
+        }
+        // Only marketplace images state their architecture.
+        let architecture = match text(&properties["architecture"]) {
+            "Arm64" => Some(Architecture::Arm64),
+            "x64" => Some(Architecture::Amd64),
+            _ => None,
+        };
+        let mut specs = demand
+            .machines
+            .iter()
+            .map(|machine| machine.spec)
+            .filter(|spec| spec.image.as_deref() == Some(id));
+        if let Some(spec) = specs.find(|spec| architecture.is_some_and(|own| own != spec.architecture)) {
+            failures.push(unusable(&format!("is not for {}", spec.architecture)));
         }
         generations.insert(id, text(&properties["hyperVGeneration"]).to_owned());
     }

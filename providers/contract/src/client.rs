@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_model::names::ResourcePath;
+use castrum_model::os::Architecture;
 use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -229,8 +230,8 @@ impl Provider for ProcessProvider {
 
 #[async_trait]
 impl ImageLookup for ProcessProvider {
-    async fn find(&self, release: &str) -> Result<String, Failure> {
-        self.call(Method::FindImage { release: release.to_owned() }, self.timeouts.query).await
+    async fn find(&self, release: &str, architecture: Architecture) -> Result<String, Failure> {
+        self.call(Method::FindImage { release: release.to_owned(), architecture }, self.timeouts.query).await
     }
 }
 

@@ -21,6 +21,7 @@ use std::time::SystemTime;
 
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, ResourcePath, Timestamp};
+use castrum_model::os::Architecture;
 
 pub use castrum_model::boot_log::{BootLog, BootStage, StageTime};
 pub use client::connection::{LogContext, ProcessHandle, ProcessPipes};
@@ -120,7 +121,7 @@ pub trait Console: Send + Sync {
 pub trait ImageLookup: Send + Sync {
     /// Returns the id of the newest image of a release such as `debian-12`. Castrum pins the id when it
     /// creates a cluster and when the operator requests newer images.
-    async fn find(&self, release: &str) -> Result<String, Failure>;
+    async fn find(&self, release: &str, architecture: Architecture) -> Result<String, Failure>;
 }
 
 /// The label that holds the id of a resource's cluster.

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use castrum_model::names::{
     ClusterId, Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName,
 };
+use castrum_model::os::Architecture;
 use castrum_model::resource::MachineSettings;
 use castrum_model::settings::{SettingProblem, Settings};
 use serde::{Deserialize, Serialize};
@@ -83,6 +84,8 @@ pub(crate) struct WireCapabilities {
     machine_settings: BTreeMap<Role, MachineSettings>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     image_sources: bool,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    architectures: Vec<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     console: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -110,6 +113,7 @@ impl WireCapabilities {
             identity: capabilities.identity,
             machine_settings: capabilities.machine_settings.clone(),
             image_sources: capabilities.image_sources,
+            architectures: capabilities.architectures.iter().map(ToString::to_string).collect(),
             console: capabilities.console,
             boot_device: capabilities.boot_device,
             zones: capabilities.zones.clone(),
@@ -131,6 +135,7 @@ impl WireCapabilities {
             identity: self.identity,
             machine_settings: self.machine_settings.clone(),
             image_sources: self.image_sources,
+            architectures: self.architectures.iter().filter_map(|name| Architecture::named(name)).collect(),
             console: self.console,
             boot_device: self.boot_device,
             zones: self.zones.clone(),
@@ -173,6 +178,8 @@ pub(crate) enum Method {
     },
     FindImage {
         release: String,
+        #[serde(default, skip_serializing_if = "Architecture::is_default")]
+        architecture: Architecture,
     },
     #[serde(other)]
     Unknown,
@@ -395,6 +402,7 @@ mod tests {
             identity: true,
             machine_settings: [(Role::PublicAgent, [("spot".to_owned(), "true".to_owned())].into())].into(),
             image_sources: true,
+            architectures: Architecture::ALL.into(),
             console: true,
             boot_device: true,
             zones: vec!["a".to_owned()],

@@ -7,6 +7,7 @@ use castrum_kit::preflight::Demand;
 use castrum_kit::settings::{self, CloudSettings};
 use castrum_kit::sizes::MachineType;
 use castrum_kit::{Cloud, PowerAction, Site};
+use castrum_model::os::Architecture;
 use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{Failure, ObservedResource, PowerState};
 use serde::Deserialize;
@@ -19,7 +20,7 @@ use crate::types::Type;
 use crate::{link, preflight};
 
 /// The machine series that are selected by size, cheapest first. All of them support Persistent Disk.
-const GENERAL_PURPOSE: [&str; 3] = ["e2", "n2d", "n2"];
+const GENERAL_PURPOSE: [&str; 4] = ["e2", "n2d", "n2", "t2a"];
 
 /// The site settings that only this provider has, or requires.
 #[derive(Debug, Deserialize)]
@@ -122,6 +123,11 @@ pub fn series(machine_type: &str) -> &str {
     machine_type.split('-').next().unwrap_or_default()
 }
 
+/// The architecture of a machine type or an image.
+pub fn architecture_of(body: &Value) -> Architecture {
+    if body["architecture"] == "ARM64" { Architecture::Arm64 } else { Architecture::Amd64 }
+}
+
 fn machine_type(body: &Value) -> MachineType {
     let name = text(&body["name"]);
     let rank = GENERAL_PURPOSE.iter().position(|general| *general == series(name));
@@ -129,7 +135,7 @@ fn machine_type(body: &Value) -> MachineType {
         name: name.to_owned(),
         cpus: body["guestCpus"].as_u64().and_then(|cpus| cpus.try_into().ok()).unwrap_or_default(),
         memory_mib: body["memoryMb"].as_u64().unwrap_or_default(),
-        is_x86_64: body["architecture"] != "ARM64",
+        architecture: Some(architecture_of(body)),
         // A shared-core type reports two CPUs, but sustains at most one.
         preference: rank.filter(|_| body["isSharedCpu"] != true),
         reference: link::of(&body["selfLink"]).to_owned(),
@@ -192,8 +198,8 @@ impl Cloud for Gcp {
         Ok(format!("project {}, region {}", self.settings.project, self.settings.region))
     }
 
-    async fn find_image(&self, release: &str) -> Result<String, Failure> {
-        let vendor = castrum_kit::images::vendor_image(release)?;
+    async fn find_image(&self, release: &str, architecture: Architecture) -> Result<String, Failure> {
+        let vendor = castrum_kit::images::vendor_image(release, architecture)?;
         let default = format!("projects/{}/global/images/family/{}", vendor.gcp_project, vendor.gcp_family);
         let image = self.image(self.settings.image.as_ref().unwrap_or(&default)).await?;
         Ok(link::of(&image["selfLink"]).to_owned())

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use serde_json::Value;
 
-use crate::cloud::{Gcp, Placement, series};
+use crate::cloud::{Gcp, Placement, architecture_of, series};
 use crate::errors::{ApiError, QUOTA_HINT, ROLE_HINT, optional};
 use crate::link;
 use crate::machine::root_gib;
@@ -103,12 +103,13 @@ async fn image(gcp: &Gcp, link: &str, demand: &Demand<'_>) -> Result<(), Failure
     if matches!(text(&image["deprecated"]["state"]), "OBSOLETE" | "DELETED") {
         return Err(unusable("is obsolete"));
     }
-    if image["architecture"] == "ARM64" {
-        return Err(unusable("is not for x86-64"));
+    let mut specs =
+        demand.machines.iter().map(|machine| machine.spec).filter(|spec| spec.image.as_deref() == Some(link));
+    if let Some(spec) = specs.clone().find(|spec| spec.architecture != architecture_of(&image)) {
+        return Err(unusable(&format!("is not for {}", spec.architecture)));
     }
     let size = number(&image["diskSizeGb"]);
-    let mut specs = demand.machines.iter().map(|machine| machine.spec);
-    match specs.find(|spec| spec.image.as_deref() == Some(link) && root_gib(spec) < size) {
+    match specs.find(|spec| root_gib(spec) < size) {
         Some(spec) => Err(invalid(format!("the image `{link}` does not fit the root disk of {}", spec.node))
             .with_hint(format!("set the group's `size.disk` to at least {size}GiB"))),
         None => Ok(()),

@@ -19,11 +19,12 @@ use crate::{Reporter, apt, disk};
 const BASE_PACKAGES: &str = "ca-certificates cloud-init dbus iproute2 iputils-ping libpam-systemd netbase \
     openssh-server procps sudo systemd-sysv";
 /// Debian's kernels enable `AppArmor`, and Docker then starts no container without `apparmor_parser`.
-const BOOTABLE_PACKAGES: &str = "apparmor cloud-guest-utils e2fsprogs grub-efi-amd64-bin grub-pc-bin \
+const BOOTABLE_PACKAGES: &str = "apparmor cloud-guest-utils e2fsprogs \
     initramfs-tools kmod systemd-resolved systemd-timesyncd udev zstd";
-const VM_PACKAGES: &str = "linux-image-cloud-amd64";
+const AMD64_VM_PACKAGES: &str = "grub-efi-amd64-bin grub-pc-bin linux-image-cloud-amd64";
+const ARM64_VM_PACKAGES: &str = "grub-efi-arm64-bin linux-image-cloud-arm64";
 /// The imager runs in this image's initramfs and needs `busybox`. Cloud-init needs netplan for bonds and VLANs.
-const METAL_PACKAGES: &str = "busybox linux-image-amd64 netplan.io";
+const METAL_PACKAGES: &str = "busybox grub-efi-amd64-bin grub-pc-bin linux-image-amd64 netplan.io";
 
 const EXCLUDED_PATHS: [&str; 4] =
     ["/usr/share/man/*", "/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/info/*"];
@@ -44,7 +45,7 @@ pub enum Target {
 #[derive(Debug, Clone, Serialize)]
 pub struct Recipe {
     suite: String,
-    architecture: &'static str,
+    pub(crate) architecture: Architecture,
     pub(crate) target: Target,
     packages: BTreeSet<String>,
     /// Run in order, each with the root directory and the target's name as arguments.
@@ -53,7 +54,7 @@ pub struct Recipe {
 
 impl Recipe {
     /// The recipe for `release`, which is one of [`BUILDABLE`] or `host`.
-    pub fn new(release: &str, target: Target) -> Result<Self, Failure> {
+    pub fn new(release: &str, architecture: Architecture, target: Target) -> Result<Self, Failure> {
         let suite = match BUILDABLE.iter().find(|(name, _)| *name == release) {
             Some((_, suite)) => (*suite).to_owned(),
             None if release == "host" => apt::host_suite()?,
@@ -66,10 +67,24 @@ impl Recipe {
             }
         };
         let (setup, bootable) = (include_str!("scripts/setup.sh"), include_str!("scripts/bootable.sh"));
-        let (packages, mut scripts) = match target {
-            Target::Container => (vec![BASE_PACKAGES], vec![setup]),
-            Target::Vm => (vec![BASE_PACKAGES, BOOTABLE_PACKAGES, VM_PACKAGES], vec![setup, bootable]),
-            Target::Metal => (vec![BASE_PACKAGES, BOOTABLE_PACKAGES, METAL_PACKAGES], vec![setup, bootable]),
+        let (packages, mut scripts) = match (target, architecture) {
+            (Target::Container, _) => (vec![BASE_PACKAGES], vec![setup]),
+            (Target::Vm, Architecture::Amd64) => {
+                (vec![BASE_PACKAGES, BOOTABLE_PACKAGES, AMD64_VM_PACKAGES], vec![setup, bootable])
+            }
+            (Target::Vm, Architecture::Arm64) => {
+                (vec![BASE_PACKAGES, BOOTABLE_PACKAGES, ARM64_VM_PACKAGES], vec![setup, bootable])
+            }
+            (Target::Metal, Architecture::Amd64) => {
+                (vec![BASE_PACKAGES, BOOTABLE_PACKAGES, METAL_PACKAGES], vec![setup, bootable])
+            }
+            (Target::Metal, Architecture::Arm64) => {
+                return Err(Failure::new(
+                    FailureClass::Unsupported,
+                    "images for physical servers exist only for amd64",
+                )
+                .with_hint("install the server yourself, and add it with the provider `ssh`"));
+            }
         };
         let mut packages: BTreeSet<_> =
             packages.into_iter().flat_map(str::split_whitespace).map(str::to_owned).collect();
@@ -79,7 +94,7 @@ impl Recipe {
             packages.remove("systemd-resolved");
             packages.insert(if target == Target::Container { "ifupdown" } else { "netplan.io" }.to_owned());
         }
-        Ok(Self { suite, architecture: std::env::consts::ARCH, target, packages, scripts })
+        Ok(Self { suite, architecture, target, packages, scripts })
     }
 
     /// Adds Debian packages to the image.
@@ -165,8 +180,16 @@ pub(crate) fn build(recipe: &Recipe, dir: &Path, report: Reporter<'_>) -> Result
         return Err(Failure::new(FailureClass::Denied, "building the node image needs root")
             .with_hint("run as root, or set the site's `image` to a file from `sudo castrum image build`"));
     }
-    if bootable && recipe.architecture != Architecture::Amd64.machine() {
-        return Err(Failure::new(FailureClass::Unsupported, "bootable images can be built only on x86-64"));
+    let architecture = recipe.architecture;
+    let emulator = Path::new("/proc/sys/fs/binfmt_misc").join(format!("qemu-{}", architecture.machine()));
+    if architecture != Architecture::HOST && !emulator.exists() {
+        return Err(Failure::new(
+            FailureClass::Unsupported,
+            format!("this machine cannot run {architecture} programs"),
+        )
+        .with_hint(
+            "install the package `qemu-user-static`, or set the group's `image` to a vendor's image",
+        ));
     }
     let image = BuiltImage { dir: dir.to_owned() };
     report(&format!("building the Debian {} node image, which takes a few minutes", recipe.suite));
@@ -177,8 +200,8 @@ pub(crate) fn build(recipe: &Recipe, dir: &Path, report: Reporter<'_>) -> Result
     fs::write(image.package_list(), packages).map_err(file_error("write to", dir))?;
     if bootable {
         report("creating the bootable disk");
-        disk::write(&image, &recipe.digest())?;
-        disk::keep_boot_files(&image)?;
+        disk::write(&image, recipe)?;
+        disk::keep_boot_files(&image, architecture)?;
     }
     Ok(())
 }
@@ -210,6 +233,12 @@ fn bootstrap(recipe: &Recipe, dir: &Path, root: &Path) -> Result<(), Failure> {
     ]);
     // With `--quiet`, a failure would omit apt's errors.
     command.args(["mmdebstrap", "--variant=minbase", "--mode=root", "--format=directory"]);
+    if recipe.architecture == Architecture::Arm64 {
+        // Debian 13 uses pointer authentication if the CPU has it, which makes emulation ten times slower.
+        command.env("QEMU_CPU", "cortex-a57");
+    }
+    // The new `/proc` hides the registered emulators from mmdebstrap.
+    command.arg(format!("--architectures={}", recipe.architecture)).arg("--skip=check/qemu");
     command.args(recipe.packages.iter().map(|package| format!("--include={package}")));
     command.args(["--aptopt=APT::Install-Recommends \"false\"", "--aptopt=Acquire::Languages \"none\""]);
     command.arg("--aptopt").arg(write_input("apt.conf", &sources.options)?);

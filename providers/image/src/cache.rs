@@ -108,7 +108,7 @@ impl ImageCache {
     ) -> Result<DiskFile, Failure> {
         match &spec.source {
             Some(source) => self.vendor_disk(source, format, report),
-            None => self.built_disk(&Recipe::new(&spec.release, target)?, format, report),
+            None => self.built_disk(&Recipe::new(&spec.release, spec.architecture, target)?, format, report),
         }
     }
 

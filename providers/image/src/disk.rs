@@ -13,11 +13,12 @@ use std::path::Path;
 use std::process::Command;
 
 use castrum_model::names::Digest;
+use castrum_model::os::Architecture;
 use castrum_provider::Failure;
 use gptman::{GPT, GPTPartitionEntry};
 
 use crate::host::{file_error, run};
-use crate::{BuiltImage, fat};
+use crate::{BuiltImage, Recipe, fat};
 
 const SECTOR: u64 = 512;
 const MIB: u64 = 1 << 20;
@@ -39,7 +40,7 @@ const BLOCK_LIST_OFFSET: u64 = 0x1f4;
 const BOOT_CODE_BYTES: usize = 440;
 
 /// Creates the raw disk and the EFI system partition of `image` from its root file system.
-pub(crate) fn write(image: &BuiltImage, recipe: &Digest) -> Result<(), Failure> {
+pub(crate) fn write(image: &BuiltImage, recipe: &Recipe) -> Result<(), Failure> {
     let (root, disk) = (image.rootfs(), image.raw_disk());
     let usage = run(Command::new("du").args(["--summarize", "--block-size=1M"]).arg(&root), "")?;
     let used_mib: u64 = usage.split_whitespace().next().and_then(|mib| mib.parse().ok()).unwrap_or_default();
@@ -64,12 +65,12 @@ pub(crate) fn write(image: &BuiltImage, recipe: &Digest) -> Result<(), Failure> 
 }
 
 /// Writes the partition table and both boot loaders.
-fn write_boot_area(image: &BuiltImage, root_bytes: u64, recipe: &Digest) -> io::Result<()> {
+fn write_boot_area(image: &BuiltImage, root_bytes: u64, recipe: &Recipe) -> io::Result<()> {
     let mut disk = File::options().read(true).write(true).create_new(true).open(image.raw_disk())?;
     // The last MiB holds the backup partition table.
     disk.set_len(ROOT_START + root_bytes + MIB)?;
     let guid = |name: &str| {
-        let digest = Digest::of(format!("{recipe}/{name}").as_bytes());
+        let digest = Digest::of(format!("{}/{name}", recipe.digest()).as_bytes());
         u128::from_str_radix(&digest.as_str()[..32], 16).expect("a digest is hexadecimal").to_be_bytes()
     };
     let partition = |name: &str, partition_type_guid, start: u64, end: u64| GPTPartitionEntry {
@@ -88,25 +89,35 @@ fn write_boot_area(image: &BuiltImage, root_bytes: u64, recipe: &Digest) -> io::
     GPT::write_protective_mbr_into(&mut disk, SECTOR).map_err(io::Error::other)?;
 
     let loader = |name: &str| fs::read(image.rootfs().join("boot/grub").join(name));
+    disk.write_all_at(&efi_partition(&loader("disk.efi")?, recipe.architecture, EFI_BYTES)?, EFI_START)?;
+    if recipe.architecture != Architecture::Amd64 {
+        return Ok(());
+    }
+
     disk.write_all_at(&loader("boot.img")?[..BOOT_CODE_BYTES], 0)?;
     disk.write_all_at(&(BIOS_START / SECTOR).to_le_bytes(), CORE_SECTOR_OFFSET)?;
     disk.write_all_at(&loader("core.img")?, BIOS_START)?;
     disk.write_all_at(&(BIOS_START / SECTOR + 1).to_le_bytes(), BIOS_START + BLOCK_LIST_OFFSET)?;
-    disk.write_all_at(&efi_partition(&loader("disk.efi")?, EFI_BYTES)?, EFI_START)?;
-    fs::write(image.cd_efi_partition(), efi_partition(&loader("cd.efi")?, 2 << 20)?)
+    fs::write(image.cd_efi_partition(), efi_partition(&loader("cd.efi")?, recipe.architecture, 2 << 20)?)
 }
 
 /// An EFI system partition with `loader` at the path that firmware boots without a boot entry.
-fn efi_partition(loader: &[u8], size: usize) -> io::Result<Vec<u8>> {
-    fat::volume(*b"EFI        ", size, &[("EFI/BOOT/BOOTX64.EFI", loader)])
+fn efi_partition(loader: &[u8], architecture: Architecture, size: usize) -> io::Result<Vec<u8>> {
+    let path = match architecture {
+        Architecture::Amd64 => "EFI/BOOT/BOOTX64.EFI",
+        Architecture::Arm64 => "EFI/BOOT/BOOTAA64.EFI",
+    };
+    fat::volume(*b"EFI        ", size, &[(path, loader)])
 }
 
 /// Copies the files that boot a machine from the network or a CD out of the root file system, and deletes the rest.
-pub(crate) fn keep_boot_files(image: &BuiltImage) -> Result<(), Failure> {
+pub(crate) fn keep_boot_files(image: &BuiltImage, architecture: Architecture) -> Result<(), Failure> {
     let root = image.rootfs();
     let copy = |from: &str, to: &Path| fs::copy(root.join(from), to).map_err(file_error("write", to));
     copy("vmlinuz", &image.kernel())?;
     copy("initrd.img", &image.initramfs())?;
-    copy("boot/grub/cd.img", &image.cd_bios_loader())?;
+    if architecture == Architecture::Amd64 {
+        copy("boot/grub/cd.img", &image.cd_bios_loader())?;
+    }
     fs::remove_dir_all(&root).map_err(file_error("remove", &root))
 }

@@ -10,6 +10,7 @@ use std::thread;
 
 use castrum_image::{BuiltImage, DiskFile, DiskFormat, ImageCache, Recipe, Seed, Target, run, sha256_of};
 use castrum_model::names::Digest;
+use castrum_model::os::Architecture;
 use castrum_provider::{Failure, FailureClass, ImageSource, ImageSpec, UserData};
 use serde_json::json;
 use tempfile::TempDir;
@@ -225,7 +226,8 @@ fn incomplete_compressed_and_damaged_images_are_refused() {
 
 #[test]
 fn export_has_valid_checksums_and_replaces_only_an_earlier_export() {
-    let (host, recipe) = (Host::new(), |target| Recipe::new("debian-12", target).expect("a recipe"));
+    let (host, recipe) =
+        (Host::new(), |target| Recipe::new("debian-12", Architecture::HOST, target).expect("a recipe"));
     // Filling the cache avoids a build, which needs root and a mirror.
     for target in [Target::Vm, Target::Metal] {
         let cached = host.cache().locate(&recipe(target).digest());

@@ -3,6 +3,7 @@
 use async_trait::async_trait;
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_model::network::Ipv4Net;
+use castrum_model::os::Architecture;
 use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{Capabilities, Change, EnsureRequest, Failure, ObservedResource};
 
@@ -45,7 +46,7 @@ pub trait Cloud: Resources + Sized + 'static {
     async fn identity(&self) -> Result<String, Failure>;
 
     /// The id of the newest image that matches the site's `image` setting, or else of `release`, such as `debian-12`.
-    async fn find_image(&self, release: &str) -> Result<String, Failure>;
+    async fn find_image(&self, release: &str, architecture: Architecture) -> Result<String, Failure>;
 
     /// The zones of the region that the account may use.
     async fn zones(&self) -> Result<Vec<String>, Failure>;

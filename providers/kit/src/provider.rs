@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
+use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
 use castrum_provider::{
     Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello, ImageLookup,
@@ -111,6 +112,7 @@ impl<C: Cloud> Provider for CloudProvider<C> {
         });
         let mut capabilities = Capabilities {
             provider: C::NAME.to_owned(),
+            architectures: Architecture::ALL.into(),
             kinds,
             user_data: true,
             power: true,
@@ -228,7 +230,7 @@ impl<C: Cloud> PowerControl for CloudProvider<C> {
 
 #[async_trait]
 impl<C: Cloud> ImageLookup for CloudProvider<C> {
-    async fn find(&self, release: &str) -> Result<String, Failure> {
-        self.cloud.find_image(release).await
+    async fn find(&self, release: &str, architecture: Architecture) -> Result<String, Failure> {
+        self.cloud.find_image(release, architecture).await
     }
 }

@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use castrum_model::names::ResourceKind;
+use castrum_model::os::Architecture;
 use castrum_provider::{Failure, FailureClass, MachineSpec};
 use quick_xml::escape::escape;
 use serde_json::{Value, json};
@@ -18,6 +19,12 @@ use crate::settings::{Accelerator, Addressing, Settings};
 const EMULATED_CPU: &str = "<cpu mode='custom' check='none'><model>qemu64</model>\
     <feature policy='require' name='ssse3'/><feature policy='require' name='sse4.1'/>\
     <feature policy='require' name='sse4.2'/><feature policy='require' name='popcnt'/></cpu>";
+/// QEMU's default for the `virt` machine is a 32-bit CPU, and newer models are slower to emulate.
+const EMULATED_ARM64_CPU: &str = "<cpu mode='custom' check='none'><model>cortex-a57</model></cpu>";
+const AMD64_FIRMWARE: &str = "<os><type arch='x86_64'>hvm</type></os><features><acpi/><apic/></features>";
+/// UEFI without Secure Boot keys, because the boot loader of Castrum's images is not signed.
+const ARM64_FIRMWARE: &str = "<os firmware='efi'><type arch='aarch64' machine='virt'>hvm</type>\
+    <firmware><feature enabled='no' name='enrolled-keys'/></firmware></os><features><acpi/></features>";
 /// Disks are named `vda` to `vdz`, and the root disk and the seed take two names.
 const MAX_DATA_VOLUMES: usize = 24;
 
@@ -71,27 +78,36 @@ fn mac(address: Ipv4Addr) -> String {
 }
 
 /// The domain type, `kvm` or `qemu`, for the setting `accelerator`.
-pub(crate) fn domain_type(host: &Hypervisor<'_>, accelerator: Accelerator) -> Result<&'static str> {
+pub(crate) fn domain_type(
+    host: &Hypervisor<'_>,
+    accelerator: Accelerator,
+    architecture: Architecture,
+) -> Result<&'static str> {
     let xml = host.connection.capabilities().map_err(host.failed("read the capabilities"))?;
     let xml = parse(&xml)?;
-    let architectures = xml.descendants().filter(|node| node.attribute("name") == Some("x86_64"));
+    let architectures =
+        xml.descendants().filter(|node| node.attribute("name") == Some(architecture.machine()));
     let offered: Vec<_> =
         architectures.flat_map(|node| node.children()).filter_map(|node| node.attribute("type")).collect();
     let (wanted, hint): (&[&'static str], _) = match accelerator {
-        Accelerator::Auto => (&["kvm", "qemu"], "install QEMU for x86-64 on the hypervisor"),
-        Accelerator::Emulation => (&["qemu"], "install QEMU for x86-64 on the hypervisor"),
+        Accelerator::Auto => (&["kvm", "qemu"], "install QEMU for that architecture on the hypervisor"),
+        Accelerator::Emulation => (&["qemu"], "install QEMU for that architecture on the hypervisor"),
         Accelerator::Kvm => {
             (&["kvm"], "enable virtualization in the firmware, or set `accelerator: emulation`")
         }
     };
     wanted.iter().copied().find(|kind| offered.contains(kind)).ok_or_else(|| {
-        invalid(format!("{} cannot run x86-64 domains of type `{}`", host.label, wanted.join("` or `")), hint)
+        invalid(
+            format!("{} cannot run {architecture} domains of type `{}`", host.label, wanted.join("` or `")),
+            hint,
+        )
     })
 }
 
 fn cpu(host: &Hypervisor<'_>, spec: &MachineSpec, domain_type: &str) -> Result<String> {
     match (spec.group_settings.get("cpuModel").and_then(Value::as_str), domain_type) {
         (None | Some("host-passthrough"), "kvm") => Ok("<cpu mode='host-passthrough'/>".to_owned()),
+        (None, _) if spec.architecture == Architecture::Arm64 => Ok(EMULATED_ARM64_CPU.to_owned()),
         (None, _) => Ok(EMULATED_CPU.to_owned()),
         (Some("host-passthrough"), _) => Err(invalid(
             format!(
@@ -115,7 +131,7 @@ pub(crate) fn check(host: &Hypervisor<'_>, settings: &Settings, spec: &MachineSp
             format!("use at most {MAX_DATA_VOLUMES}"),
         ));
     }
-    cpu(host, spec, domain_type(host, settings.accelerator)?).map(drop)
+    cpu(host, spec, domain_type(host, settings.accelerator, spec.architecture)?).map(drop)
 }
 
 /// Everything that determines the XML of a domain.
@@ -145,13 +161,16 @@ impl Definition<'_> {
             let serial = format!("<serial>{}</serial>", owner.serial(&volume));
             disks += &disk(file(&volume, Content::Data), "qcow2", letter, &serial);
         }
-        let domain_type = domain_type(host, settings.accelerator)?;
+        let domain_type = domain_type(host, settings.accelerator, self.spec.architecture)?;
+        let (firmware, video) = match self.spec.architecture {
+            Architecture::Amd64 => (AMD64_FIRMWARE, "vga"),
+            Architecture::Arm64 => (ARM64_FIRMWARE, "none"),
+        };
         Ok(format!(
             "<domain type='{domain_type}'>
                <name>{name}</name>{uuid}{metadata}
                <memory unit='MiB'>{memory}</memory><vcpu>{cpus}</vcpu>{cpu}
-               <os><type arch='x86_64'>hvm</type></os>
-               <features><acpi/><apic/></features>
+               {firmware}
                <clock offset='utc'/>
                <devices>
                  {disks}
@@ -160,7 +179,7 @@ impl Definition<'_> {
                  </interface>
                  <serial type='pty'><log file='{console}' append='off'/></serial>
                  <rng model='virtio'><backend model='random'>/dev/urandom</backend></rng>
-                 <video><model type='vga'/></video>
+                 <video><model type='{video}'/></video>
                  <controller type='usb' model='none'/>
                </devices>
              </domain>",

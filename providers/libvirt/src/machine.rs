@@ -172,7 +172,9 @@ impl<'a> Machine<'a> {
         }
         self.kill()?;
         delete_disks(self.host, &self.record.path)?;
-        let flags = sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE | sys::VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA;
+        let flags = sys::VIR_DOMAIN_UNDEFINE_MANAGED_SAVE
+            | sys::VIR_DOMAIN_UNDEFINE_SNAPSHOTS_METADATA
+            | sys::VIR_DOMAIN_UNDEFINE_NVRAM;
         optional(self.domain.undefine_flags(flags)).map(drop).map_err(failed)
     }
 }

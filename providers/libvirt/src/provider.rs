@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
+use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
 use castrum_provider::{
     BootLog, BootStage, Capabilities, Console, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello,
@@ -36,7 +37,10 @@ impl Shared {
 
     fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
         let check = |connector: &Connector| {
-            domain::domain_type(&connector.open(&self.owner)?, self.settings.accelerator)
+            let host = connector.open(&self.owner)?;
+            // One architecture is enough here, because each machine's own is checked later.
+            let offers = |architecture| domain::domain_type(&host, self.settings.accelerator, architecture);
+            offers(Architecture::Arm64).or_else(|_| offers(Architecture::Amd64))
         };
         let failures: Vec<_> =
             self.connectors.iter().filter_map(|connector| check(connector).err()).collect();
@@ -115,6 +119,7 @@ impl Provider for LibvirtProvider {
         kinds.retain(|kind| *kind != ResourceKind::Network || settings.bridge.is_none());
         Capabilities {
             provider: "libvirt".to_owned(),
+            architectures: Architecture::ALL.into(),
             kinds,
             user_data: true,
             power: true,

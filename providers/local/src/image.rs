@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::store::{DirLock, Record, ResourceDetails, Store};
 
 pub(crate) fn recipe(spec: &ImageSpec) -> Result<Recipe> {
-    Recipe::new(&spec.release, Target::Container)
+    Recipe::new(&spec.release, spec.architecture, Target::Container)
 }
 
 /// Builds the shared image unless it is cached, and records that this cluster uses it.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use castrum_image::{Recipe, Target};
-use castrum_model::os::BUILDABLE;
+use castrum_model::os::{Architecture, BUILDABLE};
 use castrum_provider::Failure;
 
 use crate::error::{self, Result};
@@ -37,8 +37,9 @@ pub(crate) fn check(options: &LocalOptions) -> Vec<Failure> {
         let message = "provider `local` needs root to create namespaces, bridges and mounts";
         return vec![error::unsuitable_host(message, "run the same command with `sudo`")];
     }
-    let mut recipes =
-        BUILDABLE.iter().filter_map(|(release, _)| Recipe::new(release, Target::Container).ok());
+    let mut recipes = BUILDABLE
+        .iter()
+        .filter_map(|(release, _)| Recipe::new(release, Architecture::HOST, Target::Container).ok());
     let has_image = recipes.any(|recipe| options.images().locate(&recipe.digest()).exists());
     let programs = PROGRAMS.iter().chain(BUILD_PROGRAMS.iter().filter(|_| !has_image));
     let mut found: Vec<Failure> =

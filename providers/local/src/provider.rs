@@ -3,6 +3,7 @@
 
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::os::Architecture;
 use castrum_model::resource::{MachineProperty, MachineSettings};
 use castrum_provider::{
     Capabilities, EnsureRequest, EnsureResponse, Failure, FailureClass, Observation, PowerControl,
@@ -96,6 +97,7 @@ impl Provider for LocalProvider {
         Capabilities {
             machine_settings: Role::ALL.map(|role| (role, settings.clone())).into(),
             provider: "local".to_owned(),
+            architectures: [Architecture::HOST].into(),
             kinds: observe::KINDS.to_vec(),
             user_data: true,
             power: true,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use castrum_image::{BuiltImage, DiskFile, DiskFormat, ImageCache, Recipe, Target};
 use castrum_model::names::{NodeName, ResourcePath};
+use castrum_model::os::Architecture;
 use castrum_provider::{
     BootStage, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello, ImageSpec, MachineSpec,
     ObservedMachine, ObservedResource, PowerState, Progress, RemoveOutcome,
@@ -102,7 +103,7 @@ impl Rack {
         if let Some(imager) = self.exported_imager()? {
             return Ok(imager);
         }
-        let recipe = Recipe::new(IMAGER_RELEASE, Target::Metal)?;
+        let recipe = Recipe::new(IMAGER_RELEASE, Architecture::Amd64, Target::Metal)?;
         blocking(move || ImageCache::default().build(&recipe, &|step| progress.report(step))).await
     }
 

@@ -10,6 +10,7 @@ use castrum_kit::settings::{self, CloudSettings};
 use castrum_kit::sizes::MachineType;
 use castrum_kit::{Cloud, PowerAction, Site};
 use castrum_model::names::ResourceKind;
+use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
 use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{Capabilities, Failure, ObservedResource};
@@ -80,20 +81,25 @@ fn select(candidates: &[Value], wanted: Option<&str>, noun: &str, setting: &str)
     }))
 }
 
-/// Whether the properties or the name of a Glance image show an x86-64 image of `release`, such as `debian-12`.
-fn is_release(image: &Value, release: &str) -> bool {
+/// Whether the properties or the name of a Glance image show an image of `release`, such as `debian-12`.
+fn is_release(image: &Value, release: &str, architecture: Architecture) -> bool {
     let name = text(&image["name"]).to_lowercase();
     let words: Vec<_> = name.split(|letter: char| !letter.is_ascii_alphanumeric()).collect();
     let described = format!("{}-{}", text(&image["os_distro"]), text(&image["os_version"]));
-    let is_other_architecture = !matches!(text(&image["architecture"]), "" | "x86_64" | "amd64")
-        || words.iter().any(|word| matches!(*word, "arm" | "arm64" | "aarch64"));
+    let has_architecture = match text(&image["architecture"]) {
+        "" => {
+            words.iter().any(|word| matches!(*word, "arm" | "arm64" | "aarch64"))
+                == (architecture == Architecture::Arm64)
+        }
+        stated => [architecture.as_str(), architecture.machine()].contains(&stated),
+    };
     // Snapshots and backups of servers inherit the properties of their image.
     let is_copy = image["image_type"] == "snapshot"
         || image["image_type"] == "backup"
         || image["base_image_ref"].is_string();
     let wanted: Vec<_> = release.split(['-', '.']).collect();
     let is_named = words.iter().filter(|word| **word != "linux").take(wanted.len()).eq(&wanted);
-    (described == release || is_named) && !is_other_architecture && !is_copy
+    (described == release || is_named) && has_architecture && !is_copy
 }
 
 impl OpenStack {
@@ -206,14 +212,14 @@ impl Cloud for OpenStack {
         Ok(parts.join(", "))
     }
 
-    async fn find_image(&self, release: &str) -> Result<String, Failure> {
+    async fn find_image(&self, release: &str, architecture: Architecture) -> Result<String, Failure> {
         // The listing omits community images and unaccepted shared ones, which any project can publish.
         let images =
             self.session.list(Service::Glance, "images", &[("status", "active"), ("limit", "1000")]).await?;
         let wanted = self.settings.image.as_deref();
         let matching = images.iter().filter(|image| match wanted {
             Some(wanted) => image["id"] == wanted || image["name"] == wanted,
-            None => is_release(image, release),
+            None => is_release(image, release, architecture),
         });
         let newest = matching.max_by_key(|image| text(&image["created_at"])).ok_or_else(|| {
             invalid(format!("the project has no active image `{}`", wanted.unwrap_or(release)))
@@ -241,7 +247,7 @@ impl Cloud for OpenStack {
                 name: text(&flavor["name"]).to_owned(),
                 cpus: u32::try_from(number("vcpus")).unwrap_or(u32::MAX),
                 memory_mib: number("ram"),
-                is_x86_64: true,
+                architecture: None,
                 preference: preference.filter(|_| !is_special),
                 reference: text(&flavor["id"]).to_owned(),
             }
@@ -277,9 +283,15 @@ mod tests {
                 false,
             ),
         ] {
-            assert_eq!(is_release(&image, "debian-12"), expected, "{image}");
+            assert_eq!(is_release(&image, "debian-12", Architecture::Amd64), expected, "{image}");
         }
-        assert!(is_release(&json!({ "name": "Ubuntu 24.04 LTS" }), "ubuntu-24.04"));
-        assert!(is_release(&json!({ "name": "Rocky Linux 9" }), "rocky-9"));
+        assert!(is_release(&json!({ "name": "Ubuntu 24.04 LTS" }), "ubuntu-24.04", Architecture::Amd64));
+        assert!(is_release(
+            &json!({ "name": "Debian 13", "architecture": "aarch64" }),
+            "debian-13",
+            Architecture::Arm64
+        ));
+        assert!(!is_release(&json!({ "name": "Debian 13" }), "debian-13", Architecture::Arm64));
+        assert!(is_release(&json!({ "name": "Rocky Linux 9" }), "rocky-9", Architecture::Amd64));
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::os::Architecture;
 use castrum_model::resource::{MachineSpec, ObservedResource, ResourceSpec};
 use castrum_provider::{
     BootDevice, BootLog, BootStage, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure,
@@ -220,6 +221,7 @@ impl Provider for Sim {
             |role| Some((role, [("instanceType".to_owned(), self.settings.instance_type.clone()?)].into()));
         Capabilities {
             provider: "sim".to_owned(),
+            architectures: Architecture::ALL.into(),
             kinds,
             user_data: true,
             power: true,
@@ -337,8 +339,10 @@ impl Provider for Sim {
 
 #[async_trait]
 impl ImageLookup for Sim {
-    async fn find(&self, release: &str) -> Result<String, Failure> {
-        let missing = || Failure::new(FailureClass::Invalid, format!("there is no image of `{release}`"));
+    async fn find(&self, release: &str, architecture: Architecture) -> Result<String, Failure> {
+        let missing = || {
+            Failure::new(FailureClass::Invalid, format!("there is no {architecture} image of `{release}`"))
+        };
         self.settings.newest_image.clone().ok_or_else(missing)
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, Role};
+use castrum_model::os::Architecture;
 use castrum_model::resource::Size;
 use castrum_provider::{
     Attachments, Change, EnsureRequest, FailureClass, MachineSpec, NetworkSpec, PowerState, Provider,
@@ -21,6 +22,7 @@ fn network() -> EnsureRequest {
 
 fn machine(memory_mib: u32) -> EnsureRequest {
     let spec = ResourceSpec::Machine(Box::new(MachineSpec {
+        architecture: Architecture::Amd64,
         node: "masters-1".parse().expect("a name"),
         role: Role::Master,
         size: Size { cpus: 1, memory_mib: memory_mib.into(), disk_gib: 4 },

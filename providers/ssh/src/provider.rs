@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Timestamp};
 use castrum_model::network::{ContainerRange, Ipv4Net, Port};
+use castrum_model::os::Architecture;
 use castrum_model::preflight::{Conflict, Platform, PreflightCategory};
 use castrum_model::resource::{ExistingMachine, FirewallRule};
 use castrum_provider::{
@@ -147,6 +148,7 @@ impl Provider for SshProvider {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             provider: "ssh".to_owned(),
+            architectures: Architecture::ALL.into(),
             kinds: vec![ResourceKind::Machine],
             user_data: false,
             power: false,

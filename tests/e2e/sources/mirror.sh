@@ -38,6 +38,9 @@ publish cni-plugins-linux-amd64-v1.9.1.tgz{,.sha256} -C "$usr/lib/cni" .
 enter coredns/v1.14.7
 publish coredns_1.14.7_linux_amd64.tgz{,.sha256} -C "$(directory_of coredns)" coredns
 
+enter crane/v0.21.6
+publish go-containerregistry_Linux_x86_64.tar.gz checksums.txt -C "$(directory_of crane)" crane
+
 enter traefik/v3.7.14
 publish traefik_v3.7.14_{linux_amd64.tar.gz,checksums.txt} -C "$(directory_of traefik)" traefik
 

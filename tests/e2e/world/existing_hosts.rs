@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use castrum_model::names::{ClusterId, Digest, NodeName, ResourceKind, ResourcePath, Role};
+use castrum_model::os::Architecture;
 use castrum_model::resource::Size;
 use castrum_provider::{
     Attachments, EnsureRequest, ImageSpec, MachineSpec, NetworkSpec, Provider, ResourceSpec, UserData,
@@ -292,6 +293,7 @@ fn cloud_config(key: &str) -> String {
 
 fn machine(name: &str, user_data: String) -> EnsureRequest {
     let spec = MachineSpec {
+        architecture: Architecture::Amd64,
         node: name.parse().expect("a valid name"),
         role: Role::Agent,
         size: Size { cpus: 1, memory_mib: 1024, disk_gib: 8 },

@@ -1,6 +1,6 @@
 {{ include "castrum.service" (merge (dict "ports" (dict "http" 80)) .) }}
 {{ include "castrum.ingress" . }}
-{{ include "castrum.statefulSet" . }}
+{{ include "castrum.statefulSet" (merge (dict "architecture" "amd64") .) }}
         - {name: certificates, emptyDir: {}}
       containers:
         - name: gitea

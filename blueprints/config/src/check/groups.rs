@@ -160,6 +160,7 @@ impl Validator<'_> {
             role: group.role?,
             site: self.site(group)?.name.parse().ok()?,
             count: self.count(group)?,
+            architecture: group.architecture,
             os: group.os.clone(),
             image: group.image.clone(),
             size: group.size,

@@ -1,11 +1,12 @@
-//! Validates the `os` and `image` fields of sites and groups.
+//! Validates the `architecture`, `os` and `image` fields of sites and groups.
 
+use castrum_model::names::Role;
 use castrum_model::os::BUILDABLE;
 
 use super::Validator;
 use crate::document::Code;
 use crate::document::path::steps;
-use crate::document::raw::RawSite;
+use crate::document::raw::{RawGroup, RawSite};
 
 /// The providers that build their images instead of looking them up.
 const BUILDERS: [&str; 3] = ["local", "libvirt", "metal"];
@@ -20,6 +21,37 @@ impl Validator<'_> {
         }
         for group in raw.groups.iter().filter(|group| groups.contains(group.name.as_str())) {
             self.image("groups", &group.name, group.os.as_deref(), self.site(group));
+        }
+    }
+
+    /// Checks that the masters have one architecture, and so have the groups that share an image.
+    pub(super) fn architectures(&mut self) {
+        let groups = &self.raw.groups;
+        let shared_image_site = |validator: &Self, group: &RawGroup| {
+            let site = validator.site(group)?;
+            let has_image = site.image.is_some() || site.settings.contains_key("image");
+            (has_image && group.os.is_none() && group.image.is_none()).then(|| site.name.clone())
+        };
+        for group in groups.iter().filter(|group| !group.architecture.is_default()) {
+            let site = shared_image_site(self, group);
+            let mut others = groups.iter().filter(|other| other.architecture != group.architecture);
+            let is_master = |group: &RawGroup| group.role == Some(Role::Master);
+            let (message, hint) = if is_master(group) && others.clone().any(is_master) {
+                ("all masters must have the same `architecture`", "set it on every group of masters")
+            } else if site.is_some() && others.any(|other| shared_image_site(self, other) == site) {
+                (
+                    "the site's image cannot serve two architectures",
+                    "give this group its own `image` or its own site",
+                )
+            } else {
+                continue;
+            };
+            self.key_error(
+                Code::Conflict,
+                steps!["groups", group.name.as_str(), "architecture"],
+                message,
+                hint,
+            );
         }
     }
 
@@ -88,6 +120,16 @@ mod tests {
             ("local", "os: rocky-9", "cannot build an image of `rocky-9`"),
             ("ssh", "os: debian-11, machines: [{ address: h }]", "does not support `os`"),
             ("ssh, os: debian-11", "machines: [{ address: h }]", "does not support `os`"),
+            (
+                "sim",
+                "count: 2 }, arm: { role: master, count: 1, architecture: arm64",
+                "the same `architecture`",
+            ),
+            (
+                "gcp, settings: { image: own }",
+                "count: 1 }, arm: { role: agent, architecture: arm64",
+                "two architectures",
+            ),
             ("libvirt", both.as_str(), "both choose"),
             ("gcp, settings: { image: own }", "os: debian-11", "the image of the whole site"),
         ] {

@@ -336,6 +336,14 @@ static GROUP: Record = Record {
             example: "3",
         },
         Field {
+            key: "architecture",
+            shape: Shape::Choice(&["amd64", "arm64"]),
+            presence: Presence::Default("amd64"),
+            description: "The CPU architecture of the group's machines. All masters must have the same one. It cannot be \
+                 changed while the group has nodes.",
+            example: "arm64",
+        },
+        Field {
             key: "os",
             shape: OS,
             presence: Presence::Optional("the site's `os` or `image`"),

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::hooks::Hooks;
 use castrum_model::names::Role;
 use castrum_model::network::Port;
+use castrum_model::os::Architecture;
 use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, ImageSource, InventoryHost, ListedHost, Size};
 use castrum_model::settings::Settings;
@@ -65,6 +66,7 @@ pub(crate) struct RawGroup {
     pub(crate) role: Option<Role>,
     pub(crate) site: FieldValue<String>,
     pub(crate) count: FieldValue<u32>,
+    pub(crate) architecture: Architecture,
     pub(crate) os: Option<String>,
     pub(crate) image: Option<ImageSource>,
     pub(crate) size: Size,
@@ -342,6 +344,7 @@ fn read_group(name: String, group: View<'_>) -> RawGroup {
         role: group.read("role", |text| text.parse().ok()),
         site: group.optional("site", |text| Some(text.to_owned())),
         count: group.optional("count", number),
+        architecture: group.read("architecture", Architecture::named).unwrap_or_default(),
         os: group.owned("os"),
         image: read_image(group.record("image")),
         size: Size {

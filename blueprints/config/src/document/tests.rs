@@ -274,6 +274,7 @@ state: { url: \"s3://b/p\" }
         ("groups.NAME.role", workers, "role: public-agent, site: here"),
         ("groups.NAME.site", workers, "role: agent, site: there"),
         ("groups.NAME.count", "count: 3", "count: 5"),
+        ("groups.NAME.architecture", "count: 3", "count: 3, architecture: arm64"),
         ("groups.NAME.os", "count: 3", "count: 3, os: debian-12"),
         ("groups.NAME.image.url", "path: g.raw", "url: \"https://h/g.raw\""),
         ("groups.NAME.image.path", "g.raw", "h.raw"),

@@ -2,6 +2,7 @@
 
 use castrum_model::manifest::{ACTIVE_DIR, BOOTSTRAP_CONFIG_DIR, LIVE_CONFIG_DIR, PKI_DIR};
 use castrum_model::names::ComponentName;
+use castrum_model::os::Architecture;
 use castrum_model::resource::Disk;
 use castrum_model::secrets::SECRETS_DIR;
 use serde_json::{Map, Value, json};
@@ -10,7 +11,7 @@ use super::{ClusterContext, NodeContext, PreparedComponent, RenderInputs};
 use crate::blueprint::{Blueprint, Group};
 use crate::stack::{Stack, Variables};
 
-/// The variables of the component `name` that depend on no node. `components` has only the entries in `read`,
+/// The variables of the component `name` that depend only on a node's architecture. `components` has only the entries in `read`,
 /// because Handlebars copies all variables for each partial.
 pub(super) fn constants(
     name: &ComponentName,
@@ -18,11 +19,12 @@ pub(super) fn constants(
     stack: &Stack,
     blueprint: &Blueprint,
     inputs: &RenderInputs,
+    architecture: Architecture,
 ) -> Value {
     let config = &blueprint.stack;
     let store = |name: &ComponentName| format!("{ACTIVE_DIR}/{name}/store");
     let live_config = |name: &ComponentName| format!("{LIVE_CONFIG_DIR}/{name}");
-    let bundle = |name: &ComponentName| inputs.components.get(name)?.bundle.as_ref();
+    let bundle = |name: &ComponentName| inputs.components.get(name)?.bundles.get(&architecture);
     let mut components = Map::new();
     for (other, _) in stack.declared_components() {
         if read.contains(&format!("components.{other}")) {
@@ -48,6 +50,7 @@ pub(super) fn constants(
         "liveConfig": live_config(name),
         "secrets": format!("{ACTIVE_DIR}/{name}/{SECRETS_DIR}"),
         "pki": PKI_DIR,
+        "libraryDir": format!("usr/{}", architecture.library_dir()),
     })
 }
 
@@ -66,7 +69,7 @@ pub(super) fn for_node(
     node: &NodeContext<'_>,
     cluster: &ClusterContext<'_>,
 ) -> Value {
-    let mut variables = prepared.constants.clone();
+    let mut variables = prepared.constants[&node.architecture].clone();
     variables["node"] = node.value();
     if prepared.read.contains("masters") {
         variables["masters"] = cluster.masters.as_slice().into();

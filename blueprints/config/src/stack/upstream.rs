@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use castrum_model::names::ComponentName;
+use castrum_model::os::Architecture;
 use semver::{Version, VersionReq};
 use serde::{Deserialize, Serialize};
 
@@ -62,8 +63,11 @@ pub struct UpstreamFile {
     pub project: String,
     /// The package of the component's `source` that this file replaces. The lock file lists the file under that name.
     pub package: String,
-    /// The path below the project's URL, with `{version}`.
+    /// The path below the project's URL, with `{version}`, and `{arch}` for `amd64` or `arm64`.
     pub path: String,
+    /// The project's own names for `{arch}`, such as `amd64: x86_64`.
+    #[serde(default, skip_serializing)]
+    pub arch_names: BTreeMap<String, String>,
     /// For a program that is not in an archive, its path in the bundle.
     #[serde(default)]
     pub executable: Option<String>,
@@ -76,6 +80,13 @@ pub struct UpstreamFile {
 }
 
 impl UpstreamFile {
+    /// The file with `{arch}` replaced.
+    #[must_use]
+    pub fn for_architecture(&self, architecture: Architecture) -> Self {
+        let name = self.arch_names.get(architecture.as_str()).map_or(architecture.as_str(), String::as_str);
+        Self { path: self.path.replace("{arch}", name), ..self.clone() }
+    }
+
     pub fn path_in(&self, version: &str) -> String {
         self.path.replace("{version}", version)
     }

@@ -49,6 +49,8 @@ pub struct ManifestHeader {
     pub content: Digest,
     /// The node agent binary that the node should run, which can parse the full manifest.
     pub agent: Blob,
+    #[serde(default)]
+    other_agents: Vec<Blob>,
     pub masters: Vec<Peer>,
     components: Vec<ComponentHeader>,
 }
@@ -70,7 +72,7 @@ impl ManifestHeader {
         let needed = self.components.iter().flat_map(|component| {
             component.bundle.iter().chain(component.restore.as_ref().map(|restore| &restore.snapshot))
         });
-        needed.chain([&self.agent])
+        needed.chain([&self.agent]).chain(&self.other_agents)
     }
 
     /// The snapshots that the node restores data from.

@@ -34,9 +34,9 @@ impl Platform {
         if let Some(machine) = values("machine").find(|machine| *machine != architecture.machine()) {
             unmet.push((
                 format!(
-                    "the CPU architecture is {machine}, but the cluster's artifacts are for {architecture}"
+                    "the CPU architecture is {machine}, but the group's `architecture` is {architecture}"
                 ),
-                format!("use a machine with the architecture {architecture}"),
+                "list the machine in a group with its `architecture`: `amd64` or `arm64`".to_owned(),
             ));
         }
         // A machine without systemd is refused elsewhere.
@@ -89,7 +89,7 @@ mod tests {
         assert_eq!(
             unmet(Some((2, 34)), &old),
             [
-                "the CPU architecture is aarch64, but the cluster's artifacts are for amd64 (x86_64)",
+                "the CPU architecture is aarch64, but the group's `architecture` is amd64",
                 "systemd has version 239, but at least 247 is required",
                 "glibc has version 2.31, but the components need at least glibc 2.34",
                 "the program `perl` is not installed",

@@ -378,7 +378,8 @@ mod tests {
             zones,
             settings: MachineSettings::new(),
             group_settings: BTreeMap::new(),
-            os: None,
+            os: "debian-13".to_owned(),
+            architecture: castrum_model::os::Architecture::Amd64,
             image: None,
         }
     }

@@ -230,7 +230,7 @@ pub(crate) fn describe(renderer: &Renderer, name: &ComponentName, status: &Compo
 
 /// Whether the node runs an agent binary other than the desired one.
 pub(crate) fn runs_other_agent(desired: &Desired, heartbeat: &Heartbeat) -> bool {
-    heartbeat.status.agent.as_ref() != Some(&desired.agent.digest)
+    heartbeat.status.agent.as_ref() != Some(&desired.agent(&heartbeat.status.node).digest)
 }
 
 /// The node's report that its update to the desired agent failed, if any.
@@ -238,7 +238,11 @@ pub(crate) fn failed_agent_update<'a>(
     desired: &Desired,
     heartbeat: &'a Heartbeat,
 ) -> Option<&'a FailedAgentUpdate> {
-    heartbeat.status.failed_agent_update.as_ref().filter(|failed| failed.agent == desired.agent.digest)
+    heartbeat
+        .status
+        .failed_agent_update
+        .as_ref()
+        .filter(|failed| failed.agent == desired.agent(&heartbeat.status.node).digest)
 }
 
 /// The generation (sequence number) for the node's next manifest: one above the highest known.

@@ -114,7 +114,7 @@ pub(crate) fn dependency_wait_reason(
     name: &ComponentName,
 ) -> Option<WaitReason> {
     let renderer = &draft.desired.renderer;
-    if let Some(bundle) = renderer.bundle(name)
+    if let Some(bundle) = renderer.bundle(name, live.node_state.node.architecture)
         && !readiness.blobs.contains(&bundle.digest)
     {
         return Some(WaitReason::Bundle { component: name.clone() });

@@ -40,6 +40,7 @@ impl<'a> Infrastructure<'a> {
     ) -> Result<Self, ResolveError> {
         let infrastructure = Self { blueprint, stack, site, capabilities };
         infrastructure.check_images()?;
+        infrastructure.check_architectures()?;
         if infrastructure.supports(ResourceKind::Firewall) && infrastructure.has_nodes(site) {
             let unknown = infrastructure
                 .other_sites()
@@ -76,6 +77,25 @@ impl<'a> Infrastructure<'a> {
         let remote = self.other_sites().filter(|&(name, _)| has_masters(name));
         let remote = remote.flat_map(|(_, site)| cidr_sources(site));
         remote.chain(self.has_role(Role::Master).then_some(local)).collect()
+    }
+
+    fn check_architectures(&self) -> Result<(), ResolveError> {
+        let Capabilities { provider, architectures, .. } = self.capabilities;
+        for (name, &Group { architecture, .. }) in self.groups() {
+            let is_supported = if architectures.is_empty() {
+                architecture.is_default()
+            } else {
+                architectures.contains(&architecture)
+            };
+            if !is_supported {
+                return Err(ResolveError::ArchitectureUnsupported {
+                    group: name.clone(),
+                    provider: provider.clone(),
+                    architecture,
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Fails if the site or one of its groups chooses an image in a way that the provider does not support.
@@ -241,6 +261,7 @@ impl<'a> Infrastructure<'a> {
         // A load balancer forwards the ports of the whole role, so a change in any of its groups updates this machine.
         let open_ports = &self.open_ports(group) | &self.balanced_ports(group.role);
         let spec = MachineSpec {
+            architecture: group.architecture,
             node: node.clone(),
             role: group.role,
             size: group.size,
@@ -328,7 +349,11 @@ fn merge_ranges(rules: BTreeSet<FirewallRule>) -> Vec<FirewallRule> {
 
 /// The name of an image's resource.
 fn resource_name(image: &ImageSpec) -> String {
-    image.source.as_ref().map_or_else(|| image.release.replace('.', "-"), |source| image_name(&source.sha256))
+    let name = image
+        .source
+        .as_ref()
+        .map_or_else(|| image.release.replace('.', "-"), |source| image_name(&source.sha256));
+    if image.architecture.is_default() { name } else { format!("{name}-{}", image.architecture) }
 }
 
 /// The name of the image resource for the file with this digest.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use castrum_config::blueprint::{Blueprint, Group};
 use castrum_model::names::{Digest, GroupName, Role, SiteName};
-use castrum_model::os::unrecorded_release;
+use castrum_model::os::{Architecture, unrecorded_release};
 use castrum_model::resource::{Capabilities, MachineSettings};
 use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,8 @@ pub struct MachineConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<Role>,
     pub count: u32,
+    #[serde(default, skip_serializing_if = "Architecture::is_default")]
+    pub architecture: Architecture,
     pub cpus: u32,
     pub memory_mib: u64,
     /// Root disk, in GiB.
@@ -63,6 +65,7 @@ pub fn machine_configs(
             site: group.site.clone(),
             role: Some(group.role),
             count: group.count,
+            architecture: group.architecture,
             cpus: group.size.cpus,
             memory_mib: group.size.memory_mib,
             disk_gib: group.size.disk_gib,

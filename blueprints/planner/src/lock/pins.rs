@@ -28,7 +28,7 @@ pub struct Pins {
     /// The default OS release when the cluster was created. A newer default must not replace the machines.
     #[serde(default = "unrecorded_release")]
     pub default_os: String,
-    /// The CPU architecture of `agent` and of the bundles in `components`.
+    /// The CPU architecture of the masters, of `agent` and of `components`. Builds for other architectures are *variants*.
     #[serde(default)]
     pub architecture: Architecture,
     /// Digests of the values with which the last `apply` overrode the defaults of variables. A command that omits one is refused.
@@ -38,6 +38,8 @@ pub struct Pins {
     pub stack: Option<LockedStack>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<Blob>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub agent_variants: BTreeMap<Architecture, Blob>,
     /// The sites in use. A site that is removed from the blueprint stays here until it is empty.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sites: BTreeMap<SiteName, LockedSite>,
@@ -78,6 +80,7 @@ impl Pins {
             variables: BTreeMap::new(),
             stack: None,
             agent: None,
+            agent_variants: BTreeMap::new(),
             sites: BTreeMap::new(),
             images: BTreeMap::new(),
             previous_images: BTreeMap::new(),
@@ -119,6 +122,50 @@ impl Pins {
         self.default_os = locked.default_os;
         self.stack = locked.stack.or(self.stack.take());
         self.agent = locked.agent.or(self.agent.take());
+        self.agent_variants.extend(locked.agent_variants);
+    }
+
+    /// The pin of a component for `architecture`.
+    pub fn component(&self, name: &ComponentName, architecture: Architecture) -> Option<&LockedComponent> {
+        let locked = self.components.get(name)?;
+        if architecture == self.architecture { Some(locked) } else { locked.variants.get(&architecture) }
+    }
+
+    /// The node agent and the components of another `architecture`, as if they were the only ones.
+    #[must_use]
+    pub fn variants(&self, architecture: Architecture) -> Self {
+        let components = self
+            .components
+            .iter()
+            .filter_map(|(name, locked)| Some((name.clone(), locked.variants.get(&architecture)?.clone())));
+        Self {
+            architecture,
+            stack: self.stack.clone(),
+            agent: self.agent_variants.get(&architecture).cloned(),
+            components: components.collect(),
+            ..Self::new(self.cluster_id.clone(), self.cluster_name.clone())
+        }
+    }
+
+    /// Takes the masters' architecture from the blueprint, and drops the variants that no node needs.
+    pub fn select_architectures(&mut self, blueprint: &Blueprint) {
+        self.architecture = blueprint.master_architecture();
+        let needed = blueprint.other_architectures();
+        self.agent_variants.retain(|architecture, _| needed.contains_key(architecture));
+        for locked in self.components.values_mut() {
+            locked.variants.retain(|architecture, _| needed.contains_key(architecture));
+        }
+    }
+
+    /// The inverse of [`Self::variants`].
+    pub fn set_variants(&mut self, mut variants: Self) {
+        let architecture = variants.architecture;
+        self.agent_variants.remove(&architecture);
+        self.agent_variants.extend(variants.agent.map(|agent| (architecture, agent)));
+        for (name, locked) in &mut self.components {
+            locked.variants.remove(&architecture);
+            locked.variants.extend(variants.components.remove(name).map(|variant| (architecture, variant)));
+        }
     }
 
     /// Restores the images from before the last image upgrade, and returns the sites whose image changed. The previous images
@@ -155,17 +202,22 @@ pub struct LockedStack {
     pub digest: Digest,
 }
 
-/// The site and the OS release of a pinned image. Written as `SITE/RELEASE`.
+/// Identifies a pinned image. Written as `SITE/RELEASE`, followed by `/ARCHITECTURE` unless that is the default.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ImageKey {
     pub site: SiteName,
     pub release: String,
+    pub architecture: Architecture,
 }
 
 impl ImageKey {
     pub fn of(blueprint: &Blueprint, group: &Group) -> Self {
-        Self { site: group.site.clone(), release: blueprint.image_of(group).release }
+        Self {
+            site: group.site.clone(),
+            release: blueprint.image_of(group).release,
+            architecture: group.architecture,
+        }
     }
 
     /// The keys of all groups, whether or not their providers have images.
@@ -176,8 +228,12 @@ impl ImageKey {
 
 impl fmt::Display for ImageKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { site, release } = self;
-        write!(f, "{site}/{release}")
+        let Self { site, release, architecture } = self;
+        if architecture.is_default() {
+            write!(f, "{site}/{release}")
+        } else {
+            write!(f, "{site}/{release}/{architecture}")
+        }
     }
 }
 
@@ -187,7 +243,10 @@ impl FromStr for ImageKey {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let unrecorded = unrecorded_release();
         let (site, release) = text.split_once('/').unwrap_or((text, &unrecorded));
-        Ok(Self { site: site.parse()?, release: release.to_owned() })
+        let split =
+            release.split_once('/').and_then(|(release, name)| Some((release, Architecture::named(name)?)));
+        let (release, architecture) = split.unwrap_or((release, Architecture::default()));
+        Ok(Self { site: site.parse()?, release: release.to_owned(), architecture })
     }
 }
 
@@ -232,6 +291,16 @@ pub struct LockedComponent {
     /// The oldest glibc of a host that can run the bundle, as major and minor version. `None` if the bundle needs none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub glibc: Option<(u32, u32)>,
+    /// The builds for other CPU architectures. They follow this pin: an upgrade or a rollback replaces them with it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub variants: BTreeMap<Architecture, LockedComponent>,
+}
+
+impl LockedComponent {
+    /// This pin, followed by its variants.
+    pub fn builds(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.variants.values())
+    }
 }
 
 #[cfg(test)]

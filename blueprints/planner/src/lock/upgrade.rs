@@ -89,7 +89,7 @@ mod tests {
         let packages =
             vec![LockedPackage { name: package, version, architecture, sha256, size: 1, path: None }];
         let (source, release) = (Some(Digest::of(b"source")), release.map(str::to_owned));
-        LockedComponent { source, release, packages, bundle: None, glibc: None }
+        LockedComponent { source, release, packages, ..LockedComponent::default() }
     }
 
     fn pins() -> Pins {

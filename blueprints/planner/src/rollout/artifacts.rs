@@ -40,9 +40,10 @@ fn required_blobs(draft: &Draft<'_>) -> Vec<Blob> {
     let renderer = &draft.desired.renderer;
     let mut names: Vec<_> = renderer.names().collect();
     names.sort_by_key(|name| (renderer.wave(name), *name));
-    let mut blobs = vec![draft.desired.agent.clone()];
+    let mut blobs = Vec::new();
     let snapshots = draft.desired.state.restores().values().map(|restore| &restore.snapshot);
-    for blob in names.into_iter().filter_map(|name| renderer.bundle(name)).chain(snapshots) {
+    let bundles = names.into_iter().flat_map(|name| renderer.bundles(name));
+    for blob in draft.desired.agents.values().chain(bundles).chain(snapshots) {
         if !blobs.contains(blob) {
             blobs.push(blob.clone());
         }

@@ -166,7 +166,13 @@ impl RenderCache {
                 return Ok(rendered.clone());
             }
             let rendered = render_component(session, name, node, restores, is_sampled)?;
-            Ok(with_held_bundle(rendered, self.held_bundles.get(name)))
+            let mut held = self.held_bundles.get(name);
+            if node.architecture != desired.architecture {
+                held = held.and_then(|bundle| {
+                    desired.previous_variants.get(&(bundle.digest.clone(), node.architecture))
+                });
+            }
+            Ok(with_held_bundle(rendered, held))
         };
         let rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
         let content = Arc::new(RenderedNode::new(desired, masters, node, rendered, node_fields, credentials));
@@ -187,6 +193,11 @@ impl RenderedNode {
         if let Some(digest) = credentials.as_ref().map(|credentials| credentials.component_digest()) {
             components = components.into_iter().map(|rendered| with_credentials(rendered, &digest)).collect();
         }
+        let agent = &desired.agents[&node.architecture];
+        let other_agents = match node.role {
+            Role::Master => desired.agents.values().filter(|other| *other != agent).cloned().collect(),
+            Role::Agent | Role::PublicAgent => Vec::new(),
+        };
         let manifest = Manifest {
             format_version: MANIFEST_FORMAT,
             cluster: desired.cluster.clone(),
@@ -196,9 +207,10 @@ impl RenderedNode {
             incarnation: node_fields.incarnation,
             generation: 0,
             content: Digest::of(b""),
-            agent: desired.agent.clone(),
+            agent: agent.clone(),
+            other_agents,
             masters: masters.to_vec(),
-            preflight: desired.preflight.get(&node.role).cloned(),
+            preflight: desired.preflight.get(&(node.role, node.architecture)).cloned(),
             failed_peers: node_fields.excused,
             authorized_keys: desired.authorized_keys.clone(),
             hooks: desired.hooks.get(node.group).cloned(),

@@ -127,7 +127,7 @@ fn node_update<'a>(
     let complete = enabled.len() == desired.role_components[&node_state.node.role].len();
     let agent = match node_state.heartbeat.filter(|heartbeat| nodes::runs_other_agent(desired, heartbeat)) {
         None => AgentChange::None,
-        Some(_) if readiness.blobs.contains(&desired.agent.digest) => AgentChange::Due,
+        Some(_) if readiness.blobs.contains(&desired.agent(name).digest) => AgentChange::Due,
         Some(_) => AgentChange::NotUploaded,
     };
     let content = content.manifest.content.clone();

@@ -56,7 +56,8 @@ pub(super) fn publish(
         return await_upload(draft, live, WaitReason::AgentBinary, readiness);
     }
     // Do not publish a bundle that cannot be downloaded: the node would stay unhealthy and block the rollout.
-    let bundle = |name: &ComponentName| draft.desired.renderer.bundle(name);
+    let bundle =
+        |name: &ComponentName| draft.desired.renderer.bundle(name, live.node_state.node.architecture);
     let is_missing =
         |name: &&&ComponentName| bundle(name).is_some_and(|b| !readiness.blobs.contains(&b.digest));
     if let Some(component) = update.differing.iter().find(is_missing) {

@@ -55,7 +55,11 @@ impl<'a> UpgradeOrder<'a> {
                 .filter_map(|(_, state)| manifest(state)?.component(component)?.bundle.as_ref())
                 .collect();
             if let Some(&deployed) = bundles.first() {
-                if desired.renderer.bundle(component).is_some_and(|pinned| !bundles.contains(&pinned)) {
+                if desired
+                    .renderer
+                    .bundle(component, desired.architecture)
+                    .is_some_and(|pinned| !bundles.contains(&pinned))
+                {
                     holds.push(Hold { component, deployed, waits_for, behind });
                 }
             } else if let Some((node, _)) = masters().find(|(_, state)| {
@@ -125,7 +129,7 @@ fn masters_behind<'a>(
     node_states: &NodeStates<'a>,
     name: &ComponentName,
 ) -> Vec<&'a NodeName> {
-    let pinned = desired.renderer.bundle(name);
+    let pinned = desired.renderer.bundle(name, desired.architecture);
     let mut applied = desired.state.applied_components().get(name).into_iter().flatten();
     if applied.all(|config| config.bundle.as_ref() == pinned.map(|bundle| &bundle.digest)) {
         return Vec::new();

@@ -74,7 +74,7 @@ fn is_conclusive(draft: &mut Draft<'_>, node_state: &NodeState<'_>, report: &Pre
 
 /// The node's preflight report, if it is for the current requirements and blocks installation.
 fn blocking_report<'a>(draft: &Draft<'_>, node_state: &NodeState<'a>) -> Option<&'a PreflightReport> {
-    let required = draft.desired.preflight.get(&node_state.node.role)?;
+    let required = draft.desired.preflight_of(node_state.node);
     let report = node_state.heartbeat?.status.preflight.as_ref()?;
     (report.blocks_install && report.requirements_digest == required.digest).then_some(report)
 }

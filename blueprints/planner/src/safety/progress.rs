@@ -120,7 +120,11 @@ impl<'a> ProgressAnalysis<'a> {
             return true;
         }
         let renderer = &draft.desired.renderer;
-        let lacks_bundle = || renderer.bundle(name).is_some_and(|b| !readiness.blobs.contains(&b.digest));
+        let lacks_bundle = || {
+            renderer
+                .bundle(name, node_state.node.architecture)
+                .is_some_and(|b| !readiness.blobs.contains(&b.digest))
+        };
         if readiness.uploads_stalled && lacks_bundle() {
             return true;
         }

@@ -24,18 +24,18 @@ condaFiles:
 upstream:
   - project: containerd
     package: containerd
-    path: "v{version}/containerd-static-{version}-linux-amd64.tar.gz"
+    path: "v{version}/containerd-static-{version}-linux-{arch}.tar.gz"
     files:
       usr/bin/containerd: bin/containerd
       usr/bin/containerd-shim-runc-v2: bin/containerd-shim-runc-v2
       usr/bin/ctr: bin/ctr
   - project: runc
     package: runc
-    path: "v{version}/runc.amd64"
+    path: "v{version}/runc.{arch}"
     executable: usr/sbin/runc
   - project: cni-plugins
     package: containernetworking-plugins
-    path: "v{version}/cni-plugins-linux-amd64-v{version}.tgz"
+    path: "v{version}/cni-plugins-linux-{arch}-v{version}.tgz"
     files:
       usr/lib/cni/bridge: bridge
       usr/lib/cni/host-local: host-local

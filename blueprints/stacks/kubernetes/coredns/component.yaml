@@ -7,7 +7,7 @@ source:
 upstream:
   - project: coredns
     package: coredns
-    path: "v{version}/coredns_{version}_linux_amd64.tgz"
+    path: "v{version}/coredns_{version}_linux_{arch}.tgz"
     files: {bin/coredns: coredns}
 account: castrum-coredns
 ports:

@@ -4,3 +4,9 @@ roles: [master]
 enabledBy: registry.enabled
 source:
   conda: {package: crane, keep: [bin/crane]}
+upstream:
+  - project: crane
+    package: crane
+    path: "v{version}/go-containerregistry_Linux_{arch}.tar.gz"
+    archNames: {amd64: x86_64}
+    files: {bin/crane: crane}

@@ -13,7 +13,7 @@ source:
 upstream:
   - project: etcd
     package: etcd-server
-    path: "v{version}/etcd-v{version}-linux-amd64.tar.gz"
+    path: "v{version}/etcd-v{version}-linux-{arch}.tar.gz"
     strip: 1
     files:
       usr/bin/etcd: etcd

@@ -8,7 +8,7 @@ source:
 upstream:
   - project: traefik
     package: traefik
-    path: "v{version}/traefik_v{version}_linux_amd64.tar.gz"
+    path: "v{version}/traefik_v{version}_linux_{arch}.tar.gz"
     files: {bin/traefik: traefik}
 account: castrum-ingress
 ports:

@@ -7,7 +7,7 @@ source:
 upstream:
   - project: kubernetes
     package: kubernetes-server
-    path: "v{version}/bin/linux/amd64/kube-apiserver"
+    path: "v{version}/bin/linux/{arch}/kube-apiserver"
     executable: bin/kube-apiserver
 account: castrum-kube-apiserver
 ports:

@@ -8,7 +8,7 @@ source:
 upstream:
   - project: kubernetes
     package: kubernetes-server
-    path: "v{version}/bin/linux/amd64/kube-controller-manager"
+    path: "v{version}/bin/linux/{arch}/kube-controller-manager"
     executable: bin/kube-controller-manager
 account: castrum-kube-controller-manager
 ports:

@@ -9,7 +9,7 @@ source:
 upstream:
   - project: kubernetes
     package: kubernetes-node
-    path: "v{version}/bin/linux/amd64/kube-proxy"
+    path: "v{version}/bin/linux/{arch}/kube-proxy"
     executable: bin/kube-proxy
 ports:
   - {number: 10249, protocol: tcp, from: node, purpose: kube-proxy metrics}

@@ -8,7 +8,7 @@ source:
 upstream:
   - project: kubernetes
     package: kubernetes-server
-    path: "v{version}/bin/linux/amd64/kube-scheduler"
+    path: "v{version}/bin/linux/{arch}/kube-scheduler"
     executable: bin/kube-scheduler
 account: castrum-kube-scheduler
 ports:

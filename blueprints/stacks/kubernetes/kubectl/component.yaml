@@ -6,5 +6,5 @@ source:
 upstream:
   - project: kubernetes
     package: kubernetes-client
-    path: "v{version}/bin/linux/amd64/kubectl"
+    path: "v{version}/bin/linux/{arch}/kubectl"
     executable: bin/kubectl

@@ -8,7 +8,7 @@ source:
 upstream:
   - project: kubernetes
     package: kubernetes-node
-    path: "v{version}/bin/linux/amd64/kubelet"
+    path: "v{version}/bin/linux/{arch}/kubelet"
     executable: bin/kubelet
 ports:
   - {number: 10248, protocol: tcp, from: node, purpose: kubelet health}

@@ -5,7 +5,7 @@ enabledBy: log-server.enabled
 source:
   deb:
     packages: [rsyslog, rsyslog-openssl]
-    keep: [usr/sbin/rsyslogd, usr/lib/x86_64-linux-gnu/rsyslog]
+    keep: [usr/sbin/rsyslogd, usr/lib/*-linux-gnu/rsyslog]
 account: castrum-log-forwarder
 directories:
   - {path: /var/lib/castrum/log-forwarder, mode: "0700"}

@@ -11,6 +11,6 @@ source:
       usr/sbin/ip6tables-restore: xtables-nft-multi
       usr/sbin/iptables-save: xtables-nft-multi
       usr/sbin/ip6tables-save: xtables-nft-multi
-    keep: [usr/sbin/conntrack, usr/sbin/nft, usr/sbin/xtables-nft-multi, usr/lib/x86_64-linux-gnu/xtables]
+    keep: [usr/sbin/conntrack, usr/sbin/nft, usr/sbin/xtables-nft-multi, usr/lib/*-linux-gnu/xtables]
 requirements:
   kernel: ["module:nf_tables", "module:nf_nat"]

@@ -3,13 +3,14 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use castrum_config::stack::CondaPackage;
+use castrum_model::os::Architecture;
 use serde_json::{Value, json};
 
 use super::super::{ContainerImage, Layer, bundle, conda_program};
 use super::*;
 
 pub(super) fn layer_spec(layer: Value) -> ArtifactSpec {
-    serde_json::from_value::<Layer>(layer).unwrap().spec(None).unwrap()
+    serde_json::from_value::<Layer>(layer).unwrap().spec(None, Architecture::Amd64).unwrap()
 }
 
 #[tokio::test]
@@ -59,10 +60,16 @@ async fn image_archive_has_the_bundles_and_a_layer_with_the_package_list() {
     let (cache, spec) = (&fixture.cache, layer_spec(json!({ "deb": { "packages": ["app"] } })));
     let packages = [fixture.add_package("app", &deb_of(&[file("usr/bin/app", "x")]))];
     let layers = [bundle(cache, &component("app"), &spec, &packages, &|_| ()).await.unwrap()];
-    let digest = ContainerImage::from_layers(cache, &layers, &packages).unwrap().digest();
+    let digest = ContainerImage::default()
+        .with_layers(Architecture::Amd64, cache, &layers, &packages)
+        .unwrap()
+        .digest();
     // This time, the layer's diff id comes from the cache.
-    let archive =
-        ContainerImage::from_layers(cache, &layers, &packages).unwrap().archive(cache, "a:1").unwrap();
+    let archive = ContainerImage::default()
+        .with_layers(Architecture::Amd64, cache, &layers, &packages)
+        .unwrap()
+        .archive(cache, "a:1")
+        .unwrap();
     let files = files_of(File::open(archive).unwrap());
     assert!(fixture.leftovers().is_empty());
 
@@ -96,4 +103,25 @@ async fn conda_program_is_extracted_from_the_cached_package_once() {
     assert!(matches!(program("bin/other").await, Err(ArtifactError::MissingPath { .. })));
     fs::remove_file(fixture.cache.blob_path(&package.sha256)).unwrap();
     assert_eq!(program("bin/tool").await.unwrap(), path);
+}
+
+#[test]
+fn image_for_two_architectures_is_an_index() {
+    let fixture = TestCache::new();
+    let mut image = ContainerImage::default();
+    for architecture in Architecture::ALL {
+        image = image.with_layers(architecture, &fixture.cache, &[], &[]).unwrap();
+    }
+    let files = files_of(File::open(image.archive(&fixture.cache, "a:1").unwrap()).unwrap());
+    let read = |digest: &Value| {
+        let path = format!("blobs/{}", digest.as_str().unwrap().replace(':', "/"));
+        serde_json::from_slice::<Value>(&files[&path]).unwrap()
+    };
+
+    let index = read(&json!(format!("sha256:{}", image.digest())));
+    for (position, name) in ["amd64", "arm64"].into_iter().enumerate() {
+        let entry = &index["manifests"][position];
+        assert_eq!(entry["platform"]["architecture"], name);
+        assert_eq!(read(&read(&entry["digest"])["config"]["digest"])["architecture"], name);
+    }
 }

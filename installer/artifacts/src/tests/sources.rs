@@ -4,6 +4,7 @@ use std::io::{Cursor, Write as _};
 
 use castrum_config::blueprint::{SourceOverride, StackConfig};
 use castrum_config::stack::{OciImage, Stack};
+use castrum_model::os::Architecture;
 use serde_json::Value;
 use zip::write::{SimpleFileOptions, ZipWriter};
 
@@ -17,7 +18,8 @@ fn spec_of(source: &str, top: &str, choice: &StackConfig) -> ArtifactSpec {
          app: {{category: storage, description: A., roles: [master], source: {source}}}\n"
     );
     let files = [("stack.yaml".to_owned(), text)].into();
-    let mut specs = artifact_specs(&Stack::read(&files).unwrap(), &files, choice, "1.0.0").unwrap();
+    let mut specs =
+        artifact_specs(&Stack::read(&files).unwrap(), &files, choice, "1.0.0", Architecture::Amd64).unwrap();
     specs.remove("app").unwrap()
 }
 

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use castrum_model::os::Architecture;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::{Approval, DryRun};
@@ -56,6 +57,9 @@ pub struct ImageBuild {
     /// Debian release of the image
     #[arg(long, default_value = castrum_model::os::RELEASE)]
     pub release: String,
+    /// CPU architecture: `amd64` or `arm64`
+    #[arg(long, default_value = "amd64", value_parser = |name: &str| Architecture::named(name).ok_or("expected `amd64` or `arm64`"))]
+    pub architecture: Architecture,
     /// Additional Debian package to install (can be repeated)
     #[arg(long = "package", value_name = "PACKAGE")]
     pub packages: Vec<String>,

@@ -18,7 +18,13 @@ pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
         ImageTarget::Vm => Target::Vm,
         ImageTarget::Metal => Target::Metal,
     };
-    let options = ImageOptions { target, release: &args.release, packages: &args.packages, dir: &args.out };
+    let options = ImageOptions {
+        target,
+        architecture: args.architecture,
+        release: &args.release,
+        packages: &args.packages,
+        dir: &args.out,
+    };
     let image = ops::build_image(&Terminal::new(global), &options)?;
     match global.output {
         Format::Table => print(&image_text(&image, target)),

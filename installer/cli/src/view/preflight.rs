@@ -97,7 +97,7 @@ fn unmeasured(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> Option<(Stri
 
 /// Returns the node's latest preflight report if it is for the current requirements.
 fn report<'a>(cluster: &ClusterView<'_>, node: &NodeSummary<'a>) -> Option<&'a PreflightReport> {
-    let request = cluster.desired.preflight.get(&node.desired.role)?;
+    let request = cluster.desired.preflight_of(node.desired);
     node.status?.preflight.as_ref().filter(|report| report.requirements_digest == request.digest)
 }
 

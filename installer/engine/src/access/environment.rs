@@ -2,7 +2,7 @@
 //!
 //! A blueprint with a `sim` site runs in virtual time, and its nodes need no software.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -12,7 +12,8 @@ use castrum_config::check::check;
 use castrum_config::document::VariableInputs;
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
-use castrum_planner::lock::{ClusterRecord, upgrade_pins};
+use castrum_model::os::Architecture;
+use castrum_planner::lock::{ClusterRecord, Pins, upgrade_pins};
 use castrum_provider::{Clock, Fleet};
 use castrum_state::backup::Snapshots;
 use castrum_state::clock::SystemClock;
@@ -21,10 +22,10 @@ use castrum_state::keyring::trust::Trust;
 use castrum_state::store::{is_stream, read_blueprint};
 use tokio::runtime::{Builder, Runtime};
 
-use super::upstream::resolve_for_apply;
+use super::upstream::{pin_upstream_variants, resolve_for_apply};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
-use crate::pin::{changed_archives, local_agent, pin, pin_programs};
+use crate::pin::{changed_archives, local_agent, pin, pin_programs, resolve_newest, unpinned};
 use crate::project::context::{Context, record_with_placeholders};
 use crate::project::providers::{SIM, ssh_options};
 use crate::project::variables::composed_document;
@@ -41,7 +42,7 @@ pub(crate) trait Environment: Sync {
     fn artifact_cache(&self) -> Result<Option<Cache>, Error>;
 
     /// The node agent that `apply` would pin.
-    fn local_agent(&self) -> Option<Blob>;
+    fn local_agent(&self, architecture: Architecture) -> Option<Blob>;
 
     /// Whether machines stand behind the nodes' addresses. If not, an address may belong to an unrelated host.
     fn has_machines(&self) -> bool;
@@ -62,8 +63,8 @@ impl Environment for Real {
         cache().map(Some)
     }
 
-    fn local_agent(&self) -> Option<Blob> {
-        local_agent()
+    fn local_agent(&self, architecture: Architecture) -> Option<Blob> {
+        local_agent(architecture)
     }
 
     fn has_machines(&self) -> bool {
@@ -86,7 +87,7 @@ impl Environment for Simulated {
         Ok(None)
     }
 
-    fn local_agent(&self) -> Option<Blob> {
+    fn local_agent(&self, _: Architecture) -> Option<Blob> {
         None
     }
 
@@ -212,11 +213,20 @@ fn fleet_options(
 /// The record, with the pins of Castrum's own programs replaced in memory by the local ones that `apply` would pin.
 pub(crate) fn record_with_local_programs(context: &Context) -> Result<Option<ClusterRecord>, Error> {
     let Some(mut record) = context.record()? else { return Ok(None) };
-    if let Some(agent) = &mut record.pins.agent
-        && let Some(installed) = context.environment().local_agent()
-    {
-        *agent = installed;
-        pin_programs(&context.bundle_sources(&record.pins).unwrap_or_default(), &mut record.pins, None)?;
+    let use_local = |sources: BTreeMap<_, _>, pins: &mut Pins| {
+        if let Some(agent) = &mut pins.agent
+            && let Some(installed) = context.environment().local_agent(pins.architecture)
+        {
+            *agent = installed;
+            pin_programs(&sources, pins, None)?;
+        }
+        Ok::<_, Error>(())
+    };
+    use_local(context.bundle_sources(&record.pins).unwrap_or_default(), &mut record.pins)?;
+    for (architecture, sources) in context.variant_sources(&record.pins).unwrap_or_default() {
+        let mut variants = record.pins.variants(architecture);
+        use_local(sources, &mut variants)?;
+        record.pins.set_variants(variants);
     }
     Ok(Some(record))
 }
@@ -228,6 +238,7 @@ pub(crate) async fn pin_artifacts(
     unneeded: &BTreeSet<Digest>,
     events: &Events,
 ) -> Result<(), Error> {
+    record.pins.select_architectures(&context.blueprint);
     let previous = context.pinned_version(&record.pins).map(str::to_owned);
     let mut changed = resolve_for_apply(context, &mut record.pins).await?;
     let previous = previous.filter(|previous| context.pinned_version(&record.pins) != Some(previous));
@@ -244,7 +255,26 @@ pub(crate) async fn pin_artifacts(
         return Ok(());
     };
     let mirror = context.blueprint.stack.debian_mirror.as_deref();
-    Ok(pin(&sources, &mut record.pins, unneeded, mirror, &cache, events).await?)
+    pin(&sources, &mut record.pins, unneeded, mirror, &cache, events).await?;
+
+    for (architecture, mut sources) in context.variant_sources(&record.pins)? {
+        let mut variants = record.pins.variants(architecture);
+        Box::pin(pin_upstream_variants(context, &record.pins, &sources, &mut variants)).await?;
+        for (name, spec) in &mut sources {
+            spec.release.clone_from(&record.pins.components[name].release);
+        }
+        // Cached package lists could be older than the packages of the masters.
+        let mut packaged = unpinned(&sources, &variants);
+        packaged.retain(|_, spec| spec.is_deb());
+        if !packaged.is_empty() {
+            variants
+                .components
+                .extend(Box::pin(resolve_newest(packaged, &BTreeSet::new(), mirror, &cache, events)).await?);
+        }
+        Box::pin(pin(&sources, &mut variants, unneeded, mirror, &cache, events)).await?;
+        record.pins.set_variants(variants);
+    }
+    Ok(())
 }
 
 /// Opens the user's cache of downloaded packages and built bundles.

@@ -199,8 +199,8 @@ pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Resu
     if cache.blob(&bundle.digest).is_none() {
         let choice = &context.blueprint.stack;
         let version = context.pinned_version(&pins).unwrap_or(&context.stack.version);
-        let mut sources =
-            artifact_specs(&context.stack, &context.files, choice, version).map_err(PinError::from)?;
+        let mut sources = artifact_specs(&context.stack, &context.files, choice, version, pins.architecture)
+            .map_err(PinError::from)?;
         sources.retain(|name, _| *name == kubectl.component);
         let mirror = choice.debian_mirror.as_deref();
         Box::pin(bundle_missing(

@@ -8,7 +8,7 @@ use castrum_model::wire::StateCopy;
 use castrum_planner::change::{DeployedVersions, MachineChange, MachineDiff};
 use castrum_planner::deployed;
 use castrum_planner::desired::Desired;
-use castrum_planner::lock::{AppliedConfig, ClusterRecord, Pins, machine_configs};
+use castrum_planner::lock::{AppliedConfig, ClusterRecord, LockedComponent, Pins, machine_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Forecast;
 use castrum_provider::Clock;
@@ -112,9 +112,8 @@ impl Preview {
         let heartbeats = self.desired.masters().filter_map(|(node, _)| self.observed.heartbeat(node));
         let stored: BTreeSet<_> = heartbeats.flat_map(|heartbeat| &heartbeat.status.blobs).collect();
         let mut unneeded = pinned_bundles(pins);
-        for bundle in
-            self.desired.renderer.names().filter_map(|name| pins.components.get(name)?.bundle.as_ref())
-        {
+        let locked = self.desired.renderer.names().filter_map(|name| pins.components.get(name));
+        for bundle in locked.flat_map(LockedComponent::builds).flat_map(|build| &build.bundle) {
             if !stored.contains(&bundle.digest) {
                 unneeded.remove(&bundle.digest);
             }

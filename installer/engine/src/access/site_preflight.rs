@@ -169,29 +169,28 @@ async fn check(
     provider: &dyn Provider,
     mut machines: Vec<MachineSpec>,
 ) -> (Vec<Failure>, NewImages) {
-    let mut found: BTreeMap<String, Result<String, Failure>> = BTreeMap::new();
+    let mut found: BTreeMap<ImageKey, Result<String, Failure>> = BTreeMap::new();
     for machine in &mut machines {
         let unpinned = machine.image.as_deref().and_then(|image| image.strip_prefix(UNPINNED_IMAGE));
         let (Some(release), Some(images)) = (unpinned.map(str::to_owned), provider.images()) else {
             continue;
         };
-        let id = match found.remove(&release) {
+        let key = ImageKey { site: site.clone(), release, architecture: machine.architecture };
+        let id = match found.remove(&key) {
             Some(id) => id,
-            None => images.find(&release).await,
+            None => images.find(&key.release, key.architecture).await,
         };
         machine.image = id.as_ref().ok().cloned();
-        found.insert(release, id);
+        found.insert(key, id);
     }
     let (mut failures, mut images) = (provider.preflight(&machines).await, NewImages::new());
     // A failed lookup usually has a cause that the provider has just reported, such as missing credentials.
     let is_explained = !failures.is_empty();
-    for (release, id) in found {
+    for (key, id) in found {
+        let release = key.release.clone();
         match id {
             Ok(id) => {
-                images.insert(
-                    ImageKey { site: site.clone(), release: release.clone() },
-                    LockedImage { release, id },
-                );
+                images.insert(key, LockedImage { release, id });
             }
             Err(failure) => failures.extend((!is_explained).then_some(failure)),
         }

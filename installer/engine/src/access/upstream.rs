@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_artifacts::{ArtifactError, ResolvedSource, UpstreamClient, UpstreamSource};
+use castrum_artifacts::{ArtifactError, ArtifactSpec, ResolvedSource, UpstreamClient, UpstreamSource};
 use castrum_config::stack::{minor_of, next_version, release_of};
 use castrum_model::names::ComponentName;
 use castrum_model::package::LockedPackage;
@@ -11,7 +11,7 @@ use futures_util::future::try_join_all;
 
 use super::environment::cache;
 use crate::error::Error;
-use crate::pin::PinError;
+use crate::pin::{PinError, unpinned};
 use crate::project::context::Context;
 
 /// Returns `version`, or upstream's newest patch release if `version` has no patch number.
@@ -78,6 +78,32 @@ pub(crate) async fn resolve(
         });
     }
     try_join_all(lookups).await.map(BTreeMap::from_iter)
+}
+
+/// Pins the upstream files among `sources` in `variants`, with the versions that `pins` has for the masters' architecture.
+pub(crate) async fn pin_upstream_variants(
+    context: &Context,
+    pins: &Pins,
+    sources: &BTreeMap<ComponentName, ArtifactSpec>,
+    variants: &mut Pins,
+) -> Result<(), Error> {
+    let client = UpstreamClient::default();
+    for (name, spec) in unpinned(sources, variants) {
+        let ResolvedSource::Upstream(files) = &spec.source else { continue };
+        let mut packages = Vec::new();
+        for LockedPackage { name, version, .. } in &pins.components[&name].packages {
+            for source in files.iter().filter(|source| source.file.package == *name) {
+                let pin = client.pin(&cache()?, source, version).await;
+                packages
+                    .push(pin.map_err(|error| lookup_error(context, &source.file.project, version, error))?);
+            }
+        }
+        variants.components.insert(
+            name,
+            LockedComponent { source: Some(spec.digest()), packages, ..LockedComponent::default() },
+        );
+    }
+    Ok(())
 }
 
 struct Resolver<'a> {

@@ -44,7 +44,9 @@ pub(crate) fn unapplied_input(
         return Ok(Some("the blueprint, its stack or the lock file has changed"));
     }
     if record_with_local_programs(context)?.is_some_and(|local| {
-        local.pins.agent != record.pins.agent || local.pins.components != record.pins.components
+        local.pins.agent != record.pins.agent
+            || local.pins.agent_variants != record.pins.agent_variants
+            || local.pins.components != record.pins.components
     }) {
         return Ok(Some("the node agent or another program of Castrum has changed"));
     }

@@ -51,7 +51,9 @@ pub async fn create_bundle(
     for (number, reference) in images::required(context, &software, version).await?.into_iter().enumerate() {
         notifier.note(&format!("downloading {reference}\n"));
         let path = scratch.path().join(format!("image-{number}"));
-        let digest = images::pull(&images::crane(context, version).await?, &reference, &path).await?;
+        let digest =
+            images::pull(&images::crane(context, version).await?, &context.blueprint, &reference, &path)
+                .await?;
         foreign.insert(reference.to_string(), ForeignImage { digest, archive: add_file(&mut files, path)? });
     }
     let mut node_image = None;
@@ -71,6 +73,7 @@ pub async fn create_bundle(
         castrum_version: CASTRUM_VERSION.to_owned(),
         stack: record.pins.stack.expect("the stack was pinned"),
         agent: record.pins.agent.expect("the node agent was pinned"),
+        agent_variants: record.pins.agent_variants,
         components: record.pins.components,
         software: software.pins,
         helm: has_helm.then(|| helm::package().sha256),

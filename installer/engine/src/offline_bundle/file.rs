@@ -16,6 +16,7 @@ use std::io::{self, Read, Take, Write};
 use castrum_artifacts::digest_of;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest};
+use castrum_model::os::Architecture;
 use castrum_planner::lock::{LockedComponent, LockedStack, SoftwarePins};
 use russh::keys::ssh_key::{LineEnding, SshSig};
 use russh::keys::{Algorithm, HashAlg, PrivateKey, PublicKey};
@@ -40,6 +41,9 @@ pub struct BundleIndex {
     pub castrum_version: String,
     pub stack: LockedStack,
     pub agent: Blob,
+    /// The node agents for other architectures than that of the masters.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub agent_variants: BTreeMap<Architecture, Blob>,
     pub components: BTreeMap<ComponentName, LockedComponent>,
     pub software: SoftwarePins,
     /// The conda package of Helm, for a stack with a Kubernetes API.
@@ -235,6 +239,7 @@ mod tests {
             agent: Blob { digest: digest.clone(), size },
             components: BTreeMap::new(),
             software: SoftwarePins::default(),
+            agent_variants: BTreeMap::new(),
             helm: None,
             node_image: None,
             images: BTreeMap::new(),

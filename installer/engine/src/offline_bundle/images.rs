@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use castrum_artifacts::conda_program;
+use castrum_config::blueprint::Blueprint;
 use castrum_model::names::Digest;
 use castrum_software::chart::{documents, parse_document, secret_sources, set_value};
 use castrum_software::helm::{self, StagedChart};
@@ -196,7 +197,12 @@ pub(super) async fn crane(context: &Context, stack_version: &str) -> Result<Path
 }
 
 /// Downloads an image into the tar file `archive`, with the user's Docker credentials. Returns the image's digest.
-pub(super) async fn pull(crane: &Path, reference: &Reference, archive: &Path) -> Result<Digest, Error> {
+pub(super) async fn pull(
+    crane: &Path,
+    blueprint: &Blueprint,
+    reference: &Reference,
+    archive: &Path,
+) -> Result<Digest, Error> {
     let layout = archive.with_extension("layout");
     let mut command = Command::new(crane);
     command.args(["pull", "--format=oci"]).kill_on_drop(true);
@@ -205,7 +211,9 @@ pub(super) async fn pull(crane: &Path, reference: &Reference, archive: &Path) ->
         .env_clear()
         .envs(std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"CASTRUM_")));
     // A digest may name an index of several platforms, which a registry accepts only with all of them.
-    command.args(matches!(reference.version, Version::Tag(_)).then_some("--platform=linux/amd64"));
+    if matches!(reference.version, Version::Tag(_)) && blueprint.other_architectures().is_empty() {
+        command.arg(format!("--platform=linux/{}", blueprint.master_architecture()));
+    }
     let output = command.arg(reference.to_string()).arg(&layout).output().await;
     let output = output.map_err(|error| Error::other(format!("cannot run crane: {error}")))?;
     if !output.status.success() {

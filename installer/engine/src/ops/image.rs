@@ -5,6 +5,7 @@ use std::path::Path;
 
 use castrum_config::stack::CommandKind;
 use castrum_image::{ExportedImage, ImageCache, Recipe, Target};
+use castrum_model::os::Architecture;
 use castrum_software::kubernetes::inventory::image_users;
 use castrum_software::recipe::split_image;
 use schemars::JsonSchema;
@@ -21,6 +22,7 @@ use crate::software::registry::{PushedImage, push};
 /// Options of [`build_image`].
 pub struct ImageOptions<'a> {
     pub target: Target,
+    pub architecture: Architecture,
     /// The operating system release, as in `debian-12`.
     pub release: &'a str,
     /// Debian packages to install in addition to those that every node needs.
@@ -35,8 +37,8 @@ pub fn build_image(frontend: &dyn Frontend, options: &ImageOptions<'_>) -> Resul
         return Err(Error::usage(format!("`{name}` is not the name of a Debian package"))
             .hint("pass `--package NAME` once for each package"));
     }
-    let recipe =
-        Recipe::new(options.release, options.target)?.with_packages(options.packages.iter().cloned());
+    let recipe = Recipe::new(options.release, options.architecture, options.target)?
+        .with_packages(options.packages.iter().cloned());
     let report = |activity: &str| frontend.note(&format!("{activity}\n"));
     Ok(ImageCache::default().export(&recipe, options.dir, &report)?)
 }

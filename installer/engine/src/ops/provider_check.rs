@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use castrum_config::blueprint::CommonSettings;
 use castrum_config::document::VariableInputs;
 use castrum_model::names::{ClusterId, NodeName, ResourcePath, SiteName};
-use castrum_model::os::RELEASE;
+use castrum_model::os::{Architecture, RELEASE};
 use castrum_model::resource::{Capabilities, ExistingMachine, ImageSource, InventoryHost};
 use castrum_model::settings::{Settings, suggestion};
 use castrum_planner::lock::declared_hosts;
@@ -301,7 +301,7 @@ pub async fn check_provider(
         return Err(Error::new(ErrorClass::InvalidBlueprint, text).hint("remove `image` from the site"));
     }
     if let Some(images) = opened.provider.images() {
-        config.image = Some(images.find(RELEASE).await?);
+        config.image = Some(images.find(RELEASE, Architecture::Amd64).await?);
     }
     drop(opened);
     for host in config.hosts.values() {

@@ -1,6 +1,6 @@
 //! Loads and validates a blueprint with its stack, and gives access to its lock file and keyring.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -11,8 +11,8 @@ use castrum_config::document::{Document, Findings, Problem, VariableInputs};
 use castrum_config::stack::{Stack, StackFiles, custom_check_file};
 use castrum_config::{check, stacks};
 use castrum_model::manifest::Blob;
-use castrum_model::names::{ClusterId, ComponentName, Digest};
-use castrum_model::os::SUITE;
+use castrum_model::names::{ClusterId, ComponentName, Digest, Role};
+use castrum_model::os::{Architecture, SUITE};
 use castrum_planner::change::{Change, DeployedVersions, changes};
 use castrum_planner::desired::{Desired, renderer, resolve};
 use castrum_planner::lock::{
@@ -155,10 +155,44 @@ impl Context {
             bastions: OnceLock::new(),
             is_observer: false,
         };
+        context.refuse_missing_builds()?;
         // Parse every template now, so that a syntax error is found before anything is created.
         let record = record_with_placeholders(&context, None);
         renderer(&context.blueprint, &context.stack, &record).with_class(ErrorClass::InvalidBlueprint)?;
         Ok(context)
+    }
+
+    /// Fails if a group runs a component that has no build for the group's architecture.
+    fn refuse_missing_builds(&self) -> Result<(), Error> {
+        let choice = &self.blueprint.stack;
+        let version =
+            self.stack.current_version(choice.version.as_deref(), None).unwrap_or(&self.stack.version);
+        for (name, group) in
+            self.blueprint.groups.iter().filter(|(_, group)| !group.architecture.is_default())
+        {
+            let specs = artifact_specs(&self.stack, &self.files, choice, version, group.architecture)
+                .unwrap_or_default();
+            let mut missing =
+                specs.iter().filter(|(_, spec)| spec.has_fixed_archive()).map(|(component, _)| component);
+            if let Some(component) =
+                missing.find(|component| self.stack.components[*component].roles.contains(&group.role))
+            {
+                let message =
+                    format!("the source of `{component}` in version {version} exists only for amd64");
+                let hint = match self.stack.upstream.minor_versions.last() {
+                    Some(newest) if !choice.sources.contains_key(component.as_str()) => {
+                        format!("set `stack.version` to an upstream release, such as \"{}\"", newest.version)
+                    }
+                    _ => "take the component from Debian packages or from an upstream release".to_owned(),
+                };
+                return Err(self.invalid(&[unknown_reference(
+                    &["groups", name.as_str(), "architecture"],
+                    message,
+                    Some(hint),
+                )]));
+            }
+        }
+        Ok(())
     }
 
     /// For observing a cluster while another command may be changing it: simulated sites do not save their state.
@@ -273,7 +307,33 @@ impl Context {
         &self,
         pins: &Pins,
     ) -> Result<BTreeMap<ComponentName, ArtifactSpec>, PinError> {
-        Ok(artifact_specs(&self.stack, &self.files, &self.blueprint.stack, &self.stack_version(pins)?)?)
+        let architecture = self.blueprint.master_architecture();
+        Ok(artifact_specs(
+            &self.stack,
+            &self.files,
+            &self.blueprint.stack,
+            &self.stack_version(pins)?,
+            architecture,
+        )?)
+    }
+
+    /// For each architecture other than that of the masters, the sources of the components that its nodes run.
+    pub(crate) fn variant_sources(
+        &self,
+        pins: &Pins,
+    ) -> Result<BTreeMap<Architecture, BTreeMap<ComponentName, ArtifactSpec>>, PinError> {
+        let sources_of = |(architecture, roles): (_, BTreeSet<Role>)| {
+            let mut sources = artifact_specs(
+                &self.stack,
+                &self.files,
+                &self.blueprint.stack,
+                &self.stack_version(pins)?,
+                architecture,
+            )?;
+            sources.retain(|name, _| !self.stack.components[name].roles.is_disjoint(&roles));
+            Ok((architecture, sources))
+        };
+        self.blueprint.other_architectures().into_iter().map(sources_of).collect()
     }
 
     /// Returns a note for each component that is pinned from a different release than the blueprint names.
@@ -348,25 +408,36 @@ pub(crate) const UNPINNED_IMAGE: &str = "not-pinned-yet:";
 /// Returns the record with placeholders for anything that is unpinned or whose source has changed. For
 /// previews and simulations; `apply` on a real cluster pins the real values.
 pub(crate) fn record_with_placeholders(context: &Context, record: Option<ClusterRecord>) -> ClusterRecord {
-    let placeholder =
-        |label: &str| Blob { digest: Digest::of(format!("not pinned yet: {label}").as_bytes()), size: 0 };
     let mut record = record
         .unwrap_or_else(|| ClusterRecord::new(ClusterId::from_bytes([0; 6]), context.blueprint.name.clone()));
-    record.pins.agent.get_or_insert_with(|| placeholder("agent"));
     for key in ImageKey::all(&context.blueprint) {
         let image =
             LockedImage { release: key.release.clone(), id: format!("{UNPINNED_IMAGE}{}", key.release) };
         record.pins.images.entry(key).or_insert(image);
     }
     // Ignore missing stack files here; `apply` reports them.
-    for (name, spec) in context.bundle_sources(&record.pins).unwrap_or_default() {
+    let pins = &mut record.pins;
+    pins.select_architectures(&context.blueprint);
+    add_placeholders(context.bundle_sources(pins).unwrap_or_default(), pins);
+    for (architecture, sources) in context.variant_sources(pins).unwrap_or_default() {
+        let mut variants = pins.variants(architecture);
+        add_placeholders(sources, &mut variants);
+        pins.set_variants(variants);
+    }
+    record
+}
+
+fn add_placeholders(sources: BTreeMap<ComponentName, ArtifactSpec>, pins: &mut Pins) {
+    let placeholder =
+        |label: &str| Blob { digest: Digest::of(format!("not pinned yet: {label}").as_bytes()), size: 0 };
+    pins.agent.get_or_insert_with(|| placeholder("agent"));
+    for (name, spec) in sources {
         let source = spec.digest();
-        let locked = record.pins.components.entry(name.clone()).or_default();
+        let locked = pins.components.entry(name.clone()).or_default();
         if locked.bundle.is_none() || locked.source.as_ref() != Some(&source) {
             locked.bundle = Some(placeholder(&format!("{name} of {source}")));
         }
     }
-    record
 }
 
 /// Makes the paths of the images absolute. The files need not exist, because only `ensure` reads them.

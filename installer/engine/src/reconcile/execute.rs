@@ -300,7 +300,7 @@ fn enrollment(name: &NodeName, desired: &Desired, observed: &Observed) -> Result
         let message = format!("the machine of {name} has no address");
         return Err(Failure::new(FailureClass::NotReady, message));
     };
-    Ok(Enrollment { endpoint, masters: master_peers(desired, observed), agent: desired.agent.clone() })
+    Ok(Enrollment { endpoint, masters: master_peers(desired, observed), agent: desired.agent(name).clone() })
 }
 
 async fn upload(engine: &Engine, id: StepId, node: NodeName, blobs: Vec<Blob>) -> Result<Effect, Failure> {

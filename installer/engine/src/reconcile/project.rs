@@ -10,7 +10,7 @@ use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::manifest::Peer;
 use castrum_model::names::{Digest, NodeName, Role};
 use castrum_model::resource::{ObservedResource, ResourceSpec};
-use castrum_planner::desired::Desired;
+use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep, Step};
@@ -64,9 +64,12 @@ impl ProjectPort for TrustedProject {
         }
         let names: Vec<NodeName> = creates.keys().cloned().collect();
         let offered = self.trust.offer(&names).map_err(|error| denied(&error))?;
-        let (masters, agent) = (master_peers(desired, observed), agent(desired, observed));
+        let masters = master_peers(desired, observed);
+        let of_masters = agent(desired, observed);
         let user_data = offered.iter().map(|(node, (token, enrollment))| {
-            let role = desired.nodes[node].role;
+            let DesiredNode { role, architecture, .. } = desired.nodes[node];
+            let agent =
+                if architecture == desired.architecture { of_masters } else { &desired.agent(node).digest };
             let config = creates[node].then(|| {
                 self.trust.boot_config(&desired.cluster, node, role, enrollment, masters.clone(), agent)
             });
@@ -123,7 +126,7 @@ pub(super) fn master_peers(desired: &Desired, observed: &Observed) -> Vec<Peer> 
 fn agent<'a>(desired: &'a Desired, observed: &'a Observed) -> &'a Digest {
     let heartbeats = desired.masters().filter_map(|(name, _)| observed.heartbeat(name));
     let running = heartbeats.filter_map(|heartbeat| heartbeat.status.agent.as_ref());
-    downloadable_agent(&desired.agent.digest, running)
+    downloadable_agent(&desired.agents[&desired.architecture].digest, running)
 }
 
 fn downloadable_agent<'a>(desired: &'a Digest, running: impl Iterator<Item = &'a Digest>) -> &'a Digest {

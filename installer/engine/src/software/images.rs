@@ -6,6 +6,7 @@ use castrum_artifacts::{
     ArtifactError, Cache, ContainerImage, ImageArchive, Layer, ListFreshness, cached_bundle,
 };
 use castrum_model::names::{ComponentName, Digest};
+use castrum_model::os::Architecture;
 use castrum_planner::event::EventKind;
 use castrum_planner::lock::{LockedComponent, LockedContainerImage};
 use castrum_planner::plan::{StepId, StepReason};
@@ -58,7 +59,8 @@ impl<'a> ImageBuilder<'a> {
     /// Downloads no packages.
     pub async fn resolve_newest(&self, recipes: &[ImageRecipe], pins: &mut ImagePins) -> Result<(), Error> {
         let inputs = |pin: &LockedContainerImage| {
-            let packages = pin.layers.iter().flat_map(|layer| &layer.packages);
+            let packages =
+                pin.layers.iter().flat_map(LockedComponent::builds).flat_map(|layer| &layer.packages);
             (pin.recipe.clone(), packages.map(|package| package.sha256.clone()).collect::<Vec<_>>())
         };
         for (name, newest) in self.resolve(&distinct(recipes)?, ListFreshness::Fresh).await? {
@@ -77,8 +79,8 @@ impl<'a> ImageBuilder<'a> {
     ) -> Result<ImageArchive, Error> {
         self.build(recipe, &mut pin).await?;
         let reference = format!("{REGISTRY}/{}", repository_and_tag(&recipe.name));
-        let archive =
-            assemble(&pin.layers, self.cache).and_then(|image| image.archive(self.cache, &reference));
+        let archive = assemble(&pin.layers, &recipe.architectures, self.cache)
+            .and_then(|image| image.archive(self.cache, &reference));
         archive.map_err(|error| failure(format!("failed to pack the image `{}`", recipe.name), &error))
     }
 
@@ -93,15 +95,28 @@ impl<'a> ImageBuilder<'a> {
             failure(format!("failed to resolve the packages of the images {}", names.join(", ")), &error)
         };
         let key = |layer: &Layer| layer_name(&Digest::of_json(layer).as_str()[..32]);
-        let layers = recipes.iter().flat_map(|recipe| &recipe.layers);
-        let specs = layers.map(|layer| layer.spec(channel).map(|spec| (key(layer), spec)));
-        let specs: BTreeMap<_, _> = specs.collect::<Result<_, _>>().map_err(failed)?;
-        let reason = StepReason::ImageLayers { count: specs.len() };
-        let resolved = resolve_step(StepId::ResolveImages, reason, specs, freshness, mirror, cache, events)
-            .await
-            .map_err(failed)?;
+        let mut resolved = BTreeMap::new();
+        for &architecture in recipes.iter().flat_map(|recipe| &recipe.architectures).collect::<BTreeSet<_>>()
+        {
+            let built = recipes.iter().filter(|recipe| recipe.architectures.contains(&architecture));
+            let layers = built.flat_map(|recipe| &recipe.layers);
+            let specs = layers.map(|layer| layer.spec(channel, architecture).map(|spec| (key(layer), spec)));
+            let specs: BTreeMap<_, _> = specs.collect::<Result<_, _>>().map_err(failed)?;
+            let reason = StepReason::ImageLayers { count: specs.len() };
+            let step = resolve_step(StepId::ResolveImages, reason, specs, freshness, mirror, cache, events);
+            resolved.insert(architecture, step.await.map_err(failed)?);
+        }
+
         let pins = recipes.iter().map(|recipe| {
-            let layers = recipe.layers.iter().map(|layer| resolved[&key(layer)].clone()).collect();
+            let locked = |layer| {
+                let mut builds = recipe
+                    .architectures
+                    .iter()
+                    .map(|architecture| (*architecture, resolved[architecture][&key(layer)].clone()));
+                let (_, first) = builds.next().expect("a recipe has an architecture");
+                LockedComponent { variants: builds.collect(), ..first }
+            };
+            let layers = recipe.layers.iter().map(locked).collect();
             (recipe.name.clone(), LockedContainerImage { recipe: recipe.digest(), layers, digest: None })
         });
         Ok(pins.collect())
@@ -113,26 +128,31 @@ impl<'a> ImageBuilder<'a> {
         let (name, mut layers) = (&recipe.name, pin.layers.clone());
         let failed = |error| failure(format!("failed to build the image `{name}`"), &error);
         // A new pin names no bundles yet, but the cache may have them from another cluster.
-        for (layer, declared) in
-            layers.iter_mut().zip(&recipe.layers).filter(|(layer, _)| layer.bundle.is_none())
-        {
-            if let Some(bundle) =
-                cached_bundle(cache, &declared.spec(channel).map_err(failed)?, &layer.packages)
-            {
-                pin_bundle(layer, bundle, cache);
+        for (layer, declared) in layers.iter_mut().zip(&recipe.layers) {
+            for &architecture in &recipe.architectures {
+                let build = build_for(layer, architecture);
+                let spec = declared.spec(channel, architecture).map_err(failed)?;
+                if build.bundle.is_none()
+                    && let Some(bundle) = cached_bundle(cache, &spec, &build.packages)
+                {
+                    pin_bundle(build, bundle, cache);
+                }
             }
         }
-        if !layers.iter().all(|layer| is_cached(layer, cache)) {
+        if !layers.iter().flat_map(LockedComponent::builds).all(|layer| is_cached(layer, cache)) {
             let id = StepId::BuildImage { name: name.clone() };
             events.emit(EventKind::StepStarted { id: id.clone(), reason: StepReason::UncachedImage });
-            self.build_layers(recipe, &mut layers).await.map_err(failed)?;
+            for &architecture in &recipe.architectures {
+                self.build_layers(recipe, architecture, &mut layers).await.map_err(failed)?;
+            }
             let bytes: u64 = layers.iter().flat_map(|layer| &layer.bundle).map(|bundle| bundle.size).sum();
             events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
         }
         // The first use of a layer decompresses and hashes it.
         let cache = cache.clone();
+        let architectures = recipe.architectures.clone();
         let task = tokio::task::spawn_blocking(move || {
-            assemble(&layers, &cache).map(|image| (image.digest(), layers))
+            assemble(&layers, &architectures, &cache).map(|image| (image.digest(), layers))
         });
         let cancelled = |_| ArtifactError::Cancelled { artifact: name.clone() };
         let (built, layers) =
@@ -151,14 +171,16 @@ impl<'a> ImageBuilder<'a> {
     async fn build_layers(
         &self,
         recipe: &ImageRecipe,
+        architecture: Architecture,
         layers: &mut [LockedComponent],
     ) -> Result<(), ArtifactError> {
         let Self { cache, channel, mirror, events } = *self;
+        let mut layers: Vec<_> = layers.iter_mut().map(|layer| build_for(layer, architecture)).collect();
         let name_at = |index: usize| layer_name(&(index + 1).to_string());
         let (mut specs, mut locked) = (BTreeMap::new(), BTreeMap::new());
         for (index, layer) in layers.iter().enumerate().filter(|(_, layer)| !is_cached(layer, cache)) {
-            specs.insert(name_at(index), recipe.layers[index].spec(channel)?);
-            locked.insert(name_at(index), layer.clone());
+            specs.insert(name_at(index), recipe.layers[index].spec(channel, architecture)?);
+            locked.insert(name_at(index), (**layer).clone());
         }
         let mut bundles = build_bundles(&specs, &locked, mirror, cache, events).await?;
         for (index, layer) in layers.iter_mut().enumerate() {
@@ -167,6 +189,25 @@ impl<'a> ImageBuilder<'a> {
             }
         }
         Ok(())
+    }
+}
+
+pub(super) fn for_cluster(recipe: &ImageRecipe, context: &Context) -> Result<ImageRecipe, Error> {
+    recipe.for_cluster(&context.blueprint).ok_or_else(|| {
+        Error::refused(format!(
+            "the image `{}` exists only for amd64, and the cluster has no such node",
+            recipe.name
+        ))
+        .hint("add a group of amd64 agents, or remove the release")
+    })
+}
+
+/// The pin of `layer` for one of its recipe's architectures.
+fn build_for(layer: &mut LockedComponent, architecture: Architecture) -> &mut LockedComponent {
+    if layer.variants.contains_key(&architecture) {
+        layer.variants.entry(architecture).or_default()
+    } else {
+        layer
     }
 }
 
@@ -194,10 +235,17 @@ fn layer_name(id: &str) -> ComponentName {
     format!("layer-{id}").parse().expect("at most 32 hexadecimal digits make a valid name")
 }
 
-fn assemble(layers: &[LockedComponent], cache: &Cache) -> Result<ContainerImage, ArtifactError> {
-    let bundles: Vec<_> = layers.iter().filter_map(|layer| layer.bundle.clone()).collect();
-    let packages: Vec<_> = layers.iter().flat_map(|layer| layer.packages.clone()).collect();
-    ContainerImage::from_layers(cache, &bundles, &packages)
+fn assemble(
+    layers: &[LockedComponent],
+    architectures: &[Architecture],
+    cache: &Cache,
+) -> Result<ContainerImage, ArtifactError> {
+    architectures.iter().try_fold(ContainerImage::default(), |image, architecture| {
+        let builds = layers.iter().map(|layer| layer.variants.get(architecture).unwrap_or(layer));
+        let bundles: Vec<_> = builds.clone().filter_map(|layer| layer.bundle.clone()).collect();
+        let packages: Vec<_> = builds.flat_map(|layer| layer.packages.clone()).collect();
+        image.with_layers(*architecture, cache, &bundles, &packages)
+    })
 }
 
 fn failure(message: String, cause: &ArtifactError) -> Error {

@@ -9,7 +9,7 @@ use castrum_software::recipe::ImageRecipe;
 use castrum_state::events::Events;
 
 use super::Software;
-use super::images::ImageBuilder;
+use super::images::{ImageBuilder, for_cluster};
 use crate::error::Error;
 use crate::project::context::Context;
 
@@ -91,7 +91,9 @@ impl Software {
         for (name, chart) in
             self.charts.iter().filter(|(name, _)| chosen.is_empty() || chosen.contains(*name))
         {
-            all.extend(recipes_of(&context.blueprint.software[name], chart)?.into_iter().cloned());
+            for recipe in recipes_of(&context.blueprint.software[name], chart)? {
+                all.push(for_cluster(recipe, context)?);
+            }
         }
         Ok(all)
     }

@@ -34,6 +34,7 @@ struct LockFile {
     sites: BTreeMap<SiteName, LockedSite>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     charts: BTreeMap<ReleaseName, FlowMap<LockedChart>>,
+    /// One entry, for the architecture of the masters. It holds the builds for other architectures as variants.
     #[serde(default)]
     architectures: BTreeMap<Architecture, ArchitecturePins>,
 }
@@ -43,6 +44,8 @@ struct LockFile {
 struct ArchitecturePins {
     #[serde(skip_serializing_if = "Option::is_none")]
     agent: Option<FlowMap<Blob>>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    agent_variants: BTreeMap<Architecture, FlowMap<Blob>>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     machine_images: BTreeMap<ImageKey, FlowMap<LockedImage>>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -68,6 +71,8 @@ struct BundlePin {
     bundle: Option<FlowMap<Blob>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     glibc: Option<FlowSeq<(u32, u32)>>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    variants: BTreeMap<Architecture, BundlePin>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -83,15 +88,10 @@ struct ContainerImagePin {
 /// variables and secrets.
 pub(super) fn to_text(pins: &Pins) -> String {
     let keys = package_keys(pins);
-    let bundle = |locked: &LockedComponent| BundlePin {
-        source: locked.source.clone(),
-        release: locked.release.clone(),
-        packages: FlowSeq(locked.packages.iter().map(|package| keys[package].clone()).collect()),
-        bundle: locked.bundle.clone().map(FlowMap),
-        glibc: locked.glibc.map(FlowSeq),
-    };
+    let bundle = |locked: &LockedComponent| BundlePin::new(locked, &keys);
     let binaries = ArchitecturePins {
         agent: pins.agent.clone().map(FlowMap),
+        agent_variants: map_values(&pins.agent_variants, |agent| FlowMap(agent.clone())),
         machine_images: map_values(&pins.images, |image| FlowMap(image.clone())),
         components: map_values(&pins.components, bundle),
         container_images: map_values(&pins.software.images, |image| ContainerImagePin {
@@ -121,9 +121,7 @@ pub(super) fn from_text(text: &str) -> Result<Pins, LockError> {
     let mut file: LockFile = serde_saphyr::from_str(text).map_err(unreadable)?;
     let (architecture, binaries) = file.architectures.pop_first().unwrap_or_default();
     if !file.architectures.is_empty() {
-        return Err(LockError::Unreadable(
-            "this version supports only one architecture for each cluster".to_owned(),
-        ));
+        return Err(LockError::Unreadable("`architectures` has more than one entry".to_owned()));
     }
 
     let mut components = BTreeMap::new();
@@ -142,6 +140,7 @@ pub(super) fn from_text(text: &str) -> Result<Pins, LockError> {
         default_os: file.default_os,
         stack: file.stack,
         agent: binaries.agent.map(|agent| agent.0),
+        agent_variants: map_values(&binaries.agent_variants, |agent| agent.0.clone()),
         sites: file.sites,
         images: map_values(&binaries.machine_images, |image| image.0.clone()),
         components,
@@ -151,12 +150,26 @@ pub(super) fn from_text(text: &str) -> Result<Pins, LockError> {
 }
 
 impl BundlePin {
+    fn new(locked: &LockedComponent, keys: &BTreeMap<&LockedPackage, String>) -> Self {
+        Self {
+            source: locked.source.clone(),
+            release: locked.release.clone(),
+            packages: FlowSeq(locked.packages.iter().map(|package| keys[package].clone()).collect()),
+            bundle: locked.bundle.clone().map(FlowMap),
+            glibc: locked.glibc.map(FlowSeq),
+            variants: map_values(&locked.variants, |variant| Self::new(variant, keys)),
+        }
+    }
+
     fn resolve(self, table: &PackageTable) -> Result<LockedComponent, LockError> {
         let packages = self.packages.0.iter().map(|key| match table.get(key) {
             Some(FlowMap(package)) => Ok(package.clone()),
             None => Err(LockError::Unreadable(format!("`packages` has no entry `{key}`"))),
         });
+        let variants =
+            self.variants.into_iter().map(|(architecture, pin)| Ok((architecture, pin.resolve(table)?)));
         Ok(LockedComponent {
+            variants: variants.collect::<Result<_, LockError>>()?,
             source: self.source,
             release: self.release,
             packages: packages.collect::<Result<_, _>>()?,
@@ -166,11 +179,16 @@ impl BundlePin {
     }
 }
 
-/// The key of a package is its name. Further versions of it get `NAME/2`, `NAME/3` and so on.
+/// The key of a package is its name. Further versions and builds of it get `NAME/2`, `NAME/3` and so on.
 fn package_keys(pins: &Pins) -> BTreeMap<&LockedPackage, String> {
     let layers = pins.software.images.values().flat_map(|image| &image.layers);
-    let packages: BTreeSet<_> =
-        pins.components.values().chain(layers).flat_map(|locked| &locked.packages).collect();
+    let packages: BTreeSet<_> = pins
+        .components
+        .values()
+        .chain(layers)
+        .flat_map(LockedComponent::builds)
+        .flat_map(|locked| &locked.packages)
+        .collect();
 
     let mut counts = BTreeMap::new();
     let mut keys = BTreeMap::new();
@@ -224,7 +242,9 @@ mod tests {
     proptest! {
         #[test]
         fn text_that_looks_like_a_number_survives(id in "[01be]{12}", version in "[0-9][0-9e.:~+-]{0,5}") {
-            let pins = pins(&id, &[&version, "1.10"]);
+            let variants = Pins { architecture: Architecture::Arm64, ..pins(&id, &["1.11"]) };
+            let mut pins = pins(&id, &[&version, "1.10"]);
+            pins.set_variants(variants);
             prop_assert_eq!(from_text(&to_text(&pins)), Ok(pins));
         }
     }

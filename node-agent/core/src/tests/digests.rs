@@ -51,6 +51,7 @@ fn manifest() -> Manifest {
         incarnation: None,
         failed_peers: BTreeSet::new(),
         authorized_keys: Vec::new(),
+        other_agents: Vec::new(),
         hooks: None,
         bake: None,
         availability: castrum_model::availability::Availability::Active,

@@ -27,14 +27,15 @@ impl AgentBinaries {
         Self { path, digests: Mutex::new(digests) }
     }
 
-    pub(super) fn record(&self, agent: &Digest) {
+    /// Records the current binary of each architecture.
+    pub(super) fn record(&self, agents: &[Digest]) {
         let mut digests = lock(&self.digests);
-        if digests.first() == Some(agent) {
+        if digests.starts_with(agents) {
             return;
         }
-        digests.retain(|other| other != agent);
-        digests.insert(0, agent.clone());
-        digests.truncate(MAX_VERSIONS);
+        digests.retain(|other| !agents.contains(other));
+        digests.splice(..0, agents.iter().cloned());
+        digests.truncate(MAX_VERSIONS * agents.len());
         let text: String = digests.iter().flat_map(|agent| [agent.as_str(), "\n"]).collect();
         if let Err(error) = write_atomic(&self.path, text.as_bytes(), 0o644) {
             tracing::warn!(error = chain(&error), "failed to save the list of downloadable agent binaries");
@@ -56,11 +57,11 @@ mod tests {
         let path = dir.path().join("agents");
         let [a, b, c, d] = [b"a", b"b", b"c", b"d"].map(|binary| Digest::of(binary));
         for agent in [&a, &b, &a, &c] {
-            AgentBinaries::open(path.clone()).record(agent);
+            AgentBinaries::open(path.clone()).record(std::slice::from_ref(agent));
         }
         let agents = AgentBinaries::open(path);
         assert_eq!(agents.all(), [c.clone(), a.clone(), b]);
-        agents.record(&d);
+        agents.record(std::slice::from_ref(&d));
         assert_eq!(agents.all(), [d, c, a]);
     }
 }

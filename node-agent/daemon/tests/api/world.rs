@@ -297,6 +297,7 @@ impl TestCluster {
             incarnation: None,
             failed_peers: BTreeSet::new(),
             authorized_keys: Vec::new(),
+            other_agents: Vec::new(),
             hooks: None,
             bake: None,
             member_operations: std::collections::BTreeMap::new(),
@@ -349,6 +350,8 @@ impl TestCluster {
             rolled_back: None,
             rollback_target: None,
             availability: None,
+            updating_os: false,
+            reboot_required: false,
             problem: None,
             problem_since: None,
         }

@@ -2,6 +2,7 @@
 
 use castrum_model::names::{ResourceKind, Role};
 use castrum_model::network::{Port, Protocol};
+use castrum_model::os::Architecture;
 use castrum_model::resource::{Disk, MachineProperty, Size};
 
 use super::{CheckResult, TestedProvider, skipped};
@@ -33,7 +34,7 @@ pub(super) fn one_of_each(
     let layout = NetworkSpec { nodes: 8, cidr: None, zones: zones.clone(), egress: firewall.is_some() };
     let (role, ports) = (Role::PublicAgent, vec![PORT]);
     vec![
-        (RELEASE, ResourceSpec::Image(ImageSpec { release: RELEASE.to_owned(), source })),
+        (RELEASE, ResourceSpec::Image(ImageSpec { source, ..ImageSpec::of_release(RELEASE) })),
         (NETWORK, ResourceSpec::Network(layout)),
         ("machine", ResourceSpec::Address),
         ("nodes", ResourceSpec::Firewall(FirewallSpec { network: network.clone(), rules })),
@@ -72,6 +73,7 @@ impl TestedProvider<'_> {
         let grows = updated && !capabilities.immutable.contains(&MachineProperty::Memory);
         let disk = Disk { size_gib: VOLUME_GIB, mount: "/data".to_owned() };
         let spec = MachineSpec {
+            architecture: Architecture::Amd64,
             node: node.clone(),
             role: if attached.balancer.is_some() { Role::PublicAgent } else { Role::Agent },
             size: Size { cpus: 1, memory_mib: if grows { 2 * MEMORY_MIB } else { MEMORY_MIB }, disk_gib: 4 },

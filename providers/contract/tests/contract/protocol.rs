@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_model::names::{ClusterId, Role};
+use castrum_model::os::Architecture;
 use castrum_model::resource::Size;
 use castrum_provider::{
     Attachments, BootDevice, BootStage, CallTimeouts, Change, EnsureRequest, Failure, FailureClass, Hello,
@@ -30,6 +31,7 @@ fn conversation() -> Vec<(bool, Value)> {
 
 fn machine() -> EnsureRequest {
     let spec = ResourceSpec::Machine(Box::new(MachineSpec {
+        architecture: Architecture::Amd64,
         node: "agents-1".parse().expect("a name"),
         role: Role::Agent,
         size: Size { cpus: 1, memory_mib: 512, disk_gib: 4 },

@@ -34,8 +34,14 @@ initrd /initrd.img
 boot
 CFG
 
-printf 'search --set=root --file /castrum-imager\nset prefix=($root)/boot/grub\n' > "$root/tmp/cd.cfg"
 grub() { chroot "$root" grub-mkimage "$@" normal linux; }
+if [ -d "$root/usr/lib/grub/arm64-efi" ]; then
+    sed -i s/ttyS0/ttyAMA0/ "$root/boot/grub/grub.cfg"
+    grub -O arm64-efi -o /boot/grub/disk.efi -p '(,gpt3)/boot/grub' part_gpt ext2 probe gzio
+    exit
+fi
+
+printf 'search --set=root --file /castrum-imager\nset prefix=($root)/boot/grub\n' > "$root/tmp/cd.cfg"
 grub -O i386-pc -o /boot/grub/core.img -p '(,gpt3)/boot/grub' biosdisk part_gpt ext2 probe
 grub -O x86_64-efi -o /boot/grub/disk.efi -p '(,gpt3)/boot/grub' part_gpt ext2 probe efi_gop
 grub -O i386-pc-eltorito -o /boot/grub/cd.img -p /boot/grub biosdisk iso9660

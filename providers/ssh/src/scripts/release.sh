@@ -121,7 +121,7 @@ netfilter() {
     store=/opt/castrum/active/netfilter/store
     program=$store/usr/sbin/$1
     shift
-    XTABLES_LIBDIR=$store/usr/lib/x86_64-linux-gnu/xtables "$program" "$@"
+    XTABLES_LIBDIR=$store/usr/lib/$(uname -m)-linux-gnu/xtables "$program" "$@"
 }
 
 # remove_rules PREFIXES: deletes Castrum's nftables tables, and the iptables chains with these prefixes.

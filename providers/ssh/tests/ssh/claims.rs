@@ -8,6 +8,7 @@ use castrum_config::stack::{Stack, container_ranges};
 use castrum_config::{check, document, stacks};
 use castrum_model::names::{ClusterId, ResourcePath, Role};
 use castrum_model::network::{Port, Protocol};
+use castrum_model::os::Architecture;
 use castrum_model::preflight::{Conflict, Sign};
 use castrum_model::resource::{ExistingMachine, Size};
 use castrum_provider::{
@@ -39,6 +40,7 @@ fn machine(server: &Server) -> ExistingMachine {
 
 fn spec(number: usize, machine: ExistingMachine) -> ResourceSpec {
     ResourceSpec::Machine(Box::new(MachineSpec {
+        architecture: Architecture::Amd64,
         node: format!("masters-{number}").parse().unwrap(),
         role: Role::Master,
         size: Size { cpus: 1, memory_mib: 512, disk_gib: 4 },

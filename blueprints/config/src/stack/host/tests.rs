@@ -1,9 +1,10 @@
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use castrum_model::manifest::ComponentManifest;
 use castrum_model::names::{ClusterId, Role};
+use castrum_model::os::Architecture;
 
 use crate::blueprint::Blueprint;
 use crate::check::check;
@@ -30,7 +31,7 @@ fn stack(blueprint: &Blueprint) -> Result<Stack, StackError> {
 /// Renders a component for a node of `group`.
 fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentManifest> {
     let stack = stack(blueprint).unwrap();
-    let unpinned = ComponentInputs { bundle: None, retired_bundles: BTreeSet::new() };
+    let unpinned = ComponentInputs::default();
     let inputs = RenderInputs {
         os_update: None,
         secrets: BTreeMap::new(),
@@ -42,6 +43,7 @@ fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentM
     renderer.check_templates(blueprint).unwrap();
     let (name, labels) = (format!("{group}-1").parse().unwrap(), BTreeMap::new());
     let nodes = [NodeContext {
+        architecture: Architecture::Amd64,
         name: &name,
         role: Role::Agent,
         address: IpAddr::from([192, 0, 2, 1]),

@@ -200,7 +200,7 @@ pub(super) fn status(case: &Case, name: &NodeName) -> NodeStatus {
         node: name.clone(),
         incarnation: "one".to_owned(),
         agent_version: "0.1.0".to_owned(),
-        agent: Some(case.desired.agent.digest.clone()),
+        agent: Some(case.desired.agent(name).digest.clone()),
         failed_agent_update: None,
         boot_id: "b".to_owned(),
         sequence: 7,

@@ -330,9 +330,7 @@ fn preflight_shows_the_worst_path_between_each_pair_of_sites() {
         mtu: Some(preflight::PathMtu { path, interface: 1500, is_black_hole: false }),
     };
     let report = PreflightReport {
-        requirements_digest: case.desired.preflight[&case.desired.nodes[&node("agents-1")].role]
-            .digest
-            .clone(),
+        requirements_digest: case.desired.preflight_of(&case.desired.nodes[&node("agents-1")]).digest.clone(),
         at: NOW,
         attempt: 1,
         failures: Vec::new(),
@@ -391,7 +389,7 @@ fn preflight_lists_site_and_node_failures() {
         ("masters-2", vec![memory], false),
         ("agents-1", vec![], false),
     ] {
-        let digest = case.desired.preflight[&case.desired.nodes[&node(name)].role].digest.clone();
+        let digest = case.desired.preflight_of(&case.desired.nodes[&node(name)]).digest.clone();
         let heartbeat = case.observed.nodes.get_mut(&node(name)).unwrap().heartbeat.as_mut().unwrap();
         let at = Timestamp(heartbeat.status.at.0 - 3_000);
         let report = PreflightReport {

@@ -125,13 +125,13 @@ fn parts(stack: &Stack, pins: &Pins) -> Vec<(Entry, Vec<Entry>)> {
     for (name, locked) in &pins.components {
         let bundle = locked.bundle.as_ref().map(|bundle| &bundle.digest);
         let packages = locked
-            .packages
-            .iter()
+            .builds()
+            .flat_map(|build| &build.packages)
             .map(|package| Entry::package(package, locked, origin(stack, name, &package.name)));
         parts.push((Entry::new("application", "component", name.as_str(), bundle), packages.collect()));
     }
     for (name, image) in &pins.software.images {
-        let packages = image.layers.iter().flat_map(|layer| {
+        let packages = image.layers.iter().flat_map(LockedComponent::builds).flat_map(|layer| {
             layer.packages.iter().map(|package| Entry::package(package, layer, Origin::Conda))
         });
         parts.push((Entry::new("container", "image", name, image.digest.as_ref()), packages.collect()));
