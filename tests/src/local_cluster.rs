@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use castrum_artifacts::Cache;
+use castrum_config::blueprint::StackConfig;
 use castrum_planner::lock::ClusterRecord;
 use castrum_software::chart::Chart;
 use castrum_software::helm;
@@ -92,7 +93,7 @@ fn measure_software(castrum: &Path, dir: &Path) -> Outcome<SoftwareCost> {
     let empty_plan = plan()?;
 
     let cache = Cache::open(Cache::default_root())?;
-    let program = tokio::runtime::Runtime::new()?.block_on(helm::program(&cache, None))?;
+    let program = tokio::runtime::Runtime::new()?.block_on(helm::program(&cache, &StackConfig::default()))?;
     let chart = helm::StagedChart::new(&Chart::built_in("app").ok_or("the catalog has no `app`")?)?;
     fs::write(dir.join("values.yaml"), APP_VALUES)?;
     run(castrum, dir, &["kubeconfig", "--out", "kubeconfig"])?;

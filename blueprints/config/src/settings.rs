@@ -127,7 +127,9 @@ fn check_projects(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
     };
     for (field, entries) in [("componentVersions", &choice.component_versions), ("mirrors", &choice.mirrors)]
     {
-        for name in entries.keys().filter(|name| !projects.contains_key(*name)) {
+        // Helm runs only on the operator's machine, and its version is fixed.
+        let is_known = |name: &str| projects.contains_key(name) || (field, name) == ("mirrors", "helm");
+        for name in entries.keys().filter(|name| !is_known(name)) {
             report(field, name, format!("the stack has no upstream project `{name}`"), &hint);
         }
     }

@@ -32,6 +32,7 @@ mod paths;
 mod program;
 mod relocate;
 mod spec;
+mod tool;
 mod tree;
 mod unpack;
 mod upstream;
@@ -47,6 +48,7 @@ pub use mirror::{ListFreshness, Mirror};
 pub use oci::{ContainerImage, ImageArchive};
 pub use program::conda_program;
 pub use spec::{Archive, ArtifactSpec, ResolvedSource, artifact_specs};
+pub use tool::{OperatorPlatform, Tool};
 pub use upstream::{UpstreamClient, UpstreamSource};
 
 /// Progress of downloading, unpacking or packing one artifact.

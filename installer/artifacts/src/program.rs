@@ -1,4 +1,4 @@
-//! Programs from conda packages, to run on this machine.
+//! Programs from conda packages and archives, to run on this machine.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -25,18 +25,23 @@ pub async fn conda_program(
     package: &CondaPackage,
     path: &str,
 ) -> Result<PathBuf> {
+    let archive = Archive::new(conda_url(channel, Subdir::Linux64, &package.file)?, package.sha256.clone());
+    archived_program(cache, archive, path).await
+}
+
+pub(crate) async fn archived_program(cache: &Cache, archive: Archive, path: &str) -> Result<PathBuf> {
     let _first_use = FIRST_USE.lock().await;
-    let target = cache.program_path(&package.sha256, path);
+    let target = cache.program_path(&archive.sha256, path);
     if target.is_file() {
         return Ok(target);
     }
-    let archive = Archive::new(conda_url(channel, Subdir::Linux64, &package.file)?, package.sha256.clone());
     if cache.blob(&archive.sha256).is_none() {
         fetch_archive(&Downloader::default(), cache, archive.clone(), &|_| ()).await?;
     }
+    let artifact = path.to_owned();
     let (cache, path) = (cache.clone(), path.to_owned());
     let task = tokio::task::spawn_blocking(move || extract(&cache, &archive, path, &target).map(|()| target));
-    task.await.map_err(|_| ArtifactError::Cancelled { artifact: package.file.clone() })?
+    task.await.map_err(|_| ArtifactError::Cancelled { artifact })?
 }
 
 fn extract(cache: &Cache, archive: &Archive, path: String, target: &Path) -> Result<()> {

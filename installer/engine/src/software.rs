@@ -176,7 +176,7 @@ async fn plan_for_new_cluster(
         return Ok(plan);
     }
     let Some(cache) = context.environment().artifact_cache()? else { return Ok(plan) };
-    let program = helm::program(&cache, context.blueprint.stack.channel.as_deref()).await?;
+    let program = helm::program(&cache, &context.blueprint.stack).await?;
     let version = &context.stack_version(&context.record_or_new()?.pins)?;
 
     let reviews = stream::iter(&plan.changes)

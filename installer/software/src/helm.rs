@@ -5,7 +5,8 @@ use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
-use castrum_artifacts::{Cache, conda_program};
+use castrum_artifacts::{Cache, OperatorPlatform, Tool, conda_program};
+use castrum_config::blueprint::StackConfig;
 use castrum_config::stack::CondaPackage;
 use castrum_state::text::clean;
 use rustix::io::{FdFlags, fcntl_setfd};
@@ -21,16 +22,23 @@ use crate::{Error, post_render};
 const POST_RENDERER: &str = "castrum-keep-data";
 const MAX_ERROR_LINES: usize = 12;
 
-/// The build of Helm that Castrum runs.
+const VERSION: &str = "4.2.0";
+
+/// The build of Helm that Castrum runs on x86-64 Linux.
 pub fn package() -> CondaPackage {
     let sha256 =
         "3ffe57d53a8e727ac8c896efad0c2cd334bda2aa9d79332a0b63beccbbff693b".parse().expect("a digest");
-    CondaPackage { file: "kubernetes-helm-4.2.0-h519d9b9_0.conda".to_owned(), sha256 }
+    CondaPackage { file: format!("kubernetes-helm-{VERSION}-h519d9b9_0.conda"), sha256 }
 }
 
-/// The path of the program, which is downloaded from the conda `channel` on first use.
-pub async fn program(cache: &Cache, channel: Option<&str>) -> Result<PathBuf, Error> {
-    let found = conda_program(cache, channel, &package(), "bin/helm").await;
+/// The path of the program, which is downloaded on first use, from the blueprint's channel or mirror if it names one.
+pub async fn program(cache: &Cache, stack: &StackConfig) -> Result<PathBuf, Error> {
+    let platform = OperatorPlatform::CURRENT;
+    let found = if platform.runs_conda_packages() {
+        conda_program(cache, stack.channel.as_deref(), &package(), "bin/helm").await
+    } else {
+        Box::pin(Tool::Helm.install(cache, VERSION, platform, &stack.mirrors)).await
+    };
     found.map_err(|error| Error { message: "failed to download Helm".to_owned(), ..with_cause(&error) })
 }
 

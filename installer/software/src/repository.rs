@@ -6,7 +6,7 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use castrum_artifacts::Cache;
-use castrum_config::blueprint::Blueprint;
+use castrum_config::blueprint::{Blueprint, StackConfig};
 use castrum_config::software::SecretSource;
 use castrum_model::names::Digest;
 use castrum_provider::SecretRef;
@@ -56,16 +56,16 @@ pub struct Repository<'a> {
 
 impl Repository<'_> {
     /// Downloads the newest version of the chart `name` that satisfies `version` into the cache, and returns the digest of
-    /// its archive. `channel` is the conda channel that has Helm.
+    /// its archive. `stack` tells where to get Helm.
     pub async fn pull(
         &self,
         cache: &Cache,
-        channel: Option<&str>,
+        stack: &StackConfig,
         name: &str,
         version: Option<&str>,
     ) -> Result<Digest, Error> {
         let dir = TempDir::new().map_err(cannot_run)?;
-        let program = helm::program(cache, channel).await?;
+        let program = helm::program(cache, stack).await?;
         let mut pull = helm::command(&program);
         pull.args(["pull", "--destination"])
             .arg(dir.path())

@@ -166,12 +166,7 @@ pub async fn resolve(
         _ => {
             let repository = Repository { url, login: Login::for_url(blueprint, base_dir, url)? };
             repository
-                .pull(
-                    cache,
-                    blueprint.stack.channel.as_deref(),
-                    name,
-                    pinned.map(|pinned| pinned.version.as_str()).or(wanted),
-                )
+                .pull(cache, &blueprint.stack, name, pinned.map(|pinned| pinned.version.as_str()).or(wanted))
                 .await?
         }
     };

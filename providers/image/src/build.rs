@@ -176,6 +176,10 @@ impl BuiltImage {
 /// Builds the image into the empty directory `dir`.
 pub(crate) fn build(recipe: &Recipe, dir: &Path, report: Reporter<'_>) -> Result<(), Failure> {
     let bootable = recipe.target != Target::Container;
+    if !cfg!(target_os = "linux") {
+        return Err(Failure::new(FailureClass::Unsupported, "node images can be built only on Linux")
+            .with_hint("run `castrum image build` on a Debian or Ubuntu machine, or use a vendor's image"));
+    }
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::new(FailureClass::Denied, "building the node image needs root")
             .with_hint("run as root, or set the site's `image` to a file from `sudo castrum image build`"));

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use castrum_artifacts::{Cache, conda_program};
+use castrum_config::blueprint::StackConfig;
 use castrum_config::stack::Stack;
 use castrum_config::stacks;
 use castrum_software::helm;
@@ -96,7 +97,7 @@ fn start_registry(world: &TestCluster) -> (RunningProcess, String) {
     let stack = Stack::read(&stacks::files("kubernetes").expect("a built-in stack")).expect("a valid stack");
     let package = stack.conda_package(&stack.version, "crane").expect("the stack has crane");
     let crane = block_on(conda_program(&cache, None, package, "bin/crane")).expect("crane");
-    let helm = block_on(helm::program(&cache, None)).expect("Helm");
+    let helm = block_on(helm::program(&cache, &StackConfig::default())).expect("Helm");
     let address =
         TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port").to_string();
     let mut serve = Command::new(&crane);

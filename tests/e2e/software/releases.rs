@@ -5,6 +5,7 @@ use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
 use castrum_artifacts::Cache;
+use castrum_config::blueprint::StackConfig;
 use castrum_software::helm;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -198,7 +199,7 @@ fn upgrade_shows_its_diff_without_secrets(world: &TestCluster) {
 /// Runs Helm as a user would, without Castrum.
 fn run_helm(world: &TestCluster, args: &[&str]) {
     let cache = Cache::open(Cache::default_root()).expect("the cache");
-    let mut command = Command::new(block_on(helm::program(&cache, None)).expect("Helm"));
+    let mut command = Command::new(block_on(helm::program(&cache, &StackConfig::default())).expect("Helm"));
     write(world, "helm.kubeconfig", &world.run_ok(&["kubeconfig", "--out=-"]).stdout);
     command.args(args).arg("--kubeconfig=helm.kubeconfig").env("NO_PROXY", "*").current_dir(world.dir());
     let ran = RunningProcess::start(command, world.dir()).wait(APPLY_TIMEOUT);

@@ -56,7 +56,7 @@ pub struct MinorVersion {
 }
 
 /// One file of an upstream release.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct UpstreamFile {
     /// A key of `upstream.projects`.

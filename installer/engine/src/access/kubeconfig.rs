@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use castrum_artifacts::artifact_specs;
+use castrum_artifacts::{OperatorPlatform, Tool, artifact_specs};
 use castrum_config::stack::KubeconfigSpec;
 use castrum_model::names::Role;
 use castrum_model::resource::ResourceSpec;
@@ -186,6 +186,7 @@ pub(crate) fn remove_kubeconfigs(context: &Context, record: &ClusterRecord) -> s
 }
 
 /// Returns the path of the kubectl that the lock file pins. On first use, extracts it, and downloads it if necessary.
+/// If this machine cannot run the masters' programs, the result is upstream's build of the same version.
 pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Result<PathBuf, Error> {
     let kubectl = &spec(context)?.kubectl;
     let mut pins = context.existing_record()?.pins;
@@ -196,9 +197,18 @@ pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Resu
     };
 
     let cache = cache()?;
+    let choice = &context.blueprint.stack;
+    let version = context.pinned_version(&pins).unwrap_or(&context.stack.version);
+    let platform = OperatorPlatform::CURRENT;
+    if platform != OperatorPlatform::Linux(pins.architecture) {
+        let installed = Box::pin(Tool::Kubectl.install(&cache, version, platform, &choice.mirrors)).await;
+        return installed.map_err(|error| Error {
+            message: "failed to download kubectl".to_owned(),
+            ..PinError::from(error).into()
+        });
+    }
+
     if cache.blob(&bundle.digest).is_none() {
-        let choice = &context.blueprint.stack;
-        let version = context.pinned_version(&pins).unwrap_or(&context.stack.version);
         let mut sources = artifact_specs(&context.stack, &context.files, choice, version, pins.architecture)
             .map_err(PinError::from)?;
         sources.retain(|name, _| *name == kubectl.component);

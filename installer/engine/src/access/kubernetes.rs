@@ -85,7 +85,7 @@ pub(crate) async fn kubernetes(context: &Context) -> Result<Kubernetes, Error> {
         origin: origin(context),
         crd_lock: Mutex::new(()),
         cache: cache()?,
-        channel: context.blueprint.stack.channel.clone(),
+        stack: context.blueprint.stack.clone(),
         helm: OnceCell::new(),
     })
 }

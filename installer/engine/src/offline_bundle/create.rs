@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 
-use castrum_artifacts::{atomic, digest_of};
+use castrum_artifacts::{atomic, conda_program, digest_of};
 use castrum_image::ImageCache;
 use castrum_model::names::Digest;
 use castrum_software::helm;
@@ -15,7 +15,7 @@ use zeroize::Zeroizing;
 use super::file::{self, BundleIndex, ForeignImage, NodeImage};
 use super::{BundleInfo, CASTRUM_VERSION, check_signer, images, node_image_recipe, sites_without_image};
 use crate::access::environment::{cache, pin_artifacts};
-use crate::error::Error;
+use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::cannot_write;
 use crate::notifier::{Notifier, fetch_events};
 use crate::project::context::Context;
@@ -66,7 +66,9 @@ pub async fn create_bundle(
     software.pin_images(context, &BTreeSet::new(), &events).await?;
     let has_helm = context.stack.kubeconfig.is_some();
     if has_helm {
-        helm::program(&cache, context.blueprint.stack.channel.as_deref()).await?;
+        conda_program(&cache, context.blueprint.stack.channel.as_deref(), &helm::package(), "bin/helm")
+            .await
+            .with_class(ErrorClass::Other)?;
     }
 
     let mut index = BundleIndex {

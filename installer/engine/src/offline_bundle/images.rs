@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use castrum_artifacts::conda_program;
+use castrum_artifacts::{OperatorPlatform, Tool, conda_program};
 use castrum_config::blueprint::Blueprint;
 use castrum_model::names::Digest;
 use castrum_software::chart::{documents, parse_document, secret_sources, set_value};
@@ -109,8 +109,7 @@ pub(super) async fn required(
         for recipe in software.recipes_of_chosen(context, &[name.clone()].into())? {
             set_value(&mut values, &recipe.value, format!("{}/{}", OWN_REGISTRIES[0], recipe.name).into());
         }
-        let mut command =
-            helm::command(&helm::program(&cache()?, context.blueprint.stack.channel.as_deref()).await?);
+        let mut command = helm::command(&helm::program(&cache()?, &context.blueprint.stack).await?);
         command.args(helm::template_args(name.as_str(), stack_version));
         command.args(["--namespace", &release.namespace]);
         let message = format!("failed to render `software.{name}` to find its images");
@@ -191,6 +190,14 @@ pub(super) async fn crane(context: &Context, stack_version: &str) -> Result<Path
     let package = context.stack.conda_package(stack_version, "crane");
     let package =
         package.ok_or_else(|| Error::other("the stack has no package `crane` to download images with"))?;
+    let platform = OperatorPlatform::CURRENT;
+    if !platform.runs_conda_packages()
+        && let Some(version) = package.version("crane")
+    {
+        return Box::pin(Tool::Crane.install(&cache()?, version, platform, &context.blueprint.stack.mirrors))
+            .await
+            .with_class(ErrorClass::Other);
+    }
     conda_program(&cache()?, context.blueprint.stack.channel.as_deref(), package, "bin/crane")
         .await
         .with_class(ErrorClass::Other)

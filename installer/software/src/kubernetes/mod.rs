@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_artifacts::Cache;
+use castrum_config::blueprint::StackConfig;
 use castrum_config::software::Release;
 use castrum_planner::data_loss::{DataLossPlan, ObservedVolume};
 use castrum_planner::software::{
@@ -61,15 +62,14 @@ pub struct Kubernetes {
     /// Keeps two releases from installing the same CRD at once.
     pub crd_lock: Mutex<()>,
     pub cache: Cache,
-    /// The conda channel from which Helm is downloaded.
-    pub channel: Option<String>,
+    /// Names the channel or the mirror from which Helm is downloaded.
+    pub stack: StackConfig,
     pub helm: OnceCell<PathBuf>,
 }
 
 impl Kubernetes {
     async fn helm(&self, namespace: &str) -> Result<Command, Error> {
-        let program =
-            self.helm.get_or_try_init(|| helm::program(&self.cache, self.channel.as_deref())).await?;
+        let program = self.helm.get_or_try_init(|| helm::program(&self.cache, &self.stack)).await?;
         let mut command = helm::command(program);
         command
             .env("KUBECONFIG", helm::inherited_path(&self.kubeconfig))

@@ -149,11 +149,11 @@ async fn load(
 ) -> Result<Chart, Error> {
     let location = locate(context, reference)?;
     if let Location::Remote { url, name } = &location {
-        let (cache, channel) =
-            (cache()?, context.and_then(|context| context.blueprint.stack.channel.as_deref()));
+        let cache = cache()?;
+        let stack = context.map(|context| context.blueprint.stack.clone()).unwrap_or_default();
         let login =
             context.map_or(Ok(None), |context| Login::for_url(&context.blueprint, &context.base_dir, url))?;
-        let digest = Repository { url, login }.pull(&cache, channel, name, version).await?;
+        let digest = Repository { url, login }.pull(&cache, &stack, name, version).await?;
         return Ok(Chart::read(&cache.blob_path(&digest))?);
     }
     let chart = location.read()?.expect("the chart is local");
