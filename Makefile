@@ -2,7 +2,9 @@
 
 SHELL := /bin/bash
 TARGET := $(or $(CARGO_TARGET_DIR),target)
-TRIPLE := x86_64-unknown-linux-gnu
+TRIPLE := $(shell uname -m)-unknown-linux-gnu
+TRIPLE_amd64 := x86_64-unknown-linux-gnu
+TRIPLE_arm64 := aarch64-unknown-linux-gnu
 # The binaries for users: the CLI, and the node agent and provider executables beside it.
 DIST := $(TARGET)/dist
 # Cargo runs as the user. Only commands that install packages or create nodes run as root, and so do the test programs.
@@ -27,8 +29,9 @@ EMULATED := $(filter-out openstack,$(CLOUDS))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
-	build build-quick build-quick-vm agent kube imager install uninstall dist pins bench bench-clouds setup setup-test setup-oidc setup-promtool setup-browser setup-conformance setup-vm format deny lint list-providers \
+	build build-quick build-quick-vm agent kube nodes-amd64 nodes-arm64 cli imager install uninstall dist pins bench bench-clouds setup setup-test setup-oidc setup-promtool setup-browser setup-conformance setup-vm format deny lint list-providers \
 	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-sources test-vm test-soak test-all \
+	setup-cross build-arm64 test-platforms test-macos test-cli-arm64 test-scenarios-arm64 \
 	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
 	test-scenarios test-scenarios-kubernetes test-scenarios-conformance test-scenarios-resilience test-scenarios-ssh test-scenarios-distributions test-scenarios-software test-scenarios-catalog test-scenarios-sources test-mirror test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
 	$(foreach step,build lint test-unit test-provider test-boot,$(CLOUDS:%=$(step)-%))
@@ -41,7 +44,7 @@ DEBIAN_MIRROR ?= $(shell { apt-get indextargets --format '$$(SITE)' 'Origin: Deb
 	grep -qx ID=debian /etc/os-release && apt-get indextargets --no-release-info --format '$$(SITE)' 'Component: main'; \
 	grep -o 'http://[a-z.]*/debian' /usr/bin/mmdebstrap; } 2>/dev/null | \
 	grep -m1 '^http[^@]*/debian$$')
-build build-quick build-quick-vm bench: export CASTRUM_DEFAULT_DEBIAN_MIRROR = $(DEBIAN_MIRROR)
+build build-quick build-quick-vm cli bench: export CASTRUM_DEFAULT_DEBIAN_MIRROR = $(DEBIAN_MIRROR)
 ifeq ($(shell grep -sx ID=debian /etc/os-release),)
 test-%: export CASTRUM_DEBIAN_MIRROR ?= $(DEBIAN_MIRROR)
 endif
@@ -94,13 +97,25 @@ agent kube:
 	RUSTFLAGS="-C target-feature=+crt-static" cargo build --package castrum-$@ --profile agent --target $(TRIPLE)
 	install -D -t $(DIST) $(TARGET)/$(TRIPLE)/agent/castrum-$@
 
+# The same two programs for nodes of one architecture, whatever this machine is.
+nodes-amd64 nodes-arm64: nodes-%:
+	for program in castrum-agent castrum-kube; do \
+		installer/cross.sh $(TRIPLE_$*) cargo build --package $$program --profile agent && \
+		install -D $(TARGET)/$(TRIPLE_$*)/agent/$$program $(DIST)/$$program-$* || exit; \
+	done
+
+# Only the CLI. This is the build for macOS.
+cli:
+	cargo build --release --package castrum
+	mkdir -p $(DIST) && install $(TARGET)/release/castrum $(DIST)
+
 imager:
 	cargo build --release --package castrum-imager
 	install -D -t $(DIST) $(TARGET)/release/castrum-imager
 
 $(CLOUDS:%=build-%): build-%:
 	cargo build --package castrum-provider-$*
-	install -D --strip -t $(DIST) $(TARGET)/debug/castrum-provider-$*
+	mkdir -p $(DIST) && install -s $(TARGET)/debug/castrum-provider-$* $(DIST)
 
 # Installs the binaries of the last build. It builds nothing, so that `sudo make install` does not run Cargo as root.
 PREFIX ?= /usr/local
@@ -165,11 +180,14 @@ test-sources:
 test-vm:
 	$(SUITE) setup-test setup-vm lint agent kube imager test-scenarios-vm
 
+test-platforms:
+	$(SUITE) setup-test setup-vm setup-cross lint build-arm64 test-cli-arm64 test-macos test-scenarios-arm64
+
 test-soak:
 	$(SUITE) setup-test lint $(EMULATED:%=lint-%) test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite
 
 test-all:
-	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-sources test-vm test-soak
+	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-sources test-vm test-platforms test-soak
 
 list-providers:
 	@echo $(PROVIDERS)
@@ -201,6 +219,10 @@ setup-conformance:
 setup-vm:
 	@tests/packages.sh build demo vm
 	@tests/venv.sh $(CASTRUM_BMC_VENV) tests/vm/requirements.txt >/dev/null
+
+setup-cross:
+	@tests/packages.sh build cross
+	@tests/venv.sh $(TARGET)/zig-venv tests/platforms/requirements.txt >/dev/null
 
 # Not part of the gate. It needs `cargo install cargo-deny`. A cloud provider may bring any dependency that its SDK needs.
 deny:
@@ -305,6 +327,21 @@ test-scenarios-sources: lint
 test-scenarios-vm: lint agent kube imager
 	install -D -t $(TESTED)/release $(addprefix $(TESTED)/,castrum $(LINUX_PROVIDERS)) $(addprefix $(DIST)/castrum-,agent kube imager)
 	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --ignored --nocapture --test-threads 1 vm::$(ONLY)
+
+ARM64 := $(TARGET)/$(TRIPLE_arm64)/quick
+build-arm64:
+	installer/cross.sh $(TRIPLE_arm64) cargo build --profile quick $(DEMO_PROGRAMS:%=--package %)
+
+test-cli-arm64: build-arm64
+	tests/platforms/cli-arm64.sh $(abspath $(ARM64))/castrum
+
+# Zig compiles the C code. Linking would need Apple's SDK.
+test-macos:
+	PATH="$(abspath $(TARGET))/zig-venv/bin:$$PATH" installer/cross.sh aarch64-apple-darwin cargo-zigbuild check --profile quick --package castrum
+
+test-scenarios-arm64: lint build-arm64
+	for program in castrum-agent castrum-kube; do aarch64-linux-gnu-strip -o $(TESTED)/$$program-arm64 $(ARM64)/$$program || exit; done
+	$(CARGO_TEST) --test e2e -- --ignored --nocapture arm64::
 
 test-soak-sim: lint
 	$(CARGO_TEST) --test sim --test approval -- --ignored

@@ -14,6 +14,7 @@ export LC_ALL=C
 repository=$(dirname "$(readlink -f "$0")")/..
 destination=${DESTDIR:-}${PREFIX:-/usr/local}
 programs=(castrum castrum-{agent,imager,kube} castrum-provider-{aws,azure,gcp,libvirt,local,metal,openstack})
+cross_built=(castrum-{agent,kube}-{amd64,arm64})
 declare -A completions=(
     [bash]=share/bash-completion/completions/castrum
     [fish]=share/fish/vendor_completions.d/castrum.fish
@@ -41,6 +42,9 @@ install_tree() {
             echo "note: skipped \`$program\`, which is not in \`$binaries\`" >&2
         fi
     done
+    for program in "${cross_built[@]}"; do
+        [ ! -e "$binaries/$program" ] || install -t "$prefix/libexec/castrum" "$binaries/$program"
+    done
     mkdir -p "$prefix/bin" "$prefix/share/man/man1"
     ln -sfn ../libexec/castrum/castrum "$prefix/bin/castrum"
     "$binaries/castrum" man-pages "$prefix/share/man/man1"
@@ -54,7 +58,7 @@ install_tree() {
 # Keeps files that others have added, such as a third-party provider.
 uninstall_tree() {
     local prefix=$1
-    for file in bin/castrum "${programs[@]/#/libexec/castrum/}" "${completions[@]}" share/doc/castrum/{LICENSE,castrum-watch.service}; do
+    for file in bin/castrum "${programs[@]/#/libexec/castrum/}" "${cross_built[@]/#/libexec/castrum/}" "${completions[@]}" share/doc/castrum/{LICENSE,castrum-watch.service}; do
         rm -f "$prefix/$file"
     done
     rm -f "$prefix"/share/man/man1/castrum{,-*}.1

@@ -7,6 +7,7 @@
 
 mod access;
 mod agent_update;
+mod arm64;
 mod backup;
 mod clouds;
 mod concurrent_apply;

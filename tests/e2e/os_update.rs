@@ -3,7 +3,7 @@
 use crate::world::{APPLY_TIMEOUT, SETTLE_TIMEOUT, TestCluster, poll_until};
 
 /// Installs version 1 of a package, and offers version 2, which asks agent nodes to reboot.
-const OFFER_UPDATE: &str = r#"set -e
+pub const OFFER_UPDATE: &str = r#"set -e
 mkdir -p /srv/repository /tmp/package/DEBIAN
 cd /srv/repository
 control=/tmp/package/DEBIAN/control
