@@ -31,7 +31,7 @@ PROVIDERS ?= local libvirt metal $(EMULATED)
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
 	build build-quick build-quick-vm agent kube nodes-amd64 nodes-arm64 cli imager install uninstall dist pins bench bench-clouds setup setup-test setup-oidc setup-promtool setup-browser setup-conformance setup-vm format deny lint list-providers \
 	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-sources test-vm test-soak test-all \
-	setup-cross build-arm64 test-platforms test-macos test-cli-arm64 test-scenarios-arm64 \
+	setup-cross build-arm64 test-platforms test-macos test-cli-arm64 test-scenarios-arm64 test-outbound \
 	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
 	test-scenarios test-scenarios-kubernetes test-scenarios-conformance test-scenarios-resilience test-scenarios-ssh test-scenarios-distributions test-scenarios-software test-scenarios-catalog test-scenarios-sources test-mirror test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
 	$(foreach step,build lint test-unit test-provider test-boot,$(CLOUDS:%=$(step)-%))
@@ -181,7 +181,7 @@ test-vm:
 	$(SUITE) setup-test setup-vm lint agent kube imager test-scenarios-vm
 
 test-platforms:
-	$(SUITE) setup-test setup-vm setup-cross lint build-arm64 test-cli-arm64 test-macos test-scenarios-arm64
+	$(SUITE) setup-test setup-vm setup-cross lint build-arm64 test-cli-arm64 test-macos test-scenarios-arm64 test-outbound
 
 test-soak:
 	$(SUITE) setup-test lint $(EMULATED:%=lint-%) test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite
@@ -342,6 +342,9 @@ test-macos:
 test-scenarios-arm64: lint build-arm64
 	for program in castrum-agent castrum-kube; do aarch64-linux-gnu-strip -o $(TESTED)/$$program-arm64 $(ARM64)/$$program || exit; done
 	$(CARGO_TEST) --test e2e -- --ignored --nocapture arm64::
+
+test-outbound: lint
+	$(CARGO_TEST) --test e2e -- --ignored outbound::
 
 test-soak-sim: lint
 	$(CARGO_TEST) --test sim --test approval -- --ignored

@@ -26,6 +26,7 @@ mod kubernetes;
 mod lifecycle;
 mod members;
 mod os_update;
+mod outbound;
 mod preflight;
 mod recover;
 mod releases;
