@@ -4,6 +4,7 @@ roles: [master]
 enabledBy: enabled
 source:
   deb:
+    release: trixie
     packages: [haproxy]
     keep: [usr/sbin/haproxy]
 account: castrum-admin-router

@@ -3,6 +3,7 @@ description: Forwards the node's API connections to an API server that is ready.
 roles: [master, agent, public-agent]
 source:
   deb:
+    release: trixie
     packages: [haproxy]
     keep: [usr/sbin/haproxy]
 account: castrum-api-proxy

@@ -4,6 +4,7 @@ roles: [public-agent]
 enabledBy: ingress.enabled
 source:
   deb:
+    release: trixie
     packages: [haproxy]
     keep: [usr/sbin/haproxy]
 account: castrum-ingress-proxy

@@ -4,6 +4,7 @@ roles: [master, agent, public-agent]
 enabledBy: log-server.enabled
 source:
   deb:
+    release: trixie
     packages: [rsyslog, rsyslog-openssl]
     keep: [usr/sbin/rsyslogd, usr/lib/*-linux-gnu/rsyslog]
 account: castrum-log-forwarder

@@ -4,6 +4,7 @@ roles: [master]
 enabledBy: enabled
 source:
   deb:
+    release: trixie
     packages: [rsyslog, rsyslog-openssl]
     keep: [usr/sbin/rsyslogd, usr/lib/*-linux-gnu/rsyslog]
 account: castrum-log-server
