@@ -140,7 +140,20 @@ impl Selection {
         if hosts.is_sharing(namespace) || owners.iter().flatten().any(|owner| *owner == namespace) {
             return None;
         }
-        owners.into_iter().flatten().next()
+        owners.into_iter().flatten().next().or_else(|| self.shadowed_by(name, namespace))
+    }
+
+    /// Another namespace that has a name below this wildcard, and a wildcard of its own. Newer versions of Traefik may then
+    /// prefer either certificate.
+    fn shadowed_by(&self, wildcard: &str, namespace: &str) -> Option<&String> {
+        let domain = wildcard.strip_prefix("*.")?;
+        let has_wildcard =
+            |rival: &String| self.owners.iter().any(|(name, owner)| owner == rival && name.starts_with('*'));
+        let covered = self
+            .owners
+            .iter()
+            .filter(|(name, _)| name.split_once('.').is_some_and(|(_, parent)| parent == domain));
+        covered.map(|(_, owner)| owner).find(|owner| *owner != namespace && has_wildcard(owner))
     }
 }
 
@@ -193,6 +206,16 @@ mod tests {
         assert_eq!(served(record, &[("a", &issue(&["*.test"]))]), ["a"]);
         assert_eq!(served(record, &[("b", &issue(&["*.test."])), ("a", &issue(&["*.test"]))]), ["a"]);
         assert_eq!(served(record, &[("b", &issue(&["*.test"]))]), ["b"]);
+    }
+
+    #[test]
+    fn new_wildcard_cannot_shadow_a_certificate_that_also_has_one() {
+        let wide = issue(&["*.test"]);
+        assert_eq!(
+            served(&mut Owners::new(), &[("a", &issue(&["a.test", "*.a.test"])), ("b", &wide)]),
+            ["a"]
+        );
+        assert_eq!(served(&mut Owners::new(), &[("a", &issue(&["a.test"])), ("b", &wide)]), ["a", "b"]);
     }
 
     #[test]
