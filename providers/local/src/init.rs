@@ -21,7 +21,7 @@ use rustix::thread::{CapabilitySet, UnshareFlags, remove_capability_from_boundin
 use crate::launch::{INIT_ARGUMENT, InitReport, NodeSpec};
 use crate::process::Process;
 use crate::store::write_atomically;
-use crate::sys;
+use crate::{reboot, sys};
 
 /// Devices that a node shares with the host. One that the host lacks is skipped.
 const DEVICES: [&str; 8] = ["null", "zero", "full", "random", "urandom", "tty", "fuse", "net/tun"];
@@ -63,6 +63,9 @@ pub fn maybe_run_node_init() -> Option<ExitCode> {
         return None;
     }
     let done = match arguments.next()?.to_str()? {
+        "adopt" => step("adopt the node", reboot::adopt(arguments.next()?.to_str()?)).map(drop),
+        "watch" => step("read the machine", serde_json::from_str(arguments.next()?.to_str()?))
+            .and_then(|machine| reboot::watch(machine).map_err(|failure| failure.message)),
         "outer" => outer(),
         "inner" => inner(),
         stage => Err(format!("unknown init stage `{stage}`")),
@@ -82,7 +85,6 @@ fn outer() -> Result<(), String> {
     let mut lines = io::stdin().lock().lines();
     let text = lines.next().ok_or("no spec was given")?.map_err(|error| error.to_string())?;
     let spec: NodeSpec = step("read the spec", serde_json::from_str(&text))?;
-    step("close descriptors", sys::set_cloexec_on_all_descriptors())?;
     step("leave the session", setsid())?;
     step("join the cgroup", fs::write(spec.cgroup.join("cgroup.procs"), "0"))?;
     let namespaces = UnshareFlags::NEWPID

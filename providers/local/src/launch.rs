@@ -8,7 +8,7 @@
 //! 4. The stages report `started` or `failed`, and the pipe closes at the `exec`.
 //!
 //! If the provider dies before `go`, the outer stage reads end of file and exits. After `go`, the node runs
-//! independently.
+//! independently. The parent of the outer stage stays, to handle a [reboot](crate::reboot).
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{self, Result};
 use crate::process::Process;
+use crate::reboot::WatchedMachine;
 
 /// The first argument that makes the launcher binary act as a node's init.
 pub(crate) const INIT_ARGUMENT: &str = "castrum-local-node-init";
@@ -51,13 +52,15 @@ pub(crate) enum InitReport {
 /// Starts the node; `connect` is called with a pid in its network namespace before its PID 1 exists.
 pub(crate) fn launch(
     launcher: &Path,
+    machine: &WatchedMachine,
     spec: &NodeSpec,
     connect: impl FnOnce(i32) -> Result<()>,
 ) -> Result<Process> {
     let program = launcher.display().to_string();
     let mut child = Command::new(launcher)
-        .args([INIT_ARGUMENT, "outer"])
+        .args([INIT_ARGUMENT, "adopt", &serde_json::to_string(machine).expect("a location is plain data")])
         .env_clear()
+        .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
         .current_dir("/")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -67,7 +70,8 @@ pub(crate) fn launch(
     let report = run_handshake(&mut child, spec, connect);
     // Close the pipe so that a stage that is waiting for `go` exits.
     drop(child.stdin.take());
-    child.wait().map_err(error::spawn(&program))?;
+    // The process ends with the node.
+    std::thread::spawn(move || child.wait());
     report
 }
 

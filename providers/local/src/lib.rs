@@ -25,6 +25,7 @@ mod power;
 mod preflight;
 mod process;
 mod provider;
+mod reboot;
 mod seed;
 mod store;
 mod sys;

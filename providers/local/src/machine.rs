@@ -14,6 +14,7 @@ use crate::error::{self, Result};
 use crate::image;
 use crate::launch::{NodeSpec, launch};
 use crate::network::link_name;
+use crate::reboot::WatchedMachine;
 use crate::store::{DirLock, MachineDetails, Record, ResourceDetails, Store};
 use crate::{cidr, ip, power, preflight, seed};
 
@@ -78,7 +79,14 @@ pub(crate) fn start(store: &Store, record: &Record) -> Result<()> {
     cgroup.create()?;
     ip::delete(&details.veth)?;
     let spec = node_spec(store, record, details, &cgroup)?;
-    let started = launch(&store.options.launcher, &spec, |pid| create_veth(store, record, details, pid));
+    let watched = WatchedMachine {
+        state_root: store.options.state_root.clone(),
+        image_cache: store.options.image_cache.clone(),
+        cluster: store.cluster.clone(),
+        path: record.path.clone(),
+    };
+    let started =
+        launch(&store.options.launcher, &watched, &spec, |pid| create_veth(store, record, details, pid));
     if started.is_err() {
         cgroup.kill()?;
         ip::delete(&details.veth)?;
