@@ -21,11 +21,14 @@ const HOST_SETTINGS: &str = "{ dns: { servers: [192.0.2.53], search: [example.or
 
 #[test]
 #[ignore = "boots virtual machines; run `make test-vm`"]
-fn kubernetes_enforces_a_memory_limit_on_a_single_machine() {
+fn kubernetes_enforces_resource_limits_on_a_virtual_machine() {
     let Some(testbed) = Testbed::enter("--uplink") else { return };
     let world = TestCluster::with_blueprint("kubernetes", include_str!("../vm/kubernetes.yaml"));
     let image = build_image(&world, &testbed, "debian-13", "vm");
-    world.edit("provider: libvirt,", &format!("provider: libvirt, image: {image},"));
+    world.edit("role: agent,", &format!("role: agent, image: {image},"));
+    let hosts = ExistingHosts::create(world.dir(), 1);
+    hosts.add_default_route(1);
+    world.edit("\"@SSH_HOST@\"", &hosts.blueprint_entries(1..=1));
     assert_becomes_healthy(&world);
 
     // The machine has room for either buffer, so only the limit can kill the process.
@@ -43,17 +46,18 @@ fn kubernetes_enforces_a_memory_limit_on_a_single_machine() {
     let code =
         world.await_kubectl(&["get", "pods", "--selector=job-name=greedy", code], |text| !text.is_empty());
     assert_eq!(code, "137", "the container was not killed");
-    let kernel_log = world.ssh("masters-1", "sudo dmesg");
+    let kernel_log = ssh(&world, "agents-1", "sudo dmesg");
     assert!(kernel_log.contains("Memory cgroup out of memory: Killed process"), "{kernel_log}");
 
     let cgroups = "/sys/fs/cgroup/kubepods.slice";
-    let limits = world.ssh("masters-1", &format!("cat {cgroups}/*/kubepods-*-pod*.slice/pids.max | sort -u"));
+    let limits =
+        ssh(&world, "agents-1", &format!("cat {cgroups}/*/kubepods-*-pod*.slice/pids.max | sort -u"));
     assert_eq!(limits.trim(), "4096", "the PID limits of the pods");
     let reserved = format!(
         "echo $(($(awk '/MemTotal/ {{ print $2 }}' /proc/meminfo) / 1024 - ($(cat {cgroups}/memory.max) >> 20)))"
     );
-    let reserved: u32 = world.ssh("masters-1", &reserved).trim().parse().expect("a number");
-    assert!((900..=1280).contains(&reserved), "pods may use all but {reserved} MiB");
+    let reserved: u32 = ssh(&world, "agents-1", &reserved).trim().parse().expect("a number");
+    assert!((384..=385).contains(&reserved), "pods may use all but {reserved} MiB");
     let status = run_job(&world, &job("confined", SYSTEM_IMAGE, "busybox cat /proc/self/status"));
     assert!(status.contains("Seccomp:\t2"), "{status}");
     world.destroy_ok();

@@ -1,14 +1,18 @@
 # The cluster of the Kubernetes test of `make test-vm`.
 apiVersion: castrum/v1
-name: single
+name: limits
 
 sites:
-  kvm: { provider: libvirt, settings: { cidr: 10.80.0.0/24 } }
+  office: { provider: ssh }
+  kvm:
+    provider: libvirt
+    settings: { bridge: br0, cidr: 10.90.0.0/24, gateway: 10.90.0.1, dns: [10.90.0.1], addresses: 10.90.0.100-10.90.0.149 }
 
+# On a slow host, an emulated machine cannot keep up with the control plane. tests/e2e/vm.rs fills in the placeholder.
 groups:
-  masters: { role: master, count: 1, schedulable: true, size: { cpus: 2, memory: 4GiB, disk: 16GiB } }
+  masters: { role: master, site: office, machines: ["@SSH_HOST@"] }
+  agents: { role: agent, site: kvm, count: 1, size: { cpus: 1, memory: 2GiB, disk: 16GiB } }
 
-# The machine is emulated, so it is slow and runs no optional component.
 timeouts: { boot: 20m, ready: 20m, heartbeat: 5m, check: 3m }
 stack:
   name: kubernetes
@@ -16,9 +20,6 @@ stack:
     admin-router: { enabled: false }
     alertmanager: { enabled: false }
     ingress: { enabled: false }
-    # An emulated machine can miss the deadline for renewing a lease.
-    kube-controller-manager: { extraArgs: { leader-elect: false } }
-    kube-scheduler: { extraArgs: { leader-elect: false } }
     local-volumes: { enabled: false }
     log-server: { enabled: false }
     node-exporter: { enabled: false }
