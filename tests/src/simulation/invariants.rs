@@ -180,6 +180,7 @@ impl InvariantChecker {
             | SimEventKind::Healthy(_)
             | SimEventKind::Failed(..)
             | SimEventKind::LiveConfigReloaded(_)
+            | SimEventKind::UpdatingOs
             | SimEventKind::AvailabilitySet(..)
             | SimEventKind::Decommissioned(_)
             | SimEventKind::AgentUpdateAttempted(_) => {}

@@ -200,6 +200,8 @@ pub(super) fn status(case: &Case, name: &NodeName) -> NodeStatus {
         node: name.clone(),
         incarnation: "one".to_owned(),
         agent_version: "0.1.0".to_owned(),
+        updating_os: false,
+        reboot_required: false,
         agent: Some(case.desired.agent(name).digest.clone()),
         failed_agent_update: None,
         boot_id: "b".to_owned(),
