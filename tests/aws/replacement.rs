@@ -89,7 +89,7 @@ async fn changing_instance_type_or_zone_replaces_machines() {
 async fn pinning_a_newer_image_replaces_all_machines() {
     let (emulator, before) = shared_account().await;
     let harness = MotoCluster::new(emulator, small(1)).await;
-    let key: castrum_planner::lock::ImageKey = site().as_str().parse().unwrap();
+    let key: castrum_planner::lock::ImageKey = format!("{}/debian-13", site()).parse().unwrap();
     harness.project.change(|lock| OLDER_IMAGE.clone_into(&mut lock.pins.images.get_mut(&key).unwrap().id));
     let (outcome, _) = harness.apply().await;
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);

@@ -135,10 +135,10 @@ fn new_os_replaces_only_the_machines_of_that_group() {
         let mut harness = harness();
         let created = apply(&harness, &Observed::default()).await;
         harness.cluster.blueprint.groups.get_mut("agents").expect("a group").os =
-            Some("debian-13".to_owned());
+            Some("debian-12".to_owned());
         let changed = apply(&harness, &created.observed).await;
         assert_eq!(changed.changes[0].differences[0].attribute.to_string(), "os of its machines");
-        assert_eq!(changed.steps[0], "ensure here/image/debian-13");
+        assert_eq!(changed.steps[0], "ensure here/image/debian-12");
         assert_eq!(removals(&changed), ["here/machine/agents-1", "here/machine/agents-2"]);
     });
 }
@@ -146,7 +146,7 @@ fn new_os_replaces_only_the_machines_of_that_group() {
 #[test]
 fn os_is_refused_if_the_provider_has_no_images() {
     let mut cluster = small(1);
-    cluster.blueprint.groups.get_mut("agents").expect("a group").os = Some("debian-13".to_owned());
+    cluster.blueprint.groups.get_mut("agents").expect("a group").os = Some("debian-12".to_owned());
     let refused = resolve(&cluster.blueprint, &cluster.stack, &cluster.record, &cluster.capabilities(|_| {}));
     assert!(refused.expect_err("it is refused").to_string().contains("remove `groups.agents.os`"));
 }
