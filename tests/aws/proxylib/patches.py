@@ -12,7 +12,7 @@ from .query import Response, done, failed
 
 STATE_CODES = {"pending": 0, "running": 16, "shutting-down": 32, "terminated": 48, "stopping": 64, "stopped": 80}
 # moto needs seconds to list all of its instance types.
-INSTANCE_TYPES = "t3.nano t3.micro t3.small t3.medium t3.large t3.xlarge m5.large m5.xlarge c5.4xlarge t4g.micro".split()
+INSTANCE_TYPES = "t3.nano t3.micro t3.small t3.medium t3.large t3.xlarge m5.large m5.xlarge c5.4xlarge t4g.micro t4g.small".split()
 
 
 # AWSEC2/latest/APIReference/API_RevokeSecurityGroupIngress.html: the description is not part of a rule's identity.
