@@ -28,6 +28,7 @@ const STEPS: &[Step] = &[
     ("deleted objects", deleted_objects_are_restored),
     ("deleted files", deleted_plugins_and_pause_image_are_restored),
     ("MTU", pod_mtu_follows_the_node),
+    ("no resolver", cluster_dns_needs_no_resolver),
     ("forged packets", pod_cannot_forge_its_address_or_vxlan),
     ("firewalls", dropped_traffic_is_diagnosed),
     ("leftover CNI file", leftover_cni_file_is_named),
@@ -260,6 +261,13 @@ fn pod_mtu_follows_the_node(world: &TestCluster) {
         let script = format!("busybox grep -x {pod} /sys/class/net/eth0/mtu");
         workloads::run_job(world, &workloads::job(&format!("mtu-{pod}"), SYSTEM_IMAGE, &script));
     }
+}
+
+fn cluster_dns_needs_no_resolver(world: &TestCluster) {
+    world.exec(AGENT, "cp /etc/resolv.conf /root; : >/etc/resolv.conf; systemctl restart castrum-coredns");
+    let script = "until busybox nslookup kubernetes.default.svc.cluster.local; do busybox sleep 1; done";
+    workloads::run_job(world, &workloads::job("no-resolver", SYSTEM_IMAGE, script));
+    world.exec(AGENT, "cp /root/resolv.conf /etc");
 }
 
 fn pod_cannot_forge_its_address_or_vxlan(world: &TestCluster) {
