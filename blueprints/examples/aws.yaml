@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema/blueprint.schema.json
 
-# A cluster on Amazon EC2 across two zones. Credentials come from your environment or AWS profile.
+# A cluster on Amazon EC2 across three zones. Credentials come from your environment or AWS profile.
 apiVersion: castrum/v1
 name: demo
 
@@ -9,7 +9,7 @@ sites:
     provider: aws
     settings:
       region: eu-central-1
-      zones: [eu-central-1a, eu-central-1b]
+      zones: [eu-central-1a, eu-central-1b, eu-central-1c]
       # Address ranges that may administer the cluster. Put the address that you run `castrum` from here.
       admin: [203.0.113.7/32]
 

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema/blueprint.schema.json
 
-# A cluster on Microsoft Azure across two zones. Credentials come from your environment or `az login`.
+# A cluster on Microsoft Azure across three zones. Credentials come from your environment or `az login`.
 apiVersion: castrum/v1
 name: demo
 
@@ -12,7 +12,7 @@ sites:
       # An existing resource group.
       resourceGroup: castrum-demo
       region: germanywestcentral
-      zones: ["1", "2"]
+      zones: ["1", "2", "3"]
       # Address ranges that may administer the cluster. Put the address that you run `castrum` from here.
       admin: [203.0.113.7/32]
 

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schema/blueprint.schema.json
 
-# A cluster on Google Compute Engine across two zones. It uses your Application Default Credentials.
+# A cluster on Google Compute Engine across three zones. It uses your Application Default Credentials.
 apiVersion: castrum/v1
 name: demo
 
@@ -10,7 +10,7 @@ sites:
     settings:
       project: my-project
       region: europe-west3
-      zones: [europe-west3-a, europe-west3-b]
+      zones: [europe-west3-a, europe-west3-b, europe-west3-c]
       # Address ranges that may administer the cluster. Put the address that you run `castrum` from here.
       admin: [203.0.113.7/32]
 

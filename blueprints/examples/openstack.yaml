@@ -10,6 +10,8 @@ sites:
     settings:
       # The entry of your clouds.yaml.
       cloud: openstack
+      # If `openstack availability zone list --compute` shows three zones, spread the masters over them.
+      # zones: [az1, az2, az3]
       # Address ranges that may administer the cluster. Put the address that you run `castrum` from here.
       admin: [203.0.113.7/32]
 

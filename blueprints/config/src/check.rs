@@ -11,6 +11,7 @@ mod machines;
 mod software;
 mod ssh;
 mod unsupported;
+mod zones;
 
 use std::collections::BTreeMap;
 
@@ -193,7 +194,7 @@ impl<'a> Validator<'a> {
                 let hint = "3 masters survive the loss of one";
                 self.warn(path, "a cluster with 1 master does not survive the loss of that master", hint);
             }
-            3 | 5 | 7 => {}
+            3 | 5 | 7 => self.master_zones(masters),
             _ => {
                 let message = format!("there are {masters} masters, and a quorum needs 1, 3, 5 or 7");
                 let hint = match masters {

@@ -259,3 +259,17 @@ fn zone_names_of_every_cloud_are_valid() {
     assert_eq!(crate::settings::check_site(&blueprint.sites["here"].settings), []);
     assert_eq!(blueprint.groups["m"].zones, blueprint.sites["here"].common_settings().zones);
 }
+
+#[test]
+fn zone_with_a_majority_of_the_masters_is_a_warning() {
+    let warnings = |site: &str, masters: &str| {
+        let text =
+            blueprint_with_groups(&format!("  m: {{ role: master, {masters} }}\n  a: {{ role: agent }}"));
+        let text = text.replace("provider: sim", &format!("provider: aws, settings: {{ zones: {site} }}"));
+        valid_blueprint(&text).1.list.len()
+    };
+    assert_eq!(warnings("[a, b]", "count: 3"), 1);
+    assert_eq!(warnings("[a, b, c]", "count: 5"), 0);
+    assert_eq!(warnings("[a, b, c]", "count: 3, zones: [c]"), 1);
+    assert_eq!(warnings("[]", "count: 3"), 0);
+}

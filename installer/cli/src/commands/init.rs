@@ -65,15 +65,17 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
         TEMPLATE.replace(SITE, CLOUD_SITE).replace("@settings@", &settings.join("\n      "))
     };
     let template = match provider {
-        "aws" => cloud(&["region: eu-central-1", "zones: [eu-central-1a, eu-central-1b]"]),
-        "gcp" => {
-            cloud(&["project: my-project", "region: europe-west3", "zones: [europe-west3-a, europe-west3-b]"])
-        }
+        "aws" => cloud(&["region: eu-central-1", "zones: [eu-central-1a, eu-central-1b, eu-central-1c]"]),
+        "gcp" => cloud(&[
+            "project: my-project",
+            "region: europe-west3",
+            "zones: [europe-west3-a, europe-west3-b, europe-west3-c]",
+        ]),
         "azure" => cloud(&[
             "subscription: 00000000-0000-0000-0000-000000000000",
             "resourceGroup: my-existing-group",
             "region: germanywestcentral",
-            r#"zones: ["1", "2"]"#,
+            r#"zones: ["1", "2", "3"]"#,
         ]),
         "openstack" => cloud(&["# The entry of your clouds.yaml.", "cloud: openstack"]),
         "libvirt" => TEMPLATE.replace(SITE, LIBVIRT_SITE),
