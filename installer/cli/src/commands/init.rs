@@ -49,6 +49,7 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
     let groups = match provider {
         "ssh" => EXISTING_HOST_GROUPS,
         "metal" => PHYSICAL_HOST_GROUPS,
+        "aws" | "gcp" | "azure" | "openstack" => CLOUD_GROUPS,
         _ => PROVISIONED_GROUPS,
     };
     let site = match provider {
@@ -62,10 +63,18 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
     // Nodes of `local` share this machine, so they have no size.
     let groups = if provider == "local" { groups.replace(SIZE, "") } else { groups.to_owned() };
     let cloud = |settings: &[&str]| {
-        TEMPLATE.replace(SITE, CLOUD_SITE).replace("@settings@", &settings.join("\n      "))
+        TEMPLATE
+            .replace(SITE, CLOUD_SITE)
+            .replace("boot: 5m", "boot: 10m")
+            .replace("@settings@", &settings.join("\n      "))
     };
     let template = match provider {
-        "aws" => cloud(&["region: eu-central-1", "zones: [eu-central-1a, eu-central-1b, eu-central-1c]"]),
+        "aws" => cloud(&[
+            "region: eu-central-1",
+            "zones: [eu-central-1a, eu-central-1b, eu-central-1c]",
+            "# The free plan of AWS allows only a few types. On that plan, set this one and remove `size` below.",
+            "# instanceType: c7i-flex.large",
+        ]),
         "gcp" => cloud(&[
             "project: my-project",
             "region: europe-west3",
@@ -139,7 +148,7 @@ stack: { name: kubernetes }
 rollout:
   maxUnavailable: 10
 
-# How long to wait before a node is marked as failed. These are the defaults.
+# How long to wait before a node is marked as failed.
 timeouts:
   boot: 5m
   ready: 3m
@@ -169,6 +178,26 @@ groups:
     role: public-agent
     count: 1
     # openPorts: [8080/tcp]
+";
+
+const CLOUD_GROUPS: &str = "\
+# Two machines, for the small quotas of a trial account: 4 vCPUs in all, and no NAT gateway.
+# For production, use 3 masters without `schedulable`, add agents, and use 2 public agents.
+groups:
+  # Masters run the quorum store and the control plane. This one also runs workloads.
+  masters:
+    role: master
+    count: 1
+    size: { cpus: 2, memory: 4GiB, disk: 20GiB }
+    schedulable: true
+  # Agents run workloads and are reachable only from inside the cluster.
+  agents:
+    role: agent
+    count: 0
+  # Public agents accept traffic from outside the cluster and pass it to workloads.
+  public:
+    role: public-agent
+    count: 1
 ";
 
 const EXISTING_HOST_GROUPS: &str = "\
@@ -254,7 +283,12 @@ mod tests {
         for provider in ["local", "ssh", "sim", "aws", "gcp", "azure", "openstack", "libvirt", "metal"] {
             let text = template(&name, provider).expect("a blueprint");
             let verdict = validate("cluster.yaml", text.as_bytes());
-            assert_eq!(verdict.findings.list, [], "{provider}");
+            let findings: Vec<_> = verdict.findings.list.iter().map(|finding| &finding.message).collect();
+            if text.contains("trial account") {
+                assert_eq!(findings, ["a cluster with 1 master does not survive the loss of that master"]);
+            } else {
+                assert_eq!(findings, [""; 0], "{provider}");
+            }
             let document = castrum_config::document::read("cluster.yaml", text.as_bytes());
             assert_eq!(
                 castrum_config::document::fmt::format(&document).expect("valid YAML"),
