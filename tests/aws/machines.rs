@@ -26,7 +26,7 @@ async fn tcp_and_udp_share_a_listener_and_udp_is_checked_at_the_node_agent() {
     let mut harness = converged(minimal(0)).await;
     // The stack has 443/tcp, so this replaces a listener.
     let ports = [443, 514].map(|number| Port { number, protocol: Protocol::Udp });
-    harness.cluster.blueprint.groups.get_mut("edges").unwrap().open_ports = ports.into();
+    harness.cluster.blueprint.groups.get_mut("edges").unwrap().open_ports = ports.map(Into::into).into();
     apply(&harness).await;
     let groups = harness.emulator.call(ELB, "DescribeTargetGroups", &[]).await;
     let mut checks: Vec<_> =

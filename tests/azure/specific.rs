@@ -102,7 +102,7 @@ async fn network_update_keeps_the_subnets_and_tags_of_others() {
 async fn machine_repair_keeps_the_disks_and_backend_pools_of_others() {
     let account = Account::start(Cloud::Azure).await;
     let mut declared = single_master();
-    group(&mut declared, "masters").open_ports = vec![Port { number: 8443, protocol: Protocol::Tcp }];
+    group(&mut declared, "masters").open_ports = vec![Port { number: 8443, protocol: Protocol::Tcp }.into()];
     group(&mut declared, "masters").disks = vec![Disk { size_gib: 10, mount: "/data".to_owned() }];
     let cluster = account.declare(declared).await;
     Command::Apply.run(&cluster).await;

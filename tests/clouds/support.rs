@@ -26,10 +26,10 @@ pub fn single_master() -> Cluster {
 /// One node of each role, which needs every kind of resource. The public agents serve one port with TCP and UDP.
 pub fn three_roles() -> Cluster {
     let mut cluster = single_master().group("agents", Role::Agent, 1).group("edges", Role::PublicAgent, 1);
-    group(&mut cluster, "masters").open_ports = vec![Port { number: 8443, protocol: Protocol::Tcp }];
+    group(&mut cluster, "masters").open_ports = vec![Port { number: 8443, protocol: Protocol::Tcp }.into()];
     group(&mut cluster, "agents").disks = vec![Disk { size_gib: 10, mount: "/data".to_owned() }];
     group(&mut cluster, "edges").open_ports =
-        [Protocol::Tcp, Protocol::Udp].map(|protocol| Port { number: 53, protocol }).into();
+        [Protocol::Tcp, Protocol::Udp].map(|protocol| Port { number: 53, protocol }.into()).into();
     cluster
 }
 

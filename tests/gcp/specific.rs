@@ -147,7 +147,7 @@ async fn instances_get_no_access_beyond_the_blueprint() {
 async fn load_balancer_shares_one_address_and_drains_machines() {
     let account = Account::start(Cloud::Gcp).await;
     let mut declared = master(json!({}));
-    group(&mut declared, "masters").open_ports = dns_ports();
+    group(&mut declared, "masters").open_ports = dns_ports().into_iter().map(Into::into).collect();
     let mut cluster = account.declare(declared).await;
     apply(&cluster).await;
     let address = object(&account, "addresses", "-masters").await;

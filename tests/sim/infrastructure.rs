@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use castrum_config::blueprint::Site;
+use castrum_config::open_port::{OpenPort, PortSource};
 use castrum_config::stack::{PortScope, ServicePort};
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
 use castrum_model::network::{AGENT_PORT, Port, Protocol};
@@ -97,7 +98,7 @@ fn port_range_is_only_opened_in_the_firewall_and_a_repeated_port_is_checked_once
 fn udp_port_is_health_checked_at_the_node_agent() {
     let mut cluster = cloud(1);
     let edges = cluster.blueprint.groups.get_mut("edges").expect("a group");
-    edges.open_ports = [53, 54].map(|number| Port { number, protocol: Protocol::Udp }).into();
+    edges.open_ports = [53, 54].map(|number| Port { number, protocol: Protocol::Udp }.into()).into();
     let ResourceSpec::Firewall(firewall) = spec(&cluster, "here/firewall/nodes") else {
         panic!("a firewall")
     };
@@ -119,6 +120,27 @@ fn with_remote_masters(ranges: &[&str]) -> Cluster {
     masters.site = "there".parse().expect("a valid name");
     cluster.blueprint.sites.insert(masters.site.clone(), there);
     cluster
+}
+
+#[test]
+fn port_with_a_source_is_open_to_neither_the_internet_nor_the_load_balancer() {
+    let port = Port { number: 5432, protocol: Protocol::Tcp };
+    let range = |text: &str| TrafficSource::Cidr(text.to_owned());
+    for (from, expected) in [
+        (PortSource::Admin, vec![TrafficSource::Admin]),
+        (PortSource::Cluster, vec![TrafficSource::Nodes, range("10.2.0.0/16")]),
+        (PortSource::Masters, vec![range("10.2.0.0/16")]),
+        (PortSource::Cidr("10.9.0.0/24".to_owned()), vec![range("10.9.0.0/24")]),
+    ] {
+        let mut cluster = with_remote_masters(&["10.2.0.0/16"]);
+        cluster.blueprint.groups.get_mut("edges").expect("a group").open_ports =
+            vec![OpenPort { port, from }];
+        let ResourceSpec::Firewall(firewall) = spec(&cluster, "here/firewall/nodes") else {
+            panic!("a firewall")
+        };
+        let rules = firewall.rules.into_iter().filter(|rule| rule.ports == port.into());
+        assert_eq!(rules.map(|rule| rule.from).collect::<Vec<_>>(), expected);
+    }
 }
 
 #[test]
@@ -216,7 +238,7 @@ fn new_port_updates_the_load_balancer_and_then_every_machine_of_the_role() {
     let mut cluster = cloud(1).group("ingress", Role::PublicAgent, 1);
     let before = PlanFixture::converged(&cluster);
     let ingress = cluster.blueprint.groups.get_mut("ingress").expect("a group");
-    ingress.open_ports = vec![Port { number: 8080, protocol: Protocol::Tcp }];
+    ingress.open_ports = vec![Port { number: 8080, protocol: Protocol::Tcp }.into()];
     let plan = PlanFixture { desired: cluster.desired(), ..before }.plan();
     let ensured = plan.steps.iter().filter(|step| matches!(step.action, Action::Ensure(_)));
     let ensured: Vec<_> = ensured.map(|step| step.id.to_string()).collect();

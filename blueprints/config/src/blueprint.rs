@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::hooks::Hooks;
 use castrum_model::names::{ClusterName, Digest, GroupName, ReleaseName, Role, SiteName};
-use castrum_model::network::{Ipv4Net, Port, parse_cidr};
+use castrum_model::network::{Ipv4Net, parse_cidr};
 use castrum_model::os::Architecture;
 use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, ImageSource, ImageSpec, ListedHost, Size};
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::host::HostConfig;
+use crate::open_port::OpenPort;
 use crate::software::{BundleConfig, Release, RepositoryCredentials};
 
 /// One cluster, as its blueprint declares it.
@@ -154,8 +155,8 @@ pub struct Group {
     pub disks: Vec<Disk>,
     /// The zones for round-robin placement. If empty, all zones of a site with subnets, else none.
     pub zones: Vec<String>,
-    /// Ports to open to the outside, in addition to the stack's ports.
-    pub open_ports: Vec<Port>,
+    /// Ports to open in addition to the stack's ports.
+    pub open_ports: Vec<OpenPort>,
     pub labels: BTreeMap<String, String>,
     /// Taints, as `KEY[=VALUE]:EFFECT`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

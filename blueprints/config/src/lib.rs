@@ -7,6 +7,7 @@ pub mod check;
 pub mod document;
 pub mod host;
 pub mod host_variables;
+pub mod open_port;
 pub mod overlaps;
 pub mod render;
 pub mod scheduling;

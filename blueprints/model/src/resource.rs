@@ -213,7 +213,7 @@ pub enum TrafficSource {
     /// Operators and the CLI: the address ranges from the site's settings.
     Admin,
     Anywhere,
-    /// An IPv4 range without host bits, such as `10.20.0.0/24`. It contains nodes of another site.
+    /// An IPv4 range without host bits, such as `10.20.0.0/24`.
     Cidr(String),
 }
 

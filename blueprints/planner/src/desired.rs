@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use castrum_config::blueprint::{Blueprint, Limits};
+use castrum_config::open_port::OpenPort;
 use castrum_config::render::{ComponentInputs, NodeContext, RenderError, RenderInputs, Renderer};
 use castrum_config::stack::{ServicePort, Stack, container_ranges};
 use castrum_model::hooks::Hooks;
@@ -73,6 +74,8 @@ pub struct Desired {
     pub authorized_keys: Vec<String>,
     /// The hooks of the groups that have any.
     pub hooks: BTreeMap<String, Arc<Hooks>>,
+    /// The `openPorts` of each group.
+    pub open_ports: Arc<BTreeMap<GroupName, Vec<OpenPort>>>,
     /// The `cloudInit` of each group.
     pub cloud_init: Arc<BTreeMap<GroupName, Settings>>,
     /// For each node, the rolled-back generation to retry.
@@ -384,6 +387,9 @@ pub fn resolve(
         hooks: groups()
             .filter_map(|(name, group)| Some((name.to_string(), group.hooks.clone()?.into())))
             .collect(),
+        open_ports: Arc::new(
+            groups().map(|(name, group)| (name.clone(), group.open_ports.clone())).collect(),
+        ),
         cloud_init: Arc::new(
             groups().map(|(name, group)| (name.clone(), group.cloud_init.clone())).collect(),
         ),

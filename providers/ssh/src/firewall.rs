@@ -25,9 +25,12 @@ pub(crate) fn check(
     rules: &[FirewallRule],
 ) -> Vec<Failure> {
     let external = rules.iter().filter_map(|rule| {
-        let from = match rule.from {
+        let from = match &rule.from {
             TrafficSource::Admin => host_range(output.client_address?)?,
             TrafficSource::Anywhere => Ipv4Net::default(),
+            TrafficSource::Cidr(range) => {
+                parse_cidr(range).filter(|range| !sources.iter().any(|source| source.contains(range)))?
+            }
             _ => return None,
         };
         Some(ExternalPorts { ports: rule.ports, from })

@@ -1,7 +1,6 @@
 //! Validates node groups and converts them to their validated form.
 
 use castrum_model::diagnostic::{did_you_mean, quote};
-use castrum_model::network::Port;
 
 use super::Validator;
 use crate::blueprint::Group;
@@ -9,6 +8,7 @@ use crate::document::Code;
 use crate::document::formats::parse_taint;
 use crate::document::path::{Step, steps};
 use crate::document::raw::{FieldValue, RawGroup};
+use crate::open_port::OpenPort;
 
 const MAX_NODE_NAME_LEN: usize = 40;
 /// The reserved group name that commands interpret as all groups.
@@ -40,7 +40,7 @@ impl Validator<'_> {
         self.unsupported_fields(group);
         let at = |key| [Step::Key("groups"), Step::Key(&group.name), Step::Key(key)];
         self.check_unique(&at("zones"), group.zones.iter().map(Some), |zone| (*zone).clone());
-        self.check_unique(&at("openPorts"), group.open_ports.iter().copied(), Port::to_string);
+        self.check_unique(&at("openPorts"), group.open_ports.iter().cloned(), OpenPort::to_string);
         self.disks(group);
         self.taints(group);
         self.cloud_init(group);
@@ -166,7 +166,7 @@ impl Validator<'_> {
             size: group.size,
             disks: group.disks.iter().cloned().collect::<Option<_>>()?,
             zones: group.zones.clone(),
-            open_ports: group.open_ports.iter().copied().collect::<Option<_>>()?,
+            open_ports: group.open_ports.iter().cloned().collect::<Option<_>>()?,
             labels: group.labels.clone(),
             taints: group.taints.clone(),
             schedulable: group.schedulable,

@@ -8,6 +8,7 @@ use super::Validator;
 use crate::document::Code;
 use crate::document::path::steps;
 use crate::document::raw::{FieldValue, RawGroup, RawSite};
+use crate::open_port::OpenPort;
 
 /// Provider, group field, and the reason why the provider cannot apply the field.
 const UNSUPPORTED: [(&str, &str, &str); 2] = [
@@ -53,11 +54,14 @@ impl Validator<'_> {
             );
         }
         let has_firewall = !lists_hosts && provider != "local";
-        if has_firewall && group.role == Some(Role::Agent) && !group.open_ports.is_empty() {
+        if has_firewall
+            && group.role == Some(Role::Agent)
+            && group.open_ports.iter().flatten().any(OpenPort::is_public)
+        {
             self.warn(
                 steps!["groups", group.name.as_str(), "openPorts"],
                 "private agents have no public address, so these ports are only reachable inside the site",
-                "open the ports on a group with `role: public-agent` to reach them from outside",
+                "add a source, as in `9100/tcp from cluster`, or open the ports on a group with `role: public-agent`",
             );
         }
     }

@@ -384,9 +384,9 @@ static GROUP: Record = Record {
             key: "openPorts",
             shape: Shape::List(&Shape::Text(StringFormat::Port)),
             presence: Presence::Default("[]"),
-            description: "Ports to open to the outside, in addition to the stack's ports. A cloud opens them on all nodes \
-                 of the site that have the group's role.",
-            example: "[8080/tcp]",
+            description: "Ports to open in addition to the stack's ports. A port without `from` is open to any address. \
+                 A cloud opens them on all nodes of the site that have the group's role.",
+            example: "[8080/tcp, 9100/tcp from cluster]",
         },
         Field {
             key: "labels",

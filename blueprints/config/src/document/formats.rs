@@ -8,6 +8,7 @@ use castrum_model::names::{LABEL_PATTERN, LABEL_RULE, is_label};
 use castrum_model::network::{Port, Protocol, parse_cidr, reserved};
 
 use crate::blueprint::ObjectStoreKind;
+use crate::open_port::OpenPort;
 use crate::software::{ChartRef, SecretSource};
 use crate::url::{after_http_scheme, is_anonymous_location, is_download_url};
 
@@ -118,8 +119,8 @@ impl StringFormat {
             ),
             Self::Port => (
                 "a port",
-                "^[1-9][0-9]{0,4}/(tcp|udp)$",
-                "write the number, a slash and the protocol, as in `8080/tcp`",
+                "^[1-9][0-9]{0,4}/(tcp|udp)( from (anywhere|admin|cluster|masters|[0-9.]+/[0-9]+))?$",
+                "write the number, a slash and the protocol, as in `8080/tcp`; optionally add `from` and `admin`, `cluster`, `masters` or a CIDR range",
             ),
             Self::Zone => (
                 "a zone",
@@ -318,7 +319,7 @@ impl StringFormat {
             Self::Duration => seconds(text).is_some(),
             Self::Memory => mebibytes(text).is_some(),
             Self::Disk => gibibytes(text).is_some(),
-            Self::Port => port(text).is_some(),
+            Self::Port => OpenPort::parse(text).is_some(),
             Self::Zone => matches_charset(text, 63, alphanumeric, dotted),
             Self::LabelKey => label_key(text),
             Self::Taint => parse_taint(text).is_some(),

@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::hooks::Hooks;
 use castrum_model::names::Role;
-use castrum_model::network::Port;
 use castrum_model::os::Architecture;
 use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, ImageSource, InventoryHost, ListedHost, Size};
@@ -17,7 +16,7 @@ use castrum_model::settings::Settings;
 use serde_json::{Map, Value};
 
 use super::fields::BLUEPRINT;
-use super::formats::{gibibytes, mebibytes, parse_chart, parse_secret, parse_state_url, port, seconds};
+use super::formats::{gibibytes, mebibytes, parse_chart, parse_secret, parse_state_url, seconds};
 use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
 use super::types::{Presence, Record, Shape};
@@ -25,6 +24,7 @@ use crate::blueprint::{
     Access, CustomCheck, Limits, PreflightConfig, SourceOverride, StackConfig, StateBackendConfig,
 };
 use crate::host::HostConfig;
+use crate::open_port::OpenPort;
 use crate::software::{ReleaseSource, RepositoryCredentials, SecretSource};
 
 /// A blueprint as written.
@@ -72,7 +72,7 @@ pub(crate) struct RawGroup {
     pub(crate) size: Size,
     pub(crate) disks: Vec<Option<Disk>>,
     pub(crate) zones: Vec<String>,
-    pub(crate) open_ports: Vec<Option<Port>>,
+    pub(crate) open_ports: Vec<Option<OpenPort>>,
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) taints: Vec<String>,
     pub(crate) schedulable: Option<bool>,
@@ -356,7 +356,7 @@ fn read_group(name: String, group: View<'_>) -> RawGroup {
             .map(|disk| Some(Disk { size_gib: disk.read("size", gibibytes)?, mount: disk.owned("mount")? }))
             .collect(),
         zones: group.texts("zones"),
-        open_ports: group.list("openPorts").map(|node| node.text().and_then(port)).collect(),
+        open_ports: group.list("openPorts").map(|node| node.text().and_then(OpenPort::parse)).collect(),
         labels: group.map("labels", |node| node.text().map(str::to_owned)),
         taints: group.texts("taints"),
         schedulable: group.node("schedulable").and_then(value).and_then(|value| value.as_bool()),

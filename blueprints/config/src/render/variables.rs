@@ -56,7 +56,7 @@ pub(super) fn constants(
 
 fn groups(blueprint: &Blueprint) -> Value {
     let value = |group: &Group| {
-        let open_ports: Vec<_> = group.open_ports.iter().map(ToString::to_string).collect();
+        let open_ports: Vec<_> = group.open_ports.iter().map(|open| open.port.to_string()).collect();
         json!({ "role": group.role, "schedulable": group.is_schedulable(), "openPorts": open_ports })
     };
     blueprint.groups.iter().map(|(name, group)| (name.as_str(), value(group))).collect()

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::blueprint::{Blueprint, Group, Site};
+use castrum_config::open_port::PortSource;
 use castrum_config::stack::{PortScope, ServicePort, Stack};
 use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::network::{AGENT_PORT, Port, PortRange, Protocol};
@@ -161,13 +162,14 @@ impl<'a> Infrastructure<'a> {
 
     fn firewall(&self) -> FirewallSpec {
         let roles = Role::ALL.into_iter().filter(|role| self.has_role(*role));
-        let rules: BTreeSet<_> = roles.flat_map(|role| self.rules(role)).collect();
+        let groups: Vec<_> = self.groups().map(|(_, group)| group).collect();
+        let rules: BTreeSet<_> = roles.flat_map(|role| self.rules(role, &groups)).collect();
         FirewallSpec { network: self.reference(ResourceKind::Network, NETWORK), rules: merge_ranges(rules) }
     }
 
     /// The firewall rules for a role's nodes. Ports that a component exposes externally are open to administrators, or to
-    /// the internet on public agents.
-    fn rules(&self, to: Role) -> Vec<FirewallRule> {
+    /// the internet on public agents. The `groups` with that role add their `openPorts`.
+    fn rules(&self, to: Role, groups: &[&Group]) -> Vec<FirewallRule> {
         let mut rules = Vec::new();
         let mut allow = |ports: PortRange, sources: &[TrafficSource]| {
             let rule = |from: &TrafficSource| FirewallRule { to, from: from.clone(), ports };
@@ -194,9 +196,14 @@ impl<'a> Infrastructure<'a> {
                 PortScope::Outside => allow(port.range(), &[TrafficSource::Admin]),
             }
         }
-        for (_, group) in self.groups().filter(|(_, group)| group.role == to) {
-            for port in &group.open_ports {
-                allow((*port).into(), &[TrafficSource::Anywhere]);
+        for open in groups.iter().filter(|group| group.role == to).flat_map(|group| &group.open_ports) {
+            let ports = open.port.into();
+            match &open.from {
+                PortSource::Anywhere => allow(ports, &[TrafficSource::Anywhere]),
+                PortSource::Admin => allow(ports, &[TrafficSource::Admin]),
+                PortSource::Cluster => allow(ports, &nodes),
+                PortSource::Masters => allow(ports, &masters),
+                PortSource::Cidr(range) => allow(ports, &[TrafficSource::Cidr(range.clone())]),
             }
         }
         for port in self.balanced_ports(to) {
@@ -222,7 +229,8 @@ impl<'a> Infrastructure<'a> {
     /// The ports of a group's nodes that are reachable from outside: those of the stack and those that the group adds.
     fn open_ports(&self, group: &Group) -> BTreeSet<Port> {
         let external = self.stack.ports(group.role).filter(|port| port.from == PortScope::Outside);
-        external.filter_map(ServicePort::port).chain(group.open_ports.iter().copied()).collect()
+        let added = group.open_ports.iter().filter(|open| open.is_public()).map(|open| open.port);
+        external.filter_map(ServicePort::port).chain(added).collect()
     }
 
     /// The name and spec of a role's load balancer, if it has one.
@@ -307,17 +315,9 @@ impl<'a> Infrastructure<'a> {
 /// The firewall rules for the hosts of a group, in a site without load balancers.
 pub(super) fn host_rules(blueprint: &Blueprint, stack: &Stack, group: &Group) -> Vec<FirewallRule> {
     let site = Infrastructure { blueprint, stack, site: &group.site, capabilities: &Capabilities::default() };
-    let open_ports = site.open_ports(group);
-    let is_wanted = |rule: &FirewallRule| match rule.from {
-        // The host's owner has already allowed SSH, perhaps on another port.
-        TrafficSource::Admin => rule.ports != SSH.into(),
-        // `rules` includes the open ports of all groups with the same role.
-        TrafficSource::Anywhere => {
-            rule.ports.first != rule.ports.last || open_ports.iter().any(|port| rule.ports == (*port).into())
-        }
-        _ => true,
-    };
-    merge_ranges(site.rules(group.role).into_iter().filter(is_wanted).collect())
+    // The host's owner has already allowed SSH, perhaps on another port.
+    let is_wanted = |rule: &FirewallRule| rule.from != TrafficSource::Admin || rule.ports != SSH.into();
+    merge_ranges(site.rules(group.role, &[group]).into_iter().filter(is_wanted).collect())
 }
 
 fn balancer_name(role: Role) -> Option<&'static str> {

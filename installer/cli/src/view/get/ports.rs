@@ -9,14 +9,14 @@
 //! | `anywhere` | any address |
 //!
 //! A component's external ports are open to `admin` on masters and private agents, and to `anywhere` on public
-//! agents. A group's `openPorts` are open to `anywhere`, in a cloud on all of the site's nodes with the group's role.
+//! agents. A group's `openPorts` are open to their source, in a cloud on all of the site's nodes with the group's role.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_config::open_port::OpenPort;
 use castrum_config::stack::PortScope;
 use castrum_model::names::{GroupName, ResourceKind, Role};
-use castrum_model::network::{AGENT_PORT, Port, Protocol};
-use castrum_model::resource::ResourceSpec;
+use castrum_model::network::{AGENT_PORT, Protocol};
 
 use super::Filter;
 use crate::view::{ClusterView, json};
@@ -131,22 +131,31 @@ pub(super) fn firewall<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<js
                 items.push(rule(numbers(one.port, one.last), one.protocol, zone, one.component, one.purpose));
             }
         }
-        for port in extra {
-            let is_external = |zones: &BTreeSet<&str>| zones.contains("anywhere") || zones.contains("admin");
+        for OpenPort { port, from } in extra {
             let mut same_port =
                 served.iter().filter(|one| (one.port, one.protocol) == (port.number, port.protocol));
-            let known = same_port.any(|one| one.zones.get(&role).is_some_and(is_external));
+            let known =
+                same_port.any(|one| one.zones.get(&role).is_some_and(|zones| zones.contains(from.as_str())));
             if !known {
                 let purpose = "opened by the blueprint";
-                items.push(rule(json::Ports::One(port.number), port.protocol, "anywhere", "group", purpose));
+                items.push(rule(
+                    json::Ports::One(port.number),
+                    port.protocol,
+                    from.as_str(),
+                    "group",
+                    purpose,
+                ));
             }
         }
     }
     items
 }
 
-/// Returns the groups of the matching nodes, with their role and external ports.
-fn groups<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> BTreeMap<&'a GroupName, (Role, BTreeSet<Port>)> {
+/// Returns the groups of the matching nodes, with their role and `openPorts`.
+fn groups<'a>(
+    cluster: &ClusterView<'a>,
+    filter: &Filter,
+) -> BTreeMap<&'a GroupName, (Role, BTreeSet<&'a OpenPort>)> {
     let resources = &cluster.desired.resources;
     let firewalls = resources.keys().filter(|path| path.kind == ResourceKind::Firewall);
     let clouds: BTreeSet<_> = firewalls.map(|path| &path.site).collect();
@@ -156,10 +165,8 @@ fn groups<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> BTreeMap<&'a GroupN
         let (site, mut ports) = (&node.machine.site, BTreeSet::new());
         for other in by_group.values().filter(|other| other.role == node.role && other.machine.site == *site)
         {
-            if (other.group == node.group || clouds.contains(site))
-                && let Some(ResourceSpec::Machine(spec)) = resources.get(&other.machine)
-            {
-                ports.extend(spec.open_ports.iter().copied());
+            if other.group == node.group || clouds.contains(site) {
+                ports.extend(cluster.desired.open_ports.get(&other.group).into_iter().flatten());
             }
         }
         groups.insert(&node.group, (node.role, ports));
