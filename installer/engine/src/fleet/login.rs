@@ -28,6 +28,8 @@ use crate::client::MasterClient;
 use crate::text::denied;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a direct connection is tried alone. A firewall that drops packets would make it last until its timeout.
+const JUMP_DELAY: Duration = Duration::from_secs(1);
 /// The timeout for fetching host keys. Short, because a running node agent responds immediately.
 const HOST_KEYS_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -64,22 +66,37 @@ impl FleetShared {
         self.connect(endpoint, self.route(endpoint, keys)?).await.map_err(|error| classify(&error, true))
     }
 
-    /// Connects directly. If a node with the role `agent` and only a private address is unreachable, tries
+    /// Connects directly. If a node with the role `agent` and only a private address does not answer soon, also tries
     /// each master as a jump host.
-    async fn connect(&self, endpoint: &NodeEndpoint, direct: Route) -> Result<Session, SshError> {
-        let opened = Session::open(&direct, CONNECT_TIMEOUT).await;
-        let needs_jump_host = |error: &SshError| {
-            matches!(
-                error,
-                SshError::Unreachable { .. }
-                    | SshError::UnreachableFromBastion { .. }
-                    | SshError::TimedOut { .. }
-            ) && endpoint.role == Role::Agent
-                && endpoint.address == endpoint.peer.address
-        };
-        if !opened.as_ref().is_err_and(needs_jump_host) {
-            return opened;
+    async fn connect(&self, endpoint: &NodeEndpoint, route: Route) -> Result<Session, SshError> {
+        let mut direct = Box::pin(Session::open(&route, CONNECT_TIMEOUT));
+        if endpoint.role != Role::Agent || endpoint.address != endpoint.peer.address {
+            return direct.await;
         }
+
+        let mut jump = Box::pin(self.connect_through_masters(endpoint, &route));
+        let delayed_jump = async {
+            tokio::time::sleep(JUMP_DELAY).await;
+            jump.as_mut().await
+        };
+        let opened = tokio::select! {
+            opened = &mut direct => opened,
+            session = delayed_jump => return match session {
+                Some(session) => Ok(session),
+                None => direct.await,
+            },
+        };
+        match opened {
+            Err(
+                error @ (SshError::Unreachable { .. }
+                | SshError::UnreachableFromBastion { .. }
+                | SshError::TimedOut { .. }),
+            ) => jump.await.ok_or(error),
+            opened => opened,
+        }
+    }
+
+    async fn connect_through_masters(&self, endpoint: &NodeEndpoint, direct: &Route) -> Option<Session> {
         let has_bastion = self.bastions.contains_key(&endpoint.site);
         for master in self.masters().into_iter().filter(|master| !has_bastion || master.site == endpoint.site)
         {
@@ -91,13 +108,13 @@ impl FleetShared {
             let Ok(jump) = self.hop(master.address, pinned) else { continue };
             let route = direct.clone().through(jump).behind(self.bastions.get(&master.site));
             match Session::open(&route, CONNECT_TIMEOUT).await {
-                Ok(session) => return Ok(session),
+                Ok(session) => return Some(session),
                 Err(error) => {
                     tracing::debug!(master = %master.peer.name, error = chain(&error), "failed to connect through jump host");
                 }
             }
         }
-        opened
+        None
     }
 
     fn route(&self, endpoint: &NodeEndpoint, host_keys: HostKeyPolicy) -> Result<Route, Failure> {
