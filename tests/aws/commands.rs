@@ -33,6 +33,7 @@ impl ExampleProject {
         write_wrapper(&emulator, dir.path(), &[]);
         let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../blueprints/examples/aws.yaml");
         let text = std::fs::read_to_string(example).unwrap();
+        let text = text.replace("203.0.113.7", "100.64.113.7");
         // The emulator has no stale reads, and its machines never boot, so both waits are shortened.
         let ours = text.replace("boot: 10m", "boot: 30s").replace("region:", "stale: 0\n      region:");
         assert_eq!(ours.matches("boot: 30s").count() + ours.matches("stale: 0").count(), 2, "{ours}");

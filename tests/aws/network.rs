@@ -81,7 +81,7 @@ async fn security_groups_follow_the_admin_setting_and_the_node_ranges_of_other_s
     set_site_setting(&mut harness, "admin", json!(["198.51.100.0/24"])).await;
     apply(&harness).await;
     let rules = inventory(&harness, "security-group").await.concat();
-    assert!(rules.contains("198.51.100.0/24") && !rules.contains("203.0.113.0/24"), "{rules}");
+    assert!(rules.contains("198.51.100.0/24") && !rules.contains("100.64.113.0/24"), "{rules}");
     assert_nothing_to_do(&harness).await;
 }
 

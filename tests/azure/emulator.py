@@ -55,7 +55,7 @@ class Azure(Api):
     def test_site(self, url):
         settings = {"subscription": SUBSCRIPTION_ID, "resourceGroup": GROUP_NAME, "region": REGION, "zones": ["1", "2"]}
         return {
-            "settings": {**settings, "admin": ["203.0.113.0/24"], "endpoint": url},
+            "settings": {**settings, "admin": ["100.64.113.0/24"], "endpoint": url},
             "environment": {
                 "IDENTITY_ENDPOINT": f"{url}/msi/token",
                 "IDENTITY_HEADER": IDENTITY_HEADER,

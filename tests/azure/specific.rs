@@ -149,7 +149,7 @@ async fn machines_in_a_region_without_zones_get_their_identity_and_a_closed_fire
     let identity = format!("{GROUP}/providers/Microsoft.ManagedIdentity/userAssignedIdentities/nodes");
     let mut declared = three_roles();
     let settings =
-        json!({ "region": "westcentralus", "zones": [], "admin": ["203.0.113.0/24", "203.0.113.7/32"] });
+        json!({ "region": "westcentralus", "zones": [], "admin": ["100.64.113.0/24", "100.64.113.7/32"] });
     site_settings(&mut declared).extend(settings.as_object().unwrap().clone());
     group(&mut declared, "agents").settings.insert("identity".to_owned(), json!(identity));
     let cluster = account.declare(declared).await;
@@ -179,7 +179,7 @@ async fn machines_in_a_region_without_zones_get_their_identity_and_a_closed_fire
         rules.iter().filter(|rule| rule["access"] == "Allow" && rule["sourceAddressPrefix"] == "*").collect();
     assert!(!open.is_empty() && !json!(open).to_string().contains(&to_agents), "{open:#?}");
     assert!(
-        !account.inventory().await.0.concat().contains("203.0.113.7"),
+        !account.inventory().await.0.concat().contains("100.64.113.7"),
         "the covered range should be omitted"
     );
 }

@@ -49,6 +49,12 @@ pub async fn example_is_valid_and_can_be_planned(account: &Account) {
     let mut calls = account.proxy.take_calls();
     assert!(!calls.is_empty(), "the first `plan` should contact the cloud\n{plan}");
 
+    let mut unedited = sites.clone();
+    unedited["cloud"]["settings"]["admin"] = json!(["203.0.113.7/32"]);
+    fs::write(&blueprint, format!("{head}\nsites: {unedited}\n{tail}")).unwrap();
+    let refusal = run(account, dir.path(), &["apply", "--yes"], 11);
+    assert!(refusal.contains("`admin` has the placeholder"), "{refusal}");
+
     let mistyped = match account.cloud {
         Cloud::Aws | Cloud::OpenStack => "m5.larg",
         Cloud::Gcp => "e2-standar-2",

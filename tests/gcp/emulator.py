@@ -106,7 +106,7 @@ class GoogleCloud(Scenarios, Fake):
         file = os.memfd_create("credentials")
         os.write(file, json.dumps({**user, "token_uri": f"{self.url}/token"}).encode())
         return {
-            "settings": {"project": PROJECT, "region": REGION, "zones": ZONES[:2], "admin": ["203.0.113.0/24"], "endpoint": url},
+            "settings": {"project": PROJECT, "region": REGION, "zones": ZONES[:2], "admin": ["100.64.113.0/24"], "endpoint": url},
             "environment": {"GOOGLE_APPLICATION_CREDENTIALS": f"/proc/{os.getpid()}/fd/{file}"},
         }
 

@@ -158,7 +158,7 @@ class Project(Fake):
 
     def test_site(self, url):
         return {
-            "settings": {"cloud": "testbed", "zones": ZONES, "admin": ["203.0.113.0/24"]},
+            "settings": {"cloud": "testbed", "zones": ZONES, "admin": ["100.64.113.0/24"]},
             "environment": {"HOME": self.home.name, "OS_CLIENT_CONFIG_FILE": str(self.clouds), "HTTP_PROXY": url, "NO_PROXY": ""},
         }
 

@@ -25,7 +25,7 @@ async fn cloud_without_octavia_and_cinder_works_with_local_disks_and_a_password(
     let mut declared = three_roles();
     group(&mut declared, "agents").disks.clear();
     let settings = json!({
-        "admin": ["203.0.113.0/24"], "externalNetwork": "public", "image": "Debian 13", "rootDisk": "local",
+        "admin": ["100.64.113.0/24"], "externalNetwork": "public", "image": "Debian 13", "rootDisk": "local",
     });
     *site_settings(&mut declared) = serde_json::from_value(settings).unwrap();
     let cluster = CloudCluster::new(account.cloud, program, declared).await;

@@ -100,7 +100,7 @@ impl Quota {
 /// Returns the distinct failures of all checks, each with a hint.
 pub(crate) async fn check<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure> {
     let mut distinct = Vec::new();
-    for mut failure in failures(cloud, machines).await {
+    for mut failure in check_admin(cloud.site()).into_iter().chain(failures(cloud, machines).await) {
         failure.hint.get_or_insert_with(|| {
             "check the site's settings, and that this host can reach the API".to_owned()
         });
@@ -155,6 +155,15 @@ async fn failures<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure>
     failures.extend(machines.iter().filter_map(check_disk_sizes::<C>));
     failures.extend(cloud.preflight(&demand).await);
     failures
+}
+
+/// The failure if `admin` has a range that is reserved for documentation (RFC 5737), as the examples do.
+fn check_admin(site: &Site) -> Option<Failure> {
+    let range = site.settings.admin.iter().find(|range| range.addr().is_documentation())?;
+    Some(
+        invalid(format!("`admin` has the placeholder {range}, from which nobody can reach the cluster"))
+            .with_hint("replace it with the public address from which you run Castrum, followed by `/32`"),
+    )
 }
 
 /// The failure if the site's `cidr` has too few addresses for its existing and new machines.

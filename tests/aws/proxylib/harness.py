@@ -117,7 +117,7 @@ class Harness:
             "AWS_SHARED_CREDENTIALS_FILE": "/dev/null",
             "AWS_EC2_METADATA_DISABLED": "true",
         }
-        settings = {"region": self.region, "zones": ZONES, "admin": ["203.0.113.0/24"], "stale": 0}
+        settings = {"region": self.region, "zones": ZONES, "admin": ["100.64.113.0/24"], "stale": 0}
         return {"settings": settings, "environment": environment}
 
     def test_inventory(self):

@@ -23,7 +23,7 @@ pub fn settings() -> BTreeMap<String, Value> {
     let settings = json!({
         "region": REGION,
         "zones": ["eu-central-1a", "eu-central-1b"],
-        "admin": ["203.0.113.0/24"],
+        "admin": ["100.64.113.0/24"],
         "stale": 0,
     });
     serde_json::from_value(settings).expect("an object")
