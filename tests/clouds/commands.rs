@@ -43,7 +43,14 @@ pub async fn example_is_valid_and_can_be_planned(account: &Account) {
     fs::write(&blueprint, format!("{head}\nsites: {sites}\n{tail}")).unwrap();
     let before = account.inventory().await;
     let plan = run(account, dir.path(), &["plan"], 0);
-    for expected in ["network in cloud: nodes", "masters-1..masters-3 in cloud"] {
+    for expected in [
+        "network in cloud: nodes",
+        "masters-1..masters-3 in cloud",
+        " x machine of type ",
+        "6 x disk of 20 GiB",
+        "4 x public IPv4 address",
+        "1 x NAT gateway",
+    ] {
         assert!(plan.contains(expected), "the plan lacks `{expected}`\n{plan}");
     }
     let mut calls = account.proxy.take_calls();

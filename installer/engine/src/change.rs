@@ -8,6 +8,7 @@
 
 pub(crate) mod applied;
 pub(crate) mod approve;
+pub(crate) mod billing;
 pub(crate) mod check;
 pub(crate) mod data_loss;
 pub(crate) mod execute;

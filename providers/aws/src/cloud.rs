@@ -26,7 +26,7 @@ use crate::cache::Cache;
 use crate::failure::SdkResult;
 use crate::list::filter;
 use crate::resources::machine;
-use crate::settings::AwsSettings;
+use crate::settings::{AwsSettings, Gateways};
 use crate::{images, preflight, settings};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -141,6 +141,13 @@ impl Cloud for Aws {
     /// Each zone has a public and a private subnet.
     fn capacity(range: Ipv4Net, zones: usize) -> usize {
         cidr::capacity(cidr::subnet_prefix(range)) * 2 * zones
+    }
+
+    fn nat_gateway_count(&self, zones: usize) -> usize {
+        match self.settings.gateways {
+            Gateways::Single => 1,
+            Gateways::PerZone => zones,
+        }
     }
 
     async fn identity(&self) -> Result<String, Failure> {

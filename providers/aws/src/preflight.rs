@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_ec2::types::{AccountAttribute, IamInstanceProfileSpecification, InstanceType, ResourceType};
+use castrum_kit::Cloud as _;
 use castrum_kit::failure::invalid;
 use castrum_kit::preflight::{Demand, NewMachine, Quota};
 use castrum_model::names::ResourceKind;
@@ -16,7 +17,6 @@ use crate::labels::pending;
 use crate::list::filter;
 use crate::resources::machine::attachments::device;
 use crate::resources::network::{default_route, is_associated};
-use crate::settings::Gateways;
 
 /// Error codes for missing IAM permissions.
 const DENIED: &[&str] = &["UnauthorizedOperation", "AccessDenied*"];
@@ -138,11 +138,8 @@ async fn check_elastic_ip_quota(aws: &Aws, demand: &Demand<'_>) -> Result<(), Fa
         aws.site.settings.zones.iter().chain(demand.machines.iter().filter_map(|new| new.spec.zone.as_ref()));
     let zones = zones.collect::<BTreeSet<_>>().len();
     let needs_nat = demand.machines.iter().any(|machine| !machine.options.is_public);
-    let gateways = match aws.settings.gateways {
-        _ if !needs_nat || demand.missing(ResourceKind::Network).is_empty() => 0,
-        Gateways::Single => 1,
-        Gateways::PerZone => zones,
-    };
+    let is_new = !demand.missing(ResourceKind::Network).is_empty();
+    let gateways = if needs_nat && is_new { aws.nat_gateway_count(zones) } else { 0 };
     let needed = gateways + demand.missing(ResourceKind::Address).len();
     if needed == 0 {
         return Ok(());

@@ -22,7 +22,7 @@ use crate::client::connection::{Connection, LogContext, ProcessPipes};
 use crate::protocol::{Hello, Method, WireEnsureRequest, describe_json_error};
 use crate::{
     BootDevice, BootLog, Capabilities, Console, EnsureRequest, EnsureResponse, Failure, ImageLookup,
-    MachineSpec, Observation, PowerControl, PowerState, Provider, RemoveOutcome, now,
+    MachineSpec, Observation, PowerControl, PowerState, Provider, RemoveOutcome, ResourceSpec, now,
 };
 
 /// Starts a process that serves a provider.
@@ -225,6 +225,10 @@ impl Provider for ProcessProvider {
             Ok(found) => found.into_iter().map(|failure| self.context.redact_failure(failure)).collect(),
             Err(failure) => vec![failure],
         }
+    }
+
+    async fn billing(&self, resources: &[ResourceSpec]) -> Result<Vec<Vec<String>>, Failure> {
+        self.call(Method::Billing { resources: resources.to_vec() }, self.timeouts.query).await
     }
 }
 

@@ -92,6 +92,12 @@ pub trait Provider: Send + Sync {
     async fn preflight(&self, _machines: &[MachineSpec]) -> Vec<Failure> {
         Vec::new()
     }
+
+    /// For each of the new `resources`, in order, the items that the account pays for, such as
+    /// `machine of type t3.medium`. Only providers with [`Provider::images`] are asked.
+    async fn billing(&self, _resources: &[ResourceSpec]) -> Result<Vec<Vec<String>>, Failure> {
+        Err(Failure::new(FailureClass::Unsupported, "this provider does not list billed items"))
+    }
 }
 
 /// Out-of-band power control for machines.

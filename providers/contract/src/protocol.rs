@@ -176,6 +176,9 @@ pub(crate) enum Method {
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         machines: Vec<MachineSpec>,
     },
+    Billing {
+        resources: Vec<ResourceSpec>,
+    },
     FindImage {
         release: String,
         #[serde(default, skip_serializing_if = "Architecture::is_default")]

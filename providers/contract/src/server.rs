@@ -292,6 +292,7 @@ async fn perform(provider: &impl Provider, method: Method) -> Result<Value, Fail
         Method::SetBootDevice { machine, device } => value(power()?.set_boot_device(&machine, device).await?),
         Method::Console { machine } => value(console()?.read(&machine).await?),
         Method::Preflight { machines } => value(provider.preflight(&machines).await),
+        Method::Billing { resources } => value(provider.billing(&resources).await?),
         Method::FindImage { release, architecture } => value(images()?.find(&release, architecture).await?),
         Method::Unknown => Err(unsupported("unknown method")),
     }

@@ -42,6 +42,11 @@ pub trait Cloud: Resources + Sized + 'static {
         cidr::capacity(range.prefix_len())
     }
 
+    /// The number of NAT gateways in a new network that has private machines.
+    fn nat_gateway_count(&self, _zones: usize) -> usize {
+        1
+    }
+
     /// The account and region that the credentials and settings select, such as `project shop, region europe-west3`.
     async fn identity(&self) -> Result<String, Failure>;
 

@@ -25,6 +25,7 @@ pub mod sizes;
 pub mod status;
 pub mod wait;
 
+mod billing;
 mod cloud;
 mod provider;
 mod site;

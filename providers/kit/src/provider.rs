@@ -11,15 +11,16 @@ use castrum_model::resource::MachineProperty;
 use castrum_provider::{
     Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello, ImageLookup,
     MachineSpec, Observation, ObservedResource, PowerControl, PowerState, Provider, ProviderMetadata,
-    RemoveOutcome, UnobservedSite, now,
+    RemoveOutcome, ResourceSpec, UnobservedSite, now,
 };
+use futures_util::future::try_join_all;
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 
 use crate::cloud::{Cloud, PowerAction};
 use crate::failure::invalid;
 use crate::site::Site;
 use crate::wait::Backoff;
-use crate::{preflight, settings};
+use crate::{billing, preflight, settings};
 
 /// Serves the provider for `C` on standard input and output. A provider's `main` needs to call nothing else.
 pub fn run<C: Cloud>() -> ExitCode {
@@ -195,6 +196,10 @@ impl<C: Cloud> Provider for CloudProvider<C> {
 
     async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
         preflight::check(&self.cloud, machines).await
+    }
+
+    async fn billing(&self, resources: &[ResourceSpec]) -> Result<Vec<Vec<String>>, Failure> {
+        try_join_all(resources.iter().map(|spec| billing::items(&self.cloud, spec))).await
     }
 }
 

@@ -2,7 +2,7 @@
 //! changes of an upgrade.
 
 use castrum_config::stack::{ChangeClass, Reversibility};
-use castrum_engine::ops::{PinChanges, PlanReport};
+use castrum_engine::ops::{BilledItem, PinChanges, PlanReport};
 use castrum_engine::text::{change_class, difference_sentence, violation_sentence};
 use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
@@ -30,6 +30,7 @@ pub struct Changes<'a> {
     pub components: &'a [Change],
     pub machines: &'a [MachineChange],
     pub infrastructure: &'a [ObjectChange],
+    pub billed: &'a [BilledItem],
     pub disruption: &'a DisruptionReport,
     pub software: &'a SoftwarePlan,
     /// The command's edit of the blueprint.
@@ -45,6 +46,7 @@ impl<'a> Changes<'a> {
             components: &plan.changes,
             machines: &plan.machines,
             infrastructure: &plan.infrastructure,
+            billed: &plan.billed,
             disruption: &plan.disruption,
             software: &plan.software,
             blueprint_diff: None,
@@ -58,6 +60,7 @@ impl<'a> Changes<'a> {
             changes: self.components,
             machines: self.machines,
             infrastructure: self.infrastructure,
+            billed: self.billed,
             disruption: disruption_json(self.disruption),
             software: self.software,
         }
@@ -71,6 +74,17 @@ impl<'a> Changes<'a> {
         change_lines(text, self.components, self.machines);
         disruption_lines(text, self.disruption);
         super::software::plan_lines(text, self.software);
+        billed_lines(text, self.billed);
+    }
+}
+
+fn billed_lines(text: &mut Text, items: &[BilledItem]) {
+    for of_site in items.chunk_by(|one, next| one.site == next.site) {
+        text.heading(&format!("Billed in site {}, besides traffic", of_site[0].site));
+        for BilledItem { description, resources, .. } in of_site {
+            let names = ranges(BTreeSet::from_iter(resources), text.opts.limit(MAX_SHOWN));
+            text.wrapped(4, &format!("  {} x {}: {names}", resources.len(), clean(description)));
+        }
     }
 }
 

@@ -8,6 +8,7 @@ use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_software::kubernetes::inventory::exceptions_in_use;
 use castrum_software::security;
 
+use super::billing::billed_items;
 use super::data_loss::plan_data_loss;
 use super::intent::{Goal, Intent};
 use super::report::PlanReport;
@@ -59,6 +60,7 @@ pub(crate) async fn prepare<'a>(
     if let Some(software) = &software {
         report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;
     }
+    report.billed = billed_items(&preview.sites, &report.forecast, notifier).await;
     report.data_loss = Box::pin(plan_data_loss(context, notifier, &preview, &report.software)).await?;
     notifier.note(&context.release_mismatch_notes(record.as_ref()));
     Box::pin(warn_of_refused_workloads(context, notifier, &report)).await;

@@ -12,6 +12,7 @@ use castrum_planner::plan::{Action, Forecast, Progress};
 use castrum_planner::safety::{DisruptionReport, check_disruption};
 use castrum_planner::software::SoftwarePlan;
 
+use super::billing::BilledItem;
 use super::infrastructure::changed_values;
 use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
 use crate::access::preview::Preview;
@@ -28,6 +29,8 @@ pub struct PlanReport {
     pub machines: Vec<MachineChange>,
     /// The old and new values of sites, shared resources, disks and host files.
     pub infrastructure: Vec<ObjectChange>,
+    /// What the clouds will bill for the new resources.
+    pub billed: Vec<BilledItem>,
     pub disruption: DisruptionReport,
     /// The changes to releases, which follow the steps of `forecast`.
     pub software: SoftwarePlan,
@@ -116,6 +119,7 @@ impl Preview {
             changes: Vec::new(),
             machines: Vec::new(),
             infrastructure: Vec::new(),
+            billed: Vec::new(),
             disruption: DisruptionReport::default(),
             data_loss: DataLossPlan::default(),
             software: SoftwarePlan::default(),

@@ -57,6 +57,7 @@ pub use crate::access::node::{log_command, node_session};
 pub use crate::access::preview::Preview;
 pub use crate::access::site_preflight::SiteFailure;
 pub use crate::backup::cluster::{BackupList, BackupOptions};
+pub use crate::change::billing::BilledItem;
 pub use crate::change::execute::ApplyResult;
 pub use crate::change::frontend::{
     Confirmation, Frontend, PowerAction, PowerOptions, Report, RestorePreview,

@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_provider::{
     Capabilities, Console, EnsureRequest, EnsureResponse, Failure, FailureClass, IDENTITY_SEPARATOR,
-    ImageLookup, MachineSpec, Observation, PowerControl, Provider, RemoveOutcome, SimulatedSite,
-    UnobservedSite,
+    ImageLookup, MachineSpec, Observation, PowerControl, Provider, RemoveOutcome, ResourceSpec,
+    SimulatedSite, UnobservedSite,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -135,12 +135,16 @@ impl Provider for Guarded {
     async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
         self.inner.preflight(machines).await
     }
+
+    async fn billing(&self, resources: &[ResourceSpec]) -> Result<Vec<Vec<String>>, Failure> {
+        self.inner.billing(resources).await
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use castrum_model::names::ClusterId;
-    use castrum_provider::{NetworkSpec, ResourceSpec};
+    use castrum_provider::NetworkSpec;
     use castrum_provider_sim::{Settings, Sim, World};
 
     use super::*;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use castrum_engine::ops::BilledItem;
 use castrum_model::availability::DecommissionStep;
 use castrum_model::keys::RotationStage;
 use castrum_model::manifest::Blob;
@@ -25,6 +26,8 @@ pub struct Changes<'a> {
     pub changes: &'a [Change],
     pub machines: &'a [MachineChange],
     pub infrastructure: &'a [ObjectChange],
+    /// What the clouds will bill for the new resources.
+    pub billed: &'a [BilledItem],
     pub disruption: Disruption<'a>,
     pub software: &'a SoftwarePlan,
 }

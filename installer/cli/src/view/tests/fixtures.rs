@@ -30,6 +30,7 @@ pub(super) fn no_changes() -> Changes<'static> {
         blueprint_diff: None,
         is_refused: false,
         infrastructure: &[],
+        billed: &[],
         disruption: Box::leak(Box::default()),
         data_loss: Box::leak(Box::default()),
         software: Box::leak(Box::default()),
