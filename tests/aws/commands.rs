@@ -12,7 +12,7 @@ use castrum_tests::moto::{Emulator, environment, write_wrapper};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::support::{CLUSTER, assert_same};
+use crate::support::{CLUSTER, assert_same, create};
 
 /// The number of resources in the example blueprint.
 const RESOURCES: usize = 13;
@@ -169,6 +169,16 @@ async fn aws_example_survives_kills_without_duplicates_and_destroys_cleanly() {
     assert!(again.contains("0 resources to create, 0 to change, 0 to remove"), "{again}");
     let status = project.run(0, "status -f aws.yaml").1;
     assert!(status.contains("masters-1") && status.contains("agents-1"), "{status}");
+
+    let vpc = project.emulator.labelled("cloud/network/nodes", "vpc").await.remove(0);
+    let fields = [("VpcId", vpc.as_str()), ("GroupName", "database"), ("GroupDescription", "theirs")];
+    let group = create(&project.emulator, "CreateSecurityGroup", &fields, "groupId").await;
+    let (_, blocked) = project.run(30, "destroy aws.yaml --yes");
+    assert!(
+        blocked.contains(&format!("still bills these resources:\n  cloud/network/nodes ({vpc})")),
+        "{blocked}"
+    );
+    project.emulator.call("ec2", "DeleteSecurityGroup", &[("GroupId", &group)]).await;
     project.run(0, "destroy aws.yaml --yes");
     assert_same(&project.emulator.account().await, &before);
 }

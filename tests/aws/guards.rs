@@ -203,7 +203,7 @@ async fn duplicate_address_in_use_is_released_unless_another_owner_has_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn foreign_security_group_is_named_before_the_firewall_or_network_loses_anything() {
+async fn foreign_security_group_is_named_and_only_an_unused_nat_gateway_is_deleted() {
     let harness = MotoCluster::new(Emulator::start(), minimal(1)).await;
     let (emulator, requests) =
         (&harness.emulator, [NETWORK, "here/firewall/nodes"].map(|path| request(&harness, path)));
@@ -217,12 +217,21 @@ async fn foreign_security_group_is_named_before_the_firewall_or_network_loses_an
         ("IpPermissions.1.Groups.1.GroupId", &ours),
     ];
     emulator.call("ec2", "AuthorizeSecurityGroupIngress", &rule).await;
+    let subnet = emulator.labelled(NETWORK, "private-subnet-eu-central-1a").await.remove(0);
+    let interface =
+        create(emulator, "CreateNetworkInterface", &[("SubnetId", &subnet)], "networkInterfaceId").await;
     emulator.clear_calls().await;
     for request in &requests {
         let failure = harness.cloud.remove(&request.path).await.unwrap_err();
         assert!(failure.class == FailureClass::NotOwned && failure.message.contains(&theirs), "{failure}");
     }
     assert_eq!(mutating_calls(&emulator.calls().await), [].into());
+
+    emulator.call("ec2", "DeleteNetworkInterface", &[("NetworkInterfaceId", &interface)]).await;
+    emulator.clear_calls().await;
+    assert_eq!(harness.cloud.remove(&requests[0].path).await.unwrap_err().class, FailureClass::NotOwned);
+    let calls: Vec<_> = mutating_calls(&emulator.calls().await).into_keys().collect();
+    assert_eq!(calls, ["DeleteNatGateway", "ReleaseAddress"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -477,6 +477,24 @@ fn destroy_terminates_when_a_machine_cannot_be_removed() {
 }
 
 #[test]
+fn stuck_resource_holds_back_only_the_resources_that_it_needs() {
+    let fixture = PlanFixture::converged(&small(2));
+    let is_removed = |stuck: &str, other: &str| {
+        let mut observed = fixture.observed.clone();
+        let (_, mut resource) = observed.resources.pop_first().expect("a resource");
+        observed.resources.clear();
+        for (kind, id) in [(stuck, ""), (other, "id")] {
+            resource.path = format!("here/{kind}/x").parse().expect("a path");
+            id.clone_into(&mut resource.id);
+            observed.resources.insert(resource.path.clone(), resource.clone());
+        }
+        !plan_destroy(&observed, fixture.now).steps.is_empty()
+    };
+    assert!(is_removed("volume", "network") && is_removed("firewall", "address"));
+    assert!(!is_removed("machine", "volume") && !is_removed("address", "network"));
+}
+
+#[test]
 fn resources_without_an_id_or_with_another_owner_are_not_removed() {
     let fixture = PlanFixture::converged(&small(2));
     let mut observed = fixture.observed.clone();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_model::names::{ResourcePath, Timestamp};
+use castrum_model::names::{ResourceKind, ResourcePath, Timestamp};
 
 use crate::draft::Wait;
 use crate::observed::{Observed, StepFailure};
@@ -13,23 +13,25 @@ use crate::plan::{
 /// Plans the deletion of every observed resource. No blueprint is needed, because the cluster's label
 /// identifies its resources.
 pub fn plan_destroy(observed: &Observed, now: Timestamp) -> Plan {
-    // Paths are sorted by site and kind, and later kinds are deleted first. For each site, find a resource of the last
-    // kind, and the last kind with a resource that cannot be deleted in this run.
-    let (mut last, mut stuck) = (BTreeMap::new(), BTreeMap::new());
+    // One resource of each site and kind, separately for those that cannot be deleted in this run.
+    let mut remaining = BTreeMap::new();
     for (path, resource) in &observed.resources {
-        last.insert(&path.site, path);
         let failure = observed.failures.get(&StepId::Remove { path: path.clone() });
-        if resource.id.is_empty() || failure.is_some_and(|failure| has_exhausted_retries(failure, now)) {
-            stuck.insert(&path.site, path.kind);
-        }
+        let is_stuck =
+            resource.id.is_empty() || failure.is_some_and(|failure| has_exhausted_retries(failure, now));
+        remaining.insert((&path.site, is_stuck, path.kind), path);
     }
+
     let mut plan = Plan::default();
     for (path, resource) in &observed.resources {
         let id = StepId::Remove { path: path.clone() };
-        let blocker = last[&path.site];
+        // Later kinds are deleted first. A stuck resource holds back only those that it needs.
+        let blocker = remaining.iter().rfind(|&(&(site, is_stuck, kind), _)| {
+            *site == path.site && kind > path.kind && (!is_stuck || needs(kind, path.kind))
+        });
         if resource.id.is_empty() {
             fail(&mut plan, id.into(), FailureReason::MissingId, observed.taken_at);
-        } else if blocker.kind > path.kind {
+        } else if let Some((&(_, is_stuck, _), &blocker)) = blocker {
             let wait = Wait {
                 subject: id.into(),
                 waits_for: WaitReason::ResourceRemoval { path: blocker.clone() },
@@ -37,7 +39,7 @@ pub fn plan_destroy(observed: &Observed, now: Timestamp) -> Plan {
                 since: observed.taken_at,
                 node: None,
             };
-            plan.blocked.push(wait.into_blocked(stuck.get(&path.site).is_some_and(|kind| *kind > path.kind)));
+            plan.blocked.push(wait.into_blocked(is_stuck));
         } else {
             add_removal(&mut plan, path, observed, now);
         }
@@ -48,6 +50,16 @@ pub fn plan_destroy(observed: &Observed, now: Timestamp) -> Plan {
         fail(&mut plan, subject, reason, observed.taken_at);
     }
     plan
+}
+
+/// Whether a resource of the kind `user` may stop working without one of the earlier kind `used`.
+fn needs(user: ResourceKind, used: ResourceKind) -> bool {
+    match user {
+        ResourceKind::Machine | ResourceKind::Leftover => true,
+        ResourceKind::LoadBalancer => matches!(used, ResourceKind::Firewall | ResourceKind::Network),
+        ResourceKind::Address => used == ResourceKind::Network,
+        ResourceKind::Volume | ResourceKind::Firewall | ResourceKind::Network | ResourceKind::Image => false,
+    }
 }
 
 /// Adds the step that deletes `path`, or a wait while it backs off, or a failure once retries have ended.

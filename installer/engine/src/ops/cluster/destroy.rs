@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use castrum_model::names::ResourceKind;
 use castrum_planner::desired::machine_warnings;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
@@ -14,7 +15,7 @@ use crate::access::environment::clock;
 use crate::access::kubeconfig::remove_kubeconfigs;
 use crate::access::kubernetes::SIMULATED_RELEASES_FILE;
 use crate::access::preview::preview;
-use crate::access::site_preflight::refuse_inaccessible_clouds;
+use crate::access::site_preflight::{is_cloud, refuse_inaccessible_clouds};
 use crate::change::approve::approve_destroy;
 use crate::change::frontend::Frontend;
 use crate::change::operation::{Operation, RunResult, classify_progress};
@@ -46,8 +47,25 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     let failure = classify_progress(&outcome);
     if failure.is_none() {
         clear_node_state(context, frontend, record)?;
+    } else {
+        warn_of_billed_resources(frontend, &engine.sites, &outcome.observed);
     }
     Ok(Some(RunResult::finish(&engine, outcome, failure)))
+}
+
+fn warn_of_billed_resources(frontend: &dyn Frontend, sites: &Sites, remaining: &Observed) {
+    let mut lines = Vec::new();
+    for (path, resource) in &remaining.resources {
+        let is_in_cloud = sites.provider_for(path).is_some_and(|provider| is_cloud(provider.as_ref()));
+        if is_in_cloud && path.kind != ResourceKind::Firewall {
+            let condition =
+                if path.kind == ResourceKind::Network { ", if it still has a NAT gateway" } else { "" };
+            lines.push(format!("  {path} ({}){condition}\n", clean(&resource.id)));
+        }
+    }
+    if !lines.is_empty() {
+        frontend.note(&format!("warning: the cloud still bills these resources:\n{}", lines.concat()));
+    }
 }
 
 /// Stale state may lack a site, whose resources would then stay. Any other problem must not prevent `destroy`.

@@ -1,6 +1,6 @@
 //! Deletes the objects of a network.
 
-use aws_sdk_ec2::types::{InternetGateway, NatGateway, NatGatewayState, RouteTable};
+use aws_sdk_ec2::types::{InternetGateway, NatGateway, NatGatewayState, NetworkInterfaceType, RouteTable};
 use castrum_kit::failure::{Dependent, require_unused};
 use castrum_kit::wait::Backoff;
 use castrum_model::names::ResourcePath;
@@ -14,18 +14,28 @@ use crate::failure::{NOT_FOUND, SdkResult};
 use crate::list::{OwnedObject, Scope, filter};
 use crate::resources::address;
 
-/// Deletes the network, unless its VPC contains anything else.
+/// Deletes the network, unless its VPC contains anything else. If it does, deletes only unused NAT gateways, which
+/// are billed by the hour.
 pub(crate) async fn remove(aws: &Aws, path: &ResourcePath) -> Result<bool, Failure> {
     let parts = Box::pin(Parts::list(aws, Scope::One(path))).await?;
     for vpc in &parts.vpcs {
-        require_unused(path, Box::pin(dependents(aws, path, &vpc.id)).await?)?;
+        let Dependents { objects, may_use_nat } = Box::pin(dependents(aws, path, &vpc.id)).await?;
+        if !may_use_nat && parts.vpcs.len() == 1 && objects.iter().any(|object| !object.is_owned) {
+            Box::pin(delete_nats(aws, &parts)).await?;
+        }
+        require_unused(path, objects)?;
     }
     Box::pin(delete(aws, &parts)).await?;
     Ok(!parts.objects().is_empty())
 }
 
 /// The objects in the VPC that neither belong to the network nor are deleted with the VPC.
-async fn dependents(aws: &Aws, path: &ResourcePath, vpc: &str) -> Result<Vec<Dependent>, Failure> {
+struct Dependents {
+    objects: Vec<Dependent>,
+    may_use_nat: bool,
+}
+
+async fn dependents(aws: &Aws, path: &ResourcePath, vpc: &str) -> Result<Dependents, Failure> {
     let in_vpc = || filter("vpc-id", vpc);
     let (mut interfaces, mut groups, subnets, mut tables, nats) = tokio::try_join!(
         aws.interfaces(in_vpc()),
@@ -47,7 +57,13 @@ async fn dependents(aws: &Aws, path: &ResourcePath, vpc: &str) -> Result<Vec<Dep
         tables.iter().map(|table| aws.dependent("route table", table.route_table_id(), table.tags()));
     let groups = groups.iter().map(|group| aws.dependent("security group", group.group_id(), group.tags()));
     let users = interfaces.iter().map(|interface| aws.interface_dependent(interface));
-    Ok(users.chain(groups).chain(subnets.chain(tables).filter(|object| !object.is_owned)).collect())
+    Ok(Dependents {
+        objects: users.chain(groups).chain(subnets.chain(tables).filter(|object| !object.is_owned)).collect(),
+        // A VPC endpoint, such as the one that GuardDuty adds, opens no connections.
+        may_use_nat: interfaces
+            .iter()
+            .any(|interface| interface.interface_type() != Some(&NetworkInterfaceType::VpcEndpoint)),
+    })
 }
 
 /// Deletes objects in dependency order. Subnets go first where possible: AWS refuses to delete one that is in use, so its
@@ -58,8 +74,7 @@ pub(super) async fn delete(aws: &Aws, parts: &Parts) -> Result<(), Failure> {
         parts.subnets.iter().map(|subnet| subnet.id.as_str()).partition(has_nat);
     all_ok(join_all(others.iter().map(|subnet| delete_subnet(aws, subnet))).await)?;
     all_ok(join_all(parts.tables.iter().map(|table| delete_table(aws, table))).await)?;
-    all_ok(join_all(parts.nats.iter().map(|nat| delete_nat(aws, &nat.id))).await)?;
-    all_ok(join_all(parts.addresses.iter().map(|address| address::release(aws, &address.id))).await)?;
+    delete_nats(aws, parts).await?;
     all_ok(join_all(with_nat.iter().map(|subnet| delete_subnet(aws, subnet))).await)?;
     for gateway in &parts.gateways {
         detach(aws, gateway).await?;
@@ -71,6 +86,12 @@ pub(super) async fn delete(aws: &Aws, parts: &Parts) -> Result<(), Failure> {
         aws.ec2.delete_vpc().vpc_id(&vpc.id).send().await.tolerate("DeleteVpc", NOT_FOUND)?;
         aws.mark_deleted(&vpc.id);
     }
+    Ok(())
+}
+
+async fn delete_nats(aws: &Aws, parts: &Parts) -> Result<(), Failure> {
+    all_ok(join_all(parts.nats.iter().map(|nat| delete_nat(aws, &nat.id))).await)?;
+    all_ok(join_all(parts.addresses.iter().map(|address| address::release(aws, &address.id))).await)?;
     Ok(())
 }
 
