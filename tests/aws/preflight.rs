@@ -8,7 +8,7 @@ use castrum_provider::{MachineSpec, Provider as _, ResourceSpec};
 use castrum_tests::moto::{Emulator, MotoCluster};
 use serde_json::{Value, json};
 
-use crate::support::{minimal, set_site_setting};
+use crate::support::{apply, minimal, set_site_setting};
 
 /// Asserts that preflight, after `change` to each machine, reports exactly one failure for each of `reasons`.
 async fn assert_reports(harness: &MotoCluster, reasons: &[&str], change: impl Fn(&mut MachineSpec)) {
@@ -67,6 +67,36 @@ async fn preflight_checks_the_subnets_of_an_existing_network() {
         set_site_setting(&mut harness, "network", wrong).await;
         assert_reports(&harness, &[reason], |_| {}).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dry_runs_pass_the_policies_that_the_real_calls_pass() {
+    let mut harness = MotoCluster::new(Emulator::start(), minimal(1)).await;
+    let mut launch = vec![
+        "MetadataOptions.HttpTokens=required",
+        "BlockDeviceMapping.1.Ebs.Encrypted=true",
+        "TagSpecification.*.ResourceType=volume",
+        "TagSpecification.*.Key=team",
+    ];
+    harness
+        .emulator
+        .settings(json!({ "required": { "RunInstances": launch, "CreateVolume": ["VolumeType=gp3"] } }))
+        .await;
+    assert_reports(&harness, &["service control policy"], |_| {}).await;
+    set_site_setting(&mut harness, "tags", json!({ "team": "shop" })).await;
+    assert_reports(&harness, &[], |_| {}).await;
+
+    for (code, reported) in
+        [("PendingVerification", &["PendingVerification"][..]), ("VPCIdNotSpecified", &[])]
+    {
+        harness.emulator.faults(json!([{ "action": "RunInstances", "code": code, "status": 400 }])).await;
+        assert_reports(&harness, reported, |_| {}).await;
+    }
+
+    apply(&harness).await;
+    launch.extend(["NetworkInterface.1.SubnetId=subnet-*", "NetworkInterface.1.SecurityGroupId.1=sg-*"]);
+    harness.emulator.settings(json!({ "required": { "RunInstances": launch } })).await;
+    assert_reports(&harness, &[], |_| {}).await;
 }
 
 /// The source files in a directory tree without their unit tests, concatenated.

@@ -270,9 +270,10 @@ class Proxy:
 
     def post_settings(self, payload, _query):
         """Limits and delays: `addresses`, `instances`, `pending_ms`, `terminating_ms`, `draining_ms`; `buckets`,
-        `forbidden`, `stale_ms`, `seed`."""
+        `forbidden`, `required`, `stale_ms`, `seed`."""
         with self.lock, self.emulator.lock:
             self.faults.limited = payload.pop("buckets", self.faults.limited)
+            self.faults.required = payload.pop("required", self.faults.required)
             self.faults.forbidden = set(payload.pop("forbidden", self.faults.forbidden))
             self.emulator.stale_reads.set_lag(payload.pop("stale_ms", self.emulator.stale_reads.lag_ms), REGION, time.monotonic())
             if "seed" in payload:

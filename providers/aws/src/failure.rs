@@ -39,6 +39,8 @@ const CREDENTIALS_HINT: &str = "set `AWS_PROFILE` and run `aws sso login` if the
      `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`; check with `aws sts get-caller-identity`";
 const PERMISSIONS_HINT: &str =
     "grant the IAM user or role permission for this call, or ask the account's administrator";
+const POLICY_HINT: &str = "a policy forbids this request, so more permissions will not help; ask the account's \
+     administrator what it requires, such as `tags`, `private`, `network`, `image` or `instanceType`";
 const CAPACITY_HINT: &str = "change the site's `instanceType` or `zones`, or try again later";
 const QUOTA_HINT: &str = "request a quota increase in the Service Quotas console";
 const VCPU_QUOTA_HINT: &str =
@@ -156,7 +158,9 @@ pub(crate) fn service_failure(
         message.unwrap_or_default().split("Encoded authorization failure").next().unwrap_or_default();
     let code = code.unwrap_or_default();
     let mut failure = ErrorResponse { operation, status, code, message }.classify(ERROR_CLASSES);
-    if code == "UnauthorizedOperation" {
+    if message.contains("explicit deny") || message.contains("service control policy") {
+        failure.hint = Some(POLICY_HINT.to_owned());
+    } else if code == "UnauthorizedOperation" {
         failure.hint =
             Some(format!("grant the IAM permission `ec2:{operation}`, or ask the account's administrator"));
     }

@@ -1,93 +1,31 @@
 //! Checks the account before anything is created: images, instance profiles, the existing VPC, IAM permissions and the
 //! Elastic IP quota. EC2 does not report the vCPU quota.
 
+mod dry_run;
+
 use std::collections::{BTreeMap, BTreeSet};
 
-use aws_sdk_ec2::types::{AccountAttribute, IamInstanceProfileSpecification, InstanceType, ResourceType};
+use aws_sdk_ec2::types::AccountAttribute;
 use castrum_kit::Cloud as _;
 use castrum_kit::failure::invalid;
-use castrum_kit::preflight::{Demand, NewMachine, Quota};
+use castrum_kit::preflight::{Demand, Quota};
 use castrum_model::names::ResourceKind;
 use castrum_provider::Failure;
 
 use crate::cloud::Aws;
 use crate::failure::{ELASTIC_IP_QUOTA_HINT, SdkResult};
-use crate::images;
-use crate::labels::pending;
 use crate::list::filter;
 use crate::resources::machine::attachments::device;
 use crate::resources::network::{default_route, is_associated};
 
-/// Error codes for missing IAM permissions.
-const DENIED: &[&str] = &["UnauthorizedOperation", "AccessDenied*"];
-
 pub(crate) async fn check(aws: &Aws, demand: &Demand<'_>) -> Vec<Failure> {
-    let mut failures = Box::pin(check_permissions(aws, demand)).await;
+    let mut failures = Box::pin(dry_run::check(aws, demand)).await;
     failures.extend(Box::pin(check_existing_network(aws, demand)).await.err());
     failures.extend(Box::pin(check_elastic_ip_quota(aws, demand)).await.err());
-    let mut checked = BTreeSet::new();
     for machine in &demand.machines {
-        let NewMachine { spec, options, machine_type, .. } = machine;
-        failures.extend(device(spec.disks.len().saturating_sub(1)).err());
-        if checked.insert((&spec.image, &machine_type.name, options.identity)) {
-            failures.extend(Box::pin(check_launch(aws, machine)).await.err());
-        }
+        failures.extend(device(machine.spec.disks.len().saturating_sub(1)).err());
     }
     failures
-}
-
-/// Checks the image, and the permissions and instance profile with a dry run. Capacity cannot be checked.
-async fn check_launch(aws: &Aws, machine: &NewMachine<'_>) -> Result<(), Failure> {
-    let image = images::of_machine(aws, machine.spec).await?;
-    images::root_volume_of(aws, &image).await?;
-    let tags = aws.tags(&aws.site.path(ResourceKind::Machine, machine.spec.node.as_str()), "check");
-    let identity = machine.options.identity;
-    let call = aws.ec2.run_instances().image_id(image).min_count(1).max_count(1).dry_run(true);
-    let call = call
-        .instance_type(InstanceType::from(machine.machine_type.name.as_str()))
-        .set_iam_instance_profile(
-            identity.map(|name| IamInstanceProfileSpecification::builder().name(name).build()),
-        )
-        .tag_specifications(pending(ResourceType::Instance, tags));
-    match call.send().await.classify("RunInstances") {
-        Err(error)
-            if identity.is_some()
-                && (error.has_code(DENIED) || error.has_code(&["InvalidParameterValue"])) =>
-        {
-            Err(Failure::from(error).with_hint(
-                "check that the instance profile in `identity` exists and that you may pass its role",
-            ))
-        }
-        Err(error) if error.has_code(DENIED) => Err(error.into()),
-        // Other errors are expected, because the dry run names no subnet.
-        _ => Ok(()),
-    }
-}
-
-/// Checks IAM permissions with dry runs of the main create calls that the site needs.
-async fn check_permissions(aws: &Aws, demand: &Demand<'_>) -> Vec<Failure> {
-    let (ec2, settings) = (&aws.ec2, &aws.site.settings);
-    let tags = |kind| pending(kind, aws.tags(&aws.site.path(ResourceKind::Network, "check"), "check"));
-    let call = ec2.create_security_group().group_name("castrum-check").description("castrum-check");
-    let call = call.set_vpc_id(settings.network.as_ref().map(|network| network.id.clone()));
-    let call = call.tag_specifications(tags(ResourceType::SecurityGroup)).dry_run(true);
-    let mut errors = vec![call.send().await.classify("CreateSecurityGroup").err()];
-    if settings.network.is_none() {
-        let call = ec2.create_vpc().cidr_block("10.0.0.0/16").tag_specifications(tags(ResourceType::Vpc));
-        errors.push(call.dry_run(true).send().await.classify("CreateVpc").err());
-    }
-    if settings.network.is_none() || !settings.private {
-        let call = ec2.allocate_address().tag_specifications(tags(ResourceType::ElasticIp));
-        errors.push(call.dry_run(true).send().await.classify("AllocateAddress").err());
-    }
-    if let Some(machine) = demand.machines.iter().find(|machine| !machine.spec.disks.is_empty()) {
-        let call =
-            ec2.create_volume().set_availability_zone(machine.spec.zone.clone()).size(1).encrypted(true);
-        let call = call.tag_specifications(tags(ResourceType::Volume));
-        errors.push(call.dry_run(true).send().await.classify("CreateVolume").err());
-    }
-    // A dry run returns an error even if it is allowed.
-    errors.into_iter().flatten().filter(|error| error.has_code(DENIED)).map(Failure::from).collect()
 }
 
 /// Checks that each zone has its subnets, and that these have enough free addresses and the right default route.

@@ -116,6 +116,8 @@ class Faults:
         self.rules, self.match_counts = [], []
         self.buckets, self.limited = Buckets(), False
         self.forbidden = set()
+        # For each action, the `NAME=VALUE` globs that a service control policy requires among its parameters.
+        self.required = {}
         self.rng = random.Random(1)
 
     def add(self, rules):
@@ -142,6 +144,10 @@ class Faults:
 
     def refusal(self, call, now):
         """Returns the dry-run, authorization or throttling error for a call, if any."""
+        parameters = [f"{name}={value}" for name, value in call.params.items()]
+        if not all(fnmatch.filter(parameters, glob) for glob in self.required.get(call.action, [])):
+            message = f"Not authorized to perform: ec2:{call.action} with an explicit deny in a service control policy."
+            return failed(call, "UnauthorizedOperation", message, 403)
         forbidden = call.action in self.forbidden
         if call.params.get("DryRun", "").lower() == "true" and not forbidden:
             return failed(call, "DryRunOperation", "Request would have succeeded, but DryRun flag is set.", 412)

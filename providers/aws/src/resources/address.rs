@@ -1,5 +1,6 @@
 //! Elastic IP addresses.
 
+use aws_sdk_ec2::operation::allocate_address::builders::AllocateAddressFluentBuilder;
 use aws_sdk_ec2::types::{Address, DomainType, ResourceType};
 use castrum_kit::failure::{Dependent, require_unused};
 use castrum_kit::status::change_of;
@@ -64,13 +65,17 @@ pub(crate) async fn ensure(aws: &Aws, request: &EnsureRequest) -> Result<Change,
     Ok(change_of(listed.is_empty(), is_retagged || listed.len() > 1))
 }
 
+pub(crate) fn create_call(aws: &Aws, path: &ResourcePath, part: &str) -> AllocateAddressFluentBuilder {
+    let tags = pending(ResourceType::ElasticIp, aws.tags(path, part));
+    aws.ec2.allocate_address().domain(DomainType::Vpc).tag_specifications(tags)
+}
+
 pub(crate) async fn allocate(
     aws: &Aws,
     path: &ResourcePath,
     part: &str,
 ) -> Result<OwnedObject<Address>, Failure> {
-    let tags = pending(ResourceType::ElasticIp, aws.tags(path, part));
-    let call = aws.ec2.allocate_address().domain(DomainType::Vpc).tag_specifications(tags);
+    let call = create_call(aws, path, part);
     let create = Box::pin(async { Ok(call.send().await.classify("AllocateAddress").map(drop)?) });
     aws.create_once(path, part, create, || aws.addresses(Scope::Part(path, part))).await
 }

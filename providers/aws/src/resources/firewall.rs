@@ -5,6 +5,7 @@ mod rules;
 
 use std::collections::BTreeMap;
 
+use aws_sdk_ec2::operation::create_security_group::builders::CreateSecurityGroupFluentBuilder;
 use aws_sdk_ec2::types::{Filter, ResourceType, SecurityGroup};
 use castrum_kit::failure::{name_conflict, require_unused};
 use castrum_kit::status::{StatusBuilder, change_of};
@@ -183,14 +184,12 @@ async fn ensure_group(
         return Ok((members, group.clone()));
     }
     let part = members.part();
-    let name = aws.site.object_name(&format!("{}-{part}", path.name));
+    let name = group_name(aws, path, &part);
     let list = || async {
         let groups = aws.groups(Scope::Part(path, &part)).await?.into_iter();
         Ok(groups.filter(|group| group.inner.vpc_id() == Some(vpc)).collect::<Vec<_>>())
     };
-    let call =
-        aws.ec2.create_security_group().group_name(&name).vpc_id(vpc).description("Managed by Castrum");
-    let call = call.tag_specifications(pending(ResourceType::SecurityGroup, aws.tags(path, &part)));
+    let call = create_call(aws, path, &part).vpc_id(vpc);
     let create = Box::pin(async {
         let is_taken =
             call.send().await.tolerate("CreateSecurityGroup", &["InvalidGroup.Duplicate"])?.is_none();
@@ -259,4 +258,17 @@ async fn delete(aws: &Aws, id: &str) -> Result<(), Failure> {
     aws.ec2.delete_security_group().group_id(id).send().await.tolerate("DeleteSecurityGroup", NOT_FOUND)?;
     aws.mark_deleted(id);
     Ok(())
+}
+
+fn group_name(aws: &Aws, path: &ResourcePath, part: &str) -> String {
+    aws.site.object_name(&format!("{}-{part}", path.name))
+}
+
+/// Builds the `CreateSecurityGroup` call, without its VPC.
+pub(crate) fn create_call(aws: &Aws, path: &ResourcePath, part: &str) -> CreateSecurityGroupFluentBuilder {
+    aws.ec2
+        .create_security_group()
+        .group_name(group_name(aws, path, part))
+        .description("Managed by Castrum")
+        .tag_specifications(pending(ResourceType::SecurityGroup, aws.tags(path, part)))
 }

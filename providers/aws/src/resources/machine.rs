@@ -1,7 +1,7 @@
 //! Machines: EC2 instances with their root volume, network interface and attachments.
 
 pub(crate) mod attachments;
-mod launch;
+pub(crate) mod launch;
 
 use aws_sdk_ec2::types::{Instance, InstanceStateName};
 use castrum_kit::PowerAction;

@@ -2,7 +2,7 @@
 //!
 //! This module decides which objects a network needs, and compares them with those that exist.
 
-mod build;
+pub(crate) mod build;
 mod delete;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,6 @@
 //! EBS data volumes, which outlive the instance that they are attached to.
 
+use aws_sdk_ec2::operation::create_volume::builders::CreateVolumeFluentBuilder;
 use aws_sdk_ec2::types::{ResourceType, Volume, VolumeAttachment, VolumeState, VolumeType};
 use castrum_kit::failure::{invalid, not_ready, require_unused};
 use castrum_kit::status::change_of;
@@ -44,14 +45,22 @@ pub(crate) fn status_of(aws: &Aws, volumes: &[OwnedObject<Volume>]) -> Option<Ob
     Some(status.build())
 }
 
+pub(crate) fn create_call(aws: &Aws, path: &ResourcePath, spec: &VolumeSpec) -> CreateVolumeFluentBuilder {
+    aws.ec2
+        .create_volume()
+        .availability_zone(&spec.zone)
+        .size(gib(spec.size_gib))
+        .volume_type(VolumeType::Gp3)
+        .encrypted(true)
+        .tag_specifications(pending(ResourceType::Volume, aws.tags(path, VOLUME)))
+}
+
 /// Creates the volume or grows it. Fails if the spec would shrink it or move it to another zone.
 pub(crate) async fn ensure(aws: &Aws, request: &EnsureRequest, spec: &VolumeSpec) -> Result<Change, Failure> {
     let path = &request.path;
     let before = aws.volumes(Scope::One(path)).await?;
     let create = |token: String| {
-        let call = aws.ec2.create_volume().availability_zone(&spec.zone).size(gib(spec.size_gib));
-        let call = call.volume_type(VolumeType::Gp3).encrypted(true).client_token(token);
-        let call = call.tag_specifications(pending(ResourceType::Volume, aws.tags(path, VOLUME)));
+        let call = create_call(aws, path, spec).client_token(token);
         Box::pin(async { Ok(call.send().await.tolerate("CreateVolume", TOKEN_MISMATCH)?.is_some()) })
     };
     let volume = match choose(&before, is_used) {

@@ -24,15 +24,16 @@ use crate::labels::{pending, tagged};
 use crate::list::{OwnedObject, Scope};
 use crate::resources::volume::gib;
 
-/// Builds the `RunInstances` call, without a client token.
-async fn build_call(
+/// Builds the `RunInstances` call, without user data and client token. Only a dry run may lack the IDs of the `subnet` and
+/// the security `group`.
+pub(crate) async fn create_call(
     aws: &Aws,
-    request: &EnsureRequest,
+    path: &ResourcePath,
     spec: &MachineSpec,
-    attached: &AttachmentIds,
+    subnet: Option<String>,
+    group: Option<String>,
 ) -> Result<RunInstancesFluentBuilder, Failure> {
-    let (path, options) = (&request.path, aws.site.options(spec));
-    let user_data = BASE64_STANDARD.encode(castrum_kit::user_data(request)?);
+    let options = aws.site.options(spec);
     let instance_type = aws.site.machine_type(aws, spec).await?;
     let image = images::of_machine(aws, spec).await?;
     let root = images::root_volume_of(aws, &image).await?;
@@ -41,8 +42,8 @@ async fn build_call(
     let disk = disk.volume_size(gib(spec.size.disk_gib).max(root.gib)).build();
     let interface = InstanceNetworkInterfaceSpecification::builder()
         .device_index(0)
-        .subnet_id(&attached.subnet)
-        .groups(&attached.group)
+        .set_subnet_id(subnet)
+        .set_groups(group.map(|id| vec![id]))
         .associate_public_ip_address(options.is_public)
         .delete_on_termination(true);
     // With a hop limit of 1, a container behind a bridge gets no session token, and so no instance credentials.
@@ -73,8 +74,7 @@ async fn build_call(
         .metadata_options(metadata.build())
         .set_iam_instance_profile(profile)
         .set_instance_market_options(market)
-        .set_tag_specifications(Some(tags))
-        .user_data(user_data))
+        .set_tag_specifications(Some(tags)))
 }
 
 /// The final failure for an instance that AWS terminated before its creation was complete.
@@ -105,7 +105,10 @@ pub(super) async fn launch(
     attached: &AttachmentIds,
     dead: &[OwnedObject<Instance>],
 ) -> Result<String, Failure> {
-    let (path, call) = (&request.path, Box::pin(build_call(aws, request, spec, attached)).await?);
+    let path = &request.path;
+    let user_data = BASE64_STANDARD.encode(castrum_kit::user_data(request)?);
+    let call = create_call(aws, path, spec, Some(attached.subnet.clone()), Some(attached.group.clone()));
+    let call = Box::pin(call).await?.user_data(user_data);
     let prefix = aws.token_prefix(path, INSTANCE);
     let first = next_attempt(&prefix, dead.iter().map(|instance| &instance.inner));
     for attempt in first..first + MAX_TOKEN_ATTEMPTS {

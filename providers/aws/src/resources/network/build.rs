@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use aws_sdk_ec2::operation::create_vpc::builders::CreateVpcFluentBuilder;
 use aws_sdk_ec2::types::{
     AttributeBooleanValue, NatGateway, NatGatewayState, ResourceType, RouteTable, Subnet, Vpc,
     VpcAttributeName,
@@ -76,8 +77,7 @@ async fn ensure_vpc(
 ) -> Result<OwnedObject<Vpc>, Failure> {
     let cidr = cidr::of_network(&aws.site.cluster, spec);
     let Some(vpc) = before.vpc() else {
-        let tags = pending(ResourceType::Vpc, with_state(aws.tags(path, VPC), state));
-        let call = aws.ec2.create_vpc().cidr_block(cidr).tag_specifications(tags);
+        let call = create_call(aws, path, spec, state);
         let create = Box::pin(async { Ok(call.send().await.classify("CreateVpc").map(drop)?) });
         return aws.create_once(path, VPC, create, || aws.vpcs(Scope::One(path))).await;
     };
@@ -351,4 +351,14 @@ impl Builder<'_> {
         }
         Err(not_listed(part, path))
     }
+}
+
+pub(crate) fn create_call(
+    aws: &Aws,
+    path: &ResourcePath,
+    spec: &NetworkSpec,
+    state: &str,
+) -> CreateVpcFluentBuilder {
+    let tags = pending(ResourceType::Vpc, with_state(aws.tags(path, VPC), state));
+    aws.ec2.create_vpc().cidr_block(cidr::of_network(&aws.site.cluster, spec)).tag_specifications(tags)
 }

@@ -1,0 +1,110 @@
+//! Sends the calls that the plan needs as dry runs. The functions that build the real calls also build these, because a
+//! policy can depend on any parameter. Capacity cannot be checked.
+
+use std::collections::BTreeSet;
+
+use castrum_kit::preflight::{Demand, NewMachine};
+use castrum_model::names::{ResourceKind, Role};
+use castrum_provider::{Failure, FailureClass, NetworkSpec, VolumeSpec};
+
+use crate::cloud::Aws;
+use crate::failure::SdkResult;
+use crate::resources::address::ADDRESS;
+use crate::resources::firewall::Members;
+use crate::resources::machine::launch;
+use crate::resources::{address, firewall, network, volume};
+
+/// The error code of a dry run that would have succeeded.
+const ALLOWED: &[&str] = &["DryRunOperation"];
+/// Until the VPC exists, EC2 checks a call against the region's default VPC and subnets, which many accounts have deleted.
+const ALLOWED_WITHOUT_VPC: &[&str] = &["DryRunOperation", "VPCIdNotSpecified", "MissingInput"];
+
+pub(super) async fn check(aws: &Aws, demand: &Demand<'_>) -> Vec<Failure> {
+    let mut failures = Box::pin(check_shared_resources(aws, demand)).await;
+    let new_volumes = demand.missing(ResourceKind::Volume);
+    let mut launches = BTreeSet::new();
+    let mut volume_sizes = BTreeSet::new();
+    for machine @ NewMachine { spec, options, machine_type, .. } in &demand.machines {
+        let placement = (spec.role, &spec.zone);
+        if launches.insert((
+            placement,
+            &spec.image,
+            &machine_type.name,
+            spec.size.disk_gib,
+            options.identity,
+            options.spot,
+        )) {
+            failures.extend(Box::pin(check_launch(aws, demand, machine)).await.err());
+        }
+
+        for (name, disk) in spec.attached.volumes.iter().zip(&spec.disks) {
+            if new_volumes.contains(name.as_str()) && volume_sizes.insert(disk.size_gib) {
+                let spec =
+                    VolumeSpec { zone: spec.zone.clone().unwrap_or_default(), size_gib: disk.size_gib };
+                let call = volume::create_call(aws, &aws.site.path(ResourceKind::Volume, name), &spec);
+                failures.extend(call.dry_run(true).send().await.tolerate("CreateVolume", ALLOWED).err());
+            }
+        }
+    }
+    failures
+}
+
+async fn check_shared_resources(aws: &Aws, demand: &Demand<'_>) -> Vec<Failure> {
+    let settings = &aws.site.settings;
+    let first_new = |kind| demand.missing(kind).first().map(|name| aws.site.path(kind, name));
+    let mut failures = Vec::new();
+    if let Some(path) = first_new(ResourceKind::Network) {
+        let spec = NetworkSpec { cidr: settings.cidr.clone(), ..NetworkSpec::default() };
+        let call = network::build::create_call(aws, &path, &spec, "dry-run");
+        failures.extend(call.dry_run(true).send().await.tolerate("CreateVpc", ALLOWED).err());
+    }
+    // A NAT gateway needs an address too.
+    if let Some(path) = first_new(ResourceKind::Address).or_else(|| first_new(ResourceKind::Network)) {
+        let call = address::create_call(aws, &path, ADDRESS);
+        failures.extend(call.dry_run(true).send().await.tolerate("AllocateAddress", ALLOWED).err());
+    }
+    if let Some(path) = first_new(ResourceKind::Firewall) {
+        let vpc = settings.network.as_ref().map(|network| network.id.clone());
+        let call = firewall::create_call(aws, &path, &Members::Machines(Role::Master).part()).set_vpc_id(vpc);
+        failures.extend(
+            call.dry_run(true).send().await.tolerate("CreateSecurityGroup", ALLOWED_WITHOUT_VPC).err(),
+        );
+    }
+    failures
+}
+
+async fn check_launch(aws: &Aws, demand: &Demand<'_>, machine: &NewMachine<'_>) -> Result<(), Failure> {
+    let NewMachine { spec, options, .. } = machine;
+    let mut subnet = None;
+    if demand.missing(ResourceKind::Network).is_empty() {
+        let zone = spec.zone.as_deref().unwrap_or_default();
+        subnet = if_created(aws.subnet_id(spec.attached.network.as_deref(), zone, options.is_public).await)?;
+    }
+    let mut group = None;
+    if let (Some(_), Some(firewall)) = (&subnet, &spec.attached.firewall) {
+        group = if_created(
+            aws.resolve(ResourceKind::Firewall, firewall, &Members::Machines(spec.role).part()).await,
+        )?;
+    }
+
+    let allowed = if subnet.is_some() { ALLOWED } else { ALLOWED_WITHOUT_VPC };
+    let path = aws.site.path(ResourceKind::Machine, spec.node.as_str());
+    let call = launch::create_call(aws, &path, spec, subnet, group).await?;
+    let Err(failure) = call.dry_run(true).send().await.tolerate("RunInstances", allowed) else {
+        return Ok(());
+    };
+    if ["iam:PassRole", "iamInstanceProfile"].iter().any(|text| failure.message.contains(text)) {
+        return Err(failure.with_hint(
+            "check that the instance profile in `identity` exists and that you may pass its role",
+        ));
+    }
+    Err(failure)
+}
+
+/// The ID of an object, or `None` if the plan has yet to create it.
+fn if_created(id: Result<String, Failure>) -> Result<Option<String>, Failure> {
+    match id {
+        Err(failure) if failure.class == FailureClass::NotReady => Ok(None),
+        id => id.map(Some),
+    }
+}
