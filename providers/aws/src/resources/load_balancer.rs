@@ -277,6 +277,12 @@ async fn create_targets(
     let call = aws.elb.create_target_group().name(name).protocol(port.protocol.clone()).port(port.number);
     let call = call.vpc_id(vpc).target_type(TargetTypeEnum::Instance).set_tags(Some(elb_tags(tags)));
     let call = call.health_check_protocol(ProtocolEnum::Tcp).health_check_port(port.health_port.to_string());
+    // With the defaults, a failed target gets connections for a minute, and a restarted one waits 150 seconds.
+    let call = call
+        .health_check_interval_seconds(10)
+        .health_check_timeout_seconds(5)
+        .healthy_threshold_count(2)
+        .unhealthy_threshold_count(2);
     let response = call.send().await.tolerate("CreateTargetGroup", &["DuplicateTargetGroupName*"])?;
     let response = response.ok_or_else(|| name_conflict("target group", name))?;
     Ok(response.target_groups().iter().find_map(|group| group.target_group_arn.clone()).unwrap_or_default())
