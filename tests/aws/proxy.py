@@ -208,9 +208,10 @@ class Proxy:
         delay(fault)
         if self.hold.watched:
             return self.watched(call, entry)
-        if refused or (fault and fault.get("when", "before") == "before" and is_failure(fault)):
+        is_injected = fault and fault.get("when", "before") == "before" and is_failure(fault)
+        if refused or is_injected:
             entry["outcome"] = "refused"
-            return refused or fault_response(call, fault), noop
+            return (fault_response(call, fault) if is_injected else refused), noop
         response = self.emulator.perform(call)
         entry["outcome"] = response.status
         if fault.get("when") == "after" and is_failure(fault):
