@@ -7,6 +7,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod access;
 mod api_faults;
 mod commands;
 mod guards;

@@ -2,14 +2,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use async_trait::async_trait;
-use aws_config::retry::RetryConfig;
-use aws_config::timeout::TimeoutConfig;
-use aws_config::{BehaviorVersion, Region};
+use aws_config::Region;
 use aws_sdk_ec2::types::{ArchitectureType, InstanceTypeInfo, LocationType, Subnet};
-use aws_smithy_http_client::tls;
 use castrum_kit::cidr;
 use castrum_kit::failure::invalid;
 use castrum_kit::preflight::Demand;
@@ -27,10 +23,8 @@ use crate::failure::SdkResult;
 use crate::list::filter;
 use crate::resources::machine;
 use crate::settings::{AwsSettings, Gateways};
-use crate::{images, preflight, settings};
+use crate::{images, preflight, session, settings};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The instance families from which a machine's size selects a type. The first one with a type of that size wins.
 const FAMILIES: [&str; 18] = [
     "t3", "c7i", "m7i-flex", "m7i", "r7i", "c6i", "m6i", "r6i", "c5", "m5", "r5", "t4g", "c7g", "m7g", "r7g",
@@ -100,13 +94,7 @@ impl Cloud for Aws {
     }
 
     async fn open(site: Site, settings: &Settings) -> Result<Self, Failure> {
-        let ring = tls::Provider::Rustls(tls::rustls_provider::CryptoMode::Ring);
-        let timeouts = TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT);
-        let mut loader = aws_config::defaults(BehaviorVersion::v2026_01_12())
-            .http_client(aws_smithy_http_client::Builder::new().tls_provider(ring).build_https())
-            // The engine retries, so the SDK must not.
-            .retry_config(RetryConfig::disabled())
-            .timeout_config(timeouts.operation_attempt_timeout(CALL_TIMEOUT).build());
+        let mut loader = session::loader()?;
         if let Some(region) = &site.settings.region {
             loader = loader.region(Region::new(region.clone()));
         }

@@ -5,7 +5,7 @@ use std::error::Error;
 
 use FailureClass::{Denied, Exhausted, NotReady, Throttled, Transient, Unsupported};
 use aws_credential_types::provider::error::CredentialsError;
-use aws_sdk_ec2::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_ec2::error::{ConnectorError, ProvideErrorMetadata, SdkError};
 use castrum_kit::failure::{ErrorResponse, ErrorRule, matches, no_response, not_ready};
 use castrum_model::names::ResourcePath;
 use castrum_provider::{Failure, FailureClass};
@@ -35,8 +35,10 @@ pub(crate) const TOKEN_MISMATCH: &[&str] = &["IdempotentParameterMismatch"];
 /// Error code patterns for a resource that does not exist.
 pub(crate) const NOT_FOUND: &[&str] = &["*NotFound*"];
 
-const CREDENTIALS_HINT: &str = "set `AWS_PROFILE` and run `aws sso login` if the profile uses SSO, or set \
+const CREDENTIALS_HINT: &str = "run `aws login` or `aws sso login` and set `AWS_PROFILE`, or set \
      `AWS_ACCESS_KEY_ID` and `AWS_SECRET_ACCESS_KEY`; check with `aws sts get-caller-identity`";
+const EXPIRED_HINT: &str =
+    "the AWS session has expired: run `aws login` or `aws sso login`, or export new credentials";
 const PERMISSIONS_HINT: &str =
     "grant the IAM user or role permission for this call, or ask the account's administrator";
 const POLICY_HINT: &str = "a policy forbids this request, so more permissions will not help; ask the account's \
@@ -71,8 +73,13 @@ const ERROR_CLASSES: &[ErrorRule] = &[
     ("AuthFailure", Denied, Some(CREDENTIALS_HINT)),
     ("UnauthorizedOperation", Denied, Some(PERMISSIONS_HINT)),
     ("AccessDenied*", Denied, Some(PERMISSIONS_HINT)),
-    ("*ExpiredToken*", Denied, Some(CREDENTIALS_HINT)),
-    ("RequestExpired", Denied, Some("synchronize this host's clock")),
+    ("*ExpiredToken*", Denied, Some(EXPIRED_HINT)),
+    // EC2 uses this code for both causes.
+    (
+        "RequestExpired",
+        Denied,
+        Some("the AWS session has expired, or this host's clock is wrong: log in again"),
+    ),
     ("InvalidClientTokenId", Denied, Some(CREDENTIALS_HINT)),
     ("SignatureDoesNotMatch", Denied, Some(CREDENTIALS_HINT)),
     ("UnrecognizedClient*", Denied, Some(CREDENTIALS_HINT)),
@@ -173,14 +180,24 @@ pub(crate) fn service_failure(
 
 /// The failure of a call without a response: `Denied` if credentials are missing, else `Transient`.
 fn transport_failure(operation: &str, error: &(dyn Error + 'static)) -> Failure {
-    let mut causes = std::iter::successors(Some(error), |&error| error.source());
-    match causes.find_map(|cause| cause.downcast_ref::<CredentialsError>()) {
+    let causes = || std::iter::successors(Some(error), |&error| error.source());
+    let mut inner_causes = causes().skip_while(|cause| !cause.is::<CredentialsError>());
+    let is_unreachable = inner_causes.any(<dyn Error>::is::<ConnectorError>);
+    let denied = |cause| Failure::new(Denied, format!("failed to send {operation}: {cause}"));
+    // The causes are only matched, because they may quote the output of a credential process.
+    match causes().find_map(|cause| cause.downcast_ref::<CredentialsError>()) {
         Some(CredentialsError::ProviderTimedOut(_)) | None => no_response(operation, error),
-        Some(_) => {
-            Failure::new(Denied, format!("failed to send {operation}: no valid AWS credentials were found"))
-                .with_hint(CREDENTIALS_HINT)
+        Some(_) if causes().any(|cause| means_expiry(&cause.to_string())) => {
+            denied("the credentials could not be renewed").with_hint(EXPIRED_HINT)
         }
+        Some(CredentialsError::ProviderError(_)) if is_unreachable => no_response(operation, error),
+        Some(_) => denied("no valid AWS credentials were found").with_hint(CREDENTIALS_HINT),
     }
+}
+
+/// IAM Identity Center reports the end of a session as an invalid grant or token.
+fn means_expiry(message: &str) -> bool {
+    ["expired", "InvalidGrant", "Session token not found"].iter().any(|text| message.contains(text))
 }
 
 /// Converts the result of an SDK call. `operation` is the API action's name, such as `CreateVpc`.

@@ -12,6 +12,7 @@ mod labels;
 mod list;
 mod preflight;
 mod resources;
+mod session;
 mod settings;
 
 fn main() -> std::process::ExitCode {

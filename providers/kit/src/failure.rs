@@ -53,7 +53,11 @@ pub fn no_response(operation: &str, mut error: &dyn std::error::Error) -> Failur
         error = source;
     }
     let failure = Failure::new(FailureClass::Transient, format!("{operation} received no response: {error}"));
-    Failure { operation: Some(operation.to_owned()), ..failure }
+    let failure = Failure { operation: Some(operation.to_owned()), ..failure };
+    if failure.message.contains("UnknownIssuer") {
+        return failure.with_hint("set `SSL_CERT_FILE` to a file with the CA of the API or of your proxy");
+    }
+    failure
 }
 
 pub fn not_ready(message: String) -> Failure {
