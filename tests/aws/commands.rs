@@ -138,6 +138,7 @@ async fn assert_concurrent_apply_is_locked_out(project: &ExampleProject) {
     let first = first.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(first.contains("agents-1 is marked as failed"), "{first}");
     assert!(first.contains("did not connect within the boot timeout"), "{first}");
+    assert!(first.contains("check that `sites.cloud.settings.admin`"), "{first}");
     assert!(first.contains("machines did not boot or join. Exit code 21"), "{first}");
 }
 

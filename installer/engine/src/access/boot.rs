@@ -9,10 +9,11 @@ use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{FailureReason, PlanFailure, StepId};
-use castrum_provider::{Console, Failure, FailureClass};
+use castrum_provider::{Console, Failure, FailureClass, PowerState};
 use castrum_state::text::clean;
 use futures_util::future::join_all;
 
+use super::site_preflight::is_cloud;
 use crate::reconcile::{Engine, Outcome, Sites};
 
 /// How many console lines a diagnosis keeps.
@@ -26,6 +27,12 @@ pub(crate) async fn report_failed_boots(engine: &Engine, desired: &Desired, outc
     }
     let failures = outcome.plan.failures.iter().filter(|failure| is_boot_failure(failure));
     let nodes: BTreeSet<NodeName> = failures.filter_map(|failure| failure.subject.node()).collect();
+    if !nodes.is_empty()
+        && let Some(text) = unreachable_masters_hint(&engine.sites, desired, &outcome.observed)
+    {
+        engine.events.emit(EventKind::Notice { text });
+    }
+
     let events = nodes.into_iter().map(async |node| {
         let machine = &desired.nodes.get(&node)?.machine;
         match diagnose(&engine.sites, &outcome.observed, &node, machine).await {
@@ -39,6 +46,26 @@ pub(crate) async fn report_failed_boots(engine: &Engine, desired: &Desired, outc
     for event in join_all(events).await.into_iter().flatten() {
         engine.events.emit(event);
     }
+}
+
+/// Names the setting `admin` if masters run in a cloud, but none of them answers.
+pub(crate) fn unreachable_masters_hint(
+    sites: &Sites,
+    desired: &Desired,
+    observed: &Observed,
+) -> Option<String> {
+    if desired.masters().any(|(name, _)| observed.heartbeat(name).is_some()) {
+        return None;
+    }
+    let (_, master) = desired.masters().find(|(_, master)| {
+        observed.machine(&master.machine).is_some_and(|machine| machine.power == PowerState::On)
+            && sites.provider_for(&master.machine).is_some_and(|provider| is_cloud(provider.as_ref()))
+    })?;
+    Some(format!(
+        "no master answers; check that `sites.{}.settings.admin` has the address from which you connect, \
+         and run `castrum apply` after changing it",
+        master.machine.site
+    ))
 }
 
 fn is_boot_failure(failure: &PlanFailure) -> bool {

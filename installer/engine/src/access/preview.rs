@@ -15,6 +15,7 @@ use castrum_provider::Clock;
 use castrum_state::keyring::trust::Trust;
 
 use super::bastions::warn_about_bastions;
+use super::boot::unreachable_masters_hint;
 use super::environment::{clock, observer_fleet};
 use super::state_copy::fetch_newer;
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -83,6 +84,11 @@ pub(crate) async fn preview_with(
         let engine =
             Engine::observer(sites.clone(), fleet, Arc::clone(&clock), notifier.listener(Activity::Observe));
         let observed = observe(&engine, &desired).await;
+        if desired.is_bootstrapped()
+            && let Some(hint) = unreachable_masters_hint(&sites, &desired, &observed)
+        {
+            notifier.note(&format!("warning: {hint}\n"));
+        }
         newer_state = fetch_newer(context, &*engine.fleet).await?;
         observed
     } else {
