@@ -6,6 +6,7 @@ use std::process::Stdio;
 
 use castrum_model::names::Digest;
 use castrum_provider::Provider as _;
+use castrum_tests::cloud::castrum;
 use castrum_tests::moto::{Emulator, provider, settings, write_wrapper};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -96,4 +97,34 @@ async fn session_of_aws_login_is_used_and_an_expired_one_is_named() {
         .unwrap();
     let text = failures(&emulator, &variables).await;
     assert!(text.contains("session has expired") && !text.contains("canary"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn state_backend_uses_the_same_session_proxy_and_ca() {
+    let emulator = Emulator::start();
+    let dir = tempfile::tempdir().unwrap();
+    let (_proxy, url) = start_proxy(&emulator, dir.path()).await;
+    let blueprint = json!({
+        "apiVersion": "castrum/v1",
+        "name": "team",
+        "sites": { "here": { "provider": "sim" } },
+        "groups": { "masters": { "role": "master" } },
+        "state": { "url": "s3://clusters/team", "endpoint": ENDPOINT },
+    });
+    fs::write(dir.path().join("cluster.yaml"), blueprint.to_string()).unwrap();
+    let mut plan = Command::new(castrum());
+    plan.arg("plan").current_dir(&dir).env_clear().env("HOME", dir.path()).envs([
+        ("AWS_CA_BUNDLE", "ca.pem"),
+        ("AWS_CONFIG_FILE", "config"),
+        ("AWS_EC2_METADATA_DISABLED", "true"),
+        ("AWS_LOGIN_CACHE_DIRECTORY", "."),
+        ("HTTPS_PROXY", &url),
+    ]);
+    let refusal = String::from_utf8(plan.output().await.unwrap().stderr).unwrap();
+    assert!(refusal.contains("run `aws login`"), "{refusal}");
+
+    // The bucket does not exist, so only the request matters.
+    log_in(dir.path());
+    let output = plan.output().await.unwrap();
+    assert!(emulator.calls().await.iter().any(|call| call.access_key == "ASIAFROMLOGIN"), "{output:?}");
 }

@@ -15,7 +15,7 @@ use castrum_kit::{Cloud, PowerAction, Site};
 use castrum_model::network::Ipv4Net;
 use castrum_model::os::Architecture;
 use castrum_model::settings::{SettingProblem, Settings};
-use castrum_provider::{Capabilities, Failure, ObservedResource};
+use castrum_provider::{Capabilities, Failure, ObservedResource, StorageCredentials};
 use tokio::sync::OnceCell;
 
 use crate::cache::Cache;
@@ -116,6 +116,10 @@ impl Cloud for Aws {
             instance_types: OnceCell::new(),
             cache: Mutex::default(),
         })
+    }
+
+    async fn storage_credentials() -> Result<StorageCredentials, Failure> {
+        session::storage_credentials().await
     }
 
     fn site(&self) -> &Site {

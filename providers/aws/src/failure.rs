@@ -179,7 +179,7 @@ pub(crate) fn service_failure(
 }
 
 /// The failure of a call without a response: `Denied` if credentials are missing, else `Transient`.
-fn transport_failure(operation: &str, error: &(dyn Error + 'static)) -> Failure {
+pub(crate) fn transport_failure(operation: &str, error: &(dyn Error + 'static)) -> Failure {
     let causes = || std::iter::successors(Some(error), |&error| error.source());
     let mut inner_causes = causes().skip_while(|cause| !cause.is::<CredentialsError>());
     let is_unreachable = inner_causes.any(<dyn Error>::is::<ConnectorError>);

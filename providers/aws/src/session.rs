@@ -1,22 +1,25 @@
 //! Configures the SDK: credentials, the proxy, trusted CAs and timeouts.
 
 use std::error::Error;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{env, fs};
 
 use aws_config::retry::RetryConfig;
 use aws_config::timeout::TimeoutConfig;
 use aws_config::{BehaviorVersion, ConfigLoader};
+use aws_credential_types::provider::ProvideCredentials as _;
 use aws_sdk_ec2::config::{RuntimeComponents, SharedHttpClient};
 use aws_smithy_http_client::proxy::ProxyConfig;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{self, TlsContext, TrustStore};
 use aws_smithy_http_client::{Builder, Connector};
 use castrum_kit::failure::invalid;
-use castrum_provider::Failure;
+use castrum_provider::{Failure, StorageCredentials};
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+
+use crate::failure::transport_failure;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,6 +33,22 @@ pub(crate) fn loader() -> Result<ConfigLoader, Failure> {
         // The engine retries, so the SDK must not.
         .retry_config(RetryConfig::disabled())
         .timeout_config(timeouts.build()))
+}
+
+pub(crate) async fn storage_credentials() -> Result<StorageCredentials, Failure> {
+    // Assuming a role needs a region, but the credentials are valid in all of them.
+    let mut config = loader()?.load().await;
+    if config.region().is_none() {
+        config = loader()?.region("us-east-1").load().await;
+    }
+    let chain = config.credentials_provider().expect("the default configuration has a credentials provider");
+    let found =
+        chain.provide_credentials().await.map_err(|error| transport_failure("the S3 request", &error))?;
+    Ok(StorageCredentials {
+        access_key: Some((found.access_key_id().to_owned(), found.secret_access_key().to_owned())),
+        token: found.session_token().map(str::to_owned),
+        lifetime: found.expiry().map(|end| end.duration_since(SystemTime::now()).unwrap_or_default()),
+    })
 }
 
 fn http_client() -> Result<SharedHttpClient, Failure> {

@@ -16,6 +16,7 @@ mod protocol;
 mod resource;
 mod secret;
 mod server;
+mod storage;
 
 use std::time::SystemTime;
 
@@ -25,7 +26,7 @@ use castrum_model::os::Architecture;
 
 pub use castrum_model::boot_log::{BootLog, BootStage, StageTime};
 pub use client::connection::{LogContext, ProcessHandle, ProcessPipes};
-pub use client::executable::{EXECUTABLE_PREFIX, Executable};
+pub use client::executable::{EXECUTABLE_PREFIX, Executable, search_dirs};
 pub use client::validation::validate;
 pub use client::{CallTimeouts, Launcher, ProcessProvider};
 pub use failure::{Failure, FailureClass};
@@ -42,6 +43,7 @@ pub use resource::{
 };
 pub use secret::{Secret, SecretRef};
 pub use server::{ProviderMetadata, ServeError, run, serve};
+pub use storage::StorageCredentials;
 
 /// Manages the infrastructure of one site of one cluster.
 ///

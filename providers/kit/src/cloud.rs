@@ -5,7 +5,9 @@ use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_model::network::Ipv4Net;
 use castrum_model::os::Architecture;
 use castrum_model::settings::{SettingProblem, Settings};
-use castrum_provider::{Capabilities, Change, EnsureRequest, Failure, ObservedResource};
+use castrum_provider::{
+    Capabilities, Change, EnsureRequest, Failure, FailureClass, ObservedResource, StorageCredentials,
+};
 
 use crate::cidr;
 use crate::preflight::Demand;
@@ -31,6 +33,11 @@ pub trait Cloud: Resources + Sized + 'static {
 
     /// Creates the API clients. Must succeed while the API is unreachable.
     async fn open(site: Site, settings: &Settings) -> Result<Self, Failure>;
+
+    /// Credentials for the cloud's object store, from the same source as those for its API.
+    async fn storage_credentials() -> Result<StorageCredentials, Failure> {
+        Err(Failure::new(FailureClass::Unsupported, format!("`{}` has no state backend", Self::NAME)))
+    }
 
     fn site(&self) -> &Site;
 

@@ -11,7 +11,7 @@ use castrum_model::resource::MachineProperty;
 use castrum_provider::{
     Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello, ImageLookup,
     MachineSpec, Observation, ObservedResource, PowerControl, PowerState, Provider, ProviderMetadata,
-    RemoveOutcome, ResourceSpec, UnobservedSite, now,
+    RemoveOutcome, ResourceSpec, StorageCredentials, UnobservedSite, now,
 };
 use futures_util::future::try_join_all;
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
@@ -24,6 +24,11 @@ use crate::{billing, preflight, settings};
 
 /// Serves the provider for `C` on standard input and output. A provider's `main` needs to call nothing else.
 pub fn run<C: Cloud>() -> ExitCode {
+    if std::env::args().nth(1).as_deref() == Some(StorageCredentials::ARGUMENT) {
+        print_storage_credentials::<C>();
+        return ExitCode::SUCCESS;
+    }
+
     let metadata = ProviderMetadata {
         name: C::NAME,
         version: env!("CARGO_PKG_VERSION"),
@@ -41,6 +46,11 @@ pub fn run<C: Cloud>() -> ExitCode {
         let cloud = C::open(site, &settings).await?;
         Ok(CloudProvider { cloud, identity: OnceCell::new(), locks: Mutex::default() })
     })
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn print_storage_credentials<C: Cloud>() {
+    println!("{}", serde_json::json!(C::storage_credentials().await));
 }
 
 struct CloudProvider<C> {

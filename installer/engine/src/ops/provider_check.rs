@@ -17,7 +17,8 @@ use castrum_provider::conformance::{
     Check, CheckReport, ProviderFactory, ProviderInstance, Suite, SuiteConfig,
 };
 use castrum_provider::{
-    CallTimeouts, Executable, Failure, FailureClass, Hello, ProcessProvider, Provider as _, ValidationRequest,
+    CallTimeouts, Executable, Failure, FailureClass, Hello, ProcessProvider, Provider as _,
+    ValidationRequest, search_dirs,
 };
 use castrum_provider_sim::World;
 use castrum_provider_ssh::ExistingHosts;
@@ -71,7 +72,7 @@ pub async fn list_providers() -> Result<Vec<ProviderInfo>, Error> {
         let version = Some(env!("CARGO_PKG_VERSION").to_owned());
         listed.push(ProviderInfo { name: name.to_owned(), path: None, version, capabilities });
     }
-    let found = Executable::all(&providers::search_dirs());
+    let found = Executable::all(&search_dirs());
     let usable = found.into_values().filter(|found| {
         // Skip executables that a blueprint cannot select: those with a built-in or an invalid name.
         !BUILT_IN.contains(&found.name()) && found.name().parse::<SiteName>().is_ok()

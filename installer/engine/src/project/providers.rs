@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use castrum_provider::conformance::ProviderInstance;
-use castrum_provider::{CallTimeouts, EXECUTABLE_PREFIX, Executable, Failure, Hello, ProcessProvider};
+use castrum_provider::{
+    CallTimeouts, EXECUTABLE_PREFIX, Executable, Failure, Hello, ProcessProvider, search_dirs,
+};
 use castrum_provider_sim::{Sim, World};
 use castrum_provider_ssh::{ExistingHosts, SshOptions, SshProvider};
 use castrum_transport::Bastion;
@@ -44,20 +46,6 @@ pub(crate) fn missing_hint() -> String {
         "use {}, or put the executable next to `castrum` or in a directory on `PATH`; see `castrum provider list`",
         BUILT_IN.map(|name| format!("`{name}`")).join(", ")
     )
-}
-
-/// The directories to search for provider executables: next to this executable, then `PATH`. Relative `PATH`
-/// entries are skipped because they are not trustworthy.
-pub(crate) fn search_dirs() -> Vec<PathBuf> {
-    let own = std::env::current_exe().ok().and_then(|executable| Some(executable.parent()?.to_owned()));
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut dirs: Vec<PathBuf> = own.into_iter().collect();
-    for dir in std::env::split_paths(&path).filter(|dir| dir.is_absolute()) {
-        if !dirs.contains(&dir) {
-            dirs.push(dir);
-        }
-    }
-    dirs
 }
 
 /// Opens the provider `name` for the site of `hello`. All simulated sites of a cluster must share one `world`.

@@ -13,7 +13,7 @@ use castrum_model::names::{GroupName, SiteName};
 use castrum_model::network::parse_cidr;
 use castrum_model::resource::ListedHost;
 use castrum_model::settings::{SettingProblem, Settings};
-use castrum_provider::{EXECUTABLE_PREFIX, Executable, Validation, ValidationRequest};
+use castrum_provider::{EXECUTABLE_PREFIX, Executable, Validation, ValidationRequest, search_dirs};
 use serde_json::{Value, json};
 
 use super::problems::below;
@@ -245,7 +245,7 @@ fn validate_with_executable(
     site: &SiteName,
     request: &ValidationRequest,
 ) -> Result<Validation, String> {
-    let executable = Executable::find(provider, &providers::search_dirs())
+    let executable = Executable::find(provider, &search_dirs())
         .ok_or_else(|| format!("`{EXECUTABLE_PREFIX}{provider}` is not installed"))?;
     let validate = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -1,8 +1,6 @@
 //! A state backend in an object store: S3 and compatible stores, Google Cloud Storage, or Azure Blob Storage.
 //!
-//! Credentials come from the environment as `object_store` reads it, and never from a blueprint: `AWS_*`
-//! keys, a web identity token, or a container or instance role; `GOOGLE_*` and application default
-//! credentials; `AZURE_*`, a managed identity or the `az` CLI. AWS profile files are not read.
+//! Credentials come from the cloud's provider or from the environment, and never from a blueprint.
 //!
 //! Errors from the library may contain signed URLs and server responses, so they are never printed. Each is
 //! mapped to a fixed description.
@@ -14,6 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use castrum_config::blueprint::{ObjectStoreKind, StateBackendConfig};
+use castrum_provider::Failure;
 use futures_util::TryStreamExt as _;
 use object_store::aws::{AmazonS3Builder, S3ConditionalPut};
 use object_store::azure::MicrosoftAzureBuilder;
@@ -21,10 +20,12 @@ use object_store::client::{HttpError, HttpErrorKind};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::path::Path;
 use object_store::{
-    BackoffConfig, ClientOptions, Error, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, RetryConfig,
+    BackoffConfig, Certificate, ClientOptions, Error, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions,
+    RetryConfig,
 };
 
 use super::backend::{BackendError, ObjectVersion, StateBackend, StoredObject, WriteCondition};
+use super::credentials;
 use crate::text::chain;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +43,11 @@ impl Bucket {
         // The library uses the process-wide crypto provider. Installing it a second time fails harmlessly.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let name = state.to_string();
-        let store = build(state).map_err(|error| BackendError::Refused {
+        let authorities = extra_authorities(state.store).map_err(|error| BackendError::Refused {
+            backend: name.clone(),
+            cause: format!("cannot use the file in `AWS_CA_BUNDLE`: {error}"),
+        })?;
+        let store = build(state, authorities).map_err(|error| BackendError::Refused {
             backend: name.clone(),
             cause: format!("the environment does not configure it correctly ({})", describe_error(&error)),
         })?;
@@ -60,6 +65,22 @@ impl Bucket {
 
     fn failed(&self, name: &str, error: &Error) -> BackendError {
         let backend = self.name.clone();
+        let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+        if let Some(Failure { class, message, hint, .. }) = causes.find_map(|cause| cause.downcast_ref()) {
+            let cause = hint.as_ref().map_or_else(|| message.clone(), |hint| format!("{message} ({hint})"));
+            return if class.is_retryable() {
+                BackendError::Unreachable { backend, cause }
+            } else {
+                BackendError::Refused { backend, cause }
+            };
+        }
+        if chain(error).contains("ExpiredToken") {
+            return BackendError::Refused {
+                backend,
+                cause: "the session has expired; log in again".to_owned(),
+            };
+        }
+
         match error {
             Error::AlreadyExists { .. } | Error::Precondition { .. } | Error::NotModified { .. } => {
                 BackendError::Conflict { name: name.to_owned() }
@@ -124,9 +145,21 @@ impl StateBackend for Bucket {
     }
 }
 
-fn build(state: &StateBackendConfig) -> Result<Arc<dyn ObjectStore>, Error> {
+/// The CAs to trust besides the system's, or those in `SSL_CERT_FILE`.
+fn extra_authorities(store: ObjectStoreKind) -> std::io::Result<Vec<Certificate>> {
+    match std::env::var_os("AWS_CA_BUNDLE") {
+        Some(path) if store == ObjectStoreKind::S3 && !path.is_empty() => {
+            Ok(Certificate::from_pem_bundle(&std::fs::read(path)?)?)
+        }
+        _ => Ok(Vec::new()),
+    }
+}
+
+fn build(state: &StateBackendConfig, authorities: Vec<Certificate>) -> Result<Arc<dyn ObjectStore>, Error> {
     let is_http = state.endpoint.as_deref().is_some_and(|endpoint| endpoint.starts_with("http://"));
-    let client = ClientOptions::new()
+    let client = authorities
+        .into_iter()
+        .fold(ClientOptions::new(), ClientOptions::with_root_certificate)
         .with_allow_http(is_http)
         .with_connect_timeout(REQUEST_TIMEOUT)
         .with_timeout(REQUEST_TIMEOUT);
@@ -140,6 +173,9 @@ fn build(state: &StateBackendConfig) -> Result<Arc<dyn ObjectStore>, Error> {
     Ok(match state.store {
         ObjectStoreKind::S3 => {
             let mut s3 = AmazonS3Builder::from_env().with_bucket_name(&state.bucket);
+            if let Some(credentials) = credentials::aws() {
+                s3 = s3.with_credentials(credentials);
+            }
             if let Some(endpoint) = &state.endpoint {
                 s3 = s3.with_endpoint(endpoint);
             }
@@ -151,6 +187,9 @@ fn build(state: &StateBackendConfig) -> Result<Arc<dyn ObjectStore>, Error> {
         }
         ObjectStoreKind::Gcs => {
             let mut gcs = GoogleCloudStorageBuilder::from_env().with_bucket_name(&state.bucket);
+            if let Some(credentials) = credentials::gcp() {
+                gcs = gcs.with_credentials(credentials);
+            }
             if let Some(endpoint) = &state.endpoint {
                 gcs = gcs.with_config(GoogleConfigKey::BaseUrl, endpoint);
             }
@@ -158,6 +197,9 @@ fn build(state: &StateBackendConfig) -> Result<Arc<dyn ObjectStore>, Error> {
         }
         ObjectStoreKind::Azure => {
             let mut azure = MicrosoftAzureBuilder::from_env().with_container_name(&state.bucket);
+            if let Some(credentials) = credentials::azure() {
+                azure = azure.with_credentials(credentials);
+            }
             if let Some(endpoint) = &state.endpoint {
                 azure = azure.with_endpoint(endpoint.clone());
             }
@@ -187,6 +229,9 @@ fn describe_error(error: &Error) -> &'static str {
     let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
     if let Some(http) = causes.find_map(|cause| cause.downcast_ref::<HttpError>()) {
         return match http.kind() {
+            _ if chain(error).contains("UnknownIssuer") => {
+                "its certificate is not trusted; name the CA in `SSL_CERT_FILE`"
+            }
             HttpErrorKind::Connect => "connection failed",
             HttpErrorKind::Timeout => "the request timed out",
             HttpErrorKind::Request | HttpErrorKind::Interrupted => "the connection was lost",

@@ -6,6 +6,7 @@
 mod backend;
 mod blueprint_file;
 mod bucket;
+mod credentials;
 mod file_lock;
 mod journal;
 mod lease;

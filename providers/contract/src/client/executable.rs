@@ -71,6 +71,33 @@ impl Executable {
     pub fn path(&self) -> &Path {
         &self.path
     }
+
+    pub(crate) fn command(&self) -> Command {
+        let mut command = Command::new(&self.path);
+        // A provider must not see the passphrases of the keyring or of backups.
+        let is_passphrase = |name: &str| name.starts_with("CASTRUM_") && name.contains("_PASSPHRASE");
+        for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_passphrase))
+        {
+            command.env_remove(variable);
+        }
+        // A separate process group keeps Ctrl-C from reaching the provider, so that it can finish its calls.
+        command.process_group(0).kill_on_drop(true);
+        command
+    }
+}
+
+/// The directories to search for provider executables: next to this executable, then `PATH`. Relative `PATH`
+/// entries are skipped because they are not trustworthy.
+pub fn search_dirs() -> Vec<PathBuf> {
+    let own = std::env::current_exe().ok().and_then(|executable| Some(executable.parent()?.to_owned()));
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut dirs: Vec<PathBuf> = own.into_iter().collect();
+    for dir in std::env::split_paths(&path).filter(|dir| dir.is_absolute()) {
+        if !dirs.contains(&dir) {
+            dirs.push(dir);
+        }
+    }
+    dirs
 }
 
 fn is_executable(path: &Path) -> bool {
@@ -84,15 +111,7 @@ impl Launcher for Executable {
     }
 
     async fn launch(&self, context: &LogContext) -> Result<ProcessPipes, Failure> {
-        let mut command = Command::new(&self.path);
-        // A provider must not see the passphrases of the keyring or of backups.
-        let is_passphrase = |name: &str| name.starts_with("CASTRUM_") && name.contains("_PASSPHRASE");
-        for (variable, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_passphrase))
-        {
-            command.env_remove(variable);
-        }
-        // A separate process group keeps Ctrl-C from reaching the provider, so that it can finish its calls.
-        command.process_group(0).kill_on_drop(true);
+        let mut command = self.command();
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = spawn(&mut command).await.map_err(|error| {
             // Only a busy executable and low memory are temporary.
