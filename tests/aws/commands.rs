@@ -139,6 +139,7 @@ async fn assert_concurrent_apply_is_locked_out(project: &ExampleProject) {
     assert!(first.contains("agents-1 is marked as failed"), "{first}");
     assert!(first.contains("did not connect within the boot timeout"), "{first}");
     assert!(first.contains("check that `sites.cloud.settings.admin`"), "{first}");
+    assert!(first.contains("last console lines"), "{first}");
     assert!(first.contains("machines did not boot or join. Exit code 21"), "{first}");
 }
 

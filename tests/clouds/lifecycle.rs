@@ -34,6 +34,9 @@ pub async fn lifecycle_leaves_foreign_objects_alone(account: &Account) {
     expected_at_end.0.extend(foreign);
     assert_nothing_to_do(account, &cluster).await;
 
+    let log = cluster.cloud.console().unwrap().read(&machine_path("masters-1")).await.unwrap();
+    assert!(log.console.len() > 1, "{log:?}");
+
     assert_scales(account, &mut cluster).await;
     assert_disks_grow_in_place(account, &mut cluster).await;
     assert_power_is_switched(account, &cluster).await;

@@ -6,6 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use async_trait::async_trait;
 use aws_config::Region;
 use aws_sdk_ec2::types::{ArchitectureType, InstanceTypeInfo, LocationType, Subnet};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use castrum_kit::cidr;
 use castrum_kit::failure::invalid;
 use castrum_kit::preflight::Demand;
@@ -175,6 +177,21 @@ impl Cloud for Aws {
 
     async fn preflight(&self, demand: &Demand<'_>) -> Vec<Failure> {
         Box::pin(preflight::check(self, demand)).await
+    }
+
+    async fn console_output(&self, machine: &ObservedResource) -> Result<String, Failure> {
+        let call = self.ec2.get_console_output().instance_id(&machine.id);
+        // Only Nitro instances have current output. The others post theirs some minutes after the boot.
+        let latest = call.clone().latest(true).send().await;
+        let response = match latest.tolerate("GetConsoleOutput", &["UnsupportedOperation"])? {
+            Some(response) => response,
+            None => call.send().await.classify("GetConsoleOutput")?,
+        };
+        let encoded = response.output().unwrap_or_default().replace(char::is_whitespace, "");
+        let bytes = BASE64_STANDARD
+            .decode(encoded)
+            .map_err(|error| invalid(format!("GetConsoleOutput returned invalid Base64: {error}")))?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {

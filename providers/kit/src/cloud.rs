@@ -70,6 +70,9 @@ pub trait Cloud: Resources + Sized + 'static {
     /// machine types have been checked already.
     async fn preflight(&self, demand: &Demand<'_>) -> Vec<Failure>;
 
+    /// The latest output of a machine's serial console; empty if the cloud has none yet.
+    async fn console_output(&self, machine: &ObservedResource) -> Result<String, Failure>;
+
     /// Starts or stops an existing machine, and waits until that is complete.
     async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure>;
 }

@@ -9,9 +9,9 @@ use castrum_model::names::{ResourceKind, ResourcePath, Role};
 use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
 use castrum_provider::{
-    Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello, ImageLookup,
-    MachineSpec, Observation, ObservedResource, PowerControl, PowerState, Provider, ProviderMetadata,
-    RemoveOutcome, ResourceSpec, StorageCredentials, UnobservedSite, now,
+    BootLog, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello,
+    ImageLookup, MachineSpec, Observation, ObservedResource, PowerControl, PowerState, Provider,
+    ProviderMetadata, RemoveOutcome, ResourceSpec, StorageCredentials, UnobservedSite, now,
 };
 use futures_util::future::try_join_all;
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
@@ -21,6 +21,9 @@ use crate::failure::invalid;
 use crate::site::Site;
 use crate::wait::Backoff;
 use crate::{billing, preflight, settings};
+
+/// The most console lines that a provider reports.
+const CONSOLE_LINES: usize = 1000;
 
 /// Serves the provider for `C` on standard input and output. A provider's `main` needs to call nothing else.
 pub fn run<C: Cloud>() -> ExitCode {
@@ -127,6 +130,7 @@ impl<C: Cloud> Provider for CloudProvider<C> {
             kinds,
             user_data: true,
             power: true,
+            console: true,
             image_names: true,
             // Changing the machine type requires a stop, and user data mounts the data disks.
             immutable: [Cpus, Memory, Disks, Zone].into(),
@@ -200,6 +204,10 @@ impl<C: Cloud> Provider for CloudProvider<C> {
         Some(self)
     }
 
+    fn console(&self) -> Option<&dyn Console> {
+        Some(self)
+    }
+
     fn images(&self) -> Option<&dyn ImageLookup> {
         Some(self)
     }
@@ -247,5 +255,14 @@ impl<C: Cloud> PowerControl for CloudProvider<C> {
 impl<C: Cloud> ImageLookup for CloudProvider<C> {
     async fn find(&self, release: &str, architecture: Architecture) -> Result<String, Failure> {
         self.cloud.find_image(release, architecture).await
+    }
+}
+
+#[async_trait]
+impl<C: Cloud> Console for CloudProvider<C> {
+    async fn read(&self, machine: &ResourcePath) -> Result<BootLog, Failure> {
+        let output = self.cloud.console_output(&self.machine(machine).await?).await?;
+        let earlier = output.lines().count().saturating_sub(CONSOLE_LINES);
+        Ok(BootLog { stages: Vec::new(), console: output.lines().skip(earlier).map(str::to_owned).collect() })
     }
 }
