@@ -22,9 +22,10 @@ const EMULATED_CPU: &str = "<cpu mode='custom' check='none'><model>qemu64</model
 /// QEMU's default for the `virt` machine is a 32-bit CPU, and newer models are slower to emulate.
 const EMULATED_ARM64_CPU: &str = "<cpu mode='custom' check='none'><model>cortex-a57</model></cpu>";
 const AMD64_FIRMWARE: &str = "<os><type arch='x86_64'>hvm</type></os><features><acpi/><apic/></features>";
-/// UEFI without Secure Boot keys, because the boot loader of Castrum's images is not signed.
+/// UEFI without Secure Boot, because the boot loader of Castrum's images is not signed. Asking only for no enrolled keys
+/// would select a firmware file that Debian 12 describes but does not install.
 const ARM64_FIRMWARE: &str = "<os firmware='efi'><type arch='aarch64' machine='virt'>hvm</type>\
-    <firmware><feature enabled='no' name='enrolled-keys'/></firmware></os><features><acpi/></features>";
+    <firmware><feature enabled='no' name='secure-boot'/></firmware></os><features><acpi/></features>";
 /// Disks are named `vda` to `vdz`, and the root disk and the seed take two names.
 const MAX_DATA_VOLUMES: usize = 24;
 
