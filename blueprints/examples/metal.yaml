@@ -48,6 +48,7 @@ groups:
           network:
             address: 10.90.20.13/24
             gateway: 10.90.20.1
+            dns: [10.90.20.1]
             vlan: 20
             bond: { macs: ["52:54:00:12:34:03", "52:54:00:12:35:03"], mode: active-backup }
           eraseOnDestroy: true

@@ -30,6 +30,7 @@ fn rack_verdict() -> Value {
         },
         "problems": [],
         "host_problems": { "bad": [{ "path": ["vlan"], "message": "the VLAN is in use" }] },
+        "host_warnings": { "odd": [{ "path": ["vlan"], "message": "the VLAN is unusual" }] },
     })
 }
 
@@ -108,6 +109,13 @@ fn site_group_and_host_settings_are_checked_against_their_schemas() {
             "groups.masters.machines[2].settings.vlna: provider `rack` has no host setting `vlna` (did you mean `vlan`?)",
         ]
     );
+}
+
+#[test]
+fn host_warning_is_printed_and_is_no_error() {
+    let project = Project::new(&rack_verdict());
+    assert!(project.errors("rack", "machines: [{ name: odd, settings: { vlan: 1 } }]").is_empty());
+    assert!(text(&project.run("validate")).contains("the VLAN is unusual"));
 }
 
 #[test]

@@ -348,6 +348,9 @@ pub struct Validation {
     /// The problems in the settings of inventory hosts that the schema cannot express, by host name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_problems: BTreeMap<String, Vec<SettingProblem>>,
+    /// Settings of inventory hosts that are valid but probably unintended, by host name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub host_warnings: BTreeMap<String, Vec<SettingProblem>>,
     /// The IPv4 networks, in CIDR notation, that the site's nodes are in. Empty unless the settings determine the network
     /// of every node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -20,6 +20,12 @@ pub fn validate(request: &ValidationRequest) -> Validation {
         // Castrum reports any other reason for a parse error as a schema violation.
         if let Ok(host) = Host::parse(entry) {
             problems.extend(host_problems(&host, dhcp));
+            if host.network.address.is_some() && host.network.dns.is_empty() {
+                let message =
+                    format!("host `{}` has a static address but no DNS server of its own", host.name);
+                let hint = "set `network.dns`, so that the node can resolve names outside the cluster";
+                validation.host_warnings.insert(entry.name.clone(), vec![problem("network", message, hint)]);
+            }
             validation.addresses.extend(host.network.address.map(|address| AssignedAddresses {
                 first: address.0.addr(),
                 last: address.0.addr(),
@@ -284,6 +290,19 @@ mod tests {
         let bond =
             json!({ "bond": { "macs": ["52:54:00:00:00:0c", "52:54:00:00:00:0a"], "mode": "802.3ad" } });
         assert_eq!(problem_paths("proxy", &[json!({}), other("network", bond)]), ["network.bond.macs"]);
+    }
+
+    #[test]
+    fn static_address_without_dns_gets_a_warning() {
+        for (network, warnings) in [
+            (json!({ "address": "10.0.0.5/24" }), 1),
+            (json!({ "address": "10.0.0.5/24", "dns": ["10.0.0.1"] }), 0),
+            (json!({}), 0),
+        ] {
+            let validation = validated("proxy", &[json!({ "network": network })]);
+            assert_eq!(validation.host_warnings.len(), warnings, "{network}");
+            assert!(validation.host_problems.is_empty());
+        }
     }
 
     #[test]

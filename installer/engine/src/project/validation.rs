@@ -24,8 +24,8 @@ use crate::error::{Error, ErrorClass};
 const SSH_HOSTS_HINT: &str = "list the existing hosts: `machines: [{ address: 10.0.0.5 }]`";
 const NAMED_HOSTS_HINT: &str = "list the hosts by name: `machines: [{ name: rack1-u07, settings: { ... } }]`";
 
-/// Every error in the blueprint's settings, and a warning (`Code::Advice`) for each site that could not be checked.
-/// Also returns the answers of the providers, by site.
+/// Every error in the blueprint's settings, and a warning (`Code::Advice`) for each site that could not be checked
+/// and for each of a provider's own warnings. Also returns the answers of the providers, by site.
 pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTreeMap<SiteName, Validation>) {
     let mut problems = check_stack(&blueprint.stack, stack);
     problems.extend(stack_settings::check_schemas(&blueprint.stack, stack));
@@ -150,6 +150,9 @@ fn check_settings(
                 &mut found,
                 validation.host_problems.get(&host.name).into_iter().flatten().cloned(),
             );
+            for warning in validation.host_warnings.get(&host.name).into_iter().flatten() {
+                found.push(Problem { code: Code::Advice, ..locate(warning.clone(), &[]) });
+            }
             problems
                 .extend(below(&["groups", name.as_str(), "machines", &index.to_string(), "settings"], found));
         }

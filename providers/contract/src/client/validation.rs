@@ -55,7 +55,8 @@ pub async fn validate(
             .map_err(|_| context.failure(FailureClass::Unsupported, "does not implement validation"))?,
     };
     let site_problems = validation.problems.iter_mut().chain(&mut validation.isolated);
-    for problem in site_problems.chain(validation.host_problems.values_mut().flatten()) {
+    let host_problems = validation.host_problems.values_mut().chain(validation.host_warnings.values_mut());
+    for problem in site_problems.chain(host_problems.flatten()) {
         problem.message = context.redactor.redact(&problem.message);
         problem.hint = problem.hint.take().map(|hint| context.redactor.redact(&hint));
     }
