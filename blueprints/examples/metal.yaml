@@ -31,7 +31,8 @@ groups:
   agents:
     role: agent
     machines:
-      # IPMI and PXE, with an address that the DHCP server reserves for the host.
+      # IPMI and PXE, with an address that the DHCP server reserves for the host. IPMI boots with UEFI unless
+      # `firmware` is `bios`.
       - name: r1-u02
         settings:
           bmc: { url: "ipmi://10.0.1.2", username: admin, password: "env:BMC_PASSWORD" }

@@ -27,6 +27,7 @@ groups:
         settings:
           bmc: { url: "ipmi://127.0.0.1:6232", username: admin, password: "env:BMC_PASSWORD", cipherSuite: 3 }
           bootMac: "52:54:00:90:00:02"
+          firmware: bios
           network: { address: 10.90.0.12/24, gateway: 10.90.0.1 }
 
 # Emulated machines are slow.

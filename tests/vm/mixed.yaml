@@ -51,6 +51,7 @@ groups:
         settings:
           bmc: { url: "ipmi://127.0.0.1:6233", username: admin, password: "env:BMC_PASSWORD", cipherSuite: 3 }
           bootMac: "52:54:00:90:00:03"
+          firmware: bios
           rootDisk: { serial: r3-1 }
           network: { address: 10.90.0.13/24, gateway: 10.90.0.1 }
 

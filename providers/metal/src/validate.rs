@@ -236,7 +236,8 @@ fn host_schema() -> Value {
         "firmware": {
             "type": "string",
             "enum": ["bios", "uefi"],
-            "description": "The boot mode to request from the BMC. By default, the current mode.",
+            "description": "The boot mode to request from the BMC. By default, the current mode with Redfish, \
+                and `uefi` with IPMI.",
         },
         "rootDisk": object("Hints that together match exactly one disk. By default, the only fixed disk.", &[], &root_disk),
         "network": object("The node's network configuration. By default, DHCP on `bootMac`.", &[], &network),

@@ -20,6 +20,9 @@ const PERSISTENT: u8 = 0x40;
 const UEFI: u8 = 0x20;
 const DEVICE_MASK: u8 = 0x3c;
 
+/// The manufacturer IDs that Supermicro's BMCs report.
+const SUPERMICRO: [u32; 2] = [10876, 47488];
+
 pub struct Ipmi {
     /// The arguments that select the BMC and the user.
     session: Vec<String>,
@@ -29,6 +32,23 @@ pub struct Ipmi {
 struct BootFlags {
     options: u8,
     device: u8,
+}
+
+impl BootFlags {
+    fn new(boot: BootOverride, manufacturer: Option<u32>) -> Self {
+        // IPMI cannot report the server's mode. The stored flag only repeats the previous override.
+        let is_uefi = boot.firmware != Some(Firmware::Bios);
+        let device = match boot.device {
+            BootDevice::Network => 0x04,
+            // Supermicro takes the standard selector for a legacy disk (Supermicro FAQ 25559).
+            BootDevice::Disk if is_uefi && manufacturer.is_some_and(|id| SUPERMICRO.contains(&id)) => 0x24,
+            BootDevice::Disk => 0x08,
+            BootDevice::Cd => 0x14,
+        };
+        let mode = if is_uefi { UEFI } else { 0 };
+        let duration = if boot.persistent { PERSISTENT } else { 0 };
+        Self { options: VALID | mode | duration, device }
+    }
 }
 
 impl Ipmi {
@@ -68,10 +88,8 @@ impl Ipmi {
 
     async fn boot_flags(&self) -> Result<BootFlags, Failure> {
         let output = self.run("raw 0x00 0x09 0x05 0x00 0x00").await?;
-        let bytes: Result<Vec<_>, _> =
-            output.split_whitespace().map(|byte| u8::from_str_radix(byte, 16)).collect();
-        match bytes.as_deref() {
-            Ok(&[_version, _parameter, options, device, ..]) => {
+        match raw_bytes(&output).as_deref() {
+            Some(&[_version, _parameter, options, device, ..]) => {
                 Ok(BootFlags { options, device: device & DEVICE_MASK })
             }
             _ => Err(unexpected(&output)),
@@ -100,17 +118,11 @@ impl Driver for Ipmi {
     }
 
     async fn set_boot(&self, boot: BootOverride) -> Result<(), Failure> {
-        let device: u8 = match boot.device {
-            BootDevice::Network => 0x04,
-            BootDevice::Disk => 0x08,
-            BootDevice::Cd => 0x14,
+        let manufacturer = match boot.device {
+            BootDevice::Disk => manufacturer(&self.run("raw 0x06 0x01").await?),
+            BootDevice::Network | BootDevice::Cd => None,
         };
-        let mode = match boot.firmware {
-            Some(Firmware::Uefi) => UEFI,
-            Some(Firmware::Bios) => 0,
-            None => self.boot_flags().await?.options & UEFI,
-        };
-        let options = VALID | mode | if boot.persistent { PERSISTENT } else { 0 };
+        let BootFlags { options, device } = BootFlags::new(boot, manufacturer);
         // Parameter 3 stops the BMC from clearing the flags after 60 seconds. Not every BMC has that timer.
         match self.run("raw 0x00 0x08 0x03 0x08").await {
             Err(failure) if failure.class == FailureClass::Denied => return Err(failure),
@@ -135,6 +147,17 @@ impl Driver for Ipmi {
     async fn eject_media(&self) -> Result<(), Failure> {
         Err(no_virtual_media())
     }
+}
+
+/// Parses the output of `ipmitool raw`.
+fn raw_bytes(output: &str) -> Option<Vec<u8>> {
+    output.split_whitespace().map(|byte| u8::from_str_radix(byte, 16).ok()).collect()
+}
+
+/// The manufacturer ID in the answer to Get Device ID (section 20.1).
+fn manufacturer(output: &str) -> Option<u32> {
+    let [low, middle, high] = *raw_bytes(output)?.get(6..)?.first_chunk()?;
+    Some(u32::from_le_bytes([low, middle, high, 0]))
 }
 
 fn no_virtual_media() -> Failure {
@@ -163,5 +186,26 @@ fn classify(output: &str) -> Failure {
             .with_hint("check `bmc.url`, `bmc.username` and `bmc.cipherSuite`, and that the BMC has IPMI over LAN enabled")
     } else {
         failure(FailureClass::Transient)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn boot_flags_default_to_uefi_and_use_the_selector_of_the_manufacturer() {
+        let supermicro = " 20 01 01 00 02 bf 7c 2a 00 01 00\n";
+        let dell = " 20 01 01 00 02 bf a2 02 00 01 00\n";
+        for (device_id, device, firmware, expected) in [
+            (dell, BootDevice::Disk, None, [0xe0, 0x08]),
+            (supermicro, BootDevice::Disk, None, [0xe0, 0x24]),
+            (supermicro, BootDevice::Disk, Some(Firmware::Bios), [0xc0, 0x08]),
+            (supermicro, BootDevice::Network, None, [0xe0, 0x04]),
+        ] {
+            let boot = BootOverride { device, persistent: true, firmware };
+            let flags = BootFlags::new(boot, manufacturer(device_id));
+            assert_eq!([flags.options, flags.device], expected, "{boot:?}");
+        }
     }
 }
