@@ -12,6 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use castrum_model::names::Digest;
 use castrum_provider::{BootDevice, Failure, FailureClass, PowerState, SecretRef};
+use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -21,8 +22,8 @@ use tokio::time::{Instant, sleep};
 const DEFAULT_TIMEOUT_SECONDS: u16 = 30;
 /// A BMC accepts a power command at once, but may report the new state much later.
 const POWER_CHANGE_TIMEOUT: Duration = Duration::from_mins(1);
-/// Some BMCs download the whole image before they answer.
-const INSERT_TIMEOUT: Duration = Duration::from_mins(5);
+/// Some BMCs download the whole image before they answer, and some run a job to select the boot device.
+const JOB_TIMEOUT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The `bmc` setting of a host.
@@ -103,7 +104,7 @@ impl BmcSettings {
                 "`bmc.url` must not contain credentials; use `bmc.username` and `bmc.password`"
             }
             _ if host(&url).is_empty() => "`bmc.url` has no host",
-            "http" if !host(&url).parse().is_ok_and(|address: IpAddr| address.is_loopback()) => {
+            "http" if !is_loopback(&url) => {
                 "`bmc.url` must use `https`, because `http` would send the password unencrypted"
             }
             "http" | "ipmi" if self.certificate_sha256.is_some() => {
@@ -131,6 +132,18 @@ fn host(url: &Url) -> &str {
     url.host_str().unwrap_or_default().trim_matches(['[', ']'])
 }
 
+fn is_loopback(url: &Url) -> bool {
+    host(url).parse().is_ok_and(|address: IpAddr| address.is_loopback())
+}
+
+/// The host of the proxy that the environment selects for `url`. Only a TLS tunnel hides the password from a proxy.
+fn proxy_for(url: &Url) -> Option<String> {
+    if url.scheme() != "https" || is_loopback(url) || host(url) == "localhost" {
+        return None;
+    }
+    Matcher::from_env().intercept(&url.as_str().parse().ok()?)?.uri().host().map(str::to_owned)
+}
+
 /// The firmware interface through which a server boots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -145,7 +158,7 @@ pub struct BootOverride {
     pub device: BootDevice,
     /// Also applies to later boots, if the BMC supports that.
     pub persistent: bool,
-    /// `None` keeps the mode that the BMC reports.
+    /// `None` keeps the current mode with Redfish, and selects UEFI with IPMI.
     pub firmware: Option<Firmware>,
 }
 
@@ -188,13 +201,14 @@ impl Bmc {
         let invalid = |message| name_host(Failure::new(FailureClass::Invalid, message));
         let url = settings.checked_url().map_err(invalid)?;
         let password = settings.password.resolve(base_dir).map_err(name_host)?;
+        let timeout = Duration::from_secs(settings.timeout_seconds.unwrap_or(DEFAULT_TIMEOUT_SECONDS).into());
         let driver: Box<dyn Driver> = if settings.is_ipmi() {
             Box::new(ipmi::Ipmi::new(&url, settings, password))
         } else {
             let pin = settings.fingerprint().map_err(invalid)?;
-            Box::new(redfish::Redfish::new(&url, &settings.username, password, pin).map_err(name_host)?)
+            let client = redfish::Client::new(&url, &settings.username, password, pin, timeout);
+            Box::new(redfish::Redfish::new(client.map_err(name_host)?))
         };
-        let timeout = Duration::from_secs(settings.timeout_seconds.unwrap_or(DEFAULT_TIMEOUT_SECONDS).into());
         Ok(Self { host: host.to_owned(), url, timeout, driver: Mutex::new(driver), denied: OnceLock::new() })
     }
 
@@ -228,21 +242,20 @@ impl Bmc {
     /// Call it while the server is off: IPMI selections are verified only then.
     pub async fn set_boot(&self, boot: BootOverride) -> Result<(), Failure> {
         let driver = self.driver.lock().await;
-        self.call("select the boot device", self.timeout, driver.set_boot(boot)).await
+        self.call("select the boot device", JOB_TIMEOUT.max(self.timeout), driver.set_boot(boot)).await
     }
 
     /// Attaches the ISO image at `image_url` as a virtual CD, in place of any other image.
     pub async fn insert_media(&self, image_url: &str) -> Result<(), Failure> {
         self.eject_media().await?;
         let driver = self.driver.lock().await;
-        self.call("insert virtual media", INSERT_TIMEOUT.max(self.timeout), driver.insert_media(image_url))
-            .await
+        self.call("insert virtual media", JOB_TIMEOUT.max(self.timeout), driver.insert_media(image_url)).await
     }
 
-    /// Empties the virtual CD drive.
+    /// Empties the virtual CD drives.
     pub async fn eject_media(&self) -> Result<(), Failure> {
         let driver = self.driver.lock().await;
-        self.call("eject virtual media", self.timeout, driver.eject_media()).await
+        self.call("eject virtual media", JOB_TIMEOUT.max(self.timeout), driver.eject_media()).await
     }
 
     async fn require_power(&self, operation: &str, command: PowerCommand) -> Result<(), Failure> {
@@ -290,10 +303,7 @@ impl Bmc {
     ) -> Result<T, Failure> {
         let result = match self.denied.get() {
             Some(failure) => Err(failure.clone()),
-            None => tokio::time::timeout(limit, command).await.unwrap_or_else(|_| {
-                Err(Failure::new(FailureClass::Transient, format!("no answer within {} s", limit.as_secs()))
-                    .with_hint("check `bmc.url`, reset the BMC, or increase `bmc.timeoutSeconds`"))
-            }),
+            None => tokio::time::timeout(limit, command).await.unwrap_or_else(|_| Err(no_answer(limit))),
         };
         result.map_err(|failure| {
             if failure.class == FailureClass::Denied {
@@ -303,7 +313,13 @@ impl Bmc {
         })
     }
 
-    fn describe(&self, operation: &str, cause: Failure) -> Failure {
+    fn describe(&self, operation: &str, mut cause: Failure) -> Failure {
+        if matches!(cause.class, FailureClass::Transient | FailureClass::Denied)
+            && let Some(proxy) = proxy_for(&self.url)
+        {
+            let advice = format!("to bypass the proxy {proxy}, add `{}` to `NO_PROXY`", host(&self.url));
+            cause.hint = Some(cause.hint.map(|hint| hint + "; ").unwrap_or_default() + &advice);
+        }
         let message = format!(
             "host `{}`: failed to {operation} through the BMC at {}: {cause}",
             self.host,
@@ -311,6 +327,11 @@ impl Bmc {
         );
         Failure { message, ..cause }
     }
+}
+
+fn no_answer(limit: Duration) -> Failure {
+    Failure::new(FailureClass::Transient, format!("no answer within {} s", limit.as_secs()))
+        .with_hint("check `bmc.url`, reset the BMC, or increase `bmc.timeoutSeconds`")
 }
 
 fn credentials_refused() -> Failure {

@@ -1,9 +1,13 @@
 //! BMC behavior that the emulators in `tests/testbed/` do not have.
 
+mod emulator;
+mod proxy;
+mod vendors;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
 use super::*;
@@ -47,8 +51,8 @@ impl Fixture {
                 let request = read_request(&mut stream).await;
                 let Reply { status, body } = handler(&request);
                 log.lock().expect("the log").push(request);
-                let response =
-                    format!("HTTP/1.1 {status} X\r\nLocation: /moved\r\nConnection: close\r\n\r\n{body}");
+                let location = if matches!(status, 202 | 307) { "Location: /task\r\n" } else { "" };
+                let response = format!("HTTP/1.1 {status} X\r\n{location}Connection: close\r\n\r\n{body}");
                 stream.write_all(response.as_bytes()).await.expect("the client reads");
             }
         });
@@ -62,7 +66,7 @@ impl Fixture {
     }
 }
 
-async fn read_request(stream: &mut BufReader<tokio::net::TcpStream>) -> Request {
+async fn read_request(stream: &mut BufReader<impl AsyncRead + Unpin>) -> Request {
     let mut head = String::new();
     while stream.read_line(&mut head).await.expect("a line") > 2 {}
     let mut words = head.split(' ').map(str::to_owned);

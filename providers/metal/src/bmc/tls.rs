@@ -56,13 +56,13 @@ impl ServerCertVerifier for Verifier {
                 Ok(verified) => return Ok(verified),
                 Err(error) => {
                     tracing::debug!(%error, "the BMC's certificate is not valid");
-                    "is self-signed, expired or issued for another name"
+                    "is not from a trusted CA, has expired or is for another name"
                 }
             },
         };
         let message = format!("the certificate {problem}; its SHA-256 fingerprint is {fingerprint}");
-        let hint =
-            "compare the fingerprint with the one that the BMC shows, then set `bmc.certificateSha256` to it";
+        let hint = "compare the fingerprint with the one that the BMC shows, then set `bmc.certificateSha256` to it; \
+            for a private CA, set `SSL_CERT_FILE` instead";
         *self.rejection.lock().unwrap_or_else(PoisonError::into_inner) =
             Some(Failure::new(FailureClass::Denied, message).with_hint(hint));
         Err(CertificateError::ApplicationVerificationFailure.into())
