@@ -36,8 +36,8 @@ struct Index {
     entry: String,
 }
 
-/// The sources of `suite` (with its updates and security suites).
-pub(crate) fn host_sources(suite: &str) -> Result<Sources, Failure> {
+/// The sources of `suite` (with its updates and security suites), including `extra_components` of Debian's archives.
+pub(crate) fn host_sources(suite: &str, extra_components: &[&str]) -> Result<Sources, Failure> {
     let targets = run(Command::new("apt-get").args(["indextargets", "Created-By: Packages"]), "")?;
     let mut indexes = select(parse_targets(&targets), suite, host_suite().ok().as_deref());
     let named = std::env::var("CASTRUM_DEBIAN_MIRROR").ok().filter(|url| !url.is_empty());
@@ -51,6 +51,7 @@ pub(crate) fn host_sources(suite: &str) -> Result<Sources, Failure> {
         })?;
         indexes = indexes_on(mirror.trim_end_matches('/'), suite);
     }
+    add_components(&mut indexes, extra_components);
     let for_image: BTreeSet<_> = indexes.iter().filter_map(line_for_image).collect();
     let lines: BTreeSet<_> = indexes.into_iter().map(|index| line(index, declared_keyring) + "\n").collect();
 
@@ -60,6 +61,15 @@ pub(crate) fn host_sources(suite: &str) -> Result<Sources, Failure> {
         options.push_str("Acquire::Check-Valid-Until \"false\";\n");
     }
     Ok(Sources { lines: String::from_iter(lines), options, for_image: String::from_iter(for_image) })
+}
+
+fn add_components(indexes: &mut Vec<Index>, components: &[&str]) {
+    for index in indexes.clone() {
+        if index.origin == "Debian" && index.component == "main" {
+            indexes
+                .extend(components.iter().map(|&name| Index { component: name.to_owned(), ..index.clone() }));
+        }
+    }
 }
 
 /// The indexes of `suite` on a mirror that the host's apt does not use, as on Ubuntu.

@@ -23,8 +23,12 @@ const BOOTABLE_PACKAGES: &str = "apparmor cloud-guest-utils e2fsprogs \
     initramfs-tools kmod systemd-resolved systemd-timesyncd udev zstd";
 const AMD64_VM_PACKAGES: &str = "grub-efi-amd64-bin grub-pc-bin linux-image-cloud-amd64";
 const ARM64_VM_PACKAGES: &str = "grub-efi-arm64-bin linux-image-cloud-arm64";
-/// The imager runs in this image's initramfs and needs `busybox`. Cloud-init needs netplan for bonds and VLANs.
-const METAL_PACKAGES: &str = "busybox grub-efi-amd64-bin grub-pc-bin linux-image-amd64 netplan.io";
+/// The imager runs in this image's initramfs and needs `busybox` and `efibootmgr`. Cloud-init needs netplan for bonds
+/// and VLANs.
+const METAL_PACKAGES: &str = "busybox efibootmgr grub-efi-amd64-bin grub-pc-bin linux-image-amd64 netplan.io";
+/// CPU microcode, and the firmware that the drivers of common network cards load.
+const FIRMWARE_PACKAGES: &str = "amd64-microcode firmware-bnx2 firmware-bnx2x firmware-misc-nonfree \
+    firmware-qlogic firmware-realtek intel-microcode";
 
 const EXCLUDED_PATHS: [&str; 4] =
     ["/usr/share/man/*", "/usr/share/doc/*", "/usr/share/locale/*", "/usr/share/info/*"];
@@ -76,7 +80,12 @@ impl Recipe {
                 (vec![BASE_PACKAGES, BOOTABLE_PACKAGES, ARM64_VM_PACKAGES], vec![setup, bootable])
             }
             (Target::Metal, Architecture::Amd64) => {
-                (vec![BASE_PACKAGES, BOOTABLE_PACKAGES, METAL_PACKAGES], vec![setup, bootable])
+                let mut packages = vec![BASE_PACKAGES, BOOTABLE_PACKAGES, METAL_PACKAGES, FIRMWARE_PACKAGES];
+                // Debian 13 moved the firmware of Intel's E810 cards out of `firmware-misc-nonfree`.
+                if !matches!(suite.as_str(), "bullseye" | "bookworm") {
+                    packages.push("firmware-intel-misc");
+                }
+                (packages, vec![setup, include_str!("scripts/metal.sh"), bootable])
             }
             (Target::Metal, Architecture::Arm64) => {
                 return Err(Failure::new(
@@ -102,6 +111,15 @@ impl Recipe {
     pub fn with_packages(mut self, packages: impl IntoIterator<Item = String>) -> Self {
         self.packages.extend(packages);
         self
+    }
+
+    /// The components of Debian's archive that the image needs besides `main`.
+    fn extra_components(&self) -> &'static [&'static str] {
+        match self.target {
+            Target::Container | Target::Vm => &[],
+            Target::Metal if self.suite == "bullseye" => &["contrib", "non-free"],
+            Target::Metal => &["non-free-firmware"],
+        }
     }
 
     /// The image's key in the cache.
@@ -213,7 +231,7 @@ pub(crate) fn build(recipe: &Recipe, dir: &Path, report: Reporter<'_>) -> Result
 /// Runs `mmdebstrap` in a PID namespace that dies with this process, so that a killed build leaves no processes or
 /// mounts.
 fn bootstrap(recipe: &Recipe, dir: &Path, root: &Path) -> Result<(), Failure> {
-    let sources = apt::host_sources(&recipe.suite)?;
+    let sources = apt::host_sources(&recipe.suite, recipe.extra_components())?;
     let inputs = dir.join("inputs");
     fs::create_dir(&inputs).map_err(file_error("create", &inputs))?;
     // Private, because the apt options may contain a proxy password.
