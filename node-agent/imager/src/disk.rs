@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use castrum_imager::Contents;
-use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, ioctl_blksszget};
 
 use crate::error::{Context as _, Error};
 use crate::{system, table};
@@ -28,6 +28,8 @@ pub struct Device {
     pub name: String,
     pub file: File,
     pub size: u64,
+    /// The logical sector size.
+    pub sector_bytes: u64,
     path: PathBuf,
 }
 
@@ -44,12 +46,14 @@ impl Device {
         let path = dir.join(name);
         let mut file = options.open(&path).context(format_args!("open disk {name}"))?;
         let size = file.seek(SeekFrom::End(0)).context(format_args!("find the size of disk {name}"))?;
-        Ok(Self { name: name.to_owned(), file, size, path })
+        // The request fails on the regular files of a simulated host.
+        let sector_bytes = ioctl_blksszget(&file).map_or(table::SECTOR, u64::from);
+        Ok(Self { name: name.to_owned(), file, size, sector_bytes, path })
     }
 
     pub fn contents(&self) -> Result<Contents, Error> {
         let head = self.read(self.head())?;
-        if let Some(cluster) = table::cluster(&head) {
+        if let Some(cluster) = table::cluster(&head, self.sector_bytes) {
             return Ok(Contents::Node { cluster });
         }
         if is_zero(&head) && is_zero(&self.read(self.tail())?) {
@@ -69,9 +73,10 @@ impl Device {
         self.zero(0..table::SECTOR)?;
         self.sync()?;
         self.zero(self.tail())?;
-        self.zero(table::PRIMARY.end as u64..self.head().end)?;
+        let table_end = table::primary(self.sector_bytes).end as u64;
+        self.zero(table_end..self.head().end)?;
         self.sync()?;
-        self.zero(0..table::PRIMARY.end as u64)?;
+        self.zero(0..table_end)?;
         self.sync()
     }
 
@@ -130,7 +135,7 @@ impl Device {
         Ok(())
     }
 
-    fn read(&self, range: Range<u64>) -> Result<Vec<u8>, Error> {
+    pub fn read(&self, range: Range<u64>) -> Result<Vec<u8>, Error> {
         let mut data = buffer(range.end - range.start);
         self.file.read_exact_at(&mut data, range.start).context(format_args!("read disk {}", self.name))?;
         Ok(data)

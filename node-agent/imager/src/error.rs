@@ -23,9 +23,11 @@ pub enum Error {
     #[error("the host has no disk `{0}`")]
     UnknownDisk(String),
     #[error(
-        "disk {disk} has {bytes}-byte sectors, but images need 512-byte sectors; select another `rootDisk`"
+        "disk {disk} has {bytes}-byte sectors, but only 512 and 4096 are supported; select another `rootDisk`"
     )]
     SectorSize { disk: String, bytes: u64 },
+    #[error("the root disk has 4096-byte sectors, but {0}; change that, or select another `rootDisk`")]
+    NeedsSmallSectors(&'static str),
     #[error(
         "disk {disk} is too small: it has {has} MiB and the image needs {needs} MiB; select another `rootDisk`"
     )]

@@ -1,6 +1,5 @@
 //! Collects the hardware report.
 
-use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -8,9 +7,9 @@ use std::time::{Duration, Instant};
 use castrum_imager::{Contents, Disk, Hardware};
 
 use crate::disk::Device;
-use crate::error::{Context as _, Error};
+use crate::error::Error;
+use crate::network;
 use crate::system::{attribute, list, properties, run, wait_for};
-use crate::{network, table};
 
 const BLOCK_DEVICES: &str = "/sys/block";
 /// Controllers announce their disks one by one. The list counts as complete when it has not changed for this long.
@@ -20,7 +19,7 @@ const DISKS_TIMEOUT: Duration = Duration::from_secs(45);
 #[derive(Clone, Copy)]
 pub enum Host<'a> {
     Physical,
-    /// The regular files in `dir` are the disks.
+    /// The files and block devices in `dir` are the disks.
     Simulated {
         dir: &'a Path,
         mac: &'a str,
@@ -64,16 +63,16 @@ impl<'a> Host<'a> {
 
 fn simulated_disks(dir: &Path) -> Result<Vec<Disk>, Error> {
     let describe = |name: String| {
-        let size_bytes = fs::metadata(dir.join(&name)).context(format_args!("read disk {name}"))?.len();
+        let device = Device::open(dir, &name)?;
         Ok(Disk {
             serial: Some(name.clone()),
             name,
-            size_bytes,
-            sector_bytes: table::SECTOR,
+            size_bytes: device.size,
+            sector_bytes: device.sector_bytes,
             ..Disk::default()
         })
     };
-    list(dir, Path::is_file)?.into_iter().map(describe).collect()
+    list(dir, |path| !path.is_dir())?.into_iter().map(describe).collect()
 }
 
 fn physical_disks() -> Result<Vec<Disk>, Error> {

@@ -17,7 +17,8 @@ use sha2::{Digest as _, Sha256};
 use crate::client::Client;
 use crate::disk::{Device, HEAD_BYTES, MIB, buffer};
 use crate::error::{Context as _, Error};
-use crate::table::{self, PRIMARY, SECTOR, SEED_BYTES};
+use crate::fat;
+use crate::table::{self, SECTOR, SEED_BYTES};
 
 /// The offset of the first partition entry in an MBR. The boot code and the disk signature precede it.
 const MBR_ENTRIES: usize = 446;
@@ -30,7 +31,8 @@ struct Head {
     table: GPT,
 }
 
-pub fn install(client: &Client, device: &Device, install: &Install) -> Result<(), Error> {
+/// Returns the number of the EFI system partition, if the image has one.
+pub fn install(client: &Client, device: &Device, install: &Install) -> Result<Option<u32>, Error> {
     let required = required_disk_bytes(install.image_bytes.max(HEAD_BYTES));
     if device.size < required {
         let disk = device.name.clone();
@@ -41,17 +43,22 @@ pub fn install(client: &Client, device: &Device, install: &Install) -> Result<()
         return Err(Error::Protocol("a seed that is larger than 1 MiB"));
     }
     seed.resize(SEED_BYTES, 0);
+    if device.sector_bytes != SECTOR {
+        seed = fat::with_sector_size(seed, device.sector_bytes)
+            .context("convert the seed to the disk's sector size")?;
+    }
 
     client.log(format!("writing the image ({} MiB) to disk {}", install.image_bytes / MIB, device.name));
     let (started, image) = (Instant::now(), client.image()?);
-    client.with_progress(install.image_bytes, |written| {
+    let efi_partition = client.with_progress(install.image_bytes, |written| {
         let head = stream(image, device, install, written)?;
         device.write(table::seed_offset(device), &seed)?;
         device.sync()?;
-        commit(device, head)
+        let efi_partition = table::efi_partition(&head.table).map(|(number, _)| number);
+        commit(device, head).map(|()| efi_partition)
     })?;
     client.log(format!("wrote and verified the image in {:.1} s", started.elapsed().as_secs_f64()));
-    Ok(())
+    Ok(efi_partition)
 }
 
 /// Writes all of the image except its head, and verifies its size and digest.
@@ -140,16 +147,27 @@ fn write(
 /// Writes the primary table first, because it names the owner, and the MBR last, because it makes the disk bootable.
 fn commit(device: &Device, Head { data, mut table }: Head) -> Result<(), Error> {
     let action = format!("write the partition table of disk {}", device.name);
-    device.write(PRIMARY.start as u64, &data[PRIMARY])?;
+    let sector = device.sector_bytes;
+    let primary = table::primary(sector);
+    device.write(primary.start as u64, &data[primary.clone()])?;
     device.sync()?;
-    device.write(PRIMARY.end as u64, &data[PRIMARY.end..])?;
+    device.write(primary.end as u64, &data[primary.end..])?;
+    if sector != SECTOR
+        && let Some((_, entry)) = table::efi_partition(&table)
+    {
+        let start = entry.starting_lba * sector;
+        let volume = device.read(start..(entry.ending_lba + 1) * sector)?;
+        let volume = fat::with_sector_size(volume, sector)
+            .context("convert the EFI system partition to the disk's sector size")?;
+        device.write(start, &volume)?;
+    }
     device.write(0, &data[..MBR_ENTRIES])?;
     table.write_into(&mut &device.file).context(&action)?;
     device.sync()?;
     if data[MBR_ENTRIES] == MBR_ACTIVE {
-        GPT::write_bootable_protective_mbr_into(&mut &device.file, SECTOR).context(&action)?;
+        GPT::write_bootable_protective_mbr_into(&mut &device.file, sector).context(&action)?;
     } else {
-        GPT::write_protective_mbr_into(&mut &device.file, SECTOR).context(&action)?;
+        GPT::write_protective_mbr_into(&mut &device.file, sector).context(&action)?;
     }
     device.sync()
 }

@@ -13,7 +13,7 @@
 //! The imager repeats a request after a connection error, so the provider may receive it twice. The last event is
 //! [`Event::Done`] or [`Event::Failed`]. The host then idles until the provider restarts it through the BMC.
 //!
-//! For tests, `castrum-imager simulate DIR KERNEL_ARGUMENT...` runs as an ordinary process. Every regular file in
+//! For tests, `castrum-imager simulate DIR KERNEL_ARGUMENT...` runs as an ordinary process. Every file or device in
 //! `DIR` is a disk whose name and serial number are the file's name. The exit status is 0 after [`Event::Done`].
 
 mod boot;

@@ -2,9 +2,11 @@
 //!
 //! The library documents the protocol.
 
+mod boot_entry;
 mod client;
 mod disk;
 mod error;
+mod fat;
 mod hardware;
 mod install;
 mod network;
@@ -88,18 +90,44 @@ fn follow_instruction(host: Host<'_>, client: &Client) -> Result<(), Error> {
         let disk = hardware.disks.iter().find(|disk| disk.name == name);
         disk.ok_or_else(|| Error::UnknownDisk(name.to_owned()))
     };
+    // A simulated host must not change the boot order of the machine that it runs on.
+    let is_physical = matches!(host, Host::Physical);
     match client.instruction(&hardware)? {
         Instruction::Install(install) => {
             let disk = find(&install.disk)?;
-            if disk.sector_bytes != table::SECTOR {
+            if !table::SECTOR_SIZES.contains(&disk.sector_bytes) {
                 return Err(Error::SectorSize { disk: install.disk, bytes: disk.sector_bytes });
             }
-            install::install(client, &Device::open_writable(host.disk_dir(), &disk.name)?, &install)
+            if is_physical && !hardware.uefi && disk.sector_bytes != table::SECTOR {
+                return Err(Error::NeedsSmallSectors("the host booted with BIOS instead of UEFI"));
+            }
+            let efi_partition =
+                install::install(client, &Device::open_writable(host.disk_dir(), &disk.name)?, &install)?;
+            if is_physical
+                && hardware.uefi
+                && let Some(partition) = efi_partition
+            {
+                // Most firmware also boots the disk without an entry.
+                client.log(match boot_entry::replace(&host.disk_dir().join(&disk.name), partition) {
+                    Ok(()) => "created the UEFI boot entry".to_owned(),
+                    Err(error) => {
+                        format!("warning: {error}; put the root disk first in the firmware's boot order")
+                    }
+                });
+            }
+            Ok(())
         }
         Instruction::Erase { disk } => {
             let device = Device::open_writable(host.disk_dir(), &find(&disk)?.name)?;
             client.log(format!("erasing disk {disk}"));
-            client.with_progress(device.size, |erased| device.erase(erased))
+            client.with_progress(device.size, |erased| device.erase(erased))?;
+            if is_physical
+                && hardware.uefi
+                && let Err(error) = boot_entry::remove()
+            {
+                client.log(format!("warning: {error}; remove the node's boot entry in the firmware"));
+            }
+            Ok(())
         }
         Instruction::Abort { reason } => Err(Error::Aborted(reason)),
     }

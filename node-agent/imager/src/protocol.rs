@@ -38,7 +38,7 @@ pub struct Disk {
     /// The kernel's name, such as `sda`. It can change with every boot.
     pub name: String,
     pub size_bytes: u64,
-    /// The logical sector size. The imager installs only on disks with 512-byte sectors.
+    /// The logical sector size. The imager installs only on disks with 512-byte or 4096-byte sectors.
     pub sector_bytes: u64,
     pub serial: Option<String>,
     /// As `lsblk` prints it, such as `0x5000c500a1b2c3d4` or `eui.0025388b91b2c3d4`.

@@ -1,4 +1,4 @@
-//! Runs the imager on regular files against a minimal provider, and inspects the result with `sfdisk` and `blkid`.
+//! Runs the imager on files and loop devices against a minimal provider, and inspects the result with `sfdisk` and `blkid`.
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
@@ -53,6 +53,7 @@ fn arguments(base_url: String) -> KernelArguments {
 struct Fixture {
     dir: TempDir,
     compressed: Vec<u8>,
+    seed: Vec<u8>,
     install: Install,
     /// The provider sends only this many bytes of the image.
     image_limit: usize,
@@ -85,10 +86,16 @@ impl Outcome {
 impl Fixture {
     /// `layout` is an `sfdisk` script for the image.
     fn new(layout: &str) -> Self {
+        Self::customized(layout, "true")
+    }
+
+    /// `script` changes the partitioned image, which is `$1`.
+    fn customized(layout: &str, script: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("disks")).unwrap();
         let image = dir.path().join("image");
         shell(&format!("head -c {IMAGE_BYTES} /dev/urandom > $1; printf '{layout}' | sfdisk -q $1"), &image);
+        shell(script, &image);
         let compressed = zstd::encode_all(File::open(&image).unwrap(), 1).unwrap();
         fs::write(image.with_extension("zst"), &compressed).unwrap();
         let install = Install {
@@ -98,7 +105,8 @@ impl Fixture {
             cluster: CLUSTER.into(),
             keep_partition_guids: false,
         };
-        let fixture = Self { dir, compressed, install, image_limit: usize::MAX, kill: false };
+        let fixture =
+            Self { dir, compressed, seed: SEED.to_vec(), install, image_limit: usize::MAX, kill: false };
         fixture.create_disk("sda", DISK_BYTES as u64);
         fixture
     }
@@ -173,7 +181,7 @@ impl Fixture {
                 outcome.events.push(serde_json::from_reader(request).unwrap());
                 Vec::new()
             }
-            SEED_PATH => SEED.to_vec(),
+            SEED_PATH => self.seed.clone(),
             IMAGE_PATH => self.compressed.clone(),
             other => panic!("unexpected request for {other}"),
         };
@@ -191,6 +199,27 @@ impl Fixture {
             imager.kill().unwrap();
             imager.wait().unwrap();
         }
+    }
+}
+
+/// A loop device with 4096-byte sectors. Needs root.
+struct LoopDevice(PathBuf);
+
+impl LoopDevice {
+    /// Replaces the disk `sda`, and the seed with a real file system.
+    fn attach(fixture: &mut Fixture) -> Self {
+        let script = "cd $1; echo hello >user-data; mformat -C -T 2048 -v CIDATA -i seed && mcopy -i seed user-data :: \
+            && rm disks/sda && truncate -s 40M backing && losetup --find --show --sector-size 4096 backing";
+        let device = Self(shell(script, fixture.dir.path()).trim().into());
+        std::os::unix::fs::symlink(&device.0, fixture.disk("sda")).unwrap();
+        fixture.seed = fs::read(fixture.dir.path().join("seed")).unwrap();
+        device
+    }
+}
+
+impl Drop for LoopDevice {
+    fn drop(&mut self) {
+        shell("losetup --detach $1", &self.0);
     }
 }
 
@@ -219,6 +248,47 @@ fn install_writes_the_image_grows_the_last_partition_and_adds_the_seed() {
         [r#""root" 4096+73728"#, r#""castrum:0123456789ab" 77824+2048"#, r#""boot" 2048+2048"#]
     );
     assert_eq!(fixture.contents(), [node()]);
+}
+
+#[test]
+fn partition_table_and_fat_volumes_are_converted_for_a_4kn_disk() {
+    let mut fixture = Fixture::customized(
+        "label: gpt\nstart=4096, size=8192, type=U\nstart=12288, size=16385\n",
+        "mformat -C -T 8192 -v EFI -N 12345678 -i $1.efi && mmd -i $1.efi EFI && echo hello >$1.txt \
+        && mcopy -i $1.efi $1.txt ::EFI/loader && dd if=$1.efi of=$1 bs=1M seek=2 conv=notrunc",
+    );
+    let device = LoopDevice::attach(&mut fixture);
+    fixture.install().assert_done();
+
+    let verdict = shell("sfdisk --verify $1", &device.0);
+    assert!(verdict.contains("No errors detected") && !verdict.contains("GPT"), "{verdict}");
+    assert_eq!(shell("partx -g -o START,SIZE $1 | xargs", &device.0), "4096 4M 12288 32M 77824 1M\n");
+    assert!(
+        fs::read(&device.0).unwrap()[6 * MIB..IMAGE_BYTES] == fs::read(fixture.image()).unwrap()[6 * MIB..]
+    );
+    for (offset, identity, file) in
+        [("2M", "UUID=1234-5678", "EFI/loader"), ("38M", "LABEL=CIDATA", "user-data")]
+    {
+        let found = shell(&format!("blkid -p -o export -O {offset} $1"), &device.0);
+        assert!(found.contains(identity) && found.contains("\nBLOCK_SIZE=4096"), "{found}");
+        let read = format!("MTOOLS_SKIP_CHECK=1 mtype -i $1/backing@@{offset} ::{file}");
+        assert_eq!(shell(&read, fixture.dir.path()), "hello\n");
+    }
+    assert_eq!(fixture.contents(), [node()]);
+
+    fixture.run(&Instruction::Erase { disk: "sda".into() }).assert_done();
+    assert_eq!(fixture.contents(), [Contents::Empty]);
+}
+
+#[test]
+fn image_that_cannot_boot_from_a_4kn_disk_is_refused() {
+    let unaligned = "label: gpt\nstart=2049, size=2048, type=U\nstart=8192\n";
+    for (layout, cause) in [(GPT, "no EFI system partition"), (unaligned, "not aligned")] {
+        let mut fixture = Fixture::new(layout);
+        let device = LoopDevice::attach(&mut fixture);
+        fixture.install().assert_failed(cause);
+        shell("cmp -n 40M $1 /dev/zero", &device.0);
+    }
 }
 
 #[test]

@@ -7,6 +7,10 @@ mount -t devtmpfs devtmpfs /dev
 mount -t proc proc /proc
 mount -t sysfs sysfs /sys
 mount -t tmpfs tmpfs /run
+if [ -d /sys/firmware/efi ]; then
+    modprobe efivarfs
+    mount -t efivarfs efivarfs /sys/firmware/efi/efivars
+fi
 
 echo "castrum-imager: loading drivers"
 SYSTEMD_LOG_LEVEL=warning /lib/systemd/systemd-udevd --daemon --resolve-names=never
