@@ -300,7 +300,7 @@ impl ObjectApi for Azure {
         Ok(())
     }
 
-    fn describe(&self, status: &mut ObservedResource, objects: &[Object<Type>]) {
+    fn describe(&self, status: &mut ObservedResource, objects: &[Object<Type>]) -> Result<(), Failure> {
         let body = |object_type| {
             objects
                 .iter()
@@ -319,6 +319,7 @@ impl ObjectApi for Azure {
             }
             _ => {}
         }
+        Ok(())
     }
 }
 

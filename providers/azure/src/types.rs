@@ -6,6 +6,7 @@ use std::fmt;
 use castrum_kit::json::{items, text};
 use castrum_kit::objects::{Config, ObjectType};
 use castrum_model::names::ResourceKind;
+use castrum_provider::Failure;
 use serde_json::{Value, json};
 
 use crate::arm::{COMPUTE_API, DISK_API, NETWORK_API};
@@ -96,10 +97,10 @@ impl ObjectType for Type {
         true
     }
 
-    fn config(self, body: &Value) -> Config {
+    fn config(self, body: &Value) -> Result<Config, Failure> {
         let properties = &body["properties"];
         let zones = || json!(items(&body["zones"]).iter().collect::<Vec<_>>());
-        match self {
+        Ok(match self {
             Self::PublicIp => [("allocation method", properties["publicIPAllocationMethod"].clone())].into(),
             Self::NatGateway => {
                 [("public IP addresses", json!(ids_of(&properties["publicIpAddresses"])))].into()
@@ -149,7 +150,7 @@ impl ObjectType for Type {
                 let luns: BTreeMap<_, _> = luns.filter(|(id, _)| is_managed(id)).collect();
                 [("data disks", json!(luns)), ("zone", zones())].into()
             }
-        }
+        })
     }
 }
 

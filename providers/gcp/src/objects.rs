@@ -209,8 +209,8 @@ impl ObjectApi for Gcp {
         require_unused(path, dependents)
     }
 
-    fn describe(&self, status: &mut ObservedResource, objects: &[Object<Type>]) {
-        let Some(first) = objects.first() else { return };
+    fn describe(&self, status: &mut ObservedResource, objects: &[Object<Type>]) -> Result<(), Failure> {
+        let Some(first) = objects.first() else { return Ok(()) };
         match first.object_type {
             Type::Instance => status.machine = Some(machine::describe(&first.body)),
             Type::Address => status.address = first.body["address"].as_str().map(str::to_owned),
@@ -219,6 +219,7 @@ impl ObjectApi for Gcp {
             Type::Network => status.id.clone_from(&first.id),
             _ => {}
         }
+        Ok(())
     }
 }
 

@@ -8,6 +8,7 @@ use castrum_kit::json::{items, text};
 use castrum_kit::labels::Labels;
 use castrum_kit::objects::{Config, Object, ObjectType, Phase};
 use castrum_model::names::ResourceKind;
+use castrum_provider::Failure;
 use serde_json::{Value, json};
 
 use crate::{link, machine};
@@ -143,7 +144,7 @@ impl ObjectType for Type {
         self.has_labels() || matches!(self, Self::Router | Self::Firewall)
     }
 
-    fn config(self, body: &Value) -> Config {
+    fn config(self, body: &Value) -> Result<Config, Failure> {
         let fields =
             |keys: &[&'static str]| keys.iter().map(|key| (*key, body[key].clone())).collect::<Config>();
         let each = |list: &str, key: &str| items(&body[list]).iter().map(|item| item[key].clone()).collect();
@@ -176,7 +177,7 @@ impl ObjectType for Type {
             Self::Instance => machine::config(body),
             Self::Membership => fields(&["group"]),
         };
-        config.into_iter().map(|(name, value)| (name, normalize(value))).collect()
+        Ok(config.into_iter().map(|(name, value)| (name, normalize(value))).collect())
     }
 }
 

@@ -15,11 +15,13 @@ use async_trait::async_trait;
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{Change, EnsureRequest, Failure, ObservedResource};
 use futures_util::future::try_join_all;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 pub use builder::Builder;
 
 use crate::cloud::{Cloud, KindListing, Resources};
+use crate::json::parse_from;
 use crate::labels::{Labels, Record};
 
 /// The fields of an object that Castrum manages, by the name that messages use for them.
@@ -47,7 +49,7 @@ pub trait ObjectType: Copy + Ord + Debug + Display + Send + Sync + 'static {
 
     /// Extracts the managed fields from a request body or from a listed object. Both must give the same result once the
     /// request is applied, so leave out or normalize everything that the cloud adds, omits, reorders or rewrites.
-    fn config(self, body: &Value) -> Config;
+    fn config(self, body: &Value) -> Result<Config, Failure>;
 }
 
 /// An object as the cloud reports it.
@@ -58,8 +60,31 @@ pub struct Object<T> {
     pub name: String,
     pub labels: Labels,
     pub phase: Phase,
-    /// The API's JSON representation.
+    /// The API's JSON representation, including the fields that Castrum does not know. Read it with [`Object::parse`].
     pub body: Value,
+}
+
+impl<T: ObjectType> Object<T> {
+    /// Converts the body to a struct, as [`json::parse`](crate::json::parse) does. The failure names the object.
+    pub fn parse<M: DeserializeOwned>(&self) -> Result<M, Failure> {
+        parse_from(&format!("the {} `{}`", self.object_type, self.name), &self.body)
+    }
+
+    /// The object's managed fields.
+    fn config(&self) -> Result<Config, Failure> {
+        self.object_type.config(&self.body).map_err(|failure| Failure {
+            message: format!("cannot check the {} `{}`: {failure}", self.object_type, self.name),
+            ..failure
+        })
+    }
+}
+
+/// Parses the first of `objects` that has the type; `None` if there is none.
+pub fn parse_first<T: ObjectType, M: DeserializeOwned>(
+    objects: &[Object<T>],
+    object_type: T,
+) -> Result<Option<M>, Failure> {
+    objects.iter().find(|object| object.object_type == object_type).map(Object::parse).transpose()
 }
 
 /// The provisioning state of an object.
@@ -125,7 +150,7 @@ pub trait ObjectApi: Send + Sync + Sized {
 
     /// Sets `machine` for a machine, and `address` for a load balancer or an address, from the resource's `objects`. The
     /// main object is among them.
-    fn describe(&self, status: &mut ObservedResource, objects: &[Object<Self::Type>]);
+    fn describe(&self, status: &mut ObservedResource, objects: &[Object<Self::Type>]) -> Result<(), Failure>;
 }
 
 /// The objects of the resource `path`, in creation order. Among duplicates, the one to keep comes first.

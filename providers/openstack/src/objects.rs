@@ -235,7 +235,7 @@ impl ObjectApi for OpenStack {
             self.change(object_type, Method::POST, &format!("{path}/action"), Some(&body)).await?;
             return self.settle(object_type, &path).await;
         }
-        let config = object_type.config(&desired.body);
+        let config = object_type.config(&desired.body)?;
         let fields = object_type.mutable_fields().iter();
         let mut changes: serde_json::Map<_, _> = fields
             .map(|field| ((*field).to_owned(), config.get(field).unwrap_or(&desired.body[field]).clone()))
@@ -294,7 +294,7 @@ impl ObjectApi for OpenStack {
         self.require_no_dependents(path, objects).await
     }
 
-    fn describe(&self, status: &mut ObservedResource, objects: &[Object]) {
+    fn describe(&self, status: &mut ObservedResource, objects: &[Object]) -> Result<(), Failure> {
         let body = |object_type| {
             objects.iter().find(|object| object.object_type == object_type).map(|object| &object.body)
         };
@@ -327,5 +327,6 @@ impl ObjectApi for OpenStack {
             status.ready = false;
             status.note = Some("its DNS servers differ from the site's `dnsServers` setting".to_owned());
         }
+        Ok(())
     }
 }

@@ -227,10 +227,10 @@ impl ObjectType for Type {
         !matches!(self, Self::RouterInterface | Self::Rule | Self::Association | Self::Attachment)
     }
 
-    fn config(self, body: &Value) -> Config {
+    fn config(self, body: &Value) -> Result<Config, Failure> {
         let fields = |names: &[&'static str]| names.iter().map(|name| (*name, body[name].clone())).collect();
         let set = |name: &str| json!(items(&body[name]).iter().map(text).collect::<BTreeSet<_>>());
-        match self {
+        Ok(match self {
             Self::Subnet => fields(&["network_id", "cidr", "dns_nameservers"]),
             Self::Router => {
                 [("external network", body["external_gateway_info"]["network_id"].clone())].into()
@@ -251,7 +251,7 @@ impl ObjectType for Type {
             .into(),
             Self::Member => fields(&["address", "protocol_port", "monitor_port"]),
             _ => Config::new(),
-        }
+        })
     }
 }
 

@@ -51,7 +51,7 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
         labels.extend(self.api.site().labels(self.path, name));
         let desired = DesiredObject { object_type, name: name.to_owned(), labels, body };
         let object = match existing {
-            Some(object) if object.phase == Phase::Ready && difference(object, &desired).is_none() => {
+            Some(object) if object.phase == Phase::Ready && difference(object, &desired)?.is_none() => {
                 object.clone()
             }
             Some(object) => self.update(object, &desired).await?,
@@ -119,14 +119,14 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
             }
         };
         let subject = format!("the {} `{}` of `{path}`", updated.object_type, updated.name);
-        match (&updated.phase, difference(&updated, desired)) {
-            (Phase::Failed(failure), _) => {
-                Err(invalid(format!("{subject} has failed: {failure}")).with_hint(hint))
-            }
-            (_, Some(difference)) => {
+        if let Phase::Failed(failure) = &updated.phase {
+            return Err(invalid(format!("{subject} has failed: {failure}")).with_hint(hint));
+        }
+        match difference(&updated, desired)? {
+            Some(difference) => {
                 Err(invalid(format!("cannot change {subject}: {difference}")).with_hint(hint))
             }
-            (_, None) => Ok(updated),
+            None => Ok(updated),
         }
     }
 
@@ -144,12 +144,17 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
 }
 
 /// Describes the first managed field in which `object` differs from `desired`.
-fn difference<T: ObjectType>(object: &Object<T>, desired: &DesiredObject<T>) -> Option<String> {
-    let [actual, desired] = [&object.body, &desired.body].map(|body| object.object_type.config(body));
-    let field =
-        desired.keys().chain(actual.keys()).find(|field| desired.get(*field) != actual.get(*field))?;
-    let [actual, desired] = [&actual, &desired].map(|config| config.get(field).unwrap_or(&Value::Null));
-    Some(format!("its {field} is {actual} instead of {desired}"))
+fn difference<T: ObjectType>(
+    object: &Object<T>,
+    desired: &DesiredObject<T>,
+) -> Result<Option<String>, Failure> {
+    let actual = object.config()?;
+    let desired = desired.object_type.config(&desired.body)?;
+    let field = desired.keys().chain(actual.keys()).find(|field| desired.get(*field) != actual.get(*field));
+    Ok(field.map(|field| {
+        let [actual, desired] = [&actual, &desired].map(|config| config.get(field).unwrap_or(&Value::Null));
+        format!("its {field} is {actual} instead of {desired}")
+    }))
 }
 
 fn has_failed<T>(object: &Object<T>) -> bool {
@@ -235,7 +240,7 @@ pub(super) async fn ensure<A: ObjectApi + Cloud>(
     let mut has_changed =
         try_join_all(others.map(|object| builder.relabel(object, None))).await?.contains(&true);
     // Write the record last: it marks the whole resource as up to date.
-    let record = Record { spec: request.spec.digest(), state: state(api.site(), path.kind, &ensured) };
+    let record = Record { spec: request.spec.digest(), state: state(api.site(), path.kind, &ensured)? };
     has_changed |= builder.relabel(main, Some(&record)).await?;
     has_changed |= builder.progress().has_changed || !surplus.is_empty();
     Ok(change_of(is_new, has_changed))

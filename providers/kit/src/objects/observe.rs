@@ -40,7 +40,7 @@ pub(super) async fn all<A: ObjectApi + Cloud>(api: &A) -> Vec<KindListing> {
                 }
             }
         }
-        Ok(by_path.iter().filter_map(|(path, objects)| status(api, path, objects)).collect())
+        by_path.iter().filter_map(|(path, objects)| status(api, path, objects).transpose()).collect()
     };
     KINDS.map(|kind| (kind, statuses(kind))).into()
 }
@@ -49,7 +49,7 @@ pub(super) async fn one<A: ObjectApi + Cloud>(
     api: &A,
     path: &ResourcePath,
 ) -> Result<Option<ObservedResource>, Failure> {
-    Ok(status(api, path, &objects_of(api, path).await?).filter(|status| status.path == *path))
+    Ok(status(api, path, &objects_of(api, path).await?)?.filter(|status| status.path == *path))
 }
 
 /// The status of the resource with these sorted objects; `None` if there are none.
@@ -57,15 +57,14 @@ fn status<A: ObjectApi + Cloud>(
     api: &A,
     path: &ResourcePath,
     objects: &[Object<A::Type>],
-) -> Option<ObservedResource> {
+) -> Result<Option<ObservedResource>, Failure> {
     let Some(main) = objects.iter().find(|object| object.object_type == A::Type::main(path.kind)) else {
         // The planner must see that a machine is gone, because a new one is a different member of the cluster.
         let kind = if path.kind == ResourceKind::Machine { ResourceKind::Leftover } else { path.kind };
-        let first = objects.first()?;
-        return Some(
-            StatusBuilder::remnant(&ResourcePath { kind, ..path.clone() }, &first.id, first.object_type)
-                .build(),
-        );
+        let path = ResourcePath { kind, ..path.clone() };
+        return Ok(objects
+            .first()
+            .map(|first| StatusBuilder::remnant(&path, &first.id, first.object_type).build()));
     };
     let (site, record) = (api.site(), Record::read(&main.labels));
     let mut status = StatusBuilder::new(path, &main.id, record.as_ref().map(|record| record.spec.clone()));
@@ -90,7 +89,7 @@ fn status<A: ObjectApi + Cloud>(
     match record {
         None => status.add_problem("its creation is not complete"),
         Some(record) => {
-            let actual = state(site, path.kind, objects);
+            let actual = state(site, path.kind, objects)?;
             let subjects = A::Type::of(path.kind).iter().map(|object_type| {
                 format!("a change to its {object_type} configuration was made outside Castrum and will be reverted")
             });
@@ -103,29 +102,29 @@ fn status<A: ObjectApi + Cloud>(
         }
     }
     let mut status = status.build();
-    api.describe(&mut status, objects);
-    Some(status)
+    api.describe(&mut status, objects)?;
+    Ok(Some(status))
 }
 
 /// The recorded state: a short digest of the configuration of each object type, then one of the site's `admin` ranges.
-pub(super) fn state<T: ObjectType>(site: &Site, kind: ResourceKind, objects: &[Object<T>]) -> String {
-    let of_type = |object_type: &T| {
-        let matching = objects.iter().rev().filter(|object| object.object_type == *object_type);
-        let configs: BTreeMap<_, _> =
-            matching.map(|object| (&object.name, object_type.config(&object.body))).collect();
-        Digest::of_json(&configs)
-    };
+pub(super) fn state<T: ObjectType>(
+    site: &Site,
+    kind: ResourceKind,
+    objects: &[Object<T>],
+) -> Result<String, Failure> {
+    let mut digests = Vec::new();
+    for object_type in T::of(kind) {
+        let mut configs = BTreeMap::new();
+        for object in objects.iter().rev().filter(|object| object.object_type == *object_type) {
+            configs.insert(&object.name, object.config()?);
+        }
+        digests.push(Digest::of_json(&configs));
+    }
     let admin = site
         .settings
         .admin
         .iter()
         .filter(|_| matches!(kind, ResourceKind::Firewall | ResourceKind::LoadBalancer));
-    let admin = Digest::of_json(&admin.map(ToString::to_string).collect::<Vec<_>>());
-    let digests: Vec<_> = T::of(kind)
-        .iter()
-        .map(of_type)
-        .chain([admin])
-        .map(|digest| digest.as_str()[..6].to_owned())
-        .collect();
-    digests.join("-")
+    digests.push(Digest::of_json(&admin.map(ToString::to_string).collect::<Vec<_>>()));
+    Ok(digests.iter().map(|digest| &digest.as_str()[..6]).collect::<Vec<_>>().join("-"))
 }
