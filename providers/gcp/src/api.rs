@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use castrum_kit::PowerAction;
 use castrum_kit::failure::{invalid, no_response};
-use castrum_kit::json::{items, text};
+use castrum_kit::json::{parse, parse_response};
 use castrum_kit::labels::Labels;
 use castrum_kit::wait::Backoff;
 use castrum_provider::{Failure, FailureClass};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use google_cloud_auth::credentials::{self, CacheableResource, Credentials};
-use google_cloud_compute_v1::{client, model};
+use google_cloud_compute_v1::{client, model as sdk};
 use google_cloud_gax::error::rpc::Status;
 use google_cloud_gax::retry_policy::NeverRetry;
 use serde::Serialize;
@@ -21,6 +21,9 @@ use serde_json::{Value, json};
 
 use crate::errors::{self, ApiError, bad_credentials};
 use crate::link;
+use crate::model::{
+    ByZone, GrantedPermissions, GroupMember, Image, Labeled, MachineType, Operation, Page, Project, Region,
+};
 use crate::types::Type;
 
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -70,7 +73,7 @@ macro_rules! collection {
 
             fn create(&self, link: &str, body: Value) -> Result<Call<'_>, Failure> {
                 let request = self.insert().set_project(link::project(link))$(.$set_location(link::location(link)))?;
-                Ok(call(request.set_body(to_model::<model::$model>(body)?).send()))
+                Ok(call(request.set_body(to_model::<sdk::$model>(body)?).send()))
             }
 
             fn remove(&self, link: &str) -> Call<'_> {
@@ -95,10 +98,10 @@ collection!(Instances, Instance, set_instance, set_zone; aggregated_list);
 /// A change to an existing instance.
 #[derive(Debug)]
 pub enum InstanceChange<'a> {
-    SetTags(Value),
-    AttachDisk(&'a Value),
+    SetTags(sdk::Tags),
+    AttachDisk(Box<sdk::AttachedDisk>),
     DetachDisk { device_name: &'a str },
-    AddAccessConfig(&'a Value),
+    AddAccessConfig(Box<sdk::AccessConfig>),
     DeleteAccessConfig { name: &'a str },
     Power(PowerAction),
     Resume,
@@ -185,10 +188,10 @@ impl Api {
 
     /// Sends a call that starts an operation, and waits until the operation is done.
     async fn change(&self, method: &str, start: Call<'_>) -> Result<(), ApiError> {
-        let mut operation = send(method, start).await?;
-        let link = &link::of(&operation["selfLink"]).to_owned();
+        let mut operation: Operation = send(method, start).await?;
+        let link = &operation.self_link.as_str().to_owned();
         let mut backoff = Backoff::new();
-        while operation["status"] != "DONE" {
+        while operation.status != "DONE" {
             let wait = match link.split('/').nth(2) {
                 Some("zones") => call(at!(self.zone_operations.wait(), link, set_operation, set_zone).send()),
                 Some("regions") => {
@@ -198,7 +201,7 @@ impl Api {
             };
             // Only the failure is kept: a missing operation does not mean that its object is missing.
             operation = send("operations.wait", wait).await.map_err(Failure::from)?;
-            if operation["status"] != "DONE" {
+            if operation.status != "DONE" {
                 backoff.wait(|| format!("{method} is still in progress as `{link}`")).await?;
             }
         }
@@ -215,27 +218,23 @@ impl Api {
         let (key, filter) = (object_type.collection(), names.map(|names| format!("name eq \"{names}\"")));
         let method = format!("{key}.list");
         let page = |token| self.collection(object_type).page(region, filter.as_deref(), token);
+        if !object_type.is_zonal() {
+            return Ok(all_items(&method, page).await?);
+        }
         let mut objects = Vec::new();
-        for page in pages(&method, page).await? {
+        for page in pages::<ByZone>(&method, page).await? {
             // An aggregated list succeeds even if it lacks zones. Their objects must not count as deleted.
             let zones = format!("{}-", link::name(region));
-            if let Some(zone) =
-                items(&page["unreachables"]).iter().map(text).find(|zone| zone.contains(&zones))
-            {
+            if let Some(zone) = page.unreachables.iter().find(|zone| zone.contains(&zones)) {
                 let message = format!("{method} could not reach `{zone}`");
                 return Err(Failure::new(FailureClass::Transient, message));
             }
-            match &page["items"] {
-                Value::Object(by_zone) => {
-                    objects.extend(by_zone.values().flat_map(|zone| items(&zone[key])).cloned());
-                }
-                list => objects.extend_from_slice(items(list)),
-            }
+            objects.extend(page.items.into_values().flat_map(|zone| zone.objects));
         }
         Ok(objects)
     }
 
-    pub async fn get(&self, object_type: Type, link: &str) -> Result<Value, ApiError> {
+    pub async fn get<T: DeserializeOwned>(&self, object_type: Type, link: &str) -> Result<T, ApiError> {
         send(&format!("{}.get", object_type.collection()), self.collection(object_type).read(link)).await
     }
 
@@ -256,7 +255,7 @@ impl Api {
     pub async fn update(&self, object_type: Type, link: &str, body: Value) -> Result<(), ApiError> {
         macro_rules! update {
             ($client:ident, $model:ident, $($setters:ident),+) => {
-                call(at!(self.$client.update(), link, $($setters),+).set_body(to_model::<model::$model>(body)?).send())
+                call(at!(self.$client.update(), link, $($setters),+).set_body(to_model::<sdk::$model>(body)?).send())
             };
         }
         let start = match object_type {
@@ -278,11 +277,12 @@ impl Api {
         object: &Value,
         labels: &Labels,
     ) -> Result<(), ApiError> {
-        let link = link::of(&object["selfLink"]);
-        let body = json!({ "labels": labels, "labelFingerprint": object["labelFingerprint"] });
+        let object: Labeled = parse(object)?;
+        let link = object.self_link.as_str();
+        let body = json!({ "labels": labels, "labelFingerprint": object.label_fingerprint });
         macro_rules! set_labels {
             ($client:ident, $model:ident, $($setters:ident),+) => {
-                call(at!(self.$client.set_labels(), link, $($setters),+).set_body(to_model::<model::$model>(body)?).send())
+                call(at!(self.$client.set_labels(), link, $($setters),+).set_body(to_model::<sdk::$model>(body)?).send())
             };
         }
         let start = match object_type {
@@ -298,7 +298,7 @@ impl Api {
     }
 
     pub async fn resize_disk(&self, link: &str, size_gib: u64) -> Result<(), ApiError> {
-        let body: model::DisksResizeRequest = to_model(json!({ "sizeGb": size_gib }))?;
+        let body: sdk::DisksResizeRequest = to_model(json!({ "sizeGb": size_gib }))?;
         self.change(
             "disks.resize",
             call(at!(self.disks.resize(), link, set_disk, set_zone).set_body(body).send()),
@@ -313,20 +313,16 @@ impl Api {
             };
         }
         let (method, start) = match change {
-            InstanceChange::SetTags(tags) => {
-                ("setTags", call(request!(set_tags).set_body(to_model::<model::Tags>(tags)?).send()))
-            }
+            InstanceChange::SetTags(tags) => ("setTags", call(request!(set_tags).set_body(tags).send())),
             InstanceChange::AttachDisk(disk) => {
-                let disk: model::AttachedDisk = to_model(disk.clone())?;
-                ("attachDisk", call(request!(attach_disk).set_body(disk).send()))
+                ("attachDisk", call(request!(attach_disk).set_body(*disk).send()))
             }
             InstanceChange::DetachDisk { device_name } => {
                 ("detachDisk", call(request!(detach_disk).set_device_name(device_name).send()))
             }
             InstanceChange::AddAccessConfig(config) => {
-                let config: model::AccessConfig = to_model(config.clone())?;
                 let request = request!(add_access_config).set_network_interface("nic0");
-                ("addAccessConfig", call(request.set_body(config).send()))
+                ("addAccessConfig", call(request.set_body(*config).send()))
             }
             InstanceChange::DeleteAccessConfig { name } => {
                 let request = request!(delete_access_config).set_network_interface("nic0");
@@ -344,35 +340,34 @@ impl Api {
 
     /// The links of the instances in a group, including stopped ones.
     pub async fn members(&self, group: &str) -> Result<Vec<String>, ApiError> {
-        let body: model::InstanceGroupsListInstancesRequest = to_model(json!({ "instanceState": "ALL" }))?;
+        let body: sdk::InstanceGroupsListInstancesRequest = to_model(json!({ "instanceState": "ALL" }))?;
         let request =
             at!(self.instance_groups.list_instances(), group, set_instance_group, set_zone).set_body(body);
         let page = |token| call(request.clone().set_or_clear_page_token(token).send());
-        let pages = pages("instanceGroups.listInstances", page).await?;
-        let members = pages.iter().flat_map(|page| items(&page["items"]));
-        Ok(members.map(|member| link::of(&member["instance"]).to_owned()).collect())
+        let members: Vec<GroupMember> = all_items("instanceGroups.listInstances", page).await?;
+        Ok(members.into_iter().map(|member| member.instance.into()).collect())
     }
 
     pub async fn add_member(&self, group: &str, instance: &str) -> Result<(), ApiError> {
-        let body: model::InstanceGroupsAddInstancesRequest =
+        let body: sdk::InstanceGroupsAddInstancesRequest =
             to_model(json!({ "instances": [{ "instance": instance }] }))?;
         let request = at!(self.instance_groups.add_instances(), group, set_instance_group, set_zone);
         self.change("instanceGroups.addInstances", call(request.set_body(body).send())).await
     }
 
     pub async fn remove_member(&self, group: &str, instance: &str) -> Result<(), ApiError> {
-        let body: model::InstanceGroupsRemoveInstancesRequest =
+        let body: sdk::InstanceGroupsRemoveInstancesRequest =
             to_model(json!({ "instances": [{ "instance": instance }] }))?;
         let request = at!(self.instance_groups.remove_instances(), group, set_instance_group, set_zone);
         self.change("instanceGroups.removeInstances", call(request.set_body(body).send())).await
     }
 
-    pub async fn region(&self, link: &str) -> Result<Value, ApiError> {
+    pub async fn region(&self, link: &str) -> Result<Region, ApiError> {
         send("regions.get", call(at!(self.regions.get(), link, set_region).send())).await
     }
 
     /// An image, or the newest image of a family.
-    pub async fn image(&self, link: &str) -> Result<Value, ApiError> {
+    pub async fn image(&self, link: &str) -> Result<Image, ApiError> {
         if link.contains("/family/") {
             send("images.getFromFamily", call(at!(self.images.get_from_family(), link, set_family).send()))
                 .await
@@ -382,16 +377,14 @@ impl Api {
     }
 
     /// The machine types of a zone, which is a link.
-    pub async fn machine_types(&self, zone: &str) -> Result<Vec<Value>, ApiError> {
+    pub async fn machine_types(&self, zone: &str) -> Result<Vec<MachineType>, ApiError> {
         let request = at!(self.machine_types.list(), zone, set_zone);
-        let pages =
-            pages("machineTypes.list", |token| call(request.clone().set_or_clear_page_token(token).send()))
-                .await?;
-        Ok(pages.iter().flat_map(|page| items(&page["items"])).cloned().collect())
+        all_items("machineTypes.list", |token| call(request.clone().set_or_clear_page_token(token).send()))
+            .await
     }
 
     /// The project, with its global quotas.
-    pub async fn project(&self, project: &str) -> Result<Value, ApiError> {
+    pub async fn project(&self, project: &str) -> Result<Project, ApiError> {
         self.request("projects.get", "compute", &format!("compute/v1/projects/{project}"), None).await
     }
 
@@ -404,18 +397,19 @@ impl Api {
     ) -> Result<Vec<String>, ApiError> {
         let (path, body) =
             (format!("v1/{resource}:testIamPermissions"), json!({ "permissions": permissions }));
-        let response = self.request("testIamPermissions", service, &path, Some(body)).await?;
-        Ok(items(&response["permissions"]).iter().map(|permission| text(permission).to_owned()).collect())
+        let response: GrantedPermissions =
+            self.request("testIamPermissions", service, &path, Some(body)).await?;
+        Ok(response.permissions)
     }
 
     /// Sends a request without the SDK, for the three preflight calls that would each need another large client.
-    async fn request(
+    async fn request<T: DeserializeOwned>(
         &self,
         method: &str,
         service: &str,
         path: &str,
         body: Option<Value>,
-    ) -> Result<Value, ApiError> {
+    ) -> Result<T, ApiError> {
         #[expect(
             clippy::default_trait_access,
             reason = "the type is in a crate that is not a direct dependency"
@@ -444,22 +438,32 @@ impl Api {
                 Status::try_from(&body).ok().as_ref(),
             ));
         }
-        Ok(serde_json::from_slice(&body).map_err(|error| no_response(method, &error))?)
+        let body = serde_json::from_slice(&body).map_err(|error| no_response(method, &error))?;
+        Ok(parse_response(method, &body)?)
     }
 }
 
-async fn send(method: &str, call: Call<'_>) -> Result<Value, ApiError> {
-    call.await.map_err(|error| ApiError::of_call(method, &error))
+async fn send<T: DeserializeOwned>(method: &str, call: Call<'_>) -> Result<T, ApiError> {
+    let body = call.await.map_err(|error| ApiError::of_call(method, &error))?;
+    Ok(parse_response(method, &body)?)
 }
 
-async fn pages<'a>(method: &str, page: impl Fn(Option<String>) -> Call<'a>) -> Result<Vec<Value>, ApiError> {
-    let (mut pages, mut token) = (Vec::new(), None);
-    loop {
-        let next = send(method, page(token)).await?;
-        token = next["nextPageToken"].as_str().filter(|token| !token.is_empty()).map(str::to_owned);
-        pages.push(next);
-        if token.is_none() {
-            return Ok(pages);
-        }
+async fn pages<'a, T: DeserializeOwned + Default>(
+    method: &str,
+    page: impl Fn(Option<String>) -> Call<'a>,
+) -> Result<Vec<Page<T>>, ApiError> {
+    let mut pages: Vec<Page<T>> = Vec::new();
+    while pages.last().is_none_or(|last| !last.next_page_token.is_empty()) {
+        let token = pages.last().map(|last| last.next_page_token.clone());
+        pages.push(send(method, page(token)).await?);
     }
+    Ok(pages)
+}
+
+/// The items of all pages of a list that is not aggregated.
+async fn all_items<'a, T: DeserializeOwned>(
+    method: &str,
+    page: impl Fn(Option<String>) -> Call<'a>,
+) -> Result<Vec<T>, ApiError> {
+    Ok(pages::<Vec<T>>(method, page).await?.into_iter().flat_map(|page| page.items).collect())
 }

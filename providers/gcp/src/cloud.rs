@@ -2,7 +2,6 @@
 
 use async_trait::async_trait;
 use castrum_kit::failure::invalid;
-use castrum_kit::json::{items, text};
 use castrum_kit::preflight::Demand;
 use castrum_kit::settings::{self, CloudSettings};
 use castrum_kit::sizes::MachineType;
@@ -11,11 +10,11 @@ use castrum_model::os::Architecture;
 use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{Failure, ObservedResource, PowerState};
 use serde::Deserialize;
-use serde_json::Value;
 use tokio::sync::OnceCell;
 
 use crate::api::{Api, InstanceChange};
 use crate::errors::optional;
+use crate::model::{self, Image, Region};
 use crate::types::Type;
 use crate::{link, preflight};
 
@@ -77,7 +76,7 @@ impl Gcp {
     pub fn link(&self, object_type: Type, zone: &str, name: &str) -> String {
         let scope = match object_type {
             Type::Network | Type::Firewall => format!("projects/{}/global", self.project_of(object_type)),
-            Type::Disk | Type::Instance | Type::InstanceGroup => self.zone_link(zone),
+            _ if object_type.is_zonal() => self.zone_link(zone),
             _ => self.region_link(object_type),
         };
         format!("{scope}/{}/{name}", object_type.collection())
@@ -100,7 +99,7 @@ impl Gcp {
     }
 
     /// The region, with its zones and quotas.
-    pub async fn region(&self) -> Result<Value, Failure> {
+    pub async fn region(&self) -> Result<Region, Failure> {
         let GcpSettings { project, region, .. } = &self.settings;
         let found = optional(self.api().await?.region(&self.region_link(Type::Instance)).await)?;
         found.ok_or_else(|| {
@@ -109,7 +108,7 @@ impl Gcp {
         })
     }
 
-    pub async fn image(&self, link: &str) -> Result<Value, Failure> {
+    pub async fn image(&self, link: &str) -> Result<Image, Failure> {
         optional(self.api().await?.image(link).await)?.ok_or_else(|| {
             invalid(format!("the image `{link}` does not exist")).with_hint(
                 "check the site's `image` setting, or run `castrum upgrade --images` to pin a newer image",
@@ -124,21 +123,20 @@ pub fn series(machine_type: &str) -> &str {
 }
 
 /// The architecture of a machine type or an image.
-pub fn architecture_of(body: &Value) -> Architecture {
-    if body["architecture"] == "ARM64" { Architecture::Arm64 } else { Architecture::Amd64 }
+pub fn architecture_of(stated: Option<&str>) -> Architecture {
+    if stated == Some("ARM64") { Architecture::Arm64 } else { Architecture::Amd64 }
 }
 
-fn machine_type(body: &Value) -> MachineType {
-    let name = text(&body["name"]);
-    let rank = GENERAL_PURPOSE.iter().position(|general| *general == series(name));
+fn machine_type(listed: model::MachineType) -> MachineType {
+    let rank = GENERAL_PURPOSE.iter().position(|general| *general == series(&listed.name));
     MachineType {
-        name: name.to_owned(),
-        cpus: body["guestCpus"].as_u64().and_then(|cpus| cpus.try_into().ok()).unwrap_or_default(),
-        memory_mib: body["memoryMb"].as_u64().unwrap_or_default(),
-        architecture: Some(architecture_of(body)),
+        name: listed.name,
+        cpus: listed.guest_cpus,
+        memory_mib: listed.memory_mb,
+        architecture: Some(architecture_of(listed.architecture.as_deref())),
         // A shared-core type reports two CPUs, but sustains at most one.
-        preference: rank.filter(|_| body["isSharedCpu"] != true),
-        reference: link::of(&body["selfLink"]).to_owned(),
+        preference: if listed.is_shared_cpu { None } else { rank },
+        reference: listed.self_link.into(),
     }
 }
 
@@ -202,19 +200,16 @@ impl Cloud for Gcp {
         let vendor = castrum_kit::images::vendor_image(release, architecture)?;
         let default = format!("projects/{}/global/images/family/{}", vendor.gcp_project, vendor.gcp_family);
         let image = self.image(self.settings.image.as_ref().unwrap_or(&default)).await?;
-        Ok(link::of(&image["selfLink"]).to_owned())
+        Ok(image.self_link.into())
     }
 
     async fn zones(&self) -> Result<Vec<String>, Failure> {
-        Ok(items(&self.region().await?["zones"])
-            .iter()
-            .map(|zone| link::name(text(zone)).to_owned())
-            .collect())
+        Ok(self.region().await?.zones.iter().map(|zone| zone.name().to_owned()).collect())
     }
 
     async fn machine_types(&self, zone: Option<&str>) -> Result<Vec<MachineType>, Failure> {
         let zone = self.zone_link(require_zone(zone)?);
-        Ok(self.api().await?.machine_types(&zone).await?.iter().map(machine_type).collect())
+        Ok(self.api().await?.machine_types(&zone).await?.into_iter().map(machine_type).collect())
     }
 
     async fn preflight(&self, demand: &Demand<'_>) -> Vec<Failure> {
@@ -238,7 +233,7 @@ pub fn require_zone(zone: Option<&str>) -> Result<&str, Failure> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 

@@ -1,12 +1,12 @@
 //! Classifies the errors of calls and of long-running operations.
 
 use castrum_kit::failure::{ErrorResponse, ErrorRule, invalid, no_response};
-use castrum_kit::json::{items, text};
 use castrum_provider::Failure;
 use castrum_provider::FailureClass::{Denied, Exhausted, NotReady, Throttled, Transient};
 use google_cloud_gax::error::rpc::{Status, StatusDetails};
 use google_cloud_gax::error::{CredentialsError, Error};
-use serde_json::Value;
+
+use crate::model::Operation;
 
 pub const QUOTA_HINT: &str = "request an increase under IAM & Admin > Quotas in the Google Cloud console";
 pub const ROLE_HINT: &str = "grant the role that docs/providers/gcp.md describes";
@@ -97,11 +97,11 @@ impl ApiError {
     }
 
     /// The error of a finished operation, if it has one. The SDK's poller would drop the code.
-    pub fn of_operation(operation: &str, finished: &Value) -> Option<Self> {
-        let errors = items(&finished.get("error")?["errors"]);
-        let status = finished["httpErrorStatusCode"].as_u64().and_then(|status| status.try_into().ok());
-        let code = errors.first().map_or("", |error| text(&error["code"]));
-        let messages: Vec<_> = errors.iter().map(|error| text(&error["message"])).collect();
+    pub fn of_operation(operation: &str, finished: &Operation) -> Option<Self> {
+        let errors = &finished.error.as_ref()?.errors;
+        let status = finished.http_error_status_code;
+        let code = errors.first().map_or("", |error| &error.code);
+        let messages: Vec<_> = errors.iter().map(|error| error.message.as_str()).collect();
         Some(Self::new(operation, status.unwrap_or(400), code, &messages.join(" ")))
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_kit::cidr;
 use castrum_kit::failure::invalid;
+use castrum_kit::json::overlay;
 use castrum_kit::objects::{self, Builder};
 use castrum_model::names::{Digest, ResourceKind, Role};
 use castrum_model::network::{Port, Protocol};
@@ -12,7 +13,7 @@ use futures_util::future::{try_join, try_join_all};
 use serde_json::{Value, json};
 
 use crate::cloud::{Gcp, Placement, require_zone};
-use crate::link;
+use crate::model::{Gib, ReservedAddress, Subnet};
 use crate::types::Type;
 
 /// Lower numbers win. Both precede the default of 1000, so that the broad rules of an existing network do not apply.
@@ -35,7 +36,7 @@ impl Gcp {
             return self.existing_network().ok_or_else(missing);
         };
         let subnet = objects::find(self, &self.site.path(ResourceKind::Network, name), Type::Subnet).await?;
-        Ok(Placement { network: link::of(&subnet.body["network"]).to_owned(), subnet: subnet.id })
+        Ok(Placement { network: subnet.parse::<Subnet>()?.network.into(), subnet: subnet.id })
     }
 
     /// The network tag that makes the firewall's rules for `role` apply to an instance.
@@ -155,8 +156,7 @@ impl Gcp {
         builder: &Builder<'_, Self>,
     ) -> Result<(), Failure> {
         let zone = require_zone(Some(&spec.zone))?;
-        let disk =
-            json!({ "zone": zone, "sizeGb": spec.size_gib.to_string(), "type": self.disk_type_link(zone) });
+        let disk = json!({ "zone": zone, "sizeGb": Gib(spec.size_gib), "type": self.disk_type_link(zone) });
         builder.ensure(Type::Disk, &self.site.object_name(name), disk).await?;
         Ok(())
     }
@@ -180,6 +180,7 @@ impl Gcp {
             (external_address(), scheme.clone(), overlay(scheme, &json!({ "networkTier": "PREMIUM" })))
         };
         let address = builder.ensure(Type::Address, &self.site.object_name(name), address).await?;
+        let ReservedAddress { address } = address.parse()?;
 
         // An empty group needs a network before a backend service accepts it.
         let group =
@@ -207,7 +208,7 @@ impl Gcp {
                 "connectionDraining": { "drainingTimeoutSec": DRAIN_SECONDS },
             });
             let rule = json!({
-                "IPAddress": address.body["address"],
+                "IPAddress": address,
                 "IPProtocol": protocol,
                 "ports": [number.to_string()],
                 "backendService": self.link(Type::BackendService, "", &name),
@@ -235,12 +236,4 @@ async fn ensure_all(
     let ensure =
         |(name, body): (String, Value)| async move { Ok(builder.ensure(object_type, &name, body).await?.id) };
     try_join_all(objects.into_iter().map(ensure)).await
-}
-
-/// Replaces the top-level fields of `base` with those of `fields`.
-pub fn overlay(mut base: Value, fields: &Value) -> Value {
-    for (key, value) in fields.as_object().into_iter().flatten() {
-        base[key] = value.clone();
-    }
-    base
 }

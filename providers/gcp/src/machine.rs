@@ -1,21 +1,24 @@
 //! Machines: an instance with its root disk, and its membership in a load balancer's instance group.
 
 use castrum_kit::failure::{invalid, not_ready};
-use castrum_kit::json::{items, text};
+use castrum_kit::json::{overlay, parse};
 use castrum_kit::labels::Labels;
 use castrum_kit::objects::{self, Builder, Config, Object, Phase};
 use castrum_kit::user_data;
 use castrum_model::names::{ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_provider::{EnsureRequest, Failure, MachineSpec, ObservedMachine, PowerState};
 use futures_util::future::try_join_all;
+use google_cloud_compute_v1::model as sdk;
 use serde_json::{Value, json};
 
 use crate::api::InstanceChange;
 use crate::cloud::{Gcp, require_zone};
 use crate::errors::optional;
-use crate::layout::overlay;
 use crate::link;
-use crate::types::{OWN_PREFIX, Type, native_labels, number, zone};
+use crate::model::{
+    AccessConfig, AttachedDisk, Gib, Instance, InstanceState, Membership, ReservedAddress, Resource, Zonal,
+};
+use crate::types::{OWN_PREFIX, Type};
 
 const STARTUP_SCRIPT: &str = include_str!("startup.sh");
 /// The size of Google's Debian images, and so of the smallest root disk.
@@ -42,70 +45,72 @@ impl Gcp {
         let access = match &attached.address {
             Some(name) => {
                 let address = find(ResourceKind::Address, name, Type::Address).await?;
-                Some(json!({ "name": STATIC, "natIP": address.body["address"] }))
+                Some(access_request(STATIC, Some(&address.parse::<ReservedAddress>()?.address)))
             }
-            None => self.site.options(spec).is_public.then(|| json!({ "name": EPHEMERAL })),
+            None => self.site.options(spec).is_public.then(|| access_request(EPHEMERAL, None)),
         };
-        let access = access
-            .map(|access| overlay(access, &json!({ "type": "ONE_TO_ONE_NAT", "networkTier": "PREMIUM" })));
-        let mut disks = vec![json!({ "boot": true, "diskSizeGb": root_gib(spec).to_string() })];
+        let mut volumes = Vec::new();
         for name in &attached.volumes {
             let disk = find(ResourceKind::Volume, name, Type::Disk).await?;
-            disks.push(json!({ "source": disk.id, "deviceName": disk.name, "autoDelete": false }));
+            volumes.push(json!(attach_request(&disk.id, &disk.name)));
         }
-        let mut instance = json!({
-            "zone": zone,
-            "tags": { "items": [self.network_tag(spec.role)] },
-            "disks": disks,
-            "networkInterfaces": [{ "accessConfigs": access.as_slice() }],
-        });
+
         let name = self.site.object_name(&request.path.name);
+        let mut instance = json!({ "zone": zone, "tags": { "items": [self.network_tag(spec.role)] } });
+        let mut interface = json!({ "accessConfigs": access.as_slice() });
+        let mut root = json!({ "boot": true, "diskSizeGb": Gib(root_gib(spec)) });
         if builder.existing(Type::Instance).next().is_none() {
             // Without the firewall, the rules of an existing network would apply to the new machine.
             if let Some(firewall) = &attached.firewall {
                 find(ResourceKind::Firewall, firewall, Type::Firewall).await?;
             }
-            instance = self.with_launch_fields(instance, request, spec, &name).await?;
+            root = self.new_root_disk(&request.path, spec, zone)?;
+            let subnet = self.placement(attached.network.as_deref()).await?.subnet;
+            interface = overlay(interface, &json!({ "subnetwork": subnet }));
+            instance = self.with_launch_fields(instance, request, spec).await?;
         }
+        let disks = [vec![root], volumes].concat();
+        let instance = overlay(instance, &json!({ "disks": disks, "networkInterfaces": [interface] }));
         let instance = builder.ensure(Type::Instance, &name, instance).await?;
         if let Some(balancer) = &attached.balancer {
             let group = self.group_name(balancer, zone);
             let membership =
-                json!({ "group": self.link(Type::InstanceGroup, zone, &group), "instance": instance.id });
-            builder.ensure(Type::Membership, &group, membership).await?;
+                Membership { group: self.link(Type::InstanceGroup, zone, &group), instance: instance.id };
+            builder.ensure(Type::Membership, &group, json!(membership)).await?;
         }
         Ok(())
     }
 
-    /// Adds the fields that only the creation of an instance needs.
+    fn new_root_disk(&self, path: &ResourcePath, spec: &MachineSpec, zone: &str) -> Result<Value, Failure> {
+        let image = spec.image.as_ref().ok_or_else(|| invalid(format!("`{path}` has no image")))?;
+        Ok(json!({
+            "boot": true,
+            "autoDelete": true,
+            "initializeParams": {
+                "sourceImage": image,
+                "diskSizeGb": Gib(root_gib(spec)),
+                "diskType": self.disk_type_link(zone),
+                "labels": self.site.labels(path, &self.site.object_name(&path.name)),
+            },
+        }))
+    }
+
+    /// Adds the top-level fields that only the creation of an instance needs.
     async fn with_launch_fields(
         &self,
         mut instance: Value,
         request: &EnsureRequest,
         spec: &MachineSpec,
-        name: &str,
     ) -> Result<Value, Failure> {
         let options = self.site.options(spec);
-        let image = spec.image.as_ref().ok_or_else(|| invalid(format!("`{}` has no image", request.path)))?;
-        instance["networkInterfaces"][0]["subnetwork"] =
-            self.placement(spec.attached.network.as_deref()).await?.subnet.into();
-        instance["disks"][0] = json!({
-            "boot": true,
-            "autoDelete": true,
-            "initializeParams": {
-                "sourceImage": image,
-                "diskSizeGb": root_gib(spec).to_string(),
-                "diskType": self.disk_type_link(zone(&instance)),
-                "labels": self.site.labels(&request.path, name),
-            },
-        });
         if options.spot {
-            instance["scheduling"] = json!({
+            let scheduling = json!({
                 "provisioningModel": "SPOT",
                 "instanceTerminationAction": "STOP",
                 "automaticRestart": false,
                 "onHostMaintenance": "TERMINATE",
             });
+            instance = overlay(instance, &json!({ "scheduling": scheduling }));
         }
         // Unlike `gcloud`, the API attaches no service account by default. The account's roles alone limit its access.
         let account = options.identity.map(
@@ -128,39 +133,48 @@ impl Gcp {
         Ok(overlay(instance, &fields))
     }
 
-    /// Applies the differences in the fields of [`config`]. Network tags and disks that others added are kept.
-    pub async fn update_instance(&self, existing: &Object<Type>, desired: &Value) -> Result<(), Failure> {
-        let (api, actual) = (self.api().await?, &existing.body);
-        if zone(actual) != zone(desired) {
+    /// Applies the differences in the fields of [`Instance::config`]. Network tags and disks that others added are kept.
+    pub async fn update_instance(&self, existing: &Object<Type>, desired: &Instance) -> Result<(), Failure> {
+        let api = self.api().await?;
+        let actual: Instance = existing.parse()?;
+        if actual.zone.name() != desired.zone.name() {
             return Ok(());
         }
+
         let mut changes = Vec::new();
-        if own_tags(actual) != own_tags(desired) {
-            let others =
-                items(&actual["tags"]["items"]).iter().filter(|tag| !text(tag).starts_with(OWN_PREFIX));
-            let tags: Vec<_> = others.chain(own_tags(desired)).collect();
-            changes.push(InstanceChange::SetTags(
-                json!({ "items": tags, "fingerprint": actual["tags"]["fingerprint"] }),
+        if !actual.own_tags().eq(desired.own_tags()) {
+            let others = actual.tags.items.iter().filter(|tag| !tag.starts_with(OWN_PREFIX));
+            let tags: Vec<_> = others.chain(desired.own_tags()).collect();
+            changes.push(InstanceChange::SetTags(parse(
+                &json!({ "items": tags, "fingerprint": actual.tags.fingerprint }),
+            )?));
+        }
+        for disk in actual.volumes().filter(|disk| !desired.has_volume(disk)) {
+            changes.push(InstanceChange::DetachDisk { device_name: &disk.device_name });
+        }
+        for disk in desired.volumes().filter(|disk| !actual.has_volume(disk)) {
+            changes.push(InstanceChange::AttachDisk(
+                attach_request(disk.source.as_str(), &disk.device_name).into(),
             ));
         }
-        let lacks = |instance: &Value, disk: &Value| {
-            !volumes(instance).any(|other| link::of(&other["source"]) == link::of(&disk["source"]))
-        };
-        for disk in volumes(actual).filter(|disk| lacks(desired, disk)) {
-            changes.push(InstanceChange::DetachDisk { device_name: text(&disk["deviceName"]) });
-        }
-        changes.extend(volumes(desired).filter(|disk| lacks(actual, disk)).map(InstanceChange::AttachDisk));
-        if public_address(actual) != public_address(desired) {
-            let delete = |config| InstanceChange::DeleteAccessConfig { name: text(config) };
-            changes.extend(access_config(actual).map(|config| &config["name"]).map(delete));
-            changes.extend(access_config(desired).map(InstanceChange::AddAccessConfig));
+        if actual.public_address() != desired.public_address() {
+            if let Some(AccessConfig { name, .. }) = actual.access_config() {
+                changes.push(InstanceChange::DeleteAccessConfig { name });
+            }
+            if let Some(AccessConfig { name, address }) = desired.access_config() {
+                changes
+                    .push(InstanceChange::AddAccessConfig(access_request(name, address.as_deref()).into()));
+            }
         }
         for change in changes {
             api.change_instance(&existing.id, change).await?;
         }
-        let size = number(&root_disk(desired)["diskSizeGb"]);
-        if size > number(&root_disk(actual)["diskSizeGb"]) {
-            api.resize_disk(link::of(&root_disk(actual)["source"]), size).await?;
+
+        if let Some(root) = actual.disks.first()
+            && let Some(size) = desired.root_size()
+            && Some(size) > root.disk_size_gb
+        {
+            api.resize_disk(root.source.as_str(), size.0).await?;
         }
         Ok(())
     }
@@ -172,25 +186,36 @@ impl Gcp {
             return Ok(());
         }
         let api = self.api().await?;
-        let disk = api.get(Type::Disk, link::of(&root_disk(&instance.body)["source"])).await?;
-        let mut labels = native_labels(&disk);
+        let Instance { disks, .. } = instance.parse()?;
+        let Some(root) = disks.first() else { return Ok(()) };
+        let disk = api.get(Type::Disk, root.source.as_str()).await?;
+        let mut labels = parse::<Resource>(&disk)?.labels;
         labels.extend(tags.clone());
         Ok(api.set_labels(Type::Disk, &disk, &labels).await?)
     }
 
     /// The memberships of the site's instances in the site's groups. Needs one call per load balancer and zone.
     pub async fn memberships(&self, only: Option<&ResourcePath>) -> Result<Vec<Object<Type>>, Failure> {
-        let mut instances = self.list_site(Type::Instance, only).await?;
-        let private_agent = json!(self.network_tag(Role::Agent));
-        instances.retain(|instance| !own_tags(&instance.body).contains(&&private_agent));
+        let private_agent = self.network_tag(Role::Agent);
+        let mut instances = Vec::new();
+        let mut zones = Vec::new();
+        for object in self.list_site(Type::Instance, only).await? {
+            let Instance { zone, tags, .. } = object.parse()?;
+            if !tags.items.contains(&private_agent) {
+                instances.push(object);
+                zones.push(zone);
+            }
+        }
         if only.is_some() && instances.is_empty() {
             return Ok(Vec::new());
         }
-        let mut groups = self.list_site(Type::InstanceGroup, None).await?;
-        groups.retain(|group| self.site.owner(&group.name, &group.labels).is_some());
-        groups.retain(|group| {
-            only.is_none() || instances.iter().any(|one| zone(&one.body) == zone(&group.body))
-        });
+        let mut groups = Vec::new();
+        for group in self.list_site(Type::InstanceGroup, None).await? {
+            let is_owned = self.site.owner(&group.name, &group.labels).is_some();
+            if is_owned && (only.is_none() || zones.contains(&group.parse::<Zonal>()?.zone)) {
+                groups.push(group);
+            }
+        }
         let api = self.api().await?;
         let mut memberships = Vec::new();
         let listings =
@@ -200,87 +225,102 @@ impl Gcp {
                 instances.iter().filter(|one| members.iter().flatten().any(|member| *member == one.id))
             {
                 if let Some(path) = self.site.owner(&instance.name, &instance.labels) {
-                    let body = json!({ "group": group.id, "instance": instance.id });
-                    memberships.push(membership(body, self.site.labels(&path, &group.name)));
+                    let body = Membership { group: group.id.clone(), instance: instance.id.clone() };
+                    memberships.push(membership(&body, self.site.labels(&path, &group.name)));
                 }
             }
         }
         Ok(memberships)
     }
 
-    pub async fn join_group(&self, membership: &Value) -> Result<(), Failure> {
-        let (api, group) = (self.api().await?, text(&membership["group"]));
+    pub async fn join_group(&self, Membership { group, instance }: &Membership) -> Result<(), Failure> {
+        let api = self.api().await?;
         let found = optional(api.get(Type::InstanceGroup, group).await)?
-            .map(|body| Type::InstanceGroup.object(&self.site, body));
+            .map(|body| Type::InstanceGroup.object(&self.site, body))
+            .transpose()?;
         if found.is_none_or(|found| self.site.owner(&found.name, &found.labels).is_none()) {
             return Err(not_ready(format!(
                 "waiting for the load balancer's instance group `{}`",
                 link::name(group)
             )));
         }
-        Ok(api.add_member(group, text(&membership["instance"])).await?)
+        Ok(api.add_member(group, instance).await?)
     }
 }
 
-pub fn membership(body: Value, labels: Labels) -> Object<Type> {
-    let group = text(&body["group"]);
-    let (id, name) = (format!("{} in {group}", text(&body["instance"])), link::name(group).to_owned());
-    Object { object_type: Type::Membership, id, name, labels, phase: Phase::Ready, body }
+fn attach_request(source: &str, device_name: &str) -> sdk::AttachedDisk {
+    sdk::AttachedDisk::new().set_source(source).set_device_name(device_name).set_auto_delete(false)
 }
 
-/// The managed fields of an instance.
-pub fn config(instance: &Value) -> Config {
-    let root = root_disk(instance);
-    let root_size = root.get("diskSizeGb").unwrap_or(&root["initializeParams"]["diskSizeGb"]);
-    [
-        ("zone", zone(instance).into()),
-        ("network tag", json!(own_tags(instance))),
-        ("root disk size in GiB", root_size.clone()),
-        ("list of volumes", volumes(instance).map(|disk| disk["source"].clone()).collect()),
-        ("public address", json!(public_address(instance))),
-    ]
-    .into()
+fn access_request(name: &str, address: Option<&str>) -> sdk::AccessConfig {
+    sdk::AccessConfig::new()
+        .set_name(name)
+        .set_or_clear_nat_ip(address)
+        .set_type(sdk::access_config::Type::OneToOneNat)
+        .set_network_tier(sdk::access_config::NetworkTier::Premium)
 }
 
-pub fn own_tags(instance: &Value) -> Vec<&Value> {
-    items(&instance["tags"]["items"]).iter().filter(|tag| text(tag).starts_with(OWN_PREFIX)).collect()
+pub fn membership(body: &Membership, labels: Labels) -> Object<Type> {
+    let id = format!("{} in {}", body.instance, body.group);
+    let name = link::name(&body.group).to_owned();
+    Object { object_type: Type::Membership, id, name, labels, phase: Phase::Ready, body: json!(body) }
 }
 
-/// The API always lists the boot disk first.
-fn root_disk(instance: &Value) -> &Value {
-    &instance["disks"][0]
+impl Instance {
+    /// The managed fields.
+    pub fn config(&self) -> Config {
+        [
+            ("zone", self.zone.name().into()),
+            ("network tag", self.own_tags().cloned().collect()),
+            ("root disk size in GiB", json!(self.root_size())),
+            ("list of volumes", self.volumes().map(|disk| disk.source.as_str()).collect()),
+            ("public address", json!(self.public_address())),
+        ]
+        .into()
+    }
+
+    pub fn own_tags(&self) -> impl Iterator<Item = &String> {
+        self.tags.items.iter().filter(|tag| tag.starts_with(OWN_PREFIX))
+    }
+
+    fn root_size(&self) -> Option<Gib> {
+        let root = self.disks.first()?;
+        root.disk_size_gb.or_else(|| root.initialize_params.as_ref()?.disk_size_gb)
+    }
+
+    /// The attached disks that are volumes of Castrum's, and not, for example, of a storage driver.
+    fn volumes(&self) -> impl Iterator<Item = &AttachedDisk> {
+        self.disks.iter().skip(1).filter(|disk| disk.source.name().starts_with(OWN_PREFIX))
+    }
+
+    fn has_volume(&self, disk: &AttachedDisk) -> bool {
+        self.volumes().any(|volume| volume.source == disk.source)
+    }
+
+    fn access_config(&self) -> Option<&AccessConfig> {
+        self.network_interfaces.first()?.access_configs.first()
+    }
+
+    /// A static address, or the name of any other access config, whose address changes at each start.
+    fn public_address(&self) -> Option<&str> {
+        let AccessConfig { name, address } = self.access_config()?;
+        Some(if name == STATIC { address.as_deref().unwrap_or_default() } else { name })
+    }
 }
 
-/// The attached disks that are volumes of Castrum's, and not, for example, of a storage driver.
-fn volumes(instance: &Value) -> impl Iterator<Item = &Value> {
-    items(&instance["disks"])
-        .iter()
-        .skip(1)
-        .filter(|disk| link::name(text(&disk["source"])).starts_with(OWN_PREFIX))
-}
-
-fn access_config(instance: &Value) -> Option<&Value> {
-    instance["networkInterfaces"][0]["accessConfigs"].get(0)
-}
-
-/// A static address, or the name of any other access config, whose address changes at each start.
-fn public_address(instance: &Value) -> Option<&str> {
-    access_config(instance)
-        .map(|config| text(&config[if config["name"] == STATIC { "natIP" } else { "name" }]))
-}
-
-pub fn describe(instance: &Value) -> ObservedMachine {
-    let created_at = text(&instance["creationTimestamp"]).parse::<jiff::Timestamp>().unwrap_or_default();
-    ObservedMachine {
-        address: text(&instance["networkInterfaces"][0]["networkIP"]).parse().ok(),
-        public_address: access_config(instance).and_then(|config| text(&config["natIP"]).parse().ok()),
-        power: match text(&instance["status"]) {
+pub fn describe(object: &Object<Type>) -> Result<ObservedMachine, Failure> {
+    let instance: Instance = object.parse()?;
+    let state: InstanceState = object.parse()?;
+    Ok(ObservedMachine {
+        address: instance.network_interfaces.first().and_then(|interface| interface.address),
+        public_address: instance.access_config().and_then(|config| config.address.as_ref()?.parse().ok()),
+        power: match state.status.as_str() {
             "RUNNING" => PowerState::On,
             "STOPPED" | "TERMINATED" => PowerState::Off,
             "SUSPENDED" => PowerState::Paused,
             _ => PowerState::Unknown,
         },
-        created_at: Timestamp(created_at.as_millisecond().try_into().unwrap_or_default()),
-        incarnation: text(&instance["id"]).to_owned(),
-    }
+        created_at: Timestamp(state.creation_timestamp.as_millisecond().try_into().unwrap_or_default()),
+        incarnation: state.id,
+    })
 }

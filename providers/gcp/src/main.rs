@@ -6,6 +6,7 @@ mod errors;
 mod layout;
 mod link;
 mod machine;
+mod model;
 mod objects;
 mod preflight;
 mod types;

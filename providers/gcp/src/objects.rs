@@ -2,19 +2,20 @@
 
 use async_trait::async_trait;
 use castrum_kit::failure::{Dependent, invalid, name_conflict, not_ready, require_unused};
-use castrum_kit::json::{items, text};
+use castrum_kit::json::{overlay, parse};
 use castrum_kit::labels::Labels;
-use castrum_kit::objects::{Builder, DesiredObject, Object, ObjectApi};
+use castrum_kit::objects::{Builder, DesiredObject, Object, ObjectApi, Phase};
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{EnsureRequest, Failure, FailureClass, ObservedResource, ResourceSpec};
 use futures_util::future::try_join_all;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cloud::Gcp;
 use crate::errors::{ApiError, optional};
-use crate::layout::overlay;
-use crate::types::{Type, description, number, zone};
-use crate::{link, machine};
+use crate::link::{self, Link};
+use crate::machine;
+use crate::model::{self, Disk, Membership, ReservedAddress, Resource, Zonal};
+use crate::types::{Type, description};
 
 const IN_USE_HINT: &str = "delete or detach the object that is in the way, then run the command again";
 
@@ -25,7 +26,7 @@ impl Gcp {
         names: Option<&str>,
     ) -> Result<Vec<Object<Type>>, Failure> {
         let bodies = self.api().await?.list(object_type, &self.region_link(object_type), names).await?;
-        Ok(bodies.into_iter().map(|body| object_type.object(&self.site, body)).collect())
+        bodies.into_iter().map(|body| object_type.object(&self.site, body)).collect()
     }
 
     /// Selects objects by name, because most types have no labels to filter by.
@@ -47,7 +48,7 @@ impl Gcp {
     async fn get(&self, object_type: Type, link: &str) -> Result<Object<Type>, Failure> {
         let body = optional(self.api().await?.get(object_type, link).await)?;
         let body = body.ok_or_else(|| not_ready(format!("the {object_type} `{link}` has disappeared")))?;
-        Ok(object_type.object(&self.site, body))
+        object_type.object(&self.site, body)
     }
 
     /// The failure for a creation that found its name taken.
@@ -95,10 +96,12 @@ impl ObjectApi for Gcp {
     async fn create(&self, desired: &DesiredObject<Type>) -> Result<Object<Type>, Failure> {
         let DesiredObject { object_type, name, labels, body } = desired;
         if *object_type == Type::Membership {
-            self.join_group(body).await?;
-            return Ok(machine::membership(body.clone(), labels.clone()));
+            let membership = parse(body)?;
+            self.join_group(&membership).await?;
+            return Ok(machine::membership(&membership, labels.clone()));
         }
-        let link = self.link(*object_type, zone(body), name);
+        let zone = if object_type.is_zonal() { parse::<Zonal>(body)?.zone } else { Link::default() };
+        let link = self.link(*object_type, zone.name(), name);
         let mut body = if object_type.has_described_labels() {
             overlay(json!({ "name": name, "description": description(labels) }), body)
         } else {
@@ -120,15 +123,18 @@ impl ObjectApi for Gcp {
         desired: &DesiredObject<Type>,
     ) -> Result<Object<Type>, Failure> {
         let (api, Object { object_type, id, body, .. }) = (self.api().await?, existing);
-        let size = |disk: &Value| number(&disk["sizeGb"]);
         match object_type {
             Type::Router | Type::Firewall | Type::HealthCheck | Type::BackendService => {
                 api.update(*object_type, id, overlay(body.clone(), &desired.body)).await?;
             }
-            Type::Disk if size(&desired.body) > size(body) => {
-                api.resize_disk(id, size(&desired.body)).await?;
+            Type::Disk => {
+                let size = parse::<Disk>(&desired.body)?.size_gb;
+                if size <= existing.parse::<Disk>()?.size_gb {
+                    return Ok(existing.clone());
+                }
+                api.resize_disk(id, size.0).await?;
             }
-            Type::Instance => self.update_instance(existing, &desired.body).await?,
+            Type::Instance => self.update_instance(existing, &parse(&desired.body)?).await?,
             _ => return Ok(existing.clone()),
         }
         self.get(*object_type, id).await
@@ -151,7 +157,10 @@ impl ObjectApi for Gcp {
     async fn delete(&self, object: &Object<Type>) -> Result<(), Failure> {
         let (api, Object { object_type, id, body, .. }) = (self.api().await?, object);
         let result = match object_type {
-            Type::Membership => api.remove_member(text(&body["group"]), text(&body["instance"])).await,
+            Type::Membership => {
+                let Membership { group, instance } = parse(body)?;
+                api.remove_member(&group, &instance).await
+            }
             _ => api.delete(*object_type, id).await,
         };
         match result {
@@ -192,7 +201,7 @@ impl ObjectApi for Gcp {
         let is_part = |link: &str| objects.iter().any(|object| object.id == link);
         let mut dependents = Vec::new();
         for other in candidates.iter().filter(|other| !is_part(&other.id)) {
-            if objects.iter().any(|object| depends_on(&other.body, object)) {
+            if depends_on(other, objects)? {
                 let is_owned = self.site.owner(&other.name, &other.labels).is_some();
                 dependents.push(Dependent {
                     description: format!("{} {}", other.object_type, other.name),
@@ -201,19 +210,23 @@ impl ObjectApi for Gcp {
             }
         }
         // Addresses and disks name their users.
-        let users = objects.iter().flat_map(|object| items(&object.body["users"])).map(link::of);
-        dependents.extend(users.filter(|user| !is_part(user)).map(|user| Dependent {
-            description: user.to_owned(),
-            is_owned: link::name(user).starts_with(&self.site.name_prefix()),
-        }));
+        for object in objects.iter().filter(|object| matches!(object.object_type, Address | Type::Disk)) {
+            let users = object.parse::<Resource>()?.users.into_iter();
+            dependents.extend(users.filter(|user| !is_part(user.as_str())).map(|user| Dependent {
+                is_owned: user.name().starts_with(&self.site.name_prefix()),
+                description: user.into(),
+            }));
+        }
         require_unused(path, dependents)
     }
 
     fn describe(&self, status: &mut ObservedResource, objects: &[Object<Type>]) -> Result<(), Failure> {
         let Some(first) = objects.first() else { return Ok(()) };
         match first.object_type {
-            Type::Instance => status.machine = Some(machine::describe(&first.body)),
-            Type::Address => status.address = first.body["address"].as_str().map(str::to_owned),
+            Type::Instance => status.machine = Some(machine::describe(first)?),
+            Type::Address if first.phase == Phase::Ready => {
+                status.address = Some(first.parse::<ReservedAddress>()?.address);
+            }
             // The disk is attached under its name, which the node finds as `/dev/disk/by-id/google-NAME`.
             Type::Disk => status.id.clone_from(&first.name),
             Type::Network => status.id.clone_from(&first.id),
@@ -223,12 +236,19 @@ impl ObjectApi for Gcp {
     }
 }
 
-/// Whether the object with the body `other` refers to `object`, or is an instance that the firewall rule `object` protects.
-fn depends_on(other: &Value, object: &Object<Type>) -> bool {
-    if object.object_type != Type::Firewall {
-        return link::mentions(other, &object.id);
+/// Whether `other` refers to one of `objects`, or is an instance that a firewall rule among them protects.
+fn depends_on(other: &Object<Type>, objects: &[Object<Type>]) -> Result<bool, Failure> {
+    for object in objects {
+        let depends = if object.object_type == Type::Firewall {
+            let rule: model::Firewall = object.parse()?;
+            link::mentions(&other.body, rule.network.as_str())
+                && other.parse::<model::Instance>()?.own_tags().any(|tag| rule.target_tags.contains(tag))
+        } else {
+            link::mentions(&other.body, &object.id)
+        };
+        if depends {
+            return Ok(true);
+        }
     }
-    let targets = items(&object.body["targetTags"]);
-    link::mentions(other, link::of(&object.body["network"]))
-        && machine::own_tags(other).into_iter().any(|tag| targets.contains(tag))
+    Ok(false)
 }

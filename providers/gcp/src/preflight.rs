@@ -3,19 +3,18 @@
 use std::collections::BTreeMap;
 
 use castrum_kit::failure::invalid;
-use castrum_kit::json::{items, text};
 use castrum_kit::preflight::{Demand, NewMachine, Quota};
 use castrum_model::names::ResourceKind;
 use castrum_provider::{Failure, FailureClass};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use serde_json::Value;
 
 use crate::cloud::{Gcp, Placement, architecture_of, series};
 use crate::errors::{ApiError, QUOTA_HINT, ROLE_HINT, optional};
 use crate::link;
 use crate::machine::root_gib;
-use crate::types::{Type, number};
+use crate::model::{self, Gib, Subnet};
+use crate::types::Type;
 
 const ROLE: &str = include_str!("../role.yaml");
 
@@ -83,10 +82,10 @@ async fn service_account(gcp: &Gcp, email: &str) -> Result<(), Failure> {
 
 async fn existing_network(gcp: &Gcp) -> Result<(), Failure> {
     let Some(Placement { network, subnet }) = gcp.existing_network() else { return Ok(()) };
-    let problem = match optional(gcp.api().await?.get(Type::Subnet, &subnet).await)? {
+    let problem = match optional(gcp.api().await?.get::<Subnet>(Type::Subnet, &subnet).await)? {
         None => "does not exist".to_owned(),
-        Some(found) if link::of(&found["network"]) != network => format!("is not in the network `{network}`"),
-        Some(found) => match text(&found["purpose"]) {
+        Some(found) if found.network.as_str() != network => format!("is not in the network `{network}`"),
+        Some(found) => match found.purpose.as_deref().unwrap_or_default() {
             "" | "PRIVATE" | "PRIVATE_RFC_1918" => return Ok(()),
             purpose => format!("has the purpose {purpose}, so it cannot hold machines"),
         },
@@ -100,15 +99,17 @@ async fn image(gcp: &Gcp, link: &str, demand: &Demand<'_>) -> Result<(), Failure
         invalid(format!("the image `{link}` {problem}"))
             .with_hint("change the site's `image` setting if it has one, then run `castrum upgrade --images`")
     };
-    if matches!(text(&image["deprecated"]["state"]), "OBSOLETE" | "DELETED") {
+    if image.deprecated.is_some_and(|status| matches!(status.state.as_str(), "OBSOLETE" | "DELETED")) {
         return Err(unusable("is obsolete"));
     }
     let mut specs =
         demand.machines.iter().map(|machine| machine.spec).filter(|spec| spec.image.as_deref() == Some(link));
-    if let Some(spec) = specs.clone().find(|spec| spec.architecture != architecture_of(&image)) {
+    if let Some(spec) =
+        specs.clone().find(|spec| spec.architecture != architecture_of(image.architecture.as_deref()))
+    {
         return Err(unusable(&format!("is not for {}", spec.architecture)));
     }
-    let size = number(&image["diskSizeGb"]);
+    let Gib(size) = image.disk_size_gb;
     match specs.find(|spec| root_gib(spec) < size) {
         Some(spec) => Err(invalid(format!("the image `{link}` does not fit the root disk of {}", spec.node))
             .with_hint(format!("set the group's `size.disk` to at least {size}GiB"))),
@@ -145,8 +146,8 @@ async fn quotas(gcp: &Gcp, demand: &Demand<'_>) -> Result<Vec<Failure>, Failure>
     if demand.machines.is_empty() {
         return Ok(Vec::new());
     }
-    let regional = read_quotas(&gcp.region().await?);
-    let global = read_quotas(&gcp.api().await?.project(&gcp.settings.project).await?);
+    let regional = read_quotas(gcp.region().await?.quotas);
+    let global = read_quotas(gcp.api().await?.project(&gcp.settings.project).await?.quotas);
     // Spot machines use the standard quotas until the project is granted one for them.
     let has_spot_quota = regional.iter().any(|quota| quota.name == "PREEMPTIBLE_CPUS" && quota.limit > 0);
     let disk_metric = match gcp.settings.disk_type.as_str() {
@@ -180,19 +181,15 @@ async fn quotas(gcp: &Gcp, demand: &Demand<'_>) -> Result<Vec<Failure>, Failure>
     Ok(applicable.filter_map(|quota| quota.check(*needed.get(&quota.name)?, QUOTA_HINT)).collect())
 }
 
-fn read_quotas(owner: &Value) -> Vec<Quota> {
+fn read_quotas(quotas: Vec<model::Quota>) -> Vec<Quota> {
     #[expect(
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
         reason = "the API gives whole numbers as doubles"
     )]
-    let whole = |field: &Value| field.as_f64().unwrap_or_default() as u64;
-    // A limit of -1 means unlimited.
-    let limited = items(&owner["quotas"]).iter().filter(|quota| quota["limit"].as_f64() >= Some(0.0));
-    let quota = |quota: &Value| Quota {
-        name: text(&quota["metric"]).to_owned(),
-        limit: whole(&quota["limit"]),
-        used: whole(&quota["usage"]),
-    };
-    limited.map(quota).collect()
+    let whole = |number: f64| number as u64;
+    let limited = quotas.into_iter().filter(|quota| quota.limit >= 0.0);
+    limited
+        .map(|quota| Quota { name: quota.metric, limit: whole(quota.limit), used: whole(quota.usage) })
+        .collect()
 }

@@ -4,14 +4,17 @@ use std::fmt;
 
 use castrum_kit::Site;
 use castrum_kit::failure::invalid;
-use castrum_kit::json::{items, text};
+use castrum_kit::json::parse;
 use castrum_kit::labels::Labels;
 use castrum_kit::objects::{Config, Object, ObjectType, Phase};
 use castrum_model::names::ResourceKind;
 use castrum_provider::Failure;
 use serde_json::{Value, json};
 
-use crate::{link, machine};
+use crate::model::{
+    Address, BackendService, Disk, Firewall, ForwardingRule, HealthCheck, Instance, Membership, Resource,
+    Router, Subnet,
+};
 
 /// The start of the keys of Castrum's labels, and of the names of its objects and network tags.
 pub const OWN_PREFIX: &str = "castrum-";
@@ -29,7 +32,7 @@ pub enum Type {
     BackendService,
     ForwardingRule,
     Instance,
-    /// The link between an instance and a load balancer's instance group. Its body has `instance` and `group`.
+    /// The link between an instance and a load balancer's instance group.
     Membership,
 }
 
@@ -70,6 +73,10 @@ impl Type {
         }
     }
 
+    pub fn is_zonal(self) -> bool {
+        matches!(self, Self::Disk | Self::Instance | Self::InstanceGroup)
+    }
+
     /// Whether the API has labels for the type.
     pub fn has_labels(self) -> bool {
         matches!(self, Self::Address | Self::Disk | Self::ForwardingRule | Self::Instance)
@@ -82,23 +89,24 @@ impl Type {
     }
 
     /// Converts the API's representation. Drops an instance's metadata, which has the user data.
-    pub fn object(self, site: &Site, mut body: Value) -> Object<Self> {
+    pub fn object(self, site: &Site, mut body: Value) -> Result<Object<Self>, Failure> {
         if let Some(fields) = body.as_object_mut() {
             fields.remove("metadata");
         }
+        let resource: Resource = parse(&body)?;
         let mut labels = Labels::new();
         if self.has_described_labels() {
-            labels = serde_json::from_str(text(&body["description"])).unwrap_or_default();
+            labels = serde_json::from_str(&resource.description).unwrap_or_default();
         }
         if self.has_labels() {
-            labels.extend(native_labels(&body));
+            labels.extend(resource.labels);
         } else {
             // The user's tags do not apply to the type, so none is missing.
             labels.extend(site.settings.tags.clone());
         }
-        let (id, name) = (link::of(&body["selfLink"]).to_owned(), text(&body["name"]).to_owned());
+        let name = resource.name;
         // Most types have no status. While they are busy, calls that involve them fail with `resourceNotReady`.
-        let phase = match text(&body["status"]) {
+        let phase = match resource.status.as_deref().unwrap_or_default() {
             "CREATING" | "DELETING" | "DEPROVISIONING" | "PENDING" | "PENDING_STOP" | "PROVISIONING"
             | "RESERVING" | "RESTORING" | "STAGING" | "STOPPING" | "SUSPENDING" => Phase::Busy,
             "FAILED" => {
@@ -106,7 +114,7 @@ impl Type {
             }
             _ => Phase::Ready,
         };
-        Object { object_type: self, id, name, labels, phase, body }
+        Ok(Object { object_type: self, id: resource.self_link.into(), name, labels, phase, body })
     }
 }
 
@@ -145,47 +153,70 @@ impl ObjectType for Type {
     }
 
     fn config(self, body: &Value) -> Result<Config, Failure> {
-        let fields =
-            |keys: &[&'static str]| keys.iter().map(|key| (*key, body[key].clone())).collect::<Config>();
-        let each = |list: &str, key: &str| items(&body[list]).iter().map(|item| item[key].clone()).collect();
-        let config = match self {
+        let config: Config = match self {
             Self::Network | Self::InstanceGroup => Config::new(),
-            Self::Subnet => fields(&["ipCidrRange"]),
-            Self::Router => [("NAT source", each("nats", "sourceSubnetworkIpRangesToNat"))].into(),
-            Self::Firewall => fields(&[
-                "allowed",
-                "denied",
-                "destinationRanges",
-                "direction",
-                "disabled",
-                "priority",
-                "sourceRanges",
-                "sourceServiceAccounts",
-                "sourceTags",
-                "targetServiceAccounts",
-                "targetTags",
-            ]),
-            Self::Address => fields(&["addressType"]),
-            Self::Disk => [("size in GiB", body["sizeGb"].clone()), ("zone", zone(body).into())].into(),
-            Self::HealthCheck => [("port", body["tcpHealthCheck"]["port"].clone())].into(),
-            Self::BackendService => {
-                let mut config = fields(&["connectionDraining", "healthChecks", "protocol"]);
-                config.insert("backends", each("backends", "group"));
-                config
+            Self::Subnet => [("ipCidrRange", json!(parse::<Subnet>(body)?.ip_cidr_range))].into(),
+            Self::Router => {
+                let nats = parse::<Router>(body)?.nats.into_iter();
+                [("NAT source", nats.map(|nat| nat.source_subnetwork_ip_ranges_to_nat).collect())].into()
             }
-            Self::ForwardingRule => fields(&["IPAddress", "IPProtocol", "backendService", "ports"]),
-            Self::Instance => machine::config(body),
-            Self::Membership => fields(&["group"]),
+            Self::Firewall => {
+                let rule: Firewall = parse(body)?;
+                [
+                    ("allowed", json!(rule.allowed)),
+                    ("denied", json!(rule.denied)),
+                    ("destinationRanges", json!(rule.destination_ranges)),
+                    ("direction", json!(rule.direction)),
+                    ("disabled", json!(rule.disabled)),
+                    ("priority", json!(rule.priority)),
+                    ("sourceRanges", json!(rule.source_ranges)),
+                    ("sourceServiceAccounts", json!(rule.source_service_accounts)),
+                    ("sourceTags", json!(rule.source_tags)),
+                    ("targetServiceAccounts", json!(rule.target_service_accounts)),
+                    ("targetTags", json!(rule.target_tags)),
+                ]
+                .into()
+            }
+            Self::Address => [("addressType", json!(parse::<Address>(body)?.address_type))].into(),
+            Self::Disk => {
+                let disk: Disk = parse(body)?;
+                [("size in GiB", json!(disk.size_gb)), ("zone", json!(disk.zone.name()))].into()
+            }
+            Self::HealthCheck => {
+                let check = parse::<HealthCheck>(body)?.tcp_health_check;
+                [("port", json!(check.and_then(|check| check.port)))].into()
+            }
+            Self::BackendService => {
+                let service: BackendService = parse(body)?;
+                [
+                    ("backends", service.backends.iter().map(|backend| backend.group.as_str()).collect()),
+                    ("connectionDraining", json!(service.connection_draining)),
+                    ("healthChecks", json!(service.health_checks)),
+                    ("protocol", json!(service.protocol)),
+                ]
+                .into()
+            }
+            Self::ForwardingRule => {
+                let rule: ForwardingRule = parse(body)?;
+                [
+                    ("IPAddress", json!(rule.address)),
+                    ("IPProtocol", json!(rule.protocol)),
+                    ("backendService", json!(rule.backend_service)),
+                    ("ports", json!(rule.ports)),
+                ]
+                .into()
+            }
+            Self::Instance => parse::<Instance>(body)?.config(),
+            Self::Membership => [("group", json!(parse::<Membership>(body)?.group))].into(),
         };
         Ok(config.into_iter().map(|(name, value)| (name, normalize(value))).collect())
     }
 }
 
-/// Removes the differences that the API introduces: full URLs, the order of lists, and omitted defaults.
+/// Removes the differences that the API introduces: the order of lists, and omitted defaults.
 fn normalize(value: Value) -> Value {
     match value {
         Value::Bool(false) => Value::Null,
-        Value::String(text) => link::relative(&text).into(),
         Value::Array(items) if items.is_empty() => Value::Null,
         Value::Array(items) => {
             let mut items: Vec<_> = items.into_iter().map(normalize).collect();
@@ -204,18 +235,4 @@ fn normalize(value: Value) -> Value {
 pub fn description(labels: &Labels) -> Value {
     let own = labels.iter().filter(|(key, _)| key.starts_with(OWN_PREFIX));
     own.map(|(key, value)| (key.clone(), json!(value))).collect::<Value>().to_string().into()
-}
-
-pub fn native_labels(body: &Value) -> Labels {
-    serde_json::from_value(body["labels"].clone()).unwrap_or_default()
-}
-
-/// The name of the zone of a zonal object.
-pub fn zone(body: &Value) -> &str {
-    link::name(text(&body["zone"]))
-}
-
-/// A 64-bit integer, which the API represents as a string.
-pub fn number(field: &Value) -> u64 {
-    text(field).parse().unwrap_or_default()
 }
