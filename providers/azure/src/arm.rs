@@ -3,14 +3,16 @@
 use std::time::{Duration, Instant};
 
 use castrum_kit::failure::{ErrorResponse, ErrorRule, invalid, no_response, not_ready};
-use castrum_kit::json::{items, text};
+use castrum_kit::json::{parse, parse_response};
 use castrum_provider::Failure;
 use castrum_provider::FailureClass::{Denied, Exhausted, Invalid, NotReady, Transient};
 use reqwest::header::{CONTENT_TYPE, HeaderMap};
 use reqwest::{Method, RequestBuilder, StatusCode, Url};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::credentials::Credentials;
+use crate::model::{ErrorDetail, ErrorEnvelope, Operation, Page};
 
 // API versions. Those for machines and disks are the ones that `azure_mgmt_compute` sends.
 pub const COMPUTE_API: &str = "2024-07-01";
@@ -70,11 +72,10 @@ const ERRORS: &[ErrorRule] = &[
 ];
 
 /// Classifies the `error` object of a response or of a failed operation.
-pub fn classify(operation: &str, status: StatusCode, error: &Value) -> Failure {
-    let messages =
-        std::iter::once(error).chain(items(&error["details"])).map(|error| text(&error["message"]));
+pub fn classify(operation: &str, status: StatusCode, error: &ErrorDetail) -> Failure {
+    let messages = std::iter::once(error).chain(&error.details).map(|error| error.message.as_str());
     let message = messages.collect::<Vec<_>>().join(" ");
-    let code = text(&error["code"]);
+    let code = error.code.as_str();
     let failure =
         ErrorResponse { operation, status: status.as_u16(), code, message: &message }.classify(ERRORS);
     // Compute uses one code for exhausted quotas, for disks that are still being detached, and for final refusals.
@@ -104,11 +105,16 @@ impl Response {
         self.header("retry-after")?.parse().ok().map(Duration::from_secs)
     }
 
+    /// Empty if the body is not an error document, as from a proxy.
+    fn error(&self) -> ErrorDetail {
+        parse::<ErrorEnvelope>(&self.body).map(|envelope| envelope.error).unwrap_or_default()
+    }
+
     /// Whether the object is missing, as opposed to its resource group or subscription.
     fn is_not_found(&self) -> bool {
         self.status == StatusCode::NOT_FOUND
             && matches!(
-                text(&self.body["error"]["code"]),
+                self.error().code.as_str(),
                 "NotFound" | "ResourceNotFound" | "ParentResourceNotFound"
             )
     }
@@ -118,7 +124,7 @@ impl Response {
             return Ok(self);
         }
         let retry_after_ms = self.retry_after().and_then(|delay| delay.as_millis().try_into().ok());
-        Err(Failure { retry_after_ms, ..classify(operation, self.status, &self.body["error"]) })
+        Err(Failure { retry_after_ms, ..classify(operation, self.status, &self.error()) })
     }
 }
 
@@ -157,23 +163,22 @@ impl Arm {
     }
 
     /// The object at `path`; `None` if it does not exist.
-    pub async fn get(&self, path: &str, version: &str) -> Result<Option<Value>, Failure> {
-        let body = self.call(Method::GET, self.url(path, version), &[], None).await?;
-        Ok((!body.is_null()).then_some(body))
+    pub async fn get<T: DeserializeOwned>(&self, path: &str, version: &str) -> Result<Option<T>, Failure> {
+        let url = self.url(path, version);
+        let operation = operation_name(&Method::GET, &url);
+        parse_response(&operation, &self.call(Method::GET, url, &[], None).await?)
     }
 
     /// The entries of all pages of a collection.
-    pub async fn list(&self, path: &str, version: &str) -> Result<Vec<Value>, Failure> {
+    pub async fn list<T: DeserializeOwned>(&self, path: &str, version: &str) -> Result<Vec<T>, Failure> {
         let url = self.url(path, version);
         let operation = operation_name(&Method::GET, &url);
         let mut page = self.send(&operation, self.http.get(url)).await?.check(&operation)?.body;
         let mut entries = Vec::new();
         loop {
-            let Some(Value::Array(found)) = page.get_mut("value").map(Value::take) else {
-                return Err(Failure::new(Transient, format!("{operation} returned no list")));
-            };
-            entries.extend(found);
-            match text(&page["nextLink"]) {
+            let Page::<T> { value, next_link } = parse_response(&operation, &page)?;
+            entries.extend(value);
+            match next_link.as_str() {
                 "" => return Ok(entries),
                 link => page = self.follow(&operation, link).await?.body,
             }
@@ -220,9 +225,15 @@ impl Arm {
         while started.elapsed() < MAX_OPERATION_TIME {
             tokio::time::sleep(delay.unwrap_or(DEFAULT_POLL_DELAY).max(MIN_POLL_DELAY)).await;
             let poll = self.follow(operation, link).await?;
-            match text(&poll.body["status"]) {
+            let status = match parse_response::<Operation>(operation, &poll.body) {
+                Ok(polled) => polled.status,
+                // A `Location` link may answer with the object, or with no body.
+                Err(_) if status_link.is_none() => String::new(),
+                Err(failure) => return Err(failure),
+            };
+            match status.as_str() {
                 "Succeeded" => return Ok(()),
-                "Failed" => return Err(classify(operation, StatusCode::BAD_REQUEST, &poll.body["error"])),
+                "Failed" => return Err(classify(operation, StatusCode::BAD_REQUEST, &poll.error())),
                 "Canceled" => {
                     return Err(not_ready(format!("{operation} was superseded by another operation")));
                 }
@@ -287,7 +298,7 @@ mod tests {
             (400, "OSProvisioningTimedOut", "", Invalid),
             (403, "LinkedAuthorizationFailed", "", Denied),
         ] {
-            let error = json!({ "code": code, "message": message });
+            let error = parse(&json!({ "code": code, "message": message })).unwrap();
             let failure = classify("PUT", StatusCode::from_u16(status).unwrap(), &error);
             assert_eq!(failure.class, class, "{failure}");
         }

@@ -1,9 +1,10 @@
-//! The machine sizes and images that the region offers.
+//! The machine sizes, images and quotas that the region offers.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_kit::failure::invalid;
-use castrum_kit::json::{items, text};
+use castrum_kit::json::parse;
+use castrum_kit::preflight::Quota;
 use castrum_kit::sizes::MachineType;
 use castrum_model::os::Architecture;
 use castrum_provider::Failure;
@@ -11,7 +12,8 @@ use serde_json::{Value, json};
 
 use crate::Azure;
 use crate::arm::{COMPUTE_API, GALLERY_API, SKU_API};
-use crate::json::{named, reference};
+use crate::json::reference;
+use crate::model::{Body, ImageProperties, ImageVersion, Restriction, Size, Sku, Usage};
 
 /// The families from which a size is selected automatically, best first. All support premium disks over SCSI.
 const FAMILIES: [&str; 11] = [
@@ -28,42 +30,38 @@ const FAMILIES: [&str; 11] = [
     "standardEPSv5Family",
 ];
 
-/// A virtual machine entry of the Resource SKUs API.
-pub struct Size(Value);
-
 impl Size {
-    pub fn name(&self) -> &str {
-        text(&self.0["name"])
-    }
-
     /// The value of a capability, such as `PremiumIO`; empty if the size does not list it.
     pub fn capability(&self, name: &str) -> &str {
-        text(&named(&self.0["capabilities"], name)["value"])
+        let found = self.capabilities.iter().find(|capability| capability.name.eq_ignore_ascii_case(name));
+        found.map_or("", |capability| &capability.value)
     }
 
     fn zones(&self) -> impl Iterator<Item = &str> {
-        items(&self.0["locationInfo"][0]["zones"]).iter().map(text)
+        self.location_info.iter().take(1).flat_map(|location| &location.zones).map(String::as_str)
     }
 
     /// Whether the subscription may use the size in `zone`, or else for a machine without a zone.
     pub fn is_offered_in(&self, zone: Option<&str>) -> bool {
-        let applies = |restriction: &Value| {
-            restriction["type"] == "Location"
-                || items(&restriction["restrictionInfo"]["zones"])
+        let applies = |restriction: &Restriction| {
+            restriction.scope == "Location"
+                || restriction
+                    .restriction_info
+                    .zones
                     .iter()
-                    .any(|restricted| restricted.as_str() == zone)
+                    .any(|restricted| Some(restricted.as_str()) == zone)
         };
         zone.is_none_or(|zone| self.zones().any(|offered| offered == zone))
-            && !items(&self.0["restrictions"]).iter().any(applies)
+            && !self.restrictions.iter().any(applies)
     }
 
     pub fn machine_type(&self) -> MachineType {
-        let family = text(&self.0["family"]);
+        let family = self.family.as_str();
         let memory_mib = self.capability("MemoryGB").parse::<f64>().unwrap_or_default() * 1024.0;
         // A size such as `Standard_E4-2s_v5` has fewer usable CPUs than it lists.
-        let is_constrained = self.name().contains('-');
+        let is_constrained = self.name.contains('-');
         MachineType {
-            name: self.name().to_owned(),
+            name: self.name.clone(),
             cpus: self.capability("vCPUs").parse().unwrap_or_default(),
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a memory size")]
             memory_mib: memory_mib as u64,
@@ -122,18 +120,21 @@ impl Azure {
             let (subscription, region) = (self.subscription_id(), &self.settings.region);
             let path =
                 format!("{subscription}/providers/Microsoft.Compute/skus?$filter=location eq '{region}'");
-            let mut skus = self.arm.list(&path, SKU_API).await?;
-            skus.retain(|sku| {
-                sku["resourceType"] == "virtualMachines"
-                    && text(&sku["locations"][0]).eq_ignore_ascii_case(region)
-            });
-            if skus.is_empty() {
+            let mut sizes = Vec::new();
+            for entry in self.arm.list(&path, SKU_API).await? {
+                let sku: Sku = parse(&entry)?;
+                let is_in_region = sku.locations.iter().any(|location| location.eq_ignore_ascii_case(region));
+                if sku.resource_type == "virtualMachines" && is_in_region {
+                    sizes.push(parse(&entry)?);
+                }
+            }
+            if sizes.is_empty() {
                 return Err(invalid(format!(
                     "the subscription has no machine sizes in the region `{region}`"
                 ))
                 .with_hint("choose a `region` that `az account list-locations` lists"));
             }
-            Ok(skus.into_iter().map(Size).collect())
+            Ok(sizes)
         };
         Ok(self.sizes.get_or_try_init(list).await?)
     }
@@ -141,6 +142,21 @@ impl Azure {
     pub(crate) async fn region_zones(&self) -> Result<Vec<String>, Failure> {
         let zones: BTreeSet<_> = self.sizes().await?.iter().flat_map(Size::zones).collect();
         Ok(zones.into_iter().map(str::to_owned).collect())
+    }
+
+    /// The limited quotas of a resource provider in the region, by their API name in lower case.
+    pub(crate) async fn quotas(
+        &self,
+        namespace: &str,
+        version: &str,
+    ) -> Result<BTreeMap<String, Quota>, Failure> {
+        let usages = self.arm.list(&format!("{}/usages", self.region_path(namespace)), version).await?;
+        let limited = usages.into_iter().filter_map(|Usage { name, limit, current_value }| {
+            let key = name.value.to_lowercase();
+            let name = name.localized_value.unwrap_or(name.value);
+            Some((key, Quota { name, limit: limit.try_into().ok()?, used: current_value.try_into().ok()? }))
+        });
+        Ok(limited.collect())
     }
 
     fn versions_path(&self, publisher: &str, offer: &str, sku: &str) -> String {
@@ -162,16 +178,16 @@ impl Azure {
             self.image(&image).await?;
             return Ok(image);
         };
-        let versions =
+        let versions: Vec<ImageVersion> =
             self.arm.get(&self.versions_path(publisher, offer, sku), COMPUTE_API).await?.unwrap_or_default();
         let numbers =
             |version: &&str| version.split('.').map(|part| part.parse::<u64>().ok()).collect::<Vec<_>>();
-        let newest = items(&versions).iter().map(|version| text(&version["name"])).max_by_key(numbers);
+        let newest = versions.iter().map(|version| version.name.as_str()).max_by_key(numbers);
         Ok(format!("{image}:{}", newest.ok_or_else(|| missing_image(&image))?))
     }
 
     /// The description of a pinned image.
-    pub(crate) async fn image(&self, id: &str) -> Result<Value, Failure> {
+    pub(crate) async fn image(&self, id: &str) -> Result<ImageProperties, Failure> {
         let (path, api_version) = match Image::parse(id)? {
             Image::Marketplace { publisher, offer, sku, version } => {
                 (format!("{}/{version}", self.versions_path(publisher, offer, sku)), COMPUTE_API)
@@ -179,6 +195,7 @@ impl Azure {
             Image::Resource(id) if id.contains("/galleries/") => (id.to_owned(), GALLERY_API),
             Image::Resource(id) => (id.to_owned(), COMPUTE_API),
         };
-        self.arm.get(&path, api_version).await?.ok_or_else(|| missing_image(id))
+        let image: Body<_> = self.arm.get(&path, api_version).await?.ok_or_else(|| missing_image(id))?;
+        Ok(image.properties)
     }
 }

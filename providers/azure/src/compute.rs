@@ -93,12 +93,12 @@ impl Azure {
     pub(crate) async fn create_machine(&self, name: &str, mut body: Value) -> Result<(), Failure> {
         let AzureSettings { subscription, resource_group, .. } = &self.settings;
         // The SDK would log the user data, and its model of `userAssignedIdentities` has no fields.
-        let custom_data = body["properties"]["osProfile"]["customData"].take();
-        let additions = json!({
-            "identity": body["identity"].take(),
-            "properties": { "osProfile": { "customData": custom_data } },
-        });
-        let machine: models::VirtualMachine = model(body)?;
+        let identity = body.as_object_mut().and_then(|fields| fields.remove("identity"));
+        let mut machine: models::VirtualMachine = model(body)?;
+        let profile = machine.properties.as_mut().and_then(|properties| properties.os_profile.as_mut());
+        let custom_data = profile.and_then(|profile| profile.custom_data.take());
+        let additions =
+            json!({ "identity": identity, "properties": { "osProfile": { "customData": custom_data } } });
         let machines = self.client(additions).virtual_machines_client();
         let request = machines.create_or_update(resource_group, name, machine, subscription);
         outcome(request.if_none_match("*").send().await)

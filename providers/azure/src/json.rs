@@ -1,27 +1,10 @@
-//! Reads and merges the JSON of Azure Resource Manager, which omits empty fields and ignores the case of IDs.
+//! Builds and merges the JSON of requests.
 
-use std::collections::BTreeSet;
-
-use castrum_kit::json::{items, text};
 use serde_json::{Value, json};
 
 /// Lists of named child objects to which others may add their own.
 const SHARED_LISTS: [&str; 4] =
     ["subnets", "ipConfigurations", "frontendIPConfigurations", "backendAddressPools"];
-
-/// The entry of `list` that has this name, or null.
-pub fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
-    items(list).iter().find(|item| text(&item["name"]).eq_ignore_ascii_case(name)).unwrap_or(&Value::Null)
-}
-
-/// The ID of an object or a reference, in lower case; empty if there is none.
-pub fn id_of(value: &Value) -> String {
-    text(&value["id"]).to_lowercase()
-}
-
-pub fn ids_of(list: &Value) -> BTreeSet<String> {
-    items(list).iter().map(id_of).collect()
-}
 
 pub fn reference(id: &str) -> Value {
     json!({ "id": id })
@@ -37,9 +20,9 @@ pub fn merge(target: &mut Value, patch: &Value) {
         if value.is_null() {
             target.as_object_mut().and_then(|target| target.remove(key));
         } else if SHARED_LISTS.contains(&key.as_str()) {
-            let mut list = items(&target[key]).to_vec();
-            for entry in items(value) {
-                let found = list.iter().position(|known| known["name"] == entry["name"]);
+            let mut list = target[key].as_array().cloned().unwrap_or_default();
+            for entry in value.as_array().into_iter().flatten() {
+                let found = list.iter().position(|known| known.get("name") == entry.get("name"));
                 let index = found.unwrap_or_else(|| {
                     list.push(Value::Null);
                     list.len() - 1

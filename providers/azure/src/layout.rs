@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use crate::Azure;
 use crate::catalog::Image;
 use crate::json::{merge, reference};
+use crate::model::Resource;
 use crate::types::{CHILD, Type};
 
 const DISK_SKU: &str = "Premium_LRS";
@@ -240,8 +241,11 @@ impl Layout<'_> {
             let disk = reference(&self.dependency(ResourceKind::Volume, volume, Type::Disk).await?);
             disks.push(json!({ "lun": lun, "createOption": "Attach", "deleteOption": "Detach", "managedDisk": disk }));
         }
-        body["properties"]["storageProfile"]["dataDisks"] = json!(disks);
-        body["properties"]["networkProfile"] = json!({ "networkInterfaces": [self.interface(spec).await?] });
+        let properties = json!({
+            "storageProfile": { "dataDisks": disks },
+            "networkProfile": { "networkInterfaces": [self.interface(spec).await?] },
+        });
+        merge(&mut body, &json!({ "properties": properties }));
         self.ensure(Type::Machine, body).await?;
         let os_disk = json!({ "properties": { "osType": "Linux" } });
         self.builder.ensure(Type::Disk, &self.azure.os_disk_name(self.path), os_disk).await.map(drop)
@@ -250,7 +254,7 @@ impl Layout<'_> {
     /// An OS disk outlives its machine if a user changed its delete option. It then has the name that the new one needs.
     async fn delete_old_os_disk(&self) -> Result<(), Failure> {
         let Some(disk) = self.builder.existing(Type::Disk).next() else { return Ok(()) };
-        if !disk.body["managedBy"].is_string() {
+        if disk.parse::<Resource>()?.managed_by.is_none() {
             self.azure.delete(disk).await?;
         }
         Err(not_ready(format!("waiting for the deletion of the old OS disk `{}`", disk.name)))
@@ -319,10 +323,11 @@ impl Layout<'_> {
         if options.spot {
             // A price limit of -1 means that the machine is evicted only for capacity.
             let spot = json!({ "priority": "Spot", "evictionPolicy": "Delete", "billingProfile": { "maxPrice": -1 } });
-            merge(&mut body["properties"], &spot);
+            merge(&mut body, &json!({ "properties": spot }));
         }
         if let Some(identity) = options.identity {
-            body["identity"] = json!({ "type": "UserAssigned", "userAssignedIdentities": { identity: {} } });
+            let identity = json!({ "type": "UserAssigned", "userAssignedIdentities": { identity: {} } });
+            merge(&mut body, &json!({ "identity": identity }));
         }
         Ok(body)
     }

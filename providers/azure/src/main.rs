@@ -9,6 +9,7 @@ mod compute;
 mod credentials;
 mod json;
 mod layout;
+mod model;
 mod objects;
 mod preflight;
 mod removal;
@@ -30,10 +31,11 @@ use castrum_model::resource::MachineProperty;
 use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{Capabilities, Failure, ObservedResource};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use tokio::sync::OnceCell;
 
 use crate::arm::Arm;
-use crate::catalog::Size;
+use crate::model::Size;
 use crate::types::Type;
 
 /// Azure allows 50 tags on an object, and Castrum uses up to 8.
@@ -146,7 +148,7 @@ impl Cloud for Azure {
     }
 
     async fn identity(&self) -> Result<String, Failure> {
-        self.arm.get(&self.group_id(), arm::RESOURCES_API).await?;
+        self.arm.get::<IgnoredAny>(&self.group_id(), arm::RESOURCES_API).await?;
         let AzureSettings { subscription, resource_group, region, .. } = &self.settings;
         Ok(format!("subscription {subscription}, resource group {resource_group}, region {region}")
             .to_lowercase())

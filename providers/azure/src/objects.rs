@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use azure_core::time::parse_rfc3339;
 use castrum_kit::failure::{invalid, name_conflict, not_ready};
-use castrum_kit::json::{items, text};
+use castrum_kit::json::parse;
 use castrum_kit::labels::Labels;
-use castrum_kit::objects::{Builder, DesiredObject, Object, ObjectApi, Phase};
+use castrum_kit::objects::{Builder, DesiredObject, Object, ObjectApi, Phase, parse_first};
 use castrum_model::names::{ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_provider::{EnsureRequest, Failure, ObservedMachine, ObservedResource, PowerState};
 use futures_util::future::{try_join, try_join_all};
@@ -19,11 +19,12 @@ use serde_json::{Value, json};
 
 use crate::Azure;
 use crate::arm::{COMPUTE_API, NETWORK_API, classify};
-use crate::json::{id_of, merge};
-use crate::types::{CHILD, Type, child, is_managed};
-
-/// The field of a listed network interface to which Castrum adds the public IP address that the interface refers to.
-const PUBLIC_ADDRESS: &str = "publicAddress";
+use crate::json::merge;
+use crate::model::{
+    Body, Disk, ErrorDetail, Interface, IpConfiguration, LoadBalancer, Machine, MachineState, MachineStatus,
+    Network, NetworkObject, PublicIp, Reference, ResolvedInterface, Resource, State, named,
+};
+use crate::types::{CHILD, Type, is_managed, own_ip, properties, volume_id};
 
 impl Azure {
     /// The name of most objects of a resource. Names are unique per type.
@@ -50,24 +51,18 @@ impl Azure {
         }
     }
 
-    fn object(&self, object_type: Type, body: Value) -> Object<Type> {
-        let name = text(&body["name"]).to_owned();
-        let tags = body["tags"].as_object().into_iter().flatten();
-        Object {
-            object_type,
-            // The case of the ID in a response depends on the call.
-            id: self.id(object_type, &name),
-            name,
-            labels: tags.map(|(key, value)| (key.clone(), text(value).to_owned())).collect(),
-            phase: phase(&body),
-            body,
-        }
+    fn object(&self, object_type: Type, body: Value) -> Result<Object<Type>, Failure> {
+        let Resource { name, tags, properties, .. } = parse(&body)?;
+        // The case of the ID in a response depends on the call.
+        let id = self.id(object_type, &name);
+        Ok(Object { object_type, id, name, labels: tags, phase: phase(&properties), body })
     }
 
     async fn get(&self, object_type: Type, name: &str) -> Result<Option<Object<Type>>, Failure> {
         let query = if object_type == Type::Machine { "?$expand=instanceView" } else { "" };
         let path = format!("{}{query}", self.id(object_type, name));
-        Ok(self.arm.get(&path, object_type.api_version()).await?.map(|body| self.object(object_type, body)))
+        let body = self.arm.get(&path, object_type.api_version()).await?;
+        body.map(|body| self.object(object_type, body)).transpose()
     }
 
     async fn get_existing(&self, object_type: Type, name: &str) -> Result<Object<Type>, Failure> {
@@ -78,7 +73,7 @@ impl Azure {
     /// All objects of one type in the resource group, of any owner.
     pub(crate) async fn list_group(&self, object_type: Type) -> Result<Vec<Object<Type>>, Failure> {
         let bodies = self.arm.list(&self.collection_path(object_type), object_type.api_version()).await?;
-        Ok(bodies.into_iter().map(|body| self.object(object_type, body)).collect())
+        bodies.into_iter().map(|body| self.object(object_type, body)).collect()
     }
 
     /// Only the listing of a whole subscription has power states, and that listing omits most other fields.
@@ -86,12 +81,14 @@ impl Azure {
         let path =
             format!("{}/providers/{}?statusOnly=true", self.subscription_id(), Type::Machine.resource_type());
         let (mut machines, statuses) =
-            try_join(self.list_group(Type::Machine), self.arm.list(&path, COMPUTE_API)).await?;
-        let statuses: BTreeMap<_, _> = statuses.iter().map(|status| (id_of(status), status)).collect();
-        for Object { body, phase: machine_phase, .. } in &mut machines {
-            if let Some(status) = statuses.get(&id_of(body)) {
-                body["properties"]["instanceView"] = status["properties"]["instanceView"].clone();
-                *machine_phase = phase(body);
+            try_join(self.list_group(Type::Machine), self.arm.list::<MachineStatus>(&path, COMPUTE_API))
+                .await?;
+        let statuses: BTreeMap<_, _> =
+            statuses.iter().map(|status| (status.id.to_lowercase(), status)).collect();
+        for machine in &mut machines {
+            if let Some(status) = statuses.get(&machine.id.to_lowercase()) {
+                merge(&mut machine.body, &json!({ "properties": status.properties }));
+                machine.phase = phase(&machine.parse::<Resource>()?.properties);
             }
         }
         Ok(machines)
@@ -103,17 +100,23 @@ impl Azure {
         interfaces: &mut [Object<Type>],
         is_single: bool,
     ) -> Result<(), Failure> {
-        let wanted =
-            |interface: &Object<Type>| id_of(&child(&interface.body, "ipConfigurations")["publicIPAddress"]);
-        let addresses: Vec<_> = match interfaces.iter().map(wanted).find(|id| !id.is_empty()) {
+        let mut wanted = Vec::new();
+        for interface in interfaces {
+            if let Some(address) = interface_ip(&interface.body)?.public_ip {
+                wanted.push((address.key(), interface));
+            }
+        }
+        let addresses: Vec<NetworkObject<PublicIp>> = match wanted.first() {
             None => return Ok(()),
-            Some(id) if is_single => self.arm.get(&id, NETWORK_API).await?.into_iter().collect(),
+            Some((id, _)) if is_single => self.arm.get(id, NETWORK_API).await?.into_iter().collect(),
             Some(_) => self.arm.list(&self.collection_path(Type::PublicIp), NETWORK_API).await?,
         };
-        let addresses: BTreeMap<_, _> = addresses.iter().map(|address| (id_of(address), address)).collect();
-        for interface in interfaces {
-            if let Some(address) = addresses.get(&wanted(interface)) {
-                interface.body[PUBLIC_ADDRESS] = address["properties"]["ipAddress"].clone();
+        let addresses: BTreeMap<_, _> =
+            addresses.iter().map(|address| (address.id.to_lowercase(), address)).collect();
+        for (id, interface) in wanted {
+            if let Some(address) = addresses.get(&id) {
+                let public_address = address.properties.ip_address.clone();
+                merge(&mut interface.body, &json!(ResolvedInterface { public_address }));
             }
         }
         Ok(())
@@ -135,13 +138,14 @@ impl Azure {
         if self.site.owner(&name, &labels).is_none() {
             return Err(name_conflict(object.object_type, &name));
         }
-        let pools = "/properties/ipConfigurations/0/properties/loadBalancerBackendAddressPools";
-        if let Some(Value::Array(desired)) = patch.pointer_mut(pools) {
-            let actual = items(&child(&body, "ipConfigurations")["loadBalancerBackendAddressPools"]).iter();
-            desired.extend(actual.filter(|pool| !is_managed(&id_of(pool))).cloned());
+        if object.object_type == Type::Interface {
+            let mut pools = interface_ip(&patch)?.pools;
+            pools.extend(interface_ip(&body)?.pools.into_iter().filter(|pool| !is_managed(&pool.key())));
+            merge(&mut patch, &pools_patch(&pools));
         }
+        let current: NetworkObject = parse(&body)?;
         merge(&mut body, &patch);
-        let condition = [("if-match", text(&body["etag"]))];
+        let condition = [("if-match", current.etag.as_str())];
         self.arm.call(Method::PUT, self.arm.url(&id, NETWORK_API), &condition, Some(&body)).await.map(drop)
     }
 
@@ -152,7 +156,8 @@ impl Azure {
         desired: &DesiredObject<Type>,
     ) -> Result<(), Failure> {
         let mut disk = self.get_existing(Type::Disk, &desired.name).await?;
-        if !text(&disk.body["managedBy"]).eq_ignore_ascii_case(&self.id(Type::Machine, &self.name(machine))) {
+        let user = disk.parse::<Resource>()?.managed_by.unwrap_or_default();
+        if !user.eq_ignore_ascii_case(&self.id(Type::Machine, &self.name(machine))) {
             return Err(name_conflict(Type::Disk, &desired.name));
         }
         disk.labels.extend(desired.labels.clone());
@@ -183,16 +188,17 @@ impl Azure {
 
     /// Spreads a new public or load balancer address over all zones of the region. Azure cannot change that later.
     async fn make_zone_redundant(&self, object_type: Type, body: &mut Value) -> Result<(), Failure> {
-        let address = match object_type {
-            Type::PublicIp => body,
-            Type::LoadBalancer if self.site.settings.private => {
-                &mut body["properties"]["frontendIPConfigurations"][0]
-            }
+        let patch: fn(&[String]) -> Value = match object_type {
+            Type::PublicIp => |zones| json!({ "zones": zones }),
+            Type::LoadBalancer if self.site.settings.private => |zones| {
+                let frontend = json!({ "name": CHILD, "zones": zones });
+                json!({ "properties": { "frontendIPConfigurations": [frontend] } })
+            },
             _ => return Ok(()),
         };
         let zones = self.region_zones().await?;
         if !zones.is_empty() {
-            address["zones"] = json!(zones);
+            merge(body, &patch(&zones));
         }
         Ok(())
     }
@@ -239,27 +245,30 @@ impl ObjectApi for Azure {
         desired: &DesiredObject<Type>,
     ) -> Result<Object<Type>, Failure> {
         let (object_type, name) = (existing.object_type, &existing.name);
-        let (actual, wanted) = (&existing.body["properties"], &desired.body["properties"]);
         match object_type {
             Type::Machine => {
-                let attached = items(&actual["storageProfile"]["dataDisks"]).iter();
-                let foreign = attached.filter(|disk| !is_managed(&id_of(&disk["managedDisk"])));
-                let disks: Vec<_> =
-                    items(&wanted["storageProfile"]["dataDisks"]).iter().chain(foreign).collect();
+                let mut disks = properties::<Machine<Value>>(&desired.body)?.storage_profile.data_disks;
+                for disk in properties::<Machine<Value>>(&existing.body)?.storage_profile.data_disks {
+                    if volume_id(&parse(&disk)?).is_none() {
+                        disks.push(disk);
+                    }
+                }
                 let patch = json!({ "properties": { "storageProfile": { "dataDisks": disks } } });
                 self.patch_compute(object_type, name, patch).await?;
             }
-            Type::Disk if wanted["diskSizeGB"].as_u64() > actual["diskSizeGB"].as_u64() => {
-                let patch = json!({ "properties": { "diskSizeGB": wanted["diskSizeGB"] } });
-                self.patch_compute(object_type, name, patch).await?;
+            Type::Disk => {
+                let size = properties::<Disk>(&desired.body)?.size_gib;
+                if size > properties::<Disk>(&existing.body)?.size_gib {
+                    self.patch_compute(object_type, name, json!({ "properties": { "diskSizeGB": size } }))
+                        .await?;
+                }
             }
-            Type::Disk => {}
             // Azure could move an empty subnet, but the caller must refuse a changed `cidr` in any case.
-            Type::Network if has_other_range(existing, desired) => {}
+            Type::Network if has_other_range(existing, desired)? => {}
             _ => {
-                let mut patch = json!({ "properties": wanted });
-                // Others may have added address ranges for their own subnets.
-                patch["properties"].as_object_mut().and_then(|properties| properties.remove("addressSpace"));
+                let mut patch = desired.body.clone();
+                // The SKU is immutable. Others may have added address ranges for their own subnets.
+                merge(&mut patch, &json!({ "sku": null, "properties": { "addressSpace": null } }));
                 self.modify(existing, patch).await?;
             }
         }
@@ -290,32 +299,23 @@ impl ObjectApi for Azure {
     async fn prepare_removal(&self, path: &ResourcePath, objects: &[Object<Type>]) -> Result<(), Failure> {
         self.check_dependents(path, objects).await?;
         for interface in objects.iter().filter(|object| object.object_type == Type::Interface) {
-            let pools = &child(&interface.body, "ipConfigurations")["loadBalancerBackendAddressPools"];
-            if items(pools).iter().any(|pool| is_managed(&id_of(pool))) {
-                let drained =
-                    json!({ "name": CHILD, "properties": { "loadBalancerBackendAddressPools": [] } });
-                self.modify(interface, json!({ "properties": { "ipConfigurations": [drained] } })).await?;
+            if interface_ip(&interface.body)?.pools.iter().any(|pool| is_managed(&pool.key())) {
+                self.modify(interface, pools_patch(&[])).await?;
             }
         }
         Ok(())
     }
 
     fn describe(&self, status: &mut ObservedResource, objects: &[Object<Type>]) -> Result<(), Failure> {
-        let body = |object_type| {
-            objects
-                .iter()
-                .find(|object| object.object_type == object_type)
-                .map_or(&Value::Null, |object| &object.body)
-        };
         match status.path.kind {
-            ResourceKind::Machine => {
-                status.machine = Some(machine(body(Type::Machine), body(Type::Interface)));
-            }
+            ResourceKind::Machine => status.machine = machine(objects)?,
             ResourceKind::Address | ResourceKind::LoadBalancer => {
-                let public = body(Type::PublicIp)["properties"]["ipAddress"].as_str();
+                let address: Option<Body<PublicIp>> = parse_first(objects, Type::PublicIp)?;
+                let balancer: Option<Body<LoadBalancer>> = parse_first(objects, Type::LoadBalancer)?;
+                let public = address.and_then(|address| address.properties.ip_address);
                 let private =
-                    child(body(Type::LoadBalancer), "frontendIPConfigurations")["privateIPAddress"].as_str();
-                status.address = public.or(private).map(str::to_owned);
+                    balancer.and_then(|balancer| own_ip(balancer.properties.frontends).private_address);
+                status.address = public.or(private.map(|address| address.to_string()));
             }
             _ => {}
         }
@@ -323,45 +323,62 @@ impl ObjectApi for Azure {
     }
 }
 
-fn has_other_range(existing: &Object<Type>, desired: &DesiredObject<Type>) -> bool {
-    let [actual, wanted] =
-        [&existing.body, &desired.body].map(|body| &child(body, "subnets")["addressPrefix"]);
-    !actual.is_null() && actual != wanted
+/// Castrum's IP configuration in the body of a network interface.
+fn interface_ip(body: &Value) -> Result<IpConfiguration, Failure> {
+    Ok(own_ip(properties::<Interface>(body)?.ip_configurations))
 }
 
-/// The rest of the first instance view status code that begins with `prefix`, with the status.
-fn instance_status<'a>(machine: &'a Value, prefix: &str) -> Option<(&'a str, &'a Value)> {
-    let mut statuses = items(&machine["properties"]["instanceView"]["statuses"]).iter();
-    statuses.find_map(|status| Some((text(&status["code"]).strip_prefix(prefix)?, status)))
+/// The patch that sets the backend pools of a network interface.
+fn pools_patch(pools: &[Reference]) -> Value {
+    let ip = json!({ "name": CHILD, "properties": { "loadBalancerBackendAddressPools": pools } });
+    json!({ "properties": { "ipConfigurations": [ip] } })
 }
 
-fn phase(body: &Value) -> Phase {
-    match text(&body["properties"]["provisioningState"]) {
+fn has_other_range(existing: &Object<Type>, desired: &DesiredObject<Type>) -> Result<bool, Failure> {
+    let range = |network: Network| named(&network.subnets, CHILD)?.address_prefix.clone();
+    let actual = range(properties(&existing.body)?);
+    Ok(actual.is_some() && actual != range(properties(&desired.body)?))
+}
+
+fn phase(state: &State) -> Phase {
+    match state.provisioning_state.as_str() {
         "Succeeded" => Phase::Ready,
-        "Failed" | "Canceled" => Phase::Failed(match instance_status(body, "ProvisioningState/failed/") {
-            Some((code, status)) => {
-                let error = json!({ "code": code, "message": status["message"] });
-                classify("provisioning", StatusCode::BAD_REQUEST, &error)
-            }
-            None => invalid("its last operation failed".to_owned())
-                .with_hint("see the resource group's activity log for the reason"),
-        }),
+        "Failed" | "Canceled" => {
+            Phase::Failed(match state.instance_view.status("ProvisioningState/failed/") {
+                Some((code, message)) => {
+                    let error = ErrorDetail {
+                        code: code.to_owned(),
+                        message: message.to_owned(),
+                        details: Vec::new(),
+                    };
+                    classify("provisioning", StatusCode::BAD_REQUEST, &error)
+                }
+                None => invalid("its last operation failed".to_owned())
+                    .with_hint("see the resource group's activity log for the reason"),
+            })
+        }
         _ => Phase::Busy,
     }
 }
 
-fn machine(machine: &Value, interface: &Value) -> ObservedMachine {
-    let created = parse_rfc3339(text(&machine["properties"]["timeCreated"])).ok();
+fn machine(objects: &[Object<Type>]) -> Result<Option<ObservedMachine>, Failure> {
+    let Some(Body::<MachineState> { properties: machine, .. }) = parse_first(objects, Type::Machine)? else {
+        return Ok(None);
+    };
+    let interface: Option<Body<Interface>> = parse_first(objects, Type::Interface)?;
+    let resolved: Option<ResolvedInterface> = parse_first(objects, Type::Interface)?;
+    let created = parse_rfc3339(&machine.time_created).ok();
     let created_ms = created.and_then(|time| (time.unix_timestamp_nanos() / 1_000_000).try_into().ok());
-    ObservedMachine {
-        address: text(&child(interface, "ipConfigurations")["privateIPAddress"]).parse().ok(),
-        public_address: text(&interface[PUBLIC_ADDRESS]).parse().ok(),
-        power: match instance_status(machine, "PowerState/") {
+    Ok(Some(ObservedMachine {
+        address: interface
+            .and_then(|interface| own_ip(interface.properties.ip_configurations).private_address),
+        public_address: resolved.and_then(|resolved| resolved.public_address?.parse().ok()),
+        power: match machine.instance_view.status("PowerState/") {
             Some(("running", _)) => PowerState::On,
             Some(("stopped" | "deallocated", _)) => PowerState::Off,
             _ => PowerState::Unknown,
         },
         created_at: Timestamp(created_ms.unwrap_or_default()),
-        incarnation: text(&machine["properties"]["vmId"]).to_owned(),
-    }
+        incarnation: machine.vm_id,
+    }))
 }

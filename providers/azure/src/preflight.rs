@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 
 use castrum_kit::failure::{invalid, matches};
-use castrum_kit::json::{items, text};
 use castrum_kit::preflight::{Demand, NewMachine, Quota};
 use castrum_model::names::ResourceKind;
 use castrum_model::os::Architecture;
 use castrum_provider::{Failure, FailureClass};
-use serde_json::Value;
+use serde::de::IgnoredAny;
 
 use crate::Azure;
 use crate::arm::{AUTHORIZATION_API, COMPUTE_API, IDENTITY_API, NETWORK_API, QUOTA_HINT, ROLE_HINT};
-use crate::json::named;
-use crate::types::one_or_many;
+use crate::model::{Network, NetworkObject, Permission, RoleDefinition, named};
 
 const GROUP_ROLE: &str = include_str!("../roles/resource-group.json");
 /// The addresses that Azure reserves in each subnet.
@@ -40,17 +38,16 @@ pub async fn check(azure: &Azure, demand: &Demand<'_>) -> Vec<Failure> {
 async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let (mut failures, mut generations) = (Vec::new(), BTreeMap::new());
     for id in demand.images() {
-        let properties = &azure.image(id).await?["properties"];
+        let image = azure.image(id).await?;
         let unusable = |problem: &str| {
             invalid(format!("the image `{id}` {problem}")).with_hint("change the site's `image` setting")
         };
-        if properties["plan"].is_object() {
+        if image.plan.is_some() {
             failures.push(unusable("needs a purchase plan, which Castrum does not support"));
         }
-        // Only marketplace images state their architecture.
-        let architecture = match text(&properties["architecture"]) {
-            "Arm64" => Some(Architecture::Arm64),
-            "x64" => Some(Architecture::Amd64),
+        let architecture = match image.architecture.as_deref() {
+            Some("Arm64") => Some(Architecture::Arm64),
+            Some("x64") => Some(Architecture::Amd64),
             _ => None,
         };
         let mut specs = demand
@@ -61,11 +58,11 @@ async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
         if let Some(spec) = specs.find(|spec| architecture.is_some_and(|own| own != spec.architecture)) {
             failures.push(unusable(&format!("is not for {}", spec.architecture)));
         }
-        generations.insert(id, text(&properties["hyperVGeneration"]).to_owned());
+        generations.insert(id, image.hyper_v_generation);
     }
     let sizes = azure.sizes().await?;
     for NewMachine { spec, options, machine_type, .. } in &demand.machines {
-        let Some(size) = sizes.iter().find(|size| size.name() == machine_type.name) else { continue };
+        let Some(size) = sizes.iter().find(|size| size.name == machine_type.name) else { continue };
         let lacks =
             |name, value: &str| !size.capability(name).is_empty() && !size.capability(name).contains(value);
         let generation = spec.image.as_deref().and_then(|id| generations.get(id)).map_or("", String::as_str);
@@ -78,7 +75,7 @@ async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
             (spec.disks.len() > max_disks, "this many data disks"),
         ];
         failures.extend(problems.into_iter().filter(|(applies, _)| *applies).map(|(_, feature)| {
-            invalid(format!("the machine type `{}` does not support {feature}", size.name()))
+            invalid(format!("the machine type `{}` does not support {feature}", size.name))
                 .with_hint("set `instanceType` to a size that does")
         }));
     }
@@ -88,7 +85,7 @@ async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
 async fn identities(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let mut failures = Vec::new();
     for id in demand.identities() {
-        if azure.arm.get(id, IDENTITY_API).await?.is_none() {
+        if azure.arm.get::<IgnoredAny>(id, IDENTITY_API).await?.is_none() {
             let hint = "create it with `az identity create`, or correct `identity`";
             failures.push(invalid(format!("the managed identity `{id}` does not exist")).with_hint(hint));
         }
@@ -103,29 +100,28 @@ async fn existing_network(azure: &Azure, demand: &Demand<'_>) -> Findings {
         invalid(format!("the virtual network `{id}` {problem}"))
             .with_hint("correct the site's `network` setting")
     };
-    let network = azure.arm.get(id, NETWORK_API).await?.ok_or_else(|| wrong("does not exist"))?;
+    let network: NetworkObject<Network> =
+        azure.arm.get(id, NETWORK_API).await?.ok_or_else(|| wrong("does not exist"))?;
     let is_in_subscription = id.to_lowercase().starts_with(&azure.subscription_id().to_lowercase());
-    if !is_in_subscription || !text(&network["location"]).eq_ignore_ascii_case(&azure.settings.region) {
+    if !is_in_subscription || !network.location.eq_ignore_ascii_case(&azure.settings.region) {
         return Err(wrong("is not in the site's subscription and region"));
     }
-    let subnet = &named(&network["properties"]["subnets"], name)["properties"];
-    if subnet.is_null() {
-        return Err(wrong(&format!("has no subnet `{name}`")));
-    }
+    let subnet =
+        named(&network.properties.subnets, name).ok_or_else(|| wrong(&format!("has no subnet `{name}`")))?;
     let mut failures = Vec::new();
-    let has_egress = subnet["defaultOutboundAccess"] != false
-        || subnet["natGateway"].is_object()
-        || subnet["routeTable"].is_object();
+    let has_egress = subnet.default_outbound_access != Some(false)
+        || subnet.nat_gateway.is_some()
+        || subnet.route_table.is_some();
     if !has_egress && demand.machines.iter().any(|machine| !machine.options.is_public) {
         let text = format!("the subnet `{name}` gives machines without a public address no outbound access");
         failures.push(invalid(text).with_hint("attach a NAT gateway or a route table to the subnet"));
     }
-    let size = |range: &str| 1u64.checked_shl(32u32.checked_sub(range.split_once('/')?.1.parse().ok()?)?);
-    let sizes = one_or_many(subnet, "addressPrefix", "addressPrefixes").into_iter().filter_map(size);
+    let size = |range: &String| 1u64.checked_shl(32u32.checked_sub(range.split_once('/')?.1.parse().ok()?)?);
+    let sizes = subnet.ranges().into_iter().filter_map(size);
     let addresses = Quota {
         name: format!("addresses of subnet {name}"),
         limit: sizes.map(|size| size.saturating_sub(RESERVED_ADDRESSES)).sum(),
-        used: items(&subnet["ipConfigurations"]).len() as u64,
+        used: subnet.ip_configurations.len() as u64,
     };
     failures
         .extend(addresses.check(demand.additional().count() as u64, "use a larger subnet or fewer machines"));
@@ -138,12 +134,12 @@ async fn permissions(azure: &Azure, demand: &Demand<'_>) -> Findings {
         return Ok(Vec::new());
     }
     let path = format!("{}/providers/Microsoft.Authorization/permissions", azure.group_id());
-    let granted = azure.arm.list(&path, AUTHORIZATION_API).await?;
-    let covers = |patterns: &Value, action: &str| {
-        items(patterns).iter().any(|pattern| matches(&text(pattern).to_lowercase(), &action.to_lowercase()))
+    let granted: Vec<Permission> = azure.arm.list(&path, AUTHORIZATION_API).await?;
+    let covers = |patterns: &[String], action: &str| {
+        patterns.iter().any(|pattern| matches(&pattern.to_lowercase(), &action.to_lowercase()))
     };
     let is_granted = |action: &str| {
-        granted.iter().any(|role| covers(&role["actions"], action) && !covers(&role["notActions"], action))
+        granted.iter().any(|role| covers(&role.actions, action) && !covers(&role.not_actions, action))
     };
     // Existing networks, identities and images may be in other resource groups.
     let is_needed = |action: &str| match action.split('/').nth(1) {
@@ -151,12 +147,9 @@ async fn permissions(azure: &Azure, demand: &Demand<'_>) -> Findings {
         Some("userAssignedIdentities" | "images" | "galleries") => false,
         _ => true,
     };
-    let role: Value = serde_json::from_str(GROUP_ROLE).expect("the role is valid JSON");
-    let missing: Vec<_> = items(&role["Actions"])
-        .iter()
-        .map(text)
-        .filter(|action| is_needed(action) && !is_granted(action))
-        .collect();
+    let role: RoleDefinition = serde_json::from_str(GROUP_ROLE).expect("the role is valid JSON");
+    let missing: Vec<_> =
+        role.actions.into_iter().filter(|action| is_needed(action) && !is_granted(action)).collect();
     if missing.is_empty() {
         return Ok(Vec::new());
     }
@@ -193,15 +186,9 @@ async fn quotas(azure: &Azure, demand: &Demand<'_>) -> Findings {
     }
     let mut failures = Vec::new();
     for (namespace, version) in [("Microsoft.Compute", COMPUTE_API), ("Microsoft.Network", NETWORK_API)] {
-        for usage in azure.arm.list(&format!("{}/usages", azure.region_path(namespace)), version).await? {
-            let amount = needed.get(&text(&usage["name"]["value"]).to_lowercase());
-            if let (Some(amount), Some(limit), Some(used)) =
-                (amount, usage["limit"].as_u64(), usage["currentValue"].as_u64())
-            {
-                let name = text(&usage["name"]["localizedValue"]).to_owned();
-                failures.extend(Quota { name, limit, used }.check(*amount, QUOTA_HINT));
-            }
-        }
+        let quotas = azure.quotas(namespace, version).await?;
+        failures
+            .extend(needed.iter().filter_map(|(name, amount)| quotas.get(name)?.check(*amount, QUOTA_HINT)));
     }
     Ok(failures)
 }

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_kit::failure::{Dependent, require_unused};
-use castrum_kit::json::{items, text};
 use castrum_kit::objects::Object;
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::Failure;
-use serde_json::Value;
 
 use crate::Azure;
-use crate::json::ids_of;
-use crate::types::{CHILD, Type};
+use crate::model::{
+    Interface, LoadBalancer, NatGateway, Network, PublicIp, Reference, Resource, SecurityGroup,
+};
+use crate::types::{CHILD, Type, properties};
 
 /// The types of Castrum's objects that use other objects.
 const USER_TYPES: [Type; 5] =
@@ -23,7 +23,7 @@ impl Azure {
         path: &ResourcePath,
         objects: &[Object<Type>],
     ) -> Result<(), Failure> {
-        let mut ids: Vec<String> = objects.iter().flat_map(dependents).collect();
+        let mut ids = objects.iter().map(dependents).collect::<Result<Vec<_>, _>>()?.concat();
         if path.kind == ResourceKind::Firewall {
             ids.extend(self.role_group_members(objects).await?);
         }
@@ -53,43 +53,51 @@ impl Azure {
     /// An application security group does not list its members.
     async fn role_group_members(&self, objects: &[Object<Type>]) -> Result<Vec<String>, Failure> {
         let groups: BTreeSet<_> = objects.iter().map(|object| object.id.to_lowercase()).collect();
-        let is_member =
-            |ip: &Value| !ids_of(&ip["properties"]["applicationSecurityGroups"]).is_disjoint(&groups);
-        let mut interfaces = self.list_group(Type::Interface).await?;
-        interfaces.retain(|interface| {
-            items(&interface.body["properties"]["ipConfigurations"]).iter().any(is_member)
-        });
-        Ok(interfaces.into_iter().map(|interface| interface.id).collect())
+        let mut members = Vec::new();
+        for object in self.list_group(Type::Interface).await? {
+            let configurations = properties::<Interface>(&object.body)?.ip_configurations;
+            let mut joined = configurations.iter().flat_map(|ip| &ip.properties.application_security_groups);
+            if joined.any(|group| groups.contains(&group.key())) {
+                members.push(object.id);
+            }
+        }
+        Ok(members)
     }
 }
 
 /// The IDs of the objects that use `object`, or that Azure would delete with it.
-fn dependents(object: &Object<Type>) -> Vec<String> {
-    let properties = &object.body["properties"];
-    let nested = |list: &str, field: &'static str| {
-        items(&properties[list]).iter().flat_map(move |child| items(&child["properties"][field]))
-    };
-    let users: Vec<&Value> = match object.object_type {
-        Type::PublicIp => vec![&properties["ipConfiguration"], &properties["natGateway"]],
-        Type::NatGateway => items(&properties["subnets"]).iter().collect(),
-        Type::Network => nested("subnets", "ipConfigurations").collect(),
-        Type::SecurityGroup => items(&properties["networkInterfaces"]).iter().collect(),
-        Type::LoadBalancer => nested("backendAddressPools", "backendIPConfigurations").collect(),
-        Type::Interface => vec![&properties["virtualMachine"]],
+fn dependents(object: &Object<Type>) -> Result<Vec<String>, Failure> {
+    let body = &object.body;
+    let mut ids = Vec::new();
+    let users: Vec<Reference> = match object.object_type {
+        Type::PublicIp => {
+            let address: PublicIp = properties(body)?;
+            address.ip_configuration.into_iter().chain(address.nat_gateway).collect()
+        }
+        Type::NatGateway => properties::<NatGateway>(body)?.subnets,
+        Type::Network => {
+            let network: Network = properties(body)?;
+            let others = network.subnets.iter().filter(|subnet| subnet.name != CHILD);
+            ids.extend(others.map(|subnet| format!("{}/subnets/{}", object.id, subnet.name)));
+            ids.extend(network.virtual_network_peerings.into_iter().map(|peering| peering.id));
+            network.subnets.into_iter().flat_map(|subnet| subnet.properties.ip_configurations).collect()
+        }
+        Type::SecurityGroup => {
+            let group: SecurityGroup = properties(body)?;
+            // Castrum attaches security groups only to interfaces, so another owner made this attachment, even in Castrum's network.
+            ids.extend(group.subnets.into_iter().map(|subnet| subnet.id));
+            group.network_interfaces
+        }
+        Type::LoadBalancer => {
+            let pools = properties::<LoadBalancer>(body)?.backend_address_pools.into_iter();
+            pools.filter_map(|pool| pool.properties).flat_map(|pool| pool.members).collect()
+        }
+        Type::Interface => properties::<Interface>(body)?.virtual_machine.into_iter().collect(),
         Type::RoleGroup | Type::Disk | Type::Machine => Vec::new(),
     };
-    let users = users.into_iter().map(|user| &user["id"]).chain([&object.body["managedBy"]]);
-    let mut ids: Vec<_> = users.filter_map(Value::as_str).map(top_level_id).collect();
-    if object.object_type == Type::Network {
-        let subnets = items(&properties["subnets"]).iter().filter(|subnet| subnet["name"] != CHILD);
-        let children = subnets.chain(items(&properties["virtualNetworkPeerings"]));
-        ids.extend(children.map(|child| text(&child["id"]).to_owned()));
-    }
-    if object.object_type == Type::SecurityGroup {
-        // Castrum attaches security groups only to interfaces, so another owner made this attachment, even in Castrum's network.
-        ids.extend(items(&properties["subnets"]).iter().map(|subnet| text(&subnet["id"]).to_owned()));
-    }
-    ids
+    ids.extend(users.iter().map(|user| top_level_id(&user.id)));
+    ids.extend(object.parse::<Resource>()?.managed_by.as_deref().map(top_level_id));
+    Ok(ids)
 }
 
 /// Cuts an ID after `/subscriptions/S/resourceGroups/G/providers/NAMESPACE/TYPE/NAME`.

@@ -3,14 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use castrum_kit::json::{items, text};
+use castrum_kit::json::parse;
 use castrum_kit::objects::{Config, ObjectType};
 use castrum_model::names::ResourceKind;
 use castrum_provider::Failure;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::arm::{COMPUTE_API, DISK_API, NETWORK_API};
-use crate::json::{id_of, ids_of, named};
+use crate::model::{
+    BalancingRule, Body, Child, DataDisk, Disk, Interface, IpConfiguration, LoadBalancer, Machine,
+    NatGateway, Network, PublicIp, Reference, SecurityGroup, SecurityRule, Subnet, named, one_or_many,
+};
 
 /// The name of Castrum's subnet, IP configuration, frontend or backend pool within its parent object.
 pub const CHILD: &str = "nodes";
@@ -98,65 +102,85 @@ impl ObjectType for Type {
     }
 
     fn config(self, body: &Value) -> Result<Config, Failure> {
-        let properties = &body["properties"];
-        let zones = || json!(items(&body["zones"]).iter().collect::<Vec<_>>());
         Ok(match self {
-            Self::PublicIp => [("allocation method", properties["publicIPAllocationMethod"].clone())].into(),
+            Self::PublicIp => {
+                [("allocation method", json!(properties::<PublicIp>(body)?.allocation_method))].into()
+            }
             Self::NatGateway => {
-                [("public IP addresses", json!(ids_of(&properties["publicIpAddresses"])))].into()
+                let gateway: NatGateway = properties(body)?;
+                [("public IP addresses", json!(keys(&gateway.public_ip_addresses)))].into()
             }
             Self::Network => {
-                let subnet = child(body, "subnets");
+                let network: Network = properties(body)?;
+                let subnet = named(&network.subnets, CHILD);
                 [
-                    ("address range", json!(one_or_many(subnet, "addressPrefix", "addressPrefixes"))),
-                    ("NAT gateway", json!(id_of(&subnet["natGateway"]))),
+                    ("address range", json!(subnet.map(Subnet::ranges).unwrap_or_default())),
+                    ("NAT gateway", json!(key(subnet.and_then(|subnet| subnet.nat_gateway.as_ref())))),
                 ]
                 .into()
             }
             Self::RoleGroup => Config::new(),
-            Self::SecurityGroup => [("rules", by_name(&properties["securityRules"], security_rule))].into(),
+            Self::SecurityGroup => {
+                [("rules", by_name(&properties::<SecurityGroup>(body)?.security_rules, security_rule))].into()
+            }
             Self::LoadBalancer => {
-                let frontend = child(body, "frontendIPConfigurations");
+                let balancer: LoadBalancer = properties(body)?;
+                let frontend = own_ip(balancer.frontends);
                 [
-                    ("frontend", json!([id_of(&frontend["publicIPAddress"]), id_of(&frontend["subnet"])])),
-                    ("rules", by_name(&properties["loadBalancingRules"], balancing_rule)),
-                    (
-                        "probes",
-                        by_name(&properties["probes"], |probe| json!([probe["protocol"], probe["port"]])),
-                    ),
+                    ("frontend", json!([key(frontend.public_ip.as_ref()), key(frontend.subnet.as_ref())])),
+                    ("rules", by_name(&balancer.load_balancing_rules, balancing_rule)),
+                    ("probes", by_name(&balancer.probes, |probe| json!([probe.protocol, probe.port]))),
                 ]
                 .into()
             }
             Self::Interface => {
-                let ip = child(body, "ipConfigurations");
-                let mut pools = ids_of(&ip["loadBalancerBackendAddressPools"]);
+                let interface: Interface = properties(body)?;
+                let ip = own_ip(interface.ip_configurations);
+                let mut pools = keys(&ip.pools);
                 pools.retain(|id| is_managed(id));
                 [
-                    ("subnet", json!(id_of(&ip["subnet"]))),
-                    ("public IP address", json!(id_of(&ip["publicIPAddress"]))),
-                    ("network security group", json!(id_of(&properties["networkSecurityGroup"]))),
-                    ("application security groups", json!(ids_of(&ip["applicationSecurityGroups"]))),
+                    ("subnet", json!(key(ip.subnet.as_ref()))),
+                    ("public IP address", json!(key(ip.public_ip.as_ref()))),
+                    ("network security group", json!(key(interface.network_security_group.as_ref()))),
+                    ("application security groups", json!(keys(&ip.application_security_groups))),
                     ("backend pools", json!(pools)),
                 ]
                 .into()
             }
-            // The machine decides the size and zone of its OS disk.
-            Self::Disk if properties["osType"].is_string() => Config::new(),
-            Self::Disk => [("size in GiB", properties["diskSizeGB"].clone()), ("zone", zones())].into(),
+            Self::Disk => match parse::<Body<Disk>>(body)? {
+                // The machine decides the size and zone of its OS disk.
+                disk if disk.properties.os_type.is_some() => Config::new(),
+                disk => {
+                    [("size in GiB", json!(disk.properties.size_gib)), ("zone", json!(disk.zones))].into()
+                }
+            },
             Self::Machine => {
-                let disks = items(&properties["storageProfile"]["dataDisks"]).iter();
-                let luns =
-                    disks.map(|disk| (id_of(&disk["managedDisk"]), [&disk["lun"], &disk["deleteOption"]]));
-                let luns: BTreeMap<_, _> = luns.filter(|(id, _)| is_managed(id)).collect();
-                [("data disks", json!(luns)), ("zone", zones())].into()
+                let machine: Body<Machine> = parse(body)?;
+                let disks = machine.properties.storage_profile.data_disks.iter();
+                let luns: BTreeMap<_, _> = disks
+                    .filter_map(|disk| Some((volume_id(disk)?, (disk.lun, &disk.delete_option))))
+                    .collect();
+                [("data disks", json!(luns)), ("zone", json!(machine.zones))].into()
             }
         })
     }
 }
 
-/// The properties of the child object [`CHILD`] in one of an object's lists, or null.
-pub fn child<'a>(body: &'a Value, list: &str) -> &'a Value {
-    &named(&body["properties"][list], CHILD)["properties"]
+/// Parses the `properties` of a request or of a listed object.
+pub fn properties<P: DeserializeOwned>(body: &Value) -> Result<P, Failure> {
+    Ok(parse::<Body<P>>(body)?.properties)
+}
+
+/// The IP configuration [`CHILD`]; empty if someone has removed it.
+pub fn own_ip(configurations: Vec<Child<IpConfiguration>>) -> IpConfiguration {
+    let own = configurations.into_iter().find(|child| child.name.eq_ignore_ascii_case(CHILD));
+    own.map(|child| child.properties).unwrap_or_default()
+}
+
+/// The lower-case ID of an attached disk, if it is one of Castrum's volumes.
+pub fn volume_id(disk: &DataDisk) -> Option<String> {
+    let id = disk.managed_disk.as_ref()?.id.as_ref()?.to_lowercase();
+    is_managed(&id).then_some(id)
 }
 
 /// Whether a lower-case ID refers to a disk or load balancer with one of Castrum's names. Others may attach their own
@@ -167,36 +191,33 @@ pub fn is_managed(id: &str) -> bool {
         .any(|prefix| id.contains(prefix))
 }
 
-/// The values of a field that has a singular and a plural form.
-pub fn one_or_many<'a>(properties: &'a Value, one: &str, many: &str) -> BTreeSet<&'a str> {
-    items(&properties[many])
-        .iter()
-        .chain([&properties[one]])
-        .map(text)
-        .filter(|value| !value.is_empty())
-        .collect()
+fn key(reference: Option<&Reference>) -> String {
+    reference.map(Reference::key).unwrap_or_default()
 }
 
-fn by_name(list: &Value, config: fn(&Value) -> Value) -> Value {
-    items(list).iter().map(|entry| (text(&entry["name"]), config(&entry["properties"]))).collect()
+fn keys(references: &[Reference]) -> BTreeSet<String> {
+    references.iter().map(Reference::key).collect()
 }
 
-fn security_rule(rule: &Value) -> Value {
-    let action = ["direction", "access", "protocol"].map(|field| text(&rule[field]).to_lowercase());
+fn by_name<P>(children: &[Child<P>], config: fn(&P) -> Value) -> Value {
+    children.iter().map(|child| (&child.name, config(&child.properties))).collect()
+}
+
+fn security_rule(rule: &SecurityRule) -> Value {
+    let action = [&rule.direction, &rule.access, &rule.protocol].map(|field| field.to_lowercase());
     json!([
-        rule["priority"],
+        rule.priority,
         action,
-        one_or_many(rule, "sourceAddressPrefix", "sourceAddressPrefixes"),
-        ids_of(&rule["sourceApplicationSecurityGroups"]),
-        one_or_many(rule, "sourcePortRange", "sourcePortRanges"),
-        one_or_many(rule, "destinationAddressPrefix", "destinationAddressPrefixes"),
-        ids_of(&rule["destinationApplicationSecurityGroups"]),
-        one_or_many(rule, "destinationPortRange", "destinationPortRanges"),
+        one_or_many(rule.source_address_prefix.as_ref(), &rule.source_address_prefixes),
+        keys(&rule.source_application_security_groups),
+        one_or_many(rule.source_port_range.as_ref(), &rule.source_port_ranges),
+        one_or_many(rule.destination_address_prefix.as_ref(), &rule.destination_address_prefixes),
+        keys(&rule.destination_application_security_groups),
+        one_or_many(rule.destination_port_range.as_ref(), &rule.destination_port_ranges),
     ])
 }
 
-fn balancing_rule(rule: &Value) -> Value {
-    let references =
-        ["frontendIPConfiguration", "backendAddressPool", "probe"].map(|field| id_of(&rule[field]));
-    json!([rule["protocol"], rule["frontendPort"], rule["backendPort"], references])
+fn balancing_rule(rule: &BalancingRule) -> Value {
+    let references = [rule.frontend.key(), key(rule.backend_address_pool.as_ref()), key(rule.probe.as_ref())];
+    json!([rule.protocol, rule.frontend_port, rule.backend_port, references])
 }
