@@ -157,7 +157,8 @@ class Api(Fake):
                 return self.page(request, [usage(*used, self.compute.cpu_limit) for used in self.compute.usages().items()])
             case ["locations", _, "usages"]:
                 used = len(self.store.all("publicIPAddresses"))
-                return self.page(request, [usage("PublicIPAddresses", used, network.PUBLIC_ADDRESS_LIMIT)])
+                names = ["PublicIPAddresses", "StandardSkuPublicIpAddresses"]
+                return self.page(request, [usage(name, used, network.PUBLIC_ADDRESS_LIMIT) for name in names])
             case ["locations", region, "publishers", publisher, _, _, "offers", offer, "skus", sku, "versions", *version]:
                 if (publisher.lower(), offer, sku) not in compute.IMAGES or not set(version) <= set(compute.IMAGE_VERSIONS):
                     raise error(404, "NotFound", "Artifact: VMImage was not found.")

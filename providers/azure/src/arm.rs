@@ -105,9 +105,10 @@ impl Response {
         self.header("retry-after")?.parse().ok().map(Duration::from_secs)
     }
 
-    /// Empty if the body is not an error document, as from a proxy.
+    /// Some services omit the envelope. Empty if the body is not an error document, as from a proxy.
     fn error(&self) -> ErrorDetail {
-        parse::<ErrorEnvelope>(&self.body).map(|envelope| envelope.error).unwrap_or_default()
+        let enveloped = parse::<ErrorEnvelope>(&self.body).map(|envelope| envelope.error);
+        enveloped.or_else(|_| parse(&self.body)).unwrap_or_default()
     }
 
     /// Whether the object is missing, as opposed to its resource group or subscription.
@@ -278,6 +279,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn error_is_read_with_or_without_its_envelope() {
+        let error = json!({ "code": "NotFound", "message": "gone", "details": null });
+        for body in [json!({ "error": error }), error] {
+            assert!(
+                Response { status: StatusCode::NOT_FOUND, headers: HeaderMap::new(), body }.is_not_found()
+            );
+        }
+    }
 
     #[test]
     fn errors_are_classified_by_code_message_and_status() {

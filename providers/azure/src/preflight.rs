@@ -177,6 +177,8 @@ async fn quotas(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let frontends = if azure.site.settings.private { 0 } else { balancers.len() };
     let addresses = (demand.machine_addresses() + gateways + frontends) as u64;
     add("PublicIPAddresses", addresses);
+    // Azure has reported this quota under both names.
+    add("StandardSkuPublicIpAddresses", addresses);
     add("IPv4StandardSkuPublicIpAddresses", addresses);
     add("VirtualNetworks", networks.len() as u64);
     add("StandardSkuLoadBalancers", balancers.len() as u64);
