@@ -86,8 +86,17 @@ class Compute(Store):
 
     def any_delete(self, link, query, body):
         target = self.ready(link)
-        self.require_unused(link, {URL + link, target.get("address")})
-        return self.start(link, lambda: self.objects.pop(link))
+        references = {URL + link, target.get("address")}
+        if collection_of(link) != "networks":
+            self.require_unused(link, references)
+            return self.start(link, lambda: self.objects.pop(link))
+
+        # The API accepts the deletion of a network that is in use, and its operation then fails.
+        def delete():
+            self.require_unused(link, references)
+            del self.objects[link]
+
+        return self.start(link, delete)
 
     def any_setLabels(self, link, query, body):
         target = self.ready(link)
