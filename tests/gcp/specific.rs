@@ -1,6 +1,8 @@
 //! Behavior that only the `gcp` provider has. Part of the `clouds` test binary.
 
 use std::fs;
+use std::path::Path;
+use std::process::Command;
 
 use castrum_config::blueprint::Group;
 use castrum_model::names::Role;
@@ -77,8 +79,22 @@ async fn call_with(
     let environment =
         home.iter().chain(variables).map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
     let program = write_wrapper(Cloud::Gcp, dir.path(), &environment.collect());
+    find_image(account, &program).await
+}
+
+/// Makes one API call without credentials. An empty network namespace hides the metadata server if this host has one.
+async fn call_without_network(account: &Account) -> Result<String, Failure> {
+    let dir = tempfile::tempdir().unwrap();
+    let home = [("HOME".to_owned(), dir.path().display().to_string())];
+    let program = write_wrapper(Cloud::Gcp, dir.path(), &home.into());
+    let edit = Command::new("sed").args(["-i", "s/^exec /exec unshare --net /"]).arg(&program).status();
+    assert!(edit.unwrap().success());
+    find_image(account, &program).await
+}
+
+async fn find_image(account: &Account, program: &Path) -> Result<String, Failure> {
     let provider =
-        start_provider(Cloud::Gcp, &program, &"0123456789ab".parse().unwrap(), &account.settings).await?;
+        start_provider(Cloud::Gcp, program, &"0123456789ab".parse().unwrap(), &account.settings).await?;
     provider.images().unwrap().find(RELEASE, Architecture::Amd64).await
 }
 
@@ -108,8 +124,7 @@ async fn logins_federation_and_the_metadata_server_give_credentials() {
     call_with(&account, None, &[("GCE_METADATA_HOST", origin.trim_start_matches("http://"))]).await.unwrap();
 
     let expired = call_with(&account, Some(login("authorized_user", "expired-secret")), &[]).await;
-    // The proxy hides the metadata server if this host has one. Nothing listens on port 1.
-    let missing = call_with(&account, None, &[("HTTP_PROXY", "http://127.0.0.1:1"), ("NO_PROXY", "")]).await;
+    let missing = call_without_network(&account).await;
     for (result, cause) in [(expired, "invalid_grant"), (missing, "no Application Default Credentials")] {
         let failure = result.unwrap_err();
         assert_eq!(failure.class, FailureClass::Denied, "{failure}");
