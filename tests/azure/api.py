@@ -6,7 +6,7 @@ import re
 import time
 from dataclasses import replace
 from pathlib import Path
-from urllib.parse import urlencode
+from urllib.parse import parse_qsl, urlencode
 
 import compute
 import network
@@ -51,6 +51,8 @@ class Api(Fake):
     def handle(self, request):
         if request.path == "/msi/token":
             return self.token(request)
+        if request.path.endswith("/oauth2/v2.0/token"):
+            return self.client_token(request)
         if request.headers.get("Authorization") != f"Bearer {TOKEN}":
             raise error(401, "InvalidAuthenticationToken", "The access token is invalid.")
         if not request.path.startswith(f"{SUBSCRIPTION}/"):
@@ -80,6 +82,12 @@ class Api(Fake):
             raise error(401, "Unauthorized", "The identity header is invalid.")
         token = {"access_token": TOKEN, "token_type": "Bearer", "expires_on": str(int(time.time()) + 3600)}
         return Response(200, {**token, "resource": request.query["resource"]})
+
+    def client_token(self, request):
+        """The token endpoint of Microsoft Entra ID. Every client secret but one has expired."""
+        if dict(parse_qsl(request.body.decode()))["client_secret"] != "test-secret":
+            return Response(401, {"error": "invalid_client", "error_description": "AADSTS7000222: The secret is too old."})
+        return Response(200, {"access_token": TOKEN, "token_type": "Bearer", "expires_in": 3600, "ext_expires_in": 3600})
 
     def undescribed(self, request):
         """Answers the reads that neither package describes."""

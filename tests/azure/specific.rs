@@ -11,6 +11,7 @@ use castrum_provider::{EnsureRequest, Failure, FailureClass, MachineSpec, Provid
 use castrum_tests::cloud::{Account, Cloud, CloudCluster, start_provider, write_wrapper};
 use serde_json::{Value, json};
 
+use crate::access::{self, BEHIND_PROXY, BROKEN_PROXY, HttpsProxy};
 use crate::support::{
     CLUSTER, Command, assert_nothing_to_do, group, mutations, single_master, site_settings, three_roles,
 };
@@ -262,4 +263,22 @@ async fn cli_login_is_used_only_if_the_environment_selects_no_credential() {
     assert_eq!(preflight_with(&[]).await, []);
     let calls = fs::read_to_string(log).unwrap();
     assert!(calls.lines().count() == 1 && calls.contains("--subscription 00000000-"), "{calls}");
+}
+
+fn client_secret(secret: &str) -> [(&str, &str); 4] {
+    [
+        ("AZURE_AUTHORITY_HOST", BEHIND_PROXY),
+        ("AZURE_TENANT_ID", "tenant"),
+        ("AZURE_CLIENT_ID", "client"),
+        ("AZURE_CLIENT_SECRET", secret),
+    ]
+}
+
+#[tokio::test]
+async fn proxy_with_a_private_ca_is_used_except_for_managed_identities() {
+    let mut account = Account::start(Cloud::Azure).await;
+    let proxy = HttpsProxy::start(&account).await;
+    account.settings.insert("endpoint".to_owned(), json!(BEHIND_PROXY));
+    proxy.assert_is_used(&account, &client_secret("test-secret")).await;
+    assert_eq!(access::preflight_with(&account, &proxy.variables(&BROKEN_PROXY)).await, []);
 }

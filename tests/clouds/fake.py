@@ -21,12 +21,16 @@ import contextlib
 import json
 import os
 import signal
+import ssl
+import subprocess
 import sys
+import tempfile
 import threading
 import traceback
 from dataclasses import dataclass, field
 from email.message import Message
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from urllib.parse import parse_qsl, urlsplit
 
 
@@ -73,6 +77,7 @@ class Fake:
         self.lock = threading.RLock()
         self.violations = []
         self.url = None  # This server's own URL, set by `serve`.
+        self.tls = None  # Set by `test_https_proxy`.
 
     def handle(self, request):
         """Answers a request to the cloud's API with a `Response`."""
@@ -80,6 +85,17 @@ class Fake:
 
     def cleanup(self):
         """Runs once before the process exits."""
+
+    def test_https_proxy(self):
+        """Lets this server act as a proxy that intercepts TLS to 127.0.0.1. Returns its URL and its CA's certificate."""
+        with tempfile.TemporaryDirectory() as directory:
+            issue = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN={0} -keyout {0}.key -out {0}.pem"
+            signed = " -CA ca.pem -CAkey ca.key -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+            for command in (issue.format("ca"), issue.format("server") + signed):
+                subprocess.run(command.split(), cwd=directory, check=True, capture_output=True)
+            self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            self.tls.load_cert_chain(f"{directory}/server.pem", f"{directory}/server.key")
+            return [self.url, Path(directory, "ca.pem").read_text()]
 
     def violation(self, message):
         """Records that a request or response contradicts the API description. `/_test/inventory` then fails."""
@@ -142,6 +158,14 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(response.body)
 
     do_GET = do_HEAD = do_POST = do_PUT = do_PATCH = do_DELETE = dispatch
+
+    def do_CONNECT(self):
+        """Answers the requests in the tunnel itself, and connects to nothing."""
+        self.send_response_only(200)
+        self.end_headers()
+        self.close_connection = True
+        with contextlib.suppress(ssl.SSLError), self.server.fake.tls.wrap_socket(self.connection, server_side=True) as tunnel:
+            Handler(tunnel, self.client_address, self.server)
 
 
 class Server(ThreadingHTTPServer):

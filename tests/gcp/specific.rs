@@ -18,6 +18,8 @@ use castrum_tests::cluster::{Cluster, site};
 use castrum_tests::stack::stack;
 use serde_json::{Value, json};
 
+use crate::access::{BEHIND_PROXY, BROKEN_PROXY, HttpsProxy};
+
 const SERVICE_ACCOUNT: &str = "nodes@castrum-test.iam.gserviceaccount.com";
 
 /// One master with a data disk, and with the site settings in the object `settings`.
@@ -340,4 +342,25 @@ async fn preflight_reports_permissions_identity_subnet_disk_type_and_image() {
     for (failure, text) in failures.iter().zip(expected) {
         assert!(failure.message.contains(text) && !failure.message.contains("networks.create"), "{failure}");
     }
+}
+
+#[tokio::test]
+async fn proxy_with_a_private_ca_is_used_except_for_the_metadata_server() {
+    let mut account = Account::start(Cloud::Gcp).await;
+    let proxy = HttpsProxy::start(&account).await;
+    account.settings.insert("endpoint".to_owned(), json!(BEHIND_PROXY));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let login = json!({
+        "type": "authorized_user", "client_id": "test", "client_secret": "test", "refresh_token": "test-secret",
+        "token_uri": format!("{BEHIND_PROXY}/token"),
+    });
+    fs::write(&file, login.to_string()).unwrap();
+    proxy
+        .assert_is_used(&account, &[("GOOGLE_APPLICATION_CREDENTIALS", file.path().to_str().unwrap())])
+        .await;
+
+    let origin = account.proxy.url();
+    let mut variables = proxy.variables(&BROKEN_PROXY);
+    variables.push(("GCE_METADATA_HOST", origin.trim_start_matches("http://")));
+    call_with(&account, None, &variables).await.unwrap();
 }

@@ -14,6 +14,7 @@ use azure_identity::{
     ManagedIdentityCredential, ManagedIdentityCredentialOptions, UserAssignedId, WorkloadIdentityCredential,
     WorkloadIdentityCredentialOptions,
 };
+use castrum_kit::failure::no_response;
 use castrum_provider::{Failure, FailureClass};
 use tokio::sync::Mutex;
 
@@ -27,6 +28,8 @@ type Source = Arc<dyn TokenCredential>;
 
 pub struct Credentials {
     http: reqwest::Client,
+    /// Uses no proxy. A proxy cannot reach this host's metadata service, and could answer with its own identity.
+    direct: reqwest::Client,
     scope: String,
     subscription: String,
     /// The source that worked first, with its latest token. The source never changes, so neither does the principal.
@@ -48,18 +51,22 @@ fn summary(error: &azure_core::Error) -> String {
 
 #[expect(clippy::needless_pass_by_value, reason = "an argument for `map_err`")]
 fn classify(error: azure_core::Error) -> Failure {
-    let mut causes = std::iter::successors(Some(&error as &dyn Error), |&cause| cause.source());
-    let is_temporary = causes.any(|cause| {
+    let causes = || std::iter::successors(Some(&error as &dyn Error), |&cause| cause.source());
+    if let Some(lost) = causes().find(|cause| cause.is::<reqwest::Error>()) {
+        return no_response("the request for an Azure token", lost);
+    }
+
+    let is_temporary = causes().any(|cause| {
         let status = cause.downcast_ref().and_then(azure_core::Error::http_status).map(u16::from);
-        cause.is::<reqwest::Error>() || matches!(status, Some(408 | 429 | 500..))
+        matches!(status, Some(408 | 429 | 500..))
     });
     let failure = denied(&summary(&error));
     if is_temporary { Failure::new(FailureClass::Transient, failure.message) } else { failure }
 }
 
 impl Credentials {
-    pub fn new(http: reqwest::Client, scope: String, subscription: &str) -> Self {
-        Self { http, scope, subscription: subscription.to_owned(), session: Mutex::default() }
+    pub fn new(http: reqwest::Client, direct: reqwest::Client, scope: String, subscription: &str) -> Self {
+        Self { http, direct, scope, subscription: subscription.to_owned(), session: Mutex::default() }
     }
 
     pub async fn token(&self) -> Result<String, Failure> {
@@ -105,7 +112,7 @@ impl Credentials {
     }
 
     fn configured_source(&self) -> Result<Option<azure_core::Result<Source>>, Failure> {
-        let client_options = self.client_options();
+        let client_options = Self::client_options(&self.http);
         if let Some(secret) = variable("AZURE_CLIENT_SECRET") {
             let (Some(tenant), Some(client)) = (variable("AZURE_TENANT_ID"), variable("AZURE_CLIENT_ID"))
             else {
@@ -131,13 +138,15 @@ impl Credentials {
 
     fn managed_identity(&self) -> azure_core::Result<Source> {
         let user_assigned_id = variable("AZURE_CLIENT_ID").map(UserAssignedId::ClientId);
-        let options =
-            ManagedIdentityCredentialOptions { user_assigned_id, client_options: self.client_options() };
+        let options = ManagedIdentityCredentialOptions {
+            user_assigned_id,
+            client_options: Self::client_options(&self.direct),
+        };
         Ok(ManagedIdentityCredential::new(Some(options))?)
     }
 
-    fn client_options(&self) -> ClientOptions {
-        let transport = Some(Transport::new(Arc::new(self.http.clone())));
+    fn client_options(http: &reqwest::Client) -> ClientOptions {
+        let transport = Some(Transport::new(Arc::new(http.clone())));
         ClientOptions { retry: RetryOptions::none(), transport, ..ClientOptions::default() }
     }
 }
