@@ -263,6 +263,16 @@ async fn cli_login_is_used_only_if_the_environment_selects_no_credential() {
     assert_eq!(preflight_with(&[]).await, []);
     let calls = fs::read_to_string(log).unwrap();
     assert!(calls.lines().count() == 1 && calls.contains("--subscription 00000000-"), "{calls}");
+
+    fs::write(&az, "#!/bin/sh\necho 'ERROR: AADSTS700082: The token is too old.' >&2\nexit 1\n").unwrap();
+    // If the provider went on to the next source, this `azd` would succeed before any call to the metadata service.
+    let azd = dir.path().join("azd");
+    let token = json!({ "token": "emulated-access-token", "expiresOn": "2100-01-01T00:00:00Z" });
+    fs::write(&azd, format!("#!/bin/sh\necho '{token}'\n")).unwrap();
+    fs::set_permissions(&azd, fs::Permissions::from_mode(0o755)).unwrap();
+    let failure = preflight_with(&[]).await.remove(0);
+    assert!(failure.message.contains("session has expired"), "{failure}");
+    assert_eq!(failure.hint.unwrap(), "run `az login`");
 }
 
 fn client_secret(secret: &str) -> [(&str, &str); 4] {
@@ -281,4 +291,12 @@ async fn proxy_with_a_private_ca_is_used_except_for_managed_identities() {
     account.settings.insert("endpoint".to_owned(), json!(BEHIND_PROXY));
     proxy.assert_is_used(&account, &client_secret("test-secret")).await;
     assert_eq!(access::preflight_with(&account, &proxy.variables(&BROKEN_PROXY)).await, []);
+}
+
+#[tokio::test]
+async fn expired_client_secret_is_reported_as_expired() {
+    let account = Account::start(Cloud::Azure).await;
+    let proxy = HttpsProxy::start(&account).await;
+    let failure = access::preflight_with(&account, &proxy.variables(&client_secret("old"))).await.remove(0);
+    assert_eq!(failure.message, "the Azure client secret has expired (AADSTS7000222)");
 }

@@ -127,7 +127,8 @@ async fn logins_federation_and_the_metadata_server_give_credentials() {
 
     let expired = call_with(&account, Some(login("authorized_user", "expired-secret")), &[]).await;
     let missing = call_without_network(&account).await;
-    for (result, cause) in [(expired, "invalid_grant"), (missing, "no Application Default Credentials")] {
+    for (result, cause) in [(expired, "session has expired"), (missing, "no Application Default Credentials")]
+    {
         let failure = result.unwrap_err();
         assert_eq!(failure.class, FailureClass::Denied, "{failure}");
         assert!(failure.message.contains(cause) && !failure.message.contains("-secret"), "{failure}");

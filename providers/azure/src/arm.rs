@@ -37,6 +37,7 @@ const CAPACITY_HINT: &str = "try again later, or change `instanceType`, `zones` 
 /// See <https://learn.microsoft.com/azure/azure-resource-manager/troubleshooting/common-deployment-errors>.
 const ERRORS: &[ErrorRule] = &[
     ("*AuthorizationFailed", Denied, Some(ROLE_HINT)),
+    ("ExpiredAuthenticationToken", Denied, Some("run `az login`, and check this host's clock")),
     ("*AuthenticationToken*", Denied, Some("log in to the subscription's tenant with `az login --tenant`")),
     (
         "RequestDisallowedByPolicy",

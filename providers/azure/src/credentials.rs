@@ -49,6 +49,26 @@ fn summary(error: &azure_core::Error) -> String {
     error.to_string().lines().next().unwrap_or_default().trim().to_owned()
 }
 
+/// The failure if `error` reports an expired credential. See
+/// <https://learn.microsoft.com/entra/identity-platform/reference-error-codes>.
+fn expiry(error: &azure_core::Error) -> Option<Failure> {
+    let text = error.to_string();
+    let code: String = text.split_once("AADSTS")?.1.chars().take_while(char::is_ascii_digit).collect();
+    let (subject, hint) = match code.as_str() {
+        "50078" | "50132" | "50133" | "50173" | "70008" | "70043" | "700082" => (
+            "session",
+            if text.starts_with("AzureDeveloperCli") { "run `azd auth login`" } else { "run `az login`" },
+        ),
+        "700024" => ("federated token", "renew the token in `AZURE_FEDERATED_TOKEN_FILE`, or run `az login`"),
+        "7000222" => ("client secret", "create a new one with `az ad app credential reset --append`"),
+        _ => return None,
+    };
+    Some(
+        Failure::new(FailureClass::Denied, format!("the Azure {subject} has expired (AADSTS{code})"))
+            .with_hint(hint),
+    )
+}
+
 #[expect(clippy::needless_pass_by_value, reason = "an argument for `map_err`")]
 fn classify(error: azure_core::Error) -> Failure {
     let causes = || std::iter::successors(Some(&error as &dyn Error), |&cause| cause.source());
@@ -60,7 +80,7 @@ fn classify(error: azure_core::Error) -> Failure {
         let status = cause.downcast_ref().and_then(azure_core::Error::http_status).map(u16::from);
         matches!(status, Some(408 | 429 | 500..))
     });
-    let failure = denied(&summary(&error));
+    let failure = expiry(&error).unwrap_or_else(|| denied(&summary(&error)));
     if is_temporary { Failure::new(FailureClass::Transient, failure.message) } else { failure }
 }
 
@@ -94,15 +114,20 @@ impl Credentials {
         let subscription = Some(self.subscription.clone());
         let az =
             AzureCliCredential::new(Some(AzureCliCredentialOptions { subscription, ..Default::default() }));
-        let cause = match try_source(az.map(|source| source as Source)).await {
-            Ok(session) => return Ok(session),
-            Err(error) => summary(&error),
-        };
-        if let Ok(session) =
-            try_source(AzureDeveloperCliCredential::new(None).map(|source| source as Source)).await
-        {
-            return Ok(session);
+        let azd = AzureDeveloperCliCredential::new(None);
+        let mut cause = None;
+        for source in [az.map(|source| source as Source), azd.map(|source| source as Source)] {
+            let error = match try_source(source).await {
+                Ok(session) => return Ok(session),
+                Err(error) => error,
+            };
+            // The next source would act as another principal than the one whose session has expired.
+            if let Some(failure) = expiry(&error) {
+                return Err(failure);
+            }
+            cause.get_or_insert_with(|| summary(&error));
         }
+        let cause = cause.unwrap_or_default();
         match tokio::time::timeout(METADATA_TIMEOUT, try_source(self.managed_identity())).await {
             Ok(Ok(session)) => Ok(session),
             _ => Err(denied(&format!(

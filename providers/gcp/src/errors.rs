@@ -11,6 +11,7 @@ use crate::model::Operation;
 pub const QUOTA_HINT: &str = "request an increase under IAM & Admin > Quotas in the Google Cloud console";
 pub const ROLE_HINT: &str = "grant the role that docs/providers/gcp.md describes";
 const LOGIN_HINT: &str = "run `gcloud auth application-default login`, or set GOOGLE_APPLICATION_CREDENTIALS";
+const RENEWAL_HINT: &str = "run `gcloud auth application-default login`, or renew the federated token";
 const ENABLE_HINT: &str = "run `gcloud services enable compute.googleapis.com` for the project";
 
 /// A call reports its reason in camel case, and an operation in upper case. Rate limits and quotas have HTTP status 403.
@@ -129,6 +130,13 @@ pub fn of_token(error: &CredentialsError) -> Failure {
     // Only the message that quotes the token endpoint's response has the reason, such as `invalid_grant`.
     let cause = messages.iter().rfind(|message| message.contains("body=<")).or(messages.last());
     let cause = cause.map_or("", String::as_str).split_whitespace().collect::<Vec<_>>().join(" ");
+    // Wrong credentials have the same code. `reauth` means that an organization's session length has passed.
+    if cause.contains("invalid_grant")
+        && ["expired", "reauth", "stale"].iter().any(|word| cause.contains(word))
+    {
+        let message = format!("the Google Cloud session has expired or was revoked: {cause}");
+        return Failure::new(Denied, message).with_hint(RENEWAL_HINT);
+    }
     Failure { class: if error.is_transient() { Transient } else { Denied }, ..bad_credentials(cause) }
 }
 
