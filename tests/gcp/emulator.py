@@ -43,6 +43,7 @@ class GoogleCloud(Scenarios, Fake):
         self.discovery, self.compute = Discovery(), Compute()
         self.permissions = set(re.findall(r"^  - (\S+)$", ROLE.read_text(), re.MULTILINE))
         self.throttled_calls = 0
+        self.check_refusal = None
 
     def handle(self, request):
         try:
@@ -71,6 +72,8 @@ class GoogleCloud(Scenarios, Fake):
         return {"access_token": TOKEN, "token_type": "Bearer", "expires_in": 3599, "issued_token_type": token_type}
 
     def granted(self, resource, permissions):
+        if self.check_refusal:
+            raise ApiError(403, self.check_refusal, "The check was refused.")
         if resource == f"/v1/projects/-/serviceAccounts/{SERVICE_ACCOUNT}":
             return {"permissions": permissions}
         if resource == f"/v1/projects/{PROJECT}":
@@ -112,6 +115,9 @@ class GoogleCloud(Scenarios, Fake):
 
     def test_throttle(self, calls):
         self.throttled_calls = calls
+
+    def test_refuse_checks(self, reason):
+        self.check_refusal = reason
 
     def test_revoke(self, permission):
         self.permissions.remove(permission)

@@ -365,3 +365,13 @@ async fn proxy_with_a_private_ca_is_used_except_for_the_metadata_server() {
     variables.push(("GCE_METADATA_HOST", origin.trim_start_matches("http://")));
     call_with(&account, None, &variables).await.unwrap();
 }
+
+#[tokio::test]
+async fn refused_permission_check_fails_preflight_unless_its_api_is_disabled() {
+    let account = Account::start(Cloud::Gcp).await;
+    let cluster = account.declare(master(json!({}))).await;
+    for (reason, failures) in [("accessNotConfigured", 0), ("forbidden", 1)] {
+        account.ask::<Value>("refuse-checks", json!({ "reason": reason })).await;
+        assert_eq!(cluster.cloud.preflight(&[]).await.len(), failures, "{reason}");
+    }
+}

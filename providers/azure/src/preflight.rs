@@ -38,7 +38,13 @@ pub async fn check(azure: &Azure, demand: &Demand<'_>) -> Vec<Failure> {
 async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let (mut failures, mut generations) = (Vec::new(), BTreeMap::new());
     for id in demand.images() {
-        let image = azure.image(id).await?;
+        let image = match azure.image(id).await {
+            Ok(image) => image,
+            Err(failure) => {
+                failures.push(failure);
+                continue;
+            }
+        };
         let unusable = |problem: &str| {
             invalid(format!("the image `{id}` {problem}")).with_hint("change the site's `image` setting")
         };
@@ -85,10 +91,10 @@ async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
 async fn identities(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let mut failures = Vec::new();
     for id in demand.identities() {
-        if azure.arm.get::<IgnoredAny>(id, IDENTITY_API).await?.is_none() {
-            let hint = "create it with `az identity create`, or correct `identity`";
-            failures.push(invalid(format!("the managed identity `{id}` does not exist")).with_hint(hint));
-        }
+        let hint = "create it with `az identity create`, or correct `identity`";
+        let missing = || invalid(format!("the managed identity `{id}` does not exist")).with_hint(hint);
+        let found = azure.arm.get::<IgnoredAny>(id, IDENTITY_API).await;
+        failures.extend(found.and_then(|found| found.ok_or_else(missing)).err());
     }
     Ok(failures)
 }
@@ -188,9 +194,12 @@ async fn quotas(azure: &Azure, demand: &Demand<'_>) -> Findings {
     }
     let mut failures = Vec::new();
     for (namespace, version) in [("Microsoft.Compute", COMPUTE_API), ("Microsoft.Network", NETWORK_API)] {
-        let quotas = azure.quotas(namespace, version).await?;
-        failures
-            .extend(needed.iter().filter_map(|(name, amount)| quotas.get(name)?.check(*amount, QUOTA_HINT)));
+        match azure.quotas(namespace, version).await {
+            Ok(quotas) => failures.extend(
+                needed.iter().filter_map(|(name, amount)| quotas.get(name)?.check(*amount, QUOTA_HINT)),
+            ),
+            Err(failure) => failures.push(failure),
+        }
     }
     Ok(failures)
 }

@@ -29,9 +29,21 @@ pub async fn check(gcp: &Gcp, demand: &Demand<'_>) -> Vec<Failure> {
     failures
 }
 
-/// Whether `testIamPermissions` cannot answer because its API is disabled or blocked. Castrum needs only Compute Engine.
-fn cannot_tell(error: &ApiError) -> bool {
-    error.status == 403 && error.failure.class == FailureClass::Denied
+/// Fails with `error`, unless the whole API behind `testIamPermissions` is disabled or blocked. That only skips the check of
+/// `subject` with a warning, because Castrum needs no API but Compute Engine.
+fn skip_if_unavailable(subject: &str, error: ApiError) -> Result<(), Failure> {
+    let unavailable = [
+        "SERVICE_DISABLED",
+        "accessNotConfigured",
+        "ACCESS_TOKEN_SCOPE_INSUFFICIENT",
+        "SECURITY_POLICY_VIOLATED",
+    ];
+    let message = format!("cannot check {subject}: {}", error.failure);
+    if !unavailable.contains(&error.code.as_str()) {
+        return Err(Failure { message, ..error.into() });
+    }
+    eprintln!("warning: {message}");
+    Ok(())
 }
 
 /// The permissions of `role.yaml` that the site needs in its own project.
@@ -54,8 +66,7 @@ async fn permissions(gcp: &Gcp) -> Result<(), Failure> {
     let (project, mut missing) = (&gcp.settings.project, needed_permissions(gcp));
     match gcp.api().await?.granted("cloudresourcemanager", &format!("projects/{project}"), &missing).await {
         Ok(granted) => missing.retain(|needed| !granted.iter().any(|permission| permission == needed)),
-        Err(error) if cannot_tell(&error) => missing.clear(),
-        Err(error) => return Err(error.into()),
+        Err(error) => return skip_if_unavailable(&format!("the permissions in `{project}`"), error),
     }
     if missing.is_empty() {
         return Ok(());
@@ -75,8 +86,8 @@ async fn service_account(gcp: &Gcp, email: &str) -> Result<(), Failure> {
             format!("the credentials may not use the service account `{email}`"),
         )
         .with_hint("grant them `roles/iam.serviceAccountUser` on the service account")),
-        Err(error) if !cannot_tell(&error) => Err(error.into()),
-        _ => Ok(()),
+        Err(error) => skip_if_unavailable(&format!("the service account `{email}`"), error),
+        Ok(Some(_)) => Ok(()),
     }
 }
 
