@@ -162,7 +162,7 @@ class Api(Fake):
             case ["virtualMachines"] if request.query.get("statusOnly") == "true":
                 return self.page(request, self.store.all("virtualMachines"), status)
             case ["locations", _, "usages"] if namespace == "Microsoft.Compute":
-                return self.page(request, [usage(*used, self.compute.cpu_limit) for used in self.compute.usages().items()])
+                return self.page(request, [usage(name, used, self.compute.limit(name)) for name, used in self.compute.usages().items()])
             case ["locations", _, "usages"]:
                 used = len(self.store.all("publicIPAddresses"))
                 names = ["PublicIPAddresses", "StandardSkuPublicIpAddresses"]

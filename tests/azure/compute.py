@@ -71,7 +71,11 @@ class Compute:
     def __init__(self, store):
         self.store = store
         self.cpu_limit = 10_000
+        self.family_limits = {}
         self.fails_launch = False
+
+    def limit(self, quota):
+        return self.family_limits.get(quota, self.cpu_limit)
 
     def usages(self):
         used = dict.fromkeys(["cores", "lowPriorityCores", *(size[0] for size in SIZES.values())], 0)
@@ -127,7 +131,7 @@ class Compute:
             raise invalid("The identity IDs must not be empty for the identity type 'UserAssigned'.")
         used = self.usages()
         for name, cpus in quotas_of(machine).items():
-            if used[name] + cpus > self.cpu_limit:
+            if used[name] + cpus > self.limit(name):
                 message = f"Operation could not be completed as it results in exceeding approved {name} quota."
                 raise error(409, "OperationNotAllowed", message)
         disk_id = resource_id("disks", os_disk["name"], machine.id.split("/providers/")[0])

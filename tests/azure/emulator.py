@@ -183,6 +183,9 @@ class Azure(Api):
         operation = self.description.find("PUT", id)
         self.write(id, operation.schemas.writable(operation.body, body), is_foreign=True)
 
+    def test_family_quotas(self, **limits):
+        self.compute.family_limits.update(limits)
+
     def test_revoke(self, action):
         self.group_actions.remove(action)
 

@@ -300,3 +300,18 @@ async fn expired_client_secret_is_reported_as_expired() {
     let failure = access::preflight_with(&account, &proxy.variables(&client_secret("old"))).await.remove(0);
     assert_eq!(failure.message, "the Azure client secret has expired (AADSTS7000222)");
 }
+
+#[tokio::test]
+async fn size_is_selected_from_a_family_that_has_quota() {
+    let account = Account::start(Cloud::Azure).await;
+    account.ask::<Value>("family-quotas", json!({ "standardDLSv5Family": 0, "standardDSv5Family": 0 })).await;
+    let mut cluster = account.declare(single_master()).await;
+    let failures = preflight(&cluster, |_| {}).await;
+    assert!(failures.contains("quota `standardDLSv5Family`"), "{failures}");
+
+    account.ask::<Value>("family-quotas", json!({ "standardDSv5Family": 2 })).await;
+    cluster.restart().await;
+    Command::Apply.run(&cluster).await;
+    let machine = object(&account, "virtualMachines", "masters-1").await;
+    assert_eq!(machine["properties"]["hardwareProfile"]["vmSize"], "Standard_D2s_v5");
+}

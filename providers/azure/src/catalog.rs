@@ -77,6 +77,28 @@ impl Size {
     }
 }
 
+/// Excludes a size from automatic selection if its family's quota has no room for it, and another size can take its place.
+/// Without an alternative the size stays, so that preflight names the quota to raise.
+pub fn avoid_exhausted_families(sizes: &mut [MachineType], quotas: &BTreeMap<String, Quota>) {
+    let has_room = |size: &MachineType| {
+        quotas
+            .get(&size.reference.to_lowercase())
+            .is_none_or(|quota| quota.used + u64::from(size.cpus) <= quota.limit)
+    };
+    let (available, exhausted): (Vec<_>, Vec<_>) =
+        sizes.iter_mut().filter(|size| size.preference.is_some()).partition(|size| has_room(size));
+    for size in exhausted {
+        let has_alternative = available.iter().any(|other| {
+            other.architecture == size.architecture
+                && other.cpus >= size.cpus
+                && other.memory_mib >= size.memory_mib
+        });
+        if has_alternative {
+            size.preference = None;
+        }
+    }
+}
+
 /// A pinned image.
 pub enum Image<'a> {
     Marketplace {

@@ -164,7 +164,12 @@ impl Cloud for Azure {
 
     async fn machine_types(&self, zone: Option<&str>) -> Result<Vec<MachineType>, Failure> {
         let offered = self.sizes().await?.iter().filter(|size| size.is_offered_in(zone));
-        Ok(offered.map(Size::machine_type).collect())
+        let mut types: Vec<_> = offered.map(Size::machine_type).collect();
+        catalog::avoid_exhausted_families(
+            &mut types,
+            &self.quotas("Microsoft.Compute", arm::COMPUTE_API).await?,
+        );
+        Ok(types)
     }
 
     async fn preflight(&self, demand: &Demand<'_>) -> Vec<Failure> {
