@@ -49,16 +49,6 @@ pub fn overlay(mut base: Value, fields: &Value) -> Value {
     base
 }
 
-/// The string in `field`; empty if there is none.
-pub fn text(field: &Value) -> &str {
-    field.as_str().unwrap_or_default()
-}
-
-/// The list in `field`; empty if there is none.
-pub fn items(field: &Value) -> &[Value] {
-    field.as_array().map_or(&[], Vec::as_slice)
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_kit::failure::invalid;
-use castrum_kit::json::{items, text};
+use castrum_kit::json::parse;
 use castrum_kit::preflight::Demand;
 use castrum_kit::settings::{self, CloudSettings};
 use castrum_kit::sizes::MachineType;
@@ -16,10 +16,11 @@ use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{Capabilities, Failure, ObservedResource};
 use http::Method;
 use serde::Deserialize;
-use serde_json::Value;
 use tokio::sync::{Mutex, OnceCell};
 
+use crate::model::{Flavor, Image, ImageProperties, SubnetState, Zones};
 use crate::session::{Query, Service, Session};
+use crate::types::{Object, Type};
 
 /// How long `open` waits for the service catalog.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(20);
@@ -55,25 +56,27 @@ pub struct OpenStack {
     pub octavia_turn: Mutex<()>,
     pub has_load_balancers: bool,
     external_network: OnceCell<String>,
-    existing_subnet: OnceCell<Value>,
-    flavors: OnceCell<Vec<Value>>,
+    existing_subnet: OnceCell<SubnetState>,
+    flavors: OnceCell<Vec<Flavor>>,
     volume_zones: OnceCell<Vec<String>>,
 }
 
 /// The only one of `candidates` that has the name or id `wanted`, or the only one at all.
-fn select(candidates: &[Value], wanted: Option<&str>, noun: &str, setting: &str) -> Result<Value, Failure> {
-    let is_wanted = |one: &&Value| wanted.is_none_or(|wanted| one["id"] == wanted || one["name"] == wanted);
+fn select<'a>(
+    candidates: &'a [Object],
+    wanted: Option<&str>,
+    noun: &str,
+    setting: &str,
+) -> Result<&'a Object, Failure> {
+    let is_wanted = |one: &&Object| wanted.is_none_or(|wanted| one.id == wanted || one.name == wanted);
     let subject = wanted.map_or_else(|| noun.to_owned(), |wanted| format!("{noun} `{wanted}`"));
     let problem = match candidates.iter().filter(is_wanted).collect::<Vec<_>>()[..] {
-        [only] => return Ok(only.clone()),
+        [only] => return Ok(only),
         [] => format!("the project has no {subject}"),
         _ => format!("the project has more than one {subject}"),
     };
-    let choices: Vec<_> = candidates
-        .iter()
-        .take(10)
-        .map(|one| format!("{} ({})", text(&one["name"]), text(&one["id"])))
-        .collect();
+    let choices: Vec<_> =
+        candidates.iter().take(10).map(|one| format!("{} ({})", one.name, one.id)).collect();
     Err(invalid(problem).with_hint(if choices.is_empty() {
         format!("check the site's `{setting}` and `region`")
     } else {
@@ -82,11 +85,11 @@ fn select(candidates: &[Value], wanted: Option<&str>, noun: &str, setting: &str)
 }
 
 /// Whether the properties or the name of a Glance image show an image of `release`, such as `debian-12`.
-fn is_release(image: &Value, release: &str, architecture: Architecture) -> bool {
-    let name = text(&image["name"]).to_lowercase();
+fn is_release(image: &ImageProperties, release: &str, architecture: Architecture) -> bool {
+    let name = image.name.to_lowercase();
     let words: Vec<_> = name.split(|letter: char| !letter.is_ascii_alphanumeric()).collect();
-    let described = format!("{}-{}", text(&image["os_distro"]), text(&image["os_version"]));
-    let has_architecture = match text(&image["architecture"]) {
+    let described = format!("{}-{}", image.os_distro, image.os_version);
+    let has_architecture = match image.architecture.as_str() {
         "" => {
             words.iter().any(|word| matches!(*word, "arm" | "arm64" | "aarch64"))
                 == (architecture == Architecture::Arm64)
@@ -94,9 +97,8 @@ fn is_release(image: &Value, release: &str, architecture: Architecture) -> bool 
         stated => [architecture.as_str(), architecture.machine()].contains(&stated),
     };
     // Snapshots and backups of servers inherit the properties of their image.
-    let is_copy = image["image_type"] == "snapshot"
-        || image["image_type"] == "backup"
-        || image["base_image_ref"].is_string();
+    let is_copy =
+        image.image_type == "snapshot" || image.image_type == "backup" || image.base_image_ref.is_some();
     let wanted: Vec<_> = release.split(['-', '.']).collect();
     let is_named = words.iter().filter(|word| **word != "linux").take(wanted.len()).eq(&wanted);
     (described == release || is_named) && has_architecture && !is_copy
@@ -110,8 +112,8 @@ impl OpenStack {
         noun: &str,
         setting: &str,
     ) -> Result<String, Failure> {
-        let networks = self.session.list(Service::Neutron, "networks", query).await?;
-        Ok(text(&select(&networks, wanted, noun, setting)?["id"]).to_owned())
+        let networks = self.query(Type::Network, query).await?;
+        Ok(select(&networks, wanted, noun, setting)?.id.clone())
     }
 
     /// The id of the network for floating IPs and outbound traffic.
@@ -124,32 +126,31 @@ impl OpenStack {
     }
 
     /// The subnet that the site's `network` setting names.
-    pub async fn existing_subnet(&self) -> Result<&Value, Failure> {
+    pub async fn existing_subnet(&self) -> Result<&SubnetState, Failure> {
         let existing = self.site.settings.network.as_ref();
         let existing = existing
             .ok_or_else(|| invalid("the site has neither its own nor an existing network".to_owned()))?;
         let find = || async {
             let network = self.select_network(&[], Some(&existing.id), "network", "network.id").await?;
             let query = [("network_id", network.as_str()), ("ip_version", "4")];
-            let subnets = self.session.list(Service::Neutron, "subnets", &query).await?;
-            select(&subnets, existing.subnets.first().map(String::as_str), "IPv4 subnet", "network.subnets")
+            let subnets = self.query(Type::Subnet, &query).await?;
+            select(&subnets, existing.subnets.first().map(String::as_str), "IPv4 subnet", "network.subnets")?
+                .parse()
         };
         self.existing_subnet.get_or_try_init(find).await
     }
 
     async fn zones_of(&self, service: Service) -> Result<Vec<String>, Failure> {
         let response = self.session.call(service, Method::GET, "os-availability-zone", None).await?;
-        let available = items(&response["availabilityZoneInfo"])
-            .iter()
-            .filter(|zone| zone["zoneState"]["available"] == true);
-        Ok(available.map(|zone| text(&zone["zoneName"]).to_owned()).collect())
+        let zones = parse::<Zones>(&response)?.availability_zone_info.into_iter();
+        Ok(zones.filter(|zone| zone.zone_state.available).map(|zone| zone.zone_name).collect())
     }
 
     pub async fn volume_zones(&self) -> Result<&[String], Failure> {
         Ok(self.volume_zones.get_or_try_init(|| self.zones_of(Service::Cinder)).await?)
     }
 
-    pub async fn flavors(&self) -> Result<&[Value], Failure> {
+    pub async fn flavors(&self) -> Result<&[Flavor], Failure> {
         Ok(self.flavors.get_or_try_init(|| self.session.list(Service::Nova, "flavors/detail", &[])).await?)
     }
 }
@@ -214,18 +215,18 @@ impl Cloud for OpenStack {
 
     async fn find_image(&self, release: &str, architecture: Architecture) -> Result<String, Failure> {
         // The listing omits community images and unaccepted shared ones, which any project can publish.
-        let images =
+        let images: Vec<Image> =
             self.session.list(Service::Glance, "images", &[("status", "active"), ("limit", "1000")]).await?;
         let wanted = self.settings.image.as_deref();
         let matching = images.iter().filter(|image| match wanted {
-            Some(wanted) => image["id"] == wanted || image["name"] == wanted,
-            None => is_release(image, release, architecture),
+            Some(wanted) => image.id == wanted || image.properties.name == wanted,
+            None => is_release(&image.properties, release, architecture),
         });
-        let newest = matching.max_by_key(|image| text(&image["created_at"])).ok_or_else(|| {
+        let newest = matching.max_by_key(|image| &image.created_at).ok_or_else(|| {
             invalid(format!("the project has no active image `{}`", wanted.unwrap_or(release)))
                 .with_hint("set `image` to a name or id from `openstack image list`")
         })?;
-        Ok(text(&newest["id"]).to_owned())
+        Ok(newest.id.clone())
     }
 
     async fn zones(&self) -> Result<Vec<String>, Failure> {
@@ -235,21 +236,20 @@ impl Cloud for OpenStack {
     /// Nova does not tell which flavors a zone can run, or their architecture.
     async fn machine_types(&self, _zone: Option<&str>) -> Result<Vec<MachineType>, Failure> {
         let types = self.flavors().await?.iter().map(|flavor| {
-            let number = |field: &str| flavor[field].as_u64().unwrap_or_default();
-            let mut specs = flavor["extra_specs"].as_object().into_iter().flat_map(serde_json::Map::keys);
+            let mut specs = flavor.extra_specs.keys();
             let is_special = specs.any(|key| SPECIAL_SPECS.iter().any(|prefix| key.starts_with(prefix)));
-            let disk = usize::try_from(number("disk")).unwrap_or(usize::MAX);
+            let disk = usize::try_from(flavor.disk).unwrap_or(usize::MAX);
             let preference = match self.settings.root_disk {
                 RootDisk::Volume => Some(disk),
                 RootDisk::Local => (disk > 0).then_some(usize::MAX - disk),
             };
             MachineType {
-                name: text(&flavor["name"]).to_owned(),
-                cpus: u32::try_from(number("vcpus")).unwrap_or(u32::MAX),
-                memory_mib: number("ram"),
+                name: flavor.name.clone(),
+                cpus: flavor.vcpus,
+                memory_mib: flavor.ram,
                 architecture: None,
                 preference: preference.filter(|_| !is_special),
-                reference: text(&flavor["id"]).to_owned(),
+                reference: flavor.id.clone(),
             }
         });
         Ok(types.collect())
@@ -266,9 +266,13 @@ impl Cloud for OpenStack {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+
+    fn is_release(image: &Value, release: &str, architecture: Architecture) -> bool {
+        super::is_release(&parse(image).unwrap(), release, architecture)
+    }
 
     #[test]
     fn default_image_is_recognized_by_its_properties_or_its_name() {

@@ -1,11 +1,14 @@
 //! Classifies the errors of the services and of the SDK.
 
 use castrum_kit::failure::{ErrorResponse, ErrorRule, invalid, no_response};
+use castrum_kit::json::parse;
 use castrum_provider::Failure;
 use castrum_provider::FailureClass::{Denied, Exhausted, Invalid, NotReady, Transient};
 use openstack_sdk::api::ApiError;
 use openstack_sdk::{AuthError, OpenStackError, RestError};
 use serde_json::Value;
+
+use crate::model::Fault;
 
 pub const QUOTA_HINT: &str =
     "delete unused objects, or ask the cloud's operator to raise the project's quota";
@@ -35,21 +38,20 @@ const RULES: &[ErrorRule] = &[
 
 /// The failure for an error response. Each service has its own format.
 pub fn of_response(operation: &str, status: u16, body: &Value) -> Failure {
-    let wrapped = body.as_object().into_iter().flatten().find(|(_, error)| error["message"].is_string());
-    let (code, message) = match wrapped {
-        Some((key, error)) => (error["type"].as_str().unwrap_or(key), &error["message"]),
-        None => ("", body.get("faultstring").unwrap_or(&body["message"])),
+    let mut fields = body.as_object().into_iter().flatten();
+    let (code, message) = match fields.find_map(|(key, field)| Some((key, parse::<Fault>(field).ok()?))) {
+        Some((key, fault)) => (fault.code.unwrap_or_else(|| key.clone()), fault.message),
+        None => (String::new(), parse::<Fault>(body).map(|fault| fault.message).unwrap_or_default()),
     };
-    let message = message.as_str().unwrap_or_default();
     let code = match status {
         403 | 413 if message.to_lowercase().contains("quota") => "OverQuota",
         413 if code == "overLimit" => "OverQuota",
         400 if message.contains("status must be") || message.contains("already attached") => "VolumeInUse",
         409 if message.contains("immutable") || message.contains("Invalid state PENDING") => LOCKED,
-        _ => code,
+        _ => &code,
     };
     // Nova's schema errors quote the rejected value.
-    let message = if message.contains("user_data") { "the user data is not valid" } else { message };
+    let message = if message.contains("user_data") { "the user data is not valid" } else { &message };
     let mut failure = ErrorResponse { operation, status, code, message }.classify(RULES);
     if failure.class == Denied {
         failure.hint = Some(ROLE_HINT.to_owned());

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use castrum_kit::failure::{invalid, not_ready};
-use castrum_kit::json::text;
+use castrum_kit::json::{overlay, parse};
 use castrum_kit::objects::{ObjectApi, find};
 use castrum_kit::{cidr, user_data};
 use castrum_model::names::{Digest, ResourceKind, Role};
@@ -18,7 +18,8 @@ use futures_util::future::{try_join, try_join_all};
 use serde_json::{Value, json};
 
 use crate::account::{OpenStack, RootDisk};
-use crate::listing::{inbound_rules, is_attached};
+use crate::listing::{attached_servers, inbound_rules};
+use crate::model::{Attachment, LoadBalancerState, PortState, RouterInterface, SubnetState};
 use crate::types::{Object, Type, rule_name, rule_ports};
 
 type Builder<'a> = castrum_kit::objects::Builder<'a, OpenStack>;
@@ -68,14 +69,17 @@ impl OpenStack {
         });
         let subnet = builder.ensure(Type::Subnet, name, subnet).await?;
         let router = builder.ensure(Type::Router, name, gateway).await?;
-        builder.ensure(Type::RouterInterface, &subnet.id, json!({ "router_id": router.id })).await.map(drop)
+        builder
+            .ensure(Type::RouterInterface, &subnet.id, json!(RouterInterface { router_id: router.id }))
+            .await
+            .map(drop)
     }
 
     /// The subnet of the network resource `network`, or else the existing one from the site's settings.
-    async fn subnet(&self, network: Option<&str>) -> Result<Value, Failure> {
+    async fn subnet(&self, network: Option<&str>) -> Result<SubnetState, Failure> {
         match network {
             Some(name) => {
-                Ok(find(self, &self.site.path(ResourceKind::Network, name), Type::Subnet).await?.body)
+                find(self, &self.site.path(ResourceKind::Network, name), Type::Subnet).await?.parse()
             }
             None => self.existing_subnet().await.cloned(),
         }
@@ -114,7 +118,7 @@ impl OpenStack {
                 TrafficSource::Nodes => vec![("remote_group_id", groups[&None].clone())],
                 TrafficSource::Role(role) => vec![("remote_group_id", groups[&Some(*role)].clone())],
                 // Octavia connects from addresses in the members' subnet, which change with each failover.
-                TrafficSource::LoadBalancer => vec![range(text(&subnet["cidr"]))],
+                TrafficSource::LoadBalancer => vec![range(&subnet.cidr)],
                 TrafficSource::Admin => {
                     self.site.settings.admin.iter().map(|admin| range(&admin.to_string())).collect()
                 }
@@ -132,7 +136,7 @@ impl OpenStack {
                     "port_range_max": last,
                     field: source,
                 });
-                by_role.entry(rule.to).or_default().insert(rule_name(&body), body);
+                by_role.entry(rule.to).or_default().insert(rule_name(&parse(&body)?), body);
             }
         }
         // Concurrent changes of one group conflict in Neutron's database.
@@ -159,9 +163,8 @@ impl OpenStack {
         let (subnet, [_, group]) =
             try_join(self.subnet(spec.network.as_deref()), self.groups(spec.role)).await?;
         let object_name = self.site.object_name(name);
-        let balancer = builder
-            .ensure(Type::LoadBalancer, &object_name, json!({ "vip_subnet_id": subnet["id"] }))
-            .await?;
+        let balancer =
+            builder.ensure(Type::LoadBalancer, &object_name, json!({ "vip_subnet_id": subnet.id })).await?;
         for &port in &spec.ports {
             let (name, protocol) = (self.port_name(name, port), port.protocol.as_str().to_uppercase());
             let pool = json!({ "loadbalancer_id": balancer.id, "protocol": protocol, "lb_algorithm": "ROUND_ROBIN" });
@@ -179,7 +182,9 @@ impl OpenStack {
             builder.ensure(Type::Listener, &name, listener).await?;
         }
         if !self.site.settings.private {
-            self.ensure_floating_ip(&object_name, text(&balancer.body["vip_port_id"]), builder).await?;
+            let port = balancer.parse::<LoadBalancerState>()?.vip_port_id;
+            let port = port.ok_or_else(|| not_ready(format!("waiting for the port of `{object_name}`")))?;
+            self.ensure_floating_ip(&object_name, &port, builder).await?;
         }
         Ok(())
     }
@@ -209,16 +214,17 @@ impl OpenStack {
         let (subnet, groups) =
             try_join(self.subnet(attached.network.as_deref()), self.groups(spec.role)).await?;
         let port = json!({
-            "network_id": subnet["network_id"],
-            "fixed_ips": [{ "subnet_id": subnet["id"] }],
+            "network_id": subnet.network_id,
+            "fixed_ips": [{ "subnet_id": subnet.id }],
             "security_groups": groups.map(|group| group.id),
         });
         let port = builder.ensure(Type::Port, &name, port).await?;
-        if existing.is_some_and(|server| port.body["device_id"] != server.id) {
+        let port_state: PortState = port.parse()?;
+        if existing.is_some_and(|server| port_state.device_id != server.id) {
             return Err(invalid(format!("the server of `{}` has lost its port", request.path))
                 .with_hint("run `castrum node replace` to create a new machine with the same name"));
         }
-        server["networks"] = json!([{ "port": port.id }]);
+        server = overlay(server, &json!({ "networks": [{ "port": port.id }] }));
         // The address comes first, so that the machine never opens a connection from another one.
         if let Some(address) = &attached.address {
             let address = find(self, &self.site.path(ResourceKind::Address, address), Type::Address).await?;
@@ -228,25 +234,25 @@ impl OpenStack {
         } else if self.site.options(spec).is_public {
             self.ensure_floating_ip(&name, &port.id, builder).await?;
         }
-        match self.ensure_root_volume(spec, builder).await? {
-            Some(volume) => {
-                server["block_device_mapping_v2"] = json!([{
-                    "uuid": volume.id,
-                    "source_type": "volume",
-                    "destination_type": "volume",
-                    "boot_index": 0,
-                    "delete_on_termination": true,
-                }]);
-            }
-            None => server["imageRef"] = json!(spec.image),
-        }
-        let server = builder.ensure(Type::Server, &name, server).await?;
+        let root = match self.ensure_root_volume(spec, builder).await? {
+            Some(volume) => json!({ "block_device_mapping_v2": [{
+                "uuid": volume.id,
+                "source_type": "volume",
+                "destination_type": "volume",
+                "boot_index": 0,
+                "delete_on_termination": true,
+            }] }),
+            None => json!({ "imageRef": spec.image }),
+        };
+        let server = builder.ensure(Type::Server, &name, overlay(server, &root)).await?;
         for volume in &attached.volumes {
             let volume = find(self, &self.site.path(ResourceKind::Volume, volume), Type::Volume).await?;
-            builder.ensure(Type::Attachment, &volume.id, json!({ "server_id": server.id })).await?;
+            builder
+                .ensure(Type::Attachment, &volume.id, json!(Attachment { server_id: server.id.clone() }))
+                .await?;
         }
         match &attached.balancer {
-            Some(balancer) => self.ensure_members(balancer, spec, &port, builder).await,
+            Some(balancer) => self.ensure_members(balancer, spec, &port_state, builder).await,
             None => Ok(()),
         }
     }
@@ -257,7 +263,7 @@ impl OpenStack {
         let mut server =
             json!({ "flavorRef": flavor.reference, "user_data": STANDARD.encode(user_data(request)?) });
         if let Some(zone) = &spec.zone {
-            server["availability_zone"] = json!(zone);
+            server = overlay(server, &json!({ "availability_zone": zone }));
         }
         Ok(server)
     }
@@ -269,10 +275,7 @@ impl OpenStack {
         builder: &Builder<'_>,
     ) -> Result<Option<Object>, Failure> {
         let name = match builder.existing(Type::Server).next() {
-            Some(server) => builder
-                .existing(Type::Volume)
-                .find(|volume| is_attached(volume, &server.id))
-                .map(|volume| volume.name.clone()),
+            Some(server) => root_volume_name(server, builder)?,
             // The name keeps a new machine from booting a leftover volume with another image or in another zone.
             None => (self.settings.root_disk == RootDisk::Volume).then(|| {
                 let origin = Digest::of_json(&(&spec.image, &spec.zone));
@@ -280,8 +283,8 @@ impl OpenStack {
             }),
         };
         let Some(name) = name else { return Ok(None) };
-        let mut body = self.volume(spec.size.disk_gib, spec.zone.as_deref()).await?;
-        body["imageRef"] = json!(spec.image);
+        let body = self.volume(spec.size.disk_gib, spec.zone.as_deref()).await?;
+        let body = overlay(body, &json!({ "imageRef": spec.image }));
         builder.ensure(Type::Volume, &name, body).await.map(Some)
     }
 
@@ -289,38 +292,51 @@ impl OpenStack {
         &self,
         balancer: &str,
         spec: &MachineSpec,
-        port: &Object,
+        port: &PortState,
         builder: &Builder<'_>,
     ) -> Result<(), Failure> {
         let pools =
             self.list(Type::Pool, Some(&self.site.path(ResourceKind::LoadBalancer, balancer))).await?;
-        let address = &port.body["fixed_ips"][0];
+        let address = port.fixed_ips.first().ok_or_else(|| {
+            invalid(format!("the port of {} has no address", spec.node))
+                .with_hint("run `castrum node replace` to create a new machine with the same name")
+        })?;
         for &port in &spec.open_ports {
             let name = self.port_name(balancer, port);
             let pool = pools.iter().find(|pool| pool.name == name);
             let member = json!({
                 "pool_id": pool.ok_or_else(|| not_ready(format!("waiting for the pool `{name}`")))?.id,
-                "address": address["ip_address"],
-                "subnet_id": address["subnet_id"],
+                "address": address.ip_address,
+                "subnet_id": address.subnet_id,
                 "protocol_port": port.number,
                 "monitor_port": LoadBalancerSpec::health_port(port),
             });
             // A member's address is immutable, so a new address needs a member with a new name.
-            let name = self.port_name(&format!("{}-{}", spec.node, text(&address["ip_address"])), port);
+            let name = self.port_name(&format!("{}-{}", spec.node, address.ip_address), port);
             builder.ensure(Type::Member, &name, member).await?;
         }
         Ok(())
     }
 }
 
+/// The name of the machine's own volume that is attached to `server`.
+fn root_volume_name(server: &Object, builder: &Builder<'_>) -> Result<Option<String>, Failure> {
+    for volume in builder.existing(Type::Volume) {
+        if attached_servers(volume)?.contains(&server.id) {
+            return Ok(Some(volume.name.clone()));
+        }
+    }
+    Ok(None)
+}
+
 /// The IPv4 ranges from which `group` admits traffic to `port`. The listener must filter, because it hides the client's address.
-fn clients(group: &Object, port: Port) -> Result<BTreeSet<&str>, Failure> {
-    let matching = inbound_rules(group).filter(|rule| {
-        rule["ethertype"] == "IPv4"
-            && rule["protocol"] == port.protocol.as_str()
-            && rule_ports(rule).contains(&port.number.into())
+fn clients(group: &Object, port: Port) -> Result<BTreeSet<String>, Failure> {
+    let matching = inbound_rules(group)?.into_iter().map(|listed| listed.rule).filter(|rule| {
+        rule.ethertype == "IPv4"
+            && rule.protocol == port.protocol.as_str()
+            && rule_ports(rule).contains(&port.number)
     });
-    let ranges: BTreeSet<_> = matching.filter_map(|rule| rule["remote_ip_prefix"].as_str()).collect();
+    let ranges: BTreeSet<_> = matching.filter_map(|rule| rule.remote_ip_prefix).collect();
     // Octavia reads an empty list as no restriction.
     if ranges.is_empty() {
         return Err(not_ready(format!(

@@ -1,6 +1,6 @@
 //! Lists objects, and derives the links between them.
 
-use castrum_kit::json::{items, text};
+use castrum_kit::json::{overlay, parse};
 use castrum_kit::labels::{KIND, NAME, OBJECT, SITE};
 use castrum_kit::objects::Phase;
 use castrum_model::names::{ResourceKind, ResourcePath};
@@ -10,25 +10,23 @@ use serde_json::{Value, json};
 
 use crate::account::OpenStack;
 use crate::labels;
+use crate::model::{
+    Attachment, FloatingIp, PoolState, PortState, Resource, RouterInterface, RuleState, SecurityGroupState,
+    ServerState, VolumeState,
+};
 use crate::session::{Query, Service};
-use crate::types::{Object, Type, rule_name};
+use crate::types::{Object, Type, members_path, rule_name};
 
 /// The object that `body` represents.
-pub fn object(object_type: Type, body: Value) -> Object {
-    let labels = labels::read(object_type.service(), &body);
+pub fn object(object_type: Type, body: Value) -> Result<Object, Failure> {
+    let resource: Resource = parse(&body)?;
+    let labels = labels::read(object_type.service(), &resource);
     let name = match object_type {
         // Floating IPs have no name.
         Type::Address | Type::FloatingIp => labels.get(OBJECT).cloned().unwrap_or_default(),
-        _ => text(&body["name"]).to_owned(),
+        _ => resource.name,
     };
-    Object {
-        object_type,
-        id: text(&body["id"]).to_owned(),
-        name,
-        labels,
-        phase: object_type.phase(&body),
-        body,
-    }
+    Ok(Object { object_type, id: resource.id, name, labels, phase: object_type.phase(&body)?, body })
 }
 
 /// An object with the resource of this site that it belongs to.
@@ -41,12 +39,13 @@ impl OpenStack {
 
     /// The objects of any owner that match `query`.
     pub async fn query(&self, object_type: Type, query: Query<'_>) -> Result<Vec<Object>, Failure> {
-        let (service, mut path) = (object_type.service(), object_type.collection(&Value::Null));
+        let service = object_type.service();
+        let mut path = object_type.collection(&Value::Null)?;
         if matches!(service, Service::Nova | Service::Cinder) {
             path += "/detail";
         }
         let bodies = self.session.list(service, &path, query).await?;
-        Ok(bodies.into_iter().map(|body| object(object_type, body)).collect())
+        bodies.into_iter().map(|body| object(object_type, body)).collect()
     }
 
     /// The site's objects of a type that is not a link, or those of the resource `only`.
@@ -121,11 +120,12 @@ impl OpenStack {
         let mut links = Vec::new();
         for (path, router) in &routers {
             for port in self.query(Type::Port, &[("device_id", &router.id)]).await? {
-                let subnet = text(&port.body["fixed_ips"][0]["subnet_id"]);
+                let port: PortState = port.parse()?;
+                let Some(subnet) = port.fixed_ips.first().map(|ip| ip.subnet_id.as_str()) else { continue };
                 // A distributed router has a second port in the subnet, for SNAT.
-                let is_interface = text(&port.body["device_owner"]).contains("interface");
+                let is_interface = port.device_owner.contains("interface");
                 if is_interface && subnets.iter().any(|(_, own)| own.id == subnet) {
-                    let body = json!({ "router_id": router.id, "subnet_id": subnet });
+                    let body = json!(RouterInterface { router_id: router.id.clone() });
                     links.push(self.link(Type::RouterInterface, path, subnet, subnet, body));
                 }
             }
@@ -136,10 +136,9 @@ impl OpenStack {
     async fn rules(&self) -> Result<Vec<Object>, Failure> {
         let mut links = Vec::new();
         for (path, group) in self.owned(Type::SecurityGroup, None).await? {
-            let link = |rule: &Value| {
-                self.link(Type::Rule, &path, &rule_name(rule), text(&rule["id"]), rule.clone())
-            };
-            links.extend(inbound_rules(&group).map(link));
+            for listed in inbound_rules(&group)? {
+                links.push(self.link(Type::Rule, &path, &rule_name(&listed.rule), &listed.id, json!(listed)));
+            }
         }
         Ok(links)
     }
@@ -156,31 +155,31 @@ impl OpenStack {
         let addresses = self.query(Type::Address, &query).await?.into_iter();
         let is_static =
             |address: &Object| self.owner(address).is_some_and(|path| path.kind == ResourceKind::Address);
-        let links = addresses.filter(is_static).filter_map(|Object { name, id, body, .. }| {
-            let (path, _) = ports.iter().find(|(_, port)| body["port_id"] == port.id)?;
-            Some(self.link(Type::Association, path, &name, &id, body))
-        });
-        Ok(links.collect())
+        let mut links = Vec::new();
+        for address in addresses.filter(is_static) {
+            let FloatingIp { port_id } = address.parse()?;
+            if let Some((path, _)) = ports.iter().find(|(_, port)| port_id.as_ref() == Some(&port.id)) {
+                links.push(self.link(Type::Association, path, &address.name, &address.id, address.body));
+            }
+        }
+        Ok(links)
     }
 
     /// The data volumes that are attached to the site's servers. Each attachment is named by its volume's id.
     async fn attachments(&self, only: Option<&ResourcePath>) -> Result<Vec<Object>, Failure> {
         let servers = self.owned(Type::Server, only).await?;
-        // Nova deletes a root volume with its server.
-        let data_volumes = |server: &Object| -> Vec<String> {
-            let attached = items(&server.body["os-extended-volumes:volumes_attached"]).iter();
-            let kept = attached.filter(|volume| volume["delete_on_termination"] != true);
-            kept.map(|volume| text(&volume["id"]).to_owned()).collect()
-        };
-        if only.is_some() && servers.iter().all(|(_, server)| data_volumes(server).is_empty()) {
+        let states: Vec<ServerState> =
+            servers.iter().map(|(_, server)| server.parse()).collect::<Result<_, _>>()?;
+        if only.is_some() && !states.iter().any(ServerState::has_data_volumes) {
             return Ok(Vec::new());
         }
         let mut links = Vec::new();
         for (_, volume) in
             self.owned(Type::Volume, None).await?.iter().filter(|(path, _)| path.kind == ResourceKind::Volume)
         {
-            for (path, server) in servers.iter().filter(|(_, server)| is_attached(volume, &server.id)) {
-                let body = json!({ "server_id": server.id });
+            let users = attached_servers(volume)?;
+            for (path, server) in servers.iter().filter(|(_, server)| users.contains(&server.id)) {
+                let body = json!(Attachment { server_id: server.id.clone() });
                 links.push(self.link(Type::Attachment, path, &volume.id, &volume.id, body));
             }
         }
@@ -190,25 +189,30 @@ impl OpenStack {
     async fn members(&self, only: Option<&ResourcePath>) -> Result<Vec<Object>, Failure> {
         let tag = only.map(|machine| format!("{NAME}={}", machine.name));
         let query: Vec<_> = tag.iter().map(|tag| ("tags", tag.as_str())).collect();
-        let mut pools = self.owned(Type::Pool, None).await?;
-        pools.retain(|(_, pool)| !items(&pool.body["members"]).is_empty());
-        Ok(try_join_all(pools.iter().map(|(_, pool)| self.members_of(pool, &query))).await?.concat())
+        let mut pools = Vec::new();
+        for (_, pool) in self.owned(Type::Pool, None).await? {
+            if !pool.parse::<PoolState>()?.members.is_empty() {
+                pools.push(pool);
+            }
+        }
+        Ok(try_join_all(pools.iter().map(|pool| self.members_of(pool, &query))).await?.concat())
     }
 
     pub async fn members_of(&self, pool: &Object, query: Query<'_>) -> Result<Vec<Object>, Failure> {
-        let path = Type::Member.collection(&json!({ "pool_id": pool.id }));
-        let members = self.session.list(Service::Octavia, &path, query).await?.into_iter().map(|mut body| {
-            body["pool_id"] = json!(pool.id);
-            object(Type::Member, body)
-        });
-        Ok(members.collect())
+        let members = self.session.list(Service::Octavia, &members_path(&pool.id), query).await?;
+        let parent = json!({ "pool_id": pool.id });
+        members.into_iter().map(|body| object(Type::Member, overlay(body, &parent))).collect()
     }
 }
 
-pub fn inbound_rules(group: &Object) -> impl Iterator<Item = &Value> {
-    items(&group.body["security_group_rules"]).iter().filter(|rule| rule["direction"] == "ingress")
+pub fn inbound_rules(group: &Object) -> Result<Vec<RuleState>, Failure> {
+    let mut rules = group.parse::<SecurityGroupState>()?.security_group_rules;
+    rules.retain(|listed| listed.rule.direction == "ingress");
+    Ok(rules)
 }
 
-pub fn is_attached(volume: &Object, server: &str) -> bool {
-    items(&volume.body["attachments"]).iter().any(|attachment| attachment["server_id"] == server)
+/// The ids of the servers that a volume is attached to.
+pub fn attached_servers(volume: &Object) -> Result<Vec<String>, Failure> {
+    let attachments = volume.parse::<VolumeState>()?.attachments.into_iter();
+    Ok(attachments.map(|attachment| attachment.server_id).filter(|id| !id.is_empty()).collect())
 }

@@ -8,6 +8,7 @@ mod error;
 mod labels;
 mod layout;
 mod listing;
+mod model;
 mod objects;
 mod preflight;
 mod removal;

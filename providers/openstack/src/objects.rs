@@ -3,9 +3,9 @@
 use async_trait::async_trait;
 use castrum_kit::PowerAction;
 use castrum_kit::failure::{invalid, not_ready};
-use castrum_kit::json::{items, text};
+use castrum_kit::json::{overlay, parse};
 use castrum_kit::labels::Labels;
-use castrum_kit::objects::{Builder, ObjectApi, ObjectType, Phase};
+use castrum_kit::objects::{Builder, ObjectApi, ObjectType, Phase, parse_first};
 use castrum_kit::wait::Backoff;
 use castrum_model::names::{ResourcePath, Timestamp};
 use castrum_provider::{EnsureRequest, Failure, ObservedMachine, ObservedResource, PowerState};
@@ -15,22 +15,33 @@ use serde_json::{Value, json};
 use crate::account::OpenStack;
 use crate::error::LOCKED;
 use crate::labels;
-use crate::listing::{inbound_rules, is_attached, object};
+use crate::listing::{attached_servers, inbound_rules, object};
+use crate::model::{
+    Attachment, FloatingIpState, LoadBalancerState, PortState, Resource, RouterInterface, ServerState,
+    Status, Subnet, Volume,
+};
 use crate::session::Service;
 use crate::types::{DesiredObject, Object, Type, path_of};
+
+/// The status of a server or a volume.
+fn status_of(object: &Object) -> Result<String, Failure> {
+    Ok(object.parse::<Status>()?.status)
+}
 
 impl OpenStack {
     /// Reads the object at `path`; `None` if it does not exist.
     async fn read(&self, object_type: Type, path: &str) -> Result<Option<Object>, Failure> {
-        let Some(mut response) = self.session.get(object_type.service(), path).await? else {
+        let Some(response) = self.session.get(object_type.service(), path).await? else {
             return Ok(None);
         };
-        let mut body = response[object_type.key()].take();
+        let mut body = object_type.unwrap_response(response)?;
         if object_type == Type::Member {
-            body["pool_id"] = json!(path.split('/').nth(2));
+            body = overlay(body, &json!({ "pool_id": path.split('/').nth(2) }));
         }
-        let is_deleted = body["provisioning_status"] == "DELETED" || body["status"] == "SOFT_DELETED";
-        Ok((!is_deleted).then(|| object(object_type, body)))
+        if object_type.is_deleted(&body)? {
+            return Ok(None);
+        }
+        object(object_type, body).map(Some)
     }
 
     /// Polls until no operation on the object is in progress, and it is gone, has failed or satisfies `is_done`.
@@ -38,13 +49,13 @@ impl OpenStack {
         &self,
         object_type: Type,
         path: &str,
-        is_done: impl Fn(&Object) -> bool + Send,
+        is_done: impl Fn(&Object) -> Result<bool, Failure> + Send,
     ) -> Result<Option<Object>, Failure> {
         let mut backoff = Backoff::new();
         loop {
             match self.read(object_type, path).await? {
                 Some(found)
-                    if found.phase == Phase::Busy || found.phase == Phase::Ready && !is_done(&found) =>
+                    if found.phase == Phase::Busy || found.phase == Phase::Ready && !is_done(&found)? =>
                 {
                     backoff
                         .wait(|| {
@@ -59,7 +70,7 @@ impl OpenStack {
 
     /// Waits until no operation on the object is in progress.
     async fn settle(&self, object_type: Type, path: &str) -> Result<Object, Failure> {
-        let settled = self.poll(object_type, path, |_| true).await?;
+        let settled = self.poll(object_type, path, |_| Ok(true)).await?;
         settled
             .ok_or_else(|| not_ready(format!("the {object_type} at {path} was deleted during an operation")))
     }
@@ -99,27 +110,33 @@ impl OpenStack {
         body: Value,
     ) -> Result<Object, Failure> {
         let (key, is_new) = (object_type.key(), method == Method::POST);
-        let mut response = self.change(object_type, method, path, Some(&json!({ key: body }))).await?;
-        let written = object(object_type, response[key].take());
+        let response = self.change(object_type, method, path, Some(&json!({ key: body }))).await?;
+        let written = object_type.unwrap_response(response)?;
         match object_type.service() {
-            Service::Neutron => Ok(written),
-            _ if is_new => self.settle(object_type, &format!("{path}/{}", written.id)).await,
+            Service::Neutron => object(object_type, written),
+            _ if is_new => {
+                self.settle(object_type, &format!("{path}/{}", parse::<Resource>(&written)?.id)).await
+            }
             _ => self.settle(object_type, path).await,
         }
     }
 
     async fn attach(&self, volume: &str, attachment: &Value) -> Result<(), Failure> {
-        let (path, server) = (format!("volumes/{volume}"), text(&attachment["server_id"]));
-        let is_idle =
-            |volume: &Object| !matches!(text(&volume.body["status"]), "reserved" | "attaching" | "detaching");
-        let is_complete = |volume: Option<Object>| volume.is_some_and(|volume| is_attached(&volume, server));
-        if is_complete(self.poll(Type::Volume, &path, is_idle).await?) {
+        let path = format!("volumes/{volume}");
+        let Attachment { server_id: server } = parse(attachment)?;
+        let is_idle = |volume: &Object| {
+            Ok(!matches!(status_of(volume)?.as_str(), "reserved" | "attaching" | "detaching"))
+        };
+        let is_complete = |volume: Option<Object>| {
+            volume.map_or(Ok(false), |volume| attached_servers(&volume).map(|users| users.contains(&server)))
+        };
+        if is_complete(self.poll(Type::Volume, &path, is_idle).await?)? {
             return Ok(());
         }
         let body = json!({ Type::Attachment.key(): { "volumeId": volume } });
-        self.change(Type::Attachment, Method::POST, &Type::Attachment.collection(attachment), Some(&body))
+        self.change(Type::Attachment, Method::POST, &Type::Attachment.collection(attachment)?, Some(&body))
             .await?;
-        if is_complete(self.poll(Type::Volume, &path, is_idle).await?) {
+        if is_complete(self.poll(Type::Volume, &path, is_idle).await?)? {
             return Ok(());
         }
         Err(invalid(format!("Nova failed to attach the volume {volume} to the server {server}"))
@@ -127,7 +144,7 @@ impl OpenStack {
     }
 
     async fn wait_until_detached(&self, volume: &str) -> Result<Option<Object>, Failure> {
-        self.poll(Type::Volume, &format!("volumes/{volume}"), |volume| volume.body["status"] == "available")
+        self.poll(Type::Volume, &format!("volumes/{volume}"), |volume| Ok(status_of(volume)? == "available"))
             .await
     }
 
@@ -138,38 +155,37 @@ impl OpenStack {
             PowerAction::Start => ("os-start", "ACTIVE"),
             PowerAction::Stop | PowerAction::ForceStop => ("os-stop", "SHUTOFF"),
         };
-        if self.settle(Type::Server, &path).await?.body["status"] == status {
+        if status_of(&self.settle(Type::Server, &path).await?)? == status {
             return Ok(());
         }
         self.change(Type::Server, Method::POST, &format!("{path}/action"), Some(&json!({ request: null })))
             .await?;
-        let Object { name, body, .. } = self.settle(Type::Server, &path).await?;
-        if body["status"] == status {
+        let settled = self.settle(Type::Server, &path).await?;
+        let actual = status_of(&settled)?;
+        if actual == status {
             return Ok(());
         }
-        Err(invalid(format!("the server `{name}` has the status {} after `{request}`", body["status"]))
+        Err(invalid(format!("the server `{}` has the status `{actual}` after `{request}`", settled.name))
             .with_hint(format!("run `openstack server event list {server}` for the cause")))
     }
 
     async fn delete_server(&self, server: &Object) -> Result<(), Failure> {
         // Nova deletes a server without a shutdown, which would lose the last writes to the volumes that outlive it.
-        let volumes = items(&server.body["os-extended-volumes:volumes_attached"]);
-        if server.body["status"] == "ACTIVE"
-            && volumes.iter().any(|volume| volume["delete_on_termination"] != true)
-        {
+        let state: ServerState = server.parse()?;
+        if state.status == "ACTIVE" && state.has_data_volumes() {
             self.power(&server.id, PowerAction::Stop).await?;
         }
         self.delete_and_wait(server).await
     }
 
     async fn delete_and_wait(&self, object: &Object) -> Result<(), Failure> {
-        let (object_type, path) = (object.object_type, path_of(object));
+        let (object_type, path) = (object.object_type, path_of(object)?);
         self.change(object_type, Method::DELETE, &path, None).await?;
         if object_type.service() == Service::Neutron {
             return Ok(());
         }
         let subject = format!("the {object_type} `{}`", object.name);
-        match self.poll(object_type, &path, |_| false).await?.map(|left| left.phase) {
+        match self.poll(object_type, &path, |_| Ok(false)).await?.map(|left| left.phase) {
             None => Ok(()),
             // An object that had failed before can show that state once more before its deletion begins.
             Some(Phase::Failed(failure)) if object.phase == Phase::Ready => {
@@ -190,7 +206,7 @@ impl ObjectApi for OpenStack {
 
     async fn create(&self, desired: &DesiredObject) -> Result<Object, Failure> {
         let DesiredObject { object_type, name, labels, body } = desired;
-        let (object_type, collection) = (*object_type, object_type.collection(body));
+        let (object_type, collection) = (*object_type, object_type.collection(body)?);
         let link = |id: &str, body: Value| Object {
             object_type,
             id: id.to_owned(),
@@ -201,7 +217,8 @@ impl ObjectApi for OpenStack {
         };
         match object_type {
             Type::RouterInterface => {
-                let path = format!("routers/{}/add_router_interface", text(&body["router_id"]));
+                let path =
+                    format!("routers/{}/add_router_interface", parse::<RouterInterface>(body)?.router_id);
                 self.change(object_type, Method::PUT, &path, Some(&json!({ "subnet_id": name }))).await?;
                 Ok(link(name, body.clone()))
             }
@@ -209,7 +226,7 @@ impl ObjectApi for OpenStack {
                 let rule = self.write(object_type, Method::POST, &collection, body.clone()).await?;
                 Ok(link(&rule.id, rule.body))
             }
-            Type::Association => self.update(&link(text(&body["id"]), Value::Null), desired).await,
+            Type::Association => self.update(&link(&parse::<Resource>(body)?.id, Value::Null), desired).await,
             Type::Attachment => self.attach(name, body).await.map(|()| link(name, body.clone())),
             _ => {
                 let mut body = labels::labelled_body(desired);
@@ -219,8 +236,10 @@ impl ObjectApi for OpenStack {
                 }
                 let created = self.write(object_type, Method::POST, &collection, body).await?;
                 // An operator can define inbound rules that every new security group gets.
-                for rule in inbound_rules(&created) {
-                    self.delete_and_wait(&object(Type::Rule, rule.clone())).await?;
+                if object_type == Type::SecurityGroup {
+                    for rule in inbound_rules(&created)? {
+                        self.delete_and_wait(&object(Type::Rule, json!(rule))?).await?;
+                    }
                 }
                 Ok(created)
             }
@@ -228,10 +247,12 @@ impl ObjectApi for OpenStack {
     }
 
     async fn update(&self, existing: &Object, desired: &DesiredObject) -> Result<Object, Failure> {
-        let (object_type, path) = (existing.object_type, path_of(existing));
-        let size = |body: &Value| body["size"].as_u64();
-        if object_type == Type::Volume && size(&desired.body) > size(&existing.body) {
-            let body = json!({ "os-extend": { "new_size": desired.body["size"] } });
+        let (object_type, path) = (existing.object_type, path_of(existing)?);
+        if object_type == Type::Volume
+            && let Volume { size } = parse(&desired.body)?
+            && size > existing.parse::<Volume>()?.size
+        {
+            let body = json!({ "os-extend": { "new_size": size } });
             self.change(object_type, Method::POST, &format!("{path}/action"), Some(&body)).await?;
             return self.settle(object_type, &path).await;
         }
@@ -250,8 +271,8 @@ impl ObjectApi for OpenStack {
     }
 
     async fn set_labels(&self, object: &Object, labels: &Labels) -> Result<(), Failure> {
-        let (object_type, path) = (object.object_type, path_of(object));
-        let tags = json!({ "tags": labels::tags(object, labels) });
+        let (object_type, path) = (object.object_type, path_of(object)?);
+        let tags = json!({ "tags": labels::tags(object, labels)? });
         let (path, body) = match object_type.service() {
             Service::Octavia => return self.write(object_type, Method::PUT, &path, tags).await.map(drop),
             Service::Neutron => (format!("{path}/tags"), tags),
@@ -261,10 +282,13 @@ impl ObjectApi for OpenStack {
     }
 
     async fn delete(&self, object: &Object) -> Result<(), Failure> {
-        let path = path_of(object);
+        let path = path_of(object)?;
         match object.object_type {
             Type::RouterInterface => {
-                let path = format!("routers/{}/remove_router_interface", text(&object.body["router_id"]));
+                let path = format!(
+                    "routers/{}/remove_router_interface",
+                    object.parse::<RouterInterface>()?.router_id
+                );
                 self.session
                     .remove(Service::Neutron, Method::PUT, &path, Some(&json!({ "subnet_id": object.id })))
                     .await
@@ -295,35 +319,33 @@ impl ObjectApi for OpenStack {
     }
 
     fn describe(&self, status: &mut ObservedResource, objects: &[Object]) -> Result<(), Failure> {
-        let body = |object_type| {
-            objects.iter().find(|object| object.object_type == object_type).map(|object| &object.body)
-        };
-        let floating = [Type::Address, Type::Association, Type::FloatingIp].into_iter().find_map(body);
-        let public = floating.map(|body| text(&body["floating_ip_address"]));
-        if let Some(server) = body(Type::Server) {
-            let created = text(&server["created"]).parse::<jiff::Timestamp>().unwrap_or_default();
+        let floating = objects.iter().find(|object| {
+            matches!(object.object_type, Type::Address | Type::Association | Type::FloatingIp)
+        });
+        let floating: Option<FloatingIpState> = floating.map(Object::parse).transpose()?;
+        let public = floating.map(|floating| floating.floating_ip_address);
+        if let Some(server) = parse_first::<_, ServerState>(objects, Type::Server)? {
+            let port: Option<PortState> = parse_first(objects, Type::Port)?;
             status.machine = Some(ObservedMachine {
-                address: body(Type::Port)
-                    .and_then(|port| text(&port["fixed_ips"][0]["ip_address"]).parse().ok()),
-                public_address: public.and_then(|address| address.parse().ok()),
-                power: match text(&server["status"]) {
+                address: port.and_then(|port| Some(port.fixed_ips.first()?.ip_address)),
+                public_address: public,
+                power: match server.status.as_str() {
                     "ACTIVE" => PowerState::On,
                     "SHUTOFF" => PowerState::Off,
                     "PAUSED" | "SUSPENDED" => PowerState::Paused,
                     _ => PowerState::Unknown,
                 },
-                created_at: Timestamp(created.as_millisecond().unsigned_abs()),
+                created_at: Timestamp(server.created.as_millisecond().unsigned_abs()),
                 incarnation: status.id.clone(),
             });
         } else {
-            let internal = body(Type::LoadBalancer).and_then(|balancer| balancer["vip_address"].as_str());
-            status.address = public.or(internal).map(str::to_owned);
+            let balancer: Option<LoadBalancerState> = parse_first(objects, Type::LoadBalancer)?;
+            let internal = balancer.and_then(|balancer| balancer.vip_address);
+            status.address = public.or(internal).map(|address| address.to_string());
         }
         // The network's spec does not cover this setting.
-        if status.ready
-            && body(Type::Subnet)
-                .is_some_and(|subnet| subnet["dns_nameservers"] != json!(self.settings.dns_servers))
-        {
+        let subnet: Option<Subnet> = parse_first(objects, Type::Subnet)?;
+        if status.ready && subnet.is_some_and(|subnet| subnet.dns_nameservers != self.settings.dns_servers) {
             status.ready = false;
             status.note = Some("its DNS servers differ from the site's `dnsServers` setting".to_owned());
         }

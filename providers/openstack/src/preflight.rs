@@ -1,24 +1,27 @@
 //! Compares the plan's demand with the project's roles, images, network and quotas.
 
 use castrum_kit::failure::invalid;
+use castrum_kit::json::parse;
 use castrum_kit::preflight::{Demand, Quota};
 use castrum_kit::sizes::MachineType;
 use castrum_model::names::{ResourceKind, Role};
 use castrum_provider::{Failure, FailureClass, MachineSpec};
 use futures_util::future::join5;
 use http::Method;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use crate::account::{OpenStack, RootDisk};
 use crate::error::{QUOTA_HINT, ROLE_HINT};
+use crate::model::{ComputeLimits, Image, LimitsResponse, QuotaDetails, Usage, VolumeLimits};
 use crate::session::Service;
 
 /// The failed checks, or the failure that prevented them.
 type Findings = Result<Vec<Failure>, Failure>;
 
 /// The failure if `needed` more units exceed a quota. A limit of -1 means no limit.
-fn exceeds(name: &str, limit: &Value, used: &Value, needed: u64) -> Option<Failure> {
-    Quota { name: name.to_owned(), limit: limit.as_u64()?, used: used.as_u64()? }.check(needed, QUOTA_HINT)
+fn exceeds(name: &str, limit: i64, used: i64, needed: u64) -> Option<Failure> {
+    Quota { name: name.to_owned(), limit: limit.try_into().ok()?, used: used.try_into().ok()? }
+        .check(needed, QUOTA_HINT)
 }
 
 impl OpenStack {
@@ -49,9 +52,9 @@ impl OpenStack {
 
     /// Fails if the machine boots from a local disk that is smaller than its `size.disk`.
     pub async fn require_root_disk(&self, spec: &MachineSpec, flavor: &MachineType) -> Result<(), Failure> {
-        let listed = self.flavors().await?.iter().find(|listed| listed["id"] == flavor.reference);
-        let (offered, needed) =
-            (listed.and_then(|listed| listed["disk"].as_u64()).unwrap_or_default(), spec.size.disk_gib);
+        let listed = self.flavors().await?.iter().find(|listed| listed.id == flavor.reference);
+        let offered = listed.map_or(0, |listed| listed.disk);
+        let needed = spec.size.disk_gib;
         if self.settings.root_disk == RootDisk::Volume || offered >= needed {
             return Ok(());
         }
@@ -68,14 +71,13 @@ impl OpenStack {
             failures.extend(self.require_root_disk(new.spec, &new.machine_type).await.err());
         }
         for id in demand.images() {
-            let image = self.session.get(Service::Glance, &format!("images/{id}")).await?;
-            let Some(image) = image.filter(|image| image["status"] == "active") else {
+            let image: Option<Image> = self.session.get(Service::Glance, &format!("images/{id}")).await?;
+            let Some(image) = image.filter(|image| image.status == "active") else {
                 let failure = invalid(format!("the image `{id}` does not exist or is not active"));
                 failures.push(failure.with_hint("run `castrum upgrade --images` to select a current image"));
                 continue;
             };
-            let size = image["virtual_size"].as_u64().map(|bytes| bytes.div_ceil(1 << 30));
-            let needed = size.max(image["min_disk"].as_u64()).unwrap_or_default();
+            let needed = image.virtual_size.unwrap_or_default().div_ceil(1 << 30).max(image.min_disk);
             let mut users = demand.machines.iter().filter(|new| new.spec.image.as_deref() == Some(id));
             if users.any(|new| new.spec.size.disk_gib < needed) {
                 let failure = invalid(format!("the image `{id}` needs a root disk of at least {needed} GiB"));
@@ -85,27 +87,23 @@ impl OpenStack {
         Ok(failures)
     }
 
-    async fn limits(&self, service: Service) -> Result<Value, Failure> {
-        Ok(self.session.call(service, Method::GET, "limits", None).await?["limits"]["absolute"].take())
+    async fn limits<T: DeserializeOwned>(&self, service: Service) -> Result<T, Failure> {
+        let response = self.session.call(service, Method::GET, "limits", None).await?;
+        Ok(parse::<LimitsResponse<T>>(&response)?.limits.absolute)
     }
 
     async fn check_compute_quotas(&self, demand: &Demand<'_>) -> Findings {
-        let limits = self.limits(Service::Nova).await?;
+        let limits: ComputeLimits = self.limits(Service::Nova).await?;
         let total = |of: fn(&MachineType) -> u64| demand.additional().map(|new| of(&new.machine_type)).sum();
         let failures = [
-            exceeds("instances", &limits["maxTotalInstances"], &limits["totalInstancesUsed"], total(|_| 1)),
+            exceeds("instances", limits.max_total_instances, limits.total_instances_used, total(|_| 1)),
             exceeds(
                 "cores",
-                &limits["maxTotalCores"],
-                &limits["totalCoresUsed"],
+                limits.max_total_cores,
+                limits.total_cores_used,
                 total(|flavor| flavor.cpus.into()),
             ),
-            exceeds(
-                "ram",
-                &limits["maxTotalRAMSize"],
-                &limits["totalRAMUsed"],
-                total(|flavor| flavor.memory_mib),
-            ),
+            exceeds("ram", limits.max_total_ram, limits.total_ram_used, total(|flavor| flavor.memory_mib)),
         ];
         Ok(failures.into_iter().flatten().collect())
     }
@@ -113,24 +111,27 @@ impl OpenStack {
     async fn check_network_quotas(&self, demand: &Demand<'_>) -> Findings {
         let path = format!("quotas/{}/details", self.session.login().await?.project);
         // The extension `quota_details` is optional.
-        let Some(details) = self.session.get(Service::Neutron, &path).await? else { return Ok(Vec::new()) };
+        let Some(QuotaDetails { quota }) = self.session.get(Service::Neutron, &path).await? else {
+            return Ok(Vec::new());
+        };
         let [networks, firewalls, balancers] =
             [ResourceKind::Network, ResourceKind::Firewall, ResourceKind::LoadBalancer]
                 .map(|kind| demand.missing(kind).len());
         let needs = [
-            ("network", networks),
-            ("subnet", networks),
-            ("router", networks),
-            ("security_group", firewalls * (Role::ALL.len() + 1)),
-            ("port", demand.additional().count() + balancers + networks),
+            ("network", Some(quota.network), networks),
+            ("subnet", Some(quota.subnet), networks),
+            ("router", quota.router, networks),
+            ("security_group", quota.security_group, firewalls * (Role::ALL.len() + 1)),
+            ("port", Some(quota.port), demand.additional().count() + balancers + networks),
             (
                 "floatingip",
+                quota.floatingip,
                 demand.machine_addresses() + if self.site.settings.private { 0 } else { balancers },
             ),
         ];
-        let failures = needs.into_iter().filter_map(|(name, needed)| {
-            let quota = &details["quota"][name];
-            exceeds(name, &quota["limit"], &quota["used"], needed as u64)
+        let failures = needs.into_iter().filter_map(|(name, usage, needed)| {
+            let Usage { limit, used } = usage?;
+            exceeds(name, limit, used, needed as u64)
         });
         Ok(failures.collect())
     }
@@ -147,11 +148,11 @@ impl OpenStack {
             )
             .with_hint("set `rootDisk: local`, and remove the groups' `disks`"));
         }
-        let limits = self.limits(Service::Cinder).await?;
+        let limits: VolumeLimits = self.limits(Service::Cinder).await?;
         let gib = roots().map(|new| new.spec.size.disk_gib).sum::<u64>() + demand.volume_gib();
         let failures = [
-            exceeds("volumes", &limits["maxTotalVolumes"], &limits["totalVolumesUsed"], count),
-            exceeds("gigabytes", &limits["maxTotalVolumeGigabytes"], &limits["totalGigabytesUsed"], gib),
+            exceeds("volumes", limits.max_total_volumes, limits.total_volumes_used, count),
+            exceeds("gigabytes", limits.max_total_volume_gigabytes, limits.total_gigabytes_used, gib),
         ];
         Ok(failures.into_iter().flatten().collect())
     }

@@ -1,12 +1,12 @@
 //! Finds the objects that keep a resource from being deleted, or that its deletion would change.
 
 use castrum_kit::failure::{Dependent, require_unused};
-use castrum_kit::json::{items, text};
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::Failure;
 
 use crate::account::OpenStack;
-use crate::listing::object;
+use crate::listing::{attached_servers, object};
+use crate::model::{FloatingIp, PortState, Resource};
 use crate::session::Service;
 use crate::types::{Object, Type};
 
@@ -36,33 +36,31 @@ impl OpenStack {
         let mut dependents = Vec::new();
         for part in objects {
             for user in self.users(part).await? {
-                let body = &user.body;
-                let is_own_interface =
-                    is_part(text(&body["device_id"])) && is_part(text(&body["network_id"]));
-                if is_part(&user.id)
-                    || is_own_interface
-                    || AUTOMATIC_PORTS.contains(&text(&body["device_owner"]))
-                {
+                if is_part(&user.id) {
                     continue;
                 }
+                let mut device = String::new();
+                if user.object_type == Type::Port {
+                    let port: PortState = user.parse()?;
+                    let is_own_interface = is_part(&port.device_id) && is_part(&port.network_id);
+                    if is_own_interface || AUTOMATIC_PORTS.contains(&port.device_owner.as_str()) {
+                        continue;
+                    }
+                    if !port.device_id.is_empty() {
+                        device = format!(" of {} {}", port.device_owner, port.device_id);
+                    }
+                }
                 let name = if user.name.is_empty() { String::new() } else { format!(" `{}`", user.name) };
-                let device = body["device_id"].as_str().filter(|id| !id.is_empty());
-                let device =
-                    device.map(|id| format!(" of {} {id}", text(&body["device_owner"]))).unwrap_or_default();
                 let description = format!("{}{name} ({}){device}", user.object_type, user.id);
                 let is_owned =
                     self.owner(&user).is_some() || has_balancers && user.name.starts_with("octavia-lb-");
                 dependents.push(Dependent { description, is_owned });
             }
             if part.object_type == Type::Volume {
-                let snapshots =
+                let snapshots: Vec<Resource> =
                     self.session.list(Service::Cinder, "snapshots", &[("volume_id", &part.id)]).await?;
                 dependents.extend(snapshots.iter().map(|snapshot| Dependent {
-                    description: format!(
-                        "snapshot `{}` ({})",
-                        text(&snapshot["name"]),
-                        text(&snapshot["id"])
-                    ),
+                    description: format!("snapshot `{}` ({})", snapshot.name, snapshot.id),
                     is_owned: false,
                 }));
             }
@@ -85,16 +83,16 @@ impl OpenStack {
                 users.extend(self.query(Type::Rule, &[("remote_group_id", id)]).await?);
             }
             Type::Address => {
-                if let Some(port) = part.body["port_id"].as_str() {
+                if let Some(port) = &part.parse::<FloatingIp>()?.port_id {
                     users = self.query(Type::Port, &[("id", port)]).await?;
                 }
             }
             Type::Volume => {
-                for server in
-                    items(&part.body["attachments"]).iter().map(|attachment| text(&attachment["server_id"]))
-                {
-                    let found = self.session.get(Service::Nova, &format!("servers/{server}")).await?;
-                    users.extend(found.map(|mut found| object(Type::Server, found["server"].take())));
+                for server in attached_servers(part)? {
+                    if let Some(found) = self.session.get(Service::Nova, &format!("servers/{server}")).await?
+                    {
+                        users.push(object(Type::Server, Type::Server.unwrap_response(found)?)?);
+                    }
                 }
             }
             Type::LoadBalancer => {

@@ -6,17 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castrum_kit::failure::invalid;
-use castrum_kit::json::{items, text};
+use castrum_kit::json::parse_response;
 use castrum_provider::{Failure, FailureClass};
 use http::{Method, StatusCode};
 use openstack_sdk::AsyncOpenStack;
 use openstack_sdk::api::{AsyncClient, BodyError, QueryAsync, QueryParams, RestEndpoint, raw};
 use openstack_sdk::config::{CloudConfig, ConfigFile};
 use openstack_sdk::types::{ApiVersion, ServiceType};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::{Mutex, OnceCell, Semaphore};
 
 use crate::error;
+use crate::model::{PageLink, Resource};
 
 /// The most requests in flight. Private clouds have few API workers, and rarely a rate limit that protects them.
 const CONCURRENCY: usize = 16;
@@ -247,8 +249,10 @@ impl Session {
         Box::pin(self.send(Request { service, method: &method, path, query: &[], body })).await?.1
     }
 
-    pub async fn get(&self, service: Service, path: &str) -> Result<Option<Value>, Failure> {
-        self.send_optional(Request { service, method: &Method::GET, path, query: &[], body: None }).await
+    /// Reads `path`; `None` if it does not exist.
+    pub async fn get<T: DeserializeOwned>(&self, service: Service, path: &str) -> Result<Option<T>, Failure> {
+        let request = Request { service, method: &Method::GET, path, query: &[], body: None };
+        self.send_optional(request).await?.map(|body| parse_response(&request.operation(), &body)).transpose()
     }
 
     /// Like `call`, but succeeds if the target does not exist.
@@ -263,23 +267,37 @@ impl Session {
     }
 
     /// Lists all pages of the collection `path`, such as `security-groups` or `servers/detail`.
-    pub async fn list(&self, service: Service, path: &str, query: Query<'_>) -> Result<Vec<Value>, Failure> {
+    pub async fn list<T: DeserializeOwned>(
+        &self,
+        service: Service,
+        path: &str,
+        query: Query<'_>,
+    ) -> Result<Vec<T>, Failure> {
         let key = path.trim_end_matches("/detail").rsplit('/').next().unwrap_or(path).replace('-', "_");
-        let mut entries: Vec<Value> = Vec::new();
+        let mut entries = Vec::new();
+        let mut last_id: Option<String> = None;
         loop {
-            let marker = entries.last().map(|last| ("marker", text(&last["id"])));
+            let marker = last_id.as_deref().map(|id| ("marker", id));
             let query: Vec<_> = query.iter().copied().chain(marker).collect();
             let request = Request { service, method: &Method::GET, path, query: &query, body: None };
             let page = Box::pin(self.send(request)).await?.1?;
+            let operation = request.operation();
             // An unreadable response must not look like an empty collection.
-            let found = page[&key].as_array().ok_or_else(|| {
-                Failure::new(FailureClass::Transient, format!("{} returned no list", request.operation()))
+            let found = page.get(&key).and_then(Value::as_array).ok_or_else(|| {
+                Failure::new(FailureClass::Transient, format!("{operation} returned no list"))
             })?;
-            entries.extend_from_slice(found);
-            let has_next = page["next"].is_string()
-                || items(&page[format!("{key}_links")]).iter().any(|link| link["rel"] == "next");
-            if found.is_empty() || !has_next {
-                return Ok(entries);
+            for entry in found {
+                entries.push(parse_response(&operation, entry)?);
+            }
+
+            let links: Option<Vec<PageLink>> =
+                parse_response(&operation, page.get(format!("{key}_links")).unwrap_or_default())?;
+            // Glance has a `next` field instead of links.
+            let has_next = links.iter().flatten().any(|link| link.rel == "next")
+                || page.get("next").is_some_and(Value::is_string);
+            match found.last() {
+                Some(last) if has_next => last_id = Some(parse_response::<Resource>(&operation, last)?.id),
+                _ => return Ok(entries),
             }
         }
     }

@@ -1,15 +1,15 @@
 //! The object types, with their place in the API, their managed fields and their states.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use castrum_kit::failure::invalid;
-use castrum_kit::json::{items, text};
+use castrum_kit::json::parse;
 use castrum_kit::objects::{Config, ObjectType, Phase};
 use castrum_model::names::ResourceKind;
 use castrum_provider::{Failure, FailureClass};
 use serde_json::{Value, json};
 
+use crate::model::{self, Provisioning, ServerState, Status};
 use crate::session::Service;
 
 pub type Object = castrum_kit::objects::Object<Type>;
@@ -76,14 +76,27 @@ impl Type {
         }
     }
 
+    /// Takes the object out of a response.
+    pub fn unwrap_response(self, mut response: Value) -> Result<Value, Failure> {
+        let missing = || {
+            Failure::new(
+                FailureClass::Transient,
+                format!("the response of {:?} has no `{}`", self.service(), self.key()),
+            )
+        };
+        response.get_mut(self.key()).map(Value::take).ok_or_else(missing)
+    }
+
     /// The path of the collection. Members and attachments are nested in the parent that `body` names.
-    pub fn collection(self, body: &Value) -> String {
-        match self {
-            Self::Member => format!("lbaas/pools/{}/members", text(&body["pool_id"])),
-            Self::Attachment => format!("servers/{}/os-volume_attachments", text(&body["server_id"])),
+    pub fn collection(self, body: &Value) -> Result<String, Failure> {
+        Ok(match self {
+            Self::Member => members_path(&parse::<model::Member>(body)?.pool_id),
+            Self::Attachment => {
+                format!("servers/{}/os-volume_attachments", parse::<model::Attachment>(body)?.server_id)
+            }
             _ if self.service() == Service::Octavia => format!("lbaas/{}s", self.key()),
             _ => format!("{}s", self.key().replace('_', "-")),
-        }
+        })
     }
 
     /// The managed fields that a `PUT` request can change.
@@ -99,28 +112,50 @@ impl Type {
         }
     }
 
-    pub fn phase(self, body: &Value) -> Phase {
-        let status = text(&body["status"]);
-        match self {
-            Self::Server if !body["OS-EXT-STS:task_state"].is_null() || status == "BUILD" => Phase::Busy,
-            Self::Server if status == "ERROR" => Phase::Failed(server_fault(text(&body["fault"]["message"]))),
-            // The states of an attachment in progress count as ready, because a failed server can hold them indefinitely.
-            Self::Volume if matches!(status, "creating" | "downloading" | "extending" | "deleting") => {
-                Phase::Busy
+    pub fn phase(self, body: &Value) -> Result<Phase, Failure> {
+        Ok(match self {
+            Self::Server => {
+                let server: ServerState = parse(body)?;
+                match server.status.as_str() {
+                    status if status == "BUILD" || server.task_state.is_some() => Phase::Busy,
+                    "ERROR" => {
+                        Phase::Failed(server_fault(server.fault.as_ref().map_or("", |fault| &fault.message)))
+                    }
+                    _ => Phase::Ready,
+                }
             }
-            Self::Volume if status.starts_with("error") => Phase::Failed(
-                invalid(format!("Cinder reports the status `{status}`"))
-                    .with_hint("run `openstack volume message list` for the cause"),
-            ),
-            _ => match text(&body["provisioning_status"]) {
-                "ERROR" => Phase::Failed(
-                    invalid("Octavia reports the status `ERROR`".to_owned())
-                        .with_hint("ask the cloud's operator for the cause, or set `loadBalancers: false`"),
+            // The states of an attachment in progress count as ready, because a failed server can hold them indefinitely.
+            Self::Volume => match parse::<Status>(body)?.status.as_str() {
+                "creating" | "downloading" | "extending" | "deleting" => Phase::Busy,
+                status if status.starts_with("error") => Phase::Failed(
+                    invalid(format!("Cinder reports the status `{status}`"))
+                        .with_hint("run `openstack volume message list` for the cause"),
                 ),
-                status if status.starts_with("PENDING") => Phase::Busy,
                 _ => Phase::Ready,
             },
-        }
+            _ if self.service() == Service::Octavia => octavia_phase(&parse(body)?),
+            _ => Phase::Ready,
+        })
+    }
+
+    /// Whether the service still returns an object that it has deleted.
+    pub fn is_deleted(self, body: &Value) -> Result<bool, Failure> {
+        Ok(match self.service() {
+            Service::Nova => parse::<Status>(body)?.status == "SOFT_DELETED",
+            Service::Octavia => parse::<Provisioning>(body)?.provisioning_status == "DELETED",
+            _ => false,
+        })
+    }
+}
+
+fn octavia_phase(object: &Provisioning) -> Phase {
+    match object.provisioning_status.as_str() {
+        "ERROR" => Phase::Failed(
+            invalid("Octavia reports the status `ERROR`".to_owned())
+                .with_hint("ask the cloud's operator for the cause, or set `loadBalancers: false`"),
+        ),
+        status if status.starts_with("PENDING") => Phase::Busy,
+        _ => Phase::Ready,
     }
 }
 
@@ -133,23 +168,25 @@ fn server_fault(message: &str) -> Failure {
 }
 
 /// The API path of an object.
-pub fn path_of(object: &Object) -> String {
-    format!("{}/{}", object.object_type.collection(&object.body), object.id)
+pub fn path_of(object: &Object) -> Result<String, Failure> {
+    Ok(format!("{}/{}", object.object_type.collection(&object.body)?, object.id))
+}
+
+pub fn members_path(pool: &str) -> String {
+    format!("lbaas/pools/{pool}/members")
 }
 
 /// A name for a security group rule that is equal for equivalent rules. Neutron reports a full range as `null`.
-pub fn rule_name(rule: &Value) -> String {
-    let sources =
-        ["remote_group_id", "remote_address_group_id", "remote_ip_prefix"].map(|key| text(&rule[key]));
-    let source = sources.into_iter().find(|source| !source.is_empty() && !source.ends_with("/0"));
+pub fn rule_name(rule: &model::Rule) -> String {
+    let sources = [&rule.remote_group_id, &rule.remote_address_group_id, &rule.remote_ip_prefix];
+    let source = sources.into_iter().flatten().find(|source| !source.is_empty() && !source.ends_with("/0"));
+    let source = source.map_or("anywhere", String::as_str);
     let (first, last) = rule_ports(rule).into_inner();
-    let [group, family, protocol] =
-        ["security_group_id", "ethertype", "protocol"].map(|key| text(&rule[key]));
-    format!("{family} {protocol} {first}-{last} from {} to {group}", source.unwrap_or("anywhere"))
+    format!("{} {} {first}-{last} from {source} to {}", rule.ethertype, rule.protocol, rule.security_group_id)
 }
 
-pub fn rule_ports(rule: &Value) -> std::ops::RangeInclusive<u64> {
-    rule["port_range_min"].as_u64().unwrap_or(1)..=rule["port_range_max"].as_u64().unwrap_or(u16::MAX.into())
+pub fn rule_ports(rule: &model::Rule) -> std::ops::RangeInclusive<u16> {
+    rule.port_range_min.unwrap_or(1)..=rule.port_range_max.unwrap_or(u16::MAX)
 }
 
 impl fmt::Display for Type {
@@ -228,28 +265,53 @@ impl ObjectType for Type {
     }
 
     fn config(self, body: &Value) -> Result<Config, Failure> {
-        let fields = |names: &[&'static str]| names.iter().map(|name| (*name, body[name].clone())).collect();
-        let set = |name: &str| json!(items(&body[name]).iter().map(text).collect::<BTreeSet<_>>());
         Ok(match self {
-            Self::Subnet => fields(&["network_id", "cidr", "dns_nameservers"]),
-            Self::Router => {
-                [("external network", body["external_gateway_info"]["network_id"].clone())].into()
+            Self::Subnet => {
+                let subnet: model::Subnet = parse(body)?;
+                [
+                    ("network_id", json!(subnet.network_id)),
+                    ("cidr", json!(subnet.cidr)),
+                    ("dns_nameservers", json!(subnet.dns_nameservers)),
+                ]
+                .into()
             }
-            Self::Association | Self::FloatingIp => fields(&["port_id"]),
-            Self::Port => [
-                ("network_id", body["network_id"].clone()),
-                ("security_groups", set("security_groups")),
-                ("port_security_enabled", json!(body["port_security_enabled"] != false)),
-            ]
-            .into(),
-            Self::Volume => fields(&["size"]),
-            Self::LoadBalancer => fields(&["vip_subnet_id"]),
-            Self::Listener => [
-                ("default_pool_id", body["default_pool_id"].clone()),
-                ("allowed_cidrs", set("allowed_cidrs")),
-            ]
-            .into(),
-            Self::Member => fields(&["address", "protocol_port", "monitor_port"]),
+            Self::Router => {
+                let gateway = parse::<model::Router>(body)?.external_gateway_info;
+                [("external network", json!(gateway.map(|gateway| gateway.network_id)))].into()
+            }
+            Self::Association | Self::FloatingIp => {
+                [("port_id", json!(parse::<model::FloatingIp>(body)?.port_id))].into()
+            }
+            Self::Port => {
+                let port: model::Port = parse(body)?;
+                [
+                    ("network_id", json!(port.network_id)),
+                    ("security_groups", json!(port.security_groups)),
+                    ("port_security_enabled", json!(port.is_filtered.unwrap_or(true))),
+                ]
+                .into()
+            }
+            Self::Volume => [("size", json!(parse::<model::Volume>(body)?.size))].into(),
+            Self::LoadBalancer => {
+                [("vip_subnet_id", json!(parse::<model::LoadBalancer>(body)?.vip_subnet_id))].into()
+            }
+            Self::Listener => {
+                let listener: model::Listener = parse(body)?;
+                [
+                    ("default_pool_id", json!(listener.default_pool_id)),
+                    ("allowed_cidrs", json!(listener.allowed_cidrs)),
+                ]
+                .into()
+            }
+            Self::Member => {
+                let member: model::Member = parse(body)?;
+                [
+                    ("address", json!(member.address)),
+                    ("protocol_port", json!(member.protocol_port)),
+                    ("monitor_port", json!(member.monitor_port)),
+                ]
+                .into()
+            }
             _ => Config::new(),
         })
     }
@@ -257,7 +319,14 @@ impl ObjectType for Type {
 
 #[cfg(test)]
 mod tests {
+    use castrum_kit::json::overlay;
+
     use super::*;
+
+    fn rule_name(fields: &Value) -> String {
+        let rule = json!({ "security_group_id": "1", "direction": "ingress", "ethertype": "IPv4" });
+        super::rule_name(&parse(&overlay(rule, fields)).unwrap())
+    }
 
     #[test]
     fn equivalent_rules_have_the_same_name() {
