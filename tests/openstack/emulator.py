@@ -26,7 +26,7 @@ UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 # The service, the path and the fields that the inventory shows of each collection. Deletion uses this order.
 COLLECTIONS = {
     "healthmonitors": ("load_balancer", "lbaas/healthmonitors", ["type"]),
-    "listeners": ("load_balancer", "lbaas/listeners", ["protocol", "protocol_port", "default_pool_id", "allowed_cidrs"]),
+    "listeners": ("load_balancer", "lbaas/listeners", ["protocol", "protocol_port", "default_pool_id", "allowed_cidrs", "timeout_client_data"]),
     "pools": ("load_balancer", "lbaas/pools", ["protocol"]),
     "loadbalancers": ("load_balancer", "lbaas/loadbalancers", ["vip_subnet_id", "provisioning_status"]),
     "servers": ("compute", "servers", ["status", "OS-EXT-AZ:availability_zone"]),

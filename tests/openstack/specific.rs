@@ -57,6 +57,7 @@ async fn dns_servers_and_load_balancers_follow_the_settings() {
     let mut cluster = account.declare(declared).await;
     Command::Apply.run(&cluster).await;
     assert_eq!(count(&account, "loadbalancers").await, 1);
+    assert_eq!(count(&account, "14400000").await, 1, "the listener should have a long idle timeout");
     let instances = account.instances().await;
 
     let changes = [("dnsServers", json!(["192.0.2.53"])), ("loadBalancers", json!(false))];

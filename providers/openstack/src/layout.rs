@@ -24,6 +24,8 @@ use crate::types::{Object, Type, rule_name, rule_ports};
 
 type Builder<'a> = castrum_kit::objects::Builder<'a, OpenStack>;
 
+/// How long a listener keeps a quiet connection, such as that of a watch or a shell. Octavia's default is 50 seconds.
+const IDLE_TIMEOUT_MS: u32 = 4 * 60 * 60 * 1000;
 const ANYWHERE: &str = "0.0.0.0/0";
 
 impl OpenStack {
@@ -178,6 +180,8 @@ impl OpenStack {
                 "protocol_port": port.number,
                 "default_pool_id": pool.id,
                 "allowed_cidrs": clients(&group, port)?,
+                "timeout_client_data": IDLE_TIMEOUT_MS,
+                "timeout_member_data": IDLE_TIMEOUT_MS,
             });
             builder.ensure(Type::Listener, &name, listener).await?;
         }

@@ -189,6 +189,8 @@ pub struct Listener {
     pub default_pool_id: Option<String>,
     #[serde(default)]
     pub allowed_cidrs: BTreeSet<String>,
+    pub timeout_client_data: u32,
+    pub timeout_member_data: u32,
 }
 
 #[derive(Debug, Deserialize)]

@@ -106,7 +106,9 @@ impl Type {
             Self::Router => &["external_gateway_info"],
             Self::Association | Self::FloatingIp => &["port_id"],
             Self::Port => &["security_groups", "port_security_enabled"],
-            Self::Listener => &["default_pool_id", "allowed_cidrs"],
+            Self::Listener => {
+                &["default_pool_id", "allowed_cidrs", "timeout_client_data", "timeout_member_data"]
+            }
             Self::Member => &["monitor_port"],
             _ => &[],
         }
@@ -300,6 +302,8 @@ impl ObjectType for Type {
                 [
                     ("default_pool_id", json!(listener.default_pool_id)),
                     ("allowed_cidrs", json!(listener.allowed_cidrs)),
+                    ("timeout_client_data", json!(listener.timeout_client_data)),
+                    ("timeout_member_data", json!(listener.timeout_member_data)),
                 ]
                 .into()
             }
