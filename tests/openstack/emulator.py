@@ -85,6 +85,7 @@ class Project(Fake):
         self.launch_failure = RUN / f"fail-launch-{self.id}"
         self.variables = {"OS_AUTH_URL": AUTH_URL, "OS_USER_ID": self.user, "OS_PASSWORD": name, "OS_PROJECT_ID": self.id}
         self.blocker, self.hidden_services, self.tokens, self.expired_tokens = None, [], set(), set()
+        self.octavia_providers = None
 
     def handle(self, request):
         host = request.headers["Host"]
@@ -94,6 +95,8 @@ class Project(Fake):
             if token in self.expired_tokens:
                 return Response(401, {"error": {"message": "The request you have made requires authentication."}})
             self.tokens.add(token)
+        if self.octavia_providers and request.path.endswith("/lbaas/providers"):
+            return Response(200, {"providers": [{"name": name} for name in self.octavia_providers]})
         connection = http.client.HTTPConnection(host)
         try:
             target = f"{request.path}?{request.query_string}".removesuffix("?")
@@ -169,6 +172,10 @@ class Project(Fake):
     def test_hide_services(self, types):
         """Removes these service types from the catalog that the provider sees."""
         self.hidden_services = types
+
+    def test_octavia_providers(self, names):
+        """Replaces the list of enabled providers that Castrum sees."""
+        self.octavia_providers = names
 
     def test_expire_tokens(self):
         self.expired_tokens |= self.tokens

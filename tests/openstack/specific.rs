@@ -55,6 +55,15 @@ async fn dns_servers_and_load_balancers_follow_the_settings() {
     let mut declared = single_master();
     group(&mut declared, "masters").open_ports = group(&mut three_roles(), "masters").open_ports.clone();
     let mut cluster = account.declare(declared).await;
+    account.ask::<Value>("octavia-providers", json!({ "names": ["ovn"] })).await;
+    let desired = cluster.desired();
+    let ResourceSpec::Machine(master) = &desired.resources[&"here/machine/masters-1".parse().unwrap()] else {
+        panic!("masters-1 is not a machine");
+    };
+    let failures = cluster.cloud.preflight(std::slice::from_ref(master)).await;
+    assert!(matches!(&failures[..], [failure] if failure.message.contains("`ovn`")), "{failures:#?}");
+
+    account.ask::<Value>("octavia-providers", json!({ "names": ["ovn", "testbed"] })).await;
     Command::Apply.run(&cluster).await;
     assert_eq!(count(&account, "loadbalancers").await, 1);
     assert_eq!(count(&account, "14400000").await, 1, "the listener should have a long idle timeout");

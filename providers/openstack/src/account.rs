@@ -18,7 +18,7 @@ use http::Method;
 use serde::Deserialize;
 use tokio::sync::{Mutex, OnceCell};
 
-use crate::model::{Flavor, Image, ImageProperties, SubnetState, Zones};
+use crate::model::{Flavor, Image, ImageProperties, OctaviaProviders, SubnetState, Zones};
 use crate::session::{Query, Service, Session};
 use crate::types::{Object, Type};
 
@@ -148,6 +148,27 @@ impl OpenStack {
 
     pub async fn volume_zones(&self) -> Result<&[String], Failure> {
         Ok(self.volume_zones.get_or_try_init(|| self.zones_of(Service::Cinder)).await?)
+    }
+
+    /// The Octavia provider for a new load balancer; `None` for the cloud's default.
+    ///
+    /// `ovn` cannot restrict a listener's clients. The API does not tell which provider is the default, so another one is
+    /// named whenever `ovn` is enabled.
+    pub async fn octavia_provider(&self) -> Result<Option<String>, Failure> {
+        let enabled: Option<OctaviaProviders> = self.session.get(Service::Octavia, "lbaas/providers").await?;
+        let names = enabled.into_iter().flat_map(|enabled| enabled.providers).map(|provider| provider.name);
+        let (ovn, others): (Vec<_>, Vec<_>) = names.partition(|name| name == "ovn");
+        if ovn.is_empty() {
+            return Ok(None);
+        }
+        let best = others.into_iter().min_by_key(|name| !name.starts_with("amphora"));
+        best.map(Some).ok_or_else(|| {
+            invalid(
+                "Octavia has only the provider `ovn`, which cannot restrict a load balancer's clients"
+                    .to_owned(),
+            )
+            .with_hint("set `loadBalancers: false` in the site's settings")
+        })
     }
 
     pub async fn flavors(&self) -> Result<&[Flavor], Failure> {

@@ -165,8 +165,13 @@ impl OpenStack {
         let (subnet, [_, group]) =
             try_join(self.subnet(spec.network.as_deref()), self.groups(spec.role)).await?;
         let object_name = self.site.object_name(name);
-        let balancer =
-            builder.ensure(Type::LoadBalancer, &object_name, json!({ "vip_subnet_id": subnet.id })).await?;
+        let mut balancer = json!({ "vip_subnet_id": subnet.id });
+        if builder.existing(Type::LoadBalancer).next().is_none()
+            && let Some(provider) = self.octavia_provider().await?
+        {
+            balancer = overlay(balancer, &json!({ "provider": provider }));
+        }
+        let balancer = builder.ensure(Type::LoadBalancer, &object_name, balancer).await?;
         for &port in &spec.ports {
             let (name, protocol) = (self.port_name(name, port), port.protocol.as_str().to_uppercase());
             let pool = json!({ "loadbalancer_id": balancer.id, "protocol": protocol, "lb_algorithm": "ROUND_ROBIN" });

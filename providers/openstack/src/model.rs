@@ -180,6 +180,16 @@ pub struct LoadBalancerState {
 }
 
 #[derive(Debug, Deserialize)]
+pub struct OctaviaProviders {
+    pub providers: Vec<OctaviaProvider>,
+}
+
+#[derive(Debug, Deserialize)]
+pub struct OctaviaProvider {
+    pub name: String,
+}
+
+#[derive(Debug, Deserialize)]
 pub struct PoolState {
     pub members: Vec<IgnoredAny>,
 }

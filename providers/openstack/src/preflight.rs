@@ -27,7 +27,7 @@ fn exceeds(name: &str, limit: i64, used: i64, needed: u64) -> Option<Failure> {
 impl OpenStack {
     pub async fn check(&self, demand: &Demand<'_>) -> Vec<Failure> {
         let checks = join5(
-            self.check_access(),
+            self.check_access(demand),
             self.check_root_disks(demand),
             self.check_compute_quotas(demand),
             self.check_network_quotas(demand),
@@ -38,7 +38,7 @@ impl OpenStack {
     }
 
     /// The services have no call that evaluates a policy, so this recognizes only read-only credentials.
-    async fn check_access(&self) -> Findings {
+    async fn check_access(&self, demand: &Demand<'_>) -> Findings {
         let mut failures = Vec::new();
         if self.session.login().await?.roles == ["reader"] {
             let failure = Failure::new(FailureClass::Denied, "the credentials have only the `reader` role");
@@ -46,6 +46,9 @@ impl OpenStack {
         }
         if self.site.settings.network.is_some() {
             failures.extend(self.existing_subnet().await.err());
+        }
+        if !demand.missing(ResourceKind::LoadBalancer).is_empty() {
+            failures.extend(self.octavia_provider().await.err());
         }
         Ok(failures)
     }
