@@ -74,7 +74,14 @@ impl OpenStack {
             failures.extend(self.require_root_disk(new.spec, &new.machine_type).await.err());
         }
         for id in demand.images() {
-            let image: Option<Image> = self.session.get(Service::Glance, &format!("images/{id}")).await?;
+            let image: Option<Image> = match self.session.get(Service::Glance, &format!("images/{id}")).await
+            {
+                Ok(image) => image,
+                Err(failure) => {
+                    failures.push(failure);
+                    continue;
+                }
+            };
             let Some(image) = image.filter(|image| image.status == "active") else {
                 let failure = invalid(format!("the image `{id}` does not exist or is not active"));
                 failures.push(failure.with_hint("run `castrum upgrade --images` to select a current image"));
