@@ -7,6 +7,7 @@ use castrum_provider::{Provider as _, ResourceSpec};
 use castrum_tests::cloud::{Account, Cloud, CloudCluster, write_wrapper};
 use serde_json::{Value, json};
 
+use crate::access::preflight_with;
 use crate::support::{Command, assert_nothing_to_do, group, single_master, site_settings, three_roles};
 
 async fn count(account: &Account, text: &str) -> usize {
@@ -76,4 +77,25 @@ async fn dns_servers_and_load_balancers_follow_the_settings() {
     assert_eq!((count(&account, "192.0.2.53").await, count(&account, "loadbalancers").await), (1, 0));
     assert!(account.instances().await == instances, "the master was replaced");
     assert_nothing_to_do(&account, &cluster).await;
+}
+
+/// Starts an account whose provider logs in with `OS_*` variables.
+async fn account_with_variables() -> Account {
+    let mut account = Account::start(Cloud::OpenStack).await;
+    let variables: BTreeMap<String, String> = account.ask("variables", json!({})).await;
+    account.environment.extend(variables);
+    account.settings.remove("cloud");
+    account
+}
+
+#[tokio::test]
+async fn rejected_token_is_reported_as_an_expired_session() {
+    let account = account_with_variables().await;
+    let failure =
+        preflight_with(&account, &[("OS_AUTH_TYPE", "v3token"), ("OS_TOKEN", "hunter2")]).await.remove(0);
+    assert!(
+        failure.message.contains("session has expired") && !failure.message.contains("hunter2"),
+        "{failure}"
+    );
+    assert!(failure.hint.unwrap().contains("openstack token issue"));
 }

@@ -71,6 +71,28 @@ pub fn login_failed(cause: impl std::fmt::Display) -> Failure {
     Failure::new(Denied, format!("cannot authenticate to OpenStack: {cause}")).with_hint(LOGIN_HINT)
 }
 
+/// The failure of a login with the method `auth_type`. Keystone does not tell an expired token from a wrong one.
+pub fn of_login(auth_type: Option<&str>, error: &OpenStackError) -> Failure {
+    let failure = of_session(error);
+    let is_rejection = matches!(
+        error,
+        OpenStackError::AuthError { source: AuthError::Identity(_) | AuthError::UnknownAuth { .. } }
+    );
+    if !is_rejection || failure.class != Denied {
+        return failure;
+    }
+    let (subject, hint) = match auth_type.unwrap_or_default().trim_start_matches("v3") {
+        "token" => ("session", "get a new token with `openstack token issue`"),
+        "oidcaccesstoken" => ("session", "get a new access token from your identity provider"),
+        "websso" => ("session", "run `osc auth login`"),
+        "applicationcredential" => {
+            ("application credential", "create a new one with `openstack application credential create`")
+        }
+        _ => return failure,
+    };
+    Failure::new(Denied, format!("the {subject} has expired or is not valid: {failure}")).with_hint(hint)
+}
+
 /// The failure of authentication or of version discovery.
 pub fn of_session(error: &OpenStackError) -> Failure {
     let operation = "authentication";

@@ -126,13 +126,14 @@ impl Login {
         if is_interactive
             && !AsyncOpenStack::new_cache_only(config).is_ok_and(|cache| cache.get_auth_info().is_some())
         {
-            return Err(error::login_failed("there is no valid single sign-on session")
+            return Err(error::login_failed("the single sign-on session has expired, or there is none")
                 .with_hint("run `osc auth login`, or use an application credential"));
         }
         // The SDK's own renewal of a token discards the discovered endpoints, so `Session::send` logs in again instead.
         let builder = AsyncOpenStack::builder(config).max_auth_retries(0).disable_auth_cache(!is_interactive);
         let connecting = Box::pin(builder.http_timeout(REQUEST_TIMEOUT).connect());
-        let client = connecting.await.map_err(|error| error::of_session(&error))?;
+        let client =
+            connecting.await.map_err(|error| error::of_login(config.auth_type.as_deref(), &error))?;
         let token = client.get_auth_info().unwrap_or_default().token;
         let project = token.project.and_then(|project| project.id);
         let project = project.ok_or_else(|| error::login_failed("the credentials select no project"))?;
