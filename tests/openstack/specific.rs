@@ -7,7 +7,7 @@ use castrum_provider::{Provider as _, ResourceSpec};
 use castrum_tests::cloud::{Account, Cloud, CloudCluster, write_wrapper};
 use serde_json::{Value, json};
 
-use crate::access::preflight_with;
+use crate::access::{HttpsProxy, preflight_with};
 use crate::support::{Command, assert_nothing_to_do, group, single_master, site_settings, three_roles};
 
 async fn count(account: &Account, text: &str) -> usize {
@@ -98,4 +98,11 @@ async fn rejected_token_is_reported_as_an_expired_session() {
         "{failure}"
     );
     assert!(failure.hint.unwrap().contains("openstack token issue"));
+}
+
+#[tokio::test]
+async fn proxy_with_a_private_ca_is_used() {
+    let account = account_with_variables().await;
+    let url = account.environment["OS_AUTH_URL"].replace("http:", "https:");
+    HttpsProxy::start(&account).await.assert_is_used(&account, &[("OS_AUTH_URL", &url)]).await;
 }
