@@ -47,6 +47,7 @@ includedPermissions:
   - compute.instances.deleteAccessConfig
   - compute.instances.detachDisk
   - compute.instances.get
+  - compute.instances.getSerialPortOutput
   - compute.instances.list
   - compute.instances.resume
   - compute.instances.setLabels

@@ -49,6 +49,8 @@ class Api(Fake):
         self.throttled_polls = 0
 
     def handle(self, request):
+        if request.path == "/bootdiagnostics/serial.log" and "Authorization" not in request.headers:
+            return Response(200, b"Booting Linux\r\nlogin: ".ljust(512, b"\0"))
         if request.path == "/msi/token":
             return self.token(request)
         if request.path.endswith("/oauth2/v2.0/token"):
@@ -143,6 +145,10 @@ class Api(Fake):
             if request.query.get("$expand") == "instanceView":
                 rendered["properties"]["instanceView"] = self.compute.instance_view(resource)
             return Response(200, rendered)
+        if parts[-1] == "retrieveBootDiagnosticsData":
+            if not resource.properties.get("diagnosticsProfile", {}).get("bootDiagnostics", {}).get("enabled"):
+                raise error(409, "OperationNotAllowed", "Boot diagnostics are not enabled for this machine.")
+            return Response(200, {"serialConsoleLogBlobUri": f"{request.origin}/bootdiagnostics/serial.log?sig=signature"})
         self.require_idle(resource)
         if request.method == "PATCH":
             return self.patch(request, resource, body)

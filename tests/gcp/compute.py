@@ -346,6 +346,10 @@ class Compute(Store):
         self.ready(link)["status"] = "STOPPING"
         return self.start(link, lambda: self.remove_instance(link))
 
+    def instances_getSerialPortOutput(self, link, query, body):
+        name = self.ready(link.removesuffix("/serialPort"))["name"]
+        return {"kind": "compute#serialPortOutput", "contents": f"Booting from Hard Disk 0...\r\n{name} login: "}
+
     def instances_stop(self, link, query, body):
         instance = self.ready(link)
         instance["status"] = "STOPPING"

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::credentials::Credentials;
-use crate::model::{ErrorDetail, ErrorEnvelope, Operation, Page};
+use crate::model::{BootDiagnostics, ErrorDetail, ErrorEnvelope, Operation, Page};
 
 // API versions. Those for machines and disks are the ones that `azure_mgmt_compute` sends.
 pub const COMPUTE_API: &str = "2024-07-01";
@@ -161,6 +161,24 @@ impl Arm {
         let url = self.url(path, version);
         let operation = operation_name(&Method::GET, &url);
         parse_response(&operation, &self.call(Method::GET, url, &[], None).await?)
+    }
+
+    /// The serial log in the boot diagnostics of the machine with this ID; empty until the machine has written to it.
+    pub async fn serial_log(&self, machine: &str) -> Result<String, Failure> {
+        let operation = "the request for the serial log";
+        let path = format!("{machine}/retrieveBootDiagnosticsData?sasUriExpirationTimeInMinutes=5");
+        let links = self.call(Method::POST, self.url(&path, COMPUTE_API), &[], None).await?;
+        let links: BootDiagnostics = parse_response(operation, &links)?;
+
+        // The storage service must not get the token, and no message may quote the signed URL.
+        let lost = |error: reqwest::Error| no_response(operation, &error.without_url());
+        let response = self.http.get(links.serial_console_log_blob_uri).send().await.map_err(lost)?;
+        if response.status() == StatusCode::NOT_FOUND {
+            return Ok(String::new());
+        }
+        let log = response.error_for_status().map_err(lost)?.bytes().await.map_err(lost)?;
+        // The log is a page blob, which is padded with zeros.
+        Ok(String::from_utf8_lossy(&log).replace('\0', ""))
     }
 
     /// The entries of all pages of a collection.

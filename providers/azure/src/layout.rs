@@ -299,6 +299,7 @@ impl Layout<'_> {
         let key =
             json!({ "path": format!("/home/{ADMINISTRATOR}/.ssh/authorized_keys"), "keyData": UNUSABLE_KEY });
         let mut body = json!({ "properties": {
+            "diagnosticsProfile": { "bootDiagnostics": { "enabled": true } },
             "hardwareProfile": { "vmSize": site.machine_type(self.azure, spec).await?.name },
             "storageProfile": {
                 "imageReference": Image::parse(image)?.reference(),

@@ -176,6 +176,10 @@ impl Cloud for Azure {
         preflight::check(self, demand).await
     }
 
+    async fn console_output(&self, machine: &ObservedResource) -> Result<String, Failure> {
+        self.arm.serial_log(&machine.id).await
+    }
+
     async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {
         self.power(machine, action).await
     }

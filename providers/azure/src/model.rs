@@ -415,3 +415,11 @@ pub struct ErrorDetail {
     pub message: String,
     pub details: Vec<ErrorDetail>,
 }
+
+/// The response to `retrieveBootDiagnosticsData`.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BootDiagnostics {
+    /// A URL with a shared access signature.
+    pub serial_console_log_blob_uri: String,
+}

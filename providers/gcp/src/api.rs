@@ -338,6 +338,15 @@ impl Api {
         self.change(&format!("instances.{method}"), start).await
     }
 
+    /// The last 64 KiB of a running instance's first serial port.
+    pub async fn serial_output(&self, link: &str) -> Result<String, ApiError> {
+        let request =
+            at!(self.instances.get_serial_port_output(), link, set_instance, set_zone).set_start(-65_536);
+        let output: sdk::SerialPortOutput =
+            send("instances.getSerialPortOutput", call(request.send())).await?;
+        Ok(output.contents.unwrap_or_default())
+    }
+
     /// The links of the instances in a group, including stopped ones.
     pub async fn members(&self, group: &str) -> Result<Vec<String>, ApiError> {
         let body: sdk::InstanceGroupsListInstancesRequest = to_model(json!({ "instanceState": "ALL" }))?;

@@ -216,6 +216,10 @@ impl Cloud for Gcp {
         preflight::check(self, demand).await
     }
 
+    async fn console_output(&self, machine: &ObservedResource) -> Result<String, Failure> {
+        Ok(self.api().await?.serial_output(&machine.id).await?)
+    }
+
     async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {
         let change = match (action, machine.machine.as_ref().map(|machine| machine.power)) {
             (PowerAction::Start, Some(PowerState::Paused)) => InstanceChange::Resume,

@@ -18,7 +18,7 @@ use http::Method;
 use serde::Deserialize;
 use tokio::sync::{Mutex, OnceCell};
 
-use crate::model::{Flavor, Image, ImageProperties, OctaviaProviders, SubnetState, Zones};
+use crate::model::{ConsoleOutput, Flavor, Image, ImageProperties, OctaviaProviders, SubnetState, Zones};
 use crate::session::{Query, Service, Session};
 use crate::types::{Object, Type};
 
@@ -278,6 +278,13 @@ impl Cloud for OpenStack {
 
     async fn preflight(&self, demand: &Demand<'_>) -> Vec<Failure> {
         self.check(demand).await
+    }
+
+    async fn console_output(&self, machine: &ObservedResource) -> Result<String, Failure> {
+        let path = format!("servers/{}/action", machine.id);
+        let request = serde_json::json!({ "os-getConsoleOutput": { "length": 1000 } });
+        let response = self.session.call(Service::Nova, Method::POST, &path, Some(&request)).await?;
+        Ok(parse::<ConsoleOutput>(&response)?.output)
     }
 
     async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {

@@ -337,3 +337,9 @@ pub struct Fault {
     #[serde(alias = "faultstring")]
     pub message: String,
 }
+
+/// The response to a server's action `os-getConsoleOutput`.
+#[derive(Deserialize)]
+pub struct ConsoleOutput {
+    pub output: String,
+}
