@@ -1,7 +1,7 @@
 //! Runs a provider with other credentials, or behind a proxy with a private CA.
 
-use castrum_provider::{Failure, Provider as _};
-use castrum_tests::cloud::{Account, start_provider, write_wrapper};
+use castrum_provider::{Executable, Failure, Provider as _, StorageCredentials};
+use castrum_tests::cloud::{Account, Cloud, start_provider, write_wrapper};
 use serde_json::json;
 
 use crate::support::CLUSTER;
@@ -57,5 +57,16 @@ impl HttpsProxy {
         untrusting.retain(|(name, _)| *name != "SSL_CERT_FILE");
         let failures = preflight_with(account, &untrusting).await;
         assert!(failures.iter().any(|failure| failure.message.contains("certificate")), "{failures:#?}");
+    }
+}
+
+pub async fn state_backend_gets_the_credentials_of_the_provider(account: &Account) {
+    let found = StorageCredentials::fetch(&Executable::at(account.cloud.name(), &account.program)).await;
+    match account.cloud {
+        Cloud::Aws => {
+            assert_eq!(found.unwrap().access_key.unwrap().0, account.environment["AWS_ACCESS_KEY_ID"]);
+        }
+        Cloud::Gcp | Cloud::Azure => assert!(found.unwrap().token.unwrap().contains("token")),
+        Cloud::OpenStack => assert!(found.err().unwrap().message.contains("no state backend")),
     }
 }

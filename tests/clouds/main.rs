@@ -39,6 +39,7 @@ macro_rules! cloud_tests {
 }
 
 cloud_tests!(
+    access::state_backend_gets_the_credentials_of_the_provider,
     commands::example_is_valid_and_can_be_planned,
     conformance::conformance_suite_passes,
     failures::arm64_group_gets_a_matching_image_and_machine_type,

@@ -130,6 +130,13 @@ impl Response {
     }
 }
 
+/// A token for Azure Storage. The command line tools issue it in the tenant of their default subscription.
+pub async fn storage_token() -> Result<String, Failure> {
+    let http = http_client(ClientBuilder::new())?;
+    let direct = http_client(ClientBuilder::new().no_proxy())?;
+    Credentials::new(http, direct, "https://storage.azure.com/.default".to_owned(), None).token().await
+}
+
 pub struct Arm {
     pub endpoint: Url,
     http: reqwest::Client,
@@ -143,7 +150,11 @@ impl Arm {
         let http = http_client(ClientBuilder::new())?;
         let direct = http_client(ClientBuilder::new().no_proxy())?;
         let scope = format!("{}/.default", endpoint.origin().ascii_serialization());
-        Ok(Self { credentials: Credentials::new(http.clone(), direct, scope, subscription), endpoint, http })
+        Ok(Self {
+            credentials: Credentials::new(http.clone(), direct, scope, Some(subscription)),
+            endpoint,
+            http,
+        })
     }
 
     /// The URL of `path`, which may have a query.

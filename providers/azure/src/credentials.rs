@@ -31,7 +31,7 @@ pub struct Credentials {
     /// Uses no proxy. A proxy cannot reach this host's metadata service, and could answer with its own identity.
     direct: reqwest::Client,
     scope: String,
-    subscription: String,
+    subscription: Option<String>,
     /// The source that worked first, with its latest token. The source never changes, so neither does the principal.
     session: Mutex<Option<(Source, AccessToken)>>,
 }
@@ -85,8 +85,13 @@ fn classify(error: azure_core::Error) -> Failure {
 }
 
 impl Credentials {
-    pub fn new(http: reqwest::Client, direct: reqwest::Client, scope: String, subscription: &str) -> Self {
-        Self { http, direct, scope, subscription: subscription.to_owned(), session: Mutex::default() }
+    pub fn new(
+        http: reqwest::Client,
+        direct: reqwest::Client,
+        scope: String,
+        subscription: Option<&str>,
+    ) -> Self {
+        Self { http, direct, scope, subscription: subscription.map(str::to_owned), session: Mutex::default() }
     }
 
     pub async fn token(&self) -> Result<String, Failure> {
@@ -111,7 +116,7 @@ impl Credentials {
         if let Some(source) = self.configured_source()? {
             return try_source(source).await.map_err(classify);
         }
-        let subscription = Some(self.subscription.clone());
+        let subscription = self.subscription.clone();
         let az =
             AzureCliCredential::new(Some(AzureCliCredentialOptions { subscription, ..Default::default() }));
         let azd = AzureDeveloperCliCredential::new(None);

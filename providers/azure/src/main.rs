@@ -29,7 +29,7 @@ use castrum_model::network::Ipv4Net;
 use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
 use castrum_model::settings::{SettingProblem, Settings};
-use castrum_provider::{Capabilities, Failure, ObservedResource};
+use castrum_provider::{Capabilities, Failure, ObservedResource, StorageCredentials};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tokio::sync::OnceCell;
@@ -178,6 +178,11 @@ impl Cloud for Azure {
 
     async fn console_output(&self, machine: &ObservedResource) -> Result<String, Failure> {
         self.arm.serial_log(&machine.id).await
+    }
+
+    async fn storage_credentials() -> Result<StorageCredentials, Failure> {
+        let token = arm::storage_token().await?;
+        Ok(StorageCredentials { token: Some(token), ..StorageCredentials::default() })
     }
 
     async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {

@@ -129,12 +129,21 @@ pub struct Api {
     zone_operations: client::ZoneOperations,
 }
 
+fn default_credentials() -> credentials::Builder {
+    // Without a fixed domain, each client would ask the metadata server for it.
+    credentials::Builder::default().with_universe_domain("googleapis.com")
+}
+
+/// An OAuth token from the Application Default Credentials.
+pub async fn access_token() -> Result<String, Failure> {
+    let source = default_credentials().build_access_token_credentials().map_err(bad_credentials)?;
+    Ok(source.access_token().await.map_err(|error| errors::of_token(&error))?.token)
+}
+
 impl Api {
     /// Loads the Application Default Credentials and creates the clients.
     pub async fn new(endpoint: Option<&str>) -> Result<Self, Failure> {
-        // Without a fixed domain, each client would ask the metadata server for it.
-        let credentials = credentials::Builder::default().with_universe_domain("googleapis.com");
-        let credentials = credentials.build().map_err(bad_credentials)?;
+        let credentials = default_credentials().build().map_err(bad_credentials)?;
         macro_rules! connect {
             ($client:ident, $timeout:expr) => {
                 client::$client::builder()

@@ -8,11 +8,11 @@ use castrum_kit::sizes::MachineType;
 use castrum_kit::{Cloud, PowerAction, Site};
 use castrum_model::os::Architecture;
 use castrum_model::settings::{SettingProblem, Settings};
-use castrum_provider::{Failure, ObservedResource, PowerState};
+use castrum_provider::{Failure, ObservedResource, PowerState, StorageCredentials};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
-use crate::api::{Api, InstanceChange};
+use crate::api::{Api, InstanceChange, access_token};
 use crate::errors::optional;
 use crate::model::{self, Image, Region};
 use crate::types::Type;
@@ -182,8 +182,6 @@ impl Cloud for Gcp {
     }
 
     async fn open(site: Site, settings: &Settings) -> Result<Self, Failure> {
-        // This fails only if a default is installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         Ok(Self { site, settings: settings::parse(Self::NAME, settings)?, api: OnceCell::new() })
     }
 
@@ -218,6 +216,11 @@ impl Cloud for Gcp {
 
     async fn console_output(&self, machine: &ObservedResource) -> Result<String, Failure> {
         Ok(self.api().await?.serial_output(&machine.id).await?)
+    }
+
+    async fn storage_credentials() -> Result<StorageCredentials, Failure> {
+        let token = access_token().await?;
+        Ok(StorageCredentials { token: Some(token), ..StorageCredentials::default() })
     }
 
     async fn set_power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {
