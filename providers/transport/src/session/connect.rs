@@ -187,7 +187,8 @@ pub(crate) enum LastHop {
 impl Session {
     /// Connects and authenticates to each hop of `route`. `time_limit` covers all hops together, except for the proof
     /// of the last hop's host key: the first command on a booting machine waits long for its login session. While too many
-    /// logins to jump hosts are in progress, this one first waits for up to another `time_limit`.
+    /// logins to jump hosts are in progress, this one first waits for up to another `time_limit`. A host that is
+    /// still authenticating the user at the limit gets four times as long in all.
     pub async fn open(route: &Route, time_limit: Duration) -> Result<Self, SshError> {
         let Target { address, port, .. } = &route.jumps.first().unwrap_or(&route.last).target;
         let tunnel = match &route.bastion {
@@ -216,30 +217,57 @@ impl Session {
             }
             (None, None) => (None, None),
         };
-        let (mut phase, deadline) = (String::new(), Instant::now() + time_limit);
+        let phase = watch::Sender::new(Phase::Connecting(route.last.target.to_string()));
+        let deadline = Instant::now() + time_limit;
         let work = async {
             let mut via = None;
             for hop in &route.jumps {
                 let jump = match stream.take() {
-                    Some(stream) => open_hop(hop, Some(stream), via, &mut phase).await?,
-                    None => open_jump_host(hop, via, deadline, &mut phase).await?,
+                    Some(stream) => open_hop(hop, Some(stream), via, &phase).await?,
+                    None => open_jump_host(hop, via, deadline, &phase).await?,
                 };
                 via = Some(prove_host_key(jump, &hop.policy).await?);
             }
             // The logins to jump hosts are done, except for one that a `ProxyCommand` may make by itself.
             let _permit = permit.filter(|_| route.jumps.is_empty());
             match (stream, last_hop) {
-                (None, LastHop::JumpHost) => open_jump_host(&route.last, via, deadline, &mut phase).await,
-                (stream, _) => open_hop(&route.last, stream, via, &mut phase).await,
+                (None, LastHop::JumpHost) => open_jump_host(&route.last, via, deadline, &phase).await,
+                (stream, _) => open_hop(&route.last, stream, via, &phase).await,
             }
         };
         // Box the large handshake future so that it does not bloat every caller's future.
-        let result = timeout_at(deadline, work.boxed()).await;
-        let result = result.unwrap_or(Err(SshError::TimedOut { operation: phase, after: time_limit }));
+        let mut work = work.boxed();
+        let mut after = time_limit;
+        let mut result = timeout_at(deadline, &mut work).await;
+        // A host that has completed the handshake is up, but may be overloaded. That is when operators need to log in.
+        if result.is_err() && matches!(*phase.borrow(), Phase::Authenticating { .. }) {
+            after += 3 * time_limit;
+            result = timeout(3 * time_limit, &mut work).await;
+        }
+        drop(work);
+        let result = result
+            .unwrap_or_else(|_| Err(SshError::TimedOut { operation: phase.borrow().describe(), after }));
         match (result, proxy_log) {
             (Ok(session), _) => prove_host_key(session, &route.last.policy).await,
             (Err(error), Some(log)) => Err(log.explain(error).await),
             (Err(error), None) => Err(error),
+        }
+    }
+}
+
+/// How far a login has come, with the address of the current hop.
+enum Phase {
+    Connecting(String),
+    Handshake(String),
+    Authenticating { user: String, address: String },
+}
+
+impl Phase {
+    fn describe(&self) -> String {
+        match self {
+            Self::Connecting(address) => format!("connecting to `{address}`"),
+            Self::Handshake(address) => format!("the SSH handshake with `{address}`"),
+            Self::Authenticating { user, address } => format!("authenticating `{user}` at `{address}`"),
         }
     }
 }
@@ -252,7 +280,7 @@ async fn open_jump_host(
     hop: &Hop,
     via: Option<Session>,
     deadline: Instant,
-    phase: &mut String,
+    phase: &watch::Sender<Phase>,
 ) -> Result<Session, SshError> {
     let mut delay = FIRST_RETRY_DELAY;
     loop {
@@ -273,11 +301,11 @@ async fn open_hop(
     hop: &Hop,
     stream: Option<Box<dyn ByteStream>>,
     via: Option<Session>,
-    phase: &mut String,
+    phase: &watch::Sender<Phase>,
 ) -> Result<Session, SshError> {
     let (address, user) = (hop.target.to_string(), hop.target.user.clone());
     let check = HostKeyCheck::new(&hop.policy, &hop.target)?;
-    *phase = format!("connecting to `{address}`");
+    phase.send_replace(Phase::Connecting(address.clone()));
     let abort = AbortOnDrop::default();
     let inner = match stream {
         Some(stream) => stream,
@@ -285,7 +313,7 @@ async fn open_hop(
     };
     let stream = AbortableStream { inner, abort: abort.0.clone() };
 
-    *phase = format!("the SSH handshake with `{address}`");
+    phase.send_replace(Phase::Handshake(address.clone()));
     let info = Arc::new(ConnectionInfo::default());
     let (alive, closed) = watch::channel(());
     let config = Arc::new(protocol_config(&check));
@@ -296,7 +324,7 @@ async fn open_hop(
     };
     let mut handle = client::connect_stream(config, stream, client).await.map_err(handshake_error)?;
 
-    *phase = format!("authenticating `{user}` at `{address}`");
+    phase.send_replace(Phase::Authenticating { user: user.clone(), address: address.clone() });
     authenticate(&mut handle, &address, &user, &hop.auth).await?;
     let host_key = info.host_key.get().cloned().ok_or_else(|| handshake_error(russh::Error::UnknownKey))?;
     Ok(Session(Arc::new(Inner { abort, handle, info, closed, address, user, host_key, _via: via })))
