@@ -226,7 +226,7 @@ pub struct ErrorDetails {
     pub extended: Option<Messages>,
 }
 
-/// The standard demands a list, but some BMCs send a single object.
+/// The standard requires a list, but some BMCs send a single object.
 #[derive(Deserialize)]
 #[serde(untagged)]
 pub enum Messages {
