@@ -94,7 +94,11 @@ impl ApiError {
             StatusDetails::ErrorInfo(info) => Some(info.reason.as_str()),
             _ => None,
         });
-        Self::new(operation, status, reason.unwrap_or_default(), body.map_or("", |body| &body.message))
+        let message = body.map_or("", |body| &body.message);
+        // Some responses of a disabled API have no reason.
+        let is_disabled = status == 403 && message.contains("or it is disabled");
+        let code = reason.unwrap_or(if is_disabled { "SERVICE_DISABLED" } else { "" });
+        Self::new(operation, status, code, message)
     }
 
     /// The error of a finished operation, if it has one. The SDK's poller would drop the code.
@@ -145,6 +149,12 @@ mod tests {
     use castrum_provider::FailureClass::Invalid;
 
     use super::*;
+
+    #[test]
+    fn disabled_api_is_recognized_without_a_reason() {
+        let body = Status::default().set_message("The API is unused, or it is disabled.");
+        assert_eq!(ApiError::of_response("call", 403, Some(&body)).code, "SERVICE_DISABLED");
+    }
 
     #[test]
     fn errors_with_the_same_status_are_told_apart() {
