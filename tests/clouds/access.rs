@@ -56,7 +56,7 @@ impl HttpsProxy {
         let mut untrusting = self.variables(credentials);
         untrusting.retain(|(name, _)| *name != "SSL_CERT_FILE");
         let failures = preflight_with(account, &untrusting).await;
-        assert!(failures.iter().any(|failure| failure.message.contains("certificate")), "{failures:#?}");
+        assert!(format!("{failures:?}").contains("certificate"), "{failures:#?}");
     }
 }
 

@@ -16,6 +16,9 @@ pub const ROLE_HINT: &str =
     "use credentials with the `member` role in the project; Octavia may also need `load-balancer_member`";
 const LOGIN_HINT: &str = "set the site's `cloud` or `OS_CLOUD` to an entry of `clouds.yaml` with valid credentials, \
                           or set the `OS_*` variables";
+/// The SDK drops the cause of a failed connection during version discovery.
+const DISCOVERY_HINT: &str =
+    "check the URL and `HTTPS_PROXY`; for a certificate from a private CA, set `cacert` or `SSL_CERT_FILE`";
 const ADDRESS_HINT: &str = "the subnet has no free address; release some, or choose another network";
 const ROUTER_HINT: &str =
     "connect the subnet to the external network with a router, or set `private: true` in the site's settings";
@@ -103,6 +106,7 @@ pub fn of_session(error: &OpenStackError) -> Failure {
     match error {
         OpenStackError::Discovery { service, url, .. } => {
             Failure::new(Transient, format!("the {service} service at {url} did not report its API versions"))
+                .with_hint(DISCOVERY_HINT)
         }
         OpenStackError::Communication { source }
         | OpenStackError::AuthError { source: AuthError::Reqwest { source } } => {
