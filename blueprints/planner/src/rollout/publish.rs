@@ -97,10 +97,13 @@ fn reason(
     let keys_change = !nodes::has_desired_credentials(draft.desired, live.name, status);
     let starts_components =
         || manifest.components.iter().any(|component| !status.components.contains_key(&component.name));
-    match (update.agent != AgentChange::None, update.differing.is_empty(), availability) {
-        (false, true, None) if let Some(operation) = manifest.member_operations.values().next() => {
-            operation_reason(operation)
-        }
+    let changes = (update.agent != AgentChange::None, update.differing.is_empty(), availability);
+    if changes == (false, true, None)
+        && let Some(operation) = manifest.member_operations.values().next()
+    {
+        return operation_reason(operation);
+    }
+    match changes {
         (true, true, _) => StepReason::AgentChanged,
         (true, false, _) => StepReason::AgentAndComponentsChanged,
         (false, false, _) if keys_change => StepReason::KeysChangedWithRestart,
