@@ -189,7 +189,10 @@ impl ImageCache {
             }
             fs::create_dir(&work).map_err(file_error("create", &work))?;
             fill(&work).inspect_err(|_| drop(fs::remove_dir_all(&work)))?;
+            #[cfg(target_os = "linux")]
             rustix::fs::syncfs(&lock).map_err(|errno| file_error("sync", &work)(errno.into()))?;
+            #[cfg(not(target_os = "linux"))]
+            rustix::fs::sync();
             fs::rename(&work, &complete).map_err(file_error("rename", &work))?;
         }
         // Safe to remove only now: any process that locks a new file finds the complete entry.
