@@ -7,6 +7,7 @@ use std::env;
 use std::fs::File;
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use reqwest::{Client, StatusCode, Url};
@@ -56,6 +57,7 @@ impl Downloader {
     }
 
     async fn attempt(&self, url: &str, to: &Path) -> Result<(), AttemptError> {
+        let _clock = hold_virtual_clock();
         let network_error = |error: reqwest::Error| {
             let error = error.without_url();
             let causes =
@@ -97,6 +99,14 @@ impl Downloader {
         }
         Ok(())
     }
+}
+
+/// Keeps a simulation's clock from skipping ahead to a timeout, until the result is dropped or [`IDLE_TIMEOUT`] has really
+/// passed. Tokio does not advance a paused clock while a blocking task runs.
+fn hold_virtual_clock() -> mpsc::Sender<()> {
+    let (guard, dropped) = mpsc::channel();
+    tokio::task::spawn_blocking(move || dropped.recv_timeout(IDLE_TIMEOUT));
+    guard
 }
 
 fn failed(url: &str, detail: String) -> ArtifactError {
@@ -142,6 +152,23 @@ mod tests {
                     default login any password 3\n";
         assert_eq!(netrc_login(text, "b.test"), Some(("b".to_owned(), "2".to_owned())));
         assert_eq!(netrc_login(text, "c.test"), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn download_does_not_time_out_on_a_virtual_clock() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/file", listener.local_addr().unwrap());
+        let server = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            stream.peek(&mut [0]).unwrap();
+            std::thread::sleep(Duration::from_millis(100));
+            stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").unwrap();
+            stream
+        });
+        let file = tempfile::NamedTempFile::new().unwrap();
+        Downloader::default().download(&url, file.path()).await.unwrap();
+        assert_eq!(std::fs::read(&file).unwrap(), b"ok");
+        server.join().unwrap();
     }
 
     #[test]
