@@ -86,6 +86,10 @@ impl Downloader {
             StatusCode::NOT_FOUND | StatusCode::GONE => {
                 return Err(AttemptError::Permanent(not_on_server(url)));
             }
+            StatusCode::UNAUTHORIZED => {
+                let detail = format!("{detail}; put the login for an HTTPS server in `~/.netrc`");
+                return Err(AttemptError::Permanent(failed(url, detail)));
+            }
             StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT => {
                 return Err(AttemptError::Transient(detail));
             }

@@ -111,7 +111,8 @@ impl Upstream {
     /// A requirement that `version` of a declared `project` does not meet in `stack_version`.
     pub fn unmet_requirement(&self, stack_version: &str, project: &str, version: &Version) -> Option<&str> {
         let of_minor = self.minor_version(stack_version).and_then(|minor| minor.requires.get(project));
-        let mut requirements = self.projects[project].supported.iter().chain(of_minor).map(String::as_str);
+        let mut requirements =
+            of_minor.into_iter().chain(&self.projects[project].supported).map(String::as_str);
         requirements
             .find(|text| VersionReq::parse(text).is_ok_and(|requirement| !requirement.matches(version)))
     }

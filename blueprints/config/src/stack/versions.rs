@@ -72,7 +72,7 @@ impl VersionRule {
         if is_upgrade && gap > self.forward {
             let package = &self.package;
             let hint = format!(
-                "upgrade in smaller steps: select an intermediate version of `{package}` in the blueprint's `stack`"
+                "upgrade in smaller steps: select an intermediate version of `{package}` in the blueprint's `stack.version` or `stack.componentVersions`"
             );
             return forbidden(format!("the upgrade skips too many versions. {}", self.reason), hint);
         }
