@@ -116,7 +116,7 @@ upstream:
       url: https://github.com/opencontainers/runc/releases/download
       checksums: "v{version}/runc.sha256sum"
       version: 1.4.3
-      supported: "^1.2.8"
+      supported: "^1.3.3"
     traefik:
       goModule: github.com/traefik/traefik
       url: https://github.com/traefik/traefik/releases/download
