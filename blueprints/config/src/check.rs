@@ -56,6 +56,7 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
         validator.access();
         validator.unsupported_access();
         validator.state();
+        validator.mirrors();
         validator.software();
         for site in &raw.sites {
             validator.host_settings("sites", &site.name, &site.host);
@@ -236,6 +237,17 @@ impl<'a> Validator<'a> {
                 let message = "no node would run the check";
                 let hint = "list at least one role, or omit `roles` to run the check on all nodes";
                 self.error(Code::BadValue, steps!["checks", name.as_str(), "roles"], message, hint);
+            }
+        }
+    }
+
+    fn mirrors(&mut self) {
+        for (project, url) in &self.raw.stack.mirrors {
+            let host = url.strip_prefix("http://").and_then(|rest| rest.split([':', '/']).next());
+            if host.is_some_and(|host| !matches!(host, "127.0.0.1" | "localhost")) {
+                let message =
+                    "checksums come from this mirror too, so nothing protects its programs on the network";
+                self.warn(steps!["stack", "mirrors", project.as_str()], message, "use an `https://` URL");
             }
         }
     }

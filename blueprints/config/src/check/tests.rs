@@ -273,3 +273,14 @@ fn zone_with_a_majority_of_the_masters_is_a_warning() {
     assert_eq!(warnings("[a, b, c]", "count: 3, zones: [c]"), 1);
     assert_eq!(warnings("[]", "count: 3"), 0);
 }
+
+#[test]
+fn remote_mirror_without_tls_is_a_warning() {
+    for (url, warnings) in [("http://mirror.test", 1), ("https://mirror.test", 0), ("http://127.0.0.1:80", 0)]
+    {
+        let rest = format!(
+            "  m: {{ role: master, count: 3 }}\n  a: {{ role: agent }}\nstack: {{ mirrors: {{ etcd: '{url}' }} }}"
+        );
+        assert_eq!(valid_blueprint(&blueprint_with_groups(&rest)).1.list.len(), warnings, "{url}");
+    }
+}
