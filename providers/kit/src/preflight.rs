@@ -161,7 +161,7 @@ async fn failures<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure>
 fn check_admin(site: &Site) -> Option<Failure> {
     let range = site.settings.admin.iter().find(|range| range.addr().is_documentation())?;
     Some(
-        invalid(format!("`admin` has the placeholder {range}, from which nobody can reach the cluster"))
+        invalid(format!("`admin` has the placeholder {range}, a range that is reserved for documentation"))
             .with_hint("replace it with the public address from which you run Castrum, followed by `/32`"),
     )
 }
