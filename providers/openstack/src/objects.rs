@@ -179,7 +179,8 @@ impl OpenStack {
     }
 
     async fn delete_and_wait(&self, object: &Object) -> Result<(), Failure> {
-        let (object_type, path) = (object.object_type, path_of(object)?);
+        let object_type = object.object_type;
+        let path = path_of(object)?;
         self.change(object_type, Method::DELETE, &path, None).await?;
         if object_type.service() == Service::Neutron {
             return Ok(());
@@ -206,7 +207,8 @@ impl ObjectApi for OpenStack {
 
     async fn create(&self, desired: &DesiredObject) -> Result<Object, Failure> {
         let DesiredObject { object_type, name, labels, body } = desired;
-        let (object_type, collection) = (*object_type, object_type.collection(body)?);
+        let object_type = *object_type;
+        let collection = object_type.collection(body)?;
         let link = |id: &str, body: Value| Object {
             object_type,
             id: id.to_owned(),
@@ -247,7 +249,8 @@ impl ObjectApi for OpenStack {
     }
 
     async fn update(&self, existing: &Object, desired: &DesiredObject) -> Result<Object, Failure> {
-        let (object_type, path) = (existing.object_type, path_of(existing)?);
+        let object_type = existing.object_type;
+        let path = path_of(existing)?;
         if object_type == Type::Volume
             && let Volume { size } = parse(&desired.body)?
             && size > existing.parse::<Volume>()?.size
@@ -271,7 +274,8 @@ impl ObjectApi for OpenStack {
     }
 
     async fn set_labels(&self, object: &Object, labels: &Labels) -> Result<(), Failure> {
-        let (object_type, path) = (object.object_type, path_of(object)?);
+        let object_type = object.object_type;
+        let path = path_of(object)?;
         let tags = json!({ "tags": labels::tags(object, labels)? });
         let (path, body) = match object_type.service() {
             Service::Octavia => return self.write(object_type, Method::PUT, &path, tags).await.map(drop),
