@@ -132,6 +132,10 @@ impl Cloud for Aws {
         capabilities.stale_ms = self.settings.stale_ms;
     }
 
+    fn variables(&self) -> Vec<(&'static str, String)> {
+        vec![("region", self.ec2.config().region().map(ToString::to_string).unwrap_or_default())]
+    }
+
     /// Each zone has a public and a private subnet.
     fn capacity(range: Ipv4Net, zones: usize) -> usize {
         cidr::capacity(cidr::subnet_prefix(range)) * 2 * zones

@@ -85,6 +85,7 @@ impl Aws {
             .tags
             .clone()
             .into_iter()
+            .chain(self.controller_tags(part))
             .chain(own.map(|(key, value)| (key.to_owned(), value)))
             .collect()
     }

@@ -5,6 +5,7 @@
 
 mod cache;
 mod cloud;
+mod controllers;
 mod create;
 mod failure;
 mod images;

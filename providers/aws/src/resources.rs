@@ -45,7 +45,7 @@ impl Resources for Aws {
         let (networks, addresses, groups, volumes, instances, balancers) = tokio::join!(
             Box::pin(network::Parts::list(self, scope)),
             self.addresses(scope),
-            self.groups(scope),
+            self.groups_without_controller_rules(scope),
             self.volumes(scope),
             self.instances(scope),
             Box::pin(load_balancer::list::list(self, scope)),
@@ -70,7 +70,7 @@ impl Resources for Aws {
         Ok(match path.kind {
             Network => network::status_of(self, path, &Box::pin(network::Parts::list(self, scope)).await?),
             Address => address::status_of(self, &self.addresses(scope).await?),
-            Firewall => firewall::status_of(self, &self.groups(scope).await?),
+            Firewall => firewall::status_of(self, &self.groups_without_controller_rules(scope).await?),
             Volume => volume::status_of(self, &self.volumes(scope).await?),
             LoadBalancer => {
                 load_balancer::status_of(self, path, &Box::pin(load_balancer::list::list(self, scope)).await?)

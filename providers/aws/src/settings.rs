@@ -4,6 +4,7 @@ use castrum_kit::settings::CloudSettings;
 use castrum_model::settings::SettingProblem;
 use serde::Deserialize;
 
+use crate::controllers::CLUSTER_TAG_PREFIX;
 use crate::labels::NAME;
 
 /// The settings in addition to [`CloudSettings`]. `site.schema.json` describes each one.
@@ -48,8 +49,10 @@ pub(crate) fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<Settin
         let hint = "list one public subnet per zone, or set `private: true`";
         problems.push(SettingProblem::new("network", text, hint));
     }
-    for key in settings.tags.keys().filter(|key| *key == NAME || key.to_ascii_lowercase().starts_with("aws:"))
-    {
+    let is_reserved = |key: &str| {
+        key == NAME || key.starts_with(CLUSTER_TAG_PREFIX) || key.to_ascii_lowercase().starts_with("aws:")
+    };
+    for key in settings.tags.keys().filter(|key| is_reserved(key)) {
         problems.push(SettingProblem::new("tags", format!("the tag `{key}` is reserved"), "rename the tag"));
     }
     problems

@@ -1,17 +1,17 @@
 //! The Azure objects that make up each resource.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use castrum_kit::failure::{invalid, not_ready};
 use castrum_kit::objects::{Builder, ObjectApi, find};
-use castrum_kit::{cidr, user_data};
+use castrum_kit::{cidr, health, user_data};
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
 use castrum_model::network::{Port, Protocol};
 use castrum_provider::{
-    EnsureRequest, Failure, FirewallSpec, LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec,
-    TrafficSource, VolumeSpec,
+    EnsureRequest, Failure, FirewallSpec, HealthCheck, HttpCheck, LoadBalancerSpec, MachineSpec, NetworkSpec,
+    ResourceSpec, TrafficSource, VolumeSpec,
 };
 use futures_util::future::try_join_all;
 use serde_json::{Value, json};
@@ -25,7 +25,8 @@ use crate::types::{CHILD, Type};
 const DISK_SKU: &str = "Premium_LRS";
 /// The size of Linux marketplace images. An OS disk cannot be smaller than its image.
 const MIN_OS_DISK_GIB: u64 = 30;
-/// Rules are evaluated by priority, from 100 to 4096, and then Azure's default rules.
+/// Rules are evaluated by priority, from 100 to 4096, and then Azure's default rules. Kubernetes' cloud controller manager
+/// uses 500 to 4095.
 const FIRST_PRIORITY: usize = 100;
 const LAST_PRIORITY: usize = 4096;
 
@@ -64,6 +65,26 @@ fn protocol_name(protocol: Protocol) -> &'static str {
         Protocol::Tcp => "Tcp",
         Protocol::Udp => "Udp",
     }
+}
+
+fn probe_name(check: &HealthCheck) -> String {
+    format!("{}-{}", health::protocol(check).to_lowercase(), health::name(check))
+}
+
+fn probe(check: &HealthCheck) -> Value {
+    let protocol = match check.http {
+        None => "Tcp",
+        Some(HttpCheck { tls: false, .. }) => "Http",
+        Some(HttpCheck { tls: true, .. }) => "Https",
+    };
+    let mut properties = json!({
+        "protocol": protocol,
+        "port": check.port,
+        "intervalInSeconds": HealthCheck::INTERVAL_SECONDS,
+        "probeThreshold": HealthCheck::THRESHOLD,
+    });
+    merge(&mut properties, &json!({ "requestPath": health::path(check) }));
+    json!({ "name": probe_name(check), "properties": properties })
 }
 
 impl Layout<'_> {
@@ -125,6 +146,10 @@ impl Layout<'_> {
         for rule in &spec.rules {
             ports.entry((rule.to, &rule.from, rule.ports.protocol)).or_default().push(rule.ports.numbers());
         }
+        // The cloud controller manager adds no rule for the probes of Services. It relies on a default rule that
+        // `deny-inbound` overrides.
+        ports.insert((Role::Agent, &TrafficSource::LoadBalancer, Protocol::Tcp), vec!["1-65535".to_owned()]);
+
         let mut rules = Vec::new();
         for (priority, ((to, from, protocol), ports)) in (FIRST_PRIORITY..).zip(ports) {
             let mut properties = json!({
@@ -205,23 +230,16 @@ impl Layout<'_> {
                 "backendPort": port.number,
                 "frontendIPConfiguration": reference(&format!("{id}/frontendIPConfigurations/{CHILD}")),
                 "backendAddressPool": reference(&format!("{id}/backendAddressPools/{CHILD}")),
-                "probe": reference(&format!("{id}/probes/tcp-{}", LoadBalancerSpec::health_port(*port))),
+                "probe": reference(&format!("{id}/probes/{}", probe_name(&spec.health_check(*port)))),
                 "disableOutboundSnat": true,
                 "enableTcpReset": port.protocol == Protocol::Tcp,
             });
             json!({ "name": format!("{}-{}", port.protocol.as_str(), port.number), "properties": properties })
         };
-        let probe = |port: u16| {
-            let properties =
-                json!({ "protocol": "Tcp", "port": port, "intervalInSeconds": 5, "probeThreshold": 2 });
-            json!({ "name": format!("tcp-{port}"), "properties": properties })
-        };
-        let health_ports: BTreeSet<_> =
-            spec.ports.iter().copied().map(LoadBalancerSpec::health_port).collect();
         let properties = json!({
             "frontendIPConfigurations": [{ "name": CHILD, "properties": frontend }],
             "backendAddressPools": [{ "name": CHILD }],
-            "probes": health_ports.into_iter().map(probe).collect::<Vec<_>>(),
+            "probes": health::checks(spec).iter().map(probe).collect::<Vec<_>>(),
             "loadBalancingRules": spec.ports.iter().map(rule).collect::<Vec<_>>(),
         });
         self.ensure(Type::LoadBalancer, json!({ "sku": { "name": "Standard" }, "properties": properties }))

@@ -24,7 +24,8 @@ use castrum_kit::cidr;
 use castrum_kit::preflight::Demand;
 use castrum_kit::settings::{self, CloudSettings};
 use castrum_kit::sizes::MachineType;
-use castrum_kit::{Cloud, PowerAction, Site};
+use castrum_kit::{Cloud, NODES, PowerAction, Site};
+use castrum_model::names::ResourceKind;
 use castrum_model::network::Ipv4Net;
 use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
@@ -36,7 +37,7 @@ use tokio::sync::OnceCell;
 
 use crate::arm::Arm;
 use crate::model::Size;
-use crate::types::Type;
+use crate::types::{CHILD, Type};
 
 /// Azure allows 50 tags on an object, and Castrum uses up to 8.
 const MAX_USER_TAGS: usize = 42;
@@ -140,6 +141,27 @@ impl Cloud for Azure {
     fn adjust_capabilities(&self, capabilities: &mut Capabilities) {
         // Azure resizes an OS disk only while its machine is deallocated.
         capabilities.immutable.insert(MachineProperty::Disk);
+    }
+
+    fn variables(&self) -> Vec<(&'static str, String)> {
+        let name = |kind| self.name(&self.site.path(kind, NODES));
+        let existing = self.site.settings.network.as_ref();
+        let subnet = existing.and_then(|network| network.subnets.first()).map_or(CHILD, String::as_str);
+        let network_id = match existing {
+            Some(network) => network.id.clone(),
+            None => self.id(Type::Network, &name(ResourceKind::Network)),
+        };
+        // The ID is `/subscriptions/S/resourceGroups/GROUP/providers/Microsoft.Network/virtualNetworks/NAME`.
+        let segment = |index| network_id.split('/').nth(index).unwrap_or_default().to_owned();
+        vec![
+            ("region", self.settings.region.clone()),
+            ("subscription", self.settings.subscription.clone()),
+            ("resourceGroup", self.settings.resource_group.clone()),
+            ("networkResourceGroup", segment(4)),
+            ("network", segment(8)),
+            ("subnet", subnet.to_owned()),
+            ("securityGroup", name(ResourceKind::Firewall)),
+        ]
     }
 
     /// The subnet has half of the range.

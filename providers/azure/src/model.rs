@@ -159,10 +159,11 @@ pub fn one_or_many<'a>(one: Option<&'a String>, many: &'a [String]) -> BTreeSet<
     many.iter().chain(one).filter(|value| !value.is_empty()).collect()
 }
 
+/// An update reads each rule as a `Value`, to keep all of its fields.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct SecurityGroup {
-    pub security_rules: Vec<Child<SecurityRule>>,
+pub struct SecurityGroup<R = Child<SecurityRule>> {
+    pub security_rules: Vec<R>,
     #[serde(default)]
     pub network_interfaces: Vec<Reference>,
     #[serde(default)]
@@ -223,9 +224,15 @@ pub struct BalancingRule {
 }
 
 #[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Probe {
     pub protocol: String,
     pub port: u16,
+    #[serde(default)]
+    pub request_path: String,
+    pub interval_in_seconds: Option<u32>,
+    #[serde(rename = "probeThreshold")]
+    pub threshold: Option<u32>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -12,7 +12,9 @@ use castrum_kit::json::parse;
 use castrum_kit::labels::Labels;
 use castrum_kit::objects::{Builder, DesiredObject, Object, ObjectApi, Phase, parse_first};
 use castrum_model::names::{ResourceKind, ResourcePath, Role, Timestamp};
-use castrum_provider::{EnsureRequest, Failure, ObservedMachine, ObservedResource, PowerState};
+use castrum_provider::{
+    CloudInstance, EnsureRequest, Failure, ObservedMachine, ObservedResource, PowerState,
+};
 use futures_util::future::{try_join, try_join_all};
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
@@ -22,9 +24,9 @@ use crate::arm::{COMPUTE_API, NETWORK_API, classify};
 use crate::json::merge;
 use crate::model::{
     Body, Disk, ErrorDetail, Interface, IpConfiguration, LoadBalancer, Machine, MachineState, MachineStatus,
-    Network, NetworkObject, PublicIp, Reference, ResolvedInterface, Resource, State, named,
+    Network, NetworkObject, PublicIp, Reference, ResolvedInterface, Resource, SecurityGroup, State, named,
 };
-use crate::types::{CHILD, Type, is_managed, own_ip, properties, volume_id};
+use crate::types::{CHILD, Type, is_controller_rule, is_own_pool, own_ip, properties, volume_id};
 
 impl Azure {
     /// The name of most objects of a resource. Names are unique per type.
@@ -41,6 +43,19 @@ impl Azure {
 
     pub(crate) fn os_disk_name(&self, machine: &ResourcePath) -> String {
         self.site.object_name(&format!("{}-os", machine.name))
+    }
+
+    /// The cloud controller manager writes the subscription and the resource group of a provider ID in lower case.
+    fn cloud_instance(&self, machine: &ResourcePath, zone: Option<&String>) -> CloudInstance {
+        let name = self.name(machine);
+        let subscription = self.subscription_id().to_lowercase();
+        let group = self.settings.resource_group.to_lowercase();
+        let machines = Type::Machine.resource_type();
+        CloudInstance {
+            provider_id: format!("azure://{subscription}/resourceGroups/{group}/providers/{machines}/{name}"),
+            node_name: Some(name),
+            zone: zone.map(|zone| format!("{}-{zone}", self.settings.region)),
+        }
     }
 
     fn names(&self, object_type: Type, path: &ResourcePath) -> Vec<String> {
@@ -140,8 +155,17 @@ impl Azure {
         }
         if object.object_type == Type::Interface {
             let mut pools = interface_ip(&patch)?.pools;
-            pools.extend(interface_ip(&body)?.pools.into_iter().filter(|pool| !is_managed(&pool.key())));
+            pools.extend(interface_ip(&body)?.pools.into_iter().filter(|pool| !is_own_pool(&pool.key())));
             merge(&mut patch, &pools_patch(&pools));
+        }
+        if object.object_type == Type::SecurityGroup {
+            let mut rules = properties::<SecurityGroup<Value>>(&patch)?.security_rules;
+            for rule in properties::<SecurityGroup<Value>>(&body)?.security_rules {
+                if is_controller_rule(&parse(&rule)?) {
+                    rules.push(rule);
+                }
+            }
+            merge(&mut patch, &json!({ "properties": { "securityRules": rules } }));
         }
         let current: NetworkObject = parse(&body)?;
         merge(&mut body, &patch);
@@ -247,8 +271,10 @@ impl ObjectApi for Azure {
         let (object_type, name) = (existing.object_type, &existing.name);
         match object_type {
             Type::Machine => {
+                // The patch replaces the whole list, and a CSI driver may have attached a disk since the listing.
+                let current = self.get_existing(object_type, name).await?;
                 let mut disks = properties::<Machine<Value>>(&desired.body)?.storage_profile.data_disks;
-                for disk in properties::<Machine<Value>>(&existing.body)?.storage_profile.data_disks {
+                for disk in properties::<Machine<Value>>(&current.body)?.storage_profile.data_disks {
                     if volume_id(&parse(&disk)?).is_none() {
                         disks.push(disk);
                     }
@@ -299,7 +325,7 @@ impl ObjectApi for Azure {
     async fn prepare_removal(&self, path: &ResourcePath, objects: &[Object<Type>]) -> Result<(), Failure> {
         self.check_dependents(path, objects).await?;
         for interface in objects.iter().filter(|object| object.object_type == Type::Interface) {
-            if interface_ip(&interface.body)?.pools.iter().any(|pool| is_managed(&pool.key())) {
+            if interface_ip(&interface.body)?.pools.iter().any(|pool| is_own_pool(&pool.key())) {
                 self.modify(interface, pools_patch(&[])).await?;
             }
         }
@@ -308,7 +334,7 @@ impl ObjectApi for Azure {
 
     fn describe(&self, status: &mut ObservedResource, objects: &[Object<Type>]) -> Result<(), Failure> {
         match status.path.kind {
-            ResourceKind::Machine => status.machine = machine(objects)?,
+            ResourceKind::Machine => status.machine = machine(self, &status.path, objects)?,
             ResourceKind::Address | ResourceKind::LoadBalancer => {
                 let address: Option<Body<PublicIp>> = parse_first(objects, Type::PublicIp)?;
                 let balancer: Option<Body<LoadBalancer>> = parse_first(objects, Type::LoadBalancer)?;
@@ -361,8 +387,13 @@ fn phase(state: &State) -> Phase {
     }
 }
 
-fn machine(objects: &[Object<Type>]) -> Result<Option<ObservedMachine>, Failure> {
-    let Some(Body::<MachineState> { properties: machine, .. }) = parse_first(objects, Type::Machine)? else {
+fn machine(
+    azure: &Azure,
+    path: &ResourcePath,
+    objects: &[Object<Type>],
+) -> Result<Option<ObservedMachine>, Failure> {
+    let Some(Body::<MachineState> { properties: machine, zones }) = parse_first(objects, Type::Machine)?
+    else {
         return Ok(None);
     };
     let interface: Option<Body<Interface>> = parse_first(objects, Type::Interface)?;
@@ -380,5 +411,6 @@ fn machine(objects: &[Object<Type>]) -> Result<Option<ObservedMachine>, Failure>
         },
         created_at: Timestamp(created_ms.unwrap_or_default()),
         incarnation: machine.vm_id,
+        instance: Some(azure.cloud_instance(path, zones.first())),
     }))
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::arm::{COMPUTE_API, DISK_API, NETWORK_API};
 use crate::model::{
     BalancingRule, Body, Child, DataDisk, Disk, Interface, IpConfiguration, LoadBalancer, Machine,
-    NatGateway, Network, PublicIp, Reference, SecurityGroup, SecurityRule, Subnet, named, one_or_many,
+    NatGateway, Network, Probe, PublicIp, Reference, SecurityGroup, SecurityRule, Subnet, named, one_or_many,
 };
 
 /// The name of Castrum's subnet, IP configuration, frontend or backend pool within its parent object.
@@ -121,7 +121,9 @@ impl ObjectType for Type {
             }
             Self::RoleGroup => Config::new(),
             Self::SecurityGroup => {
-                [("rules", by_name(&properties::<SecurityGroup>(body)?.security_rules, security_rule))].into()
+                let mut rules = properties::<SecurityGroup>(body)?.security_rules;
+                rules.retain(|rule| !is_controller_rule(rule));
+                [("rules", by_name(&rules, security_rule))].into()
             }
             Self::LoadBalancer => {
                 let balancer: LoadBalancer = properties(body)?;
@@ -129,7 +131,7 @@ impl ObjectType for Type {
                 [
                     ("frontend", json!([key(frontend.public_ip.as_ref()), key(frontend.subnet.as_ref())])),
                     ("rules", by_name(&balancer.load_balancing_rules, balancing_rule)),
-                    ("probes", by_name(&balancer.probes, |probe| json!([probe.protocol, probe.port]))),
+                    ("probes", by_name(&balancer.probes, probe)),
                 ]
                 .into()
             }
@@ -137,7 +139,7 @@ impl ObjectType for Type {
                 let interface: Interface = properties(body)?;
                 let ip = own_ip(interface.ip_configurations);
                 let mut pools = keys(&ip.pools);
-                pools.retain(|id| is_managed(id));
+                pools.retain(|id| is_own_pool(id));
                 [
                     ("subnet", json!(key(ip.subnet.as_ref()))),
                     ("public IP address", json!(key(ip.public_ip.as_ref()))),
@@ -180,15 +182,19 @@ pub fn own_ip(configurations: Vec<Child<IpConfiguration>>) -> IpConfiguration {
 /// The lower-case ID of an attached disk, if it is one of Castrum's volumes.
 pub fn volume_id(disk: &DataDisk) -> Option<String> {
     let id = disk.managed_disk.as_ref()?.id.as_ref()?.to_lowercase();
-    is_managed(&id).then_some(id)
+    id.contains("/providers/microsoft.compute/disks/castrum-").then_some(id)
 }
 
-/// Whether a lower-case ID refers to a disk or load balancer with one of Castrum's names. Others may attach their own
-/// disks and load balancers to a machine, and Castrum keeps those.
-pub fn is_managed(id: &str) -> bool {
-    ["/providers/microsoft.compute/disks/castrum-", "/providers/microsoft.network/loadbalancers/castrum-"]
-        .iter()
-        .any(|prefix| id.contains(prefix))
+/// Whether a lower-case ID refers to one of Castrum's backend pools. The load balancer of Kubernetes' cloud controller manager
+/// has the same prefix, because it is named after the cluster, but its pool has another name.
+pub fn is_own_pool(id: &str) -> bool {
+    id.contains("/providers/microsoft.network/loadbalancers/castrum-") && id.rsplit('/').next() == Some(CHILD)
+}
+
+/// Whether Kubernetes' cloud controller manager added the rule for a Service. See `pkg/provider/securitygroup` in
+/// <https://github.com/kubernetes-sigs/cloud-provider-azure>.
+pub fn is_controller_rule(rule: &Child<SecurityRule>) -> bool {
+    rule.name.starts_with("k8s-azure-lb_")
 }
 
 fn key(reference: Option<&Reference>) -> String {
@@ -215,6 +221,10 @@ fn security_rule(rule: &SecurityRule) -> Value {
         keys(&rule.destination_application_security_groups),
         one_or_many(rule.destination_port_range.as_ref(), &rule.destination_port_ranges),
     ])
+}
+
+fn probe(probe: &Probe) -> Value {
+    json!([probe.protocol, probe.port, probe.request_path, probe.interval_in_seconds, probe.threshold])
 }
 
 fn balancing_rule(rule: &BalancingRule) -> Value {

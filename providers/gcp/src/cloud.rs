@@ -5,7 +5,8 @@ use castrum_kit::failure::invalid;
 use castrum_kit::preflight::Demand;
 use castrum_kit::settings::{self, CloudSettings};
 use castrum_kit::sizes::MachineType;
-use castrum_kit::{Cloud, PowerAction, Site};
+use castrum_kit::{Cloud, NODES, PowerAction, Site};
+use castrum_model::names::Role;
 use castrum_model::os::Architecture;
 use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{Failure, ObservedResource, PowerState, StorageCredentials};
@@ -187,6 +188,24 @@ impl Cloud for Gcp {
 
     fn site(&self) -> &Site {
         &self.site
+    }
+
+    fn variables(&self) -> Vec<(&'static str, String)> {
+        let Placement { network, subnet } = self.existing_network().unwrap_or_else(|| {
+            let name = self.site.object_name(NODES);
+            Placement {
+                network: self.link(Type::Network, "", &name),
+                subnet: self.link(Type::Subnet, "", &name),
+            }
+        });
+        vec![
+            ("region", self.settings.region.clone()),
+            ("project", self.settings.project.clone()),
+            ("networkProject", link::project(&network).to_owned()),
+            ("network", link::name(&network).to_owned()),
+            ("subnetwork", link::name(&subnet).to_owned()),
+            ("nodeTag", self.network_tag(Role::Agent)),
+        ]
     }
 
     async fn identity(&self) -> Result<String, Failure> {

@@ -2,23 +2,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_kit::cidr;
 use castrum_kit::failure::invalid;
 use castrum_kit::json::overlay;
 use castrum_kit::objects::{self, Builder};
+use castrum_kit::{cidr, health};
 use castrum_model::names::{Digest, ResourceKind, Role};
-use castrum_model::network::{Port, Protocol};
-use castrum_provider::{Failure, FirewallSpec, LoadBalancerSpec, NetworkSpec, TrafficSource, VolumeSpec};
+use castrum_model::network::{Port, PortRange, Protocol};
+use castrum_provider::{
+    Failure, FirewallSpec, HealthCheck, LoadBalancerSpec, NetworkSpec, TrafficSource, VolumeSpec,
+};
 use futures_util::future::{try_join, try_join_all};
 use serde_json::{Value, json};
 
 use crate::cloud::{Gcp, Placement, require_zone};
-use crate::model::{Gib, ReservedAddress, Subnet};
+use crate::model::{Gib, Probe, ReservedAddress, Subnet};
 use crate::types::Type;
 
 /// Lower numbers win. Both precede the default of 1000, so that the broad rules of an existing network do not apply.
 const ALLOW_PRIORITY: u16 = 900;
 const DENY_PRIORITY: u16 = 901;
+/// Follows the rules of Kubernetes' cloud controller manager, which have the priority 999 or 1000.
+const LATE_DENY_PRIORITY: u16 = 1001;
 
 /// The sources of health checks: <https://cloud.google.com/load-balancing/docs/health-check-concepts#ip-ranges>.
 const EXTERNAL_PROBES: &[&str] = &["35.191.0.0/16", "209.85.152.0/22", "209.85.204.0/22"];
@@ -95,27 +99,27 @@ impl Gcp {
             "priority": DENY_PRIORITY,
             "denied": [{ "IPProtocol": "all" }],
             "sourceRanges": ["0.0.0.0/0"],
-            "targetTags": Role::ALL.map(|role| self.network_tag(role)),
+            "targetTags": [self.network_tag(Role::Master), self.network_tag(Role::PublicAgent)],
         });
         builder.ensure(Type::Firewall, &self.site.object_name(&format!("{name}-deny")), rule(deny)).await?;
 
-        let mut grouped: BTreeMap<_, BTreeMap<Protocol, Vec<String>>> = BTreeMap::new();
+        let mut grouped: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for rule in &spec.rules {
-            let by_protocol = grouped.entry((rule.to, &rule.from)).or_default();
-            by_protocol.entry(rule.ports.protocol).or_default().push(rule.ports.numbers());
+            grouped.entry((rule.to, &rule.from)).or_default().insert(rule.ports);
         }
         let mut rules = Vec::new();
         for ((to, from), ports) in grouped {
             let (source_name, source) = self.source(from);
-            let allowed: Vec<_> = ports
-                .iter()
-                .map(|(protocol, ports)| json!({ "IPProtocol": protocol, "ports": ports }))
-                .collect();
+            let allowed = traffic(&ports);
             let allow = json!({ "priority": ALLOW_PRIORITY, "allowed": allowed, "targetTags": [self.network_tag(to)] });
             rules.push((
                 self.site.object_name(&format!("{to}-from-{source_name}")),
                 rule(overlay(allow, &source)),
             ));
+        }
+        for (suffix, fields) in agent_rules(spec) {
+            let fields = overlay(fields, &json!({ "targetTags": [self.network_tag(Role::Agent)] }));
+            rules.push((self.site.object_name(&format!("{}-{suffix}", Role::Agent)), rule(fields)));
         }
         ensure_all(builder, Type::Firewall, rules).await?;
         Ok(())
@@ -185,13 +189,13 @@ impl Gcp {
         // An empty group needs a network before a backend service accepts it.
         let group =
             |zone: &String| (self.group_name(name, zone), json!({ "zone": zone, "network": network }));
-        let check_name = |port: u16| self.site.object_name(&format!("{name}-{port}"));
-        let check = |port| (check_name(port), json!({ "type": "TCP", "tcpHealthCheck": { "port": port } }));
-        let health_ports: BTreeSet<_> =
-            spec.ports.iter().copied().map(LoadBalancerSpec::health_port).collect();
+        let check_name =
+            |check: &HealthCheck| self.site.object_name(&format!("{name}-{}", health::name(check)));
+        let checks =
+            health::checks(spec).iter().map(|check| (check_name(check), health_check(check))).collect();
         let (groups, _) = try_join(
             ensure_all(builder, Type::InstanceGroup, spec.zones.iter().map(group).collect()),
-            ensure_all(builder, Type::HealthCheck, health_ports.into_iter().map(check).collect()),
+            ensure_all(builder, Type::HealthCheck, checks),
         )
         .await?;
 
@@ -204,7 +208,7 @@ impl Gcp {
             let service = json!({
                 "protocol": protocol,
                 "backends": backends,
-                "healthChecks": [self.link(Type::HealthCheck, "", &check_name(LoadBalancerSpec::health_port(port)))],
+                "healthChecks": [self.link(Type::HealthCheck, "", &check_name(&spec.health_check(port)))],
                 "connectionDraining": { "drainingTimeoutSec": DRAIN_SECONDS },
             });
             let rule = json!({
@@ -220,6 +224,52 @@ impl Gcp {
         ensure_all(builder, Type::ForwardingRule, rules).await?;
         Ok(())
     }
+}
+
+/// The `allowed` or `denied` field of a firewall rule.
+fn traffic(ports: &BTreeSet<PortRange>) -> Value {
+    let mut by_protocol: BTreeMap<Protocol, Vec<String>> = BTreeMap::new();
+    for range in ports {
+        by_protocol.entry(range.protocol).or_default().push(range.numbers());
+    }
+    by_protocol.iter().map(|(protocol, ports)| json!({ "IPProtocol": protocol, "ports": ports })).collect()
+}
+
+/// The additional rules for private agents, by name suffix. They let the cloud controller manager open the ports of Services.
+/// The rules of an existing network have the same priority as its rules, so the cluster's own ports are denied earlier.
+fn agent_rules(spec: &FirewallSpec) -> Vec<(&'static str, Value)> {
+    let deny = |priority: u16, denied: Value| json!({ "priority": priority, "denied": denied, "sourceRanges": ["0.0.0.0/0"] });
+    let own_ports: BTreeSet<_> =
+        spec.rules.iter().filter(|rule| rule.to == Role::Agent).map(|rule| rule.ports).collect();
+    if own_ports.is_empty() {
+        return vec![("deny-rest", deny(DENY_PRIORITY, json!([{ "IPProtocol": "all" }])))];
+    }
+
+    // A Service's health check may use any of the cluster's own ports, such as a node port.
+    let probes = json!({
+        "priority": ALLOW_PRIORITY,
+        "allowed": [{ "IPProtocol": "tcp" }],
+        "sourceRanges": EXTERNAL_PROBES.iter().chain(INTERNAL_PROBES).collect::<BTreeSet<_>>(),
+    });
+    vec![
+        ("service-probes", probes),
+        ("deny-own-ports", deny(DENY_PRIORITY, traffic(&own_ports))),
+        ("deny-rest", deny(LATE_DENY_PRIORITY, json!([{ "IPProtocol": "all" }]))),
+    ]
+}
+
+fn health_check(check: &HealthCheck) -> Value {
+    let protocol = health::protocol(check);
+    let probe_field = format!("{}HealthCheck", protocol.to_lowercase());
+    let probe = Probe { port: Some(check.port), request_path: health::path(check).map(str::to_owned) };
+    json!({
+        "type": protocol,
+        probe_field: probe,
+        "checkIntervalSec": HealthCheck::INTERVAL_SECONDS,
+        "timeoutSec": health::TIMEOUT_SECONDS,
+        "healthyThreshold": HealthCheck::THRESHOLD,
+        "unhealthyThreshold": HealthCheck::THRESHOLD,
+    })
 }
 
 /// The tier is explicit, because an address and its user must agree on it whatever the project's default is.

@@ -6,7 +6,7 @@ use castrum_kit::labels::Labels;
 use castrum_kit::objects::{self, Builder, Config, Object, Phase};
 use castrum_kit::user_data;
 use castrum_model::names::{ResourceKind, ResourcePath, Role, Timestamp};
-use castrum_provider::{EnsureRequest, Failure, MachineSpec, ObservedMachine, PowerState};
+use castrum_provider::{CloudInstance, EnsureRequest, Failure, MachineSpec, ObservedMachine, PowerState};
 use futures_util::future::try_join_all;
 use google_cloud_compute_v1::model as sdk;
 use serde_json::{Value, json};
@@ -322,5 +322,15 @@ pub fn describe(object: &Object<Type>) -> Result<ObservedMachine, Failure> {
         },
         created_at: Timestamp(state.creation_timestamp.as_millisecond().try_into().unwrap_or_default()),
         incarnation: state.id,
+        instance: Some(CloudInstance {
+            provider_id: format!(
+                "gce://{}/{}/{}",
+                link::project(&object.id),
+                instance.zone.name(),
+                object.name
+            ),
+            node_name: Some(object.name.clone()),
+            zone: None,
+        }),
     })
 }

@@ -139,12 +139,21 @@ pub struct Disk {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HealthCheck {
-    pub tcp_health_check: Option<TcpHealthCheck>,
+    #[serde(rename = "type")]
+    pub protocol: String,
+    pub check_interval_sec: u32,
+    pub healthy_threshold: u32,
+    pub unhealthy_threshold: u32,
+    #[serde(rename = "tcpHealthCheck", alias = "httpHealthCheck", alias = "httpsHealthCheck")]
+    pub probe: Option<Probe>,
 }
 
-#[derive(Debug, Deserialize)]
-pub struct TcpHealthCheck {
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Probe {
     pub port: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request_path: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]

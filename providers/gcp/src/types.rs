@@ -183,8 +183,15 @@ impl ObjectType for Type {
                 [("size in GiB", json!(disk.size_gb)), ("zone", json!(disk.zone.name()))].into()
             }
             Self::HealthCheck => {
-                let check = parse::<HealthCheck>(body)?.tcp_health_check;
-                [("port", json!(check.and_then(|check| check.port)))].into()
+                let check: HealthCheck = parse(body)?;
+                [
+                    ("type", json!(check.protocol)),
+                    ("probe", json!(check.probe)),
+                    ("checkIntervalSec", json!(check.check_interval_sec)),
+                    ("healthyThreshold", json!(check.healthy_threshold)),
+                    ("unhealthyThreshold", json!(check.unhealthy_threshold)),
+                ]
+                .into()
             }
             Self::BackendService => {
                 let service: BackendService = parse(body)?;

@@ -44,6 +44,9 @@ pub trait Cloud: Resources + Sized + 'static {
     /// Changes the capabilities in which this cloud differs from the others.
     fn adjust_capabilities(&self, _capabilities: &mut Capabilities) {}
 
+    /// The cloud's entries in [`Capabilities::variables`], which must include `region`. The kit adds `clusterName`.
+    fn variables(&self) -> Vec<(&'static str, String)>;
+
     /// The most machines that fit into the subnets of a new network. By default, one subnet has the whole `range`.
     fn capacity(range: Ipv4Net, _zones: usize) -> usize {
         cidr::capacity(range.prefix_len())

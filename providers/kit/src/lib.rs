@@ -15,6 +15,7 @@
 
 pub mod cidr;
 pub mod failure;
+pub mod health;
 pub mod images;
 pub mod json;
 pub mod labels;
@@ -32,4 +33,4 @@ mod site;
 
 pub use cloud::{Cloud, KindListing, PowerAction, Resources};
 pub use provider::run;
-pub use site::{MachineOptions, Site, user_data};
+pub use site::{MachineOptions, NODES, Site, user_data};

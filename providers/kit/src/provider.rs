@@ -124,6 +124,8 @@ impl<C: Cloud> Provider for CloudProvider<C> {
             Address => !settings.private,
             _ => true,
         });
+        let mut variables = self.cloud.variables();
+        variables.push(("clusterName", self.cloud.site().cluster_name()));
         let mut capabilities = Capabilities {
             provider: C::NAME.to_owned(),
             architectures: Architecture::ALL.into(),
@@ -137,6 +139,7 @@ impl<C: Cloud> Provider for CloudProvider<C> {
             identity: true,
             machine_settings: Role::ALL.map(|role| (role, settings.machine_settings(role))).into(),
             zones: settings.zones.clone(),
+            variables: variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
             ..Capabilities::default()
         };
         self.cloud.adjust_capabilities(&mut capabilities);

@@ -17,6 +17,9 @@ use crate::sizes::{self, MachineType};
 /// The longest object name, and label value, that Compute Engine accepts. The other clouds accept more.
 const MAX_NAME: usize = 63;
 
+/// The name that the planner gives to a site's network resource and to its firewall resource.
+pub const NODES: &str = "nodes";
+
 /// One site of one cluster.
 #[derive(Debug)]
 pub struct Site {
@@ -49,9 +52,14 @@ impl Site {
         ResourcePath { site: self.name.clone(), kind, name: name.to_owned() }
     }
 
-    /// The start of all object names in this site, such as `castrum-0123456789ab-1f3a-`.
+    /// The name under which the cloud's Kubernetes controllers know the site, such as `castrum-0123456789ab-1f3a`.
+    pub fn cluster_name(&self) -> String {
+        format!("castrum-{}-{}", self.cluster, &Digest::of(self.name.as_str().as_bytes()).as_str()[..4])
+    }
+
+    /// The start of all object names in this site.
     pub fn name_prefix(&self) -> String {
-        format!("castrum-{}-{}-", self.cluster, &Digest::of(self.name.as_str().as_bytes()).as_str()[..4])
+        format!("{}-", self.cluster_name())
     }
 
     /// The object name for `suffix`, such as `masters-1`. A digest replaces the end of a name that exceeds 63 characters.

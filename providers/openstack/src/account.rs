@@ -223,6 +223,11 @@ impl Cloud for OpenStack {
         }
     }
 
+    /// `region` is empty unless the site sets it.
+    fn variables(&self) -> Vec<(&'static str, String)> {
+        vec![("region", self.site.settings.region.clone().unwrap_or_default())]
+    }
+
     /// Includes the external network, because a floating IP cannot move to another one.
     async fn identity(&self) -> Result<String, Failure> {
         let (login, site) = (self.session.login().await?, &self.site.settings);

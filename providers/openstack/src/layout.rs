@@ -7,26 +7,31 @@ use base64::engine::general_purpose::STANDARD;
 use castrum_kit::failure::{invalid, not_ready};
 use castrum_kit::json::{overlay, parse};
 use castrum_kit::objects::{ObjectApi, find};
-use castrum_kit::{cidr, user_data};
+use castrum_kit::{cidr, health, user_data};
 use castrum_model::names::{Digest, ResourceKind, Role};
 use castrum_model::network::{Port, PortRange};
 use castrum_provider::{
-    EnsureRequest, Failure, FirewallSpec, LoadBalancerSpec, MachineSpec, NetworkSpec, ResourceSpec,
-    TrafficSource,
+    EnsureRequest, Failure, FirewallSpec, HealthCheck, LoadBalancerSpec, MachineSpec, NetworkSpec,
+    ResourceSpec, TrafficSource,
 };
 use futures_util::future::{try_join, try_join_all};
+use http::Method;
 use serde_json::{Value, json};
 
 use crate::account::{OpenStack, RootDisk};
 use crate::listing::{attached_servers, inbound_rules};
-use crate::model::{Attachment, LoadBalancerState, PortState, RouterInterface, SubnetState};
-use crate::types::{Object, Type, rule_name, rule_ports};
+use crate::model::{
+    Attachment, LoadBalancerState, Member, Pool, PoolState, PortState, RouterInterface, SubnetState,
+};
+use crate::types::{Object, Type, path_of, rule_name, rule_ports};
 
 type Builder<'a> = castrum_kit::objects::Builder<'a, OpenStack>;
 
 /// How long a listener keeps a quiet connection, such as that of a watch or a shell. Octavia's default is 50 seconds.
 const IDLE_TIMEOUT_MS: u32 = 4 * 60 * 60 * 1000;
 const ANYWHERE: &str = "0.0.0.0/0";
+/// The start of a pool's description. Octavia has the port of a health check only in each member, so a new machine reads it here.
+const CHECK_PORT_PREFIX: &str = "health check port ";
 
 impl OpenStack {
     pub async fn build_resource(
@@ -173,12 +178,18 @@ impl OpenStack {
         }
         let balancer = builder.ensure(Type::LoadBalancer, &object_name, balancer).await?;
         for &port in &spec.ports {
-            let (name, protocol) = (self.port_name(name, port), port.protocol.as_str().to_uppercase());
-            let pool = json!({ "loadbalancer_id": balancer.id, "protocol": protocol, "lb_algorithm": "ROUND_ROBIN" });
+            let check = spec.health_check(port);
+            let monitor_name = self.port_name(&format!("{name}-{}", health::name(&check)), port);
+            let name = self.port_name(name, port);
+            let protocol = port.protocol.as_str().to_uppercase();
+            let pool = json!({
+                "loadbalancer_id": balancer.id,
+                "protocol": protocol,
+                "lb_algorithm": "ROUND_ROBIN",
+                "description": format!("{CHECK_PORT_PREFIX}{}", check.port),
+            });
             let pool = builder.ensure(Type::Pool, &name, pool).await?;
-            let monitor =
-                json!({ "pool_id": pool.id, "type": "TCP", "delay": 10, "timeout": 5, "max_retries": 2 });
-            builder.ensure(Type::Monitor, &name, monitor).await?;
+            self.ensure_monitor(&monitor_name, &pool, &check, builder).await?;
             let listener = json!({
                 "loadbalancer_id": balancer.id,
                 "protocol": protocol,
@@ -196,6 +207,46 @@ impl OpenStack {
             self.ensure_floating_ip(&object_name, &port, builder).await?;
         }
         Ok(())
+    }
+
+    /// A pool has at most one monitor, whose type is immutable. Another check therefore has another `name`, and replaces the
+    /// monitor. Meanwhile, all members get traffic.
+    async fn ensure_monitor(
+        &self,
+        name: &str,
+        pool: &Object,
+        check: &HealthCheck,
+        builder: &Builder<'_>,
+    ) -> Result<(), Failure> {
+        let state: PoolState = pool.parse()?;
+        let current = builder
+            .existing(Type::Monitor)
+            .find(|monitor| state.healthmonitor_id.as_ref() == Some(&monitor.id));
+        if let Some(monitor) = current
+            && monitor.name != name
+        {
+            self.delete(monitor).await?;
+        }
+
+        for member in self.members_of(pool, &[]).await? {
+            if self.owner(&member).is_some() && member.parse::<Member>()?.monitor_port != Some(check.port) {
+                let change = json!({ "monitor_port": check.port });
+                self.write(Type::Member, Method::PUT, &path_of(&member)?, change).await?;
+            }
+        }
+
+        let mut monitor = json!({
+            "pool_id": pool.id,
+            "type": health::protocol(check),
+            "delay": HealthCheck::INTERVAL_SECONDS,
+            "timeout": health::TIMEOUT_SECONDS,
+            "max_retries": HealthCheck::THRESHOLD,
+            "max_retries_down": HealthCheck::THRESHOLD,
+        });
+        if let Some(path) = health::path(check) {
+            monitor = overlay(monitor, &json!({ "url_path": path }));
+        }
+        builder.ensure(Type::Monitor, name, monitor).await.map(drop)
     }
 
     async fn ensure_floating_ip(&self, name: &str, port: &str, builder: &Builder<'_>) -> Result<(), Failure> {
@@ -312,13 +363,14 @@ impl OpenStack {
         })?;
         for &port in &spec.open_ports {
             let name = self.port_name(balancer, port);
-            let pool = pools.iter().find(|pool| pool.name == name);
+            let waiting = || not_ready(format!("waiting for the pool `{name}`"));
+            let pool = pools.iter().find(|pool| pool.name == name).ok_or_else(waiting)?;
             let member = json!({
-                "pool_id": pool.ok_or_else(|| not_ready(format!("waiting for the pool `{name}`")))?.id,
+                "pool_id": pool.id,
                 "address": address.ip_address,
                 "subnet_id": address.subnet_id,
                 "protocol_port": port.number,
-                "monitor_port": LoadBalancerSpec::health_port(port),
+                "monitor_port": check_port(&pool.parse()?).ok_or_else(waiting)?,
             });
             // A member's address is immutable, so a new address needs a member with a new name.
             let name = self.port_name(&format!("{}-{}", spec.node, address.ip_address), port);
@@ -326,6 +378,10 @@ impl OpenStack {
         }
         Ok(())
     }
+}
+
+fn check_port(pool: &Pool) -> Option<u16> {
+    pool.description.strip_prefix(CHECK_PORT_PREFIX)?.parse().ok()
 }
 
 /// The name of the machine's own volume that is attached to `server`.

@@ -109,7 +109,14 @@ impl OpenStack {
             Type::Association => self.associations(only).await,
             Type::Attachment => self.attachments(only).await,
             Type::Member => self.members(only).await,
-            _ => Ok(self.owned(object_type, only).await?.into_iter().map(|(_, object)| object).collect()),
+            _ => {
+                let mut objects: Vec<_> =
+                    self.owned(object_type, only).await?.into_iter().map(|(_, object)| object).collect();
+                if object_type == Type::Port {
+                    self.hide_controller_groups(&mut objects).await?;
+                }
+                Ok(objects)
+            }
         }
     }
 

@@ -4,6 +4,7 @@
 //! them, and `layout` composes resources from them. `account` has the settings and the lookups.
 
 mod account;
+mod controllers;
 mod error;
 mod labels;
 mod layout;

@@ -190,8 +190,24 @@ pub struct OctaviaProvider {
 }
 
 #[derive(Debug, Deserialize)]
+pub struct Pool {
+    #[serde(default)]
+    pub description: String,
+}
+
+#[derive(Debug, Deserialize)]
+pub struct Monitor {
+    pub delay: u32,
+    pub timeout: u32,
+    pub max_retries: u32,
+    pub max_retries_down: u32,
+    pub url_path: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
 pub struct PoolState {
     pub members: Vec<IgnoredAny>,
+    pub healthmonitor_id: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]

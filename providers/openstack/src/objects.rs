@@ -8,7 +8,9 @@ use castrum_kit::labels::Labels;
 use castrum_kit::objects::{Builder, ObjectApi, ObjectType, Phase, parse_first};
 use castrum_kit::wait::Backoff;
 use castrum_model::names::{ResourcePath, Timestamp};
-use castrum_provider::{EnsureRequest, Failure, ObservedMachine, ObservedResource, PowerState};
+use castrum_provider::{
+    CloudInstance, EnsureRequest, Failure, ObservedMachine, ObservedResource, PowerState,
+};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -17,7 +19,7 @@ use crate::error::LOCKED;
 use crate::labels;
 use crate::listing::{attached_servers, inbound_rules, object};
 use crate::model::{
-    Attachment, FloatingIpState, LoadBalancerState, PortState, Resource, RouterInterface, ServerState,
+    Attachment, FloatingIpState, LoadBalancerState, Port, PortState, Resource, RouterInterface, ServerState,
     Status, Subnet, Volume,
 };
 use crate::session::Service;
@@ -102,7 +104,7 @@ impl OpenStack {
     }
 
     /// Sends `body` to `path`, and returns the object once the operation is complete.
-    async fn write(
+    pub async fn write(
         &self,
         object_type: Type,
         method: Method,
@@ -269,8 +271,16 @@ impl ObjectApi for OpenStack {
         if changes.is_empty() {
             return Ok(existing.clone());
         }
-        let Object { phase, body, .. } = self.write(object_type, Method::PUT, &path, changes.into()).await?;
-        Ok(Object { phase, body, ..existing.clone() })
+        if let Some(groups) = changes.get_mut("security_groups") {
+            let kept = self.controller_groups_of(&existing.id).await?;
+            *groups = json!(&parse::<Port>(&desired.body)?.security_groups | &kept);
+        }
+
+        let mut written = self.write(object_type, Method::PUT, &path, changes.into()).await?;
+        if object_type == Type::Port {
+            self.hide_controller_groups(std::slice::from_mut(&mut written)).await?;
+        }
+        Ok(Object { phase: written.phase, body: written.body, ..existing.clone() })
     }
 
     async fn set_labels(&self, object: &Object, labels: &Labels) -> Result<(), Failure> {
@@ -341,6 +351,11 @@ impl ObjectApi for OpenStack {
                 },
                 created_at: Timestamp(server.created.as_millisecond().unsigned_abs()),
                 incarnation: status.id.clone(),
+                instance: Some(CloudInstance {
+                    provider_id: format!("openstack:///{}", status.id),
+                    node_name: None,
+                    zone: None,
+                }),
             });
         } else {
             let balancer: Option<LoadBalancerState> = parse_first(objects, Type::LoadBalancer)?;

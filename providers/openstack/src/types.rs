@@ -109,7 +109,8 @@ impl Type {
             Self::Listener => {
                 &["default_pool_id", "allowed_cidrs", "timeout_client_data", "timeout_member_data"]
             }
-            Self::Member => &["monitor_port"],
+            Self::Pool => &["description"],
+            Self::Monitor => &["delay", "timeout", "max_retries", "max_retries_down", "url_path"],
             _ => &[],
         }
     }
@@ -307,14 +308,22 @@ impl ObjectType for Type {
                 ]
                 .into()
             }
-            Self::Member => {
-                let member: model::Member = parse(body)?;
+            Self::Pool => [("description", json!(parse::<model::Pool>(body)?.description))].into(),
+            Self::Monitor => {
+                let monitor: model::Monitor = parse(body)?;
                 [
-                    ("address", json!(member.address)),
-                    ("protocol_port", json!(member.protocol_port)),
-                    ("monitor_port", json!(member.monitor_port)),
+                    ("delay", json!(monitor.delay)),
+                    ("timeout", json!(monitor.timeout)),
+                    ("max_retries", json!(monitor.max_retries)),
+                    ("max_retries_down", json!(monitor.max_retries_down)),
+                    ("url_path", json!(monitor.url_path)),
                 ]
                 .into()
+            }
+            // A member belongs to its machine, but the load balancer manages its `monitor_port`.
+            Self::Member => {
+                let member: model::Member = parse(body)?;
+                [("address", json!(member.address)), ("protocol_port", json!(member.protocol_port))].into()
             }
             _ => Config::new(),
         })

@@ -154,7 +154,7 @@ pub(crate) async fn ensure(
     spec: &FirewallSpec,
 ) -> Result<Change, Failure> {
     let (path, vpc) = (&request.path, aws.vpc_id(spec.network.as_deref()).await?);
-    let mut before = aws.groups(Scope::One(path)).await?;
+    let mut before = aws.groups_without_controller_rules(Scope::One(path)).await?;
     before.retain(|group| group.inner.vpc_id() == Some(&vpc));
     let groups = join_all(
         [MAIN].into_iter().chain(OTHERS).map(|members| ensure_group(aws, path, members, &vpc, &before)),

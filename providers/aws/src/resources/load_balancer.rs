@@ -1,12 +1,13 @@
 //! Network Load Balancers, with one listener and one target group per port number. A machine registers itself as a target.
 
 pub(crate) mod list;
+mod target_group;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use aws_sdk_elasticloadbalancingv2::types::{
     Action, ActionTypeEnum, Listener, LoadBalancerAttribute, LoadBalancerSchemeEnum, LoadBalancerStateEnum,
-    LoadBalancerTypeEnum, ProtocolEnum, TargetGroupAttribute, TargetTypeEnum,
+    LoadBalancerTypeEnum, ProtocolEnum,
 };
 use castrum_kit::failure::{Dependent, invalid, name_conflict, require_unused};
 use castrum_kit::labels::Labels;
@@ -14,7 +15,7 @@ use castrum_kit::status::{StatusBuilder, change_of};
 use castrum_kit::wait::Backoff;
 use castrum_model::names::{Digest, ResourceKind, ResourcePath};
 use castrum_model::network::{Port, Protocol};
-use castrum_provider::{Change, EnsureRequest, Failure, LoadBalancerSpec, ObservedResource};
+use castrum_provider::{Change, EnsureRequest, Failure, HealthCheck, LoadBalancerSpec, ObservedResource};
 use futures_util::future::join_all;
 
 use crate::cloud::Aws;
@@ -30,20 +31,18 @@ const LISTENER: &str = "listener";
 /// The part name of a target group. The ID cache has the ARNs of all of them, separated by spaces.
 pub(crate) const TARGETS: &str = "target-group";
 const CROSS_ZONE: &str = "load_balancing.cross_zone.enabled";
-/// How long a deregistered target keeps its connections. The default of 300 would delay every replacement as long.
-const DRAIN_SECONDS: &str = "30";
 
 /// The forwarding of one port number.
 #[derive(Debug, Clone, PartialEq)]
 struct Forwarding {
     protocol: ProtocolEnum,
     number: i32,
-    health_port: u16,
+    check: HealthCheck,
 }
 
 /// AWS allows only one listener per port number, so TCP and UDP on the same number share one.
-fn forwardings(ports: &[Port]) -> Vec<Forwarding> {
-    let by_number = ports.chunk_by(|one, other| one.number == other.number);
+fn forwardings(spec: &LoadBalancerSpec) -> Vec<Forwarding> {
+    let by_number = spec.ports.chunk_by(|one, other| one.number == other.number);
     let forwarding = |ports: &[Port]| {
         let protocol = match ports {
             [Port { protocol: Protocol::Tcp, .. }] => ProtocolEnum::Tcp,
@@ -51,11 +50,7 @@ fn forwardings(ports: &[Port]) -> Vec<Forwarding> {
             _ => ProtocolEnum::TcpUdp,
         };
         // TCP sorts first.
-        Forwarding {
-            protocol,
-            number: ports[0].number.into(),
-            health_port: LoadBalancerSpec::health_port(ports[0]),
-        }
+        Forwarding { protocol, number: ports[0].number.into(), check: spec.health_check(ports[0]) }
     };
     by_number.map(forwarding).collect()
 }
@@ -63,6 +58,11 @@ fn forwardings(ports: &[Port]) -> Vec<Forwarding> {
 /// A short digest of a set of port suffixes, for the state tag.
 fn ports_digest(suffixes: impl Iterator<Item = String>) -> String {
     Digest::of_json(&suffixes.collect::<BTreeSet<_>>()).short().to_owned()
+}
+
+/// A short digest of the health checks by port number, which follows that of the ports in the state tag.
+fn checks_digest(checks: impl Iterator<Item = (i32, HealthCheck)>) -> String {
+    Digest::of_json(&checks.collect::<BTreeSet<_>>()).short().to_owned()
 }
 
 fn listener_suffix(listener: &Listener) -> String {
@@ -93,8 +93,21 @@ pub(crate) fn status_of(aws: &Aws, path: &ResourcePath, listed: &Balancers) -> O
     for group in &targets {
         aws.check_tags(&group.label, &mut status);
     }
-    let has_ports = balancer.label.state() == Some(&ports_digest(listeners.iter().map(listener_suffix)));
+
+    let state = balancer.label.state().unwrap_or_default();
+    let has_ports = state.starts_with(&ports_digest(listeners.iter().map(listener_suffix)));
     status.require(has_ports, "its ports differ from the declared ones");
+    if has_ports {
+        let checks = listeners.iter().filter_map(|listener| {
+            let group = targets.iter().find(|group| forwards_to(listener) == Some(&group.id))?;
+            listener.port().zip(target_group::check_of(&group.inner.inner))
+        });
+        status.require(
+            state.ends_with(&checks_digest(checks)),
+            "its health checks differ from the declared ones",
+        );
+    }
+
     let own_target =
         |listener| forwards_to(listener).filter(|arn| targets.iter().any(|group| group.id == *arn));
     match listeners.iter().map(own_target).collect::<Option<Vec<_>>>() {
@@ -137,7 +150,7 @@ pub(crate) async fn ensure(
     }
     let mut has_changed = ensure_networking(aws, &balancer, subnets, group).await?;
     has_changed |= ensure_cross_zone(aws, &balancer.id).await?;
-    let forwardings = forwardings(&spec.ports);
+    let forwardings = forwardings(spec);
     let ports = join_all(forwardings.iter().map(|port| ensure_port(aws, &balancer, &before, &vpc, port)));
     let ports: BTreeMap<_, _> = all_ok(ports.await)?.into_iter().collect();
     has_changed |= ports.values().any(|has_changed| *has_changed);
@@ -153,8 +166,9 @@ pub(crate) async fn ensure(
             has_changed = true;
         }
     }
-    let state =
-        ports_digest(forwardings.iter().map(|port| port_suffix(Some(&port.protocol), Some(port.number))));
+    let suffixes = forwardings.iter().map(|port| port_suffix(Some(&port.protocol), Some(port.number)));
+    let checks = forwardings.iter().map(|port| (port.number, port.check.clone()));
+    let state = format!("{} {}", ports_digest(suffixes), checks_digest(checks));
     has_changed |= retag(aws, &balancer, &with_state(aws.final_tags(request, BALANCER), &state)).await?;
     Ok(change_of(before.balancers.is_empty(), has_changed))
 }
@@ -229,10 +243,16 @@ async fn ensure_port(
     let (path, suffix) = (&balancer.label.path, port_suffix(Some(&port.protocol), Some(port.number)));
     let (name, tags) = (format!("{}-{suffix}", name(&aws.site.cluster, path)), aws.tags(path, TARGETS));
     let existing = before.targets.iter().find(|group| group.inner.inner.target_group_name() == Some(&name));
-    let (targets, is_retagged) = match existing {
-        Some(group) => (group.id.clone(), retag(aws, group, &tags).await?),
-        None => (create_targets(aws, &name, port, vpc, &tags).await?, true),
+    let mut has_changed = existing.is_none();
+    let targets = if let Some(group) = existing {
+        has_changed |= retag(aws, group, &tags).await?;
+        has_changed |= target_group::ensure_check(aws, &group.inner.inner, &port.check).await?;
+        group.id.clone()
+    } else {
+        target_group::create(aws, &name, port, vpc, &tags).await?
     };
+    has_changed |= target_group::ensure_draining(aws, &targets, &port.protocol).await?;
+
     let tags = aws.tags(path, LISTENER);
     if let Some(listener) =
         balancer.inner.listeners.iter().find(|listener| listener.port() == Some(port.number))
@@ -242,50 +262,15 @@ async fn ensure_port(
             if balancer.label.lacks(&aws.site.settings.tags).is_some() {
                 add_tags(aws, listener.listener_arn().unwrap_or_default(), &tags).await?;
             }
-            return Ok((targets, is_retagged));
+            return Ok((targets, has_changed));
         }
         delete_listener(aws, listener).await?;
     }
-    ensure_deregistration_delay(aws, &targets).await?;
     let action = Action::builder().r#type(ActionTypeEnum::Forward).target_group_arn(&targets).build();
     let call = aws.elb.create_listener().load_balancer_arn(&balancer.id).protocol(port.protocol.clone());
     let call = call.port(port.number).default_actions(action).set_tags(Some(elb_tags(&tags)));
     call.send().await.classify("CreateListener")?;
     Ok((targets, true))
-}
-
-async fn ensure_deregistration_delay(aws: &Aws, arn: &str) -> Result<(), Failure> {
-    let attributes = aws.elb.describe_target_group_attributes().target_group_arn(arn).send().await;
-    let delay = TargetGroupAttribute::builder()
-        .key("deregistration_delay.timeout_seconds")
-        .value(DRAIN_SECONDS)
-        .build();
-    if !attributes.classify("DescribeTargetGroupAttributes")?.attributes().contains(&delay) {
-        let call = aws.elb.modify_target_group_attributes().target_group_arn(arn).attributes(delay);
-        call.send().await.classify("ModifyTargetGroupAttributes")?;
-    }
-    Ok(())
-}
-
-async fn create_targets(
-    aws: &Aws,
-    name: &str,
-    port: &Forwarding,
-    vpc: &str,
-    tags: &Labels,
-) -> Result<String, Failure> {
-    let call = aws.elb.create_target_group().name(name).protocol(port.protocol.clone()).port(port.number);
-    let call = call.vpc_id(vpc).target_type(TargetTypeEnum::Instance).set_tags(Some(elb_tags(tags)));
-    let call = call.health_check_protocol(ProtocolEnum::Tcp).health_check_port(port.health_port.to_string());
-    // With the defaults, a failed target gets connections for a minute, and a restarted one waits 150 seconds.
-    let call = call
-        .health_check_interval_seconds(10)
-        .health_check_timeout_seconds(5)
-        .healthy_threshold_count(2)
-        .unhealthy_threshold_count(2);
-    let response = call.send().await.tolerate("CreateTargetGroup", &["DuplicateTargetGroupName*"])?;
-    let response = response.ok_or_else(|| name_conflict("target group", name))?;
-    Ok(response.target_groups().iter().find_map(|group| group.target_group_arn.clone()).unwrap_or_default())
 }
 
 async fn retag<T>(aws: &Aws, object: &OwnedObject<T>, tags: &Labels) -> Result<bool, Failure> {

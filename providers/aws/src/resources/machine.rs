@@ -10,7 +10,7 @@ use castrum_kit::status::change_of;
 use castrum_kit::wait::Backoff;
 use castrum_model::names::{ResourcePath, Timestamp};
 use castrum_provider::{
-    Change, EnsureRequest, Failure, MachineSpec, ObservedMachine, ObservedResource, PowerState,
+    Change, CloudInstance, EnsureRequest, Failure, MachineSpec, ObservedMachine, ObservedResource, PowerState,
 };
 
 use crate::cloud::Aws;
@@ -69,6 +69,7 @@ pub(crate) fn status_of(
     status.require(state(inner) != Some(&InstanceStateName::Pending), "it is being created");
     attachments::check(instance, related, &mut status);
     let address = |text: Option<&str>| text?.parse().ok();
+    let zone = inner.placement().and_then(|placement| placement.availability_zone()).unwrap_or_default();
     let machine = ObservedMachine {
         address: address(inner.private_ip_address()),
         public_address: address(inner.public_ip_address()),
@@ -79,6 +80,11 @@ pub(crate) fn status_of(
         },
         created_at: created_at(inner),
         incarnation: instance.id.clone(),
+        instance: Some(CloudInstance {
+            provider_id: format!("aws:///{zone}/{}", instance.id),
+            node_name: None,
+            zone: None,
+        }),
     };
     Some(ObservedResource { machine: Some(machine), ..status.build() })
 }

@@ -157,9 +157,8 @@ pub(crate) async fn members(aws: &Aws, targets: &str) -> Result<BTreeMap<String,
     let found = found.and_then(|found| found.target_health_descriptions).unwrap_or_default();
     let members = found.into_iter().filter_map(|described| {
         let membership = match described.target_health.and_then(|health| health.state) {
-            Some(TargetHealthStateEnum::Draining | TargetHealthStateEnum::UnhealthyDraining) => {
-                Membership::Draining
-            }
+            Some(TargetHealthStateEnum::Draining) => Membership::Draining,
+            // A target in the state `unhealthy.draining` is still registered.
             _ => Membership::Registered,
         };
         Some((described.target?.id?, membership))
