@@ -15,9 +15,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "clouds"))
 
 import compute
 from api import IDENTITY_HEADER, TOKEN, Api
+from controllers import Controllers
 from fake import serve
 from network import children
 from store import GROUP, REGION, SUBSCRIPTION, Resource, resource_id
+from traffic import Traffic
 
 SUBSCRIPTION_ID, GROUP_NAME = SUBSCRIPTION.split("/")[-1], GROUP.split("/")[-1]
 
@@ -29,7 +31,7 @@ def without_empty(value):
     return [without_empty(item) for item in value] if isinstance(value, list) else value
 
 
-class Azure(Api):
+class Azure(Traffic, Api):
     def add(self, kind, name, properties, group=GROUP, **fields):
         """Creates an object of another owner."""
         body = {"location": REGION, "properties": properties, **fields}
@@ -136,6 +138,12 @@ class Azure(Api):
             resource = self.of_cluster(cluster, "networkInterfaces", "edges-1")
             del resource.properties["ipConfigurations"][0]["properties"]["loadBalancerBackendAddressPools"]
         self.write(resource.id, resource.body)
+
+    def test_controllers(self, action, variables, node):
+        controllers = Controllers(self, variables, node)
+        if action != "find":
+            getattr(controllers, action)()
+        return {"id": controllers.id, "additions": [name for name, present in controllers.additions().items() if present]}
 
     def test_fail_launch(self, on):
         self.compute.fails_launch = on

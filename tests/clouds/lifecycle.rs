@@ -3,13 +3,18 @@
 use std::time::Duration;
 
 use castrum_model::names::{ResourceKind, ResourcePath};
+use castrum_model::network::{Port, Protocol};
 use castrum_model::resource::{INSTANCE_TYPE, MachineProperty};
 use castrum_planner::plan::Progress;
-use castrum_provider::{PowerState, Provider as _};
+use castrum_provider::{
+    Change, EnsureRequest, HealthCheck, HttpCheck, PortHealthCheck, PowerState, Provider as _, ResourceSpec,
+};
 use castrum_tests::cloud::{Account, CallKind, Cloud, CloudCluster, Fault};
 use serde_json::{Value, json};
 
-use crate::support::{CLUSTER, Command, assert_nothing_to_do, group, large_type, site_settings, three_roles};
+use crate::support::{
+    CLUSTER, Command, assert_nothing_to_do, group, large_type, single_master, site_settings, three_roles,
+};
 
 fn tags() -> Value {
     json!({ "team": "platform", "cost-center": "4711" })
@@ -173,6 +178,39 @@ async fn assert_blocked_destroy_names_the_blocker(account: &Account, cluster: &C
     let name = blocker["name"].as_str().unwrap();
     assert!(failures.contains(name), "the error does not name `{name}`\n{failures}");
     account.ask::<Value>("unblock", json!({})).await;
+}
+
+pub async fn health_check_changes_in_place(account: &Account) {
+    let tcp = |number| Port { number, protocol: Protocol::Tcp };
+    let mut declared = single_master();
+    group(&mut declared, "masters").open_ports = vec![tcp(8443).into()];
+    let mut cluster = account.declare(declared).await;
+    Command::Apply.run(&cluster).await;
+
+    // The existing port gets an HTTPS check on another port, and a new port gets an HTTP check.
+    let path: ResourcePath = "here/load-balancer/masters".parse().unwrap();
+    group(&mut cluster.cluster, "masters").open_ports.push(tcp(9080).into());
+    let firewall: ResourcePath = "here/firewall/nodes".parse().unwrap();
+    let spec = cluster.desired().resources[&firewall].clone();
+    cluster.cloud.ensure(&EnsureRequest { path: firewall, spec, user_data: None }).await.unwrap();
+    let mut spec = cluster.desired().resources[&path].clone();
+    let ResourceSpec::LoadBalancer(balancer) = &mut spec else { panic!("not a load balancer") };
+    for (number, port, path, tls) in [(8443, 18443, "/readyz", true), (9080, 9080, "/healthz", false)] {
+        let http = Some(HttpCheck { path: path.to_owned(), tls });
+        balancer.health_checks.push(PortHealthCheck { port: tcp(number), check: HealthCheck { port, http } });
+    }
+    let request = EnsureRequest { path, spec, user_data: None };
+    for expected in [Change::Changed, Change::Unchanged] {
+        assert_eq!(cluster.cloud.ensure(&request).await.unwrap().change, expected);
+    }
+    let inventory = account.inventory().await.0.join("\n");
+    assert!(["18443", "/readyz", "/healthz"].iter().all(|text| inventory.contains(text)), "{inventory}");
+    assert!(cluster.cloud.observe().await.resources[&machine_path("masters-1")].ready);
+
+    // The blueprint has only TCP checks.
+    Command::Apply.run(&cluster).await;
+    assert!(!account.inventory().await.0.concat().contains("18443"));
+    assert_nothing_to_do(account, &cluster).await;
 }
 
 pub async fn private_cluster_leaves_an_existing_network_unchanged(account: &Account) {

@@ -4,8 +4,10 @@
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod access;
+mod add_ons;
 mod commands;
 mod conformance;
+mod controllers;
 mod failures;
 mod lifecycle;
 #[path = "../azure/specific.rs"]
@@ -40,12 +42,15 @@ macro_rules! cloud_tests {
 
 cloud_tests!(
     access::state_backend_gets_the_credentials_of_the_provider,
+    add_ons::add_ons_get_their_configuration_from_the_site,
     commands::example_is_valid_and_can_be_planned,
     conformance::conformance_suite_passes,
+    controllers::controllers_find_nodes_and_keep_their_additions,
     failures::arm64_group_gets_a_matching_image_and_machine_type,
     failures::failed_launch_is_reported_and_not_repeated,
     failures::preflight_rejects_unknown_type_unknown_zone_and_exceeded_quota,
     failures::throttled_calls_are_retried_by_the_engine,
+    lifecycle::health_check_changes_in_place,
     lifecycle::lifecycle_leaves_foreign_objects_alone,
     lifecycle::private_cluster_leaves_an_existing_network_unchanged,
     orphans::kills_leave_no_orphans,

@@ -235,8 +235,10 @@ class Compute(Store):
             body["network"] = self.resolve(body["network"])
 
     def prepare_healthChecks(self, link, body):
-        require(body["type"] == "TCP" and "tcpHealthCheck" in body, "The type must match the health check.")
-        body["tcpHealthCheck"].setdefault("proxyHeader", "NONE")
+        probe = f"{body['type'].lower()}HealthCheck"
+        require([key for key in body if key.endswith("HealthCheck")] == [probe], "The type must match the health check.")
+        require(body["timeoutSec"] <= body["checkIntervalSec"], "The timeout must not exceed the interval.")
+        body[probe].setdefault("proxyHeader", "NONE")
 
     def prepare_backendServices(self, link, body):
         require(len(body.get("healthChecks", [])) == 1, "A backend service needs exactly one health check.")

@@ -4,6 +4,7 @@ import json
 import re
 
 from compute import ARM64_IMAGE, IMAGE, LAUNCH_FAILURE, PROJECT, REGION, ZONES, interface
+from controllers import Controllers
 from store import collection_of, name_of, relative
 
 TOKEN = "test-access-token"
@@ -138,6 +139,12 @@ class Scenarios:
             self.compute.members.remove(next(entry for entry in self.compute.members if entry[1] == instance))
         else:
             self.compute.remove_instance(self.instance_of(cluster, "agents-1"))
+
+    def test_controllers(self, action, variables, node):
+        controllers = Controllers(self, variables, node)
+        if action != "find":
+            getattr(controllers, action)()
+        return {"id": controllers.id, "additions": [name for name, present in controllers.additions().items() if present]}
 
     def test_fail_launch(self, on):
         self.compute.fails_launches = on

@@ -15,17 +15,19 @@ import time
 import uuid
 from pathlib import Path
 
+from controllers import Controllers
 from populate import AUTH_URL, ENDPOINTS, ZONES, connect, connect_as_admin
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "clouds"))
 from fake import Fake, Response, serve  # noqa: E402
+from traffic import Traffic  # noqa: E402
 
 RUN = Path(sys.prefix).parent / "openstack" / "run"
 HOSTS = {url.split("/")[2] for url in [AUTH_URL, *ENDPOINTS.values()]}
 UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 # The service, the path and the fields that the inventory shows of each collection. Deletion uses this order.
 COLLECTIONS = {
-    "healthmonitors": ("load_balancer", "lbaas/healthmonitors", ["type"]),
+    "healthmonitors": ("load_balancer", "lbaas/healthmonitors", ["type", "url_path"]),
     "listeners": ("load_balancer", "lbaas/listeners", ["protocol", "protocol_port", "default_pool_id", "allowed_cidrs", "timeout_client_data"]),
     "pools": ("load_balancer", "lbaas/pools", ["protocol"]),
     "loadbalancers": ("load_balancer", "lbaas/loadbalancers", ["vip_subnet_id", "provisioning_status"]),
@@ -66,7 +68,7 @@ def is_castrums(item):
     return "castrum-cluster" in labels(item) or (item.get("description") or "").startswith("castrum:")
 
 
-class Project(Fake):
+class Project(Traffic, Fake):
     serialized = False
 
     def __init__(self):
@@ -275,6 +277,12 @@ class Project(Fake):
         else:
             self.delete("servers", self.servers()["agents-1"])
             wait_for(lambda: "agents-1" not in self.servers())
+
+    def test_controllers(self, action, variables, node):
+        controllers = Controllers(self, variables, node)
+        if action != "find":
+            getattr(controllers, action)()
+        return {"id": controllers.id, "additions": [name for name, present in controllers.additions().items() if present]}
 
     def test_fail_launch(self, on):
         reason = "the hypervisor cannot decrypt the disk"

@@ -6,6 +6,8 @@ import itertools
 import re
 
 from . import account
+from .traffic import Traffic
+from .controllers import Controllers
 
 ZONES = ["eu-central-1a", "eu-central-1b"]
 IMAGE = "ami-0c1e0a8e5d3f4b202"
@@ -28,6 +30,7 @@ ESSENTIAL = {
     *("vpcId", "subnetId", "instanceId", "groupId", "gatewayId", "natGatewayId", "allocationId", "volumeId"),
     *("cidrBlock", "destinationCidrBlock", "availabilityZone", "size", "device", "instanceType", "imageId"),
     *("instanceLifecycle", "Scheme", "SubnetId", "Protocol", "Port", "HealthCheckPort", "TargetGroupArn", "Id"),
+    *("HealthCheckProtocol", "HealthCheckPath"),
 }
 
 
@@ -55,7 +58,7 @@ def form(prefix, tags):
     return {f"{prefix}.{n}.{name}": text for n, pair in pairs for name, text in zip(("Key", "Value"), pair)}
 
 
-class Harness:
+class Harness(Traffic):
     """Each method `test_NAME` serves `/_test/NAME`."""
 
     def __init__(self, emulator, region):
@@ -226,6 +229,12 @@ class Harness:
             self.elb("DeregisterTargets", TargetGroupArn=self.find(cluster, "TargetGroup", "/public"), **target)
         else:
             self.ec2("TerminateInstances", **{"InstanceId.1": self.find(cluster, "instance", "/agents-1")})
+
+    def test_controllers(self, action, variables, node):
+        controllers = Controllers(self, variables, node)
+        if action != "find":
+            getattr(controllers, action)()
+        return {"id": controllers.id, "additions": [name for name, present in controllers.additions().items() if present]}
 
     def test_fail_launch(self, on):
         self.emulator.limits["launch_failure"] = on and KMS_FAILURE
