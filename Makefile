@@ -29,7 +29,7 @@ EMULATED := $(filter-out openstack,$(CLOUDS))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
-	build build-quick build-quick-vm agent kube nodes-amd64 nodes-arm64 cli imager install uninstall dist pins bench bench-clouds setup setup-test setup-oidc setup-promtool setup-browser setup-conformance setup-vm format deny lint list-providers \
+	build build-quick build-quick-vm agent kube nodes-amd64 nodes-arm64 cli imager install uninstall dist pins bench bench-clouds setup setup-test setup-oidc setup-promtool setup-browser setup-clouds setup-conformance setup-vm format deny lint list-providers \
 	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-sources test-vm test-soak test-all \
 	setup-cross build-arm64 test-platforms test-macos test-cli-arm64 test-scenarios-arm64 test-outbound \
 	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
@@ -211,6 +211,9 @@ setup-promtool:
 setup-browser:
 	@tests/packages.sh browser
 
+setup-clouds:
+	@tests/packages.sh clouds
+
 setup-conformance:
 	@tests/packages.sh build demo
 	@DEBIAN_MIRROR="$(DEBIAN_MIRROR)" tests/conformance/build.sh $(CASTRUM_CONFORMANCE)
@@ -283,8 +286,9 @@ test-provider-openstack test-boot-openstack: WITH_TESTBED := tests/openstack/tes
 $(CLOUDS:%=test-provider-%): test-provider-%: lint test-unit-%
 	$(WITH_TESTBED) $(CARGO_TEST) --test clouds -- $*:: --test-threads 3
 
-$(CLOUDS:%=test-boot-%): test-boot-%: lint lint-%
-	$(WITH_TESTBED) $(CARGO_TEST) --test e2e -- --ignored clouds::$*_
+# ONLY=example selects a test by the rest of its name.
+$(CLOUDS:%=test-boot-%): test-boot-%: setup-clouds lint lint-%
+	$(WITH_TESTBED) $(CARGO_TEST) --test e2e -- --ignored --test-threads 1 ::$*_$(ONLY)
 
 # The tests that only `aws` has, such as those for stale reads and client tokens.
 test-aws-faults: lint lint-aws

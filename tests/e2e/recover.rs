@@ -194,7 +194,7 @@ fn assert_healthy_after_reboot(world: &TestCluster) {
 
 /// A user's SSH key in a temporary home directory.
 pub(super) struct UserSshKey {
-    home: PathBuf,
+    pub(super) home: PathBuf,
     pub(super) public: String,
     _dir: tempfile::TempDir,
 }

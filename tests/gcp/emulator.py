@@ -4,6 +4,7 @@ discovery.py  validates requests and responses
 store.py      objects, operations, pagination and filters
 compute.py    the methods of Compute Engine
 scenarios.py  the `/_test/` endpoints
+traffic.py    those for real nodes
 """
 
 import json
@@ -21,6 +22,7 @@ from discovery import Discovery
 from fake import Fake, Response, serve
 from scenarios import HOST_PROJECT, TOKEN, Scenarios
 from store import ApiError
+from traffic import Traffic
 
 ROLE = Path(__file__).resolve().parents[2] / "providers/gcp/role.yaml"
 SERVICE_ACCOUNT = f"nodes@{PROJECT}.iam.gserviceaccount.com"
@@ -37,7 +39,7 @@ PERMISSION_VERBS = {
 }
 
 
-class GoogleCloud(Scenarios, Fake):
+class GoogleCloud(Scenarios, Traffic, Fake):
     def __init__(self):
         super().__init__()
         self.discovery, self.compute = Discovery(), Compute()

@@ -1,14 +1,14 @@
 //! Simulates existing hosts: machines that the local provider creates with their own user and without
 //! Castrum.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use castrum_model::names::{ClusterId, Digest, NodeName, ResourceKind, ResourcePath, Role};
+use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role};
 use castrum_model::os::Architecture;
 use castrum_model::resource::Size;
 use castrum_provider::{
@@ -31,6 +31,7 @@ const BOOT_RESULT_FILE: &str = "/var/lib/cloud/data/result.json";
 const BOOT_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The existing hosts of one test, named `rack-1`, `rack-2` and so on.
+#[derive(Clone)]
 pub struct ExistingHosts {
     dir: PathBuf,
     cluster: ClusterId,
@@ -38,32 +39,53 @@ pub struct ExistingHosts {
 }
 
 impl ExistingHosts {
-    /// Creates the image and the network, but no host. Writes the ID file first, so that a later run can clean up if this
+    /// Creates the image, but no network or host. Writes the ID file first, so that a later run can clean up if this
     /// one is killed.
-    pub fn prepare(dir: &Path, network: NetworkSpec) -> Self {
+    pub fn prepare(dir: &Path) -> Self {
         let unique = format!("{} {:?}", dir.display(), std::time::SystemTime::now());
         let cluster: ClusterId = Digest::of(unique.as_bytes()).short().parse().expect("a valid id");
         fs::write(dir.join(HOSTS_ID_FILE), cluster.as_str()).expect("a note");
-        let (image, network) =
-            (ResourceSpec::Image(ImageSpec::of_release("debian-13")), ResourceSpec::Network(network));
-        for (name, spec) in [("base", image), ("main", network)] {
-            let request = ensure_request(spec.kind(), name, spec, None);
-            block_on(local(&cluster, BTreeMap::new()).ensure(&request))
-                .expect("the image and network are created");
-        }
+        let image = ResourceSpec::Image(ImageSpec::of_release("debian-13"));
+        let request = ensure_request(ResourceKind::Image, "base", image, None);
+        block_on(local(&cluster, LocalOptions::default()).ensure(&request)).expect("the image is created");
         Self { dir: dir.to_owned(), cluster, addresses: Vec::new() }
     }
 
-    /// Starts the host `name` with this address and user data. Does not wait until it has booted.
-    pub fn launch(&self, name: &str, address: Ipv4Addr, user_data: String) {
-        let provider = local(&self.cluster, [(name.parse().expect("a valid name"), address)].into());
-        block_on(provider.ensure(&machine(name, user_data))).expect("a machine");
+    /// Creates the hosts' bridge in the network namespace of the calling thread, unless it exists.
+    pub fn ensure_network(&self, network: NetworkSpec) {
+        let request = ensure_request(ResourceKind::Network, "main", ResourceSpec::Network(network), None);
+        block_on(local(&self.cluster, LocalOptions::default()).ensure(&request))
+            .expect("the network is created");
+    }
+
+    /// Starts the host `name`, with the bridge as its gateway and DNS server. Does not wait until it has booted.
+    pub fn launch(&self, name: &str, address: Ipv4Addr, mtu: u16, user_data: String) {
+        let addresses = [(name.parse().expect("a valid name"), address)].into();
+        let options = LocalOptions { addresses, outbound: true, ..LocalOptions::default() };
+        block_on(local(&self.cluster, options).ensure(&machine(name, user_data))).expect("a machine");
+
+        let args = ["--net", "ip", "link", "set", "eth0", "mtu", &mtu.to_string()];
+        enter(&self.named_machine_dir(name), &args).expect("the MTU is set");
+    }
+
+    /// Deletes the host `name` without shutting it down.
+    pub fn remove(&self, name: &str) {
+        let path = resource_path(ResourceKind::Machine, name);
+        block_on(local(&self.cluster, LocalOptions::default()).remove(&path))
+            .expect("the machine is deleted");
+    }
+
+    /// Runs a shell command as root on the host `name`. Returns its stdout, or all output if it fails.
+    pub fn exec_on(&self, name: &str, line: &str) -> Result<String, String> {
+        enter(&self.named_machine_dir(name), &["--all", "--root", "--wd=/", "sh", "-c", line])
     }
 
     /// Creates the hosts and waits until they have booted.
     pub fn create(dir: &Path, machines: u32) -> Self {
-        let mut hosts = Self::prepare(dir, NetworkSpec { nodes: machines, ..NetworkSpec::default() });
-        let (provider, key) = (local(&hosts.cluster, BTreeMap::new()), new_key(&dir.join(KEY)));
+        let mut hosts = Self::prepare(dir);
+        hosts.ensure_network(NetworkSpec { nodes: machines, ..NetworkSpec::default() });
+        let provider = local(&hosts.cluster, LocalOptions::default());
+        let key = new_key(&dir.join(KEY));
         let created = (1..=machines).map(async |number| {
             let ensured = provider.ensure(&machine(&format!("rack-{number}"), cloud_config(&key))).await;
             ensured.expect("a machine").resource.machine.expect("a machine").address.expect("an address")
@@ -127,7 +149,7 @@ impl ExistingHosts {
     }
 
     fn try_exec(&self, number: usize, line: &str) -> Result<String, String> {
-        self.enter(number, &["--all", "--root", "--wd=/", "sh", "-c", line])
+        self.exec_on(&format!("rack-{number}"), line)
     }
 
     fn enter(&self, number: usize, args: &[&str]) -> Result<String, String> {
@@ -135,8 +157,11 @@ impl ExistingHosts {
     }
 
     fn machine_dir(&self, number: usize) -> PathBuf {
-        let dir = LocalOptions::default().state_root.join(self.cluster.as_str()).join("onprem/machine");
-        dir.join(format!("rack-{number}"))
+        self.named_machine_dir(&format!("rack-{number}"))
+    }
+
+    fn named_machine_dir(&self, name: &str) -> PathBuf {
+        LocalOptions::default().state_root.join(self.cluster.as_str()).join("onprem/machine").join(name)
     }
 
     /// The host's root directory, as seen from this machine.
@@ -258,7 +283,7 @@ pub(super) fn delete_hosts(dir: &Path) -> Vec<String> {
         return Vec::new();
     }
     block_on(async {
-        let provider = local(&cluster, BTreeMap::new());
+        let provider = local(&cluster, LocalOptions::default());
         for path in provider.observe().await.resources.keys().rev() {
             if let Err(failure) = provider.remove(path).await {
                 eprintln!("`{path}`: {failure}");
@@ -268,12 +293,9 @@ pub(super) fn delete_hosts(dir: &Path) -> Vec<String> {
     leftovers(&cluster)
 }
 
-fn local(cluster: &ClusterId, addresses: BTreeMap<NodeName, Ipv4Addr>) -> LocalProvider {
-    let options = LocalOptions {
-        launcher: castrum_binary().with_file_name("castrum-provider-local"),
-        addresses,
-        ..LocalOptions::default()
-    };
+fn local(cluster: &ClusterId, options: LocalOptions) -> LocalProvider {
+    let options =
+        LocalOptions { launcher: castrum_binary().with_file_name("castrum-provider-local"), ..options };
     LocalProvider::new(cluster.clone(), "onprem".parse().expect("a valid name"), options)
 }
 
@@ -317,6 +339,9 @@ fn ensure_request(
     spec: ResourceSpec,
     user_data: Option<UserData>,
 ) -> EnsureRequest {
-    let path = ResourcePath { site: "onprem".parse().expect("a valid name"), kind, name: name.to_owned() };
-    EnsureRequest { path, spec, user_data }
+    EnsureRequest { path: resource_path(kind, name), spec, user_data }
+}
+
+fn resource_path(kind: ResourceKind, name: &str) -> ResourcePath {
+    ResourcePath { site: "onprem".parse().expect("a valid name"), kind, name: name.to_owned() }
 }

@@ -92,6 +92,11 @@ impl Account {
         Self { cloud, proxy, settings, environment, program, emulator, _dir: dir }
     }
 
+    /// The URL of the emulator itself, behind the proxy.
+    pub fn emulator_url(&self) -> String {
+        format!("http://{}", self.emulator.address)
+    }
+
     /// The settings and environment variables with which a provider looks for the API at `url`.
     pub async fn access_at(&self, url: &str) -> (Settings, BTreeMap<String, String>) {
         let SiteAccess { settings, environment } = self.ask("site", json!({ "url": url })).await;
