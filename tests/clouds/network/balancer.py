@@ -61,8 +61,7 @@ class Balancer:
         self.slots = {}  # By target address.
         self.free_slots = [f"balancer/slot{number + 1}" for number in range(MAX_TARGETS)]
 
-        for address in (listener.address, listener.source):
-            namespace.shell(f"ip address replace {address}/32 dev lo")
+        namespace.shell(f"ip address replace {listener.address}/32 dev lo")
         Path(f"{self.name}.cfg").write_text(config(self.name, listener))
         command = ["setpriv", "--pdeathsig", "KILL", "haproxy", "-db", "-f", f"{self.name}.cfg"]
         with namespace.entered(), open(f"{self.name}.log", "a") as log:

@@ -70,6 +70,7 @@ class Enforcer:
         self.topology = Topology()
         self.balancers = []
         self.known_links = self.links()
+        self.known_sources = set()
 
     def enforce(self, topology):
         self.topology = topology
@@ -98,6 +99,18 @@ class Enforcer:
             self.cloud.shell(f"ip link set {name} mtu {self.topology.mtu} address 06:00:00:00:00:{index:02x}")
             self.known_links.add((index, name))
 
+    def add_new_sources(self):
+        """Adds the balancers' source addresses to the bridge, once it has a node.
+
+        The `local` provider refuses a range that another link uses, and expects its own address to be the bridge's first.
+        """
+        by_prefix = {name[:3]: name for _, name in self.known_links}
+        if "cv-" not in by_prefix:
+            return
+        for source in {listener.source for listener in self.topology.listeners} - self.known_sources:
+            self.cloud.shell(f"ip address add {source}/32 dev {by_prefix['cb-']}")
+            self.known_sources.add(source)
+
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
@@ -116,6 +129,7 @@ def main():
     polled = next_poll = 0
     while not select.select([sys.stdin], [], [], POLL_SECONDS)[0]:
         enforcer.configure_new_links()
+        enforcer.add_new_sources()
         if time.monotonic() < next_poll or polled > relay.last_used + SETTLE_SECONDS:
             continue
 
