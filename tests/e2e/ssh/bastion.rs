@@ -124,7 +124,7 @@ fn assert_unreachable(address: IpAddr) {
 }
 
 fn logins(gate: &ExistingHosts) -> usize {
-    gate.exec(1, "journalctl --sync; journalctl --identifier=sshd --output=cat")
+    gate.exec(1, "journalctl --sync; journalctl --identifier=sshd-session --output=cat")
         .matches("Accepted publickey")
         .count()
 }
