@@ -21,15 +21,15 @@ const HOST_SETTINGS: &str = "{ dns: { servers: [192.0.2.53], search: [example.or
 
 #[test]
 #[ignore = "boots virtual machines; run `make test-vm`"]
-fn kubernetes_enforces_resource_limits_on_a_virtual_machine() {
-    let Some(testbed) = Testbed::enter("--uplink") else { return };
-    let world = TestCluster::with_blueprint("kubernetes", include_str!("../vm/kubernetes.yaml"));
-    let image = build_image(&world, &testbed, "debian-13", "vm");
-    world.edit("role: agent,", &format!("role: agent, image: {image},"));
-    let hosts = ExistingHosts::create(world.dir(), 1);
-    hosts.add_default_route(1);
-    world.edit("\"@SSH_HOST@\"", &hosts.blueprint_entries(1..=1));
+fn kubernetes_on_a_powered_off_server_runs_postgresql_and_enforces_limits() {
+    let Some(testbed) = Testbed::enter("--uplink --dhcp r1,memory=3072,uefi,disks=16G") else { return };
+    let world = metal_project(&testbed, "kubernetes", include_str!("../vm/kubernetes.yaml"));
+    assert_eq!(testbed.shell("virsh list --name"), "", "the server is already on");
     assert_becomes_healthy(&world);
+
+    world.await_field("pod/db-0", "{.spec.nodeName}", "agents-1");
+    let sql = "CREATE TABLE answers AS SELECT 6 * 7; TABLE answers";
+    assert_eq!(world.kubectl(&["exec", "db-0", "--", "psql", "-qtAc", sql]).trim(), "42");
 
     // The machine has room for either buffer, so only the limit can kill the process.
     let allocate = |name: &str, size: &str| {
@@ -99,15 +99,7 @@ fn mixed_cluster_of_libvirt_ssh_and_metal_becomes_healthy() {
     let Some(testbed) = Testbed::enter(&format!("--uplink --dhcp {servers}")) else { return };
     // Each site has its own network, and the testbed routes between them.
     testbed.shell("ip link add br1 up type bridge forward_delay 0; ip address add 10.91.0.1/24 dev br1");
-    let world = TestCluster::with_blueprint("mixed", "");
-    let hosts = ExistingHosts::create(world.dir(), 1);
-    hosts.add_default_route(1);
-    let blueprint = include_str!("../vm/mixed.yaml")
-        .replace("@TESTBED@", &testbed.dir.display().to_string())
-        .replace("@CERTIFICATE@", &std::env::var("BMC_CERTIFICATE_SHA256").expect("a testbed with BMCs"))
-        .replace("\"@SSH_HOST@\"", &hosts.blueprint_entries(1..=1));
-    fs::write(world.blueprint(), blueprint).expect("a blueprint");
-    build_image(&world, &testbed, "debian-13", "metal");
+    let world = metal_project(&testbed, "mixed", include_str!("../vm/mixed.yaml"));
 
     let is_written =
         |event: &Event| matches!(event.kind, EventKind::BootStage { stage: BootStage::ImageWritten, .. });
@@ -128,6 +120,20 @@ fn mixed_cluster_of_libvirt_ssh_and_metal_becomes_healthy() {
     assert_eq!(testbed.shell("virsh list --all --name | xargs"), "r1 r2 r3");
     assert_eq!(testbed.shell("virsh list --name"), "", "a server is still on");
     testbed.shell("cmp -n 1G servers/r3-2.raw /dev/zero");
+}
+
+/// Creates an SSH host and the image for the testbed's servers, and fills in the placeholders of the blueprint.
+fn metal_project(testbed: &Testbed, name: &str, template: &str) -> TestCluster {
+    let world = TestCluster::with_blueprint(name, "");
+    let hosts = ExistingHosts::create(world.dir(), 1);
+    hosts.add_default_route(1);
+    let blueprint = template
+        .replace("@TESTBED@", &testbed.dir.display().to_string())
+        .replace("@CERTIFICATE@", &std::env::var("BMC_CERTIFICATE_SHA256").expect("a testbed with BMCs"))
+        .replace("\"@SSH_HOST@\"", &hosts.blueprint_entries(1..=1));
+    fs::write(world.blueprint(), blueprint).expect("a blueprint");
+    build_image(&world, testbed, "debian-13", "metal");
+    world
 }
 
 /// Runs a command that must succeed. Prints its output and duration, and returns its standard output.
