@@ -232,6 +232,18 @@ pub fn pin_programs(
     Ok(())
 }
 
+/// Fails if this installation lacks the node agent, or one of the programs among `sources`, for `architecture`.
+pub(crate) fn require_builds(
+    sources: &BTreeMap<ComponentName, ArtifactSpec>,
+    architecture: Architecture,
+) -> Result<(), PinError> {
+    let programs = sources.values().filter_map(ArtifactSpec::program);
+    for name in programs {
+        node_program(name, None, architecture)?;
+    }
+    agent_binary(architecture).map(drop)
+}
+
 /// Selects the components that are unpinned or whose source has changed. A component with pinned packages
 /// stays on its pinned release; only an upgrade switches releases.
 pub(crate) fn unpinned(

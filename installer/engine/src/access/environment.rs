@@ -25,7 +25,9 @@ use tokio::runtime::{Builder, Runtime};
 use super::upstream::{pin_upstream_variants, resolve_for_apply};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
-use crate::pin::{changed_archives, local_agent, pin, pin_programs, resolve_newest, unpinned};
+use crate::pin::{
+    changed_archives, local_agent, pin, pin_programs, require_builds, resolve_newest, unpinned,
+};
 use crate::project::context::{Context, record_with_placeholders};
 use crate::project::providers::{SIM, ssh_options};
 use crate::project::variables::composed_document;
@@ -229,6 +231,22 @@ pub(crate) fn record_with_local_programs(context: &Context) -> Result<Option<Clu
         record.pins.set_variants(variants);
     }
     Ok(Some(record))
+}
+
+/// Fails as [`pin_artifacts`] would if a program does not exist for the architecture of some nodes.
+pub(crate) async fn check_other_architectures(context: &Context, pins: &Pins) -> Result<(), Error> {
+    if !context.environment().has_machines() {
+        return Ok(());
+    }
+    let of_masters = context.blueprint.master_architecture();
+    if !of_masters.is_default() {
+        require_builds(&context.bundle_sources(pins)?, of_masters)?;
+    }
+    for (architecture, sources) in context.variant_sources(pins)? {
+        require_builds(&sources, architecture)?;
+        pin_upstream_variants(context, pins, &sources, &mut pins.variants(architecture)).await?;
+    }
+    Ok(())
 }
 
 /// Pins and caches the node agent binary and the bundles that are not `unneeded`. A simulation pins placeholders.

@@ -12,7 +12,7 @@ use super::billing::billed_items;
 use super::data_loss::plan_data_loss;
 use super::intent::{Goal, Intent};
 use super::report::PlanReport;
-use crate::access::environment::record_with_local_programs;
+use crate::access::environment::{check_other_architectures, record_with_local_programs};
 use crate::access::kubernetes::kubernetes;
 use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview};
@@ -158,6 +158,7 @@ async fn observe(
     let mut current = record.cloned().map_or_else(|| context.record_or_new(), Ok)?;
     let upstream = resolve_for_apply(context, &mut current.pins).await?;
     current.pins.components.extend(upstream);
+    Box::pin(check_other_architectures(context, &current.pins)).await?;
     if record.is_some() {
         pin_secrets(context, &mut current.pins)?;
     }
