@@ -55,6 +55,9 @@ pub struct Capabilities {
     /// What the plan must tell the operator before a node's machine is created or removed.
     #[serde(default)]
     pub warnings: BTreeMap<NodeName, MachineWarnings>,
+    /// Facts about the site, such as `region`, to which the values of an add-on refer as `${site.NAME}`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub variables: BTreeMap<String, String>,
 }
 
 /// Destructive side effects of creating or removing a machine, such as `overwrites the data on the root disk`.
@@ -237,17 +240,59 @@ pub struct LoadBalancerSpec {
     pub zones: Vec<String>,
     /// The ports that are forwarded, each to the same port on the machines. Sorted and without duplicates.
     pub ports: Vec<Port>,
+    /// The checks of those TCP ports for which a connection does not prove readiness.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub health_checks: Vec<PortHealthCheck>,
 }
 
 impl LoadBalancerSpec {
-    /// The TCP port that shows whether a machine can serve `port`. UDP has no handshake, so the node agent's port is
+    /// The check that shows whether a machine can serve `port`. UDP has no handshake, so the node agent's port is
     /// checked instead.
-    pub fn health_port(port: Port) -> u16 {
+    pub fn health_check(&self, port: Port) -> HealthCheck {
+        if let Some(declared) = self.health_checks.iter().find(|declared| declared.port == port) {
+            return declared.check.clone();
+        }
         match port.protocol {
-            Protocol::Tcp => port.number,
-            Protocol::Udp => AGENT_PORT,
+            Protocol::Tcp => HealthCheck { port: port.number, http: None },
+            Protocol::Udp => HealthCheck { port: AGENT_PORT, http: None },
         }
     }
+}
+
+/// The health check for one of a load balancer's ports.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct PortHealthCheck {
+    pub port: Port,
+    pub check: HealthCheck,
+}
+
+/// How a load balancer decides whether to send new connections to a machine.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HealthCheck {
+    /// The TCP port to connect to.
+    pub port: u16,
+    /// A request that must return status 200. Without it, a connection is enough.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http: Option<HttpCheck>,
+}
+
+impl HealthCheck {
+    /// The shortest interval that all clouds accept.
+    pub const INTERVAL_SECONDS: u8 = 5;
+    /// The number of equal results in a row that change a machine's state.
+    pub const THRESHOLD: u8 = 2;
+}
+
+/// A load balancer's `GET` request.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HttpCheck {
+    /// An absolute path, such as `/readyz`.
+    pub path: String,
+    /// Whether to use HTTPS. Load balancers do not verify the certificate.
+    #[serde(default)]
+    pub tls: bool,
 }
 
 /// The names of the resources in the same site that a machine is attached to. Kinds that the provider does
@@ -388,6 +433,21 @@ pub struct ObservedMachine {
     pub created_at: Timestamp,
     /// Distinguishes this machine from earlier and later machines with the same name.
     pub incarnation: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub instance: Option<CloudInstance>,
+}
+
+/// How a cloud's controller manager and CSI driver identify a machine.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
+pub struct CloudInstance {
+    /// The `spec.providerID` of its Node, such as `aws:///eu-central-1a/i-0123456789abcdef0`.
+    pub provider_id: String,
+    /// The name that its Node must have; `None` if any name works.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_name: Option<String>,
+    /// Its Node's label `topology.kubernetes.io/zone`; `None` if that is the zone of the blueprint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
 }
 
 /// The power state of a machine.

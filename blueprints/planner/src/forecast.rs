@@ -187,6 +187,7 @@ impl SimulatedCluster {
             power: PowerState::On,
             created_at: self.now,
             incarnation: "assumed".to_owned(),
+            instance: None,
         });
         let (id, spec) = (format!("assumed:{path}"), Some(spec.digest()));
         ObservedResource { path: path.clone(), id, spec, ready: true, note: None, machine, address: None }

@@ -36,9 +36,10 @@ pub use protocol::{
     AssignedAddresses, CONTRACT_VERSION, Hello, SettingsSchema, Validation, ValidationRequest,
 };
 pub use resource::{
-    Attachments, BootDevice, Capabilities, Change, EnsureRequest, EnsureResponse, FirewallRule, FirewallSpec,
-    ImageSource, ImageSpec, InventoryHost, LoadBalancerSpec, MachineSpec, MachineWarnings, NetworkSpec,
-    Observation, ObservedMachine, ObservedResource, PowerState, RemoveOutcome, ResourceSpec, TrafficSource,
+    Attachments, BootDevice, Capabilities, Change, CloudInstance, EnsureRequest, EnsureResponse,
+    FirewallRule, FirewallSpec, HealthCheck, HttpCheck, ImageSource, ImageSpec, InventoryHost,
+    LoadBalancerSpec, MachineSpec, MachineWarnings, NetworkSpec, Observation, ObservedMachine,
+    ObservedResource, PortHealthCheck, PowerState, RemoveOutcome, ResourceSpec, TrafficSource,
     UnobservedSite, UserData, VolumeSpec,
 };
 pub use secret::{Secret, SecretRef};

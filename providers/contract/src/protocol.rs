@@ -94,6 +94,8 @@ pub(crate) struct WireCapabilities {
     zones: Vec<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     warnings: BTreeMap<NodeName, MachineWarnings>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    variables: BTreeMap<String, String>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
@@ -118,6 +120,7 @@ impl WireCapabilities {
             boot_device: capabilities.boot_device,
             zones: capabilities.zones.clone(),
             warnings: capabilities.warnings.clone(),
+            variables: capabilities.variables.clone(),
         }
     }
 
@@ -140,6 +143,7 @@ impl WireCapabilities {
             boot_device: self.boot_device,
             zones: self.zones.clone(),
             warnings: self.warnings.clone(),
+            variables: self.variables.clone(),
         }
     }
 }
@@ -262,7 +266,7 @@ pub(crate) enum ClientMessage<'a> {
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub(crate) enum ServerMessage<'a> {
-    Hello(HelloResponse),
+    Hello(Box<HelloResponse>),
     Validated(Box<Validation>),
     Reject {
         failure: &'a Failure,
@@ -413,6 +417,7 @@ mod tests {
             boot_device: true,
             zones: vec!["a".to_owned()],
             warnings: [("agents-1".parse().expect("a name"), warnings)].into(),
+            variables: [("region".to_owned(), "west".to_owned())].into(),
         };
         let mut wire = serde_json::to_value(WireCapabilities::from_capabilities(&original)).expect("JSON");
         wire["immutable"].as_array_mut().expect("a list").push("colour".into());

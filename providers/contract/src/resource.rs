@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 
 use castrum_model::names::{ResourcePath, SiteName, Timestamp};
 pub use castrum_model::resource::{
-    Attachments, Capabilities, FirewallRule, FirewallSpec, ImageSource, ImageSpec, InventoryHost,
-    LoadBalancerSpec, MachineSpec, MachineWarnings, NetworkSpec, ObservedMachine, ObservedResource,
-    PowerState, ResourceSpec, TrafficSource, UnobservedSite, VolumeSpec,
+    Attachments, Capabilities, CloudInstance, FirewallRule, FirewallSpec, HealthCheck, HttpCheck,
+    ImageSource, ImageSpec, InventoryHost, LoadBalancerSpec, MachineSpec, MachineWarnings, NetworkSpec,
+    ObservedMachine, ObservedResource, PortHealthCheck, PowerState, ResourceSpec, TrafficSource,
+    UnobservedSite, VolumeSpec,
 };
 use serde::{Deserialize, Serialize};
 

@@ -130,12 +130,12 @@ where
             return Err(ServeError::Refused(failure));
         }
     };
-    let _ = outbox.send(encode(&ServerMessage::Hello(HelloResponse {
+    let _ = outbox.send(encode(&ServerMessage::Hello(Box::new(HelloResponse {
         contract: CONTRACT_VERSION,
         provider: info.name.to_owned(),
         version: info.version.to_owned(),
         capabilities: WireCapabilities::from_capabilities(&provider.capabilities()),
-    })));
+    }))));
     let mut dispatcher =
         Dispatcher { provider: Arc::new(provider), outbox, running: JoinSet::new(), calls: BTreeMap::new() };
     let mut line = Vec::new();

@@ -95,6 +95,7 @@ impl<'a> Machine<'a> {
                 power: if self.is_stalled { PowerState::Unknown } else { self.power },
                 created_at,
                 incarnation: self.uuid.clone(),
+                instance: None,
             }),
             address: None,
         }

@@ -76,6 +76,7 @@ pub(crate) fn status_of(store: &Store, record: &Record, links: &[Link]) -> Resul
                 power: power::state(&cgroup, &store.dir(&record.path)?),
                 created_at: record.created_at,
                 incarnation: details.incarnation.clone(),
+                instance: None,
             };
             (details.incarnation.clone(), true, Some(machine))
         }
@@ -155,6 +156,7 @@ fn observe_resource(store: &Store, path: &ResourcePath, links: &[Link]) -> Resul
         power: PowerState::Unknown,
         created_at: castrum_provider::now(),
         incarnation: "unknown".to_owned(),
+        instance: None,
     });
     Ok(Some(ObservedResource {
         path: path.clone(),

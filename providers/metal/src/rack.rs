@@ -286,6 +286,7 @@ fn observed(record: &Record, power: PowerState) -> ObservedResource {
             power,
             created_at: record.created_at,
             incarnation: record.incarnation.clone(),
+            instance: None,
         }),
         address: None,
     }

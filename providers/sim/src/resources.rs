@@ -170,6 +170,7 @@ impl Resource {
             power: machine.power,
             created_at: machine.created_at,
             incarnation: self.id.clone(),
+            instance: None,
         });
         ObservedResource {
             path: path.clone(),

@@ -288,6 +288,7 @@ fn claimed(machine: &ExistingMachine, owner: Owner, own_address: Option<IpAddr>)
             power: PowerState::On,
             created_at: owner.claimed_at,
             incarnation: incarnation.short().to_owned(),
+            instance: None,
         }),
         address: None,
     }
@@ -315,6 +316,7 @@ fn unreachable_host(
             power: PowerState::Unknown,
             created_at: taken_at,
             incarnation: String::new(),
+            instance: None,
         }),
         address: None,
     }

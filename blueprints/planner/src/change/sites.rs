@@ -104,6 +104,7 @@ mod tests {
                     power: PowerState::On,
                     created_at: Timestamp(0),
                     incarnation: String::new(),
+                    instance: None,
                 }),
                 address: None,
             };

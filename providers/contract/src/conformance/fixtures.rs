@@ -39,7 +39,17 @@ pub(super) fn one_of_each(
         ("machine", ResourceSpec::Address),
         ("nodes", ResourceSpec::Firewall(FirewallSpec { network: network.clone(), rules })),
         ("data", ResourceSpec::Volume(VolumeSpec { zone: zone.unwrap_or_default(), size_gib: VOLUME_GIB })),
-        ("public", ResourceSpec::LoadBalancer(LoadBalancerSpec { network, firewall, role, zones, ports })),
+        (
+            "public",
+            ResourceSpec::LoadBalancer(LoadBalancerSpec {
+                network,
+                firewall,
+                role,
+                zones,
+                ports,
+                health_checks: Vec::new(),
+            }),
+        ),
     ]
 }
 

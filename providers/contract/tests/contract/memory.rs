@@ -180,6 +180,7 @@ impl MemoryProvider {
             power: PowerState::On,
             created_at: Timestamp(1_000),
             incarnation: format!("life-{number}"),
+            instance: None,
         });
         let spec = Some(request.spec.digest());
         let id = format!("thing-{number}");

@@ -180,6 +180,7 @@ pub(super) fn machine(case: &Case, name: &NodeName, power: PowerState, last: u8)
         power,
         created_at: Timestamp(T),
         incarnation: "one".to_owned(),
+        instance: None,
     };
     ObservedResource {
         path,
