@@ -71,6 +71,7 @@ fn port_range_is_only_opened_in_the_firewall_and_a_repeated_port_is_checked_once
         protocol: Protocol::Tcp,
         from,
         purpose: String::new(),
+        health_check: None,
     };
     cluster.stack.components.get_mut("edge").expect("a component").ports = vec![
         port(443, None, PortScope::Outside),
@@ -152,6 +153,7 @@ fn firewalls_allow_the_nodes_of_other_sites() {
         protocol: Protocol::Tcp,
         from,
         purpose: String::new(),
+        health_check: None,
     };
     for component in cluster.stack.components.values_mut() {
         component.ports = vec![port(7946, PortScope::Cluster), port(9100, PortScope::Masters)];

@@ -48,6 +48,8 @@ fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
         taints: &[],
         schedulable: true,
         disks: &[],
+        instance: None,
+        is_load_balanced: true,
     }];
 
     let renderer = Renderer::new(&blueprint, &stack, &inputs).expect("the templates parse");

@@ -21,10 +21,10 @@ use castrum_model::manifest::{
     Assertion, Blob, Check, ComponentManifest, DigestCache, DirectoryManifest, ElementFilter, HttpAssertion,
     TlsFiles,
 };
-use castrum_model::membership::{MemberLists, MemberOrigin};
+use castrum_model::membership::{MemberChange, MemberLists, MemberOrigin};
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use castrum_model::os::Architecture;
-use castrum_model::resource::Disk;
+use castrum_model::resource::{CloudInstance, Disk};
 use castrum_model::secrets::ProvidedSecret;
 use handlebars::{Context, Handlebars, RenderErrorReason};
 use serde_json::{Value, json};
@@ -64,6 +64,9 @@ pub struct NodeContext<'a> {
     pub taints: &'a [String],
     pub schedulable: bool,
     pub disks: &'a [Disk],
+    pub instance: Option<&'a CloudInstance>,
+    /// Whether the node is behind a load balancer of its provider.
+    pub is_load_balanced: bool,
 }
 
 /// The template variables for the cluster. The list of all nodes is built on demand, because most templates
@@ -100,6 +103,12 @@ impl<'a> ClusterContext<'a> {
         let existing =
             member_list.members.get(node.name).is_some_and(|member| member.origin == MemberOrigin::Added);
         (Cow::Owned(members.collect()), existing)
+    }
+
+    /// Whether `node` is being removed from the members of `name`.
+    fn is_leaving(&self, name: &ComponentName, node: &NodeContext<'_>) -> bool {
+        let change = self.member_lists.and_then(|lists| lists.get(name)?.change.as_ref());
+        change.is_some_and(|change| change.kind == MemberChange::Remove && change.node == *node.name)
     }
 }
 
@@ -369,6 +378,8 @@ impl Renderer {
             taints: &group.taints,
             schedulable: group.is_schedulable(),
             disks: &group.disks,
+            instance: None,
+            is_load_balanced: true,
         });
         let nodes: Vec<_> = nodes.collect();
         let cluster = ClusterContext::new(&nodes);
@@ -440,7 +451,13 @@ impl Session<'_> {
             return Ok(rendered.clone());
         }
         let sample_name: NodeName = "sample-1".parse().expect("a valid name");
-        let sample = NodeContext { name: &sample_name, address: SAMPLE_ADDRESS, zone: None, ..node.clone() };
+        let sample = NodeContext {
+            name: &sample_name,
+            address: SAMPLE_ADDRESS,
+            zone: None,
+            instance: None,
+            ..node.clone()
+        };
         let rendered = self.render(name, &sample)?;
         self.samples.insert(key, rendered.clone());
         Ok(rendered)
@@ -776,6 +793,8 @@ mod tests {
             taints: &[],
             schedulable: true,
             disks: &[],
+            instance: None,
+            is_load_balanced: true,
         });
         let (renderer, cluster) = (renderer(&blueprint(), files).unwrap(), ClusterContext::new(&nodes));
         let mut session = renderer.session(&cluster);

@@ -29,6 +29,7 @@ use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::network::{ContainerRange, Port, PortRange, Protocol, parse_cidr};
 use castrum_model::preflight::ComponentRequirements;
+use castrum_model::resource::HealthCheck;
 use castrum_model::status::UNIT_CHECK;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -311,6 +312,9 @@ pub struct ServicePort {
     pub from: PortScope,
     /// A short description of the port's purpose.
     pub purpose: String,
+    /// How a cloud's load balancer checks this port, as `{port, http: {path, tls}}`. By default, it connects to the port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health_check: Option<HealthCheck>,
 }
 
 /// The sources that may connect to a port.
@@ -580,6 +584,11 @@ fn check_component(
     }
     for port in component.ports.iter().filter(|port| port.last.is_some_and(|last| last <= port.number)) {
         report(&format!("port {}: `last` must be greater than `number`", port.number));
+    }
+    for port in component.ports.iter().filter(|port| port.health_check.is_some()) {
+        if port.from != PortScope::Outside || port.last.is_some() {
+            report(&format!("port {}: `healthCheck` needs a single port with `from: outside`", port.number));
+        }
     }
     let is_plain = |path: &&String| path.split('/').all(|part| !["", ".", ".."].contains(&part));
     for path in component.live_config.keys().filter(|path| !is_plain(path)) {

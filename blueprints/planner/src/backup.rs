@@ -112,10 +112,10 @@ pub fn with_contexts<T>(
     node: &NodeName,
     render: impl FnOnce(&NodeContext<'_>, &ClusterContext<'_>) -> T,
 ) -> Option<T> {
-    let known = desired
-        .nodes
-        .iter()
-        .filter_map(|(name, node)| Some(node.context(name, observed.machine(&node.machine)?.address?)));
+    let known = desired.nodes.iter().filter_map(|(name, node)| {
+        let machine = observed.machine(&node.machine)?;
+        Some(node.context(name, machine.address?, machine.instance.as_ref()))
+    });
     let known: Vec<NodeContext<'_>> = known.collect();
     let cluster = ClusterContext::new(&known);
     Some(render(known.iter().find(|context| context.name == node)?, &cluster))

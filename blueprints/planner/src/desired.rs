@@ -24,7 +24,9 @@ use castrum_model::names::{
 use castrum_model::network::{ContainerRange, Port};
 use castrum_model::os::{Architecture, OS_UPDATE_SECONDS};
 use castrum_model::preflight::{Conflict, Platform, Preflight, PreflightCategory};
-use castrum_model::resource::{Capabilities, Disk, FirewallRule, ListedHost, MachineWarnings, ResourceSpec};
+use castrum_model::resource::{
+    Capabilities, CloudInstance, Disk, FirewallRule, ListedHost, MachineWarnings, ResourceSpec,
+};
 use castrum_model::settings::Settings;
 
 use crate::lock::{
@@ -243,11 +245,18 @@ pub struct DesiredNode {
     pub schedulable: bool,
     pub zone: Option<String>,
     pub disks: Vec<Disk>,
+    /// Whether the node is behind a load balancer of its provider.
+    pub is_load_balanced: bool,
 }
 
 impl DesiredNode {
     /// The node's template variables.
-    pub fn context<'a>(&'a self, name: &'a NodeName, address: IpAddr) -> NodeContext<'a> {
+    pub fn context<'a>(
+        &'a self,
+        name: &'a NodeName,
+        address: IpAddr,
+        instance: Option<&'a CloudInstance>,
+    ) -> NodeContext<'a> {
         NodeContext {
             name,
             role: self.role,
@@ -260,6 +269,8 @@ impl DesiredNode {
             taints: &self.taints,
             schedulable: self.schedulable,
             disks: &self.disks,
+            instance,
+            is_load_balanced: self.is_load_balanced,
         }
     }
 
@@ -332,6 +343,7 @@ pub fn resolve(
             if !group.cloud_init.is_empty() && !provider.user_data {
                 return Err(ResolveError::CloudInitUnsupported { group: name.clone() });
             }
+            let is_load_balanced = infrastructure.balancer_spec(group.role).is_some();
             for (ordinal, host) in node_ordinals(&pins.sites, name, group) {
                 resources.extend(infrastructure.machine(name, group, ordinal, host, image));
                 let node_name = NodeName::of(name, ordinal);
@@ -348,6 +360,7 @@ pub fn resolve(
                     schedulable: group.is_schedulable(),
                     zone: infrastructure.zone(group, ordinal),
                     disks: group.disks.clone(),
+                    is_load_balanced,
                 };
                 nodes.insert(node_name, node);
             }

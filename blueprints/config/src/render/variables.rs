@@ -79,19 +79,27 @@ pub(super) fn for_node(
         variables["members"] = members.into_owned().into();
         variables["existing"] = existing.into();
     }
+    if prepared.read.contains("leaving") {
+        variables["leaving"] = cluster.is_leaving(name, node).into();
+    }
     variables
 }
 
 impl NodeContext<'_> {
     pub(super) fn value(&self) -> Value {
         let disk = |disk: &Disk| json!({ "mount": disk.mount, "sizeGiB": disk.size_gib });
+        let required_name = self.instance.and_then(|instance| instance.node_name.as_deref());
+        let zone = self.instance.and_then(|instance| instance.zone.as_deref()).or(self.zone);
         json!({
             "name": self.name,
+            "registeredName": required_name.unwrap_or(self.name.as_str()),
+            "providerId": self.instance.map_or("", |instance| &instance.provider_id),
+            "loadBalanced": self.is_load_balanced,
             "role": self.role,
             "address": self.address,
             "group": self.group,
             "site": self.site,
-            "zone": self.zone.unwrap_or_default(),
+            "zone": zone.unwrap_or_default(),
             "labels": self.labels,
             "taints": self.taints,
             "schedulable": self.schedulable,

@@ -42,7 +42,7 @@ impl Variables {
     /// Whether two nodes of the same role can get different output.
     pub(crate) fn differ_within_role(&self) -> bool {
         let is_own = |path: &String| path.split('.').next() == Some("node") && path != "node.role";
-        self.0.iter().any(is_own) || self.contains("existing")
+        self.0.iter().any(is_own) || self.contains("existing") || self.contains("leaving")
     }
 
     /// Each `NAME` in a path that starts with `components.NAME`.

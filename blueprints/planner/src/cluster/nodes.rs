@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use castrum_config::render::Renderer;
 use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
+use castrum_model::resource::CloudInstance;
 use castrum_model::status::{
     CheckResult, ComponentStatus, FailedAgentUpdate, NodeStatus, Phase, RolledBack, UNIT_CHECK, Verdict,
 };
@@ -23,6 +24,7 @@ pub(crate) struct NodeState<'a> {
     pub(crate) node: &'a DesiredNode,
     /// The node's cluster address, once its machine has one.
     pub(crate) address: Option<IpAddr>,
+    pub(crate) instance: Option<&'a CloudInstance>,
     /// The node's last heartbeat, if it is within the heartbeat timeout and the node is usable.
     pub(crate) heartbeat: Option<&'a Heartbeat>,
     /// Everything else that was observed about the node.

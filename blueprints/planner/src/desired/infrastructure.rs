@@ -12,7 +12,7 @@ use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePa
 use castrum_model::network::{AGENT_PORT, Port, PortRange, Protocol};
 use castrum_model::resource::{
     Attachments, Capabilities, FirewallRule, FirewallSpec, ImageSpec, ListedHost, LoadBalancerSpec,
-    MachineSpec, NetworkSpec, ResourceSpec, TrafficSource, VolumeSpec,
+    MachineSpec, NetworkSpec, PortHealthCheck, ResourceSpec, TrafficSource, VolumeSpec,
 };
 
 use super::ResolveError;
@@ -206,10 +206,12 @@ impl<'a> Infrastructure<'a> {
                 PortSource::Cidr(range) => allow(ports, &[TrafficSource::Cidr(range.clone())]),
             }
         }
-        for port in self.balanced_ports(to) {
-            let health = Port { number: LoadBalancerSpec::health_port(port), protocol: Protocol::Tcp };
-            allow(port.into(), &[TrafficSource::LoadBalancer]);
-            allow(health.into(), &[TrafficSource::LoadBalancer]);
+        if let Some(balancer) = self.balancer_spec(to) {
+            for &port in &balancer.ports {
+                let health = Port { number: balancer.health_check(port).port, protocol: Protocol::Tcp };
+                allow(port.into(), &[TrafficSource::LoadBalancer]);
+                allow(health.into(), &[TrafficSource::LoadBalancer]);
+            }
         }
         rules
     }
@@ -235,16 +237,25 @@ impl<'a> Infrastructure<'a> {
 
     /// The name and spec of a role's load balancer, if it has one.
     fn balancer(&self, role: Role) -> Option<(String, ResourceSpec)> {
-        let ports: Vec<Port> = self.balanced_ports(role).into_iter().collect();
-        let name = balancer_name(role).filter(|_| !ports.is_empty())?;
-        let spec = LoadBalancerSpec {
+        Some((balancer_name(role)?.to_owned(), ResourceSpec::LoadBalancer(self.balancer_spec(role)?)))
+    }
+
+    pub(super) fn balancer_spec(&self, role: Role) -> Option<LoadBalancerSpec> {
+        let ports = self.balanced_ports(role);
+        if ports.is_empty() {
+            return None;
+        }
+        let health_checks = self.stack.ports(role).filter_map(|declared| {
+            Some(PortHealthCheck { port: declared.port()?, check: declared.health_check.clone()? })
+        });
+        Some(LoadBalancerSpec {
             network: self.reference(ResourceKind::Network, NETWORK),
             firewall: self.reference(ResourceKind::Firewall, FIREWALL),
             role,
             zones: self.blueprint.zones(self.site),
-            ports,
-        };
-        Some((name.to_owned(), ResourceSpec::LoadBalancer(spec)))
+            ports: ports.into_iter().collect(),
+            health_checks: health_checks.collect(),
+        })
     }
 
     /// The resources of one node: its machine, and any data volumes and public address.

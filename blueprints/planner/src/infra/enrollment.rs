@@ -42,8 +42,11 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
         let (failed, publishing) = (draft.is_node_failed(name), observed.publishing.contains(name));
         // Hide the address after an address or role conflict, so that no node looks for a master there.
         let address = machine.and_then(|machine| machine.address).filter(|_| !refused);
-        node_states
-            .insert(name, NodeState { node, address, heartbeat, observed: observation, publishing, failed });
+        let instance = machine.and_then(|machine| machine.instance.as_ref());
+        node_states.insert(
+            name,
+            NodeState { node, address, instance, heartbeat, observed: observation, publishing, failed },
+        );
     }
     preflight::evaluate(draft, &node_states);
     for (name, node_state) in &mut node_states {

@@ -13,6 +13,7 @@ use castrum_model::manifest::{
 };
 use castrum_model::membership::MemberLists;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
+use castrum_model::resource::CloudInstance;
 
 use crate::cluster::members;
 use crate::cluster::nodes::{NodeState, NodeStates};
@@ -44,7 +45,7 @@ pub(crate) struct RenderCache {
     sampled: Arc<BTreeSet<NodeName>>,
     cache_key: Option<CacheKey>,
     masters: Vec<Peer>,
-    addresses: Vec<IpAddr>,
+    machines: Vec<MachineFacts>,
     member_lists: MemberLists,
     restores: RestoreProgress,
     /// The bundles that components keep instead of their pinned ones.
@@ -52,10 +53,22 @@ pub(crate) struct RenderCache {
     nodes: BTreeMap<NodeName, CachedNode>,
 }
 
+/// The observed inputs of a node, on which any of its components may depend.
+#[derive(Debug, PartialEq)]
+struct MachineFacts {
+    address: IpAddr,
+    instance: Option<CloudInstance>,
+}
+
+impl MachineFacts {
+    fn of(node: &NodeContext<'_>) -> Self {
+        Self { address: node.address, instance: node.instance.cloned() }
+    }
+}
+
 #[derive(Debug, Default)]
 struct CachedNode {
-    /// The node's address, on which any of its components may depend.
-    address: Option<IpAddr>,
+    machine: Option<MachineFacts>,
     content: Option<Arc<RenderedNode>>,
     /// The components that are still valid after `content` was invalidated.
     reusable: Vec<Rendered>,
@@ -99,8 +112,9 @@ impl RenderCache {
             *self = Self { is_disabled, sampled, cache_key, masters, ..Self::default() };
         }
         let mut stale = BTreeSet::new();
-        if !self.addresses.iter().copied().eq(nodes.iter().map(|node| node.address)) {
-            self.addresses = nodes.iter().map(|node| node.address).collect();
+        let machines: Vec<_> = nodes.iter().map(MachineFacts::of).collect();
+        if self.machines != machines {
+            self.machines = machines;
             stale.extend(desired.renderer.names().filter(|name| desired.renderer.needs_nodes(name)).cloned());
         }
         if self.member_lists != *desired.state.members() {
@@ -146,8 +160,9 @@ impl RenderCache {
         let cached =
             if self.is_disabled { &mut uncached } else { self.nodes.entry(node.name.clone()).or_default() };
         let has_other_keys = |content: &Arc<RenderedNode>| content.manifest.credentials != credentials;
-        if cached.address != Some(node.address) || cached.content.as_ref().is_some_and(has_other_keys) {
-            *cached = CachedNode { address: Some(node.address), ..CachedNode::default() };
+        let machine = Some(MachineFacts::of(node));
+        if cached.machine != machine || cached.content.as_ref().is_some_and(has_other_keys) {
+            *cached = CachedNode { machine, ..CachedNode::default() };
         }
         if let Some(content) = &cached.content
             && content.manifest.availability == desired_availability(desired, node.name)
@@ -289,7 +304,7 @@ pub(super) fn context<'a>(
 ) -> Option<NodeContext<'a>> {
     let node = node_state.node;
     let member = || members::find_member(desired, name).map(|member| member.address);
-    Some(node.context(name, node_state.address.or_else(member)?))
+    Some(node.context(name, node_state.address.or_else(member)?, node_state.instance))
 }
 
 /// The template contexts of the nodes that appear in the configuration of other nodes.

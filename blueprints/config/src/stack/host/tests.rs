@@ -54,6 +54,8 @@ fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentM
         taints: &[],
         schedulable: true,
         disks: &[],
+        instance: None,
+        is_load_balanced: false,
     }];
     let cluster = ClusterContext::new(&nodes);
     renderer.session(&cluster).render(&component.parse().unwrap(), &nodes[0]).unwrap().manifest
