@@ -42,6 +42,8 @@ config:
   require-data.sh: etcd/require-data.sh.hbs
 bootstrapConfig:
   initial.env: etcd/initial.env.hbs
+liveConfig:
+  reload.sh: etcd/reload.sh.hbs
 unit: etcd/unit.service.hbs
 members:
   add: etcd/add-member.sh.hbs

@@ -12,8 +12,16 @@ upstream:
     files: {bin/traefik: traefik}
 account: castrum-ingress
 ports:
-  - {number: 80, protocol: tcp, from: outside, purpose: public HTTP traffic}
-  - {number: 443, protocol: tcp, from: outside, purpose: public HTTPS traffic}
+  - number: 80
+    protocol: tcp
+    from: outside
+    purpose: public HTTP traffic
+    healthCheck: {port: 80, http: {path: /.castrum/ingress}}
+  - number: 443
+    protocol: tcp
+    from: outside
+    purpose: public HTTPS traffic
+    healthCheck: {port: 80, http: {path: /.castrum/ingress}}
   - {number: 6446, protocol: tcp, from: node, purpose: the health check of the ingress}
 requirements: {cpus: 0.1, memoryMiB: 128}
 settings:

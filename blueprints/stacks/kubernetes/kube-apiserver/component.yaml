@@ -12,7 +12,11 @@ upstream:
 account: castrum-kube-apiserver
 ports:
   - {number: 6443, protocol: tcp, from: cluster, purpose: the Kubernetes API}
-  - {number: 6443, protocol: tcp, from: outside, purpose: the Kubernetes API}
+  - number: 6443
+    protocol: tcp
+    from: outside
+    purpose: the Kubernetes API
+    healthCheck: {port: 6443, http: {path: /readyz, tls: true}}
 requirements: {cpus: 0.25, memoryMiB: 512}
 settings:
   serviceCidr:
