@@ -2,6 +2,8 @@
 //! registers.
 //!
 //! An annotation on each Node records what Castrum has set there. Everything else belongs to others, and stays.
+//!
+//! A provider ID cannot change. So if a lost instance has a successor, its Node is deleted, and the kubelet registers again.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +15,7 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 
-use crate::api::{self, MergePatch, NODE_LABEL, NodeSpecPatch, ignore_race};
+use crate::api::{self, MergePatch, NODE_LABEL, NodeSpecPatch, ignore_race, only};
 use crate::controller::Controller;
 use crate::status::describe;
 
@@ -33,6 +35,8 @@ struct Metadata {
     labels: BTreeMap<String, String>,
     /// Each is `KEY[=VALUE]:EFFECT`.
     taints: Vec<String>,
+    #[serde(rename = "providerId", skip_serializing_if = "Option::is_none")]
+    provider_id: Option<String>,
 }
 
 /// The metadata of one node, and the time at which a master received it.
@@ -81,6 +85,14 @@ fn plan(node: &Node, declared: &Record, now: Timestamp) -> Option<MergePatch> {
     (patch != MergePatch::default()).then_some(patch)
 }
 
+/// Whether an earlier instance registered the Node. A Node that is newer than `declared` may be from a later one.
+fn is_of_earlier_instance(node: &Node, declared: &Record) -> bool {
+    let registered = node.spec.as_ref().and_then(|spec| spec.provider_id.as_ref());
+    let ids = registered.zip(declared.metadata.provider_id.as_ref());
+    ids.is_some_and(|(registered, declared)| registered != declared)
+        && node.creation_timestamp().is_some_and(|created| created.0 < declared.received)
+}
+
 fn merge_taints(current: &[Taint], recorded: &Metadata, desired: &Metadata) -> Vec<Taint> {
     let parse =
         |metadata: &Metadata| metadata.taints.iter().filter_map(|text| parse_taint(text)).collect::<Vec<_>>();
@@ -115,9 +127,15 @@ async fn reconcile(api: &Api<Node>, nodes: &[Node], file: &Path) -> Result<()> {
         let Some(declared) = node.labels().get(NODE_LABEL).and_then(|name| declared.get(name)) else {
             continue;
         };
-        let Some(patch) = plan(node, declared, Timestamp::now()) else { continue };
-
         let name = node.name_any();
+        if is_of_earlier_instance(node, declared) {
+            tracing::info!("deleting the Node {name}, because it has a new instance");
+            let deleted = ignore_race(api.delete(&name, &only(node)).await);
+            outcome = outcome.and(deleted.with_context(|| format!("failed to delete the Node {name}")));
+            continue;
+        }
+
+        let Some(patch) = plan(node, declared, Timestamp::now()) else { continue };
         tracing::info!("updating the labels and taints of {name}");
         let patched = ignore_race(patch.send(api, &name).await);
         outcome =
@@ -196,6 +214,23 @@ mod tests {
             patch.spec,
             Some(NodeSpecPatch::Taints(from_yaml("[{key: gpu, value: a100, effect: NoSchedule}]")))
         );
+    }
+
+    #[test]
+    fn only_an_older_node_with_another_provider_id_is_deleted() {
+        let node =
+            from_yaml("metadata: {creationTimestamp: '1970-01-01T00:00:10Z'}\nspec: {providerID: first}");
+        let is_deleted = |id: &str, second| {
+            is_of_earlier_instance(
+                &node,
+                &record(&format!("{{labels: {{}}, taints: [], providerId: {id}}}"), second),
+            )
+        };
+
+        assert!(is_deleted("second", 20));
+        assert!(!is_deleted("second", 5));
+        assert!(!is_deleted("first", 20));
+        assert!(!is_of_earlier_instance(&node, &record(NOTHING, 20)));
     }
 
     #[test]

@@ -80,13 +80,17 @@ settings:
     description: Text that follows Castrum's name for a node in the name of its Node, such as `.example.org`.
     schema: {type: string, pattern: "^([.-][a-z0-9]+)*$", maxLength: 40}
     default: ""
+  externalCloudProvider:
+    description: Whether a new Node accepts no workloads until a cloud controller manager has initialized it. The add-ons set it.
+    type: boolean
+    default: false
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [api]
   certificates:
     client:
       authority: api
-      commonName: "system:node:{{node.name}}{{settings.nodeNameSuffix}}"
+      commonName: "system:node:{{node.registeredName}}{{settings.nodeNameSuffix}}"
       # An admission policy compares the second group with the Node's label `castrum.internal/node`.
       organizations: ["system:nodes", "castrum:node:{{node.name}}"]
       usages: [client]
@@ -116,7 +120,7 @@ checks:
     every: 30
     assert:
       http:
-        url: "https://127.0.0.1:6444/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{{node.name}}{{settings.nodeNameSuffix}}"
+        url: "https://127.0.0.1:6444/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{{node.registeredName}}{{settings.nodeNameSuffix}}"
         tls: {ca: "{{secrets}}/api-ca.crt", certificate: "{{secrets}}/client.crt", key: "{{secrets}}/client.key"}
 changes:
   versions:

@@ -9,7 +9,7 @@ credentials:
   certificates:
     client:
       authority: api
-      commonName: "castrum:pod-probe:{{node.name}}{{components.kubelet.settings.nodeNameSuffix}}"
+      commonName: "castrum:pod-probe:{{node.registeredName}}{{components.kubelet.settings.nodeNameSuffix}}"
       organizations: ["castrum:pod-probe", "castrum:pod-probes-of:{{node.role}}"]
       usages: [client]
 config:

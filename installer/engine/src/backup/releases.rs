@@ -9,6 +9,7 @@ use castrum_provider::Clock as _;
 use castrum_software::chart::Chart;
 use castrum_software::kubernetes::Kubernetes;
 use castrum_software::kubernetes::api::{has_condition, list, string};
+use castrum_software::kubernetes::health::node_of;
 use castrum_software::sources::Charts;
 use castrum_software::{Deployment, Installer as _, helm};
 use castrum_state::backup::{BackupStore, backup_name};
@@ -226,9 +227,7 @@ impl<'a> Releases<'a> {
             )
             .hint("check the release with `castrum status`"));
         };
-        // The name of a Node may end with a domain.
-        let node = string(pod, "/spec/nodeName").split('.').next().unwrap_or_default();
-        let node = node.parse().with_class(ErrorClass::Other)?;
+        let node = node_of(&self.cluster.api, string(pod, "/spec/nodeName")).await?;
         let (pod, kubectl, kubeconfig) = (
             string(pod, "/metadata/name").to_owned(),
             &self.kubectl,

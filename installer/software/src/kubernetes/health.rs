@@ -2,18 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_model::names::NodeName;
 use castrum_planner::health::KubernetesNode;
 use castrum_planner::software::{ObservedRelease, ScaledDown, Workload, WorkloadFault, WorkloadId};
 use castrum_state::text::clean;
 use futures_util::future::{try_join, try_join_all};
 use jiff::{SignedDuration, Timestamp};
 
-use super::api::Api;
+use super::api::{Api, parse};
 use super::objects::{Autoscaler, Controller, Event, Metadata, Node, Pod};
 use crate::Error;
 
 /// The label with Castrum's name for a node.
 pub(super) const NODE_LABEL: &str = "castrum.internal/node";
+/// A kubelet with an external cloud provider registers with this taint.
+const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 const MAX_EVENTS: usize = 3;
 /// A container without a readiness probe is ready between its crashes. It counts as crashing if it has been restarted
 /// this often, and last crashed within [`CRASH_WINDOW`].
@@ -25,7 +28,7 @@ pub async fn nodes(api: &Api) -> Result<Vec<KubernetesNode>, Error> {
     Ok(api.list_as("/api/v1/nodes", &[]).await?.into_iter().filter_map(node).collect())
 }
 
-fn node(Node { mut metadata, status }: Node) -> Option<KubernetesNode> {
+fn node(Node { mut metadata, spec, status }: Node) -> Option<KubernetesNode> {
     let faults = status.conditions.iter().filter_map(|condition| {
         let name = match (condition.r#type.as_str(), condition.status == "True") {
             ("Ready", false) => "NotReady",
@@ -34,7 +37,13 @@ fn node(Node { mut metadata, status }: Node) -> Option<KubernetesNode> {
         };
         Some((name.to_owned(), clean(&condition.message)))
     });
-    Some(KubernetesNode { name: metadata.labels.remove(NODE_LABEL)?, faults: faults.collect() })
+    let uninitialized = spec.taints.iter().filter(|taint| taint.key == UNINITIALIZED_TAINT).map(|_| {
+        ("Uninitialized".to_owned(), "the cloud controller manager has not accepted this Node".to_owned())
+    });
+    Some(KubernetesNode {
+        name: metadata.labels.remove(NODE_LABEL)?,
+        faults: faults.chain(uninitialized).collect(),
+    })
 }
 
 /// A workload of a release that exists in the cluster.
@@ -171,6 +180,17 @@ async fn warnings(api: &Api, object: &Metadata) -> Result<Vec<String>, Error> {
         .take(MAX_EVENTS)
         .map(|event| clean(&format!("{}: {}", event.reason, event.message)))
         .collect())
+}
+
+/// Castrum's name for the Node `name`.
+pub async fn node_of(api: &Api, name: &str) -> Result<NodeName, Error> {
+    let Node { metadata, .. } = parse(&api.get(&format!("/api/v1/nodes/{name}")).await?)?;
+    metadata
+        .labels
+        .get(NODE_LABEL)
+        .unwrap_or(&metadata.name)
+        .parse()
+        .map_err(|error| Error::from_error(&error))
 }
 
 #[cfg(test)]

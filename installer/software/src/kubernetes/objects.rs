@@ -15,6 +15,7 @@ pub struct Metadata {
     pub annotations: BTreeMap<String, String>,
     pub creation_timestamp: Option<jiff::Timestamp>,
     pub deletion_timestamp: Option<jiff::Timestamp>,
+    pub finalizers: Vec<String>,
     pub owner_references: Vec<Reference>,
     pub managed_fields: Vec<ManagedFields>,
 }
@@ -38,7 +39,20 @@ pub struct Condition {
 #[serde(default, rename_all = "camelCase")]
 pub struct Node {
     pub metadata: Metadata,
+    pub spec: NodeSpec,
     pub status: NodeStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeSpec {
+    pub taints: Vec<Taint>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Taint {
+    pub key: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -98,7 +112,27 @@ pub struct ScaleTarget {
 #[serde(default, rename_all = "camelCase")]
 pub struct Pod {
     pub metadata: Metadata,
+    pub spec: PodSpec,
     pub status: PodStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PodSpec {
+    pub node_name: Option<String>,
+    pub volumes: Vec<PodVolume>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PodVolume {
+    pub persistent_volume_claim: ClaimSource,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ClaimSource {
+    pub claim_name: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -184,6 +218,7 @@ pub struct VolumeSpec {
 #[serde(default, rename_all = "camelCase")]
 pub struct CsiSource {
     pub driver: String,
+    pub volume_handle: String,
 }
 
 #[derive(Default, Deserialize)]
