@@ -579,4 +579,7 @@ pub struct Destroy {
     pub blueprint: Blueprint,
     #[command(flatten)]
     pub approval: Approval,
+    /// Keep the cloud load balancers and disks of Services and claims; a load balancer blocks the deletion of its network
+    #[arg(long)]
+    pub keep_workload_resources: bool,
 }

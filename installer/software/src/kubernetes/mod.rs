@@ -2,6 +2,7 @@
 
 pub mod api;
 mod claims;
+pub mod cloud;
 mod crds;
 mod diagnosis;
 mod diff;

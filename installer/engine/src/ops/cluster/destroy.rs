@@ -1,5 +1,7 @@
 //! Deletes every resource of a cluster and clears the cluster's recorded state.
 
+mod workloads;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,11 +25,18 @@ use crate::error::Error;
 use crate::project::context::Context;
 use crate::project::variables::refuse_omitted_variables;
 use crate::reconcile::{Engine, Noop, Sites};
+use workloads::WorkloadResources;
 
 const STATE_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Deletes the cluster after listing its resources and asking for approval. Returns `None` if the cluster was never created.
-pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
+///
+/// `keep_workload_resources` leaves the load balancers and disks that the cloud's controllers have created.
+pub async fn destroy(
+    context: &Context,
+    frontend: &dyn Frontend,
+    keep_workload_resources: bool,
+) -> Result<Option<RunResult>, Error> {
     let operation = Operation::begin(context, frontend, "destroy")?;
     let Some(record) = context.record()? else { return Ok(None) };
     context.refuse_other_keyring(Some(&record))?;
@@ -39,10 +48,25 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     let clock = clock(&sites);
     let inventory =
         Engine::observer(sites.clone(), Arc::new(Noop), Arc::clone(&clock), None).inventory().await;
-    let approval = approve_destroy(frontend, &inventory, &record, &warnings(&sites, &inventory, &record))?;
+
+    let mut warnings = warnings(&sites, &inventory, &record);
+    let mut workloads = None;
+    if may_run_cloud_controllers(context, &sites, &inventory, &record) {
+        match WorkloadResources::observe(context, keep_workload_resources).await {
+            Ok(found) => warnings.extend(workloads.insert(found).warnings()),
+            Err(error) => warnings.push(format!(
+                "any cloud load balancers and disks of workloads stay, because they cannot be listed: {}",
+                error.summary()
+            )),
+        }
+    }
+    let approval = approve_destroy(frontend, &inventory, &record, &warnings)?;
 
     let events = operation.start_run(&record.pins.cluster_id, &clock)?;
     let engine = operation.engine(&approval, sites, Arc::new(Noop), None, events);
+    if let Some(workloads) = workloads {
+        operation.run(&engine, workloads.delete(frontend, &engine.cancel)).await??;
+    }
     let outcome = operation.run(&engine, engine.destroy()).await?;
     let failure = classify_progress(&outcome);
     if failure.is_none() {
@@ -51,6 +75,19 @@ pub async fn destroy(context: &Context, frontend: &dyn Frontend) -> Result<Optio
         warn_of_billed_resources(frontend, &engine.sites, &outcome.observed);
     }
     Ok(Some(RunResult::finish(&engine, outcome, failure)))
+}
+
+fn may_run_cloud_controllers(
+    context: &Context,
+    sites: &Sites,
+    inventory: &Observed,
+    record: &ClusterRecord,
+) -> bool {
+    let has_kubernetes = context.environment().has_machines()
+        && context.stack.kubeconfig.is_some()
+        && !record.state.members().is_empty();
+    let mut providers = inventory.machine_paths().filter_map(|path| sites.provider_for(path));
+    has_kubernetes && providers.any(|provider| is_cloud(provider.as_ref()))
 }
 
 fn warn_of_billed_resources(frontend: &dyn Frontend, sites: &Sites, remaining: &Observed) {
