@@ -16,7 +16,7 @@ use crate::support::{
     CLUSTER, Command, assert_nothing_to_do, group, mutations, single_master, site_settings, three_roles,
 };
 
-const GROUP: &str = "/subscriptions/00000000-0000-4000-8000-000000000001/resourceGroups/Castrum-Test";
+pub const GROUP: &str = "/subscriptions/00000000-0000-4000-8000-000000000001/resourceGroups/Castrum-Test";
 
 /// The object of a type whose name ends with `suffix`.
 async fn object(account: &Account, kind: &str, suffix: &str) -> Value {

@@ -20,7 +20,7 @@ fn example_without_sites(cloud: Cloud) -> (String, String) {
 }
 
 /// Runs the CLI in `dir`, and returns its output. The command must exit with `code`.
-fn run(account: &Account, dir: &Path, args: &[&str], code: i32) -> String {
+pub fn run(account: &Account, dir: &Path, args: &[&str], code: i32) -> String {
     let mut command = Command::new(castrum());
     command.args(args).current_dir(dir).env("HOME", dir).envs(&account.environment);
     let output = command.env("XDG_CACHE_HOME", Cache::default_root().parent().unwrap()).output().unwrap();

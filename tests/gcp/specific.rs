@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::access::{BEHIND_PROXY, BROKEN_PROXY, HttpsProxy};
 
-const SERVICE_ACCOUNT: &str = "nodes@castrum-test.iam.gserviceaccount.com";
+pub const SERVICE_ACCOUNT: &str = "nodes@castrum-test.iam.gserviceaccount.com";
 
 /// One master with a data disk, and with the site settings in the object `settings`.
 fn master(settings: Value) -> Cluster {

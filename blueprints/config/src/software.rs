@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use castrum_model::names::ReleaseName;
+use castrum_model::names::{ReleaseName, SiteName};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -21,6 +21,9 @@ pub struct Release {
     /// Whether the blueprint names the namespace. An add-on has its own default.
     #[serde(skip)]
     pub has_own_namespace: bool,
+    /// For a cloud's add-on, the site to whose variables `values` refer.
+    #[serde(skip)]
+    pub site: Option<SiteName>,
     /// YAML files with values, lowest precedence first. Loading a project merges them into `values`.
     pub values_files: Vec<String>,
     pub values: Map<String, Value>,

@@ -1,6 +1,6 @@
 //! Loads and validates a blueprint. The result is a [`context::Context`]. Nothing here contacts a cluster.
 
-mod add_ons;
+pub(crate) mod add_ons;
 pub(crate) mod blueprint_edit;
 pub(crate) mod context;
 pub(crate) mod host_files;

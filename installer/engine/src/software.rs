@@ -31,8 +31,10 @@ use crate::access::environment::cache;
 use crate::access::kubernetes::installer;
 use crate::access::preview::Preview;
 use crate::error::{Error, ErrorClass};
+use crate::project::add_ons::cloud::substitute;
 use crate::project::context::Context;
 use crate::project::software_validation;
+use crate::reconcile::Sites;
 use images::ImageBuilder;
 
 /// The most releases that change at once. Each Helm process takes about 100 MiB.
@@ -98,10 +100,15 @@ impl Software {
     pub(crate) fn deployments(
         &self,
         context: &Context,
+        sites: &Sites,
         keyring: Option<&Keyring>,
     ) -> Result<BTreeMap<ReleaseName, Deployment>, Error> {
         let deployment = |(name, chart): (&ReleaseName, &Arc<Chart>)| {
-            let release = context.blueprint.software[name].clone();
+            let mut release = context.blueprint.software[name].clone();
+            if let Some(site) = &release.site {
+                let variables = sites.0[site].capabilities().variables;
+                release.values.values_mut().try_for_each(|value| substitute(value, &variables))?;
+            }
             let (mut values, mut secrets) = (release.values.clone(), Vec::new());
             for (path, source) in secret_sources(name, &release, chart) {
                 let secret = read_secret(context, keyring, &source).map_err(|error| Error {
@@ -154,7 +161,7 @@ impl Software {
             Some(record) if context.has_keyring()? => Some(context.keyring(&record.pins.cluster_id)?.open()?),
             _ => None,
         };
-        let deployments = self.deployments(context, keyring.as_ref())?;
+        let deployments = self.deployments(context, &preview.sites, keyring.as_ref())?;
         if record.is_none() {
             return Ok(SoftwarePlan { delete_volumes, ..plan_for_new_cluster(context, &deployments).await? });
         }
@@ -417,7 +424,9 @@ software:
             let pin = LockedChart { source: String::new(), version: String::new(), sha256: Digest::of(b"") };
             let charts = context.charts.keys().map(|name| (name.clone(), pin.clone())).collect();
             let pins = SoftwarePins { charts, ..SoftwarePins::default() };
-            Software { charts: context.charts.clone(), pins }.deployments(&context, None).unwrap()
+            Software { charts: context.charts.clone(), pins }
+                .deployments(&context, &Sites::default(), None)
+                .unwrap()
         });
         let changed = before.keys().filter(|name| before[*name].desired != after[*name].desired);
         assert_eq!(changed.map(ReleaseName::as_str).collect::<Vec<_>>(), ["db", "reader"]);

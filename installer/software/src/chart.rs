@@ -64,8 +64,14 @@ pub struct Package {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct AddOn {
-    /// The URL of the chart's repository.
-    pub repository: String,
+    /// The URL of the chart's repository. Without it, the package has its own templates.
+    pub repository: Option<String>,
+    /// The provider of the site in which all nodes must be. Values may refer to its variables as `${site.NAME}`.
+    pub provider: Option<String>,
+    /// Whether the masters must have the setting `identity`.
+    pub needs_identity: bool,
+    /// The paths of the values that the release must set, in its `values` or `secrets`.
+    pub required_values: Vec<String>,
     /// The namespace of a release that names none.
     pub namespace: Option<String>,
     /// The security exceptions for the release's namespace.

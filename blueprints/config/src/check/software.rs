@@ -173,6 +173,7 @@ pub(super) fn build_release(raw: &RawRelease) -> Option<Release> {
         source: raw.source.clone()?,
         version: raw.version.clone(),
         namespace: raw.namespace.clone().unwrap_or_else(|| "default".to_owned()),
+        site: None,
         has_own_namespace: raw.namespace.is_some(),
         values: raw.values.clone(),
         secrets: raw.secrets.clone(),

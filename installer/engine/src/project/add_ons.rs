@@ -1,14 +1,16 @@
 //! Replaces each add-on in a blueprint with its upstream chart and the settings that the chart needs.
 
-use std::collections::BTreeMap;
+pub(crate) mod cloud;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::{Code, Document, Problem};
-use castrum_config::software::{ChartRef, ReleaseSource};
+use castrum_config::software::{ChartRef, Release, ReleaseSource};
 use castrum_config::value_path::merge;
 use castrum_model::names::ReleaseName;
-use castrum_software::chart::{AddOn, Chart};
+use castrum_software::chart::{AddOn, Chart, value_at};
 use castrum_software::security;
 use castrum_software::sources::Location;
 use serde_json::{Map, Value};
@@ -27,34 +29,45 @@ pub(super) fn expand(
     }
 
     let mut add_ons = BTreeMap::new();
+    let mut first = BTreeSet::new();
     let mut problems = Vec::new();
     for (location, names) in releases {
         // Validation reports a chart that cannot be read.
         let Ok(Some(package)) = location.read() else { continue };
         let Some(add_on) = &package.package.add_on else { continue };
         for name in names {
-            refer_to_upstream(blueprint, &name, &package, add_on)?;
+            complete_release(blueprint, &name, &package, add_on)?;
             problems.extend(add_settings(blueprint, &name, add_on));
+            problems.extend(cloud::bind_to_site(blueprint, &name, add_on));
+            problems.extend(missing_values(&name, &blueprint.software[&name], add_on));
+            // With `needs`, the blueprint has chosen an order, to which this could add a cycle.
+            if add_on.install_first && blueprint.software[&name].needs.is_empty() {
+                first.insert(name);
+            }
         }
         add_ons.insert(package.metadata.name.clone(), add_on.clone());
+    }
+    for (_, release) in blueprint.software.iter_mut().filter(|(name, _)| !first.contains(*name)) {
+        release.needs.extend(first.iter().cloned());
     }
     if problems.is_empty() { Ok(add_ons) } else { Err(Error::invalid(document.findings_with(&problems))) }
 }
 
-fn refer_to_upstream(
+fn complete_release(
     blueprint: &mut Blueprint,
     name: &ReleaseName,
     package: &Chart,
     add_on: &AddOn,
 ) -> Result<(), Error> {
-    // A repository of the blueprint with the add-on's name is a mirror.
-    let chart = &package.metadata.name;
-    blueprint.repositories.entry(chart.clone()).or_insert_with(|| add_on.repository.clone());
-
     let release = blueprint.software.get_mut(name).expect("the blueprint has the release");
-    release.source =
-        ReleaseSource::Chart(ChartRef::Repository { repository: chart.clone(), name: chart.clone() });
-    release.version.get_or_insert_with(|| package.metadata.version.clone());
+    if let Some(url) = &add_on.repository {
+        // A repository of the blueprint with the add-on's name is a mirror.
+        let chart = &package.metadata.name;
+        blueprint.repositories.entry(chart.clone()).or_insert_with(|| url.clone());
+        release.source =
+            ReleaseSource::Chart(ChartRef::Repository { repository: chart.clone(), name: chart.clone() });
+        release.version.get_or_insert_with(|| package.metadata.version.clone());
+    }
     if !release.has_own_namespace
         && let Some(namespace) = &add_on.namespace
     {
@@ -62,14 +75,27 @@ fn refer_to_upstream(
     }
     let own_values = std::mem::replace(&mut release.values, package.with_defaults(&Map::new())?);
     merge(&mut release.values, own_values);
-
-    // With `needs`, the blueprint has chosen an order, to which this could add a cycle.
-    if add_on.install_first && release.needs.is_empty() {
-        for (_, other) in blueprint.software.iter_mut().filter(|(other, _)| *other != name) {
-            other.needs.insert(name.clone());
-        }
-    }
     Ok(())
+}
+
+fn missing_values(name: &ReleaseName, release: &Release, add_on: &AddOn) -> Vec<Problem> {
+    let is_set = |path: &String| {
+        release.secrets.contains_key(path)
+            || value_at(&release.values, path).is_some_and(|value| !value.is_null() && value != "")
+    };
+    let problems = add_on.required_values.iter().filter(|path| !is_set(path)).map(|path| {
+        unmet(name, &format!("the value `{path}`"), "set it in the release's `values`, or in its `secrets`")
+    });
+    problems.collect()
+}
+
+fn unmet(name: &ReleaseName, need: &str, hint: &str) -> Problem {
+    Problem {
+        keys: vec!["software".to_owned(), name.to_string()],
+        code: Code::Conflict,
+        message: format!("the add-on `{name}` needs {need}"),
+        hint: Some(hint.to_owned()),
+    }
 }
 
 fn add_settings(blueprint: &mut Blueprint, name: &ReleaseName, add_on: &AddOn) -> Vec<Problem> {
@@ -134,9 +160,10 @@ mod tests {
     }
 
     #[test]
-    fn one_line_is_enough_for_every_add_on_of_the_catalog() {
-        let names =
-            Chart::built_in_names().filter(|name| Chart::built_in(name).unwrap().package.add_on.is_some());
+    fn one_line_is_enough_for_every_add_on_that_needs_no_cloud() {
+        let names = Chart::built_in_names().filter(|name| {
+            Chart::built_in(name).unwrap().package.add_on.is_some_and(|add_on| add_on.provider.is_none())
+        });
         let entries: Vec<_> = names.map(|name| format!("{name}: {{chart: castrum/{name}}}")).collect();
         let Context { blueprint, stack, .. } =
             load(&format!("software: {{{}}}", entries.join(", "))).unwrap();
@@ -152,6 +179,16 @@ mod tests {
         assert!(stack.disabled.contains_key("pod-network") && stack.disabled.contains_key("load-balancer"));
         assert!(stack.ports(Role::Agent).any(|port| port.number == 7946));
         assert!(stack.components["add-on-cilium"].kernel_setup().contains("vxlan"));
+    }
+
+    #[test]
+    fn add_on_of_another_cloud_is_refused() {
+        let error = load("software: {disks: {chart: castrum/aws-ebs-csi-driver}}").err().unwrap();
+        let findings = error.findings.unwrap().render();
+        assert!(
+            findings.contains("`disks` needs all nodes in one site with the provider `aws`"),
+            "{findings}"
+        );
     }
 
     #[test]

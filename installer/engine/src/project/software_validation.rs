@@ -275,7 +275,7 @@ fn check_chart(chart: &Chart, releases: &[(&ReleaseName, &Release)]) -> Vec<Prob
 
 fn check_package(chart: &Chart) -> Result<(), Error> {
     // Loading the blueprint has replaced the local add-ons.
-    if chart.package.add_on.is_some() {
+    if chart.package.add_on.as_ref().is_some_and(|add_on| add_on.repository.is_some()) {
         let text = format!(
             "the add-on `{}` cannot come from a remote repository or another add-on",
             chart.metadata.name

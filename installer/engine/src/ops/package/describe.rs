@@ -109,10 +109,14 @@ pub async fn describe_package(
 
 fn describe_add_on(add_on: &AddOn) -> Vec<String> {
     let namespace = add_on.namespace.as_deref().unwrap_or("default");
-    let mut sentences = vec![format!(
-        "Installs the chart from {} in the namespace {namespace}, and takes all its values.",
-        add_on.repository
-    )];
+    let mut sentences = vec![match &add_on.repository {
+        Some(url) => {
+            format!("Installs the chart from {url} in the namespace {namespace}, and takes all its values.")
+        }
+        None => format!("Installs its own chart in the namespace {namespace}."),
+    }];
+    sentences.extend(add_on.provider.iter().map(|name| format!("Needs all nodes in one `{name}` site.")));
+    sentences.extend(add_on.required_values.iter().map(|path| format!("Needs the value {path}.")));
     sentences.extend(
         add_on
             .security

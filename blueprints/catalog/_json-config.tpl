@@ -1,0 +1,4 @@
+{{- /* The value `cloudConfig` as JSON. */ -}}
+{{- define "cloudConfig" -}}
+{{ toPrettyJson .Values.cloudConfig }}
+{{- end -}}

@@ -1,0 +1,1 @@
+../../_json-config.tpl

@@ -1,0 +1,1 @@
+../../_cloud-controller-manager.yaml

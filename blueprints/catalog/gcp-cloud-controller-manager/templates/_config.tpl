@@ -1,0 +1,1 @@
+../../_ini-config.tpl

@@ -1,0 +1,1 @@
+../../_csi-driver/storage.yaml

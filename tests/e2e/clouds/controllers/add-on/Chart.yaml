@@ -1,0 +1,3 @@
+apiVersion: v2
+name: controller
+version: 1.0.0

@@ -1,0 +1,6 @@
+addOn:
+  provider: aws
+  installFirst: true
+  settings:
+    kubelet: {externalCloudProvider: true}
+    load-balancer: {enabled: false}
