@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
+
 /// The poll interval for catching a state that passes quickly.
 const FAST_POLL: Duration = Duration::from_millis(20);
 /// The poll interval for a state that stays once reached. A poll can cost the nodes 100 ms of CPU time.
@@ -115,6 +117,11 @@ impl RunningProcess {
             sleep(FAST_POLL);
         };
         self.output(status.code().unwrap_or(-1))
+    }
+
+    /// Sends SIGINT, as Ctrl-C does.
+    pub fn interrupt(&self) {
+        kill_process(Pid::from_child(&self.child), Signal::INT).expect("the process exists");
     }
 
     /// Kills the process with SIGKILL.
