@@ -30,7 +30,7 @@ SETTLE_SECONDS = 3
 INTERNET = """
 ip link add uplink type veth peer name uplink netns {cloud}
 ip address add {admin}/32 dev uplink
-ip address add {stranger}/32 dev uplink
+ip address add {non_admin}/32 dev uplink
 ip link set uplink up
 ip route add default via 100.64.0.1 dev uplink onlink src {admin}
 """
@@ -59,10 +59,10 @@ def ask(emulator, endpoint):
 
 
 class Enforcer:
-    def __init__(self, admin, stranger):
+    def __init__(self, admin, non_admin):
         self.internet = Namespace()
         self.cloud = Namespace()
-        self.internet.shell(INTERNET.format(cloud=self.cloud.path, admin=admin, stranger=stranger))
+        self.internet.shell(INTERNET.format(cloud=self.cloud.path, admin=admin, non_admin=non_admin))
         self.cloud.shell(CLOUD.format(admin=admin, mark=firewall.BALANCER_MARK))
         self.resolver = Resolver()
         self.resolver.listen(self.internet)
@@ -117,10 +117,10 @@ def main():
     parser.add_argument("--emulator", required=True, help="the emulator's URL")
     parser.add_argument("--proxy", required=True, help="the URL at which the provider calls the emulator")
     parser.add_argument("--admin", required=True, help="the default source address in `internet`")
-    parser.add_argument("--stranger", required=True, help="a second address in `internet`")
+    parser.add_argument("--non-admin", required=True, help="a second address in `internet`")
     options = parser.parse_args()
 
-    enforcer = Enforcer(options.admin, options.stranger)
+    enforcer = Enforcer(options.admin, options.non_admin)
     urls = [options.emulator, options.proxy, *(ask(options.emulator, "isolate") or [])]
     relay = Relay(enforcer.internet, {urlsplit(url).port for url in urls})
     print(json.dumps({"internet": enforcer.internet.path, "cloud": enforcer.cloud.path}), flush=True)

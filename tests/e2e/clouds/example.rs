@@ -10,7 +10,7 @@ use castrum_model::boot::LOGIN_USER;
 use castrum_tests::cloud::Cloud;
 use serde_json::{Value, json};
 
-use super::harness::{ADMIN_ADDRESS, BootedCloud, STRANGER_ADDRESS};
+use super::harness::{ADMIN_ADDRESS, BootedCloud, NON_ADMIN_ADDRESS};
 use crate::kubernetes::http::curl;
 use crate::kubernetes::workloads::{self, CHANGE_TIMEOUT};
 use crate::kubernetes::{apply, await_ready_nodes, printed};
@@ -73,7 +73,7 @@ pub(super) fn deploy_app(cloud: &BootedCloud) {
 fn call_app(cloud: &BootedCloud, balancer: &str) -> Result<(), String> {
     let url = format!("http://{balancer}/");
     let body =
-        curl(&cloud.world, &["--interface", STRANGER_ADDRESS, "--max-time", "5", &url]).into_result()?;
+        curl(&cloud.world, &["--interface", NON_ADMIN_ADDRESS, "--max-time", "5", &url]).into_result()?;
     if body.starts_with("hello from hello-") { Ok(()) } else { Err(body) }
 }
 
@@ -109,7 +109,7 @@ fn other_ports_are_closed(cloud: &BootedCloud) {
                 != 0
         };
         assert!(answers(ADMIN_ADDRESS), "{server} is closed to administrators");
-        assert!(!answers(STRANGER_ADDRESS), "{server} is open to everyone");
+        assert!(!answers(NON_ADMIN_ADDRESS), "{server} is open to everyone");
     }
 
     let private = private.to_string();
@@ -119,8 +119,8 @@ fn other_ports_are_closed(cloud: &BootedCloud) {
 }
 
 fn private_agent_reaches_the_internet(cloud: &BootedCloud) {
-    let server = TcpListener::bind((STRANGER_ADDRESS, 443)).expect("a free port");
-    assert!(node_connects(cloud, "agents-1", STRANGER_ADDRESS, 443));
+    let server = TcpListener::bind((NON_ADMIN_ADDRESS, 443)).expect("a free port");
+    assert!(node_connects(cloud, "agents-1", NON_ADMIN_ADDRESS, 443));
 
     let (_, client) = server.accept().expect("a connection");
     assert_ne!(client.ip(), cloud.instance("agents-1").address.expect("a private address"));

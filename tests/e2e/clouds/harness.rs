@@ -33,7 +33,7 @@ use crate::world::{ExistingHosts, TestCluster};
 /// The source address of the test and of the CLI. It is in the `admin` range of every emulator's site.
 pub const ADMIN_ADDRESS: &str = "100.64.113.10";
 /// A second address of the test, outside that range.
-pub const STRANGER_ADDRESS: &str = "100.64.200.10";
+pub const NON_ADMIN_ADDRESS: &str = "100.64.200.10";
 const ENFORCER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clouds/network/enforcer.py");
 
 /// An account for one cluster. Its instances boot, whichever program creates them.
@@ -91,7 +91,7 @@ impl BootedCloud {
 
         let mut enforcer = Command::new("python3")
             .args(["-B", ENFORCER, "--emulator", &account.emulator_url(), "--proxy", &account.proxy.url()])
-            .args(["--admin", ADMIN_ADDRESS, "--stranger", STRANGER_ADDRESS])
+            .args(["--admin", ADMIN_ADDRESS, "--non-admin", NON_ADMIN_ADDRESS])
             .current_dir(world.dir())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
