@@ -21,7 +21,7 @@ const SSH: u16 = 22;
 const WEB: u16 = 80;
 const ETCD: u16 = 2379;
 const ROUTER: u16 = 8443;
-const EXPORTER: u16 = 9100;
+const EXPORTER: u16 = 19100;
 
 /// Tries every listening port of every node, and the node agent's routes, with a public agent's keys from its
 /// network namespace.
