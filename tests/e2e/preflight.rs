@@ -117,7 +117,8 @@ impl Machines {
     /// no longer reach.
     fn break_requirements(&self, world: &TestCluster) -> String {
         let unreachable_peer = world.address("agents-3").to_string();
-        self.network("agents-2", &format!("ip route replace unreachable {unreachable_peer}"));
+        // When systemd-networkd starts, it deletes all foreign routes but the kernel's.
+        self.network("agents-2", &format!("ip route replace unreachable {unreachable_peer} proto kernel"));
         self.network("agents-4", &format!("ip link set dev {LINK} mtu 1300"));
         let script = format!("mkdir -p {SMALL_MOUNT}; mount -t tmpfs -o size=64m tmpfs {SMALL_MOUNT}");
         assert!(self.inside("agents-1", &script).status().expect("`nsenter` starts").success());
