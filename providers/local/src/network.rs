@@ -23,12 +23,17 @@ pub(crate) fn link_name(prefix: &str, cluster: &ClusterId, path: &ResourcePath) 
 pub(crate) fn ensure(store: &Store, request: &EnsureRequest, spec: &NetworkSpec) -> Result<(Change, Record)> {
     // Lock host-wide, so that two clusters cannot choose the same range.
     let _range_lock = DirLock::acquire(&store.options.state_root)?;
-    let _lock = DirLock::acquire(&store.dir(&request.path)?)?;
+    let lock = DirLock::acquire(&store.dir(&request.path)?)?;
     let bridge = link_name("cb-", &store.cluster, &request.path);
     let found = ip::link(&bridge)?;
     let old = store.read(&request.path)?;
-    verify_ownership(store, &request.path, found.as_ref(), old.is_some())?;
-    let range = choose_range(store, request, spec, old.as_ref(), found.as_ref())?;
+    let range = verify_ownership(store, &request.path, found.as_ref(), old.is_some())
+        .and_then(|()| choose_range(store, request, spec, old.as_ref(), found.as_ref()));
+    if range.is_err() && old.is_none() {
+        // Without a record, `destroy` would not find the locked directory.
+        store.erase(&request.path, lock)?;
+    }
+    let range = range?;
     let record_with = |rules_failed| {
         store.new_record(
             request,
