@@ -310,7 +310,7 @@ test-scenarios: lint agent
 # One cluster at a time, because each needs all CPUs. ONLY=upgrade selects a test by name.
 test-scenarios-kubernetes: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum{,-kube,-provider-local} $(DIST)/castrum-agent
-	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --test-threads 1 --skip $(SMOKE) kubernetes::$(ONLY)
+	DEBIAN_MIRROR="$(DEBIAN_MIRROR)" CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --test-threads 1 --skip $(SMOKE) kubernetes::$(ONLY)
 
 # ONLY='DNS.*Conformance' selects upstream tests by a regular expression.
 test-scenarios-conformance: lint

@@ -172,13 +172,14 @@ impl ExistingHosts {
     /// Installs Debian packages on a host. This machine downloads them, because the host has no route to a mirror.
     pub fn install_packages(&self, number: usize, packages: &[&str]) {
         // apt would resolve the path of the host's status file to that of this machine's.
-        let script = r#"mkdir -p "$ROOT/var/tmp/packages/partial"
+        let script = r#"source "$0" trixie
+            mkdir -p "$ROOT/var/tmp/packages/partial"
             cp "$ROOT/var/lib/dpkg/status" dpkg-status
             apt-get install --download-only --no-install-recommends --yes -o Debug::NoLocking=1 -o Dir::Cache::pkgcache= \
                 -o Dir::State::status="$PWD/dpkg-status" -o Dir::Cache::archives="$ROOT/var/tmp/packages" "$@""#;
-        let mut command = Command::new("sh");
+        let mut command = Command::new("bash");
         command
-            .args(["-ec", script, "sh"])
+            .args(["-ec", script, concat!(env!("CARGO_MANIFEST_DIR"), "/apt.sh")])
             .args(packages)
             .env("ROOT", self.root(number))
             .current_dir(&self.dir);
