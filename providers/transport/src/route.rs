@@ -66,6 +66,13 @@ impl Route {
         self
     }
 
+    /// Continues from this route's destination to that of `next`.
+    #[must_use]
+    pub fn then(mut self, next: Self) -> Self {
+        self.jumps.push(self.last);
+        Self { last: next.last, ..self }
+    }
+
     /// Makes the connection to the route's first host go through `bastion`, if there is one.
     #[must_use]
     pub fn behind(self, bastion: Option<&Arc<Bastion>>) -> Self {

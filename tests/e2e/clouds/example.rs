@@ -1,12 +1,10 @@
 //! Each cloud's example blueprint runs Kubernetes behind the firewall and the load balancers that its provider created.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::time::Duration;
 
-use castrum_model::boot::LOGIN_USER;
 use castrum_tests::cloud::Cloud;
 use serde_json::{Value, json};
 
@@ -153,16 +151,7 @@ fn app_needs_rule(cloud: &BootedCloud, protocol: &str, port: u16) {
     poll_until(SETTLE_TIMEOUT, "the app to answer again", || call_app(cloud, &balancer));
 }
 
-/// `state recover` reaches a private agent only if the user's SSH configuration names a jump host.
 fn recover_through_the_master(cloud: &BootedCloud, key: &UserSshKey) {
-    let master = cloud.instance("masters-1").public_address.expect("a public address");
-    let agent = cloud.instance("agents-1").address.expect("a private address");
-    let host_key = cloud.exec("masters-1", "cat /etc/ssh/ssh_host_ed25519_key.pub").expect("a host key");
-    let config = format!("Host {agent}\n  ProxyJump {LOGIN_USER}@{master}\n");
-    fs::write(key.home.join(".ssh/config"), config).expect("the file is written");
-    fs::write(key.home.join(".ssh/known_hosts"), format!("{master} {host_key}"))
-        .expect("the file is written");
-
     delete_local_state(&cloud.world);
     let ran = recover(&cloud.world, key, &["--yes", "--accept-host-keys"]);
     assert_eq!(ran.code, 0, "`recover` failed\n{}", ran.tail());

@@ -15,13 +15,13 @@ use castrum_provider_ssh::SshOptions;
 use castrum_state::keyring::Seeds;
 use castrum_state::keyring::trust::{Trust, is_signed};
 use castrum_state::text::chain;
-use castrum_transport::{Auth, Limits, RouteRequest, Session, SshError};
+use castrum_transport::{Auth, Limits, Route, RouteRequest, Session, SshError};
 use futures_util::future::join_all;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use zeroize::Zeroizing;
 
-use super::login::pinned_to;
+use super::login::{is_out_of_reach, may_need_jump, pinned_to};
 use super::{Bastions, RecoveredNode};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,6 +36,8 @@ pub struct IdentifyOptions<'a> {
     pub bastions: &'a Bastions,
     /// The keyring, if there is one. Some machines may already trust it.
     pub trust: Option<&'a Trust>,
+    /// The jump hosts for machines that do not answer directly.
+    pub masters: &'a BTreeMap<ResourcePath, NodeEndpoint>,
     /// Host keys that the user has accepted, by machine.
     pub accepted: &'a BTreeMap<ResourcePath, String>,
 }
@@ -103,14 +105,36 @@ async fn read_identity(
     Ok((session, text))
 }
 
+/// Connects directly, or else through a master whose host key is verified.
 async fn open(
     options: &IdentifyOptions<'_>,
     path: &ResourcePath,
     endpoint: &NodeEndpoint,
 ) -> Result<Session, SshError> {
+    let direct = route(options, path, endpoint)?;
+    let opened = Session::open(&direct, CONNECT_TIMEOUT).await;
+    if !may_need_jump(endpoint) || !opened.as_ref().is_err_and(is_out_of_reach) {
+        return opened;
+    }
+
+    for (path, master) in options.masters {
+        let jump = route(options, path, master)?;
+        // An error about the master's host key must not be taken for one about this machine's.
+        if Session::open(&jump, CONNECT_TIMEOUT).await.is_ok() {
+            return Session::open(&jump.then(direct), CONNECT_TIMEOUT).await;
+        }
+    }
+    opened
+}
+
+fn route(
+    options: &IdentifyOptions<'_>,
+    path: &ResourcePath,
+    endpoint: &NodeEndpoint,
+) -> Result<Route, SshError> {
     let bastion = options.bastions.get(&endpoint.site);
     if let Some(machine) = &endpoint.existing {
-        return Session::open(&options.ssh.route(machine)?.behind(bastion), CONNECT_TIMEOUT).await;
+        return Ok(options.ssh.route(machine)?.behind(bastion));
     }
     let keyring = options.trust.and_then(|trust| trust.keyring().ok());
     let login_keys = keyring.as_ref().and_then(|keyring| keyring.ssh_keys().ok()).unwrap_or_default();
@@ -125,7 +149,7 @@ async fn open(
         auth,
         policy: pinned_to(&host_keys),
     })?;
-    Session::open(&route.behind(bastion), CONNECT_TIMEOUT).await
+    Ok(route.behind(bastion))
 }
 
 impl IdentifyResults {

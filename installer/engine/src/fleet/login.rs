@@ -70,7 +70,7 @@ impl FleetShared {
     /// each master as a jump host.
     async fn connect(&self, endpoint: &NodeEndpoint, route: Route) -> Result<Session, SshError> {
         let mut direct = Box::pin(Session::open(&route, CONNECT_TIMEOUT));
-        if endpoint.role != Role::Agent || endpoint.address != endpoint.peer.address {
+        if !may_need_jump(endpoint) {
             return direct.await;
         }
 
@@ -87,11 +87,7 @@ impl FleetShared {
             },
         };
         match opened {
-            Err(
-                error @ (SshError::Unreachable { .. }
-                | SshError::UnreachableFromBastion { .. }
-                | SshError::TimedOut { .. }),
-            ) => jump.await.ok_or(error),
+            Err(error) if is_out_of_reach(&error) => jump.await.ok_or(error),
             opened => opened,
         }
     }
@@ -154,6 +150,18 @@ impl FleetShared {
         }
         pinned_to(&response.ok()?)
     }
+}
+
+/// Whether the node is an agent with only a private address.
+pub(super) fn may_need_jump(endpoint: &NodeEndpoint) -> bool {
+    endpoint.role == Role::Agent && endpoint.address == endpoint.peer.address
+}
+
+pub(super) fn is_out_of_reach(error: &SshError) -> bool {
+    matches!(
+        error,
+        SshError::Unreachable { .. } | SshError::UnreachableFromBastion { .. } | SshError::TimedOut { .. }
+    )
 }
 
 /// Pins the host keys in `lines` (`TYPE BASE64`). Returns `None` if there is no valid key.

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_model::names::{Digest, ResourcePath};
+use castrum_model::names::{Digest, ResourcePath, Role};
 use castrum_model::resource::PowerState;
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::ClusterRecord;
@@ -128,12 +128,18 @@ impl<'a> Discovery<'a> {
             trust,
         };
         discovery.record_reachable_nodes();
-        discovery.identify_over_ssh(&BTreeMap::new()).await;
-        let unknown = discovery.identified.unknown_host_keys.clone();
-        if !unknown.is_empty() && frontend.accept_host_keys(&fingerprints(&unknown))? {
-            discovery.identify_over_ssh(&unknown).await;
+
+        // Private agents show their host keys only once a master's is accepted.
+        let mut accepted = BTreeMap::new();
+        loop {
+            discovery.identify_over_ssh(&accepted).await;
+            let mut unknown = discovery.identified.unknown_host_keys.clone();
+            unknown.retain(|path, _| !accepted.contains_key(path));
+            if unknown.is_empty() || !frontend.accept_host_keys(&fingerprints(&unknown))? {
+                return Ok(discovery);
+            }
+            accepted.extend(unknown);
         }
-        Ok(discovery)
     }
 
     /// Records the identity of nodes that already report their status.
@@ -153,12 +159,20 @@ impl<'a> Discovery<'a> {
     async fn identify_over_ssh(&mut self, accepted: &BTreeMap<ResourcePath, String>) {
         let Some(ssh) = &self.login else { return };
         let mut machines = endpoints(&self.preview.desired, &self.preview.observed);
+        let mut masters = machines.clone();
+        masters.retain(|_, endpoint| endpoint.role == Role::Master);
         machines
             .retain(|path, _| !matches!(self.responses.answers.get(path), Some(ProbeResult::Identified(_))));
         let trust = self.trust.as_deref();
         let bastions = self.context.bastions(&self.record);
-        let options =
-            IdentifyOptions { cluster: &self.record.pins.cluster_id, ssh, bastions, trust, accepted };
+        let options = IdentifyOptions {
+            cluster: &self.record.pins.cluster_id,
+            ssh,
+            bastions,
+            trust,
+            masters: &masters,
+            accepted,
+        };
         let identified = identify_all(&options, &machines).await;
         self.responses.answers.extend(identified.answers.clone());
         self.identified.sessions.extend(identified.sessions);
