@@ -15,12 +15,18 @@ use kube::{Api, Client, ResourceExt as _};
 use tokio::time::{sleep, timeout};
 
 use crate::api::{
-    self, MergePatch, NodeSpecPatch, conditions, ignore_race, is_cordoned, node_selector, only,
+    self, MergePatch, NodeSpecPatch, PUBLIC_AGENT_LABEL, conditions, ignore_race, is_cordoned, node_selector,
+    only,
 };
+use crate::readiness::EXCLUDE_LABEL;
 use crate::status::describe;
 
 /// Marks Castrum's cordons, so that Castrum never undoes an operator's `kubectl cordon`.
 const CORDON_ANNOTATION: &str = "castrum.internal/cordoned";
+/// The value of [`EXCLUDE_LABEL`] that tells Castrum's exclusions from an operator's.
+const OWN_EXCLUSION: &str = "castrum";
+/// How long load balancers need to act on a failing health check.
+const BALANCER_DELAY: Duration = Duration::from_secs(20);
 const CONCURRENT_EVICTIONS: usize = 16;
 /// Longer than the default timeout of an admission webhook, so that the error names the webhook.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -79,12 +85,26 @@ async fn set_cordon(nodes: &Api<Node>, name: &str, availability: Availability) -
     Ok(Some(node))
 }
 
+async fn set_exclusion(nodes: &Api<Node>, node: &Node, value: Option<&str>) -> Result<()> {
+    let name = node.name_any();
+    let mut patch = MergePatch::default();
+    patch.metadata.labels.insert(EXCLUDE_LABEL.to_owned(), value.map(str::to_owned));
+    ignore_race(patch.send(nodes, &name).await).with_context(|| format!("failed to label the Node {name}"))
+}
+
 pub async fn set(name: &str, availability: Availability) -> Result<()> {
     let client = api::client().await?;
-    let Some(node) = set_cordon(&Api::all(client.clone()), name, availability).await? else {
+    let nodes = Api::all(client.clone());
+    let Some(node) = set_cordon(&nodes, name, availability).await? else {
         println!("absent");
         return Ok(());
     };
+    // An interrupted removal leaves the label behind.
+    if availability == Availability::Active
+        && node.labels().get(EXCLUDE_LABEL).is_some_and(|value| value == OWN_EXCLUSION)
+    {
+        set_exclusion(&nodes, &node, None).await?;
+    }
     if availability != Availability::Drained {
         return Ok(());
     }
@@ -170,6 +190,15 @@ pub async fn remove(name: &str) -> Result<()> {
     let nodes = Api::all(api::client().await?);
     // The cordon tells the role `registration` that the deletion is planned.
     let Some(node) = set_cordon(&nodes, name, Availability::Cordoned).await? else { return Ok(()) };
+
+    // Without its Node, a public agent cannot reach any pod.
+    if node.labels().contains_key(PUBLIC_AGENT_LABEL) {
+        if !node.labels().contains_key(EXCLUDE_LABEL) {
+            set_exclusion(&nodes, &node, Some(OWN_EXCLUSION)).await?;
+        }
+        sleep(BALANCER_DELAY).await;
+    }
+
     let deleted = nodes.delete(&node.name_any(), &only(&node)).await;
     ignore_race(deleted).with_context(|| format!("failed to delete the Node of {name}"))
 }

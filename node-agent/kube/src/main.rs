@@ -18,6 +18,7 @@ mod nodes;
 mod policy;
 mod probe;
 mod public_agents;
+mod readiness;
 mod registration;
 mod registry;
 mod runtime;
@@ -74,7 +75,7 @@ enum Role {
     Probe(probe::Args),
     /// Create a local volume for each pending claim
     ProvisionVolumes,
-    /// Restart the kubelet if its Node was deleted
+    /// Restart the kubelet if its Node was deleted, and report its readiness for load balancers
     Registration(registration::Args),
     /// Serve, store and replicate container images
     Registry(registry::Args),

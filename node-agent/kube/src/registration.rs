@@ -9,6 +9,7 @@ use tokio::process::Command;
 
 use crate::api::{self, is_cordoned, node_selector};
 use crate::controller::Controller;
+use crate::readiness;
 
 /// The new Node gets another pod range, so the old pods must be gone first. The controller manager deletes the pods of a
 /// missing Node after at most 80 seconds (`pkg/controller/podgc` in Kubernetes).
@@ -58,12 +59,13 @@ impl RestartTimer {
 pub async fn run(args: Args) -> Result<()> {
     let controller = Controller::default();
     let nodes = controller.watch(Api::all(api::client().await?), &node_selector(&args.node), |node| {
-        Some(if is_cordoned(node) { NodeState::Cordoned } else { NodeState::Active })
+        let state = if is_cordoned(node) { NodeState::Cordoned } else { NodeState::Active };
+        Some((state, readiness::accepts_traffic(node)))
     });
     let mut timer = RestartTimer { delay: DELAY, missing_since: None };
 
     let reconcile = async || {
-        let state = nodes.list()?.pop().unwrap_or(NodeState::Missing);
+        let state = nodes.list()?.pop().map_or(NodeState::Missing, |(state, _)| state);
         if timer.observe(state, Instant::now()) {
             tracing::warn!("restarting {}, because its Node does not exist", args.unit);
             let status = Command::new("systemctl").args(["try-restart", &args.unit]).status().await;
@@ -76,7 +78,13 @@ pub async fn run(args: Args) -> Result<()> {
         );
         Ok(())
     };
-    controller.run(reconcile).await
+
+    // A restart during an outage of the API must not take the node out of its load balancer.
+    let is_ready = || matches!(nodes.list().as_deref(), Ok([(_, true)]) | Err(_));
+    tokio::select! {
+        result = controller.run(reconcile) => result,
+        result = readiness::serve(is_ready) => result,
+    }
 }
 
 #[cfg(test)]

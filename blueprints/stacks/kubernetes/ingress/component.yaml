@@ -41,7 +41,7 @@ checks:
   - name: answers
     description: Traefik responds on its public port.
     assert:
-      http: {url: "http://{{node.address}}/.castrum/ingress"}
+      http: {url: "http://{{node.address}}/.castrum/ping"}
   - name: routes
     description: Traefik has loaded the Ingress objects from the API.
     # The Ingress `ingress-probe` has no endpoints, so its status is 503. Without it, the status is 404.

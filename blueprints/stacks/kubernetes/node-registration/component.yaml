@@ -2,6 +2,8 @@ category: container-orchestration
 description: Restarts the kubelet if its Node was deleted, so that it registers again.
 roles: [master, agent, public-agent]
 requires: [api-proxy, castrum-kube, kube-apiserver]
+ports:
+  - {number: 6449, protocol: tcp, from: node, purpose: the readiness of the Node for load balancers}
 requirements: {memoryMiB: 8}
 credentials:
   trust: [api]
