@@ -52,6 +52,7 @@ cloud_tests!(
     failures::throttled_calls_are_retried_by_the_engine,
     lifecycle::health_check_changes_in_place,
     lifecycle::lifecycle_leaves_foreign_objects_alone,
+    lifecycle::load_balancers_are_optional,
     lifecycle::private_cluster_leaves_an_existing_network_unchanged,
     orphans::kills_leave_no_orphans,
     orphans::lost_responses_leave_no_orphans,

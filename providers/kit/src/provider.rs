@@ -122,6 +122,7 @@ impl<C: Cloud> Provider for CloudProvider<C> {
         kinds.retain(|kind| match kind {
             Network => settings.network.is_none(),
             Address => !settings.private,
+            LoadBalancer => settings.load_balancers != Some(false),
             _ => true,
         });
         let mut variables = self.cloud.variables();

@@ -27,6 +27,7 @@ pub struct CloudSettings {
     pub endpoint: Option<String>,
     pub identity: Option<String>,
     pub instance_type: InstanceTypes,
+    pub load_balancers: Option<bool>,
     pub network: Option<ExistingNetwork>,
     pub private: bool,
     pub region: Option<String>,

@@ -35,7 +35,6 @@ pub struct OwnSettings {
     pub dns_servers: Vec<String>,
     external_network: Option<String>,
     image: Option<String>,
-    load_balancers: Option<bool>,
     pub root_disk: RootDisk,
 }
 
@@ -191,7 +190,7 @@ impl Cloud for OpenStack {
         let settings: OwnSettings = settings::parse(Self::NAME, settings)?;
         let session = Session::new(settings.cloud.clone(), site.settings.region.clone());
         // Without the catalog, assume Octavia: the opposite guess could plan the removal of existing load balancers.
-        let has_load_balancers = settings.load_balancers != Some(false)
+        let has_load_balancers = site.settings.load_balancers != Some(false)
             && match tokio::time::timeout(CATALOG_TIMEOUT, session.login()).await {
                 Ok(Ok(login)) => login.offers(Service::Octavia),
                 _ => true,

@@ -85,6 +85,8 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
             "resourceGroup: my-existing-group",
             "region: germanywestcentral",
             r#"zones: ["1", "2", "3"]"#,
+            "# A free subscription has too few public addresses for load balancers. Remove this line before you add nodes.",
+            "loadBalancers: false",
         ]),
         "openstack" => cloud(&["# The entry of your clouds.yaml.", "cloud: openstack"]),
         "libvirt" => TEMPLATE.replace(SITE, LIBVIRT_SITE),
