@@ -47,7 +47,7 @@ pub async fn example_is_valid_and_can_be_planned(account: &Account) {
         "network in cloud: nodes",
         "masters-1..masters-3 in cloud",
         " x machine of type ",
-        "6 x disk of 20 GiB",
+        if account.cloud == Cloud::Azure { "6 x disk of 30 GiB" } else { "6 x disk of 20 GiB" },
         "4 x public IPv4 address",
         "1 x NAT gateway",
     ] {

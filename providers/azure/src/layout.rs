@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use castrum_kit::failure::{invalid, not_ready};
 use castrum_kit::objects::{Builder, ObjectApi, find};
-use castrum_kit::{cidr, health, user_data};
+use castrum_kit::{Cloud as _, cidr, health, user_data};
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
 use castrum_model::network::{Port, Protocol};
 use castrum_provider::{
@@ -23,8 +23,6 @@ use crate::model::Resource;
 use crate::types::{CHILD, Type};
 
 const DISK_SKU: &str = "Premium_LRS";
-/// The size of Linux marketplace images. An OS disk cannot be smaller than its image.
-const MIN_OS_DISK_GIB: u64 = 30;
 /// Rules are evaluated by priority, from 100 to 4096, and then Azure's default rules. Kubernetes' cloud controller manager
 /// uses 500 to 4095.
 const FIRST_PRIORITY: usize = 100;
@@ -326,7 +324,7 @@ impl Layout<'_> {
                     "createOption": "FromImage",
                     "deleteOption": "Delete",
                     "caching": "ReadWrite",
-                    "diskSizeGB": spec.size.disk_gib.max(MIN_OS_DISK_GIB),
+                    "diskSizeGB": spec.size.disk_gib.max(Azure::MIN_ROOT_GIB),
                     "managedDisk": { "storageAccountType": DISK_SKU },
                 },
             },

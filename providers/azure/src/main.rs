@@ -94,6 +94,7 @@ impl Cloud for Azure {
     const NAME: &'static str = "azure";
     const SCHEMA: &'static str = include_str!("site.schema.json");
     const MAX_DISK_GIB: u64 = 32_767;
+    const MIN_ROOT_GIB: u64 = 30;
 
     fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem> {
         let mut problems = Vec::new();

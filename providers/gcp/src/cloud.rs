@@ -155,6 +155,7 @@ impl Cloud for Gcp {
     const NAME: &'static str = "gcp";
     const SCHEMA: &'static str = include_str!("site.schema.json");
     const MAX_DISK_GIB: u64 = 65_536;
+    const MIN_ROOT_GIB: u64 = 10;
 
     fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem> {
         let mut problems = Vec::new();

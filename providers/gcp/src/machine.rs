@@ -4,7 +4,7 @@ use castrum_kit::failure::{invalid, not_ready};
 use castrum_kit::json::{overlay, parse};
 use castrum_kit::labels::Labels;
 use castrum_kit::objects::{self, Builder, Config, Object, Phase};
-use castrum_kit::user_data;
+use castrum_kit::{Cloud as _, user_data};
 use castrum_model::names::{ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_provider::{CloudInstance, EnsureRequest, Failure, MachineSpec, ObservedMachine, PowerState};
 use futures_util::future::try_join_all;
@@ -21,14 +21,12 @@ use crate::model::{
 use crate::types::{OWN_PREFIX, Type};
 
 const STARTUP_SCRIPT: &str = include_str!("startup.sh");
-/// The size of Google's Debian images, and so of the smallest root disk.
-const MIN_ROOT_GIB: u64 = 10;
 /// The names of access configs. The API does not otherwise show whether a public address is static.
 const STATIC: &str = "castrum-static";
 const EPHEMERAL: &str = "castrum-ephemeral";
 
 pub fn root_gib(spec: &MachineSpec) -> u64 {
-    spec.size.disk_gib.max(MIN_ROOT_GIB)
+    spec.size.disk_gib.max(Gcp::MIN_ROOT_GIB)
 }
 
 impl Gcp {

@@ -11,14 +11,17 @@ fn disk(size_gib: u64) -> String {
 }
 
 /// Describes each billed item of a new resource. Fails if the cloud offers no type for a machine.
-pub(crate) async fn items(cloud: &impl Cloud, spec: &ResourceSpec) -> Result<Vec<String>, Failure> {
+pub(crate) async fn items<C: Cloud>(cloud: &C, spec: &ResourceSpec) -> Result<Vec<String>, Failure> {
     let site = cloud.site();
     Ok(match spec {
         ResourceSpec::Machine(machine) => {
             let options = site.options(machine);
             let kind = if options.spot { "spot machine" } else { "machine" };
             let machine_type = site.machine_type(cloud, machine).await?.name;
-            let mut items = vec![format!("{kind} of type {machine_type}"), disk(machine.size.disk_gib)];
+            let mut items = vec![
+                format!("{kind} of type {machine_type}"),
+                disk(machine.size.disk_gib.max(C::MIN_ROOT_GIB)),
+            ];
             if options.is_public && machine.attached.address.is_none() {
                 items.push(ADDRESS.to_owned());
             }

@@ -27,6 +27,8 @@ pub trait Cloud: Resources + Sized + 'static {
     const NETWORK_SETTINGS: &'static [&'static str] = &[];
     /// The size of the largest disk, in GiB.
     const MAX_DISK_GIB: u64;
+    /// The size of the default image, to which a smaller root disk is rounded up.
+    const MIN_ROOT_GIB: u64 = 0;
 
     /// The problems in the site's settings that the schema cannot express. `zones` also has those of the groups.
     fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem>;
