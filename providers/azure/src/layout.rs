@@ -230,6 +230,8 @@ impl Layout<'_> {
                 "backendAddressPool": reference(&format!("{id}/backendAddressPools/{CHILD}")),
                 "probe": reference(&format!("{id}/probes/{}", probe_name(&spec.health_check(*port)))),
                 "disableOutboundSnat": true,
+                // The default of 4 minutes would end quiet watches and `kubectl exec` sessions.
+                "idleTimeoutInMinutes": 30,
                 "enableTcpReset": port.protocol == Protocol::Tcp,
             });
             json!({ "name": format!("{}-{}", port.protocol.as_str(), port.number), "properties": properties })
