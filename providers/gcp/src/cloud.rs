@@ -9,7 +9,7 @@ use castrum_kit::{Cloud, NODES, PowerAction, Site};
 use castrum_model::names::Role;
 use castrum_model::os::Architecture;
 use castrum_model::settings::{SettingProblem, Settings};
-use castrum_provider::{Failure, ObservedResource, PowerState, StorageCredentials};
+use castrum_provider::{Capabilities, Failure, ObservedResource, PowerState, StorageCredentials};
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
@@ -31,6 +31,8 @@ pub struct GcpSettings {
     image: Option<String>,
     #[serde(default = "default_disk_type")]
     pub disk_type: String,
+    #[serde(default)]
+    pub secure_boot: bool,
 }
 
 fn default_disk_type() -> String {
@@ -185,6 +187,14 @@ impl Cloud for Gcp {
 
     async fn open(site: Site, settings: &Settings) -> Result<Self, Failure> {
         Ok(Self { site, settings: settings::parse(Self::NAME, settings)?, api: OnceCell::new() })
+    }
+
+    fn adjust_capabilities(&self, capabilities: &mut Capabilities) {
+        if self.settings.secure_boot {
+            for settings in capabilities.machine_settings.values_mut() {
+                settings.insert("secureBoot".to_owned(), "true".to_owned());
+            }
+        }
     }
 
     fn site(&self) -> &Site {

@@ -54,6 +54,15 @@ impl From<Failure> for ApiError {
     }
 }
 
+/// By the name of an organization policy's constraint. The first match wins.
+const POLICY_REMEDIES: [(&str, &str); 5] = [
+    ("constraints/compute.requireShieldedVm", "set `secureBoot: true`"),
+    ("constraints/compute.vmExternalIpAccess", "create the cluster with `private: true`"),
+    ("constraints/compute.restrictLoadBalancerCreationForTypes", "set `loadBalancers: false`"),
+    ("constraints/compute.trustedImageProjects", "set `image` to one from a trusted project"),
+    ("constraints/", "ask the organization's administrator for an exception"),
+];
+
 impl ApiError {
     fn new(operation: &str, status: u16, code: &str, message: &str) -> Self {
         let mut failure = ErrorResponse { operation, status, code, message }.classify(RULES);
@@ -65,6 +74,10 @@ impl ApiError {
             // The object changed after it was read. An organization policy gives the same status and code, but is final.
             412 if message.to_lowercase().contains("fingerprint") => failure.class = Transient,
             _ => {}
+        }
+        if let Some((_, remedy)) = POLICY_REMEDIES.iter().find(|(constraint, _)| message.contains(constraint))
+        {
+            failure.hint = Some(format!("an organization policy forbids this request: {remedy}"));
         }
         Self { status, code: code.to_owned(), failure: Box::new(failure) }
     }

@@ -110,6 +110,11 @@ impl Gcp {
             });
             instance = overlay(instance, &json!({ "scheduling": scheduling }));
         }
+        if self.settings.secure_boot {
+            let shielded =
+                json!({ "enableSecureBoot": true, "enableVtpm": true, "enableIntegrityMonitoring": true });
+            instance = overlay(instance, &json!({ "shieldedInstanceConfig": shielded }));
+        }
         // Unlike `gcloud`, the API attaches no service account by default. The account's roles alone limit its access.
         let account = options.identity.map(
             |email| json!({ "email": email, "scopes": ["https://www.googleapis.com/auth/cloud-platform"] }),
