@@ -32,6 +32,7 @@ const SPECIAL_SPECS: [&str; 4] = ["pci_passthrough:", "resources:", "accel:", "b
 #[serde(default, rename_all = "camelCase")]
 pub struct OwnSettings {
     cloud: Option<String>,
+    pub config_drive: bool,
     pub dns_servers: Vec<String>,
     external_network: Option<String>,
     image: Option<String>,

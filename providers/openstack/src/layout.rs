@@ -322,6 +322,9 @@ impl OpenStack {
         self.require_root_disk(spec, &flavor).await?;
         let mut server =
             json!({ "flavorRef": flavor.reference, "user_data": STANDARD.encode(user_data(request)?) });
+        if self.settings.config_drive {
+            server = overlay(server, &json!({ "config_drive": true }));
+        }
         if let Some(zone) = &spec.zone {
             server = overlay(server, &json!({ "availability_zone": zone }));
         }
