@@ -43,6 +43,8 @@ const PERMISSIONS_HINT: &str =
     "grant the IAM user or role permission for this call, or ask the account's administrator";
 const POLICY_HINT: &str = "a policy forbids this request, so more permissions will not help; ask the account's \
      administrator what it requires, such as `tags`, `private`, `network`, `image` or `instanceType`";
+const FREE_PLAN_HINT: &str =
+    "on the free plan, set `instanceType: c7i-flex.large` and remove the groups' `size`";
 const CAPACITY_HINT: &str = "change the site's `instanceType` or `zones`, or try again later";
 const QUOTA_HINT: &str = "request a quota increase in the Service Quotas console";
 const VCPU_QUOTA_HINT: &str =
@@ -167,6 +169,11 @@ pub(crate) fn service_failure(
     let mut failure = ErrorResponse { operation, status, code, message }.classify(ERROR_CLASSES);
     if message.contains("explicit deny") || message.contains("service control policy") {
         failure.hint = Some(POLICY_HINT.to_owned());
+    } else if message.contains("Free Tier") {
+        failure.hint = Some(FREE_PLAN_HINT.to_owned());
+    } else if code == "OperationNotPermitted" && operation == "CreateLoadBalancer" {
+        failure.hint =
+            Some("ask AWS Support to enable load balancers, or set `loadBalancers: false`".to_owned());
     } else if code == "UnauthorizedOperation" {
         failure.hint =
             Some(format!("grant the IAM permission `ec2:{operation}`, or ask the account's administrator"));
