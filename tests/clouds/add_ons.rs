@@ -50,6 +50,12 @@ pub async fn add_ons_get_their_configuration_from_the_site(account: &Account) {
         let refusal = run(account, dir.path(), &["validate"], 10);
         assert!(refusal.contains("needs a cloud identity on the masters"), "{refusal}");
         blueprint["groups"]["masters"]["settings"] = json!({ "identity": identity });
+
+        let mut without_targets = blueprint.clone();
+        without_targets["groups"]["agents"]["role"] = json!("public-agent");
+        fs::write(dir.path().join("cluster.yaml"), format!("{without_targets:#}")).unwrap();
+        let refusal = run(account, dir.path(), &["validate"], 10);
+        assert!(refusal.contains("needs a node with the role `agent`"), "{refusal}");
     }
     fs::write(dir.path().join("cluster.yaml"), format!("{blueprint:#}")).unwrap();
     let plan = run(account, dir.path(), &["plan", "--output=json"], 0);

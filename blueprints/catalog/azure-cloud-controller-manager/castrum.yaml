@@ -3,6 +3,8 @@ category: add-on
 addOn:
   provider: azure
   needsIdentity: true
+  # Only private agents become targets.
+  needsRole: agent
   namespace: kube-system
   security: {level: privileged, placement: any}
   settings:

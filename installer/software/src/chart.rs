@@ -8,7 +8,7 @@ use std::{fs, str};
 use castrum_config::software::{Release, SecretSource};
 use castrum_config::stack::ServicePort;
 use castrum_config::value_path::{Segment, segments};
-use castrum_model::names::{Digest, ReleaseName};
+use castrum_model::names::{Digest, ReleaseName, Role};
 use castrum_model::settings::Settings;
 use include_dir::{Dir, DirEntry, include_dir};
 use serde::de::DeserializeOwned;
@@ -70,6 +70,8 @@ pub struct AddOn {
     pub provider: Option<String>,
     /// Whether the masters must have the setting `identity`.
     pub needs_identity: bool,
+    /// A role that at least one node must have.
+    pub needs_role: Option<Role>,
     /// The paths of the values that the release must set, in its `values` or `secrets`.
     pub required_values: Vec<String>,
     /// The namespace of a release that names none.

@@ -32,6 +32,12 @@ pub(super) fn bind_to_site(blueprint: &mut Blueprint, name: &ReleaseName, add_on
         let hint = "set `settings.identity` in their group; docs/guides/cloud-controllers.md has the policy";
         return Some(unmet(name, "a cloud identity on the masters", hint));
     }
+    if let Some(role) = add_on.needs_role
+        && !groups().any(|group| group.role == role)
+    {
+        let need = format!("a node with the role `{}`", role.as_str());
+        return Some(unmet(name, &need, "add such a group, or raise its `count`"));
+    }
 
     blueprint.software.get_mut(name)?.site = Some(site_name.clone());
     None
