@@ -221,7 +221,7 @@ pub fn destroyed_text(plan: &Plan, cluster: &ClusterName, code: u8, opts: &Opts)
         (Tone::Good, format!("Cluster {cluster}: all resources are deleted."))
     } else {
         let left = if left > 0 { format!("; {} left", counted(left, "item")) } else { String::new() };
-        (Tone::Bad, format!("Cluster {cluster}: {}{left}. Exit code {code}.", exit_meaning(code)))
+        (Tone::Bad, format!("Cluster {cluster}: not all resources are deleted{left}. Exit code {code}."))
     };
     text.styled(tone, 2, &result);
     text.out
