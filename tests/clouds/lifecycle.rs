@@ -213,6 +213,25 @@ pub async fn health_check_changes_in_place(account: &Account) {
     assert_nothing_to_do(account, &cluster).await;
 }
 
+pub async fn load_balancers_are_optional(account: &Account) {
+    let mut declared = single_master();
+    group(&mut declared, "masters").open_ports = vec![Port { number: 8443, protocol: Protocol::Tcp }.into()];
+    let mut cluster = account.declare(declared).await;
+
+    let mut first_instance = None;
+    for enabled in [false, true, false] {
+        site_settings(&mut cluster.cluster).insert("loadBalancers".to_owned(), json!(enabled));
+        cluster.restart().await;
+        Command::Apply.run(&cluster).await;
+
+        let resources = cluster.cloud.observe().await.resources;
+        assert_eq!(resources.keys().any(|path| path.kind == ResourceKind::LoadBalancer), enabled);
+        let instance = account.instances().await["masters-1"].id.clone();
+        assert_eq!(*first_instance.get_or_insert(instance.clone()), instance, "the master was replaced");
+        assert_nothing_to_do(account, &cluster).await;
+    }
+}
+
 pub async fn private_cluster_leaves_an_existing_network_unchanged(account: &Account) {
     let mut declared = three_roles();
     *site_settings(&mut declared) = account.private_site_in_existing_network("10.77.1.0/24").await;

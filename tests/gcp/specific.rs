@@ -379,7 +379,7 @@ async fn refused_permission_check_fails_preflight_unless_its_api_is_disabled() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn secure_boot_is_requested() {
     let account = Account::start(Cloud::Gcp).await;
-    apply(&CloudCluster::new(&account, master(json!({ "secureBoot": true }))).await).await;
+    apply(&account.declare(master(json!({ "secureBoot": true }))).await).await;
 
     let instances = objects(&account, "instances").await;
     assert_eq!(instances[0]["shieldedInstanceConfig"]["enableSecureBoot"], true);

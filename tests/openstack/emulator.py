@@ -200,6 +200,7 @@ class Project(Traffic, Fake):
         found["security_groups"] = [group for group in found["security_groups"] if group["name"] != "default"]
         lines = [line(kind, item, COLLECTIONS[kind][2]) for kind, items in found.items() for item in items]
         lines += [f"flavor of {server['name']}: {server['flavor']['original_name']}" for server in found["servers"]]
+        lines += [f"config drive of {server['name']}" for server in found["servers"] if server["config_drive"]]
         for volume in found["volumes"]:
             lines += [line(f"attachment of {volume['name']}", attachment, ["server_id"]) for attachment in volume["attachments"]]
         for group in found["security_groups"]:

@@ -27,6 +27,7 @@ async fn cloud_without_octavia_and_cinder_works_with_local_disks_and_a_password(
     group(&mut declared, "agents").disks.clear();
     let settings = json!({
         "admin": ["100.64.113.0/24"], "externalNetwork": "public", "image": "Debian 13", "rootDisk": "local",
+        "configDrive": true,
     });
     *site_settings(&mut declared) = serde_json::from_value(settings).unwrap();
     let cluster = CloudCluster::new(account.cloud, program, declared).await;
@@ -44,6 +45,7 @@ async fn cloud_without_octavia_and_cinder_works_with_local_disks_and_a_password(
     Command::Apply.run(&cluster).await;
     assert!(account.instances().await["edges-1"].public_address.is_some());
     assert_eq!((count(&account, "volumes").await, count(&account, "loadbalancers").await), (0, 0));
+    assert_eq!(count(&account, "config drive").await, 3);
     account.ask::<Value>("expire-tokens", json!({})).await;
     assert_nothing_to_do(&account, &cluster).await;
     Command::Destroy.run(&cluster).await;
