@@ -143,7 +143,7 @@ pub async fn diagnose_nodes(
             keys.nodes.get(&suspect.endpoint.peer.name).is_some_and(|certificate| certificate.expires <= now);
         match output {
             Ok(facts) => found.extend(suspect.interpret(&facts, is_expired, castrum_provider::now())),
-            Err(failure) => found.push(suspect.ssh_failure(failure)),
+            Err(failure) => found.push(suspect.ssh_failure(context, failure)),
         }
     }
     found.extend(skipped.iter().filter(|suspect| !suspect.is_reporting).map(|suspect| {
@@ -204,10 +204,18 @@ async fn probe(fleet: &RealFleet, endpoint: &NodeEndpoint) -> Result<String, Fai
 }
 
 impl Suspect {
-    fn ssh_failure(&self, failure: Failure) -> Diagnosis {
+    fn ssh_failure(&self, context: &Context, failure: Failure) -> Diagnosis {
         let mut hint = failure.hint.unwrap_or_else(|| "check the machine on its console".to_owned());
         if self.endpoint.existing.is_some() && failure.class == FailureClass::Transient {
             hint.push_str("; if the host has a new IP address, edit its `address` in the blueprint and run `castrum apply`");
+        }
+        let site = &self.endpoint.site;
+        let has_firewall =
+            context.blueprint.sites.get(site).is_some_and(|site| site.settings.contains_key("admin"));
+        if has_firewall && failure.class == FailureClass::Transient {
+            hint = format!(
+                "{hint}; `sites.{site}.settings.admin` must have the address from which the cloud sees you connect"
+            );
         }
         let message = ssh_failed(&failure.message, self.is_reporting);
         Diagnosis::new(&self.endpoint.peer.name, Cause::SshFailed, &message, &hint)
