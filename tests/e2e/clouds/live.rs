@@ -21,8 +21,10 @@ fn aws_live_test_asks_first_and_always_cleans_up() {
         cloud.world.set("stack.version", json!(version));
         cloud.fill_cache();
     }
-    fs::write(cloud.world.dir().join("site.yaml"), json!(cloud.account.settings).to_string())
-        .expect("a file");
+    let mut settings = json!(cloud.account.settings);
+    // Each cluster would choose another range, but the harness has only one.
+    settings["cidr"] = json!("10.115.0.0/16");
+    fs::write(cloud.world.dir().join("site.yaml"), settings.to_string()).expect("a file");
 
     let ran = start(&cloud, &[]).wait(TIMEOUT);
     assert!(
