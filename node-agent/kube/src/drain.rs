@@ -18,13 +18,11 @@ use crate::api::{
     self, MergePatch, NodeSpecPatch, PUBLIC_AGENT_LABEL, conditions, ignore_race, is_cordoned, node_selector,
     only,
 };
-use crate::readiness::EXCLUDE_LABEL;
+use crate::readiness::LEAVING_ANNOTATION;
 use crate::status::describe;
 
 /// Marks Castrum's cordons, so that Castrum never undoes an operator's `kubectl cordon`.
 const CORDON_ANNOTATION: &str = "castrum.internal/cordoned";
-/// The value of [`EXCLUDE_LABEL`] that tells Castrum's exclusions from an operator's.
-const OWN_EXCLUSION: &str = "castrum";
 /// How long load balancers need to act on a failing health check.
 const BALANCER_DELAY: Duration = Duration::from_secs(20);
 const CONCURRENT_EVICTIONS: usize = 16;
@@ -85,11 +83,10 @@ async fn set_cordon(nodes: &Api<Node>, name: &str, availability: Availability) -
     Ok(Some(node))
 }
 
-async fn set_exclusion(nodes: &Api<Node>, node: &Node, value: Option<&str>) -> Result<()> {
+async fn set_leaving(nodes: &Api<Node>, node: &Node, is_leaving: bool) -> Result<()> {
     let name = node.name_any();
-    let mut patch = MergePatch::default();
-    patch.metadata.labels.insert(EXCLUDE_LABEL.to_owned(), value.map(str::to_owned));
-    ignore_race(patch.send(nodes, &name).await).with_context(|| format!("failed to label the Node {name}"))
+    let patch = MergePatch::annotation(LEAVING_ANNOTATION, is_leaving.then_some("true"));
+    ignore_race(patch.send(nodes, &name).await).with_context(|| format!("failed to update the Node {name}"))
 }
 
 pub async fn set(name: &str, availability: Availability) -> Result<()> {
@@ -99,11 +96,9 @@ pub async fn set(name: &str, availability: Availability) -> Result<()> {
         println!("absent");
         return Ok(());
     };
-    // An interrupted removal leaves the label behind.
-    if availability == Availability::Active
-        && node.labels().get(EXCLUDE_LABEL).is_some_and(|value| value == OWN_EXCLUSION)
-    {
-        set_exclusion(&nodes, &node, None).await?;
+    // An interrupted removal leaves the annotation behind.
+    if availability == Availability::Active && node.annotations().contains_key(LEAVING_ANNOTATION) {
+        set_leaving(&nodes, &node, false).await?;
     }
     if availability != Availability::Drained {
         return Ok(());
@@ -193,9 +188,7 @@ pub async fn remove(name: &str) -> Result<()> {
 
     // Without its Node, a public agent cannot reach any pod.
     if node.labels().contains_key(PUBLIC_AGENT_LABEL) {
-        if !node.labels().contains_key(EXCLUDE_LABEL) {
-            set_exclusion(&nodes, &node, Some(OWN_EXCLUSION)).await?;
-        }
+        set_leaving(&nodes, &node, true).await?;
         sleep(BALANCER_DELAY).await;
     }
 

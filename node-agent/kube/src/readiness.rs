@@ -16,13 +16,13 @@ use crate::api::conditions;
 use crate::server::empty;
 
 const PORT: u16 = 6449;
-/// Cloud controller managers honor this label too (<https://kubernetes.io/docs/reference/labels-annotations-taints/>).
-pub const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// Marks a Node that is about to be deleted.
+pub const LEAVING_ANNOTATION: &str = "castrum.internal/leaving";
 
 /// A new Node is not Ready until its pod network is configured. The status `Unknown` means only that the kubelet is silent,
 /// which the ingress survives.
 pub fn accepts_traffic(node: &Node) -> bool {
-    !node.labels().contains_key(EXCLUDE_LABEL)
+    !node.annotations().contains_key(LEAVING_ANNOTATION)
         && conditions(node).any(|condition| condition.type_ == "Ready" && condition.status != "False")
 }
 
@@ -44,15 +44,15 @@ mod tests {
     use crate::api::from_yaml;
 
     #[test]
-    fn new_and_excluded_nodes_get_no_traffic() {
-        for (label, ready, expected) in [
+    fn new_and_leaving_nodes_get_no_traffic() {
+        for (annotation, ready, expected) in [
             ("a", "True", true),
             ("a", "Unknown", true),
             ("a", "False", false),
-            (EXCLUDE_LABEL, "True", false),
+            (LEAVING_ANNOTATION, "True", false),
         ] {
             let node = format!(
-                "metadata: {{labels: {{{label}: ''}}}}\nstatus: {{conditions: [{{type: Ready, status: '{ready}'}}]}}"
+                "metadata: {{annotations: {{{annotation}: ''}}}}\nstatus: {{conditions: [{{type: Ready, status: '{ready}'}}]}}"
             );
             assert_eq!(accepts_traffic(&from_yaml(&node)), expected, "{node}");
         }
