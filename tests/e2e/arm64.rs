@@ -5,7 +5,7 @@ use std::fs;
 use castrum_tests::testbed::Testbed;
 
 use crate::os_update::OFFER_UPDATE;
-use crate::world::{ExistingHosts, TestCluster};
+use crate::world::{APPLY_TIMEOUT, ExistingHosts, TestCluster, ok_if, poll_until};
 
 /// The image build runs arm64 programs. Only a host with systemd has registered their emulator already.
 const REGISTER_EMULATOR: &str = "mount -t binfmt_misc binfmt_misc /proc/sys/fs/binfmt_misc
@@ -32,6 +32,11 @@ fn agent_runs_a_container_and_returns_from_an_os_update() {
     world.run_ok(&["apply", "--yes"]);
     world.assert_converged();
     assert!(testbed.shell("curl --silent --noproxy '*' 10.90.0.100").contains("hello"));
+    // Otherwise each login starts a service manager, which on an emulated CPU can outlast the session's keepalives.
+    poll_until(APPLY_TIMEOUT, "a first login", || {
+        let linger = ["node", "ssh", "agents-1", "--", "sudo loginctl enable-linger $USER"];
+        ok_if(world.start(&linger).wait(APPLY_TIMEOUT).code == 0)
+    });
     assert_eq!(world.ssh("agents-1", RUN_CONTAINER).trim(), "aarch64");
     world.ssh("agents-1", "/opt/castrum/active/castrum-kube/store/bin/castrum-kube --help");
 
