@@ -99,6 +99,8 @@ fn prepare(world: &TestCluster, hosts: &ExistingHosts) {
         hosts.install_packages(host, &["ufw", "nftables"]);
         hosts.exec(host, "ufw allow 22/tcp && ufw --force enable");
     }
+    // In Debian 13, it conflicts with firewalld.
+    hosts.exec(AGENT, "dpkg --remove cloud-init");
     hosts.install_packages(AGENT, &["firewalld", "iptables", "nftables", "dnsmasq-base"]);
     hosts.exec(AGENT, "systemctl reload dbus && systemctl start firewalld && firewall-cmd --state");
 }
