@@ -34,8 +34,7 @@ fn agent_runs_a_container_and_returns_from_an_os_update() {
     assert!(testbed.shell("curl --silent --noproxy '*' 10.90.0.100").contains("hello"));
     // Otherwise each login starts a service manager, which on an emulated CPU can outlast the session's keepalives.
     poll_until(APPLY_TIMEOUT, "a first login", || {
-        let linger = ["node", "ssh", "agents-1", "--", "sudo loginctl enable-linger $USER"];
-        ok_if(world.start(&linger).wait(APPLY_TIMEOUT).code == 0)
+        ok_if(world.try_ssh("agents-1", "sudo loginctl enable-linger $USER").code == 0)
     });
     assert_eq!(world.ssh("agents-1", RUN_CONTAINER).trim(), "aarch64");
     world.ssh("agents-1", "/opt/castrum/active/castrum-kube/store/bin/castrum-kube --help");
