@@ -329,3 +329,16 @@ fn wait_notices_masters_created_by_another_run() {
         assert!(!engine.watch(&desired, &stop_times, within(1), healthy).await, "an old heartbeat counted");
     });
 }
+
+#[test]
+fn ready_timeout_starts_when_a_component_is_enabled() {
+    let mut fixture = PlanFixture::converged(&small(1));
+    fixture.disable("agents-1", "runtime");
+    let long_ago = fixture.now.0 - u64::from(fixture.desired.limits.ready_seconds + 1) * 1000;
+    let observed_node = fixture.observed.nodes.get_mut(&name("agents-1")).expect("the node is observed");
+    observed_node.published_at = Some(Timestamp(long_ago));
+
+    assert_eq!(fixture.newly_enabled("agents-1"), ["runtime"]);
+    let failures = fixture.plan().failures;
+    assert!(failures.is_empty(), "{failures:#?}");
+}

@@ -148,6 +148,12 @@ impl<'a> Draft<'a> {
         with_steps.chain(waiting.filter_map(|blocked| blocked.node.clone())).collect()
     }
 
+    /// Whether a step recorded so far publishes a manifest for `node`.
+    pub(crate) fn publishes_to(&self, node: &NodeName) -> bool {
+        let mut actions = self.plan.steps.iter().rev().map(|step| &step.action);
+        actions.any(|action| matches!(action, Action::Publish { manifest, .. } if manifest.node == *node))
+    }
+
     /// Marks the waits recorded so far whose condition matches as unable to end in this run.
     pub(crate) fn stall_waits(&mut self, matches: impl Fn(&Condition) -> bool) {
         for blocked in &mut self.plan.blocked {

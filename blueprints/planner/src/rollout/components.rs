@@ -82,6 +82,10 @@ pub(super) fn await_health(
         };
 
         let mut since = nodes::waiting_since(live.node_state, name, draft.now);
+        // The time spent waiting for dependencies does not count. A server may take far longer to install.
+        if !nodes::is_enabled(live.node_state, name) && draft.publishes_to(live.name) {
+            since = draft.now;
+        }
         if live.node_state.observed.is_some_and(|observed| observed.initial_failures.contains(name)) {
             since = since.max(last_possible_repair(draft, live));
         }
