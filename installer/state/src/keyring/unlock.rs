@@ -5,7 +5,7 @@ use std::fmt;
 use std::fs::{DirBuilder, File};
 use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStringExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -232,8 +232,11 @@ fn write_key_file(
 fn read_private(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringError> {
     let failed = |source| KeyringError::Read { path: path.to_owned(), source };
     let file = File::open(path).map_err(failed)?;
-    let mode = file.metadata().map_err(failed)?.permissions().mode() & 0o777;
-    if mode & 0o077 != 0 {
+    let metadata = file.metadata().map_err(failed)?;
+    let mode = metadata.permissions().mode() & 0o777;
+    // systemd shares a credential through an ACL, whose mask appears as the group's permissions.
+    let is_credential = mode == 0o440 && metadata.uid() == 0 && metadata.gid() == 0;
+    if mode & 0o077 != 0 && !is_credential {
         return Err(KeyringError::Exposed { path: path.to_path_buf(), mode });
     }
     // Preallocate, because reallocating would leave copies of the secret in memory.
