@@ -55,7 +55,7 @@ impl From<Failure> for ApiError {
 }
 
 /// By the name of an organization policy's constraint. The first match wins.
-const POLICY_REMEDIES: [(&str, &str); 5] = [
+const POLICY_HINTS: [(&str, &str); 5] = [
     ("constraints/compute.requireShieldedVm", "set `secureBoot: true`"),
     ("constraints/compute.vmExternalIpAccess", "create the cluster with `private: true`"),
     ("constraints/compute.restrictLoadBalancerCreationForTypes", "set `loadBalancers: false`"),
@@ -75,9 +75,8 @@ impl ApiError {
             412 if message.to_lowercase().contains("fingerprint") => failure.class = Transient,
             _ => {}
         }
-        if let Some((_, remedy)) = POLICY_REMEDIES.iter().find(|(constraint, _)| message.contains(constraint))
-        {
-            failure.hint = Some(format!("an organization policy forbids this request: {remedy}"));
+        if let Some((_, hint)) = POLICY_HINTS.iter().find(|(constraint, _)| message.contains(constraint)) {
+            failure.hint = Some(format!("an organization policy forbids this request: {hint}"));
         }
         Self { status, code: code.to_owned(), failure: Box::new(failure) }
     }
