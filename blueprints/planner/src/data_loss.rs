@@ -106,11 +106,16 @@ pub struct DataLossPlan {
     pub losses: Vec<DataLoss>,
     /// One entry for each release in `losses`.
     pub backups: BTreeMap<String, PlannedBackup>,
+    /// The names of the volumes that the claims in `losses` are bound to.
+    #[serde(skip)]
+    pub claimed_volumes: BTreeSet<String>,
 }
 
 impl DataLossPlan {
+    /// A claim also stands for its volume, which a run that deletes the claim may leave behind.
     pub fn names(&self, data: &Data) -> bool {
         self.losses.iter().any(|loss| loss.data == *data)
+            || matches!(data, Data::Volume { name } if self.claimed_volumes.contains(name))
     }
 }
 

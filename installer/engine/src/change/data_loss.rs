@@ -61,6 +61,11 @@ pub(super) async fn plan_data_loss(
     ));
     plan.losses.sort_by(|a, b| a.data.cmp(&b.data));
     plan.losses.dedup_by(|a, b| a.data == b.data);
+    for volume in volumes.into_iter().flatten() {
+        if volume.claim.is_some_and(|claim| plan.names(&Data::Claim(claim))) {
+            plan.claimed_volumes.insert(volume.name);
+        }
+    }
     if !plan.losses.iter().any(|loss| matches!(loss.data, Data::Claim(_))) {
         return Ok(plan);
     }
