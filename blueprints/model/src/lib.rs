@@ -20,4 +20,6 @@ pub mod secrets;
 pub mod settings;
 pub mod status;
 pub mod trust;
+pub mod units;
+pub mod volumes;
 pub mod wire;

@@ -46,6 +46,10 @@ pub fn conditions(node: &Node) -> impl Iterator<Item = &NodeCondition> {
     node.status.iter().flat_map(|status| status.conditions.iter().flatten())
 }
 
+pub fn is_node_ready(node: &Node) -> bool {
+    conditions(node).any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
 /// The Node's first IPv4 address of this type, such as `InternalIP`.
 pub fn address(node: &Node, kind: &str) -> Option<Ipv4Addr> {
     let addresses = node.status.as_ref()?.addresses.iter().flatten();
@@ -124,6 +128,8 @@ pub struct MergePatch {
 pub struct MetadataPatch {
     pub labels: BTreeMap<String, Option<String>>,
     pub annotations: BTreeMap<String, Option<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub finalizers: Option<Vec<String>>,
     /// The patch fails with a conflict if the object has another version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resource_version: Option<String>,

@@ -2,17 +2,20 @@
 
 mod lenient;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Context as _, Result, anyhow};
 use futures_util::StreamExt as _;
+use kube::api::ListParams;
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::status::{StatusFile, describe};
@@ -24,6 +27,7 @@ pub const RESYNC: Duration = Duration::from_secs(10);
 const FIRST_RETRY: Duration = Duration::from_millis(250);
 /// The shortest time between two passes, which turns a burst of events into one pass.
 const DEBOUNCE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
 const PASS_TIMEOUT: Duration = Duration::from_mins(2);
 /// Objects per page of a list. Small pages bound the memory that a large cluster needs.
 const PAGE_SIZE: u32 = 100;
@@ -32,6 +36,7 @@ const PAGE_SIZE: u32 = 100;
 #[derive(Default)]
 pub struct Controller {
     changed: Arc<Notify>,
+    poll_timer: Cell<Option<JoinHandle<()>>>,
 }
 
 impl Controller {
@@ -81,6 +86,18 @@ impl Controller {
         Arc::clone(&self.changed)
     }
 
+    /// Starts another pass soon, for a wait on something that no cache watches.
+    pub fn poll_again(&self) {
+        let changed = self.trigger();
+        let timer = tokio::spawn(async move {
+            sleep(POLL_INTERVAL).await;
+            changed.notify_one();
+        });
+        if let Some(earlier) = self.poll_timer.replace(Some(timer)) {
+            earlier.abort();
+        }
+    }
+
     /// Calls `reconcile` for ever, and reports each outcome. Returns only if the status file cannot be written.
     pub async fn run(&self, mut reconcile: impl AsyncFnMut() -> Result<()>) -> Result<()> {
         let mut status = StatusFile::new()?;
@@ -104,6 +121,16 @@ impl Controller {
             () = sleep(limit) => {}
         }
     }
+}
+
+/// Lists objects once, without a cache. Like a watch, it skips an object of a tenant that cannot be decoded.
+pub async fn list<K>(api: Api<K>) -> Result<Vec<K>>
+where
+    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
+{
+    let listed = Lenient::api(api).list(&ListParams::default()).await;
+    let listed = listed.with_context(|| format!("failed to list the {}", K::plural(&())))?;
+    Ok(listed.into_iter().filter_map(|read| read.object).collect())
 }
 
 fn describe_watch_error(error: watcher::Error) -> String {

@@ -15,8 +15,7 @@ use kube::{Api, Client, ResourceExt as _};
 use tokio::time::{sleep, timeout};
 
 use crate::api::{
-    self, MergePatch, NodeSpecPatch, PUBLIC_AGENT_LABEL, conditions, ignore_race, is_cordoned, node_selector,
-    only,
+    self, MergePatch, NodeSpecPatch, PUBLIC_AGENT_LABEL, ignore_race, is_cordoned, node_selector, only,
 };
 use crate::readiness::LEAVING_ANNOTATION;
 use crate::status::describe;
@@ -110,7 +109,7 @@ pub async fn set(name: &str, availability: Availability) -> Result<()> {
     let mut pods = pods.with_context(|| format!("failed to list the pods of {name}"))?.items;
     pods.retain(is_workload);
     println!("workloads {}", pods.len());
-    if !conditions(&node).any(|condition| condition.type_ == "Ready" && condition.status == "True") {
+    if !api::is_node_ready(&node) {
         println!("down");
     }
 
@@ -139,7 +138,7 @@ async fn evict_all(client: &Client, pods: &[Pod]) -> Result<Option<String>> {
     Ok(outcomes.into_iter().filter_map(Result::err).min())
 }
 
-async fn evict(client: &Client, pod: &Pod) -> Result<(), String> {
+pub async fn evict(client: &Client, pod: &Pod) -> Result<(), String> {
     let name = pod.name_any();
     let namespace = pod.namespace().unwrap_or_default();
     // `Api::evict` misspells `deleteOptions`, so it could evict a StatefulSet's replacement pod on another node.

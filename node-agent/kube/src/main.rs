@@ -55,11 +55,13 @@ enum Role {
     ExternalNetwork(network::external::Args),
     /// Give the ingress its view of the API, and write the status of Ingresses
     IngressGateway(ingress::Args),
+    /// Report the sizes of local volumes, and where they could move
+    InspectVolumes(tls::TlsFiles),
     /// Give Services of the type `LoadBalancer` their addresses and ports
     LoadBalancer(load_balancer::allocation::Args),
     /// Forward the ports of those Services on this public agent
     LoadBalancerPorts(load_balancer::forwarding::Args),
-    /// Create, mount and delete the local volumes of this node
+    /// Create, mount, copy and delete the local volumes of this node
     LocalVolumes(volumes::node::Args),
     /// Export the metrics that the default alerts need
     Metrics(metrics::Args),
@@ -73,7 +75,7 @@ enum Role {
     PolicyServer(policy::server::Args),
     /// Verify that new pods start and communicate on this node
     Probe(probe::Args),
-    /// Create a local volume for each pending claim
+    /// Create a local volume for each pending claim, and coordinate the moves of volumes
     ProvisionVolumes,
     /// Restart the kubelet if its Node was deleted, and report its readiness for load balancers
     Registration(registration::Args),
@@ -85,6 +87,8 @@ enum Role {
     RunWithoutLimits(runtime::Args),
     /// Cordon, drain or uncordon a Node
     SetAvailability { node: String, availability: drain::Availability },
+    /// Connect rsync to another node's volume server
+    VolumeTunnel(volumes::rsync::TunnelArgs),
 }
 
 async fn run(role: Role) -> Result<()> {
@@ -94,6 +98,7 @@ async fn run(role: Role) -> Result<()> {
         Role::Etcd(args) => etcd::run(args).await,
         Role::ExternalNetwork(args) => network::external::run(args).await,
         Role::IngressGateway(args) => ingress::run(args).await,
+        Role::InspectVolumes(tls) => volumes::inspect::run(&tls).await,
         Role::LoadBalancer(args) => load_balancer::allocation::run(args).await,
         Role::LoadBalancerPorts(args) => load_balancer::forwarding::run(args).await,
         Role::LocalVolumes(args) => volumes::node::run(args).await,
@@ -109,6 +114,7 @@ async fn run(role: Role) -> Result<()> {
         Role::RemoveNode { node } => drain::remove(&node).await,
         Role::RunWithoutLimits(args) => runtime::run(args),
         Role::SetAvailability { node, availability } => drain::set(&node, availability).await,
+        Role::VolumeTunnel(args) => volumes::rsync::tunnel(args).await,
     }
 }
 

@@ -47,7 +47,7 @@ struct Record {
     received: Timestamp,
 }
 
-fn parse_taint(text: &str) -> Option<Taint> {
+pub fn parse_taint(text: &str) -> Option<Taint> {
     let (rest, effect) = text.rsplit_once(':')?;
     let (key, value) = rest.split_once('=').unwrap_or((rest, ""));
     let value = (!value.is_empty()).then(|| value.to_owned());

@@ -1,4 +1,4 @@
-//! Mutual TLS for HTTP clients and servers.
+//! Mutual TLS for clients and servers.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use reqwest::{Certificate, ClientBuilder, Identity};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig};
-use tokio_rustls::TlsAcceptor;
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -33,18 +33,39 @@ impl TlsFiles {
 
     /// Accepts only clients that have a certificate from one of the CAs.
     pub fn acceptor(&self) -> Result<TlsAcceptor> {
+        let verifier = WebPkiClientVerifier::builder(self.authorities()?.into()).build()?;
+        let (chain, key) = self.identity()?;
+        let config =
+            ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(chain, key)?;
+        Ok(Arc::new(config).into())
+    }
+
+    /// A client for protocols other than HTTP.
+    pub fn connector(&self) -> Result<TlsConnector> {
+        let (chain, key) = self.identity()?;
+        let config = ClientConfig::builder()
+            .with_root_certificates(self.authorities()?)
+            .with_client_auth_cert(chain, key)?;
+        Ok(Arc::new(config).into())
+    }
+
+    /// The flags that give another role the same files.
+    pub fn to_flags(&self) -> String {
+        format!("--ca={} --identity={}", self.ca.display(), self.identity.display())
+    }
+
+    fn authorities(&self) -> Result<RootCertStore> {
         let mut authorities = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(&read(&self.ca)?) {
             authorities.add(certificate?)?;
         }
-        let verifier = WebPkiClientVerifier::builder(authorities.into()).build()?;
+        Ok(authorities)
+    }
 
+    fn identity(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
         let identity = read(&self.identity)?;
         let chain = CertificateDer::pem_slice_iter(&identity).collect::<Result<_, _>>()?;
-        let config = ServerConfig::builder()
-            .with_client_cert_verifier(verifier)
-            .with_single_cert(chain, PrivateKeyDer::from_pem_slice(&identity)?)?;
-        Ok(Arc::new(config).into())
+        Ok((chain, PrivateKeyDer::from_pem_slice(&identity)?))
     }
 }
 

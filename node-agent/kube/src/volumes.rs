@@ -2,11 +2,17 @@
 //!
 //! The masters create a `PersistentVolume` for each claim ([`provisioner`]), and the chosen node creates its directory
 //! ([`node`]). A volume has the same path on every node, and an affinity to a Node label of its own. So its immutable
-//! fields name neither a node nor a disk, and its data can move.
+//! fields name neither a node nor a disk, and its data can move ([`moves`]).
 
+mod consumers;
 mod disks;
+pub mod inspect;
+mod moves;
 pub mod node;
 pub mod provisioner;
+pub mod rsync;
+mod scheduling;
+mod server;
 
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt as _;
@@ -23,6 +29,9 @@ const STAGE_READY: &str = "ready";
 const DISK_ANNOTATION: &str = "castrum.internal/disk";
 /// A volume's name is this prefix and the UID of its first claim.
 const NAME_PREFIX: &str = "pvc-";
+
+/// Marks the Nodes that accept new volumes.
+const STORAGE_NODE_LABEL: &str = "node-restriction.kubernetes.io/castrum-storage";
 
 /// The directory in which a node bind-mounts each of its volumes.
 const MOUNT_ROOT: &str = "/var/lib/castrum/volumes";

@@ -27,6 +27,10 @@ pub struct CommandScripts {
     /// For `castrum image delete`: deletes the pushes of `$NAME:$TAG` up to the time `$PUSHED`, and frees their space.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delete_image: Option<String>,
+    /// For `castrum volume` and for plans that delete machines: reads a `StorageQuery` from standard input, and prints a
+    /// `StorageReport`. `blueprints/model/src/volumes.rs` defines both JSON documents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inspect_volumes: Option<String>,
 }
 
 /// Identifies one of the command scripts.
@@ -37,6 +41,7 @@ pub enum CommandKind {
     MissingImages,
     ListImages,
     DeleteImage,
+    InspectVolumes,
 }
 
 impl CommandKind {
@@ -48,15 +53,23 @@ impl CommandKind {
             Self::MissingImages => "missingImages",
             Self::ListImages => "listImages",
             Self::DeleteImage => "deleteImage",
+            Self::InspectVolumes => "inspectVolumes",
         }
     }
 }
 
 impl CommandScripts {
     pub fn templates(&self) -> impl Iterator<Item = &String> {
-        [&self.search_logs, &self.push_image, &self.missing_images, &self.list_images, &self.delete_image]
-            .into_iter()
-            .flatten()
+        [
+            &self.search_logs,
+            &self.push_image,
+            &self.missing_images,
+            &self.list_images,
+            &self.delete_image,
+            &self.inspect_volumes,
+        ]
+        .into_iter()
+        .flatten()
     }
 
     pub fn template(&self, kind: CommandKind) -> Option<&String> {
@@ -66,6 +79,7 @@ impl CommandScripts {
             CommandKind::MissingImages => self.missing_images.as_ref(),
             CommandKind::ListImages => self.list_images.as_ref(),
             CommandKind::DeleteImage => self.delete_image.as_ref(),
+            CommandKind::InspectVolumes => self.inspect_volumes.as_ref(),
         }
     }
 }

@@ -1,8 +1,15 @@
 category: storage
-description: Keeps the PersistentVolumes of the default StorageClass in directories on the node's disks.
+description: Keeps the PersistentVolumes of the default StorageClass in directories on the node's disks, and copies them when they move.
 roles: [master, agent, public-agent]
 enabledBy: enabled
 requires: [api-proxy, castrum-kube, kube-apiserver]
+source:
+  deb:
+    release: trixie
+    packages: [rsync]
+    keep: [usr/bin/rsync]
+ports:
+  - {number: 6450, protocol: tcp, from: cluster, purpose: volume moves}
 workloadData: the data in local PersistentVolumes
 requirements: {memoryMiB: 8}
 settings:
@@ -12,13 +19,14 @@ settings:
     schema: {enum: [Delete, Retain]}
     default: Delete
 credentials:
-  trust: [api]
+  trust: [api, volumes]
   certificates:
     client:
       authority: api
       commonName: "castrum:local-volumes:{{node.name}}"
       organizations: ["castrum:local-volumes"]
       usages: [client]
+    peer: {authority: volumes, commonName: "castrum:local-volumes:{{node.name}}", usages: [client, server], names: ["{{node.address}}"]}
 config:
   kubeconfig: common/kubeconfig.hbs
 unit: local-volumes/unit.service.hbs

@@ -1,17 +1,20 @@
 category: storage
-description: Creates a local PersistentVolume for each claim, on the node of its first pod.
+description: Creates a local PersistentVolume for each claim, on the node of its first pod, and coordinates the moves of volumes.
 roles: [master]
 enabledBy: local-volumes.enabled
 requires: [api-proxy, castrum-kube, kube-apiserver]
 account: castrum-volume-provisioner
 requirements: {memoryMiB: 16}
 credentials:
-  trust: [api]
+  trust: [api, volumes]
   certificates:
     client: {authority: api, commonName: "castrum:volume-provisioner", usages: [client]}
+    inspector: {authority: volumes, commonName: "castrum:volume-provisioner", usages: [client]}
 config:
   kubeconfig: common/kubeconfig.hbs
 unit: volume-provisioner/unit.service.hbs
+commands:
+  inspectVolumes: volume-provisioner/inspect.sh.hbs
 checks:
   - name: reconciled
     description: The provisioner watches the claims, and every Node has the labels of its volumes.

@@ -5,6 +5,7 @@
 use std::fmt::Write as _;
 
 use castrum_model::names::Timestamp;
+pub use castrum_model::units::bytes;
 use castrum_state::text::{clean, is_hostile};
 use serde::Serialize;
 use serde_json::Value;
@@ -111,21 +112,6 @@ pub fn duration(ms: u64) -> String {
 pub(crate) fn age(since: Timestamp, now: Timestamp) -> Option<String> {
     let ms = now.since(since);
     (since != Timestamp(0)).then(|| if ms < 10_000 { format!("{}s", ms / 1000) } else { duration(ms) })
-}
-
-/// Formats a size: `512 B`, `1.4 MiB`.
-pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
-    if count < 1024 {
-        return format!("{count} B");
-    }
-    let mut unit = 0;
-    let mut rest = count;
-    while rest >= 1024 * 1024 && unit + 1 < UNITS.len() {
-        rest /= 1024;
-        unit += 1;
-    }
-    format!("{}.{} {}", rest / 1024, rest % 1024 * 10 / 1024, UNITS[unit])
 }
 
 /// Formats a count with the singular or plural of `noun`: `1 node`, `3 nodes`.

@@ -16,20 +16,46 @@ use super::{DATA_DIRECTORY, MOUNT_ROOT, NAME_PREFIX};
 /// The directory for volumes on each data disk.
 const DISK_POOL: &str = "castrum-volumes";
 /// The directory for volumes on a node without data disks.
-pub const ROOT_POOL: &str = "/var/lib/castrum/volume-data";
-const TRASH_PREFIX: &str = "deleted-";
+const ROOT_POOL: &str = "/var/lib/castrum/volume-data";
+
+/// The state of one copy of a volume. It is part of the directory's name, so it changes atomically and survives a power cut.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CopyState {
+    /// The only state in which the copy is mounted.
+    Active,
+    /// On the target of a move, before the commit.
+    Incoming,
+    /// On the source of a move, from the stop of the pods until the commit.
+    Frozen,
+    /// On the source, after the commit.
+    Superseded,
+    /// Waits for the [`Trash`].
+    Deleted,
+}
+
+impl CopyState {
+    const ALL: [Self; 5] = [Self::Active, Self::Incoming, Self::Frozen, Self::Superseded, Self::Deleted];
+
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Active => "",
+            Self::Incoming => "incoming-",
+            Self::Frozen => "frozen-",
+            Self::Superseded => "superseded-",
+            Self::Deleted => "deleted-",
+        }
+    }
+}
 
 /// The volumes on the node's disks.
 #[derive(Default)]
 pub struct Inventory {
-    /// The directory of each volume, by name.
-    pub volumes: BTreeMap<String, PathBuf>,
+    /// The directories, by state and volume name.
+    pub copies: BTreeMap<(CopyState, String), PathBuf>,
     /// The mount points that have no disk.
     pub unmounted: Vec<PathBuf>,
     /// The directories in which new volumes may be created.
     pools: Vec<PathBuf>,
-    /// The directories of deleted volumes.
-    discarded: Vec<PathBuf>,
 }
 
 impl Inventory {
@@ -53,11 +79,13 @@ impl Inventory {
         for entry in fs::read_dir(pool)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            if name.strip_prefix(TRASH_PREFIX).is_some_and(|name| name.starts_with(NAME_PREFIX)) {
-                self.discarded.push(entry.path());
-            } else if name.starts_with(NAME_PREFIX)
+            let key = CopyState::ALL.into_iter().find_map(|state| {
+                let volume = name.strip_prefix(state.prefix())?;
+                volume.starts_with(NAME_PREFIX).then(|| (state, volume.to_owned()))
+            });
+            if let Some(key) = key
                 && entry.file_type()?.is_dir()
-                && let Some(other) = self.volumes.insert(name, entry.path())
+                && let Some(other) = self.copies.insert(key, entry.path())
             {
                 bail!("{} is on two disks: move one copy away", other.display());
             }
@@ -65,34 +93,89 @@ impl Inventory {
         Ok(())
     }
 
-    /// Creates a volume on the disk with the most free space, and returns its directory.
-    pub fn create(&self, name: &str) -> Result<PathBuf> {
-        let free_bytes =
-            |pool: &&PathBuf| rustix::fs::statvfs(*pool).map_or(0, |disk| disk.f_bavail * disk.f_frsize);
-        let pool = self.pools.iter().max_by_key(free_bytes).context("no disk is mounted")?;
+    pub fn get(&self, state: CopyState, name: &str) -> Option<&PathBuf> {
+        self.copies.get(&(state, name.to_owned()))
+    }
+
+    /// The volume's name and the directory of each copy in `state`.
+    pub fn in_state(&self, state: CopyState) -> impl Iterator<Item = (&String, &PathBuf)> {
+        self.copies
+            .iter()
+            .filter(move |((own, _), _)| *own == state)
+            .map(|((_, name), directory)| (name, directory))
+    }
+
+    /// The space for new volumes on the disk that has the most.
+    pub fn free_bytes(&self) -> u64 {
+        self.pools.iter().map(|pool| free_bytes(pool)).max().unwrap_or(0)
+    }
+
+    /// Creates an empty copy on the disk with the most free space, and returns its directory.
+    pub fn create(&self, state: CopyState, name: &str) -> Result<PathBuf> {
+        let pool = self.pools.iter().max_by_key(|pool| free_bytes(pool)).context("no disk is mounted")?;
 
         // Any user of the pod may write. The pool's mode keeps the node's users out.
         let staged = pool.join(format!("new-{name}"));
         create_private(&staged.join(DATA_DIRECTORY))?;
         fs::set_permissions(staged.join(DATA_DIRECTORY), Permissions::from_mode(0o777))?;
 
-        let directory = pool.join(name);
-        fs::rename(staged, &directory)?;
-        File::open(pool)?.sync_all()?;
-        Ok(directory)
+        Ok(rename(&staged, state, name)?)
     }
 
-    /// Unmounts a volume, and leaves its files to the [`Trash`].
-    pub fn discard(&self, name: &str) -> io::Result<()> {
-        let mount_point = Path::new(MOUNT_ROOT).join(name);
-        unmount(&mount_point)?;
-        if mount_point.exists() {
-            fs::remove_dir(mount_point)?;
+    /// Changes the state of a copy, if there is one in the state `from`. Mounts or unmounts it accordingly.
+    pub fn change(&mut self, name: &str, from: CopyState, to: CopyState) -> Result<()> {
+        if from == CopyState::Active {
+            let mount_point = Path::new(MOUNT_ROOT).join(name);
+            unmount(&mount_point)?;
+            if mount_point.exists() {
+                fs::remove_dir(mount_point)?;
+            }
         }
 
-        let Some(directory) = self.volumes.get(name) else { return Ok(()) };
-        fs::rename(directory, directory.with_file_name(format!("{TRASH_PREFIX}{name}")))
+        let Some(old) = self.copies.remove(&(from, name.to_owned())) else { return Ok(()) };
+        let directory =
+            rename(&old, to, name).with_context(|| format!("failed to rename {}", old.display()))?;
+        if to == CopyState::Active {
+            mount(name, &directory)?;
+        }
+        self.copies.insert((to, name.to_owned()), directory);
+        Ok(())
     }
+}
+
+/// Durably gives `directory` the name for a copy in `state`, and returns its new path.
+fn rename(directory: &Path, state: CopyState, name: &str) -> io::Result<PathBuf> {
+    let mut renamed = directory.with_file_name(format!("{}{name}", state.prefix()));
+    // The trash may still hold an earlier copy.
+    if state == CopyState::Deleted {
+        renamed.set_extension(jiff::Timestamp::now().as_nanosecond().to_string());
+    }
+    fs::rename(directory, &renamed)?;
+    File::open(renamed.with_file_name("."))?.sync_all()?;
+    Ok(renamed)
+}
+
+/// Leaves a reserve, because the kubelet evicts pods once less than 15 % of the root disk is free. A node in a container sees
+/// the whole disk of its host, so its kubelet has a fixed threshold.
+fn free_bytes(pool: &Path) -> u64 {
+    let Ok(disk) = rustix::fs::statvfs(pool) else { return 0 };
+    let percent = if pool == Path::new(ROOT_POOL) { 16 } else { 5 };
+    let mut reserve = disk.f_blocks * disk.f_frsize / 100 * percent;
+    if Path::new("/run/systemd/container").exists() {
+        reserve = reserve.min(1 << 30);
+    }
+    (disk.f_bavail * disk.f_frsize).saturating_sub(reserve)
+}
+
+/// The value of the disk annotation for a volume in `directory`.
+pub fn disk_kind(directory: &Path) -> &'static str {
+    if directory.starts_with(ROOT_POOL) { "root" } else { "data" }
+}
+
+/// Whether a pod may still write to the volume. The kubelet removes its mounts only after all containers have exited.
+pub fn is_in_use(name: &str) -> io::Result<bool> {
+    let mounts = fs::read("/proc/self/mountinfo")?;
+    Ok(String::from_utf8_lossy(&mounts).contains(&format!("{name}/{DATA_DIRECTORY}")))
 }
 
 /// Deletes the files of discarded volumes in the background, because that can take minutes.
@@ -110,12 +193,12 @@ impl Trash {
         };
 
         self.process = None;
-        if let Some(first) = inventory.discarded.first() {
+        let discarded: Vec<_> =
+            inventory.in_state(CopyState::Deleted).map(|(_, directory)| directory).collect();
+        if let Some(first) = discarded.first() {
             // `remove_dir_all` would also empty a file system that a privileged pod has mounted in the volume.
-            let process = Command::new("rm")
-                .args(["-rf", "--one-file-system", "--"])
-                .args(&inventory.discarded)
-                .spawn();
+            let process =
+                Command::new("rm").args(["-rf", "--one-file-system", "--"]).args(&discarded).spawn();
             self.process = Some(process.context("failed to run rm")?);
             ensure!(succeeded, "failed to delete {}: see the log of local-volumes", first.display());
         }

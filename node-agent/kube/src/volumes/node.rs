@@ -1,23 +1,37 @@
 //! Creates, mounts and deletes the directories of this node's volumes.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use castrum_model::names::NodeName;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::Api;
 
-use super::disks::{self, Inventory, Trash};
-use super::{DISK_ANNOTATION, STAGE_ANNOTATION, STAGE_READY, Volume, VolumeState};
+use super::disks::{self, CopyState, Inventory, Trash};
+use super::moves::VolumeMove;
+use super::moves::participant::Participant;
+use super::{DISK_ANNOTATION, STAGE_ANNOTATION, STAGE_READY, Volume, VolumeState, server};
 use crate::api::{self, MergePatch, ignore_race, node_selector, only};
 use crate::controller::Controller;
+use crate::tls::TlsFiles;
 
 #[derive(clap::Args)]
 pub struct Args {
     /// Castrum's name for this node
     #[arg(long)]
-    node: String,
+    pub(super) node: NodeName,
+    /// The address at which other nodes reach this one
+    #[arg(long)]
+    pub(super) address: IpAddr,
+    /// The rsync program
+    #[arg(long)]
+    pub(super) rsync: PathBuf,
+    #[command(flatten)]
+    pub(super) tls: TlsFiles,
     /// The mount points of the data disks; without any, volumes are on the root disk
-    disks: Vec<PathBuf>,
+    pub(super) disks: Vec<PathBuf>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -30,7 +44,7 @@ enum Action {
 /// A ready volume whose directory is missing has lost its data, as on a replaced machine. It gets no new directory, so
 /// that its pod does not start on an empty one.
 fn decide(volume: &Volume, inventory: &Inventory) -> Option<Action> {
-    let exists = inventory.volumes.contains_key(&volume.name);
+    let exists = inventory.get(CopyState::Active, &volume.name).is_some();
     // The directory may be on a disk that is not mounted.
     if !exists && !inventory.unmounted.is_empty() {
         return None;
@@ -45,7 +59,7 @@ fn decide(volume: &Volume, inventory: &Inventory) -> Option<Action> {
 
 async fn execute(
     api: &Api<PersistentVolume>,
-    inventory: &Inventory,
+    inventory: &mut Inventory,
     volume: &Volume,
     action: Action,
 ) -> Result<()> {
@@ -57,38 +71,49 @@ async fn execute(
     tracing::info!("{action:?} {}", volume.name);
 
     if action == Action::Delete {
-        inventory.discard(&volume.name)?;
+        inventory.change(&volume.name, CopyState::Active, CopyState::Deleted)?;
         return Ok(ignore_race(api.delete(&volume.name, &only(&object)).await)?);
     }
-    let directory = match inventory.volumes.get(&volume.name) {
+    let directory = match inventory.get(CopyState::Active, &volume.name) {
         Some(directory) => directory,
-        None => &inventory.create(&volume.name)?,
+        None => &inventory.create(CopyState::Active, &volume.name)?,
     };
     disks::mount(&volume.name, directory)?;
 
-    let disk = if directory.starts_with(disks::ROOT_POOL) { "root" } else { "data" };
+    let disk = disks::disk_kind(directory);
     let mut ready = MergePatch::annotation(STAGE_ANNOTATION, Some(STAGE_READY));
     ready.metadata.annotations.insert(DISK_ANNOTATION.to_owned(), Some(disk.to_owned()));
     Ok(ignore_race(ready.send(api, &volume.name).await)?)
 }
 
 pub async fn run(args: Args) -> Result<()> {
-    let api = Api::all(api::client().await?);
+    let args = Arc::new(args);
+    let client = api::client().await?;
+    let api = Api::all(client.clone());
     let controller = Controller::default();
-    let volumes = controller.watch(api.clone(), &node_selector(&args.node), Volume::from_object);
+    let volumes = controller.watch(api.clone(), &node_selector(args.node.as_str()), Volume::from_object);
+    let moves = VolumeMove::watch(&controller, &client);
+    let mut participant = Participant::new(Arc::clone(&args), client.clone(), &controller);
     let mut trash = Trash::default();
 
     let reconcile = async || {
         // Mounting needs no API. A directory without a PersistentVolume, as after a restore of etcd, is kept.
-        let inventory = Inventory::read(&args.disks)?;
+        let mut inventory = Inventory::read(&args.disks)?;
         let mut outcome = trash.empty(&inventory);
-        for (name, directory) in &inventory.volumes {
+        for (name, directory) in inventory.in_state(CopyState::Active) {
             outcome = outcome.and(disks::mount(name, directory));
         }
 
+        let moves = moves.list()?;
+        outcome = outcome.and(participant.reconcile(&moves, &mut inventory).await);
+
         for volume in volumes.list()? {
+            // A volume whose claim is deleted during a move is reclaimed afterwards, on the node that then has it.
+            if moves.iter().any(|other| other.is_moving(&volume.name)) {
+                continue;
+            }
             let Some(action) = decide(&volume, &inventory) else { continue };
-            let executed = execute(&api, &inventory, &volume, action).await;
+            let executed = execute(&api, &mut inventory, &volume, action).await;
             outcome = outcome
                 .and(executed.with_context(|| format!("failed to reconcile the volume {}", volume.name)));
         }
@@ -101,7 +126,10 @@ pub async fn run(args: Args) -> Result<()> {
         }
         outcome
     };
-    controller.run(reconcile).await
+    tokio::select! {
+        result = controller.run(reconcile) => result,
+        result = server::serve(Arc::clone(&args), client) => result,
+    }
 }
 
 #[cfg(test)]
@@ -125,7 +153,7 @@ mod tests {
         inventory.unmounted.push("/data".into());
         assert_eq!(actions(&inventory), [None, None, None]);
 
-        inventory.volumes.insert("pvc-1".to_owned(), "/other/pvc-1".into());
+        inventory.copies.insert((CopyState::Active, "pvc-1".to_owned()), "/other/pvc-1".into());
         assert_eq!(actions(&inventory), [Some(Action::MarkReady), None, Some(Action::Delete)]);
     }
 }

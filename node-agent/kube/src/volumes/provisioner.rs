@@ -13,9 +13,10 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 
+use super::moves::{VolumeMove, coordinator};
 use super::{
     DATA_DIRECTORY, DISK_ANNOTATION, MOUNT_ROOT, NAME_PREFIX, PROVISIONED_BY_ANNOTATION, PROVISIONER,
-    STAGE_ANNOTATION, STAGE_NEW, Volume,
+    STAGE_ANNOTATION, STAGE_NEW, STORAGE_NODE_LABEL, Volume,
 };
 use crate::api::{self, MergePatch, NODE_LABEL, ignore_race};
 use crate::controller::Controller;
@@ -27,8 +28,6 @@ const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
 const CLAIM_PROVISIONER_ANNOTATION: &str = "volume.kubernetes.io/storage-provisioner";
 /// A volume's Node label is this prefix and its name. Kubelets cannot set labels under `node-restriction.kubernetes.io`.
 const VOLUME_LABEL_PREFIX: &str = "node-restriction.kubernetes.io/castrum-volume-";
-/// Marks the Nodes that accept new volumes.
-const STORAGE_NODE_LABEL: &str = "node-restriction.kubernetes.io/castrum-storage";
 
 #[derive(Debug, Clone, PartialEq)]
 struct StorageNode {
@@ -207,6 +206,7 @@ pub async fn run() -> Result<()> {
     let controller = Controller::default();
     let nodes = controller.watch(node_api.clone(), NODE_LABEL, StorageNode::from_node);
     let volumes = controller.watch(Api::all(client.clone()), NODE_LABEL, Volume::from_object);
+    let moves = VolumeMove::watch(&controller, &client);
     let claims = controller.watch(Api::all(client.clone()), "", pending_claim);
     let classes = controller.watch(Api::all(client.clone()), "", |class: &StorageClass| {
         (class.provisioner == PROVISIONER).then(|| class.clone())
@@ -229,6 +229,9 @@ pub async fn run() -> Result<()> {
             }
         }
 
+        let moves = moves.list()?;
+        volumes.retain(|volume| !moves.iter().any(|other| other.blocks_scheduling(volume)));
+
         // Labels come first, because the scheduler rejects a node that does not match the new volume's affinity.
         let mut outcome = Ok(());
         for (name, patch) in label_patches(&nodes, &volumes) {
@@ -238,6 +241,12 @@ pub async fn run() -> Result<()> {
         }
         for (claim, decision) in decisions {
             outcome = outcome.and(execute(&client, &events, &claim, decision).await);
+        }
+        for volume_move in &moves {
+            let advanced = coordinator::advance(&client, &controller, volume_move).await;
+            outcome = outcome.and(
+                advanced.with_context(|| format!("failed to move the volume {}", volume_move.name_any())),
+            );
         }
         outcome
     };

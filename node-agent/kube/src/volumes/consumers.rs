@@ -1,0 +1,164 @@
+//! Finds the pods that use volumes, and the budgets that protect those pods.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Result;
+use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
+use k8s_openapi::api::batch::v1::CronJob;
+use k8s_openapi::api::core::v1::{
+    PersistentVolume, PersistentVolumeClaimVolumeSource, Pod, PodTemplateSpec, Volume,
+};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
+use kube::core::{Selector, SelectorExt as _};
+use kube::{Api, Client, ResourceExt};
+
+use crate::controller::list;
+
+/// `NAMESPACE/NAME`.
+pub fn full_name(object: &impl ResourceExt) -> String {
+    format!("{}/{}", object.namespace().unwrap_or_default(), object.name_any())
+}
+
+/// The full name of the volume's claim, while that exists.
+pub fn bound_claim(volume: &PersistentVolume) -> Option<String> {
+    if volume.status.as_ref()?.phase.as_deref() != Some("Bound") {
+        return None;
+    }
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    Some(format!("{}/{}", claim.namespace.as_ref()?, claim.name.as_ref()?))
+}
+
+/// The full names of the pod's claims, except those of ephemeral volumes.
+pub fn claims(pod: &Pod) -> impl Iterator<Item = String> {
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes.filter_map(|volume| {
+        Some(format!("{}/{}", pod.namespace()?, volume.persistent_volume_claim.as_ref()?.claim_name))
+    })
+}
+
+pub fn node_name(pod: &Pod) -> Option<&str> {
+    pod.spec.as_ref()?.node_name.as_deref()
+}
+
+fn phase(pod: &Pod) -> Option<&str> {
+    pod.status.as_ref()?.phase.as_deref()
+}
+
+pub fn is_live(pod: &Pod) -> bool {
+    !matches!(phase(pod), Some("Succeeded" | "Failed"))
+}
+
+pub fn is_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    pod.metadata.deletion_timestamp.is_none()
+        && conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+}
+
+/// A missing selector matches nothing, and an empty one everything.
+pub fn selects(selector: Option<&LabelSelector>, labels: &BTreeMap<String, String>) -> bool {
+    selector
+        .and_then(|selector| Selector::try_from(selector.clone()).ok())
+        .is_some_and(|selector| selector.matches(labels))
+}
+
+/// The full name of a budget that does not let all `pods` be down at once. Evicting them one by one would find that out only
+/// after the first has stopped. See <https://kubernetes.io/docs/tasks/run-application/configure-pdb/>.
+pub fn blocking_budget(budgets: &[PodDisruptionBudget], pods: &[&Pod]) -> Option<String> {
+    budgets.iter().find_map(|budget| {
+        let spec = budget.spec.as_ref()?;
+        let status = budget.status.clone().unwrap_or_default();
+        let covered = pods.iter().filter(|pod| {
+            pod.namespace() == budget.namespace()
+                && phase(pod) == Some("Running")
+                && pod.metadata.deletion_timestamp.is_none()
+                && selects(spec.selector.as_ref(), pod.labels())
+        });
+        let (ready, unready): (Vec<&Pod>, Vec<&Pod>) = covered.copied().partition(|pod| is_ready(pod));
+
+        let protects_unready = status.current_healthy < status.desired_healthy
+            && spec.unhealthy_pod_eviction_policy.as_deref() != Some("AlwaysAllow");
+        let allowed = usize::try_from(status.disruptions_allowed).unwrap_or(0);
+        (ready.len() > allowed || (protects_unready && !unready.is_empty())).then(|| full_name(budget))
+    })
+}
+
+/// The pods that workloads would create. They constrain a volume even while no pod runs. `claims` has the full names of the
+/// existing claims.
+pub async fn pod_templates(client: &Client, claims: &[String]) -> Result<Vec<Pod>> {
+    let mut pods = Vec::new();
+    for Deployment { metadata, spec, .. } in list(Api::all(client.clone())).await? {
+        pods.extend(spec.map(|spec| from_template(metadata, spec.template)));
+    }
+    for CronJob { metadata, spec, .. } in list(Api::all(client.clone())).await? {
+        pods.extend(
+            spec.and_then(|spec| spec.job_template.spec).map(|job| from_template(metadata, job.template)),
+        );
+    }
+    for set in list(Api::all(client.clone())).await? {
+        pods.extend(stateful_pods(set, claims));
+    }
+    Ok(pods)
+}
+
+fn from_template(owner: ObjectMeta, template: PodTemplateSpec) -> Pod {
+    let metadata =
+        ObjectMeta { name: owner.name, namespace: owner.namespace, ..template.metadata.unwrap_or_default() };
+    Pod { metadata, spec: template.spec, status: None }
+}
+
+/// One pod for each ordinal that has a claim. A claim is named `TEMPLATE-SET-ORDINAL`.
+fn stateful_pods(set: StatefulSet, claims: &[String]) -> Vec<Pod> {
+    let spec = set.spec.unwrap_or_default();
+    let template = from_template(set.metadata, spec.template);
+    let claim_templates = spec.volume_claim_templates.iter().flatten();
+    let prefixes: Vec<_> =
+        claim_templates.map(|claim| format!("{}-{}-", claim.name_any(), template.name_any())).collect();
+    let Some(first) = prefixes.first() else { return vec![template] };
+
+    let first = format!("{}/{first}", template.namespace().unwrap_or_default());
+    let ordinals: BTreeSet<u32> =
+        claims.iter().filter_map(|claim| claim.strip_prefix(&first)?.parse().ok()).collect();
+    let pods = ordinals.into_iter().map(|ordinal| {
+        let volumes = prefixes.iter().map(|prefix| {
+            let claim = PersistentVolumeClaimVolumeSource {
+                claim_name: format!("{prefix}{ordinal}"),
+                read_only: None,
+            };
+            Volume { persistent_volume_claim: Some(claim), ..Volume::default() }
+        });
+        let mut pod = template.clone();
+        pod.spec.get_or_insert_default().volumes.get_or_insert_default().extend(volumes);
+        pod
+    });
+    pods.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::from_yaml;
+
+    #[test]
+    fn budget_must_allow_all_pods_of_a_volume_to_stop() {
+        let pod: Pod = from_yaml(
+            "{metadata: {namespace: shop}, status: {phase: Running, conditions: [{type: Ready, status: 'True'}]}}",
+        );
+        let budgets: Vec<_> = from_yaml(
+            "
+- {metadata: {namespace: other, name: all}, spec: {selector: {}}}
+- {metadata: {namespace: shop, name: web}, spec: {selector: {}}, status: {disruptionsAllowed: 1}}",
+        );
+        assert_eq!(blocking_budget(&budgets, &[&pod]), None);
+        assert_eq!(blocking_budget(&budgets, &[&pod, &pod]).unwrap(), "shop/web");
+    }
+
+    #[test]
+    fn stopped_stateful_set_keeps_the_claims_of_each_ordinal_together() {
+        let set = from_yaml(
+            "{metadata: {namespace: a, name: db}, spec: {volumeClaimTemplates: [{metadata: {name: data}}, {metadata: {name: wal}}]}}",
+        );
+        let pods = stateful_pods(set, &["a/data-db-3", "a/data-db-old-0", "b/data-db-1"].map(str::to_owned));
+        assert_eq!(pods.iter().flat_map(claims).collect::<Vec<_>>(), ["a/data-db-3", "a/wal-db-3"]);
+    }
+}

@@ -1,0 +1,210 @@
+//! The masters' part of a move: sets its stage, evicts the pods, and assigns the volumes to the target.
+//!
+//! Every master does this. Each write names the version of the object that it read, so they need no leader.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use castrum_model::names::NodeName;
+use castrum_model::volumes::MoveStage;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
+use kube::api::ListParams;
+use kube::{Api, Client, ResourceExt as _};
+
+use super::VolumeMove;
+use super::protocol::{NodeHealth, Observation, next_progress};
+use crate::api::{MergePatch, NODE_LABEL, ignore_race, is_node_ready, node_selector, only};
+use crate::controller::{Controller, list};
+use crate::drain::evict;
+use crate::volumes::consumers::{
+    blocking_budget, bound_claim, claims, full_name, is_live, is_ready, node_name,
+};
+use crate::volumes::{DISK_ANNOTATION, Volume};
+
+/// Turns the deletion of an unfinished move into a request to cancel it.
+const FINALIZER: &str = "castrum.internal/volume-move";
+/// How long the result of a move stays visible.
+const RETENTION_SECONDS: i64 = 3600;
+/// How long a stage polls its pods quickly.
+const POLLING_SECONDS: i64 = 180;
+
+pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMove) -> Result<()> {
+    let now = jiff::Timestamp::now().as_second();
+    let stage = cached.stage();
+    let age = now - cached.status.progress.since;
+    let api = Api::<VolumeMove>::all(client.clone());
+    if let Some(patch) = finalizer_patch(cached) {
+        return Ok(ignore_race(patch.send(&api, &cached.name_any()).await)?);
+    }
+    if stage.has_ended() {
+        if age > RETENTION_SECONDS {
+            ignore_race(api.delete(&cached.name_any(), &only(cached)).await)?;
+        }
+        return Ok(());
+    }
+
+    // The move is confirmed after its volumes are read, so a master that is behind cannot reassign a volume.
+    let mut volumes = Vec::new();
+    for name in &cached.spec.volumes {
+        volumes.extend(Api::<PersistentVolume>::all(client.clone()).get_opt(name).await?);
+    }
+    let moves = VolumeMove::unfinished(client).await?;
+    let Some(current) = moves.iter().find(|other| *other == cached) else { return Ok(()) };
+
+    let source = find_node(client, &current.spec.source).await?;
+    let target = find_node(client, &current.spec.target).await?;
+    let mut observed = Observation {
+        now,
+        is_cancelled: current.metadata.deletion_timestamp.is_some(),
+        source: health(source.as_ref()),
+        target: health(target.as_ref()),
+        conflict: conflict(current, &moves, &volumes),
+        is_released: volumes.iter().all(|volume| bound_claim(volume).is_none()),
+        ..Observation::default()
+    };
+
+    if stage == MoveStage::Starting && assign_to_target(client, current, &volumes).await? {
+        controller.poll_again();
+        return Ok(());
+    }
+    if matches!(stage, MoveStage::Waiting | MoveStage::Stopping | MoveStage::Starting) {
+        let pods = find_pods(client, &volumes).await?;
+        let owner = if stage == MoveStage::Starting { target.as_ref() } else { source.as_ref() };
+        observed.ready_pods =
+            pods.iter().filter(|pod| is_on(pod, owner) && is_ready(pod) && is_long_running(pod)).count();
+        observed.blocker = match stage {
+            MoveStage::Waiting => budget_blocker(client, &pods).await?,
+            _ => evict_from(client, &pods, source.as_ref()).await,
+        };
+        if stage == MoveStage::Starting {
+            observed.blocker.get_or_insert_with(|| describe_unready(&pods));
+        }
+        if age < POLLING_SECONDS {
+            controller.poll_again();
+        }
+    }
+
+    let next = next_progress(&current.spec, &current.status, &observed);
+    if next != current.status.progress {
+        tracing::info!(
+            "move {}: {:?} {}",
+            current.name_any(),
+            next.stage,
+            next.message.as_deref().unwrap_or_default()
+        );
+        current.write_status(client, "progress", &next).await?;
+    }
+    Ok(())
+}
+
+/// Gives an unfinished move the finalizer, and removes it from a finished one.
+fn finalizer_patch(volume_move: &VolumeMove) -> Option<MergePatch> {
+    let mut finalizers = volume_move.finalizers().to_vec();
+    match finalizers.iter().position(|name| name == FINALIZER) {
+        Some(index) if volume_move.stage().has_ended() => drop(finalizers.remove(index)),
+        None if volume_move.stage() == MoveStage::Pending => finalizers.push(FINALIZER.to_owned()),
+        _ => return None,
+    }
+    let mut patch = MergePatch::default();
+    patch.metadata.finalizers = Some(finalizers);
+    patch.metadata.resource_version = volume_move.resource_version();
+    Some(patch)
+}
+
+async fn find_node(client: &Client, name: &NodeName) -> Result<Option<Node>> {
+    let selected = ListParams::default().labels(&node_selector(name.as_str()));
+    Ok(Api::<Node>::all(client.clone()).list(&selected).await?.items.pop())
+}
+
+fn health(node: Option<&Node>) -> NodeHealth {
+    match node {
+        Some(node) if is_node_ready(node) => NodeHealth::Ready,
+        Some(_) => NodeHealth::NotReady,
+        None => NodeHealth::Absent,
+    }
+}
+
+fn conflict(own: &VolumeMove, moves: &[VolumeMove], volumes: &[PersistentVolume]) -> Option<String> {
+    let source = own.spec.source.as_str();
+    own.spec.volumes.iter().find_map(|name| {
+        let mut known = volumes.iter().filter_map(Volume::from_object);
+        if !known.any(|volume| volume.name == *name && volume.node == source) {
+            Some(format!("{source} has no local volume {name}"))
+        } else if own.stage() == MoveStage::Pending
+            && moves.iter().any(|other| other != own && other.is_moving(name))
+        {
+            Some(format!("{name} is already being moved"))
+        } else {
+            None
+        }
+    })
+}
+
+/// Returns whether a volume still named the source.
+async fn assign_to_target(
+    client: &Client,
+    volume_move: &VolumeMove,
+    volumes: &[PersistentVolume],
+) -> Result<bool> {
+    let api = Api::<PersistentVolume>::all(client.clone());
+    let mut was_needed = false;
+    for volume in volumes {
+        if volume.labels().get(NODE_LABEL).is_some_and(|node| node == volume_move.spec.source.as_str()) {
+            let mut patch =
+                MergePatch::annotation(DISK_ANNOTATION, volume_move.status.target.disk.as_deref());
+            patch.metadata.labels.insert(NODE_LABEL.to_owned(), Some(volume_move.spec.target.to_string()));
+            patch.metadata.resource_version = volume.resource_version();
+            ignore_race(patch.send(&api, &volume.name_any()).await)?;
+            was_needed = true;
+        }
+    }
+    Ok(was_needed)
+}
+
+/// The unfinished pods that use any of the volumes.
+async fn find_pods(client: &Client, volumes: &[PersistentVolume]) -> Result<Vec<Pod>> {
+    let wanted: Vec<_> = volumes.iter().filter_map(bound_claim).collect();
+    let namespaces: BTreeSet<_> = wanted.iter().filter_map(|claim| claim.split('/').next()).collect();
+    let mut pods = Vec::new();
+    for namespace in namespaces {
+        pods.extend(list(Api::namespaced(client.clone(), namespace)).await?);
+    }
+    pods.retain(|pod| is_live(pod) && claims(pod).any(|claim| wanted.contains(&claim)));
+    Ok(pods)
+}
+
+fn is_on(pod: &Pod, node: Option<&Node>) -> bool {
+    node.is_some_and(|node| node_name(pod) == node.metadata.name.as_deref())
+}
+
+/// A Job may finish or give up, and a pod without a controller does not return.
+fn is_long_running(pod: &Pod) -> bool {
+    pod.owner_references().iter().any(|owner| owner.controller == Some(true) && owner.kind != "Job")
+}
+
+async fn budget_blocker(client: &Client, pods: &[Pod]) -> Result<Option<String>> {
+    let budget = blocking_budget(&list(Api::all(client.clone())).await?, &Vec::from_iter(pods));
+    Ok(budget.map(|name| format!("the PodDisruptionBudget {name} allows no disruption")))
+}
+
+/// Evicts those of `pods` that are on `node`, and describes one that is still there.
+async fn evict_from(client: &Client, pods: &[Pod], node: Option<&Node>) -> Option<String> {
+    let mut remaining = None;
+    for pod in pods.iter().filter(|pod| is_on(pod, node)) {
+        if pod.metadata.deletion_timestamp.is_none()
+            && let Err(refusal) = evict(client, pod).await
+        {
+            return Some(refusal);
+        }
+        remaining = Some(format!("the pod {} is terminating", full_name(pod)));
+    }
+    remaining
+}
+
+fn describe_unready(pods: &[Pod]) -> String {
+    match pods.iter().find(|pod| !is_ready(pod)) {
+        Some(pod) if node_name(pod).is_none() => format!("the pod {} is not scheduled", full_name(pod)),
+        Some(pod) => format!("the pod {} is not ready", full_name(pod)),
+        None => "an evicted pod has not been recreated".to_owned(),
+    }
+}

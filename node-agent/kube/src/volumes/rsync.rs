@@ -1,0 +1,232 @@
+//! Copies a volume with rsync, through the source's volume server. See rsync(1) and rsyncd.conf(5).
+
+use std::fs::File;
+use std::io::Write as _;
+use std::net::IpAddr;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail};
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, BufReader, copy_bidirectional_with_sizes};
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
+
+use super::DATA_DIRECTORY;
+use super::node::Args;
+use super::server::{self, Request};
+use crate::status::runtime_directory;
+use crate::tls::TlsFiles;
+
+const BUFFER_BYTES: usize = 256 << 10;
+/// The flags of every pass. A negative window compares times to the nanosecond.
+const FLAGS: [&str; 11] = [
+    "--archive",
+    "--acls",
+    "--delete",
+    "--hard-links",
+    "--modify-window=-1",
+    "--numeric-ids",
+    "--one-file-system",
+    "--sparse",
+    "--xattrs",
+    "--no-human-readable",
+    "--outbuf=L",
+];
+/// `--inplace` updates a large file without a second copy of it.
+const COPY_FLAGS: [&str; 2] = ["--inplace", "--info=progress2"];
+/// Prints one line for each difference, and repairs it.
+const VERIFY_FLAGS: [&str; 2] = ["--checksum", "--itemize-changes"];
+const MAX_PASSES: usize = 3;
+/// After a longer pass, so much may have changed that another one shortens the downtime.
+const SHORT_PASS: Duration = Duration::from_secs(30);
+/// The exit codes for files that could not be copied, and for files that have vanished.
+const PARTIAL_TRANSFER: i32 = 23;
+const VANISHED_FILES: i32 = 24;
+
+/// The copy of one volume to this node.
+pub(super) struct Transfer {
+    pub args: Arc<Args>,
+    pub source: IpAddr,
+    pub volume: String,
+    pub directory: PathBuf,
+    pub copied_bytes: Arc<AtomicU64>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct RsyncError {
+    code: Option<i32>,
+    message: String,
+}
+
+impl Transfer {
+    /// Copies the files, and flushes them. A final copy expects a frozen source, and is verified.
+    pub async fn run(&self, is_final: bool) -> Result<()> {
+        let copied = if is_final { self.copy_frozen().await } else { self.copy_live().await };
+        copied.with_context(|| format!("failed to copy {}", self.volume))?;
+
+        let directory = File::open(&self.directory)?;
+        let flushed = tokio::task::spawn_blocking(|| rustix::fs::syncfs(directory)).await?;
+        flushed.with_context(|| format!("failed to flush {}", self.directory.display()))
+    }
+
+    async fn copy_live(&self) -> Result<()> {
+        let mut outcome = Ok(());
+        for _ in 0..MAX_PASSES {
+            let started = Instant::now();
+            outcome = self.copy().await;
+            match outcome.as_ref().map_err(|error| error.downcast_ref::<RsyncError>()?.code) {
+                Ok(()) | Err(Some(VANISHED_FILES)) => outcome = Ok(()),
+                // For example, the pod has truncated a file while rsync read it.
+                Err(Some(PARTIAL_TRANSFER)) => continue,
+                Err(_) => break,
+            }
+            if started.elapsed() < SHORT_PASS {
+                break;
+            }
+        }
+        outcome
+    }
+
+    /// A file can change without a new time or size, for example through a memory mapping. Only checksums find that.
+    async fn copy_frozen(&self) -> Result<()> {
+        self.copy().await?;
+        let mut difference = String::new();
+        for _ in 0..MAX_PASSES {
+            difference.clear();
+            self.pass(&VERIFY_FLAGS, b'\n', |line| line.clone_into(&mut difference)).await?;
+            if difference.is_empty() {
+                return Ok(());
+            }
+        }
+        bail!("the copy still differs from the source after {MAX_PASSES} passes: {difference}")
+    }
+
+    async fn copy(&self) -> Result<()> {
+        let earlier = self.copied_bytes.load(Ordering::Relaxed);
+        let record_progress = |line: &str| {
+            if let Some(Ok(bytes)) = line.split_whitespace().next().map(str::parse::<u64>) {
+                self.copied_bytes.store(earlier + bytes, Ordering::Relaxed);
+            }
+        };
+        self.pass(&COPY_FLAGS, b'\r', record_progress).await
+    }
+
+    /// Runs rsync once, and passes each line of its output to `on_line`.
+    async fn pass(&self, flags: &[&str], line_end: u8, on_line: impl FnMut(&str)) -> Result<()> {
+        let tunnel = format!(
+            "/proc/{}/exe volume-tunnel {} {}",
+            std::process::id(),
+            self.args.tls.to_flags(),
+            self.volume
+        );
+        let mut command = Command::new(&self.args.rsync);
+        command.args(FLAGS).args(flags).arg(format!("--rsh={tunnel}"));
+        command.arg(format!("{}::volume/", self.source)).arg(self.directory.join(DATA_DIRECTORY));
+        let mut rsync = ProcessGroup::spawn(command.stdout(Stdio::piped()).stderr(Stdio::piped()))?;
+
+        // The first errors name the cause.
+        let mut errors = Vec::new();
+        let record_error = |line: &str| {
+            if errors.len() < 2 {
+                errors.push(line.to_owned());
+            }
+        };
+        let stdout = rsync.0.stdout.take().context("no pipe")?;
+        let stderr = rsync.0.stderr.take().context("no pipe")?;
+        tokio::try_join!(read_lines(stdout, line_end, on_line), read_lines(stderr, b'\n', record_error))?;
+
+        let status = rsync.0.wait().await?;
+        if !status.success() {
+            bail!(RsyncError { code: status.code(), message: format!("{} ({status})", errors.join("; ")) });
+        }
+        Ok(())
+    }
+}
+
+async fn read_lines(pipe: impl AsyncRead + Unpin, line_end: u8, mut on_line: impl FnMut(&str)) -> Result<()> {
+    let mut lines = BufReader::new(pipe).split(line_end);
+    while let Some(line) = lines.next_segment().await? {
+        if !line.is_empty() {
+            on_line(&String::from_utf8_lossy(&line));
+        }
+    }
+    Ok(())
+}
+
+/// Rsync forks, so dropping this kills all its processes.
+struct ProcessGroup(Child);
+
+impl ProcessGroup {
+    fn spawn(command: &mut Command) -> Result<Self> {
+        command.process_group(0).spawn().map(Self).context("failed to run rsync")
+    }
+}
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(group) = self.0.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)) {
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
+
+/// Lets the rsync on the other end of `stream` read one volume. The chroot confines both that client and a pod that swaps a
+/// directory for a symbolic link during the copy.
+pub(super) async fn send(
+    program: &Path,
+    directory: &Path,
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+) -> Result<()> {
+    let mut config = tempfile::NamedTempFile::new_in(runtime_directory()?)?;
+    writeln!(config, "reverse lookup = no\nlog file = /dev/null\n[volume]")?;
+    writeln!(config, "path = {}", directory.join(DATA_DIRECTORY).display())?;
+    writeln!(
+        config,
+        "use chroot = yes\nread only = yes\nuid = 0\ngid = 0\nnumeric ids = yes\nmunge symlinks = no"
+    )?;
+
+    let (own_end, child_end) = std::os::unix::net::UnixStream::pair()?;
+    let child_end = OwnedFd::from(child_end);
+    let _rsync = ProcessGroup::spawn(
+        Command::new(program)
+            .args(["--server", "--daemon", &format!("--config={}", config.path().display()), "."])
+            .stdin(child_end.try_clone()?)
+            .stdout(child_end),
+    )?;
+    copy_bidirectional_with_sizes(&mut stream, &mut async_socket(own_end)?, BUFFER_BYTES, BUFFER_BYTES)
+        .await?;
+    Ok(())
+}
+
+#[derive(clap::Args)]
+pub struct TunnelArgs {
+    #[command(flatten)]
+    tls: TlsFiles,
+    volume: String,
+    source: IpAddr,
+    /// The command that rsync asks for; the server chooses its own
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<String>,
+}
+
+/// Acts as rsync's remote shell, whose standard input and output are sockets.
+pub async fn tunnel(args: TunnelArgs) -> Result<()> {
+    let request = Request::Read { volume: args.volume };
+    let ((), mut stream) = server::call(&args.tls.connector()?, args.source, &request).await?;
+    let mut rsync = tokio::io::join(async_socket(std::io::stdin())?, async_socket(std::io::stdout())?);
+    // Rsync itself knows whether the connection has ended too early.
+    let _ = copy_bidirectional_with_sizes(&mut stream, &mut rsync, BUFFER_BYTES, BUFFER_BYTES).await;
+    Ok(())
+}
+
+fn async_socket(socket: impl AsFd) -> Result<UnixStream> {
+    let socket = std::os::unix::net::UnixStream::from(socket.as_fd().try_clone_to_owned()?);
+    socket.set_nonblocking(true)?;
+    Ok(UnixStream::from_std(socket)?)
+}
