@@ -26,6 +26,13 @@ pub struct ObservedVolume {
     pub is_retained: bool,
 }
 
+impl ObservedVolume {
+    /// The name under which a plan lists the volume.
+    pub fn data(&self) -> Data {
+        self.claim.clone().map_or_else(|| Data::Volume { name: self.name.clone() }, Data::Claim)
+    }
+}
+
 /// Which of its node's disks a volume is on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Disk {
@@ -169,10 +176,7 @@ pub fn lost_with_resources(
         } else {
             continue;
         };
-        lose(
-            volume.claim.clone().map_or_else(|| Data::Volume { name: volume.name.clone() }, Data::Claim),
-            cause,
-        );
+        lose(volume.data(), cause);
     }
     losses
 }

@@ -32,3 +32,4 @@ mod restore;
 mod rollout;
 pub mod safety;
 pub mod software;
+pub mod volume_moves;
