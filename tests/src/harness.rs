@@ -124,6 +124,7 @@ impl Harness {
             clock,
             project: Arc::clone(&self.project) as Arc<dyn ProjectPort>,
             cancel,
+            evacuations: None,
         };
         (engine, canceller)
     }

@@ -115,6 +115,7 @@ impl Interceptor {
                 inner: Arc::clone(&harness.project) as Arc<dyn ProjectPort>,
             }),
             cancel,
+            evacuations: None,
         };
         (engine, canceller)
     }

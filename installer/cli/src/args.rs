@@ -11,6 +11,7 @@ mod machine;
 mod package;
 mod run;
 mod state;
+mod volume;
 mod watch;
 
 use std::path::PathBuf;
@@ -34,6 +35,7 @@ pub use machine::{
 pub use package::{Package, PackageInstall};
 pub use run::{Events, Run, Timeline};
 pub use state::{Forget, Recover, State, Unlock};
+pub use volume::Volume;
 pub use watch::Watch;
 
 /// Provision and operate a cluster on any infrastructure from one blueprint file.
@@ -204,6 +206,9 @@ pub enum Command {
     /// Search, describe, install, uninstall and list charts and their releases
     #[command(subcommand)]
     Package(Package),
+    /// List local volumes, or move them to other nodes
+    #[command(subcommand)]
+    Volume(Volume),
     /// Create, list, verify and restore backups of etcd and of releases
     #[command(subcommand)]
     Backup(Backup),

@@ -27,6 +27,7 @@ use crate::view::provider::checked_line;
 use crate::view::recover::{findings_json, findings_text};
 use crate::view::restore::{release_restore_text, restore_text};
 use crate::view::style;
+use crate::view::volume::move_text;
 
 /// The user's terminal, with the flags of the current command.
 #[derive(Clone, Copy)]
@@ -185,6 +186,17 @@ impl Frontend for Terminal<'_> {
                 let noun = if pushes == 1 { "push" } else { "pushes" };
                 self.confirm_action(&format!(
                     "This deletes {pushes} {noun} of `{image}`. Images are not in backups."
+                ))
+            }
+            Confirmation::MoveVolumes(planned) => {
+                self.confirm_action(&format!("Castrum will move {}.", move_text(planned)))
+            }
+            Confirmation::ReassignVolumes(found) => {
+                let changes =
+                    found.iter().map(|(volume, node)| format!("{} to {node}", volume.display_name()));
+                self.confirm_action(&format!(
+                    "This assigns {}, and restarts the pods.",
+                    style::comma_list(changes)
                 ))
             }
             Confirmation::Drain(node) => self.confirm_action(&format!("This stops the workloads on {node}.")),

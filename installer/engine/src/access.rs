@@ -17,3 +17,4 @@ pub(crate) mod site_preflight;
 pub(crate) mod sites;
 pub(crate) mod state_copy;
 pub(crate) mod upstream;
+pub(crate) mod volumes;

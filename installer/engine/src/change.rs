@@ -11,6 +11,7 @@ pub(crate) mod approve;
 pub(crate) mod billing;
 pub(crate) mod check;
 pub(crate) mod data_loss;
+mod evacuation;
 pub(crate) mod execute;
 pub(crate) mod frontend;
 mod infrastructure;
@@ -21,6 +22,7 @@ pub(crate) mod releases;
 pub(crate) mod report;
 pub(crate) mod safeguards;
 pub(crate) mod saved_plan;
+mod volume_moves;
 
 use crate::error::Error;
 use check::CheckedPlan;

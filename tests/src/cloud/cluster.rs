@@ -128,6 +128,7 @@ impl CloudCluster {
             clock,
             project: Arc::clone(&self.project) as Arc<dyn ProjectPort>,
             cancel,
+            evacuations: None,
         };
         (engine, recorder, canceller)
     }

@@ -18,6 +18,7 @@ mod package;
 mod provider;
 mod state;
 mod validate;
+mod volume;
 mod watch;
 
 use std::str::FromStr;
@@ -62,6 +63,7 @@ pub fn run(cli: &mut Cli) -> Result<u8, Error> {
         Command::Kubectl(args) => kubernetes::kubectl(args, global),
         Command::Node(args) => block_on(global, node::run(args, global)),
         Command::Package(args) => package::run(args, global),
+        Command::Volume(args) => block_on(global, volume::run(args, global)),
         Command::Backup(args) => block_on(global, backup::backup(args, global)),
         Command::Keys(args) => block_on(global, keys::keys(args, global)),
         Command::State(State::Recover(args)) => block_on(global, state::recover(args, global)),

@@ -11,6 +11,7 @@ use castrum_planner::diff::ObjectChange;
 use castrum_planner::lock::Attribute;
 use castrum_planner::safety::DisruptionReport;
 use castrum_planner::software::SoftwarePlan;
+use castrum_planner::volume_moves::PlannedMove;
 use castrum_state::text::clean;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -35,6 +36,7 @@ pub struct Changes<'a> {
     pub software: &'a SoftwarePlan,
     /// The command's edit of the blueprint.
     pub blueprint_diff: Option<&'a str>,
+    pub volume_moves: &'a [PlannedMove],
     pub data_loss: &'a DataLossPlan,
     /// Whether a safety check keeps the plan from running.
     pub is_refused: bool,
@@ -50,6 +52,7 @@ impl<'a> Changes<'a> {
             disruption: &plan.disruption,
             software: &plan.software,
             blueprint_diff: None,
+            volume_moves: &plan.volume_moves,
             data_loss: &plan.data_loss,
             is_refused: plan.check().is_err(),
         }

@@ -10,6 +10,7 @@ mod status;
 
 use castrum_engine::ops::{
     AdminCert, BundleInfo, LogLine, PackageDetails, PackageInfo, PushedImage, StoredImage, SupportBundle,
+    VolumeInfo,
 };
 use castrum_planner::software::ReleaseInfo;
 use schemars::JsonSchema;
@@ -92,6 +93,8 @@ pub enum Document<'a> {
     Bundle(&'a BundleInfo),
     /// `image list` and `image delete`.
     Images(List<&'a StoredImage>),
+    /// `volume list`.
+    Volumes(List<&'a VolumeInfo>),
     /// `image push`.
     PushedImage(&'a PushedImage),
     /// `support-bundle`.

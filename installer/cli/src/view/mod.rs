@@ -39,6 +39,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 pub mod timeline;
+pub mod volume;
 
 use castrum_config::stack::Stack;
 use castrum_model::names::Timestamp;

@@ -24,6 +24,7 @@ use super::json::{self, Document};
 use super::names::ranges;
 use super::preflight::clock_lines;
 use super::style::{Text, Tone, bytes, comma_list, counted};
+use super::volume::move_lines;
 
 /// The maximum number of items that a terminal shows in each section of waits, failures or warnings.
 const MAX_SHOWN: usize = 8;
@@ -37,6 +38,7 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
     } else {
         layer_sections(&mut text, forecast, &mut tracker);
     }
+    move_lines(&mut text, changes.volume_moves);
     changes.write(&mut text);
     unobserved_lines(&mut text, observed);
     clock_lines(&mut text, &check_clock_skew(observed, false), MAX_SHOWN);
@@ -467,6 +469,7 @@ pub fn plan_json(forecast: &Forecast, changes: Changes<'_>, observed: &Observed)
     let fields = json::Plan {
         progress: forecast.progress,
         rounds,
+        volume_moves: changes.volume_moves,
         data_loss: changes.data_loss,
         unobserved: &observed.unobserved,
         clocks: check_clock_skew(observed, false),

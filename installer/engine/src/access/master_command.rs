@@ -8,7 +8,9 @@ use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::backup::with_contexts;
 use castrum_state::text::clean;
 use castrum_transport::{Session, Stdin};
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
 
 use super::node::NodeAccess;
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -59,22 +61,52 @@ impl<'a> Masters<'a> {
         input: impl Fn() -> Result<Stdin, Error>,
     ) -> Result<BTreeMap<NodeName, String>, Error> {
         let component = implementing_component(self.context, kind)?;
-        let (NodeAccess { desired, observed, .. }, input) = (&self.access, &input);
+        let input = &input;
         let chosen = self.sessions.iter().filter(|(node, _)| is_chosen(node));
         let runs = chosen.map(|(node, session)| async move {
             let run = async {
                 let runner = ScriptRunner { session: session.clone(), node, component };
-                let script = with_contexts(desired, observed, node, |own, cluster| {
-                    desired.renderer.command_script(component, kind, own, cluster)
-                });
-                let script =
-                    script.expect("a connected master has an address").with_class(ErrorClass::Other)?;
+                let script = render(&self.access, &runner, kind)?;
                 Ok::<_, Error>(runner.run(kind.as_str(), &script, variables, input()?).await?)
             };
             (node, run.await)
         });
         successes(self.notifier, join_all(runs).await)
     }
+}
+
+/// Runs a script that only reads, with `input` as its standard input. Tries the masters in the order in which they answer.
+pub(crate) async fn run_on_any_master(
+    context: &Context,
+    kind: CommandKind,
+    input: &str,
+) -> Result<String, Error> {
+    let component = implementing_component(context, kind)?;
+    let access = NodeAccess::observe(context).await?;
+    let mut sessions: FuturesUnordered<_> =
+        access.desired.masters().map(async |(node, _)| (node, access.session(node).await)).collect();
+
+    let mut failure = None;
+    while let Some((node, session)) = sessions.next().await {
+        match session {
+            Ok(session) => {
+                let runner = ScriptRunner { session, node, component };
+                match runner.run(kind.as_str(), &render(&access, &runner, kind)?, &[], input.into()).await {
+                    Ok(output) => return Ok(output),
+                    Err(error) => failure = Some(error.into()),
+                }
+            }
+            Err(error) => failure = failure.or(Some(error)),
+        }
+    }
+    Err(failure.expect("a cluster has a master"))
+}
+
+fn render(access: &NodeAccess<'_>, runner: &ScriptRunner<'_>, kind: CommandKind) -> Result<String, Error> {
+    let script = with_contexts(&access.desired, &access.observed, runner.node, |own, cluster| {
+        access.desired.renderer.command_script(runner.component, kind, own, cluster)
+    });
+    script.expect("a connected master has an address").with_class(ErrorClass::Other)
 }
 
 /// Returns the successful results, and warns about the others. Fails if all are errors.

@@ -97,6 +97,8 @@ impl<'a> NodeAccess<'a> {
         let record = context.existing_record()?;
         let (sites, desired) = context.resolve(Some(record.clone())).await?;
         let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
+        // A node whose group has a new site is still on its old machine.
+        let desired = desired.adjusted_to(&observed).into_owned();
         Ok(Self { context, record, desired, observed })
     }
 

@@ -1,19 +1,23 @@
 //! Finds the data that a plan deletes, backs it up, and keeps the run from deleting any other.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 
-use castrum_model::names::{ResourceKind, ResourcePath};
+use castrum_model::names::{NodeName, ResourceKind, ResourcePath};
 use castrum_planner::data_loss::{
     Data, DataLossPlan, ObservedVolume, PlannedBackup, lost_with_claims, lost_with_resources,
 };
 use castrum_planner::desired::Desired;
-use castrum_planner::software::{ObservedRelease, SoftwarePlan};
+use castrum_planner::software::ObservedRelease;
 use castrum_provider::{Failure, FailureClass};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::report::PlanReport;
+use super::volume_moves::Removals;
 use crate::access::kubernetes::installer;
 use crate::access::preview::Preview;
+use crate::access::volumes::can_move_volumes;
 use crate::backup::releases::Releases;
 use crate::error::Error;
 use crate::notifier::Notifier;
@@ -37,28 +41,35 @@ pub(crate) async fn observe_volumes(context: &Context, desired: &Desired) -> Opt
     }
 }
 
-/// The data that is lost with the resources that a run may delete, and with the changes in `software`.
-pub(super) async fn plan_data_loss(
+/// Adds to `report` the data that is lost with the resources that a run may delete and with its changes to releases, and the
+/// moves that save the other volumes.
+pub(super) async fn plan_data_changes(
     context: &Context,
     notifier: &dyn Notifier,
     preview: &Preview,
-    software: &SoftwarePlan,
-) -> Result<DataLossPlan, Error> {
-    let mut plan = DataLossPlan { losses: software.lost_fields.clone(), ..DataLossPlan::default() };
-    let mut removals = preview.removals();
-    removals.retain(|path| matches!(path.kind, ResourceKind::Machine | ResourceKind::Volume));
-    if removals.is_empty() && software.deleted_claims.is_empty() {
-        return Ok(plan);
+    report: &mut PlanReport,
+) -> Result<(), Error> {
+    let PlanReport { data_loss: plan, software, forecast, volume_moves, .. } = report;
+    let Preview { desired, observed, .. } = preview;
+    plan.losses.clone_from(&software.lost_fields);
+    let mut paths = preview.removals();
+    paths.retain(|path| matches!(path.kind, ResourceKind::Machine | ResourceKind::Volume));
+    if paths.is_empty() && software.deleted_claims.is_empty() {
+        return Ok(());
     }
 
-    let volumes = observe_volumes(context, &preview.desired).await;
+    let volumes = observe_volumes(context, desired).await;
     plan.losses.extend(lost_with_claims(&software.deleted_claims, volumes.as_deref()));
-    plan.losses.extend(lost_with_resources(
-        &preview.desired,
-        &preview.observed,
-        &removals,
-        volumes.as_deref(),
-    ));
+    let mut losses = lost_with_resources(desired, observed, &paths, volumes.as_deref());
+    if can_move_volumes(context) {
+        let wanted: Vec<_> =
+            volumes.iter().flatten().filter(|volume| !plan.names(&volume.data())).cloned().collect();
+        let planned =
+            Removals { desired, observed, paths: &paths }.plan_moves(context, forecast, &wanted).await?;
+        planned.revise(&mut losses, &wanted);
+        *volume_moves = planned.moves;
+    }
+    plan.losses.extend(losses);
     plan.losses.sort_by(|a, b| a.data.cmp(&b.data));
     plan.losses.dedup_by(|a, b| a.data == b.data);
     for volume in volumes.into_iter().flatten() {
@@ -67,9 +78,17 @@ pub(super) async fn plan_data_loss(
         }
     }
     if !plan.losses.iter().any(|loss| matches!(loss.data, Data::Claim(_))) {
-        return Ok(plan);
+        return Ok(());
     }
+    plan_backups(context, notifier, plan).await
+}
 
+/// Finds the release of each lost claim, and whether it can be backed up.
+async fn plan_backups(
+    context: &Context,
+    notifier: &dyn Notifier,
+    plan: &mut DataLossPlan,
+) -> Result<(), Error> {
     for release in installer(context).await?.observe().await? {
         for loss in &mut plan.losses {
             if matches!(&loss.data, Data::Claim(claim) if release.volumes.contains(claim)) {
@@ -82,7 +101,7 @@ pub(super) async fn plan_data_loss(
             plan.backups.insert(release.name.clone(), plan_backup(context, notifier, &release).await);
         }
     }
-    Ok(plan)
+    Ok(())
 }
 
 async fn plan_backup(context: &Context, notifier: &dyn Notifier, release: &ObservedRelease) -> PlannedBackup {
@@ -120,18 +139,23 @@ pub(super) async fn back_up_before_loss(
 }
 
 /// Lists the volumes again before each machine is deleted. A node can get a volume after the plan was approved, for example
-/// while it waits for its turn in a rollout.
+/// while it waits for its turn in a rollout. Adds the node of each permitted deletion to `deleted`.
 pub(super) async fn guard_deletions(
     context: &Context,
     desired: &Desired,
     approved: &PlanReport,
     mut requests: UnboundedReceiver<DeletionRequest>,
+    deleted: &RefCell<BTreeSet<NodeName>>,
 ) -> Infallible {
     let mut batch = Vec::new();
     while requests.recv_many(&mut batch, usize::MAX).await > 0 {
         let volumes = observe_volumes(context, desired).await;
         for DeletionRequest { machine, verdict } in batch.drain(..) {
-            let _ = verdict.send(check_deletion(desired, approved, &machine, volumes.as_deref()));
+            let checked = check_deletion(desired, approved, &machine, volumes.as_deref());
+            if checked.is_ok() {
+                deleted.borrow_mut().extend(machine.node());
+            }
+            let _ = verdict.send(checked);
         }
     }
     std::future::pending().await

@@ -1,5 +1,6 @@
 //! The last stage of a change: backups, pinning, the reconcile loop, the software steps and the final health check.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use castrum_model::names::Timestamp;
@@ -19,6 +20,7 @@ use ring::rand::SystemRandom;
 use super::applied::record_applied;
 use super::approve::{Approval, ApprovedPlan};
 use super::data_loss::{back_up_before_loss, guard_deletions};
+use super::evacuation::Evacuator;
 use super::frontend::Frontend;
 use super::infrastructure::declared_values;
 use super::intent::Goal;
@@ -27,12 +29,14 @@ use super::prepare::Plan;
 use super::releases::ReleaseScope;
 use super::report::PlanReport;
 use super::safeguards::{refuse_forbidden, refuse_unapproved_irreversible};
+use super::volume_moves::Removals;
 use crate::access::boot::report_failed_boots;
 use crate::access::diagnose::{Diagnosis, diagnose_nodes};
 use crate::access::environment::{pin_artifacts, run_fleet};
 use crate::access::health::{await_health, observe_api, repeat_probes};
 use crate::access::site_identity::pin_identities;
 use crate::access::site_preflight::NewImages;
+use crate::access::volumes::can_move_volumes;
 use crate::backup::cluster::back_up_all;
 use crate::error::{Error, ErrorClass};
 use crate::files::{read_blueprint, write_blueprint};
@@ -93,14 +97,24 @@ impl<'a> ApprovedPlan<'a> {
         // A simulated site saves its state when it is dropped, which after the run would undo the change.
         drop(preview);
         let deletions = engine.sites.ask_before_deleting_machines();
+        let evacuations = can_move_volumes(context).then(|| engine.ask_for_evacuations());
         // The other goals are narrower, so an unhealthy release does not defeat them.
         let requires_health = intent.goal == Goal::Apply;
         let execution =
             Execution { operation, engine, plan: &report, software, bundle: intent.bundle, requires_health };
+        let deleted = RefCell::default();
+        let evacuator = Evacuator {
+            context,
+            cancel: &execution.engine.cancel,
+            approved: &report,
+            removals: Removals { desired: &desired, observed: &report.observed, paths: approval.removals() },
+            deleted: &deleted,
+        };
         let result = tokio::select! {
             biased;
             result = Box::pin(execution.run(desired.clone(), record)) => result?,
-            never = Box::pin(guard_deletions(context, &desired, &report, deletions)) => match never {},
+            never = Box::pin(guard_deletions(context, &desired, &report, deletions, &deleted)) => match never {},
+            never = Box::pin(evacuator.serve(evacuations)) => match never {},
         };
 
         // `watch` must not resume a change that a person has interrupted.

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ClusterName, NodeName, ResourcePath, Timestamp};
+use castrum_model::volumes::LocalVolume;
 use castrum_planner::backup::Backup;
 use castrum_planner::data_loss::DataLoss;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::recover::Finding;
+use castrum_planner::volume_moves::PlannedMove;
 use castrum_provider::BootDevice;
 use castrum_state::keyring::Unlock;
 use schemars::JsonSchema;
@@ -83,6 +85,9 @@ pub enum Confirmation<'a> {
         image: &'a str,
         pushes: usize,
     },
+    MoveVolumes(&'a PlannedMove),
+    /// Assign each volume to the node that reports its data.
+    ReassignVolumes(&'a [(&'a LocalVolume, &'a NodeName)]),
     /// Drain this node: move its workloads to other nodes.
     Drain(&'a NodeName),
     /// Power a node off, or off and on again.

@@ -9,7 +9,7 @@ use castrum_software::kubernetes::inventory::exceptions_in_use;
 use castrum_software::security;
 
 use super::billing::billed_items;
-use super::data_loss::plan_data_loss;
+use super::data_loss::plan_data_changes;
 use super::intent::{Goal, Intent};
 use super::report::PlanReport;
 use crate::access::environment::{check_other_architectures, record_with_local_programs};
@@ -61,7 +61,7 @@ pub(crate) async fn prepare<'a>(
         report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;
     }
     report.billed = billed_items(&preview.sites, &report.forecast, notifier).await;
-    report.data_loss = Box::pin(plan_data_loss(context, notifier, &preview, &report.software)).await?;
+    Box::pin(plan_data_changes(context, notifier, &preview, &mut report)).await?;
     notifier.note(&context.release_mismatch_notes(record.as_ref()));
     Box::pin(warn_of_refused_workloads(context, notifier, &report)).await;
     Ok(Plan { context, intent, record, preview, software, report })

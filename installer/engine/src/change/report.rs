@@ -11,12 +11,14 @@ use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, Forecast, Progress};
 use castrum_planner::safety::{DisruptionReport, check_disruption};
 use castrum_planner::software::SoftwarePlan;
+use castrum_planner::volume_moves::PlannedMove;
 
 use super::billing::BilledItem;
 use super::infrastructure::changed_values;
 use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
 use crate::access::preview::Preview;
 use crate::access::site_preflight::{SiteFailure, refuse_failures};
+use crate::access::volumes::refuse_blocked_moves;
 use crate::error::Error;
 use crate::project::context::Context;
 
@@ -34,6 +36,7 @@ pub struct PlanReport {
     pub disruption: DisruptionReport,
     /// The changes to releases, which follow the steps of `forecast`.
     pub software: SoftwarePlan,
+    pub volume_moves: Vec<PlannedMove>,
     pub data_loss: DataLossPlan,
     /// Resources whose deletion has to wait, so `forecast` does not list it. The run deletes them if the wait ends.
     pub blocked_removals: BTreeSet<ResourcePath>,
@@ -71,6 +74,7 @@ impl PlanReport {
         refuse_forbidden(&self.changes)?;
         refuse_violations(&self.disruption)?;
         refuse_conflicts(&self.software)?;
+        refuse_blocked_moves(&self.volume_moves)?;
         refuse_failures(&self.preflight)
     }
 }
@@ -121,6 +125,7 @@ impl Preview {
             infrastructure: Vec::new(),
             billed: Vec::new(),
             disruption: DisruptionReport::default(),
+            volume_moves: Vec::new(),
             data_loss: DataLossPlan::default(),
             software: SoftwarePlan::default(),
             blocked_removals: BTreeSet::new(),

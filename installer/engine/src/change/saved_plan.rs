@@ -1,10 +1,12 @@
 //! Plans saved in a file. `apply` plans again, and refuses to start if the result differs from the saved one.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use castrum_model::names::Digest;
+use castrum_planner::volume_moves::PlannedMove;
 use castrum_state::store::is_stream;
 use serde::{Deserialize, Serialize};
 
@@ -73,7 +75,10 @@ pub(crate) fn plan_digest(context: &Context, plan: &PlanReport) -> Result<Digest
         rounds.map(|round| round.steps.iter().map(|step| &step.action).collect()).collect();
     // The diffs of objects are left out, because a template may render random values.
     let software = (&plan.software.changes, plan.software.delete_volumes, &plan.software.unobserved);
-    let all = serde_json::to_vec(&(blueprint, record, steps, software, &plan.data_loss))
+    // Sizes change all the time, and with them the targets of moves and the causes of losses.
+    let moved: BTreeSet<_> = plan.volume_moves.iter().map(PlannedMove::subject).collect();
+    let lost: Vec<_> = plan.data_loss.losses.iter().map(|loss| &loss.data).collect();
+    let all = serde_json::to_vec(&(blueprint, record, steps, software, moved, lost, &plan.data_loss.backups))
         .with_class(ErrorClass::Other)?;
     Ok(Digest::of(&all))
 }

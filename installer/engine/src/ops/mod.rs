@@ -12,6 +12,7 @@ mod keys;
 mod node;
 mod package;
 mod provider_check;
+mod volume;
 
 pub use backup::create::{list_backups, take_backups, verify_backups};
 pub use backup::restore::{RestoreOptions, Restored, restore};
@@ -45,6 +46,7 @@ pub use package::{
 pub use provider_check::{
     ProviderCheckOptions, ProviderCheckResult, ProviderInfo, check_provider, list_providers,
 };
+pub use volume::{MoveInfo, VolumeInfo, cancel_move, list_volumes, move_volume, repair_volumes};
 
 // The types and the simple operations of the lower layers.
 pub use crate::access::admin_cert::{AdminCert, AdminCertOptions, Router, issue_admin_cert};

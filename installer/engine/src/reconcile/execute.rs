@@ -174,15 +174,21 @@ pub(super) fn jobs<'e>(
                 let deadline = STEP_DEADLINE + Duration::from_millis(drain_timeout_ms);
                 let hook = removal_hook(&node, desired, observed, engine.clock.now())
                     .filter(|_| stage == DecommissionStep::Cordon);
-                let deadline = deadline
-                    + Duration::from_secs(hook.as_ref().map_or(0, |(_, run)| run.timeout_seconds.into()));
                 let work = async move {
                     if let Some((endpoint, run)) = &hook {
-                        engine.fleet.run_hook(endpoint, run).await?;
+                        let limit = STEP_DEADLINE + Duration::from_secs(run.timeout_seconds.into());
+                        with_deadline(limit, engine.fleet.run_hook(endpoint, run)).await?;
                     }
-                    decommission(engine, node, stage, replaced.is_some(), drain_timeout_ms).await
+                    if stage == DecommissionStep::Cordon {
+                        engine.evacuate(&node).await?;
+                    }
+                    with_deadline(
+                        deadline,
+                        decommission(engine, node, stage, replaced.is_some(), drain_timeout_ms),
+                    )
+                    .await
                 };
-                reported(engine, id.clone(), with_deadline(deadline, work)).boxed()
+                reported(engine, id.clone(), work).boxed()
             }
             Action::Publish { manifest, content } => {
                 publications.push((id, Publication { manifest, content }));

@@ -13,6 +13,7 @@
 mod contention;
 mod destroy;
 mod endpoint;
+mod evacuation;
 mod execute;
 mod hook;
 mod noop;
@@ -46,6 +47,7 @@ use castrum_provider::{
 use castrum_state::events::{Events, Listener};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
 use crate::cancel::Cancel;
@@ -54,6 +56,7 @@ use execute::{Effect, Job, StepError, StepResult};
 use rate_limit::RateLimiter;
 
 pub use endpoint::reach;
+pub use evacuation::EvacuationRequest;
 pub(crate) use execute::HOST_DEADLINE;
 pub use noop::Noop;
 pub use project::TrustedProject;
@@ -87,6 +90,8 @@ pub struct Engine {
     pub project: Arc<dyn ProjectPort>,
     pub events: Events,
     pub cancel: Cancel,
+    /// `None` if no data is moved off the nodes that the run removes.
+    pub evacuations: Option<UnboundedSender<EvacuationRequest>>,
 }
 
 /// Updates that arrive within this window are planned together.
@@ -114,7 +119,15 @@ impl Engine {
         listener: Option<Box<dyn Listener>>,
     ) -> Self {
         let events = Events::new("observe", Arc::clone(&clock), listener.into_iter().collect());
-        Self { sites, fleet, clock, project: Arc::new(Noop), events, cancel: Cancel::new().1 }
+        Self {
+            sites,
+            fleet,
+            clock,
+            project: Arc::new(Noop),
+            events,
+            cancel: Cancel::new().1,
+            evacuations: None,
+        }
     }
 
     /// Waits for the next fleet updates and applies them. Gives up at `until`.

@@ -16,9 +16,9 @@ use super::health::NODE_LABEL;
 use super::objects::{AnyObject, Metadata, PersistentVolume};
 use crate::Error;
 
-const VOLUMES: &str = "/api/v1/persistentvolumes";
+pub(super) const VOLUMES: &str = "/api/v1/persistentvolumes";
 /// `castrum-kube` sets it on local volumes.
-const DISK_ANNOTATION: &str = "castrum.internal/disk";
+pub(super) const DISK_ANNOTATION: &str = "castrum.internal/disk";
 /// Marks a volume whose reclaim policy was `Delete`, so that a later run can restore that.
 const PROTECTED_LABEL: &str = "castrum.internal/protected";
 /// The endings of the names of CSI drivers that keep replicas on the nodes. Rook puts its namespace before Ceph's names.

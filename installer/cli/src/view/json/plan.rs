@@ -17,6 +17,7 @@ use castrum_planner::diff::ObjectChange;
 use castrum_planner::plan::{Blocked, FailureArea, PlanFailure, Progress, StepId, StepReason, WithText};
 use castrum_planner::safety::{DisruptionWarning, Violation};
 use castrum_planner::software::SoftwarePlan;
+use castrum_planner::volume_moves::PlannedMove;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -106,6 +107,7 @@ pub struct PlanSummary {
 pub struct Plan<'a> {
     pub progress: Progress,
     pub rounds: Vec<Round<'a>>,
+    pub volume_moves: &'a [PlannedMove],
     pub data_loss: &'a DataLossPlan,
     pub unobserved: &'a [UnobservedSite],
     pub clocks: Vec<PreflightFailure>,

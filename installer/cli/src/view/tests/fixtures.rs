@@ -32,6 +32,7 @@ pub(super) fn no_changes() -> Changes<'static> {
         infrastructure: &[],
         billed: &[],
         disruption: Box::leak(Box::default()),
+        volume_moves: &[],
         data_loss: Box::leak(Box::default()),
         software: Box::leak(Box::default()),
     }

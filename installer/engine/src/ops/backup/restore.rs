@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ComponentName, ResourceKind, Timestamp};
+use castrum_model::volumes::StorageQuery;
 use castrum_planner::backup::{
     Backup, RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable, lost_members,
 };
@@ -21,6 +22,7 @@ use castrum_state::store::random_bytes;
 use castrum_state::text::utc;
 
 use crate::access::preview::{Preview, preview_with};
+use crate::access::volumes::{can_move_volumes, inspect_volumes, reassign_misplaced};
 use crate::backup::cluster::{BackupList, newest, require_data};
 use crate::backup::releases::{Releases, charts};
 use crate::change::approve::approve;
@@ -77,6 +79,9 @@ pub async fn restore(
         .hint("restore the components first, and then the releases with a second `castrum backup restore`"));
     }
     let result = Box::pin(restore_components(&operation, components, from.as_ref())).await?;
+    if can_move_volumes(context) {
+        Box::pin(locate_volumes(context, frontend)).await;
+    }
     let backups = newest(context, &result.record, &store).unwrap_or_default();
     let names: Vec<_> =
         backups.iter().filter(|backup| backup.chart.is_some()).map(|backup| backup.name.as_str()).collect();
@@ -88,6 +93,20 @@ pub async fn restore(
         ));
     }
     Ok(Restored::Components(Box::new(result)))
+}
+
+/// A volume that has moved since the backup is no longer where the restored objects say.
+async fn locate_volumes(context: &Context, frontend: &dyn Frontend) {
+    let located = async {
+        reassign_misplaced(context, frontend, &inspect_volumes(context, &StorageQuery::default()).await?)
+            .await
+    };
+    if let Err(error) = located.await {
+        frontend.note(&format!(
+            "warning: cannot check where the volumes are: {}\nhint: run `castrum volume repair` once the nodes are ready\n",
+            error.summary()
+        ));
+    }
 }
 
 async fn restore_components(

@@ -1,0 +1,209 @@
+//! Inspects local volumes, and starts and follows their moves. A move runs in the cluster, so it outlives the command.
+
+use std::time::Duration;
+
+use castrum_config::stack::CommandKind;
+use castrum_model::names::NodeName;
+use castrum_model::units::bytes;
+use castrum_model::volumes::{LocalVolume, MoveSpec, MoveStage, StorageQuery, StorageReport};
+use castrum_planner::volume_moves::PlannedMove;
+use castrum_software::kubernetes::volume_moves::{self, VolumeMove};
+use castrum_state::text::clean;
+use tokio::time::{Instant, sleep};
+
+use super::kubernetes::kubernetes;
+use super::master_command::{implementing_component, run_on_any_master};
+use crate::cancel::Cancel;
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The least time that pods get to stop, even if `timeouts.drain` is shorter.
+const MIN_STOP_SECONDS: u32 = 60;
+
+pub(crate) fn can_move_volumes(context: &Context) -> bool {
+    context.environment().has_machines()
+        && implementing_component(context, CommandKind::InspectVolumes).is_ok()
+}
+
+pub(crate) async fn inspect_volumes(context: &Context, query: &StorageQuery) -> Result<StorageReport, Error> {
+    context.require_machines("have no files in their volumes")?;
+    let query = serde_json::to_string(query).with_class(ErrorClass::Other)?;
+    let report = Box::pin(run_on_any_master(context, CommandKind::InspectVolumes, &query)).await?;
+    serde_json::from_str(&report).with_class(ErrorClass::Other)
+}
+
+pub(crate) async fn list_moves(context: &Context) -> Result<Vec<VolumeMove>, Error> {
+    Ok(volume_moves::list(&Box::pin(kubernetes(context)).await?.api).await?)
+}
+
+/// The volumes whose data is on another node than Kubernetes expects, each with that node.
+pub(crate) fn misplaced(storage: &StorageReport) -> impl Iterator<Item = (&LocalVolume, &NodeName)> {
+    let volumes = storage.groups.iter().flat_map(|group| &group.volumes);
+    volumes.filter_map(|volume| Some((volume, volume.found_on.as_ref()?)))
+}
+
+/// Makes the `PersistentVolume`s agree with the disks.
+pub(crate) async fn reassign_misplaced(
+    context: &Context,
+    notifier: &dyn Notifier,
+    storage: &StorageReport,
+) -> Result<(), Error> {
+    let cluster = Box::pin(kubernetes(context)).await?;
+    for (volume, node) in misplaced(storage) {
+        volume_moves::reassign(&cluster.api, &volume.name, node).await?;
+        notifier.note(&format!("{}: assigned to {node}, which has its data\n", volume.display_name()));
+    }
+    for group in
+        storage.groups.iter().filter(|group| group.volumes.iter().any(|volume| volume.found_on.is_some()))
+    {
+        // These pods wait for their volume on a node that does not have it.
+        let managed = group.pods.iter().filter(|pod| !group.unmanaged_pods.contains(pod));
+        for (namespace, name) in managed.filter_map(|pod| pod.split_once('/')) {
+            cluster.api.delete(&format!("/api/v1/namespaces/{namespace}/pods/{name}")).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a disruption budget blocks any of the moves now.
+pub(crate) fn refuse_blocked_moves(moves: &[PlannedMove]) -> Result<(), Error> {
+    for planned in moves {
+        if let Some(budget) = &planned.blocking_budget {
+            let text = format!(
+                "{} cannot move, because the PodDisruptionBudget {budget} does not let its pods stop",
+                planned.subject()
+            );
+            return Err(Error::refused(text)
+                .hint("wait until the workload is healthy, add a replica, or relax the budget"));
+        }
+    }
+    Ok(())
+}
+
+/// Follows moves for one command.
+pub(crate) struct Mover<'a> {
+    pub(crate) context: &'a Context,
+    pub(crate) cancel: &'a Cancel,
+    /// Receives a line whenever a move has progressed.
+    pub(crate) report: &'a dyn Fn(&str),
+}
+
+impl Mover<'_> {
+    /// Starts a move, and waits until it has succeeded.
+    pub(crate) async fn run(&self, planned: &PlannedMove) -> Result<(), Error> {
+        if self.cancel.is_set() {
+            return Err(Error::new(ErrorClass::Interrupted, "interrupted"));
+        }
+        let spec = MoveSpec {
+            volumes: planned.volumes.iter().map(|volume| volume.name.clone()).collect(),
+            source: planned.source.clone(),
+            target: planned.target.clone(),
+            timeout_seconds: self.context.blueprint.limits.drain_seconds.max(MIN_STOP_SECONDS),
+        };
+        (self.report)(&format!("moving {planned}"));
+        let created = volume_moves::create(&Box::pin(kubernetes(self.context)).await?.api, &spec).await?;
+        self.finish(created, &planned.subject()).await
+    }
+
+    /// Like [`Self::wait`], but a failed move is an error.
+    pub(crate) async fn finish(&self, running: VolumeMove, subject: &str) -> Result<(), Error> {
+        match self.wait(running, subject).await? {
+            None => Ok(()),
+            Some(cause) => Err(Error::new(
+                ErrorClass::Partial,
+                format!("the move of {subject} failed: {cause}"),
+            )
+            .hint(
+                "`castrum volume list` shows where the data is; remove the cause, and run the command again",
+            )),
+        }
+    }
+
+    /// Waits until a move has ended, and returns the cause if it has failed. `subject` names the volumes in messages.
+    pub(crate) async fn wait(&self, mut current: VolumeMove, subject: &str) -> Result<Option<String>, Error> {
+        let patience = Duration::from_secs(self.context.blueprint.limits.ready_seconds.into());
+        let mut cluster = Box::pin(kubernetes(self.context)).await?;
+        let mut deadline = Instant::now() + patience;
+        let mut reported = String::new();
+        loop {
+            let stage = current.stage();
+            let mut activity = describe(&current);
+            if stage == MoveStage::Failed {
+                return Ok(Some(activity));
+            }
+            if activity != reported {
+                (self.report)(&format!("{subject}: {activity}"));
+                reported.clone_from(&activity);
+            }
+            if stage == MoveStage::Succeeded {
+                return Ok(None);
+            }
+
+            sleep(POLL_INTERVAL).await;
+            if self.cancel.is_set() {
+                let mut outcome = "continues in the cluster";
+                if stage < MoveStage::Stopping {
+                    volume_moves::cancel(&cluster.api, current.name()).await?;
+                    outcome = "was cancelled";
+                }
+                return Err(Error::new(
+                    ErrorClass::Interrupted,
+                    format!("interrupted; the move of {subject} {outcome}"),
+                ));
+            }
+
+            match volume_moves::get(&cluster.api, current.name()).await {
+                Ok(None) => return Ok(Some("it was cancelled".to_owned())),
+                Ok(Some(latest)) => {
+                    // A copy may take hours, and the masters limit the other stages before the switch.
+                    if latest.stage() != stage || (MoveStage::Copying..=MoveStage::Verifying).contains(&stage)
+                    {
+                        deadline = Instant::now() + patience;
+                    }
+                    current = latest;
+                }
+                // The master may have restarted, or the certificate may have expired.
+                Err(error) => {
+                    activity = error.message;
+                    cluster = Box::pin(kubernetes(self.context)).await.unwrap_or(cluster);
+                }
+            }
+            if Instant::now() > deadline {
+                let text = format!(
+                    "the move of {subject} has not progressed for {} s: {activity}",
+                    patience.as_secs()
+                );
+                return Err(Error::new(ErrorClass::TimedOut, text)
+                    .hint("the move continues in the cluster once the cause is gone; `castrum volume cancel` ends it"));
+            }
+        }
+    }
+}
+
+/// The activity of a move, or the cause of its failure.
+pub(crate) fn describe(volume_move: &VolumeMove) -> String {
+    let MoveSpec { source, target, .. } = &volume_move.spec;
+    let status = &volume_move.status;
+    let message = status.progress.message.as_deref().map(clean);
+    let activity = match volume_move.stage() {
+        MoveStage::Pending => "waiting for the masters".to_owned(),
+        MoveStage::Copying => match status.target.copied_bytes {
+            Some(copied) => format!("copied {} to {target}", bytes(copied)),
+            None => format!("copying to {target}"),
+        },
+        MoveStage::Waiting => "checking disruption budgets".to_owned(),
+        MoveStage::Stopping => format!("stopping on {source}"),
+        MoveStage::Verifying => "copying the rest, and verifying".to_owned(),
+        MoveStage::Starting => format!("starting on {target}"),
+        MoveStage::Cleaning => format!("deleting the copy on {source}"),
+        MoveStage::Succeeded => format!("moved to {target}"),
+        MoveStage::Reverting => format!("returning to {source}"),
+        MoveStage::Failed => return message.unwrap_or_default(),
+    };
+    match message {
+        Some(message) => format!("{activity} ({message})"),
+        None => activity,
+    }
+}

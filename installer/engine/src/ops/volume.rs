@@ -1,0 +1,193 @@
+//! Lists, moves and repairs local volumes.
+
+use std::collections::BTreeSet;
+
+use castrum_model::names::NodeName;
+use castrum_model::volumes::{LocalVolume, MoveStage, StorageQuery, StorageReport, VolumeGroup};
+use castrum_planner::volume_moves::{PlannedMove, choose_target};
+use castrum_software::kubernetes::volume_moves::{self, VolumeMove};
+use castrum_state::text::clean;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::access::kubernetes::kubernetes;
+use crate::access::volumes::{
+    Mover, describe, inspect_volumes, list_moves, misplaced, reassign_misplaced, refuse_blocked_moves,
+};
+use crate::change::approve::approve;
+use crate::change::frontend::{Confirmation, Frontend};
+use crate::change::operation::{Operation, unless_forced};
+use crate::error::Error;
+use crate::project::context::Context;
+
+#[derive(Serialize, JsonSchema)]
+pub struct VolumeInfo {
+    #[serde(flatten)]
+    pub volume: LocalVolume,
+    pub node: NodeName,
+    /// The pods that a move would stop, as `NAMESPACE/NAME`.
+    pub pods: Vec<String>,
+    /// Why the volume cannot move to any node.
+    pub obstacle: Option<String>,
+    /// The running move, or the last one if it ended within an hour.
+    pub last_move: Option<MoveInfo>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub struct MoveInfo {
+    pub source: NodeName,
+    pub target: NodeName,
+    pub stage: MoveStage,
+    /// The move's activity, or the cause of its failure.
+    pub message: String,
+}
+
+/// Measures all local volumes. They are sorted by claim.
+pub async fn list_volumes(context: &Context) -> Result<Vec<VolumeInfo>, Error> {
+    let storage =
+        inspect_volumes(context, &StorageQuery { measure_all: true, ..StorageQuery::default() }).await?;
+    let moves = list_moves(context).await?;
+
+    let mut volumes = Vec::new();
+    for group in storage.groups {
+        for volume in group.volumes {
+            let last_move =
+                moves.iter().rfind(|other| other.spec.volumes.contains(&volume.name)).map(|last| MoveInfo {
+                    source: last.spec.source.clone(),
+                    target: last.spec.target.clone(),
+                    stage: last.stage(),
+                    message: describe(last),
+                });
+            volumes.push(VolumeInfo {
+                volume,
+                node: group.node.clone(),
+                pods: group.pods.clone(),
+                obstacle: group.obstacle.clone(),
+                last_move,
+            });
+        }
+    }
+    volumes.sort_by(|a, b| a.volume.display_name().cmp(b.volume.display_name()));
+    Ok(volumes)
+}
+
+/// Moves a volume, and the others of its pods, to `target` or to the best node. `name` is that of a claim, with or without its
+/// namespace, or of a `PersistentVolume`. Returns whether anything has moved.
+pub async fn move_volume(
+    context: &Context,
+    frontend: &dyn Frontend,
+    name: &str,
+    target: Option<&NodeName>,
+) -> Result<bool, Error> {
+    let _operation = Operation::begin(context, frontend, "volume move")?;
+    let overview = inspect_volumes(context, &StorageQuery::default()).await?;
+    let group = find_group(&overview, name)?;
+    let running = running_move(context, group).await?;
+    let report = |line: &str| frontend.note(&format!("{line}\n"));
+
+    if let Some(running) = running {
+        if target.is_some_and(|target| *target != running.spec.target) {
+            return Err(Error::refused(format!("{name} is being moved to {}", running.spec.target))
+                .hint(format!("wait until that has ended, or run `castrum volume cancel {name}`")));
+        }
+        approve(frontend, Confirmation::Implied("This waits for the move that is already running."))?;
+        let cancel = frontend.cancellation();
+        unless_forced(&cancel, Mover { context, cancel: &cancel, report: &report }.finish(running, name))
+            .await??;
+        return Ok(true);
+    }
+    if target == Some(&group.node) {
+        report(&format!("{name} is already on {}", group.node));
+        return Ok(false);
+    }
+
+    let planned = plan_move(context, &group.node, name, target).await?;
+    approve(frontend, Confirmation::MoveVolumes(&planned))?;
+    let cancel = frontend.cancellation();
+    unless_forced(&cancel, Mover { context, cancel: &cancel, report: &report }.run(&planned)).await??;
+    Ok(true)
+}
+
+async fn plan_move(
+    context: &Context,
+    source: &NodeName,
+    name: &str,
+    target: Option<&NodeName>,
+) -> Result<PlannedMove, Error> {
+    let storage = inspect_volumes(
+        context,
+        &StorageQuery { sources: [source.clone()].into(), ..StorageQuery::default() },
+    )
+    .await?;
+    let group = find_group(&storage, name)?;
+    let schedulable: Vec<_> =
+        storage.targets.keys().chain(storage.unavailable.keys()).map(NodeName::as_str).collect();
+    if let Some(target) = target.filter(|target| !schedulable.contains(&target.as_str())) {
+        return Err(Error::usage(format!("{target} is not a schedulable node"))
+            .hint(format!("these nodes are: {}", schedulable.join(", "))));
+    }
+
+    let replaced: BTreeSet<_> =
+        context.existing_record()?.state.replaced_nodes().into_iter().cloned().collect();
+    let chosen = choose_target(&storage, group, |node| target.is_none_or(|target| target == node), &replaced);
+    let chosen = chosen.map_err(|reason| {
+        Error::refused(format!("{name} cannot move: {}", clean(&reason)))
+            .hint("remove the cause, or add a node with `castrum scale`")
+    })?;
+    let planned = PlannedMove::new(group, chosen);
+    refuse_blocked_moves(std::slice::from_ref(&planned))?;
+    Ok(planned)
+}
+
+/// Ends the move of a volume. Returns `false` if there is none. It takes no lock, because the command that started the move
+/// may still hold it.
+pub async fn cancel_move(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<bool, Error> {
+    let storage = inspect_volumes(context, &StorageQuery::default()).await?;
+    let Some(running) = running_move(context, find_group(&storage, name)?).await? else {
+        frontend.note(&format!("{name} is not being moved\n"));
+        return Ok(false);
+    };
+    approve(frontend, Confirmation::Implied(&format!("This cancels the move of {name}.")))?;
+    volume_moves::cancel(&Box::pin(kubernetes(context)).await?.api, running.name()).await?;
+
+    let cancel = frontend.cancellation();
+    let mover = Mover { context, cancel: &cancel, report: &|line| frontend.note(&format!("{line}\n")) };
+    unless_forced(&cancel, mover.wait(running, name)).await??;
+    let storage = inspect_volumes(context, &StorageQuery::default()).await?;
+    frontend.note(&format!("The move has ended. {name} is on {}.\n", find_group(&storage, name)?.node));
+    Ok(true)
+}
+
+/// Assigns each volume to the only node that has its data. Returns whether any volume named another node.
+pub async fn repair_volumes(context: &Context, frontend: &dyn Frontend) -> Result<bool, Error> {
+    let _operation = Operation::begin(context, frontend, "volume repair")?;
+    let storage = inspect_volumes(context, &StorageQuery::default()).await?;
+    let found: Vec<_> = misplaced(&storage).collect();
+    if found.is_empty() {
+        frontend.note("No ready node has a volume that is assigned to another node.\n");
+        return Ok(false);
+    }
+    approve(frontend, Confirmation::ReassignVolumes(&found))?;
+    reassign_misplaced(context, frontend, &storage).await?;
+    Ok(true)
+}
+
+async fn running_move(context: &Context, group: &VolumeGroup) -> Result<Option<VolumeMove>, Error> {
+    let mut unfinished = list_moves(context).await?.into_iter().filter(|other| !other.stage().has_ended());
+    Ok(unfinished.find(|other| group.volumes.iter().any(|volume| other.spec.volumes.contains(&volume.name))))
+}
+
+fn find_group<'a>(storage: &'a StorageReport, name: &str) -> Result<&'a VolumeGroup, Error> {
+    let is_named = |volume: &LocalVolume| {
+        let full = volume.display_name();
+        volume.name == name || full == name || full.rsplit('/').next() == Some(name)
+    };
+    let matching: Vec<_> = storage.groups.iter().filter(|group| group.volumes.iter().any(is_named)).collect();
+    match matching[..] {
+        [group] => Ok(group),
+        [] => Err(Error::usage(format!("there is no local volume `{name}`"))
+            .hint("`castrum volume list` shows the volumes")),
+        _ => Err(Error::usage(format!("several namespaces have a claim `{name}`"))
+            .hint(format!("write `NAMESPACE/{name}`"))),
+    }
+}
