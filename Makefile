@@ -30,10 +30,10 @@ PROVIDERS ?= local libvirt metal $(EMULATED)
 
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
 	build build-quick build-quick-vm agent kube nodes-amd64 nodes-arm64 cli imager install uninstall dist pins bench bench-clouds setup setup-test setup-oidc setup-promtool setup-browser setup-clouds setup-conformance setup-vm format deny lint list-providers \
-	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-sources test-vm test-soak test-all test-live \
+	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-volumes test-sources test-vm test-soak test-all test-live \
 	setup-cross build-arm64 test-platforms test-macos test-cli-arm64 test-scenarios-arm64 test-outbound \
 	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
-	test-scenarios test-scenarios-kubernetes test-scenarios-conformance test-scenarios-resilience test-scenarios-ssh test-scenarios-distributions test-scenarios-software test-scenarios-catalog test-scenarios-sources test-mirror test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
+	test-scenarios test-scenarios-kubernetes test-scenarios-conformance test-scenarios-resilience test-scenarios-ssh test-scenarios-distributions test-scenarios-software test-scenarios-catalog test-scenarios-volumes test-scenarios-sources test-mirror test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
 	$(foreach step,build lint test-unit test-provider test-boot,$(CLOUDS:%=$(step)-%))
 # Compiling the AWS SDK takes 8 GiB, and tests on real nodes need all CPUs.
 .NOTPARALLEL:
@@ -165,7 +165,7 @@ test-kubernetes:
 test-conformance:
 	$(SUITE) setup-test setup-conformance lint test-scenarios-conformance
 
-test-resilience test-ssh test-distributions: test-%:
+test-resilience test-ssh test-distributions test-volumes: test-%:
 	$(SUITE) setup-test lint test-scenarios-$*
 
 test-software:
@@ -187,7 +187,7 @@ test-soak:
 	$(SUITE) setup-test lint $(EMULATED:%=lint-%) test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite
 
 test-all:
-	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-sources test-vm test-platforms test-soak
+	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-volumes test-sources test-vm test-platforms test-soak
 
 # Uses a real account, so it is part of no suite. Its project is outside $(TARGET), because `cargo clean` must not lose a cluster.
 test-live:
@@ -305,7 +305,7 @@ test-aws-faults: lint lint-aws
 # With the release agent, whose size and memory use these tests check. ONLY=backup:: selects tests by name.
 test-scenarios: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum{,-kube,-provider-local} $(DIST)/castrum-agent
-	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- $(patsubst %,--skip %::,distributions kubernetes resilience software ssh) $(ONLY)
+	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- $(patsubst %,--skip %::,distributions kubernetes resilience software ssh volumes) $(ONLY)
 
 # One cluster at a time, because each needs all CPUs. ONLY=upgrade selects a test by name.
 test-scenarios-kubernetes: lint agent
@@ -317,7 +317,7 @@ test-scenarios-conformance: lint
 	CASTRUM_FOCUS='$(ONLY)' $(CARGO_TEST) --test e2e -- --ignored conformance::
 
 # ONLY=bastion selects tests by name.
-test-scenarios-resilience test-scenarios-ssh test-scenarios-distributions: test-scenarios-%: lint
+test-scenarios-resilience test-scenarios-ssh test-scenarios-distributions test-scenarios-volumes: test-scenarios-%: lint
 	$(CARGO_TEST) --test e2e -- --test-threads 1 $*::$(ONLY)
 
 # ONLY=bundle selects a test by name.

@@ -42,5 +42,6 @@ mod trust;
 mod unauthorized_node;
 mod user_data;
 mod vm;
+mod volumes;
 mod watch;
 mod world;

@@ -142,7 +142,9 @@ fn node_that_got_a_volume_after_approval_is_not_deleted(world: &TestCluster) {
 
 fn database_is_backed_up_before_its_node_is_deleted(world: &TestCluster) {
     install(world, json!({ "db": { "chart": "castrum/postgresql" } }));
-    world.set("groups", json!({ "masters": { "role": "master" }, "workers": { "role": "agent" } }));
+    // The taint keeps the volume from moving.
+    let workers = json!({ "role": "agent", "taints": ["gpu:NoSchedule"] });
+    world.set("groups", json!({ "masters": { "role": "master" }, "workers": workers }));
     let texts = ["of the release `db`: the machine of agents-1 is deleted", "`db` is backed up first"];
     assert_ran(&world.apply(), REFUSED, &texts);
 

@@ -1,0 +1,343 @@
+//! Moves local volumes between real nodes, by hand and in plans, with faults at each stage.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::kubernetes::{Step, apply, await_ready_nodes, printed, run_steps};
+use crate::world::{
+    APPLY_TIMEOUT, Partition, RunOutput, RunningProcess, SETTLE_TIMEOUT, TestCluster, ok_if, poll_until,
+};
+
+const FILES: &str = "files-store-0";
+const CONTROL: &str = "control-store-0";
+const POOL: &str = "/var/lib/castrum/volume-data";
+const AGENTS: [&str; 2] = ["agents-1", "agents-2"];
+const REFUSED: i32 = 24;
+const FAILED: i32 = 30;
+
+#[test]
+fn volumes_move_with_their_workloads() {
+    const STEPS: &[Step] = &[
+        ("install", install),
+        ("attributes", move_keeps_every_attribute),
+        ("refusals", impossible_moves_are_refused_before_anything_stops),
+        ("access", nodes_reach_only_their_own_moves),
+        ("killed CLI", move_outlives_the_cli_and_keeps_the_source_until_the_pod_is_ready),
+        ("full disk", full_target_returns_the_volume),
+        ("power cuts", power_cut_of_either_node_loses_nothing),
+        ("restore", restore_of_etcd_follows_the_disks),
+        ("replacement", database_loses_no_row_with_its_machines),
+        ("destroy", TestCluster::destroy_ok),
+    ];
+    let world = TestCluster::kubernetes("volumes", &[("masters", "master", 1), ("agents", "agent", 2)]);
+    for unused in ["admin-router", "alertmanager", "log-server", "node-exporter", "prometheus"] {
+        world.set(&format!("stack.settings.{unused}.enabled"), json!(false));
+    }
+    run_steps("volumes", &world, STEPS);
+}
+
+/// A claim as `castrum volume list` shows it.
+struct Placement {
+    volume: String,
+    node: &'static str,
+    other: &'static str,
+}
+
+fn locate(world: &TestCluster, claim: &str) -> Placement {
+    let listed: Value =
+        serde_json::from_str(&world.run_ok(&["volume", "list", "-o", "json"]).stdout).expect("JSON");
+    let mut items = listed["items"].as_array().expect("a list").iter();
+    let item = items.find(|item| item["claim"] == format!("default/{claim}")).expect("the claim is listed");
+    let index = AGENTS.iter().position(|node| item["node"] == *node).expect("an agent");
+    Placement {
+        volume: item["name"].as_str().expect("a name").to_owned(),
+        node: AGENTS[index],
+        other: AGENTS[1 - index],
+    }
+}
+
+impl Placement {
+    /// The path on this machine of the copy with the given prefix.
+    fn files(&self, world: &TestCluster, prefix: &str) -> PathBuf {
+        world.root(self.node).join(format!(".{POOL}/{prefix}{}/data", self.volume))
+    }
+
+    /// Lets the pod of [`start_held_move`] stop.
+    fn release(&self, world: &TestCluster) {
+        world.exec(self.node, &format!("rm {POOL}/*{}/data/hold", self.volume));
+    }
+}
+
+fn run_files_script(world: &TestCluster, action: &str) -> String {
+    let mut python = Command::new("python3");
+    python.args(["-c", include_str!("volumes/files.py"), action]).arg(locate(world, FILES).files(world, ""));
+    let ran = RunningProcess::start(python, world.dir()).wait(SETTLE_TIMEOUT);
+    assert_eq!(ran.code, 0, "{}", ran.tail());
+    ran.stdout
+}
+
+fn await_store(world: &TestCluster, node: &str) {
+    let fields = "{.spec.nodeName} {.status.containerStatuses[0].ready}{.metadata.deletionTimestamp}";
+    world.await_field("pod/store-0", fields, &format!("{node} true"));
+}
+
+/// Waits until the pod runs on `node`, and no other copy is left. Its files must be unchanged.
+fn assert_settles_on(world: &TestCluster, node: &str) {
+    await_store(world, node);
+    assert_eq!(
+        run_files_script(world, "describe"),
+        fs::read_to_string(world.dir().join("files.txt")).expect("a file")
+    );
+    let Placement { volume, other, .. } = locate(world, FILES);
+    poll_until(SETTLE_TIMEOUT, "the other copy to be deleted", || {
+        ok_if(!world.exec(other, &format!("ls {POOL}")).contains(&volume))
+    });
+}
+
+fn await_stage(world: &TestCluster, stage: &str) {
+    let stages = "--output=jsonpath={.items[*].status.progress.stage}";
+    world.await_kubectl(&["get", "volumemoves", stages], |printed| printed.contains(stage));
+}
+
+fn start_move(world: &TestCluster) -> RunningProcess {
+    world.start(&["volume", "move", FILES, "--yes"])
+}
+
+/// Starts a move whose pod does not stop, and waits until the source has frozen its copy.
+fn start_held_move(world: &TestCluster) -> (Placement, RunningProcess) {
+    let control = locate(world, CONTROL);
+    fs::write(control.files(world, "").join("hold"), "").expect("the file is written");
+    let command = start_move(world);
+    poll_until(SETTLE_TIMEOUT, "the frozen copy", || ok_if(control.files(world, "frozen-").exists()));
+    (control, command)
+}
+
+#[track_caller]
+fn assert_ends(command: RunningProcess, code: i32, text: &str) -> RunOutput {
+    let ran = command.wait(APPLY_TIMEOUT);
+    assert!(ran.code == code && printed(&ran, text), "expected `{text}`\n{}", ran.tail());
+    ran
+}
+
+fn install(world: &TestCluster) {
+    apply(world);
+    fs::write(world.dir().join("store.yaml"), include_str!("volumes/store.yaml"))
+        .expect("the file is written");
+    world.kubectl_line("apply --filename=store.yaml");
+    world.await_field("statefulset/store", "{.status.readyReplicas}", "1");
+    run_files_script(world, "create");
+    fs::write(world.dir().join("files.txt"), run_files_script(world, "describe"))
+        .expect("the file is written");
+}
+
+fn move_keeps_every_attribute(world: &TestCluster) {
+    let Placement { node, other, .. } = locate(world, FILES);
+    assert_ends(
+        start_move(world),
+        0,
+        &format!("default/{CONTROL}, default/{FILES} (32.0 MiB) from {node} to {other}"),
+    );
+    assert_settles_on(world, other);
+
+    // Only a checksum shows this late change.
+    let write = |text: &str| {
+        format!(
+            "cd {POOL}/*{}/data && echo {text} >mapped && touch -d @1000 mapped",
+            locate(world, CONTROL).volume
+        )
+    };
+    world.exec(other, &write("old"));
+    let (control, command) = start_held_move(world);
+    world.exec(other, &write("new"));
+    control.release(world);
+    assert_ends(command, 0, "moved to");
+    assert_eq!(world.kubectl_line("exec store-0 -- busybox cat /control/mapped"), "new\n");
+    assert_settles_on(world, node);
+}
+
+fn impossible_moves_are_refused_before_anything_stops(world: &TestCluster) {
+    let Placement { node, other, .. } = locate(world, FILES);
+    let pod = || {
+        world.kubectl_line("get pod/store-0 --output=jsonpath={.metadata.uid}{.metadata.deletionTimestamp}")
+    };
+    let before = pod();
+    let assert_refused = |text: &str| {
+        assert_ends(start_move(world), REFUSED, text);
+        assert_ends(world.start(&["node", "replace", node, "--yes"]), REFUSED, text);
+    };
+
+    world.kubectl_line("create poddisruptionbudget hold --selector=app=store --min-available=1");
+    assert_refused("PodDisruptionBudget default/hold");
+    world.kubectl_line("delete poddisruptionbudget hold");
+
+    world.kubectl(&["taint", "node", other, "gpu:NoSchedule"]);
+    assert_refused("has the taint gpu");
+    world.kubectl(&["taint", "node", other, "gpu-"]);
+
+    world.exec(other, &format!("mount -t tmpfs -o size=16m small {POOL}"));
+    assert_refused("has room for");
+    world.exec(other, &format!("umount {POOL}"));
+
+    world.partition(node, Partition::Port(6450));
+    assert_ends(start_move(world), REFUSED, "failed to connect");
+    world.heal_partitions();
+    assert_eq!(pod(), before);
+}
+
+fn nodes_reach_only_their_own_moves(world: &TestCluster) {
+    let (control, command) = start_held_move(world);
+    let name = "--output=jsonpath={.items[?(@.status.progress.stage=='Stopping')].metadata.name}";
+    let name = world.kubectl(&["get", "volumemoves", name]);
+    let report = |node: &str, status: Value| {
+        world.try_kubectl_line(&format!(
+            "patch volumemove {name} --subresource=status --type=merge --patch={} --dry-run=server \
+             --as=castrum:local-volumes:{node} --as-group=castrum:local-volumes",
+            json!({ "status": status })
+        ))
+    };
+    let unmounted = json!({ "source": { "finished": "Stopping" } });
+    report(control.node, unmounted.clone()).expect("the source may report");
+    for (node, status) in [
+        ("masters-1", unmounted.clone()),
+        (control.other, unmounted),
+        (control.other, json!({ "progress": { "stage": "Starting" } })),
+    ] {
+        assert!(report(node, status).expect_err(node).contains("only its own report"));
+    }
+
+    // With the target stopped, the move stays in a stage in which the source serves the volume.
+    let read = |node: &str, volume: &str| {
+        let process = "/proc/$(systemctl show --value --property=MainPID castrum-local-volumes)";
+        let files = format!("$(xargs -0 -n1 <{process}/cmdline | grep -E '^--(ca|identity)=')");
+        world.exec(
+            node,
+            &format!(
+                "{process}/exe volume-tunnel {files} {volume} {} 2>&1 || true",
+                world.address(control.node)
+            ),
+        )
+    };
+    world.exec(control.other, "systemctl kill --signal=STOP castrum-local-volumes");
+    control.release(world);
+    await_stage(world, "Verifying");
+    assert!(read("masters-1", &control.volume).contains("is not being moved to"));
+    assert!(read(control.other, "pvc-other").contains("is not being moved to"));
+    assert!(!read(control.other, &control.volume).contains("is not being moved to"));
+
+    world.run_ok(&["volume", "cancel", FILES]);
+    world.exec(control.other, "systemctl kill --signal=CONT castrum-local-volumes");
+    assert_ends(command, FAILED, "cancelled");
+    assert_settles_on(world, control.node);
+}
+
+fn move_outlives_the_cli_and_keeps_the_source_until_the_pod_is_ready(world: &TestCluster) {
+    let (control, command) = start_held_move(world);
+    command.kill();
+    fs::write(control.files(world, "frozen-").join("unready"), "").expect("the file is written");
+    control.release(world);
+    world.await_field(
+        "pod/store-0",
+        "{.spec.nodeName} {.status.phase}",
+        &format!("{} Running", control.other),
+    );
+    assert!(control.files(world, "superseded-").exists());
+
+    let resumed = start_move(world);
+    poll_until(SETTLE_TIMEOUT, "the command to find the move", || {
+        ok_if(printed(&resumed.output(0), "is not ready"))
+    });
+    world.kubectl_line("exec store-0 -- busybox rm /control/unready");
+    assert_ends(resumed, 0, "moved to");
+    assert_settles_on(world, control.other);
+}
+
+fn full_target_returns_the_volume(world: &TestCluster) {
+    let target = locate(world, FILES).other;
+    world.exec(target, &format!("mount -t tmpfs -o size=48m small {POOL}"));
+    let (control, command) = start_held_move(world);
+    fs::write(control.files(world, "frozen-").join("late"), vec![1; 32 << 20]).expect("the file is written");
+    control.release(world);
+
+    assert_ends(command, FAILED, "No space left on device");
+    assert_settles_on(world, control.node);
+    world.kubectl_line("exec store-0 -- busybox rm /control/late");
+    world.exec(target, &format!("umount {POOL}"));
+}
+
+fn power_cut_of_either_node_loses_nothing(world: &TestCluster) {
+    let (control, command) = start_held_move(world);
+    world.cut_power(control.other);
+    control.release(world);
+    assert_ends(command, FAILED, &format!("{} is not ready", control.other));
+    await_store(world, control.node);
+    apply(world);
+    assert_settles_on(world, control.node);
+
+    let (control, command) = start_held_move(world);
+    world.cut_power(control.node);
+    await_stage(world, "Reverting");
+    command.kill();
+    assert_ends(world.start(&["node", "replace", control.node, "--yes"]), REFUSED, "--allow-data-loss");
+    apply(world);
+    assert_settles_on(world, control.node);
+    control.release(world);
+}
+
+fn restore_of_etcd_follows_the_disks(world: &TestCluster) {
+    let target = locate(world, FILES).other;
+    let created: Value =
+        serde_json::from_str(&world.run_ok(&["backup", "create", "-o", "json"]).stdout).expect("JSON");
+    assert_ends(start_move(world), 0, "moved to");
+
+    let backup = created["items"][0]["name"].as_str().expect("a name");
+    assert_ends(world.start(&["backup", "restore", backup, "--yes"]), 0, &format!("assigned to {target}"));
+    assert_settles_on(world, target);
+}
+
+fn database_loses_no_row_with_its_machines(world: &TestCluster) {
+    world.set("software.db", json!({ "chart": "castrum/postgresql" }));
+    apply(world);
+    assert_keeps_acknowledged_rows(world, || {
+        let node = locate(world, "data-db-0").node;
+        assert_ends(world.start(&["node", "replace", node, "--yes"]), 0, "~ move default/data-db-0");
+        await_ready_nodes(world, 3);
+
+        // The target does not exist yet when this plan is made.
+        world.set("groups", json!({ "masters": { "role": "master" }, "workers": { "role": "agent" } }));
+        apply(world);
+    });
+    await_store(world, "workers-1");
+}
+
+/// Inserts numbered rows into the release `db` during `change`. Afterwards, every acknowledged row must exist.
+pub(crate) fn assert_keeps_acknowledged_rows(world: &TestCluster, change: impl FnOnce()) {
+    let sql = |statement: &str| world.try_kubectl(&["exec", "db-0", "--", "psql", "-qtAc", statement]);
+    sql("DROP TABLE IF EXISTS numbers; CREATE TABLE numbers (n int)").expect("a table");
+
+    let acknowledged = std::thread::scope(|scope| {
+        let (running, stopped) = mpsc::channel::<()>();
+        let writer = scope.spawn(move || {
+            let is_running =
+                || stopped.recv_timeout(Duration::from_millis(500)) == Err(RecvTimeoutError::Timeout);
+            let numbers = (1..u32::MAX).take_while(|_| is_running());
+            numbers
+                .filter(|number| sql(&format!("INSERT INTO numbers VALUES ({number})")).is_ok())
+                .collect::<Vec<_>>()
+        });
+        change();
+        drop(running);
+        writer.join().expect("the writer ends")
+    });
+
+    let stored = poll_until(SETTLE_TIMEOUT, "the database", || sql("TABLE numbers"));
+    let lost: Vec<_> = acknowledged
+        .iter()
+        .filter(|number| !stored.lines().any(|line| line.parse() == Ok(**number)))
+        .collect();
+    assert!(acknowledged.len() >= 10 && lost.is_empty(), "lost {lost:?} of {} rows", acknowledged.len());
+}

@@ -1,0 +1,48 @@
+"""`create DIR` makes files with every attribute that a move must keep. `describe DIR` prints those attributes."""
+
+import hashlib
+import os
+import stat
+import struct
+import sys
+from pathlib import Path
+
+# The kernel's encoding of `u::rw,u:77:r,g::r,m::r,o::-` (posix_acl_xattr.h).
+ACL_ENTRIES = [(1, 6, -1), (2, 4, 77), (4, 4, -1), (16, 4, -1), (32, 0, -1)]
+ACL = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in ACL_ENTRIES)
+
+
+def create():
+    Path("empty").mkdir(mode=0o1750)
+    for name in ["plain", "shared", "line\nbreak", os.fsdecode(b"\xff")]:
+        Path(name).write_bytes(os.urandom(1000))
+    Path("large").write_bytes(os.urandom(32 << 20))
+    with open("sparse", "wb") as file:
+        file.seek(64 << 20)
+        file.write(b"end")
+
+    os.chown(".", 1234, 4321)
+    os.chown("plain", 1234, 4321)
+    os.chmod("plain", 0o4751)
+    os.setxattr("plain", "user.origin", b"\0binary")
+    os.setxattr("shared", "system.posix_acl_access", ACL)
+    os.link("plain", "hard-link")
+    os.symlink("/etc/shadow", "symbolic-link")
+    os.mkfifo("pipe")
+
+
+def describe():
+    for name in [".", *sorted(os.listdir())]:
+        status = os.lstat(name)
+        facts = [name, oct(status.st_mode), status.st_uid, status.st_gid, status.st_mtime_ns]
+        if stat.S_ISLNK(status.st_mode):
+            facts.append(os.readlink(name))
+        if stat.S_ISREG(status.st_mode):
+            is_sparse = status.st_blocks * 1024 < status.st_size
+            facts += [status.st_nlink, is_sparse, hashlib.sha256(Path(name).read_bytes()).hexdigest()]
+            facts += [(key, os.getxattr(name, key)) for key in sorted(os.listxattr(name))]
+        print(ascii(facts))
+
+
+os.chdir(sys.argv[2])
+{"create": create, "describe": describe}[sys.argv[1]]()
