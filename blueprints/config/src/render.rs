@@ -145,7 +145,12 @@ pub struct ComponentInputs {
     pub bundles: BTreeMap<Architecture, Blob>,
     /// Earlier bundles that a node must not roll back to.
     pub retired_bundles: BTreeSet<Digest>,
+    /// The content of [`EMULATION_FILE`], while the component emulates an older version.
+    pub emulation: Option<String>,
 }
+
+/// The config file that selects an emulated version. Like the bundle, it is part of the component's version.
+pub const EMULATION_FILE: &str = "emulation.env";
 
 /// Renders the components of one stack with one blueprint's settings.
 #[derive(Debug, Clone)]
@@ -264,6 +269,11 @@ impl Renderer {
 
     pub fn bundle(&self, name: &ComponentName, architecture: Architecture) -> Option<&Blob> {
         self.components[name].inputs.bundles.get(&architecture)
+    }
+
+    /// See [`ComponentInputs::emulation`].
+    pub fn emulation(&self, name: &ComponentName) -> Option<&String> {
+        self.components[name].inputs.emulation.as_ref()
     }
 
     /// The bundles of `name` for all architectures.
@@ -474,6 +484,8 @@ impl Session<'_> {
         let expander =
             TemplateExpander { shared: Some(shared), ..self.renderer.expander(name, node, self.cluster) };
         let is_on_node = |required: &&ComponentName| self.renderer.roles(required).contains(&node.role);
+        let mut config = expander.files(&component.config)?;
+        config.extend(inputs.emulation.clone().map(|text| (EMULATION_FILE.to_owned(), text)));
         Ok(Rendered::new(ComponentManifest {
             name: name.clone(),
             wave: *wave,
@@ -481,7 +493,7 @@ impl Session<'_> {
             bundle: inputs.bundles.get(&node.architecture).cloned(),
             account: component.account.clone(),
             directories: directories(component),
-            config: expander.files(&component.config)?,
+            config,
             bootstrap_config: expander.files(&component.bootstrap_config)?,
             live_config: expander.live_files(&component.live_config)?,
             unit: expander.unit(component)?,

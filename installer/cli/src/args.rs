@@ -339,6 +339,9 @@ pub struct Apply {
     /// Take all versions and files from this offline bundle, and download nothing
     #[arg(long, value_name = "FILE")]
     pub bundle: Option<PathBuf>,
+    /// Complete a minor upgrade of Kubernetes, which can then no longer be rolled back
+    #[arg(long)]
+    pub commit: bool,
 }
 
 /// Arguments of `castrum upgrade`.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use castrum_engine::cancel::Cancel;
 use castrum_engine::ops::{
@@ -129,6 +129,9 @@ impl Notifier for Terminal<'_> {
     }
 }
 
+/// All runs of a command share this token, so that Ctrl-C between two of them is not lost.
+static CANCEL: OnceLock<Cancel> = OnceLock::new();
+
 impl Frontend for Terminal<'_> {
     fn report(&self, report: Report<'_>) {
         let global = self.global;
@@ -163,6 +166,9 @@ impl Frontend for Terminal<'_> {
     }
 
     fn confirm(&self, request: Confirmation<'_>) -> Result<(), Error> {
+        if CANCEL.get().is_some_and(Cancel::is_set) {
+            return Err(Error::new(ErrorClass::Interrupted, "interrupted"));
+        }
         let opts = note_opts(self.global, SystemClock.now());
         match request {
             Confirmation::Implied(sentence) => {
@@ -265,7 +271,7 @@ impl Frontend for Terminal<'_> {
     }
 
     fn cancellation(&self) -> Cancel {
-        interruptible(self.interrupt_message)
+        CANCEL.get_or_init(|| interruptible(self.interrupt_message)).clone()
     }
 }
 

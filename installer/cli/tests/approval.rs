@@ -272,7 +272,7 @@ fn reverted_pins_go_through_the_downgrade_checks() {
     project.run("apply --yes", 0);
     let commit = ["cluster.yaml", "castrum.lock"].map(|file| (file, project.read(file)));
     project.edit(|blueprint| blueprint["stack"]["version"] = json!("1.34"));
-    project.run("apply --yes", 0);
+    project.run("apply --yes --commit", 0);
 
     for (file, content) in commit {
         fs::write(project.0.path().join(file), content).expect("written");

@@ -112,10 +112,42 @@ fn etcd_reaches_its_next_minor_version_through_the_required_patch_release() {
     project.expect("apply --yes", REFUSED, "must start from 3.5.32");
 
     project.select(json!({ "version": "1.35" }));
-    project.expect("apply --yes", 0, "takes etcd from 3.5.32 towards 3.6");
+    project.expect("apply --yes --commit", 0, "takes etcd from 3.5.32 towards 3.6");
     project.expect("plan --detailed-exitcode", 0, "");
-    project.expect("upgrade --yes", 0, "");
     project.expect("sbom", 0, "etcd/v3@v3.6.");
+}
+
+#[test]
+fn minor_upgrade_can_be_undone_until_it_is_committed() {
+    let project = Project::new();
+    project.publish("kubernetes", "1.36.2");
+    for [old, new] in [["1.33.4", "1.34.3"], ["1.36.2", "1.37.1"]] {
+        let select = |version| project.select(json!({ "version": version }));
+        let lock_file = || fs::read_to_string(project.path("castrum.lock")).unwrap();
+        select(old);
+        project.expect("apply --yes", 0, "");
+        let before = lock_file();
+
+        select(new);
+        project.expect("apply --yes", 0, &format!("{old} (emulated by {new})"));
+        project.expect("plan --detailed-exitcode", 0, "castrum apply --commit");
+        project.expect("rollback --yes", 0, "set `stack.version` back");
+        assert_eq!(lock_file(), before);
+
+        project.expect("upgrade --yes", 0, "castrum apply --commit");
+        select(old);
+        project.expect("apply --yes", 0, "");
+        assert_eq!(lock_file(), before);
+
+        select(new);
+        project.expect("apply --yes --commit", 0, "irreversible change to `kube-apiserver`");
+        project.expect("plan --detailed-exitcode", 0, "");
+        assert!(!lock_file().contains(old));
+        project.expect("rollback --yes", REFUSED, "");
+        select(old);
+        project.expect("apply --yes", REFUSED, "downgrade is not supported");
+        project.expect("destroy --yes", 0, "");
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ pub(crate) mod approve;
 pub(crate) mod billing;
 pub(crate) mod check;
 pub(crate) mod data_loss;
+pub(crate) mod emulation;
 mod evacuation;
 pub(crate) mod execute;
 pub(crate) mod frontend;
@@ -22,6 +23,7 @@ pub(crate) mod releases;
 pub(crate) mod report;
 pub(crate) mod safeguards;
 pub(crate) mod saved_plan;
+mod upgrade_guard;
 mod volume_moves;
 
 use crate::error::Error;
@@ -30,6 +32,7 @@ use execute::ApplyResult;
 use frontend::Confirmation;
 use intent::Intent;
 use operation::Operation;
+use upgrade_guard::UpgradeGuard;
 
 /// Runs the first two stages, for an operation that has its own question or its own work after approval.
 pub(crate) async fn checked_plan<'a>(
@@ -42,6 +45,13 @@ pub(crate) async fn checked_plan<'a>(
 
 /// Runs all four stages.
 pub(crate) async fn converge(operation: &Operation<'_>, intent: Intent<'_>) -> Result<ApplyResult, Error> {
-    let approved = checked_plan(operation, intent).await?.approve(operation.frontend, Confirmation::Apply)?;
-    Box::pin(approved.execute(operation)).await
+    let checked = checked_plan(operation, intent).await?;
+    let guard = Box::pin(UpgradeGuard::for_plan(checked.plan(), operation.frontend)).await;
+    let approved = checked.approve(operation.frontend, Confirmation::Apply)?;
+
+    let mut result = Box::pin(approved.execute(operation)).await?;
+    if let Some(guard) = guard {
+        Box::pin(guard.roll_back_on_failure(operation, &mut result)).await;
+    }
+    Ok(result)
 }

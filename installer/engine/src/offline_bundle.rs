@@ -392,6 +392,7 @@ mod tests {
         BundleIndex {
             castrum_version: CASTRUM_VERSION.to_owned(),
             stack: LockedStack {
+                emulated_version: None,
                 name: "kubernetes".to_owned(),
                 version: etcd.to_owned(),
                 digest: digest.clone(),

@@ -6,7 +6,7 @@
 use semver::Version;
 use serde::{Deserialize, Serialize};
 
-use super::{ChangeClass, Reversibility};
+use super::{ChangeClass, Component, Reversibility};
 
 /// The version changes that a stack allows for a component.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +21,10 @@ pub struct VersionRule {
     /// For some minor versions, the oldest patch release that can be upgraded to the next minor version.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upgrade_from: Vec<String>,
+    /// The flag that makes the program behave like an older `MAJOR.MINOR`. Until a minor upgrade of the stack is committed, the
+    /// config file `emulation.env` sets `EMULATION_FLAG` to this flag with the old version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub emulation_flag: Option<String>,
     /// A one-sentence explanation for users.
     pub reason: String,
 }
@@ -47,6 +51,13 @@ pub struct VersionStep {
     pub reason: String,
     /// What to do instead, if the step is forbidden.
     pub hint: Option<String>,
+}
+
+impl Component {
+    /// See [`VersionRule::emulation_flag`].
+    pub fn emulation_flag(&self) -> Option<&str> {
+        self.changes.versions.as_ref()?.emulation_flag.as_deref()
+    }
 }
 
 impl VersionRule {
@@ -133,6 +144,7 @@ mod tests {
 
     fn rule(forward: VersionDistance, back: VersionDistance) -> VersionRule {
         VersionRule {
+            emulation_flag: None,
             package: "p".to_owned(),
             forward,
             back,

@@ -5,7 +5,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::blueprint::{Group, StackConfig};
-use castrum_config::stack::{CheckTemplate, Component, DataDirectory, Reversibility, Source, Stack};
+use castrum_config::stack::{
+    CheckTemplate, Component, DataDirectory, Reversibility, Source, Stack, release_of,
+};
 use castrum_model::names::{ComponentName, Digest, GroupName, Role};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -108,6 +110,9 @@ pub struct AppliedConfig {
     pub versions: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bundle: Option<Digest>,
+    /// The content of the file that selects an emulated version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub emulation: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
     /// The digest of the component's `credentials` section.
@@ -196,6 +201,7 @@ fn component_config(
         quorum: component.quorum,
         versions: versions(component, pins, name),
         bundle: pins.components.get(name).and_then(|locked| Some(locked.bundle.as_ref()?.digest.clone())),
+        emulation: emulation_file(component, pins),
         os_update: pins.os_update,
         account: component.account.clone(),
         credentials: component.credentials.as_ref().map(Digest::of_json),
@@ -263,7 +269,20 @@ fn versions(component: &Component, pins: &Pins, name: &ComponentName) -> BTreeMa
     };
     let locked = pins.components.get(name).into_iter().flat_map(|locked| &locked.packages);
     let listed = locked.filter(|package| is_listed(&package.name));
-    listed.map(|package| (package.name.clone(), package.version.clone())).collect()
+
+    // An emulated version comes first, because it determines the data format, and so is the one that version rules compare.
+    let emulated = component.emulation_flag().and(pins.emulated_version());
+    let version = |installed: &str| match emulated {
+        Some(emulated) if emulated != installed => format!("{emulated} (emulated by {installed})"),
+        _ => installed.to_owned(),
+    };
+    listed.map(|package| (package.name.clone(), version(&package.version))).collect()
+}
+
+/// The content of the component's `emulation.env`; `None` unless it emulates an older version.
+pub(crate) fn emulation_file(component: &Component, pins: &Pins) -> Option<String> {
+    let version = release_of(pins.emulated_version()?)?;
+    Some(format!("EMULATION_FLAG={}={}.{}\n", component.emulation_flag()?, version.major, version.minor))
 }
 
 /// The bundles of earlier versions that nodes may still have, but cannot roll back to because the upgrade is
@@ -282,5 +301,10 @@ pub(crate) fn irreversibly_upgraded_bundles(
         })
     };
     let applied = record.state.applied_components().get(name).into_iter().flatten();
-    applied.filter(is_irreversible).filter_map(|applied| applied.bundle.clone()).collect()
+    // A node may return to emulating, because the same program then reads the data.
+    applied
+        .filter(|applied| applied.emulation.is_none())
+        .filter(is_irreversible)
+        .filter_map(|applied| applied.bundle.clone())
+        .collect()
 }

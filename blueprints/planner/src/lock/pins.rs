@@ -125,6 +125,17 @@ impl Pins {
         self.agent_variants.extend(locked.agent_variants);
     }
 
+    /// See [`LockedStack::emulated_version`].
+    pub fn emulated_version(&self) -> Option<&str> {
+        self.stack.as_ref()?.emulated_version.as_deref()
+    }
+
+    pub fn set_emulated_version(&mut self, version: Option<&str>) {
+        if let Some(stack) = &mut self.stack {
+            stack.emulated_version = version.map(str::to_owned);
+        }
+    }
+
     /// The pin of a component for `architecture`.
     pub fn component(&self, name: &ComponentName, architecture: Architecture) -> Option<&LockedComponent> {
         let locked = self.components.get(name)?;
@@ -199,6 +210,10 @@ fn overwrite<K: Ord + Clone, V: PartialEq>(pins: &mut BTreeMap<K, V>, new: BTree
 pub struct LockedStack {
     pub name: String,
     pub version: String,
+    /// The version before a minor upgrade that is not committed. Components that can emulate it run `version`, and the
+    /// others still run this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub emulated_version: Option<String>,
     pub digest: Digest,
 }
 

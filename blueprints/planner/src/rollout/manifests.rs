@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use castrum_config::blueprint::Limits;
-use castrum_config::render::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Session};
+use castrum_config::render::{
+    ClusterContext, EMULATION_FILE, NodeContext, RenderError, Rendered, Renderer, Session,
+};
 use castrum_model::availability::Availability;
 use castrum_model::keys::Credentials;
 use castrum_model::manifest::{
@@ -48,9 +50,31 @@ pub(crate) struct RenderCache {
     machines: Vec<MachineFacts>,
     member_lists: MemberLists,
     restores: RestoreProgress,
-    /// The bundles that components keep instead of their pinned ones.
-    held_bundles: BTreeMap<ComponentName, Blob>,
+    /// The versions that components keep instead of their pinned ones.
+    held_versions: BTreeMap<ComponentName, ComponentVersion>,
     nodes: BTreeMap<NodeName, CachedNode>,
+}
+
+/// A component's program, and the older version that it emulates, if any.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct ComponentVersion {
+    pub(super) bundle: Blob,
+    emulation: Option<String>,
+}
+
+impl ComponentVersion {
+    pub(super) fn of(manifest: &ComponentManifest) -> Option<Self> {
+        Some(Self {
+            bundle: manifest.bundle.clone()?,
+            emulation: manifest.config.get(EMULATION_FILE).cloned(),
+        })
+    }
+
+    /// The version for the masters.
+    pub(super) fn pinned(desired: &Desired, name: &ComponentName) -> Option<Self> {
+        let bundle = desired.renderer.bundle(name, desired.architecture)?.clone();
+        Some(Self { bundle, emulation: desired.renderer.emulation(name).cloned() })
+    }
 }
 
 /// The observed inputs of a node, on which any of its components may depend.
@@ -136,11 +160,11 @@ impl RenderCache {
         }
     }
 
-    /// Renders these components with the given bundles instead of their pinned ones. Call it after
+    /// Renders these components with the given versions instead of their pinned ones. Call it after
     /// [`Self::update_inputs`].
-    pub(crate) fn hold_bundles(&mut self, bundles: BTreeMap<ComponentName, Blob>) {
-        if self.held_bundles != bundles {
-            self.held_bundles = bundles;
+    pub(crate) fn hold_versions(&mut self, versions: BTreeMap<ComponentName, ComponentVersion>) {
+        if self.held_versions != versions {
+            self.held_versions = versions;
             self.nodes.clear();
         }
     }
@@ -181,13 +205,14 @@ impl RenderCache {
                 return Ok(rendered.clone());
             }
             let rendered = render_component(session, name, node, restores, is_sampled)?;
-            let mut held = self.held_bundles.get(name);
+            let mut held = self.held_versions.get(name).cloned();
             if node.architecture != desired.architecture {
-                held = held.and_then(|bundle| {
-                    desired.previous_variants.get(&(bundle.digest.clone(), node.architecture))
+                held = held.and_then(|held| {
+                    let variant = desired.previous_variants.get(&(held.bundle.digest, node.architecture))?;
+                    Some(ComponentVersion { bundle: variant.clone(), emulation: held.emulation })
                 });
             }
-            Ok(with_held_bundle(rendered, held))
+            Ok(with_held_version(rendered, held))
         };
         let rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
         let content = Arc::new(RenderedNode::new(desired, masters, node, rendered, node_fields, credentials));
@@ -271,10 +296,13 @@ fn with_credentials(rendered: Rendered, credentials: &Digest) -> Rendered {
     Rendered { manifest: Arc::new(manifest), digest }
 }
 
-fn with_held_bundle(rendered: Rendered, held: Option<&Blob>) -> Rendered {
-    let Some(bundle) = held else { return rendered };
-    let manifest =
-        ComponentManifest { bundle: Some(bundle.clone()), ..(*rendered.manifest).clone() }.with_digest();
+fn with_held_version(rendered: Rendered, held: Option<ComponentVersion>) -> Rendered {
+    let Some(held) = held else { return rendered };
+    let mut manifest = ComponentManifest { bundle: Some(held.bundle), ..(*rendered.manifest).clone() };
+    manifest.config.remove(EMULATION_FILE);
+    manifest.config.extend(held.emulation.map(|text| (EMULATION_FILE.to_owned(), text)));
+
+    let manifest = manifest.with_digest();
     Rendered { digest: manifest.digest.clone(), manifest: Arc::new(manifest) }
 }
 

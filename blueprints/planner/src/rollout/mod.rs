@@ -49,7 +49,7 @@ pub(crate) fn plan<'a>(
     let Some(order) = UpgradeOrder::observe(draft, node_states) else { return Ok(()) };
     let readiness = ClusterReadiness::new(draft, node_states, uploads);
     cache.update_inputs(desired, &contexts, &readiness.restores);
-    cache.hold_bundles(order.held_bundles());
+    cache.hold_versions(order.held_versions());
     let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
     let mut session = desired.renderer.session(&cluster);
     let progress = ProgressAnalysis::new(draft, node_states, &readiness);

@@ -1,16 +1,19 @@
 //! Applies `upgradeAfter`: a component keeps its deployed bundle on all nodes until the components that it lists
 //! are upgraded on every master.
 //!
+//! An emulated version counts as part of the bundle, so it is set and lifted in the same order.
+//!
 //! No state is kept. The masters' manifests name the deployed bundle, which also keeps that bundle in their
 //! artifact stores for new nodes. A hold ends permanently once one of those manifests has the pinned bundle, so a
 //! later failure of a listed component downgrades nothing.
 
 use std::collections::BTreeMap;
 
-use castrum_model::manifest::{Blob, Manifest};
+use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, NodeName, Role};
 
 use super::components::describe_generation;
+use super::manifests::ComponentVersion;
 use super::schedule::{Schedule, ScheduleHold};
 use crate::cluster::nodes::{self, NodeState, NodeStates, NodeUpdate, NodeUpdates, ReachableNode};
 use crate::desired::Desired;
@@ -26,7 +29,7 @@ pub(super) struct UpgradeOrder<'a> {
 
 struct Hold<'a> {
     component: &'a ComponentName,
-    deployed: &'a Blob,
+    deployed: ComponentVersion,
     waits_for: WaitReason,
     /// The masters on which the listed component is not yet healthy with its new bundle.
     behind: Vec<&'a NodeName>,
@@ -51,14 +54,12 @@ impl<'a> UpgradeOrder<'a> {
                 after: after.clone(),
                 nodes: NodeList::new(behind.iter().copied()),
             };
-            let bundles: Vec<&Blob> = masters()
-                .filter_map(|(_, state)| manifest(state)?.component(component)?.bundle.as_ref())
+            let versions: Vec<_> = masters()
+                .filter_map(|(_, state)| ComponentVersion::of(manifest(state)?.component(component)?))
                 .collect();
-            if let Some(&deployed) = bundles.first() {
-                if desired
-                    .renderer
-                    .bundle(component, desired.architecture)
-                    .is_some_and(|pinned| !bundles.contains(&pinned))
+            if let Some(deployed) = versions.first().cloned() {
+                if ComponentVersion::pinned(desired, component)
+                    .is_some_and(|pinned| !versions.contains(&pinned))
                 {
                     holds.push(Hold { component, deployed, waits_for, behind });
                 }
@@ -74,7 +75,7 @@ impl<'a> UpgradeOrder<'a> {
         Some(Self { desired, holds })
     }
 
-    pub(super) fn held_bundles(&self) -> BTreeMap<ComponentName, Blob> {
+    pub(super) fn held_versions(&self) -> BTreeMap<ComponentName, ComponentVersion> {
         self.holds.iter().map(|hold| (hold.component.clone(), hold.deployed.clone())).collect()
     }
 
@@ -129,9 +130,12 @@ fn masters_behind<'a>(
     node_states: &NodeStates<'a>,
     name: &ComponentName,
 ) -> Vec<&'a NodeName> {
-    let pinned = desired.renderer.bundle(name, desired.architecture);
+    let pinned = ComponentVersion::pinned(desired, name);
     let mut applied = desired.state.applied_components().get(name).into_iter().flatten();
-    if applied.all(|config| config.bundle.as_ref() == pinned.map(|bundle| &bundle.digest)) {
+    if applied.all(|config| {
+        config.bundle.as_ref() == pinned.as_ref().map(|pinned| &pinned.bundle.digest)
+            && config.emulation.as_ref() == desired.renderer.emulation(name)
+    }) {
         return Vec::new();
     }
     let is_upgraded = |state: &NodeState<'_>| {
@@ -139,7 +143,7 @@ fn masters_behind<'a>(
         let running = published.zip(nodes::component_status(state.heartbeat, name));
         nodes::is_healthy(state, name)
             && running.is_some_and(|(published, status)| {
-                published.bundle.as_ref() == pinned && status.applied == published.digest
+                ComponentVersion::of(published) == pinned && status.applied == published.digest
             })
     };
     let behind = nodes::masters(node_states).filter(|(_, state)| {

@@ -80,6 +80,7 @@ changes:
     package: kubernetes-server
     forward: minor
     back: patch
+    emulationFlag: --emulated-version
     reason: Kubernetes upgrades one minor version at a time, and does not support downgrades to an older one.
   settings:
     serviceCidr: {class: forbidden, reason: existing Services keep their addresses from the old range}

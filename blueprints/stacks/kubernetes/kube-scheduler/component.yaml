@@ -34,4 +34,5 @@ changes:
     package: kubernetes-server
     forward: minor
     back: patch
+    emulationFlag: --emulated-version
     reason: Kubernetes upgrades one minor version at a time, and does not support downgrades to an older one.

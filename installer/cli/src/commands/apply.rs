@@ -1,7 +1,7 @@
 //! Commands that preview or change the whole cluster: `plan`, `apply`, `scale`, `upgrade`, `rollback` and `destroy`.
 
 use castrum_engine::ops::{
-    self, ApplyOptions, ApplyResult, BlueprintEdit, Context, Error, SavedPlan, UpgradeTarget,
+    self, ApplyOptions, ApplyResult, BlueprintEdit, Context, Error, ErrorClass, SavedPlan, UpgradeTarget,
 };
 
 use super::{block_on, load, load_quietly};
@@ -38,6 +38,10 @@ pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
 /// Runs `castrum apply`. The file argument is either a blueprint or a plan saved by `plan --out`.
 pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
     let saved = SavedPlan::read(&global.file)?;
+    if saved.is_some() && args.commit {
+        return Err(Error::new(ErrorClass::Usage, "a saved plan does not include the commit of an upgrade")
+            .hint("apply the plan, and then run `castrum apply --commit`"));
+    }
     let file = saved.as_ref().map_or(&global.file, |saved| &saved.blueprint).clone();
     let global = &Global { file, ..global.clone() };
     block_on(global, async {
@@ -48,8 +52,16 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
             delete_volumes: args.delete_volumes,
             bundle: args.bundle.clone(),
         };
-        let result = ops::apply(&context, &Terminal::approving_plan(global, args.approval), options).await?;
-        Ok(summarize(&context, &result, global))
+        let terminal = Terminal::approving_plan(global, args.approval);
+        let is_commit_due = || Ok::<_, Error>(args.commit && ops::awaits_commit(&context)?);
+
+        if !is_commit_due()? {
+            let result = ops::apply(&context, &terminal, options.clone()).await?;
+            if result.run.failure.is_some() || !is_commit_due()? {
+                return Ok(summarize(&context, &result, global));
+            }
+        }
+        Ok(summarize(&context, &Box::pin(ops::commit_upgrade(&context, &terminal, options)).await?, global))
     })
 }
 
@@ -131,6 +143,7 @@ pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8
         let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };
         note(&finish_text(&finish, &opts));
         note(&diagnosis_text(diagnoses, &opts));
+        note(&context.emulation_note(&record.pins).unwrap_or_default());
     } else {
         note(&failures_text(errors, &opts));
         for failure in errors {

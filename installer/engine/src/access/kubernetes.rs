@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-use castrum_model::names::{Digest, Role};
+use castrum_model::names::{Digest, NodeName, Role};
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::data_loss::Disk;
 use castrum_planner::desired::Desired;
@@ -55,14 +55,36 @@ pub(crate) async fn installer(context: &Context) -> Result<Box<dyn Installer>, E
 
 /// Connects to the Kubernetes API directly, or else through SSH to a master, as for masters behind a bastion.
 pub(crate) async fn kubernetes(context: &Context) -> Result<Kubernetes, Error> {
+    Box::pin(connect(context, None)).await
+}
+
+/// Connects to the API server of each existing master.
+pub(crate) async fn every_api_server(
+    context: &Context,
+) -> Result<Vec<(NodeName, Result<Kubernetes, Error>)>, Error> {
+    let access = NodeAccess::observe(context).await?;
+    let mut servers = Vec::new();
+    for (name, _) in
+        access.desired.masters().filter(|(_, node)| access.observed.machine(&node.machine).is_some())
+    {
+        let cluster = Box::pin(async { connect(context, Some(access.session(name).await?)).await });
+        servers.push((name.clone(), cluster.await));
+    }
+    Ok(servers)
+}
+
+/// With `master`, always connects through that session.
+async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kubernetes, Error> {
     let options = KubeconfigOptions { user: None, ttl: CERTIFICATE_TTL, server: None, reuse_server: true };
     let mut issued = issue_kubeconfig(context, options).await?;
     let spec = context.stack.kubeconfig.as_ref().expect("a kubeconfig was issued");
     let mut tunnel = JoinSet::new();
-    if issued.unreachable.is_some() {
+    if master.is_none() && issued.unreachable.is_some() {
+        master = Some(NodeAccess::observe(context).await?.master_session().await?);
+    }
+    if let Some(session) = master {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.with_class(ErrorClass::Other)?;
         let server = format!("https://{}", listener.local_addr().with_class(ErrorClass::Other)?);
-        let session = NodeAccess::observe(context).await?.master_session().await?;
         // `forward` can only close a connection, which would hide this cause.
         if let Err(error @ SshError::ForwardingProhibited { .. }) =
             session.tunnel("127.0.0.1", spec.port, TUNNEL_TIMEOUT).await

@@ -51,10 +51,11 @@ pub(crate) async fn resolve(
     next: &Pins,
     upgraded: Option<&BTreeSet<ComponentName>>,
 ) -> Result<BTreeMap<ComponentName, LockedComponent>, Error> {
-    let stack_version = context.stack_version(next)?;
-    let keeps_minor =
-        context.pinned_version(pins).is_some_and(|pinned| is_same_minor(pinned, &stack_version));
-    let may_migrate = keeps_minor && upgraded.is_some();
+    // The other projects follow a new minor version only when it is committed.
+    let stack_version = next.emulated_version().map_or(context.stack_version(next)?, str::to_owned);
+    let committed = pins.emulated_version().or(context.pinned_version(pins));
+    let keeps_minor = committed.is_some_and(|committed| is_same_minor(committed, &stack_version));
+    let may_migrate = keeps_minor && upgraded.is_some() && next.emulated_version().is_none();
     let resolver = &Resolver { context, pins, stack_version, may_migrate, client: UpstreamClient::default() };
 
     let mut lookups = Vec::new();

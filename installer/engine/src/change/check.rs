@@ -51,7 +51,8 @@ impl<'a> Plan<'a> {
                 self.refuse_scaling("keys rotate")
             }
             Goal::Restore => self.preview.refuse_machine_replacements("restore"),
-            Goal::Apply | Goal::RepairPlatform | Goal::RepairSoftware => Ok(()),
+            Goal::UndoUpgrade => self.refuse_scaling("rollback"),
+            Goal::Apply | Goal::CommitUpgrade | Goal::RepairPlatform | Goal::RepairSoftware => Ok(()),
         }
     }
 

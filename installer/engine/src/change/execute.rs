@@ -23,7 +23,6 @@ use super::data_loss::{back_up_before_loss, guard_deletions};
 use super::evacuation::Evacuator;
 use super::frontend::Frontend;
 use super::infrastructure::declared_values;
-use super::intent::Goal;
 use super::operation::{Operation, RunResult, classify};
 use super::prepare::Plan;
 use super::releases::ReleaseScope;
@@ -98,8 +97,7 @@ impl<'a> ApprovedPlan<'a> {
         drop(preview);
         let deletions = engine.sites.ask_before_deleting_machines();
         let evacuations = can_move_volumes(context).then(|| engine.ask_for_evacuations());
-        // The other goals are narrower, so an unhealthy release does not defeat them.
-        let requires_health = intent.goal == Goal::Apply;
+        let requires_health = intent.goal.requires_health();
         let execution =
             Execution { operation, engine, plan: &report, software, bundle: intent.bundle, requires_health };
         let deleted = RefCell::default();

@@ -36,7 +36,7 @@ pub trait Frontend: Notifier {
     /// Asks whether to trust unknown SSH host keys, given as fingerprints by machine.
     fn accept_host_keys(&self, fingerprints: &BTreeMap<ResourcePath, String>) -> Result<bool, Error>;
 
-    /// Returns the signal through which the user cancels. Called once, just before the operation changes infrastructure or nodes.
+    /// Returns the signal through which the user cancels. Called just before each run changes infrastructure or nodes.
     fn cancellation(&self) -> Cancel;
 }
 

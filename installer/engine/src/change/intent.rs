@@ -8,7 +8,7 @@ use super::saved_plan::SavedPlan;
 use crate::offline_bundle::OfflineBundle;
 use crate::project::blueprint_edit::BlueprintEdit;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct ApplyOptions {
     /// Retry changes that nodes have rolled back.
     pub retry: bool,
@@ -25,6 +25,10 @@ pub struct ApplyOptions {
 pub(crate) enum Goal {
     #[default]
     Apply,
+    /// Like `Apply`, but it ends the emulation of the previous minor version.
+    CommitUpgrade,
+    /// The automatic rollback of a minor upgrade that has failed.
+    UndoUpgrade,
     RotateKeys,
     Restore,
     /// An unattended repair of machines and components.
@@ -35,7 +39,13 @@ pub(crate) enum Goal {
 
 impl Goal {
     pub(super) fn changes_software(self) -> bool {
-        matches!(self, Self::Apply | Self::RepairSoftware)
+        matches!(self, Self::Apply | Self::CommitUpgrade | Self::RepairSoftware)
+    }
+
+    /// Whether the run waits for all Nodes and releases. The other goals are narrower, so an unhealthy release does not
+    /// defeat them.
+    pub(super) fn requires_health(self) -> bool {
+        matches!(self, Self::Apply | Self::CommitUpgrade)
     }
 
     pub(super) fn is_unattended(self) -> bool {

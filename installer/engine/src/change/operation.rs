@@ -33,7 +33,7 @@ pub(crate) struct Operation<'a> {
     /// The command's name in the journal and in the lock.
     verb: &'static str,
     run_id: String,
-    /// `None` in a dry run, which blocks no other command.
+    /// `None` in a dry run, which blocks no other command, and in a nested operation.
     lock: Option<CommandLock>,
 }
 
@@ -115,6 +115,17 @@ impl<'a> Operation<'a> {
             project.sync_with_backend()?;
         }
         Ok(operation)
+    }
+
+    /// Another run under this operation's lock, with its own entry in the journal.
+    pub(crate) fn nested<'b>(&'b self, context: &'b Context, verb: &'static str) -> Operation<'b> {
+        Operation {
+            context,
+            frontend: self.frontend,
+            verb,
+            run_id: format!("{}-{verb}", self.run_id),
+            lock: None,
+        }
     }
 
     /// Opens the journal and emits the first event of the run.

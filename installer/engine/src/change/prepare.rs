@@ -10,6 +10,7 @@ use castrum_software::security;
 
 use super::billing::billed_items;
 use super::data_loss::plan_data_changes;
+use super::emulation::{review_minor_upgrade, select_emulation};
 use super::intent::{Goal, Intent};
 use super::report::PlanReport;
 use crate::access::environment::{check_other_architectures, record_with_local_programs};
@@ -64,6 +65,9 @@ pub(crate) async fn prepare<'a>(
     Box::pin(plan_data_changes(context, notifier, &preview, &mut report)).await?;
     notifier.note(&context.release_mismatch_notes(record.as_ref()));
     Box::pin(warn_of_refused_workloads(context, notifier, &report)).await;
+    if let Some(record) = &record {
+        Box::pin(review_minor_upgrade(context, notifier, &record.pins)).await?;
+    }
     Ok(Plan { context, intent, record, preview, software, report })
 }
 
@@ -115,7 +119,7 @@ async fn follow_lock_file(
     Ok(())
 }
 
-/// Returns the record to plan with. Adds moved hosts and the intent's state changes to it, and to `intent.next`.
+/// Returns the record to plan with. Adds moved hosts, the emulated version and the intent's state changes to it, and to `intent.next`.
 async fn planned_record(
     context: &Context,
     notifier: &dyn Notifier,
@@ -130,15 +134,25 @@ async fn planned_record(
         change_state(record);
     }
 
+    let mut changes_emulation = false;
+    if let Some(record) = &mut record
+        && intent.goal != Goal::CommitUpgrade
+    {
+        changes_emulation = select_emulation(context, &mut record.pins)?;
+    }
+
     // Following a moved host needs a person's approval.
     let moved = if intent.goal.is_unattended() {
         Vec::new()
     } else {
         follow_moved_hosts(context, notifier, record.as_mut()).await?
     };
-    if !moved.is_empty() || !intent.state_changes.is_empty() {
+    if changes_emulation || !moved.is_empty() || !intent.state_changes.is_empty() {
         let mut next = intent.next.take().map_or_else(|| context.existing_record(), Ok)?;
         change_state(&mut next);
+        if changes_emulation {
+            select_emulation(context, &mut next.pins)?;
+        }
         for host in moved {
             host.record(&mut next);
         }
@@ -162,7 +176,7 @@ async fn observe(
     if record.is_some() {
         pin_secrets(context, &mut current.pins)?;
     }
-    if intent.goal == Goal::Apply {
+    if intent.goal.requires_health() {
         notifier.note(&context.version_notes(&current));
     }
 

@@ -18,7 +18,7 @@ use crate::project::context::Context;
 const KIND: &str = "castrum-plan";
 
 /// A plan saved in a file.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct SavedPlan {
     format_version: u32,
     kind: String,

@@ -42,6 +42,8 @@ pub async fn create_bundle(
     let (cache, events) = (cache()?, fetch_events(notifier));
 
     let mut record = context.record_or_new()?;
+    // The bundle must also serve the commit of an upgrade.
+    record.pins.set_emulated_version(None);
     let version = &context.stack_version(&record.pins)?;
     let mut software = Software::load(context, record.pins.software.clone()).await?;
     software.pins.charts.retain(|name, _| context.blueprint.software.contains_key(name));

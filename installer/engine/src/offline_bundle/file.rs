@@ -232,6 +232,7 @@ mod tests {
         BundleIndex {
             castrum_version: "1.0.0".to_owned(),
             stack: LockedStack {
+                emulated_version: None,
                 name: "example".to_owned(),
                 version: "1".to_owned(),
                 digest: Digest::of(b""),

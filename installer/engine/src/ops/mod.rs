@@ -20,7 +20,9 @@ pub use cluster::apply::{apply, plan};
 pub use cluster::destroy::destroy;
 pub use cluster::os_update::{cancel_os_update, update_os};
 pub use cluster::state::{forget, unlock};
-pub use cluster::upgrade::{PinChanges, UpgradeTarget, check_upgrade, rollback, upgrade};
+pub use cluster::upgrade::{
+    PinChanges, UpgradeTarget, awaits_commit, check_upgrade, commit_upgrade, rollback, upgrade,
+};
 pub use cluster::watch::{MaxUnhealthy, Watch, WatchAlert, WatchOptions, WatchPass};
 pub use image::{ImageOptions, build_image};
 pub use inspect::explain::{explain_settings, explain_stack_setting};

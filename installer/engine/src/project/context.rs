@@ -300,21 +300,31 @@ impl Context {
 
     pub(crate) fn pin_stack(&self, pins: &mut Pins, version: &str) {
         let (name, digest) = (self.stack.name.clone(), self.stack.digest.clone());
-        pins.stack = Some(LockedStack { name, version: version.to_owned(), digest });
+        let emulated_version = pins.emulated_version().map(str::to_owned);
+        pins.stack = Some(LockedStack { name, version: version.to_owned(), emulated_version, digest });
     }
 
     pub(crate) fn bundle_sources(
         &self,
         pins: &Pins,
     ) -> Result<BTreeMap<ComponentName, ArtifactSpec>, PinError> {
-        let architecture = self.blueprint.master_architecture();
-        Ok(artifact_specs(
-            &self.stack,
-            &self.files,
-            &self.blueprint.stack,
-            &self.stack_version(pins)?,
-            architecture,
-        )?)
+        self.sources_for(pins, self.blueprint.master_architecture())
+    }
+
+    fn sources_for(
+        &self,
+        pins: &Pins,
+        architecture: Architecture,
+    ) -> Result<BTreeMap<ComponentName, ArtifactSpec>, PinError> {
+        let of_version = |version: &str| {
+            artifact_specs(&self.stack, &self.files, &self.blueprint.stack, version, architecture)
+        };
+        let mut sources = of_version(&self.stack_version(pins)?)?;
+        if let Some(emulated) = pins.emulated_version() {
+            let older = of_version(emulated)?.into_iter();
+            sources.extend(older.filter(|(name, _)| self.stack.components[name].emulation_flag().is_none()));
+        }
+        Ok(sources)
     }
 
     /// For each architecture other than that of the masters, the sources of the components that its nodes run.
@@ -323,13 +333,7 @@ impl Context {
         pins: &Pins,
     ) -> Result<BTreeMap<Architecture, BTreeMap<ComponentName, ArtifactSpec>>, PinError> {
         let sources_of = |(architecture, roles): (_, BTreeSet<Role>)| {
-            let mut sources = artifact_specs(
-                &self.stack,
-                &self.files,
-                &self.blueprint.stack,
-                &self.stack_version(pins)?,
-                architecture,
-            )?;
+            let mut sources = self.sources_for(pins, architecture)?;
             sources.retain(|name, _| !self.stack.components[name].roles.is_disjoint(&roles));
             Ok((architecture, sources))
         };

@@ -2,6 +2,7 @@
 
 use castrum_artifacts::ResolvedSource;
 use castrum_config::stack::{Stack, release_of};
+use castrum_model::names::ComponentName;
 use castrum_planner::lock::{ClusterRecord, Pins};
 use jiff::Timestamp;
 
@@ -11,10 +12,27 @@ impl Context {
     /// Whole lines about the versions that `record` pins.
     pub fn version_notes(&self, record: &ClusterRecord) -> String {
         let version = self.pinned_version(&record.pins).unwrap_or(&self.stack.version);
-        support_notes(&self.stack, version, Timestamp::now()) + &self.pending_upgrades(&record.pins).concat()
+        let mut notes = support_notes(&self.stack, version, Timestamp::now());
+        match self.emulation_note(&record.pins) {
+            Some(note) => notes.push_str(&note),
+            None => notes.extend(self.pending_upgrades(&record.pins).into_iter().map(|(_, note)| note)),
+        }
+        notes
     }
 
-    fn pending_upgrades(&self, pins: &Pins) -> Vec<String> {
+    /// Whole lines about an upgrade that is not committed.
+    pub fn emulation_note(&self, pins: &Pins) -> Option<String> {
+        let old = pins.emulated_version()?;
+        Some(format!(
+            "note: until you commit the upgrade, {} {} emulates {old}, and only the control plane runs it\n\
+             hint: `castrum apply --commit` completes the upgrade, and `castrum rollback` undoes it\n",
+            self.stack.name,
+            self.pinned_version(pins)?
+        ))
+    }
+
+    /// The components that are older than the stack's default, each with a line that says so.
+    pub(crate) fn pending_upgrades(&self, pins: &Pins) -> Vec<(ComponentName, String)> {
         let mut notes = Vec::new();
         for (name, spec) in self.bundle_sources(pins).unwrap_or_default() {
             let (ResolvedSource::Upstream(sources), Some(locked)) = (spec.source, pins.components.get(&name))
@@ -27,10 +45,11 @@ impl Context {
                     && let Some(pin) = source.pin_in(&locked.packages)
                     && release_of(&pin.version) < release_of(target)
                 {
-                    notes.push(format!(
+                    let note = format!(
                         "note: the next `castrum upgrade` takes {project} from {} towards {target}\n",
                         pin.version
-                    ));
+                    );
+                    notes.push((name.clone(), note));
                 }
             }
         }

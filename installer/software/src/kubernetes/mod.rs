@@ -14,6 +14,7 @@ mod pending;
 pub mod probe;
 mod pruning;
 mod releases;
+pub mod removed_apis;
 pub mod volume_moves;
 mod volumes;
 

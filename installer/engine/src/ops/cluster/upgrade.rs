@@ -19,15 +19,17 @@ use crate::access::state_copy::state_of_running_cluster;
 use crate::access::upstream;
 use crate::change::approve::approve;
 use crate::change::converge;
+use crate::change::emulation::{before_upgrade, committed_pins, review_minor_upgrade, select_emulation};
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend};
-use crate::change::intent::Intent;
+use crate::change::intent::{ApplyOptions, Goal, Intent};
 use crate::change::operation::Operation;
 use crate::change::prepare::replace_machines;
 use crate::change::report::PlanReport;
 use crate::change::safeguards::refuse_forbidden;
 use crate::error::{Error, ErrorClass};
 use crate::notifier::fetch_events;
+use crate::offline_bundle::OfflineBundle;
 use crate::pin::{changed_archives, pin_newest_images, pinned_bundles, resolve_newest};
 use crate::project::context::{Context, record_with_placeholders};
 use crate::software::Software;
@@ -127,6 +129,7 @@ pub async fn check_upgrade(
     let record = context.existing_record()?;
     let next = pin_newest(context, frontend, &record, target, &fetch_events(frontend)).await?;
     let pins = PinChanges::between(&record, &next);
+    Box::pin(review_minor_upgrade(context, frontend, &next.pins)).await?;
     let software = plan_software(context, frontend, &next).await?;
     let preview = preview(context, frontend, Some(next)).await?;
     let mut plan = PlanReport { software, ..preview.plan(context, Some(&record))? };
@@ -173,6 +176,50 @@ pub async fn upgrade(
     refuse_forbidden_version(context, frontend, &record, &next).await?;
     pin_artifacts(context, &mut next, &pinned_bundles(&record.pins), &events).await?;
     converge(&operation, Intent { next: Some(next), ..Intent::default() }).await.map(Some)
+}
+
+/// Completes the minor upgrade whose control plane emulates the previous version. A quorum store whose upgrade had to wait
+/// for that follows in a run of its own.
+pub async fn commit_upgrade(
+    context: &Context,
+    frontend: &dyn Frontend,
+    options: ApplyOptions,
+) -> Result<ApplyResult, Error> {
+    let operation = Operation::begin(context, frontend, "commit")?;
+    refuse_unapplied_pins(context)?;
+    let mut next = context.existing_record()?;
+    let mut bundle = None;
+    match &options.bundle {
+        Some(path) => {
+            next = bundle.insert(OfflineBundle::load(context, path).await?).next_record(context, frontend)?
+        }
+        None => next.pins = Box::pin(committed_pins(context, &next.pins)).await?,
+    }
+    let intent = Intent {
+        goal: Goal::CommitUpgrade,
+        options,
+        next: Some(next),
+        bundle: bundle.as_ref(),
+        ..Intent::default()
+    };
+    let committed = converge(&operation, intent).await?;
+    drop(operation);
+
+    let pending = context.pending_upgrades(&committed.record.pins).into_iter().map(|(name, _)| name);
+    let stores: Vec<_> =
+        pending.filter(|name| context.stack.components[name].quorum).map(String::from).collect();
+    if stores.is_empty() || bundle.is_some() || committed.run.failure.is_some() {
+        return Ok(committed);
+    }
+    Ok(Box::pin(upgrade(context, frontend, UpgradeTarget::Packages(&stores))).await?.unwrap_or(committed))
+}
+
+/// Whether the first stage of a minor upgrade has reached all masters, and is not committed.
+pub fn awaits_commit(context: &Context) -> Result<bool, Error> {
+    let Some(applied) = context.project.read_state()? else { return Ok(false) };
+    let mut configs = applied.state.applied_components().values();
+    Ok(applied.pins.emulated_version().is_some()
+        && configs.all(|configs| configs.windows(2).all(|pair| pair[0].emulation == pair[1].emulation)))
 }
 
 /// An upgrade or a rollback starts from the lock file, so that must pin what the cluster runs.
@@ -253,6 +300,7 @@ async fn pin_newest_components(
     // An edit of `stack.version` also applies if only some components are upgraded.
     let version = upstream::exact_version(context, &context.stack_version(&next.pins)?, &record.pins).await?;
     context.pin_stack(&mut next.pins, &version);
+    select_emulation(context, &mut next.pins)?;
 
     let sources = context.bundle_sources(&next.pins)?;
     let mut resolved = changed_archives(&sources, &next.pins);
@@ -324,6 +372,10 @@ pub async fn rollback(
     let operation = Operation::begin(context, frontend, "rollback")?;
     refuse_unapplied_pins(context)?;
     let record = context.existing_record()?;
+    if let (Some(version), UpgradeTarget::Packages([])) = (record.pins.emulated_version(), target) {
+        return Box::pin(undo_minor_upgrade(&operation, version)).await;
+    }
+
     let mut next = record.clone();
     match target {
         UpgradeTarget::Packages(names) => {
@@ -356,6 +408,16 @@ pub async fn rollback(
     refuse_forbidden_version(context, frontend, &record, &next).await?;
     pin_artifacts(context, &mut next, &pinned_bundles(&record.pins), &fetch_events(frontend)).await?;
     converge(&operation, Intent { next: Some(next), ..Intent::default() }).await
+}
+
+async fn undo_minor_upgrade(operation: &Operation<'_>, version: &str) -> Result<ApplyResult, Error> {
+    let (older, next) = before_upgrade(operation.context, version)?;
+    if operation.context.stack_version(&next.pins)? != version {
+        operation.frontend.note(&format!(
+            "warning: set `stack.version` back to {version}, or the next `apply` starts the upgrade again\n"
+        ));
+    }
+    converge(&operation.nested(&older, "rollback"), Intent { next: Some(next), ..Intent::default() }).await
 }
 
 fn rollback_error(error: &PinRollbackError) -> Error {

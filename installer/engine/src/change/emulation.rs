@@ -1,0 +1,143 @@
+//! Splits a minor upgrade into two stages.
+//!
+//! First the new control plane emulates the old version, so it stores nothing that the old programs cannot read. The commit
+//! lifts the emulation, and upgrades everything else. See <https://kubernetes.io/docs/concepts/cluster-administration/compatibility-version/>.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use castrum_config::stack::{minor_of, release_of};
+use castrum_model::names::ComponentName;
+use castrum_planner::lock::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
+use castrum_software::kubernetes::removed_apis::removed_apis_in_use;
+use castrum_state::text::clean;
+
+use crate::access::kubernetes::every_api_server;
+use crate::access::upstream;
+use crate::error::{Error, ErrorClass};
+use crate::notifier::Notifier;
+use crate::pin::changed_archives;
+use crate::project::context::Context;
+
+fn minor(version: &str) -> Option<(u64, u64)> {
+    release_of(version).as_ref().map(minor_of)
+}
+
+/// The applied pins, if the cluster's committed version is one minor version before that of `pins`.
+fn upgrade_origin(context: &Context, pins: &Pins) -> Result<Option<Pins>, Error> {
+    if context.stack.components.values().all(|component| component.emulation_flag().is_none()) {
+        return Ok(None);
+    }
+    let running = context.project.read_state()?.filter(|applied| !applied.state.members().is_empty());
+    let Some(ClusterRecord { pins: applied, .. }) = running else { return Ok(None) };
+
+    let next = committed_version(context, &applied).and_then(minor).map(|(major, minor)| (major, minor + 1));
+    Ok((next.is_some() && next == minor(&context.stack_version(pins)?)).then_some(applied))
+}
+
+fn committed_version<'a>(context: &Context, pins: &'a Pins) -> Option<&'a str> {
+    pins.emulated_version().or(context.pinned_version(pins))
+}
+
+/// Makes `pins` emulate the cluster's committed version if they have the next minor version, and otherwise none. Only the
+/// state decides, so that a lock file or an offline bundle cannot commit an upgrade. Returns whether `pins` have changed.
+pub(crate) fn select_emulation(context: &Context, pins: &mut Pins) -> Result<bool, Error> {
+    let origin = upgrade_origin(context, pins)?;
+    let emulated = origin.as_ref().and_then(|applied| committed_version(context, applied));
+    if pins.emulated_version() == emulated {
+        return Ok(false);
+    }
+    pins.set_emulated_version(emulated);
+    if let Some(applied) = origin {
+        reuse_pins(context, pins, applied.components)?;
+    }
+    Ok(true)
+}
+
+/// Replaces each pin that has the wrong source by the one in `known`, if that has the right source.
+fn reuse_pins(
+    context: &Context,
+    pins: &mut Pins,
+    mut known: BTreeMap<ComponentName, LockedComponent>,
+) -> Result<(), Error> {
+    for (name, spec) in context.bundle_sources(pins)? {
+        let fits = |locked: &LockedComponent| locked.source == Some(spec.digest());
+        if !pins.components.get(&name).is_some_and(fits) {
+            pins.components.extend(known.remove(&name).filter(fits).map(|locked| (name, locked)));
+        }
+    }
+    Ok(())
+}
+
+/// The pins after the commit of the upgrade in `pins`.
+pub(crate) async fn committed_pins(context: &Context, pins: &Pins) -> Result<Pins, Error> {
+    let mut next = pins.clone();
+    next.set_emulated_version(None);
+    let version = upstream::exact_version(context, &context.stack_version(pins)?, pins).await?;
+    context.pin_stack(&mut next, &version);
+
+    let mut resolved = changed_archives(&context.bundle_sources(&next)?, &next);
+    resolved.extend(Box::pin(upstream::resolve(context, pins, &next, None)).await?);
+    upgrade_pins(&mut next, resolved);
+    next.previous_version = pins.emulated_version().map(str::to_owned);
+    Ok(next)
+}
+
+/// The context and the record that undo an upgrade which is not committed, whatever version the blueprint names.
+pub(crate) fn before_upgrade(context: &Context, version: &str) -> Result<(Context, ClusterRecord), Error> {
+    let mut older = Context::load(context.project.blueprint_path(), &context.inputs)?;
+    if older.blueprint != context.blueprint {
+        return Err(Error::new(
+            ErrorClass::Stale,
+            "the blueprint was modified while this command was running",
+        ));
+    }
+    // This handle holds the lease on a remote state.
+    older.project = context.project.clone();
+    older.blueprint.stack.version = Some(version.to_owned());
+
+    let mut record = context.existing_record()?;
+    let pins = &mut record.pins;
+    pins.set_emulated_version(None);
+    older.pin_stack(pins, version);
+    if pins.previous_version.take().is_some_and(|previous| previous == version) {
+        pins.components.append(&mut pins.previous_components);
+    }
+    pins.previous_components.clear();
+    Ok((older, record))
+}
+
+/// Before either stage starts, finds what would keep the upgrade in `pins` from being committed, or would break then.
+pub(crate) async fn review_minor_upgrade(
+    context: &Context,
+    notifier: &dyn Notifier,
+    pins: &Pins,
+) -> Result<(), Error> {
+    let origin = upgrade_origin(context, pins)?;
+    if origin.is_none_or(|applied| applied.emulated_version() == pins.emulated_version()) {
+        return Ok(());
+    }
+    // An offline bundle has already pinned the new version, and cannot look anything up.
+    let version = context.stack_version(pins)?;
+    if context.pinned_version(pins) != Some(&version) {
+        committed_pins(context, pins).await?;
+    }
+    if !context.environment().has_machines() || context.stack.kubeconfig.is_none() {
+        return Ok(());
+    }
+
+    // Each API server counts only its own requests.
+    let mut warnings = BTreeSet::new();
+    for (master, cluster) in every_api_server(context).await? {
+        match async { Ok::<_, Error>(removed_apis_in_use(&cluster?.api, &version).await?) }.await {
+            Ok(found) => warnings.extend(found),
+            Err(error) => warnings.extend([format!(
+                "{master} was not checked for the use of removed APIs: {}",
+                error.summary()
+            )]),
+        }
+    }
+    for warning in warnings {
+        notifier.note(&format!("warning: {}\n", clean(&warning)));
+    }
+    Ok(())
+}
