@@ -138,7 +138,7 @@ class LiveTest:
 
     def upgrade(self):
         self.write_blueprint(self.options.versions[1])
-        self.run("apply", "--yes")
+        self.run("apply", "--yes", "--commit")
         self.wait_until(self.check_kubelet_versions)
         self.wait_until(self.call_app)
 

@@ -23,8 +23,8 @@ fn upstream_releases_upgrade_a_packaged_cluster_and_create_a_new_one() {
         ("fill mirror", fill_mirror),
         ("wrong checksum", damaged_download_changes_nothing),
         ("upgrade Kubernetes", upgrade_kubernetes),
+        ("commit", commit_upgrades_the_nodes_and_then_etcd),
         ("workloads", assert_workloads_run_on_containerd_2),
-        ("upgrade etcd", upgrade_etcd),
         ("volume", workloads::assert_volume_has_data),
         ("destroy", TestCluster::destroy_ok),
         ("new cluster", apply),
@@ -68,13 +68,13 @@ fn fill_mirror(world: &TestCluster) {
 fn damaged_download_changes_nothing(world: &TestCluster) {
     let state = || (world.units(), fs::read(world.dir().join("castrum.lock")).expect("a lock file"));
     let before = state();
-    let path = world.dir().join("mirror/kubernetes/v1.35.2/bin/linux/amd64/kubelet.sha256");
+    let path = world.dir().join("mirror/kubernetes/v1.35.2/bin/linux/amd64/kube-apiserver.sha256");
     let checksum = fs::read(&path).expect("a checksum");
     fs::write(&path, "0".repeat(64)).expect("the file is written");
 
     world.set("stack.version", json!("1.35"));
     let ran = world.apply();
-    assert!(ran.code != 0 && printed(&ran, "checksum mismatch for `kubelet`"), "{}", ran.tail());
+    assert!(ran.code != 0 && printed(&ran, "checksum mismatch for `kube-apiserver`"), "{}", ran.tail());
     assert!(state() == before, "the run changed a unit or the lock file");
     fs::write(path, checksum).expect("the file is written");
 }
@@ -82,12 +82,11 @@ fn damaged_download_changes_nothing(world: &TestCluster) {
 fn upgrade_kubernetes(world: &TestCluster) {
     apply(world);
     assert_has_package(world, "pkg:golang/k8s.io/kubernetes@v1.35.2");
-    assert_has_package(world, "pkg:golang/go.etcd.io/etcd/v3@v3.5.32");
 }
 
-fn upgrade_etcd(world: &TestCluster) {
-    let ran = world.run_ok(&["upgrade", "etcd", "--yes"]);
-    assert!(printed(&ran, "created backup"), "{}", ran.tail());
+fn commit_upgrades_the_nodes_and_then_etcd(world: &TestCluster) {
+    let ran = world.run_ok(&["apply", "--commit", "--yes"]);
+    assert!(printed(&ran, "created backup") && printed(&ran, "3.5.32 -> 3.6.14"), "{}", ran.tail());
     assert_has_package(world, "pkg:golang/go.etcd.io/etcd/v3@v3.6.14");
 }
 

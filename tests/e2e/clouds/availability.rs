@@ -62,7 +62,7 @@ fn gcp_balancers_keep_serving_during_an_upgrade_and_replacements() {
 
 fn upgrade(cloud: &BootedCloud) {
     cloud.world.set("stack.version", json!(NEWEST));
-    apply(&cloud.world);
+    cloud.world.run_ok(&["apply", "--yes", "--commit"]);
     let versions = ["get", "nodes", "--output=jsonpath={.items[*].status.nodeInfo.kubeletVersion}"];
     cloud
         .world

@@ -10,6 +10,7 @@ mod hosts;
 pub(crate) mod http;
 mod isolation;
 mod operations;
+mod rollback;
 mod single;
 mod smoke;
 mod tenants;

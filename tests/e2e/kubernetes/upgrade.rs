@@ -85,7 +85,7 @@ fn assert_version_is_refused(world: &TestCluster, version: &str) {
 
 fn upgrade(world: &TestCluster, version: &str, nodes: usize) {
     world.set("stack.version", json!(version));
-    apply(world);
+    world.run_ok(&["apply", "--yes", "--commit"]);
     let versions = ["get", "nodes", "--output=jsonpath={.items[*].status.nodeInfo.kubeletVersion}"];
     world.await_kubectl(&versions, |printed| printed.matches(version).count() == nodes);
     await_ready_nodes(world, nodes);
@@ -212,7 +212,7 @@ fn call_app(ingress: SocketAddr) -> Result<(), String> {
     if response.contains("hello from hello-") { Ok(()) } else { Err(response) }
 }
 
-/// The minor versions of the cluster's running processes with these names, which Linux cuts to 15 characters.
+/// The effective minor versions of the cluster's running processes with these names, which Linux cuts to 15 characters.
 /// `known` caches the version of each executable by its path and size.
 fn running_minor_versions(
     cluster: &str,
@@ -226,6 +226,11 @@ fn running_minor_versions(
         }
         let program = process.join("exe");
         let key = (fs::read_link(&program).ok()?, fs::metadata(&program).ok()?.len());
+        if let Some((_, emulated)) =
+            read("cmdline").filter(|line| !line.is_empty())?.split_once("--emulated-version=1.")
+        {
+            return emulated.split('\0').next()?.parse().ok();
+        }
         if let Some(minor) = known.get(&key) {
             return Some(*minor);
         }
