@@ -23,6 +23,7 @@ pub mod simulation;
 pub mod stack;
 pub mod state;
 pub mod testbed;
+pub mod volumes;
 
 use std::io::Write as _;
 

@@ -1,7 +1,7 @@
 //! `make bench`: measures the cost of planning and applying, and compares boot time with its critical path.
 //!
 //! Goals are printed next to the measurements. With `--check`, a missed goal gives exit code 1. Other arguments select
-//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `controllers`, `policies`, `software` and `fleet` need root. `clouds CLOUD..` counts the API calls
+//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `controllers`, `policies`, `software`, `volumes` and `fleet` need root. `clouds CLOUD..` counts the API calls
 //! of these providers instead.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::process::Usage;
 use castrum_tests::scale::{self, Project};
 use castrum_tests::{
-    clouds, controllers, fleet, footprint, imaging, local_cluster, makespan, policies, scale_out, stack,
+    clouds, controllers, fleet, footprint, imaging, local_cluster, makespan, policies, scale_out, stack, volumes,
 };
 
 type Error = Box<dyn std::error::Error>;
@@ -35,6 +35,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("controllers", report_controllers),
     ("policies", report_policies),
     ("software", report_software),
+    ("volumes", report_volumes),
     ("fleet", report_fleet),
 ];
 
@@ -110,6 +111,14 @@ fn report_controllers(table: &mut Table) -> Result<(), Error> {
     table.print_row("idle memory of the controllers on an agent (PSS)", cost.idle_memory, "MiB", 25.0);
     table.print_row(&format!("  with {nodes} Nodes"), cost.large_cluster_memory, "MiB", f64::INFINITY);
     table.print_row(&format!("start, list {nodes} Nodes and program their routes"), cost.routes, "s", 2.0);
+    Ok(())
+}
+
+fn report_volumes(table: &mut Table) -> Result<(), Error> {
+    let cost = volumes::cost(&footprint::binary_path("castrum"))?;
+    let label = format!("move of 2 GiB: {:.1} s / {:.1} s for rsync", cost.command, cost.plain);
+    table.print_row(&label, cost.command / cost.plain, "", 1.5);
+    table.print_row("  longest downtime of its pod", cost.downtime, "s", 20.0);
     Ok(())
 }
 
