@@ -66,6 +66,10 @@ fn measure(castrum: &Path, dir: &Path) -> Outcome<MoveCost> {
 
     let times = kubectl(&["exec", "store-0", "--", "busybox", "cat", "/data/times"])?;
     let times: Vec<f64> = times.lines().skip(1).map(str::parse).collect::<Result<_, _>>()?;
-    let downtime = times.chunks_exact(2).map(|pair| pair[1] - pair[0]).reduce(f64::max).ok_or("the pod never stopped")?;
+    let downtime = times
+        .chunks_exact(2)
+        .map(|pair| pair[1] - pair[0])
+        .reduce(f64::max)
+        .ok_or("the pod never stopped")?;
     Ok(MoveCost { command: median(command), plain: median(plain), downtime })
 }

@@ -15,7 +15,8 @@ use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::process::Usage;
 use castrum_tests::scale::{self, Project};
 use castrum_tests::{
-    clouds, controllers, fleet, footprint, imaging, local_cluster, makespan, policies, scale_out, stack, volumes,
+    clouds, controllers, fleet, footprint, imaging, local_cluster, makespan, policies, scale_out, stack,
+    volumes,
 };
 
 type Error = Box<dyn std::error::Error>;

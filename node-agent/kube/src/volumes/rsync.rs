@@ -218,10 +218,17 @@ pub struct TunnelArgs {
 /// Acts as rsync's remote shell, whose standard input and output are sockets.
 pub async fn tunnel(args: TunnelArgs) -> Result<()> {
     let request = Request::Read { volume: args.volume };
-    let ((), mut stream) = server::call(&args.tls.connector()?, args.source, &request).await?;
-    let mut rsync = tokio::io::join(async_socket(std::io::stdin())?, async_socket(std::io::stdout())?);
-    // Rsync itself knows whether the connection has ended too early.
-    let _ = copy_bidirectional_with_sizes(&mut stream, &mut rsync, BUFFER_BYTES, BUFFER_BYTES).await;
+    let ((), stream) = server::call(&args.tls.connector()?, args.source, &request).await?;
+    let (from_source, mut to_source) = tokio::io::split(stream);
+    let mut from_source = BufReader::with_capacity(BUFFER_BYTES, from_source);
+    let mut from_rsync = async_socket(std::io::stdin())?;
+    let mut to_rsync = async_socket(std::io::stdout())?;
+
+    // Rsync waits for its remote shell to exit. It knows by itself whether the connection has ended too early.
+    tokio::select! {
+        _ = tokio::io::copy_buf(&mut from_source, &mut to_rsync) => {}
+        _ = tokio::io::copy(&mut from_rsync, &mut to_source) => {}
+    }
     Ok(())
 }
 

@@ -145,7 +145,7 @@ async fn usage(args: &Args, caller: &str, measure: bool) -> Result<Usage> {
     }
 
     let mut volumes = BTreeMap::new();
-    for (name, directory) in Vec::from_iter(inventory.in_state(CopyState::Active)) {
+    for (name, directory) in inventory.in_state(CopyState::Active) {
         volumes.insert(name.clone(), if measure { disk_usage(directory).await } else { None });
     }
     Ok(Usage { free_bytes: inventory.free_bytes(), volumes })
