@@ -190,6 +190,10 @@ fn impossible_moves_are_refused_before_anything_stops(world: &TestCluster) {
 }
 
 fn nodes_reach_only_their_own_moves(world: &TestCluster) {
+    // kubectl reads an object before it patches it.
+    world.kubectl_line("create clusterrole reader --verb=get --resource=volumemoves.castrum.internal/status");
+    world.kubectl_line("create clusterrolebinding reader --clusterrole=reader --group=castrum:local-volumes");
+
     let (control, command) = start_held_move(world);
     let name = "--output=jsonpath={.items[?(@.status.progress.stage=='Stopping')].metadata.name}";
     let name = world.kubectl(&["get", "volumemoves", name]);
