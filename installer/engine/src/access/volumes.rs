@@ -176,7 +176,7 @@ impl Mover<'_> {
                     patience.as_secs()
                 );
                 return Err(Error::new(ErrorClass::TimedOut, text)
-                    .hint("the move continues in the cluster once the cause is gone; `castrum volume cancel` ends it"));
+                    .hint("the move continues in the cluster once the cause is gone; bring back or remove a node that is down, or else run `castrum volume cancel`"));
             }
         }
     }

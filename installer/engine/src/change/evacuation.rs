@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use castrum_model::names::NodeName;
 use castrum_model::volumes::{StorageQuery, StorageReport};
-use castrum_planner::data_loss::ObservedVolume;
+use castrum_planner::data_loss::{Data, ObservedVolume, lost_with_resources};
 use castrum_planner::volume_moves::{Departures, PlannedMove, plan_moves};
 use castrum_provider::{Failure, FailureClass};
 use castrum_state::text::clean;
@@ -64,17 +64,14 @@ impl Evacuator<'_> {
         node: &NodeName,
         begun: &BTreeSet<NodeName>,
     ) -> Result<(), Error> {
+        if self.list_volumes(node).await?.is_empty() {
+            return Ok(());
+        }
+
         // An interrupted command can have left a move running. Only the deletion of a dead node lets its move end.
-        let is_alive = self
-            .approved
-            .observed
-            .recent_heartbeat(node, &self.removals.desired.limits, self.approved.now)
-            .is_some();
-        for earlier in list_moves(self.context).await.unwrap_or_default() {
-            if is_alive
-                && !earlier.stage().has_ended()
-                && [&earlier.spec.source, &earlier.spec.target].contains(&node)
-            {
+        for earlier in list_moves(self.context).await? {
+            let involves_node = [&earlier.spec.source, &earlier.spec.target].contains(&node);
+            if involves_node && !earlier.stage().has_ended() && self.removals.is_alive(node) {
                 let subject = earlier.spec.volumes.join(", ");
                 mover.wait(earlier, &subject).await?;
             }
@@ -124,15 +121,24 @@ impl Evacuator<'_> {
         }
     }
 
+    /// All volumes. If they cannot be listed, `node` may still go if it can have none, or if their loss is approved.
+    async fn list_volumes(&self, node: &NodeName) -> Result<Vec<ObservedVolume>, Error> {
+        let Removals { desired, observed, paths } = self.removals;
+        if let Some(volumes) = observe_volumes(self.context, desired).await {
+            return Ok(volumes);
+        }
+        let unknown = Data::Node { node: node.clone() };
+        let may_have_data =
+            lost_with_resources(desired, observed, paths, None).iter().any(|loss| loss.data == unknown);
+        if may_have_data && !self.approved.data_loss.names(&unknown) {
+            return Err(Error::new(ErrorClass::Platform, format!("the volumes of {node} cannot be listed")));
+        }
+        Ok(Vec::new())
+    }
+
     /// The volumes that would be lost with the machine of `node`, and whose loss is not approved.
     async fn endangered_volumes(&self, node: &NodeName) -> Result<Vec<ObservedVolume>, Error> {
-        let Some(all) = observe_volumes(self.context, self.removals.desired).await else {
-            // Without a planned move, the check before the machine's deletion is enough.
-            if self.approved.volume_moves.is_empty() {
-                return Ok(Vec::new());
-            }
-            return Err(Error::new(ErrorClass::Platform, format!("the volumes of {node} cannot be listed")));
-        };
+        let all = self.list_volumes(node).await?;
         let endangered = all.iter().filter(|volume| {
             volume.node.as_ref() == Some(node)
                 && !self.approved.data_loss.names(&volume.data())

@@ -27,6 +27,11 @@ impl Removals<'_> {
         self.paths.iter().filter_map(ResourcePath::node).collect()
     }
 
+    /// Whether the node was reporting when the plan was made.
+    pub(super) fn is_alive(&self, node: &NodeName) -> bool {
+        self.observed.recent_heartbeat(node, &self.desired.limits, self.observed.taken_at).is_some()
+    }
+
     /// The nodes that get no new machine, or that no longer run workloads.
     pub(super) fn excluded_targets(&self) -> BTreeSet<NodeName> {
         let existing = self.observed.machine_paths().filter_map(ResourcePath::node);
@@ -51,16 +56,25 @@ impl Removals<'_> {
     ) -> Result<MovePlan, Error> {
         let query =
             StorageQuery { sources: self.nodes(), measure_all: false, planned_nodes: self.planned_nodes() };
-        let local = volumes.iter().filter(|volume| volume.node.is_some());
-        if query.sources.is_empty() || local.clone().next().is_none() {
+        if query.sources.is_empty() || volumes.iter().all(|volume| volume.node.is_none()) {
             return Ok(MovePlan::default());
         }
+        let may_be_saved = |volume: &ObservedVolume| {
+            volume
+                .node
+                .as_ref()
+                .is_some_and(|node| self.is_alive(node) && self.would_lose(volumes, &volume.name, node))
+        };
         let storage = match inspect_volumes(context, &query).await {
             Ok(storage) => storage,
-            Err(error) => {
-                let stranded = local.map(|volume| (volume.name.clone(), error.summary())).collect();
-                return Ok(MovePlan { stranded, ..MovePlan::default() });
+            Err(error) if volumes.iter().any(may_be_saved) => {
+                return Err(Error::new(
+                    error.class,
+                    format!("cannot plan the moves of volumes: {}", error.summary()),
+                )
+                .hint("after an update of Castrum, first apply a blueprint that removes no node"));
             }
+            Err(_) => return Ok(MovePlan::default()),
         };
         if let Some((volume, node)) = misplaced(&storage).find(|(_, node)| query.sources.contains(*node)) {
             let text = format!(

@@ -55,6 +55,7 @@ pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMo
     let target = find_node(client, &current.spec.target).await?;
     let mut observed = Observation {
         now,
+        created: current.creation_timestamp().map_or(0, |time| time.0.as_second()),
         is_cancelled: current.metadata.deletion_timestamp.is_some(),
         source: health(source.as_ref()),
         target: health(target.as_ref()),

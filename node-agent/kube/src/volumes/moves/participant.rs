@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use castrum_model::volumes::{MoveStage, NodeReport};
-use kube::{Client, ResourceExt as _};
+use kube::{Api, Client, ResourceExt as _};
 use tokio::task::JoinSet;
 
 use super::VolumeMove;
-use super::protocol::{Side, copy_changes};
-use crate::controller::Controller;
+use super::protocol::{Side, copy_changes, settled_state};
+use crate::controller::{Controller, list};
 use crate::status::describe;
+use crate::volumes::Volume;
 use crate::volumes::disks::{self, CopyState, Inventory};
 use crate::volumes::node::Args;
 use crate::volumes::rsync::Transfer;
@@ -75,16 +76,30 @@ impl<'a> Participant<'a> {
 
         in_transit.retain(|(_, name), _| !moves.iter().any(|other| other.is_moving(name)));
         for ((state, name), directory) in in_transit {
-            // Only the lost object could tell whether the target has taken over.
-            ensure!(
-                state == CopyState::Incoming,
-                "{} belongs to a VolumeMove that no longer exists: rename it to {name}, unless another node has that volume",
-                directory.display()
-            );
-            inventory.change(&name, state, CopyState::Deleted)?;
+            let Some(next) = self.settle(state, &name).await? else {
+                bail!(
+                    "{} belongs to a VolumeMove that no longer exists: move it away if another node has that volume, or else rename it to {name}",
+                    directory.display()
+                );
+            };
+            inventory.change(&name, state, next)?;
             self.controller.poll_again();
         }
         Ok(())
+    }
+
+    /// The next state of a copy whose move has ended without this node, as when a data disk gets a new machine.
+    async fn settle(&self, state: CopyState, name: &str) -> Result<Option<CopyState>> {
+        let volume = Api::all(self.client.clone()).get_opt(name).await?;
+        let owner = volume.as_ref().and_then(Volume::from_object).map(|volume| volume.node);
+        let moves: Vec<VolumeMove> = list(Api::all(self.client.clone())).await?;
+        let own = moves.iter().filter(|other| other.spec.volumes.iter().any(|listed| listed == name));
+        let last = own.max_by_key(|other| other.creation_timestamp());
+        Ok(settled_state(
+            state,
+            owner.as_deref() == Some(self.args.node.as_str()),
+            last.map(|last| &last.status),
+        ))
     }
 
     async fn work_and_report(&mut self, volume_move: &VolumeMove, inventory: &mut Inventory) -> Result<()> {

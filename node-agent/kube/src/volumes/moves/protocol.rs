@@ -9,6 +9,8 @@ use crate::volumes::disks::CopyState;
 
 /// How long a node may take to acknowledge a new move.
 const ACKNOWLEDGE_SECONDS: i64 = 120;
+/// Verification reads the files up to three times, so it may take this many times as long as the first copy.
+const VERIFY_FACTOR: i64 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Side {
@@ -31,6 +33,17 @@ pub fn copy_changes(side: Side, stage: MoveStage) -> &'static [(CopyState, CopyS
     }
 }
 
+/// The next state of an incoming or frozen copy that no running move covers. `is_owner` tells whether the `PersistentVolume`
+/// names this node. `None` if the `last` move does not confirm that, as after a restore of etcd.
+pub fn settled_state(state: CopyState, is_owner: bool, last: Option<&MoveStatus>) -> Option<CopyState> {
+    if !is_owner {
+        return Some(if state == CopyState::Incoming { CopyState::Deleted } else { CopyState::Superseded });
+    }
+    let last = last?;
+    let is_complete = state == CopyState::Frozen || last.target.finished == Some(MoveStage::Verifying);
+    (last.progress.stage == MoveStage::Failed && is_complete).then_some(CopyState::Active)
+}
+
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub enum NodeHealth {
     #[default]
@@ -44,6 +57,8 @@ pub enum NodeHealth {
 pub struct Observation {
     /// Unix seconds.
     pub now: i64,
+    /// When the move was created, in Unix seconds.
+    pub created: i64,
     pub is_cancelled: bool,
     pub source: NodeHealth,
     pub target: NodeHealth,
@@ -74,7 +89,8 @@ pub fn next_progress(spec: &MoveSpec, status: &MoveStatus, observed: &Observatio
     let source_is_done = status.source.finished == Some(stage);
     let target_is_done = status.target.finished == Some(stage);
     let needs_source = !source_is_done && observed.source != NodeHealth::Absent;
-    let pods_are_back = observed.ready_pods >= current.ready_pods || observed.is_released;
+    let pods_are_back = observed.ready_pods >= current.ready_pods && observed.target == NodeHealth::Ready;
+    let is_abandoned = observed.is_cancelled || observed.is_released;
     let target_has_failed = status.target.error.is_some() || observed.target == NodeHealth::Absent;
     match stage {
         MoveStage::Pending => enter(MoveStage::Copying, None),
@@ -85,10 +101,9 @@ pub fn next_progress(spec: &MoveSpec, status: &MoveStatus, observed: &Observatio
         MoveStage::Stopping if source_is_done => enter(MoveStage::Verifying, None),
         MoveStage::Verifying if target_is_done => enter(MoveStage::Starting, None),
         MoveStage::Starting if target_is_done && pods_are_back => enter(MoveStage::Cleaning, None),
-        MoveStage::Starting
-            if observed.is_cancelled && !needs_source && (target_is_done || target_has_failed) =>
-        {
-            let cause = format!("it was cancelled after the switch, so {} keeps an old copy", spec.source);
+        MoveStage::Starting if is_abandoned && !needs_source && (target_is_done || target_has_failed) => {
+            let cause =
+                format!("its pods were not ready after the switch, so {} keeps an old copy", spec.source);
             enter(MoveStage::Failed, Some(cause))
         }
         MoveStage::Cleaning if !needs_source => enter(MoveStage::Succeeded, None),
@@ -117,6 +132,11 @@ fn failure(spec: &MoveSpec, status: &MoveStatus, observed: &Observation) -> Opti
         MoveStage::Waiting | MoveStage::Stopping if elapsed > i64::from(spec.timeout_seconds) => {
             let cause = observed.blocker.as_deref().unwrap_or("the kubelet has not unmounted the volume");
             Some(format!("its pods did not stop within {} s: {cause}", spec.timeout_seconds))
+        }
+        MoveStage::Verifying => {
+            let first_copy = status.progress.since - observed.created;
+            let limit = i64::from(spec.timeout_seconds) + VERIFY_FACTOR * first_copy;
+            (elapsed > limit).then(|| format!("{} did not verify its copy within {limit} s", spec.target))
         }
         _ => None,
     }

@@ -217,3 +217,20 @@ fn wrong_rules_are_detected() {
         assert!(explore(rules).is_err(), "rules {number}");
     }
 }
+
+#[test]
+fn leftover_copy_is_never_deleted_by_its_owner_and_never_mounted_without_proof() {
+    let failed = |finished| {
+        crate::api::from_yaml(&format!("{{progress: {{stage: Failed}}, target: {{finished: {finished}}}}}"))
+    };
+    for (state, is_owner, last, expected) in [
+        (CopyState::Incoming, false, None, Some(CopyState::Deleted)),
+        (CopyState::Incoming, true, Some(failed("Verifying")), Some(CopyState::Active)),
+        (CopyState::Incoming, true, Some(failed("Copying")), None),
+        (CopyState::Frozen, true, Some(failed("Copying")), Some(CopyState::Active)),
+        (CopyState::Frozen, true, None, None),
+        (CopyState::Frozen, false, None, Some(CopyState::Superseded)),
+    ] {
+        assert_eq!(settled_state(state, is_owner, last.as_ref()), expected, "{state:?} {last:?}");
+    }
+}
