@@ -132,6 +132,7 @@ fn minor_upgrade_can_be_undone_until_it_is_committed() {
         project.expect("apply --yes", 0, &format!("{old} (emulated by {new})"));
         project.expect("plan --detailed-exitcode", 0, "castrum apply --commit");
         project.expect("rollback --yes", 0, "set `stack.version` back");
+        project.expect("keys rotate --yes", REFUSED, "pending change of the minor version");
         assert_eq!(lock_file(), before);
 
         project.expect("upgrade --yes", 0, "castrum apply --commit");

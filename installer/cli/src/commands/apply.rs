@@ -55,7 +55,8 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
         let terminal = Terminal::approving_plan(global, args.approval);
         let is_commit_due = || Ok::<_, Error>(args.commit && ops::awaits_commit(&context)?);
 
-        if !is_commit_due()? {
+        // Before a commit, this finishes the first stage and verifies that the cluster is healthy.
+        if !(terminal.dry_run && is_commit_due()?) {
             let result = ops::apply(&context, &terminal, options.clone()).await?;
             if result.run.failure.is_some() || !is_commit_due()? {
                 return Ok(summarize(&context, &result, global));

@@ -51,8 +51,11 @@ impl<'a> Plan<'a> {
                 self.refuse_scaling("keys rotate")
             }
             Goal::Restore => self.preview.refuse_machine_replacements("restore"),
-            Goal::UndoUpgrade => self.refuse_scaling("rollback"),
-            Goal::Apply | Goal::CommitUpgrade | Goal::RepairPlatform | Goal::RepairSoftware => Ok(()),
+            Goal::Apply
+            | Goal::CommitUpgrade
+            | Goal::UndoUpgrade
+            | Goal::RepairPlatform
+            | Goal::RepairSoftware => Ok(()),
         }
     }
 

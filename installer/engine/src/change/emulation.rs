@@ -43,14 +43,27 @@ fn committed_version<'a>(context: &Context, pins: &'a Pins) -> Option<&'a str> {
 pub(crate) fn select_emulation(context: &Context, pins: &mut Pins) -> Result<bool, Error> {
     let origin = upgrade_origin(context, pins)?;
     let emulated = origin.as_ref().and_then(|applied| committed_version(context, applied));
-    if pins.emulated_version() == emulated {
-        return Ok(false);
-    }
+    let before = pins.clone();
     pins.set_emulated_version(emulated);
     if let Some(applied) = origin {
+        keep_rollback_target(context, pins, &applied);
         reuse_pins(context, pins, applied.components)?;
     }
-    Ok(true)
+    Ok(*pins != before)
+}
+
+/// Another upgrade during the first stage must not discard the pins of the old control plane.
+fn keep_rollback_target(context: &Context, pins: &mut Pins, applied: &Pins) {
+    if applied.emulated_version().is_none() {
+        return;
+    }
+    pins.previous_version.clone_from(&applied.previous_version);
+    for (name, _) in
+        context.stack.components.iter().filter(|(_, component)| component.emulation_flag().is_some())
+    {
+        pins.previous_components
+            .extend(applied.previous_components.get(name).map(|locked| (name.clone(), locked.clone())));
+    }
 }
 
 /// Replaces each pin that has the wrong source by the one in `known`, if that has the right source.

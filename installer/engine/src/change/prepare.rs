@@ -140,6 +140,12 @@ async fn planned_record(
     {
         changes_emulation = select_emulation(context, &mut record.pins)?;
     }
+    if changes_emulation && !intent.goal.requires_health() {
+        return Err(Error::refused(
+            "the blueprint or the lock file has a pending change of the minor version",
+        )
+        .hint("revert `stack.version`, or run `castrum apply` first"));
+    }
 
     // Following a moved host needs a person's approval.
     let moved = if intent.goal.is_unattended() {

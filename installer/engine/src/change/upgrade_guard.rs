@@ -78,7 +78,10 @@ impl UpgradeGuard {
 
     fn has_failed(&self, result: &ApplyResult) -> bool {
         let ApplyResult { run, desired, api, observed_at, .. } = result;
-        if !matches!(run.failure, Some(ErrorClass::Health | ErrorClass::Platform | ErrorClass::Partial)) {
+        if !matches!(
+            run.failure,
+            Some(ErrorClass::Health | ErrorClass::Platform | ErrorClass::Partial | ErrorClass::Software)
+        ) {
             return false;
         }
         // A master that has rolled itself back is healthy again.

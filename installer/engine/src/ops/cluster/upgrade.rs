@@ -214,12 +214,9 @@ pub async fn commit_upgrade(
     Ok(Box::pin(upgrade(context, frontend, UpgradeTarget::Packages(&stores))).await?.unwrap_or(committed))
 }
 
-/// Whether the first stage of a minor upgrade has reached all masters, and is not committed.
+/// Whether a minor upgrade has begun, and is not committed.
 pub fn awaits_commit(context: &Context) -> Result<bool, Error> {
-    let Some(applied) = context.project.read_state()? else { return Ok(false) };
-    let mut configs = applied.state.applied_components().values();
-    Ok(applied.pins.emulated_version().is_some()
-        && configs.all(|configs| configs.windows(2).all(|pair| pair[0].emulation == pair[1].emulation)))
+    Ok(context.project.read_state()?.is_some_and(|applied| applied.pins.emulated_version().is_some()))
 }
 
 /// An upgrade or a rollback starts from the lock file, so that must pin what the cluster runs.
