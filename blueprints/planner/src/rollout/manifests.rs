@@ -70,6 +70,12 @@ impl ComponentVersion {
         })
     }
 
+    /// Whether `next` is the older program that this one emulates. Both then work with the same peers, so the change needs
+    /// no order. It must not wait, because this version may be the one that fails.
+    pub(super) fn is_undone_by(&self, next: &Self) -> bool {
+        self.emulation.is_some() && next.emulation.is_none() && self.bundle != next.bundle
+    }
+
     /// The version for the masters.
     pub(super) fn pinned(desired: &Desired, name: &ComponentName) -> Option<Self> {
         let bundle = desired.renderer.bundle(name, desired.architecture)?.clone();

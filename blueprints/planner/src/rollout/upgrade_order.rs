@@ -59,7 +59,7 @@ impl<'a> UpgradeOrder<'a> {
                 .collect();
             if let Some(deployed) = versions.first().cloned() {
                 if ComponentVersion::pinned(desired, component)
-                    .is_some_and(|pinned| !versions.contains(&pinned))
+                    .is_some_and(|pinned| !versions.contains(&pinned) && !deployed.is_undone_by(&pinned))
                 {
                     holds.push(Hold { component, deployed, waits_for, behind });
                 }
