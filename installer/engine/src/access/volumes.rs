@@ -123,9 +123,9 @@ impl Mover<'_> {
 
     /// Waits until a move has ended, and returns the cause if it has failed. `subject` names the volumes in messages.
     pub(crate) async fn wait(&self, mut current: VolumeMove, subject: &str) -> Result<Option<String>, Error> {
-        let patience = Duration::from_secs(self.context.blueprint.limits.ready_seconds.into());
+        let timeout = Duration::from_secs(self.context.blueprint.limits.ready_seconds.into());
         let mut cluster = Box::pin(kubernetes(self.context)).await?;
-        let mut deadline = Instant::now() + patience;
+        let mut deadline = Instant::now() + timeout;
         let mut reported = String::new();
         loop {
             let stage = current.stage();
@@ -160,7 +160,7 @@ impl Mover<'_> {
                     // A copy may take hours, and the masters limit the other stages before the switch.
                     if latest.stage() != stage || (MoveStage::Copying..=MoveStage::Verifying).contains(&stage)
                     {
-                        deadline = Instant::now() + patience;
+                        deadline = Instant::now() + timeout;
                     }
                     current = latest;
                 }
@@ -173,7 +173,7 @@ impl Mover<'_> {
             if Instant::now() > deadline {
                 let text = format!(
                     "the move of {subject} has not progressed for {} s: {activity}",
-                    patience.as_secs()
+                    timeout.as_secs()
                 );
                 return Err(Error::new(ErrorClass::TimedOut, text)
                     .hint("the move continues in the cluster once the cause is gone; bring back or remove a node that is down, or else run `castrum volume cancel`"));

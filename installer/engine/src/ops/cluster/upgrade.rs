@@ -189,11 +189,10 @@ pub async fn commit_upgrade(
     refuse_unapplied_pins(context)?;
     let mut next = context.existing_record()?;
     let mut bundle = None;
-    match &options.bundle {
-        Some(path) => {
-            next = bundle.insert(OfflineBundle::load(context, path).await?).next_record(context, frontend)?
-        }
-        None => next.pins = Box::pin(committed_pins(context, &next.pins)).await?,
+    if let Some(path) = &options.bundle {
+        next = bundle.insert(OfflineBundle::load(context, path).await?).next_record(context, frontend)?;
+    } else {
+        next.pins = Box::pin(committed_pins(context, &next.pins)).await?;
     }
     let intent = Intent {
         goal: Goal::CommitUpgrade,
