@@ -3,6 +3,7 @@
 
 mod infrastructure;
 mod masters;
+mod site_moves;
 mod workload_data;
 
 use std::borrow::Cow;
@@ -37,7 +38,9 @@ use crate::observed::Observed;
 use crate::requirements::{for_role, platform};
 use infrastructure::{AGENT, Infrastructure};
 
+pub use infrastructure::balancer_name;
 pub(crate) use infrastructure::image_name;
+pub use site_moves::SiteMoves;
 pub use workload_data::WorkloadData;
 
 /// The desired state of the cluster.
@@ -59,6 +62,7 @@ pub struct Desired {
     pub only: Option<NodeName>,
     /// Listed hosts that are no longer declared and may still need to be released.
     pub undeclared_hosts: BTreeMap<ResourcePath, ListedHost>,
+    pub site_moves: Arc<SiteMoves>,
     /// The destructive side effects of creating or removing each machine, as its provider reports them.
     pub warnings: Arc<BTreeMap<ResourcePath, MachineWarnings>>,
     /// The data that workloads lose when a machine is removed.
@@ -90,9 +94,9 @@ pub struct Desired {
 }
 
 impl Desired {
-    /// Adjusts the desired state to the machines that exist. A node that moves to another site keeps its
-    /// current machine, marked for replacement, until that machine is deleted. A node whose role changes
-    /// keeps its old role until then. Undeclared masters are kept until the declared ones hold enough votes.
+    /// Adjusts the desired state to the machines that exist. A node whose machine is in another site keeps that
+    /// machine, marked for replacement, until it is deleted. A node whose role changes keeps its old role until then.
+    /// Undeclared masters are kept until the declared ones hold enough votes. Firewalls admit the nodes that leave a site.
     #[must_use]
     pub fn adjusted_to(&self, observed: &Observed) -> Cow<'_, Self> {
         let moved = observed.machine_paths().filter_map(|path| {
@@ -102,7 +106,8 @@ impl Desired {
         });
         let (moved, needed) = (moved.collect::<Vec<_>>(), masters::still_needed(self, observed));
         let removed = masters::removed_members(self, observed);
-        let as_declared = moved.is_empty() && needed.is_empty() && removed.is_empty();
+        let is_moving = self.site_moves.is_in_progress(observed);
+        let as_declared = moved.is_empty() && needed.is_empty() && removed.is_empty() && !is_moving;
         if as_declared && self.state.previous_roles().next().is_none() {
             return Cow::Borrowed(self);
         }
@@ -120,6 +125,9 @@ impl Desired {
             if let Some(spec) = resources.remove(&declared) {
                 resources.insert(path.clone(), spec);
             }
+        }
+        if is_moving {
+            self.site_moves.adjust(Arc::make_mut(&mut adjusted.resources), observed);
         }
         adjusted.keep_roles(observed);
         Cow::Owned(adjusted)
@@ -385,6 +393,7 @@ pub fn resolve(
         state: record.state.clone(),
         only: None,
         undeclared_hosts: undeclared.collect(),
+        site_moves: Arc::new(SiteMoves::new(blueprint, stack, pins, capabilities)?),
         warnings: Arc::new(machine_warnings(capabilities)),
         workload_data: Arc::new(WorkloadData::new(blueprint, stack)),
         architecture,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use castrum_config::blueprint::Limits;
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{
-    ComponentName, Digest, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp,
+    ComponentName, Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp,
 };
 use castrum_model::resource::{ObservedMachine, ObservedResource, PowerState, UnobservedSite};
 use castrum_model::status::{FailureOnset, NodeStatus, Phase};
@@ -157,6 +157,17 @@ impl Observed {
 
     pub fn machine(&self, path: &ResourcePath) -> Option<&ObservedMachine> {
         self.resources.get(path)?.machine.as_ref()
+    }
+
+    /// The machines that the nodes of `group` have in `site`.
+    pub fn machines_of_group<'a>(
+        &'a self,
+        site: &'a SiteName,
+        group: &'a GroupName,
+    ) -> impl Iterator<Item = &'a ResourcePath> {
+        self.machine_paths().filter(move |path| {
+            path.site == *site && path.name.rsplit_once('-').is_some_and(|(name, _)| name == group.as_str())
+        })
     }
 
     pub fn machine_paths(&self) -> impl Iterator<Item = &ResourcePath> {

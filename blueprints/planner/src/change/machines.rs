@@ -14,7 +14,7 @@ use super::Difference;
 use crate::desired::{Desired, image_name};
 use crate::lock::{
     Attribute, ClusterRecord, ClusterState, MachineConfig, MachineConfigs, NodeLifecycle, StateChange,
-    highest_ordinal,
+    highest_ordinal, ordinal_offset,
 };
 use crate::observed::Observed;
 
@@ -52,10 +52,18 @@ impl MachineDiff {
         for (group, to) in &diff.desired {
             let Some(from) = record.state.applied_machines().get(group) else { continue };
             let last = highest_ordinal(&record.pins.sites, group);
-            let numbered =
-                |applied: &MachineConfig| MachineConfig { count: applied.count.max(last), ..applied.clone() };
+            // Listed hosts have their own ordinals.
+            let offset = if from.is_for_existing_hosts() {
+                0
+            } else {
+                ordinal_offset(&record.pins.sites, &from.site, group)
+            };
+            let numbered = |applied: &MachineConfig| MachineConfig {
+                count: last.max(offset + applied.count),
+                ..applied.clone()
+            };
             let (from, to) = (&numbered(from), &numbered(to));
-            let comparison = Comparison { group, from, to, site: capabilities.get(&to.site) };
+            let comparison = Comparison { group, offset, from, to, site: capabilities.get(&to.site) };
             let mut differences = comparison.differences();
             differences.sort_by_key(|difference| std::cmp::Reverse(difference.class));
             let Some(class) = differences.iter().map(|difference| difference.class).max() else { continue };
@@ -218,6 +226,8 @@ fn group_matches_desired_spec(group: &GroupName, desired: &Desired, observed: &O
 
 struct Comparison<'a> {
     group: &'a GroupName,
+    /// The number that precedes the first ordinal. The counts of `from` and `to` include it.
+    offset: u32,
     from: &'a MachineConfig,
     to: &'a MachineConfig,
     site: Option<&'a Capabilities>,
@@ -226,7 +236,7 @@ struct Comparison<'a> {
 impl Comparison<'_> {
     /// The ordinals of the nodes that exist both before and after the change.
     fn ordinals(&self) -> impl Iterator<Item = u32> + use<> {
-        1..=self.from.count.min(self.to.count)
+        self.offset + 1..=self.from.count.min(self.to.count)
     }
 
     /// Whether `property` changes for the node with this ordinal.
@@ -291,7 +301,10 @@ impl Comparison<'_> {
             all.push(difference("role", ChangeClass::Recreate, reason).with_values(former, role));
         }
         if from.site != to.site {
-            let reason = format!("group {} moves to another site: {REPLACED}", self.group);
+            let reason = format!(
+                "group {} moves to another site: new nodes join there before the old ones leave",
+                self.group
+            );
             let (from, to) = (from.site.as_str(), to.site.as_str());
             all.push(difference("site", ChangeClass::Recreate, reason).with_values(from, to));
             return all;

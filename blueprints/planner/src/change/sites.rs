@@ -58,6 +58,15 @@ impl Pins {
         let observed_sites: Vec<SiteName> =
             self.sites.keys().filter(|name| !is_unobserved(name)).cloned().collect();
         let mut forgot = false;
+        let departing: Vec<_> =
+            self.departing_groups(blueprint).map(|(site, group, _)| (site.clone(), group.clone())).collect();
+        for (site, group) in departing {
+            if !is_unobserved(&site) && observed.machines_of_group(&site, &group).next().is_none() {
+                forgot |=
+                    self.sites.get_mut(&site).is_some_and(|site| site.moved_groups.remove(&group).is_some());
+            }
+        }
+
         for name in observed_sites {
             let former = undeclared_hosts(blueprint, &self.sites, &name);
             for path in former.keys().filter(|path| !observed.resources.contains_key(*path)) {

@@ -42,15 +42,34 @@ impl<'a> Infrastructure<'a> {
         let infrastructure = Self { blueprint, stack, site, capabilities };
         infrastructure.check_images()?;
         infrastructure.check_architectures()?;
-        if infrastructure.supports(ResourceKind::Firewall) && infrastructure.has_nodes(site) {
-            let unknown = infrastructure
-                .other_sites()
-                .find(|(name, other)| other.node_ranges.is_empty() && infrastructure.has_nodes(name));
-            if let Some((other, _)) = unknown {
-                return Err(ResolveError::UnknownNodeRanges { site: site.clone(), other: other.clone() });
-            }
-        }
+        infrastructure.check_node_ranges()?;
         Ok(infrastructure)
+    }
+
+    /// Only the site's firewall; empty if its provider has none.
+    pub(super) fn firewall_of(
+        blueprint: &'a Blueprint,
+        stack: &'a Stack,
+        site: &'a SiteName,
+        capabilities: &'a Capabilities,
+    ) -> Result<BTreeMap<ResourcePath, ResourceSpec>, ResolveError> {
+        let infrastructure = Self { blueprint, stack, site, capabilities };
+        infrastructure.check_node_ranges()?;
+        let mut resources = infrastructure.resources();
+        resources.retain(|path, _| path.kind == ResourceKind::Firewall);
+        Ok(resources)
+    }
+
+    fn check_node_ranges(&self) -> Result<(), ResolveError> {
+        if !self.supports(ResourceKind::Firewall) || !self.has_nodes(self.site) {
+            return Ok(());
+        }
+        match self.other_sites().find(|(name, other)| other.node_ranges.is_empty() && self.has_nodes(name)) {
+            Some((other, _)) => {
+                Err(ResolveError::UnknownNodeRanges { site: self.site.clone(), other: other.clone() })
+            }
+            None => Ok(()),
+        }
     }
 
     fn supports(&self, kind: ResourceKind) -> bool {
@@ -331,7 +350,8 @@ pub(super) fn host_rules(blueprint: &Blueprint, stack: &Stack, group: &Group) ->
     merge_ranges(site.rules(group.role, &[group]).into_iter().filter(is_wanted).collect())
 }
 
-fn balancer_name(role: Role) -> Option<&'static str> {
+/// The name of the load balancer in front of the nodes of `role`, if they get one.
+pub fn balancer_name(role: Role) -> Option<&'static str> {
     match role {
         Role::Master => Some("masters"),
         Role::PublicAgent => Some("public"),

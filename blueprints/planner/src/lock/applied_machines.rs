@@ -116,6 +116,10 @@ impl MachineConfig {
         }
     }
 
+    pub(crate) fn is_for_existing_hosts(&self) -> bool {
+        self.cpus == 0
+    }
+
     /// The zone of the node with this 1-based ordinal.
     pub(crate) fn zone(&self, ordinal: u32) -> Option<&str> {
         let index = (ordinal as usize - 1).checked_rem(self.zones.len())?;

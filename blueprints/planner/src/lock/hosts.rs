@@ -9,7 +9,8 @@ use castrum_config::blueprint::{Blueprint, Group};
 use castrum_model::names::{GroupName, NodeName, ResourcePath, SiteName};
 use castrum_model::resource::{ExistingMachine, InventoryHost, ListedHost};
 
-use crate::lock::LockedSite;
+use super::LockedSite;
+use super::moves::{highest_ordinal_elsewhere, ordinal_offset};
 
 type PinnedSites = BTreeMap<SiteName, LockedSite>;
 
@@ -20,12 +21,14 @@ pub(crate) fn node_ordinals<'a>(
     group: &'a Group,
 ) -> Vec<(u32, Option<&'a ListedHost>)> {
     if group.machines.is_empty() {
-        return (1..=group.count).map(|number| (number, None)).collect();
+        let offset = ordinal_offset(pinned, &group.site, name);
+        return (1..=group.count).map(|number| (offset + number, None)).collect();
     }
     let hosts = pinned.values().flat_map(|site| &site.hosts);
     let hosts: Vec<_> =
         hosts.filter_map(|(node, machine)| Some((ordinal_in(name, node)?, machine))).collect();
-    let mut free = (1..).filter(|number| hosts.iter().all(|(taken, _)| taken != number));
+    let first = highest_ordinal_elsewhere(pinned, &group.site, name) + 1;
+    let mut free = (first..).filter(|number| hosts.iter().all(|(taken, _)| taken != number));
     let number =
         |machine: &ListedHost| pinned_ordinal(&hosts, &group.machines, machine).or_else(|| free.next());
     let numbers: Vec<Option<u32>> = group.machines.iter().map(number).collect();

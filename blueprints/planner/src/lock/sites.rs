@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use castrum_config::blueprint::{Blueprint, Site};
-use castrum_model::names::{NodeName, SiteName};
+use castrum_model::names::{GroupName, NodeName, SiteName};
 use castrum_model::resource::{ExistingMachine, ListedHost};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{ClusterRecord, Pins, StateChange, undeclared_hosts};
+use super::{ClusterRecord, MovedGroup, Pins, StateChange, undeclared_hosts};
 
 /// A site in use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,12 +32,27 @@ pub struct LockedSite {
     /// The node address that each SSH host was installed with, unless its entry states it. A host name, for example, does not.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub node_addresses: BTreeMap<NodeName, IpAddr>,
+    /// The groups that have moved into the site, and those that are moving out of it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub moved_groups: BTreeMap<GroupName, MovedGroup>,
 }
 
 impl LockedSite {
     /// Whether a blueprint declares the site as it was applied.
     pub fn matches(&self, site: &Site) -> bool {
         self.provider == site.provider && self.settings == site.settings
+    }
+
+    /// The declaration with which a site is still opened after it has left the blueprint.
+    pub fn to_site(&self) -> Site {
+        Site {
+            provider: self.provider.clone(),
+            os: None,
+            image: None,
+            node_ranges: Vec::new(),
+            bastion: self.bastion.clone(),
+            settings: self.settings.clone(),
+        }
     }
 
     /// Forgets the host of a node, and returns whether it was pinned.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_model::names::{ComponentName, Digest, ResourcePath};
+use castrum_model::names::{ComponentName, Digest, ResourceKind, ResourcePath};
 use castrum_model::wire::StateCopy;
 use castrum_planner::change::{DeployedVersions, MachineChange, MachineDiff};
 use castrum_planner::deployed;
@@ -133,8 +133,11 @@ impl Preview {
     /// The existing resources that are no longer declared or will be replaced. A run deletes no others.
     pub(crate) fn removals(&self) -> BTreeSet<ResourcePath> {
         let desired = self.desired.adjusted_to(&self.observed);
-        let is_removed =
-            |path: &&ResourcePath| !desired.resources.contains_key(*path) || desired.is_replaced(path);
+        // During a move between sites, the adjusted state differs in firewalls and networks only until the old machines are gone.
+        let is_removed = |path: &&ResourcePath| match path.kind {
+            ResourceKind::Machine => !desired.resources.contains_key(*path) || desired.is_replaced(path),
+            _ => !self.desired.resources.contains_key(*path),
+        };
         self.observed.resources.keys().filter(is_removed).cloned().collect()
     }
 

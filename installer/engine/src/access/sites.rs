@@ -64,7 +64,7 @@ impl Context {
                 format!("the site `{name}`, which is no longer declared, uses the provider `{provider}`");
             return Err(moved_site_error(text, name).hint("a cluster cannot mix simulated and real nodes"));
         }
-        let opened = self.open(name, &as_declared(pinned), record, world).await;
+        let opened = self.open(name, &pinned.to_site(), record, world).await;
         opened.map_err(|error| {
             let prefix = format!("the site `{name}` is no longer declared but may still contain resources: ");
             let hint = format!(
@@ -151,7 +151,7 @@ impl Context {
             return Ok(());
         }
         let world = self.world(record);
-        let former = self.open(name, &as_declared(pinned), record, &world).await;
+        let former = self.open(name, &pinned.to_site(), record, &world).await;
         let former = former.map_err(|error| error.into_error(&format!("site `{name}`: ")))?;
         if !may_have_resources(name, former).await {
             return Ok(());
@@ -208,17 +208,6 @@ impl Context {
             .hint(format!(
                 "if the site and all its resources no longer exist, run `castrum state forget {site}`"
             )))
-    }
-}
-
-fn as_declared(pinned: &LockedSite) -> Site {
-    Site {
-        provider: pinned.provider.clone(),
-        os: None,
-        image: None,
-        node_ranges: Vec::new(),
-        bastion: pinned.bastion.clone(),
-        settings: pinned.settings.clone(),
     }
 }
 

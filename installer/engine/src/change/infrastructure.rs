@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 
 use castrum_config::host::HostFile;
-use castrum_model::names::Digest;
+use castrum_model::names::{Digest, ResourceKind, ResourcePath, Role};
 use castrum_model::resource::{FirewallRule, ResourceSpec, TrafficSource};
-use castrum_planner::desired::Desired;
-use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare, fields, scalars};
+use castrum_planner::desired::{Desired, balancer_name};
+use castrum_planner::diff::{FieldChange, Fields, ObjectAction, ObjectChange, compare, fields, scalars};
+use castrum_planner::observed::Observed;
 use serde_json::json;
 
 use crate::project::context::Context;
@@ -86,4 +87,41 @@ pub(super) fn changed_values(context: &Context, desired: &Desired) -> Vec<Object
         (!fields.is_empty()).then_some(ObjectChange { object, action: ObjectAction::Update, fields })
     });
     changes.collect()
+}
+
+/// The addresses of the Kubernetes API and of the ingress that end with a move to another site. Clients outside the cluster, and
+/// DNS records, may have them.
+pub(super) fn changed_addresses(desired: &Desired, observed: &Observed) -> Vec<ObjectChange> {
+    let mut changes = Vec::new();
+    for (site, group) in &desired.site_moves.departures {
+        let Some(successor) = desired.nodes.values().find(|node| node.group == *group) else { continue };
+        let Some(balancer) = balancer_name(successor.role) else { continue };
+        let purpose = if successor.role == Role::Master { "API" } else { "ingress" };
+
+        let balancer =
+            ResourcePath { site: site.clone(), kind: ResourceKind::LoadBalancer, name: balancer.to_owned() };
+        let old: Vec<_> = match observed.resources.get(&balancer).and_then(|found| found.address.clone()) {
+            // Another group stays behind the load balancer.
+            Some(_) if desired.resources.contains_key(&balancer) => continue,
+            Some(address) => vec![address],
+            None => observed
+                .machines_of_group(site, group)
+                .filter_map(|path| observed.machine(path))
+                .filter_map(|machine| Some(machine.public_address.or(machine.address)?.to_string()))
+                .collect(),
+        };
+        if !old.is_empty() {
+            let field = FieldChange {
+                path: format!("{purpose} address"),
+                from: Some(old.join(", ")),
+                to: Some(format!("(known after apply, in site {})", successor.machine.site)),
+            };
+            changes.push(ObjectChange {
+                object: format!("group {group}"),
+                action: ObjectAction::Update,
+                fields: vec![field],
+            });
+        }
+    }
+    changes
 }

@@ -119,7 +119,7 @@ async fn follow_lock_file(
     Ok(())
 }
 
-/// Returns the record to plan with. Adds moved hosts, the emulated version and the intent's state changes to it, and to `intent.next`.
+/// Returns the record to plan with. Adds moved groups and hosts, the emulated version and the intent's state changes to it, and to `intent.next`.
 async fn planned_record(
     context: &Context,
     notifier: &dyn Notifier,
@@ -147,17 +147,29 @@ async fn planned_record(
         .hint("revert `stack.version`, or run `castrum apply` first"));
     }
 
+    let mut changes_sites = false;
+    if let Some(record) = &mut record
+        && intent.goal.requires_health()
+    {
+        // This check needs to know which sites are new, and a move records its new site.
+        context.refuse_renamed(Some(record))?;
+        changes_sites = record.begin_site_moves(&context.blueprint);
+    }
+
     // Following a moved host needs a person's approval.
     let moved = if intent.goal.is_unattended() {
         Vec::new()
     } else {
         follow_moved_hosts(context, notifier, record.as_mut()).await?
     };
-    if changes_emulation || !moved.is_empty() || !intent.state_changes.is_empty() {
+    if changes_emulation || changes_sites || !moved.is_empty() || !intent.state_changes.is_empty() {
         let mut next = intent.next.take().map_or_else(|| context.existing_record(), Ok)?;
         change_state(&mut next);
         if changes_emulation {
             select_emulation(context, &mut next.pins)?;
+        }
+        if changes_sites {
+            next.begin_site_moves(&context.blueprint);
         }
         for host in moved {
             host.record(&mut next);

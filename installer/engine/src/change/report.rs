@@ -14,7 +14,7 @@ use castrum_planner::software::SoftwarePlan;
 use castrum_planner::volume_moves::PlannedMove;
 
 use super::billing::BilledItem;
-use super::infrastructure::changed_values;
+use super::infrastructure::{changed_addresses, changed_values};
 use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
 use crate::access::preview::Preview;
 use crate::access::site_preflight::{SiteFailure, refuse_failures};
@@ -103,8 +103,11 @@ impl Preview {
             blocked_removals.remove(path);
         }
         let report = self.report(forecast);
-        let infrastructure =
-            if report.has_steps() { changed_values(context, &self.desired) } else { Vec::new() };
+        let mut infrastructure = Vec::new();
+        if report.has_steps() {
+            infrastructure.extend(changed_values(context, &self.desired));
+            infrastructure.extend(changed_addresses(&self.desired, &self.observed));
+        }
         Ok(PlanReport {
             changes,
             machines: self.machines.clone(),

@@ -1,0 +1,90 @@
+//! Numbers the nodes of a group that moves to another site.
+//!
+//! The new nodes continue the numbering of the old ones, so both sets can run at once. The planner then adds the new nodes and
+//! removes the old ones, as it does for a renamed group.
+
+use std::collections::BTreeMap;
+
+use castrum_config::blueprint::Blueprint;
+use castrum_model::names::{GroupName, Role, SiteName};
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterRecord, LockedSite, Pins, highest_ordinal};
+
+/// The nodes that a moved group has in one site. Listed hosts have their own ordinals.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MovedGroup {
+    pub role: Role,
+    /// The first node's ordinal is one higher.
+    pub offset: u32,
+    /// The number of nodes when the group left the site; 0 until then.
+    pub count: u32,
+}
+
+/// The number that precedes the first ordinal of `group` in `site`.
+pub(crate) fn ordinal_offset(
+    pinned: &BTreeMap<SiteName, LockedSite>,
+    site: &SiteName,
+    group: &GroupName,
+) -> u32 {
+    pinned.get(site).and_then(|site| site.moved_groups.get(group)).map_or(0, |moved| moved.offset)
+}
+
+/// The highest ordinal that `group` has left behind in a site other than `site`, or 0.
+pub(super) fn highest_ordinal_elsewhere(
+    pinned: &BTreeMap<SiteName, LockedSite>,
+    site: &SiteName,
+    group: &GroupName,
+) -> u32 {
+    let others = pinned.iter().filter(|(name, _)| *name != site);
+    let left = others.filter_map(|(_, other)| other.moved_groups.get(group));
+    left.map(|moved| moved.offset + moved.count).max().unwrap_or(0)
+}
+
+impl ClusterRecord {
+    /// Records the groups whose `site` differs from the applied one. Returns whether there are any.
+    pub fn begin_site_moves(&mut self, blueprint: &Blueprint) -> bool {
+        let sites = &mut self.pins.sites;
+        let mut has_moves = false;
+        for (name, group) in &blueprint.groups {
+            let Some(applied) = self.state.applied_machines().get(name) else { continue };
+            let Some(old_site) = sites.get_mut(&applied.site).filter(|_| applied.site != group.site) else {
+                continue;
+            };
+            has_moves = true;
+
+            let left = MovedGroup { role: applied.role.unwrap_or(group.role), offset: 0, count: 0 };
+            old_site.moved_groups.entry(name.clone()).or_insert(left).count = applied.count;
+
+            // A group that returns to a site before it has left keeps its nodes there.
+            let offset =
+                highest_ordinal_elsewhere(sites, &group.site, name).max(highest_ordinal(sites, name));
+            let declared = &blueprint.sites[&group.site];
+            let new_site = sites.entry(group.site.clone()).or_insert_with(|| LockedSite {
+                provider: declared.provider.clone(),
+                settings: declared.settings.clone(),
+                ..LockedSite::default()
+            });
+            new_site.moved_groups.entry(name.clone()).or_insert(MovedGroup {
+                role: group.role,
+                offset,
+                count: 0,
+            });
+        }
+        has_moves
+    }
+}
+
+impl Pins {
+    /// The groups that may still have nodes in a site which they have left, each with that site and its role there.
+    pub fn departing_groups<'a>(
+        &'a self,
+        blueprint: &'a Blueprint,
+    ) -> impl Iterator<Item = (&'a SiteName, &'a GroupName, Role)> {
+        let all = self.sites.iter().flat_map(|(name, site)| {
+            site.moved_groups.iter().map(move |(group, moved)| (name, group, moved.role))
+        });
+        all.filter(|(site, group, _)| blueprint.groups.get(*group).is_none_or(|group| group.site != **site))
+    }
+}
