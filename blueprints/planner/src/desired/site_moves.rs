@@ -74,6 +74,10 @@ impl SiteMoves {
 /// The blueprint, with a second copy of each moving group in the site that it leaves.
 fn with_departing_groups(blueprint: &Blueprint, pins: &Pins) -> Blueprint {
     let mut both = blueprint.clone();
+    // A blueprint with a single site has no derived ranges.
+    for site in both.sites.values_mut().filter(|site| site.node_ranges.is_empty()) {
+        site.node_ranges = site.common_settings().cidr.iter().map(ToString::to_string).collect();
+    }
     let mut unused_names = (1..u32::MAX)
         .filter_map(|number| format!("departing{number}").parse::<GroupName>().ok())
         .filter(|name| !blueprint.groups.contains_key(name));
