@@ -103,6 +103,41 @@ fn one_edit_moves_nodes_to_a_new_site_and_removes_the_old_one() {
 }
 
 #[test]
+fn only_master_moves_between_clouds_whose_firewalls_admit_both_sites_meanwhile() {
+    let in_cloud = |site: &str, range: &str| {
+        let declaration =
+            format!("{site}: {{ provider: sim, settings: {{ cloud: true, zones: [a], cidr: {range} }} }}");
+        THREE_MASTERS.replace("count: 3", "count: 1").replace("here: { provider: sim }", &declaration)
+    };
+    let cluster = TestDir::applied(&in_cloud("here", "10.1.0.0/16"));
+    cluster.write_blueprint(&in_cloud("there", "10.2.0.0/16"));
+
+    let plan = cluster.run(&["plan", "-o", "json"], 0);
+    let plan: Value =
+        serde_json::Deserializer::from_str(&plan).into_iter().next().expect("a plan").expect("JSON");
+    let rounds = plan["rounds"].as_array().expect("a list").iter().map(|round| round["steps"].to_string());
+    let rounds: Vec<_> = rounds.collect();
+    let first = |text: &str| rounds.iter().position(|round| round.contains(text)).expect(text);
+    assert!(first("ensure here/firewall") < first("ensure there/machine/masters-2"), "{rounds:#?}");
+    assert!(first("ensure there/machine/masters-2") < first("remove here/machine/masters-1"), "{rounds:#?}");
+    assert!(first("ensure there/machine/agents-4") < first("remove here/machine/agents-1"), "{rounds:#?}");
+    assert!(first("remove here/machine/agents-2") < first("remove here/machine/masters-1"), "{rounds:#?}");
+    assert!(plan["infrastructure"].to_string().contains("API address"), "{}", plan["infrastructure"]);
+
+    cluster.run(&["apply", "--yes"], 0);
+    assert_eq!(cluster.sites_with_resources(), ["there"]);
+    cluster.run(&["plan", "--detailed-exitcode"], 0);
+
+    // The numbering continues.
+    cluster.write_blueprint(&in_cloud("here", "10.1.0.0/16"));
+    cluster.run(&["apply", "--yes"], 0);
+    assert!(cluster.run(&["status"], 0).contains("masters-3"));
+    cluster.write_blueprint(&in_cloud("here", "10.1.0.0/16").replace("count: 2", "count: 3"));
+    let plan = cluster.run(&["plan", "-v"], 0);
+    assert!(plan.contains("agents-7") && !plan.contains("agents-3"), "{plan}");
+}
+
+#[test]
 fn sites_with_firewalls_need_known_and_disjoint_ranges() {
     let with_ranges = |here: &str, there: &str| {
         let here =

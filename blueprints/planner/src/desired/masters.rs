@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::membership::MemberList;
-use castrum_model::names::{ComponentName, GroupName, NodeName, ResourcePath, Role};
+use castrum_model::names::{ComponentName, GroupName, NodeName, ResourceKind, ResourcePath, Role};
 
 use super::{Desired, DesiredNode};
+use crate::cluster::nodes::{infer_role, occupant};
 use crate::observed::Observed;
 
 /// The undeclared masters that must stay for now: until the declared ones hold half of the votes, or are all
-/// voters. They add the new masters, and the other nodes reach the cluster through them until then.
+/// voters. They add the new masters, and the other nodes reach the cluster through them until then. They also stay for
+/// undeclared agents that know no other master.
 pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeName, DesiredNode)> {
     let lists = || desired.state.members().values().filter(|list| !list.members.is_empty());
     let members = || lists().flat_map(|list| list.members.keys());
@@ -24,7 +26,8 @@ pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeN
     };
     let voters: BTreeSet<&NodeName> = members().filter(has_vote).collect();
     let declared_voters = desired.masters().filter(|(name, _)| voters.contains(name)).count();
-    if declared_voters * 2 >= voters.len() || declared_voters == desired.masters().count() {
+    let can_leave = declared_voters * 2 >= voters.len() || declared_voters == desired.masters().count();
+    if can_leave && !serve_departing_agents(desired, observed, &voters) {
         return Vec::new();
     }
     // Borrow the other fields from a declared master: if the group was only renamed, they match the old ones.
@@ -33,7 +36,7 @@ pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeN
         let machine = machines[name.as_str()].clone();
         let (group, role) = (group_of(name)?, Role::Master);
         let next_site = machine.site.clone();
-        let node = DesiredNode {
+        let mut node = DesiredNode {
             role,
             next_role: role,
             group,
@@ -42,9 +45,37 @@ pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeN
             user_data: true,
             ..declared?.clone()
         };
+        if node.machine.site != declared?.machine.site {
+            // The old master must not restart for, or wait for, something that only the new site has.
+            let mut in_site = observed.resources.keys().filter(|path| path.site == node.machine.site);
+            node.is_load_balanced = in_site.any(|path| path.kind == ResourceKind::LoadBalancer);
+            node.zone = None;
+            node.disks.clear();
+        }
         Some((name.clone(), node))
     });
     former.collect()
+}
+
+/// Whether an undeclared agent is older than all declared masters. It gets no new manifest, so without the old `voters` it would
+/// lose the API before its volumes and pods have moved.
+fn serve_departing_agents(desired: &Desired, observed: &Observed, voters: &BTreeSet<&NodeName>) -> bool {
+    let created_at = |path: &ResourcePath| observed.machine(path).map(|machine| machine.created_at);
+    let first_master = desired.masters().filter_map(|(_, node)| created_at(&node.machine)).min();
+    let is_dependent = |path: &ResourcePath| {
+        let name = path.node().filter(|name| !desired.nodes.contains_key(name) && !voters.contains(name));
+        let heartbeat = name.and_then(|name| observed.heartbeat(&name));
+        heartbeat.is_some_and(|heartbeat| infer_role(desired, heartbeat) != Role::Master)
+            && created_at(path) < first_master
+    };
+
+    // The agents would wait for their successor, and that for the host of an old master.
+    let awaits_host = |node: &DesiredNode| {
+        occupant(desired, observed, &node.machine)
+            .and_then(ResourcePath::node)
+            .is_some_and(|name| voters.contains(&name))
+    };
+    observed.machine_paths().any(is_dependent) && !desired.nodes.values().any(awaits_host)
 }
 
 fn group_of(node: &NodeName) -> Option<GroupName> {

@@ -15,7 +15,8 @@ pub fn reach(
     observed: &Observed,
 ) -> Option<NodeEndpoint> {
     let existing = match desired.resources.get(&node.machine) {
-        Some(ResourceSpec::Machine(spec)) => spec.existing.clone(),
+        // The spec of a node that is about to move describes its next machine.
+        Some(ResourceSpec::Machine(spec)) if node.machine.site == node.next_site => spec.existing.clone(),
         _ => desired.undeclared_hosts.get(&node.machine).and_then(ListedHost::ssh).cloned(),
     };
     machine_endpoint(name, node.role, observed.resources.get(&node.machine)?, existing)
