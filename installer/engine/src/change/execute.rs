@@ -276,7 +276,10 @@ async fn start(
     record.state.apply(StateChange::SetMasters(masters));
     record.pins.variables = overridden_variables(&context.document, &record.pins);
     record.pins.pin_sites(&context.blueprint, &preview.observed);
-    project.write_record(&record)?;
+    // A keyring needs a recorded cluster ID. An existing cluster's record stays as it is until all downloads have succeeded.
+    if record.state.applied_components().is_empty() || !context.has_keyring()? {
+        project.write_record(&record)?;
+    }
     context.keyring(&record.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
     pin_secrets(context, &mut record.pins)?;
     let trust = context.trust(&record.pins.cluster_id)?;
