@@ -143,6 +143,7 @@ pub async fn run(args: Args) -> Result<()> {
 
         let attachments = attachments::running();
         routes::restore_pod_routes(&netlink, &attachments).await?;
+        host_ports_are_intact &= attachments::reach_host_ports(&attachments).await?;
         if !host_ports_are_intact {
             attachments::restore_host_ports(&attachments).await?;
             host_ports_are_intact = true;

@@ -19,6 +19,7 @@ use tokio::process::Command;
 use tokio::sync::Notify;
 
 use super::cni::{NETWORK_NAME, PLUGIN_DIRECTORY, VERSION};
+use super::kube_proxy::iptables;
 
 /// The format is `cachedInfo` in `libcni/api.go` of the CNI project.
 const CACHE: &str = "/var/lib/cni/results";
@@ -147,6 +148,25 @@ pub fn check_range(attachments: &[Attachment], range: Ipv4Net) -> Result<()> {
         pods.join(", ")
     );
     Ok(())
+}
+
+/// Whether the rule exists through which packets reach the `hostPort` rules, or no pod needs it. After a flush, kube-proxy may
+/// restore its own rules before anything has noticed that they were gone.
+pub async fn reach_host_ports(attachments: &[Attachment]) -> Result<bool> {
+    if attachments.iter().all(|attachment| attachment.capability_args.port_mappings.is_empty()) {
+        return Ok(true);
+    }
+    let check = [
+        "--check",
+        "PREROUTING",
+        "--match",
+        "addrtype",
+        "--dst-type",
+        "LOCAL",
+        "--jump",
+        "CNI-HOSTPORT-DNAT",
+    ];
+    Ok(iptables("nat", &check).await? == Some(0))
 }
 
 pub async fn restore_host_ports(attachments: &[Attachment]) -> Result<()> {

@@ -15,7 +15,8 @@ const JUMPS: [[&str; 4]; 2] = [
 /// The exit code of `iptables --check` for a missing rule. If the target does not exist either, the code is 2.
 const MISSING_RULE: i32 = 1;
 
-async fn iptables(table: &str, args: &[&str]) -> Result<Option<i32>> {
+/// Returns the exit code.
+pub(super) async fn iptables(table: &str, args: &[&str]) -> Result<Option<i32>> {
     let output =
         Command::new("iptables").args(["--table", table]).args(args).kill_on_drop(true).output().await;
     Ok(output.context("failed to run iptables")?.status.code())
