@@ -129,6 +129,7 @@ pub async fn check_upgrade(
     let record = context.existing_record()?;
     let next = pin_newest(context, frontend, &record, target, &fetch_events(frontend)).await?;
     let pins = PinChanges::between(&record, &next);
+    frontend.note(&context.version_notes(&next));
     Box::pin(review_minor_upgrade(context, frontend, &next.pins)).await?;
     let software = plan_software(context, frontend, &next).await?;
     let preview = preview(context, frontend, Some(next)).await?;
@@ -168,6 +169,7 @@ pub async fn upgrade(
         if is_fully_rolled_out(context, &record)
             && plan_software(context, frontend, &record).await?.is_empty()
         {
+            frontend.note(&context.version_notes(&record));
             return Ok(None);
         }
         frontend.note("Some nodes or releases do not run them yet:\n");
