@@ -92,7 +92,8 @@ upstream:
       url: https://github.com/containerd/containerd/releases/download
       checksums: "{path}.sha256sum"
       version: 2.3.4
-      supported: ">=1.7.24, <3"
+      # 2.4 is due to remove `registry.configs` and `bin_dir`, which the configuration uses.
+      supported: ">=1.7.24, <2.4"
     coredns:
       goModule: github.com/coredns/coredns
       url: https://github.com/coredns/coredns/releases/download
@@ -127,8 +128,8 @@ upstream:
   minorVersions:
     - {version: "1.32", endOfLife: "2026-02-28"}
     - {version: "1.33", endOfLife: "2026-06-28"}
-    - {version: "1.34", endOfLife: "2026-10-27", requires: {containerd: ">=1.7.28"}}
-    - {version: "1.35", endOfLife: "2027-02-28", requires: {containerd: ">=1.7.28"}}
+    - {version: "1.34", endOfLife: "2026-10-27", requires: {containerd: "~1.7.28 || ~2.0.6 || >=2.1.3"}}
+    - {version: "1.35", endOfLife: "2027-02-28", requires: {containerd: "~1.7.28 || >=2.1.5"}}
     - {version: "1.36", endOfLife: "2027-06-28", requires: {containerd: ">=2.2"}}
     - {version: "1.37", endOfLife: "2027-10-28", requires: {containerd: ">=2.3"}}
 

@@ -50,7 +50,7 @@ pub struct MinorVersion {
     pub version: String,
     /// The last day with security fixes, as `YYYY-MM-DD`.
     pub end_of_life: String,
-    /// The versions of other projects that this version needs, such as `>=2.2`.
+    /// The versions of other projects that this version needs, such as `>=2.2` or `~1.7.28 || >=2.1.5`.
     #[serde(default)]
     pub requires: BTreeMap<String, String>,
 }
@@ -114,8 +114,13 @@ impl Upstream {
         let mut requirements =
             of_minor.into_iter().chain(&self.projects[project].supported).map(String::as_str);
         requirements
-            .find(|text| VersionReq::parse(text).is_ok_and(|requirement| !requirement.matches(version)))
+            .find(|text| alternatives(text).is_ok_and(|all| !all.iter().any(|range| range.matches(version))))
     }
+}
+
+/// Parses a requirement, whose ranges are separated by `||`.
+fn alternatives(requirement: &str) -> Result<Vec<VersionReq>, semver::Error> {
+    requirement.split("||").map(VersionReq::parse).collect()
 }
 
 impl Stack {
@@ -181,7 +186,7 @@ pub(super) fn check(upstream: &Upstream, findings: &mut Vec<String>) {
 
     let supported = projects.iter().filter_map(|(name, project)| Some((name, project.supported.as_ref()?)));
     for (name, requirement) in supported.chain(minor_versions.iter().flat_map(|minor| &minor.requires)) {
-        if !projects.contains_key(name) || VersionReq::parse(requirement).is_err() {
+        if !projects.contains_key(name) || alternatives(requirement).is_err() {
             report(format!("has the invalid requirement `{name}: {requirement}`"));
         }
     }
