@@ -48,13 +48,13 @@ settings:
     description: Fields of the KubeletConfiguration, such as `maxPods`, that override the built-in ones.
     schema:
       type: object
-      # The kubelet ignores a misspelled field. These are the fields of `kubelet.config.k8s.io/v1beta1` in 1.34.
+      # The kubelet ignores a misspelled field. These are the fields of `kubelet.config.k8s.io/v1beta1` up to 1.37.
       propertyNames:
         enum: [
           address, allowedUnsafeSysctls, authentication, authorization, cgroupDriver, cgroupRoot, cgroupsPerQOS, clusterDNS,
           clusterDomain, configMapAndSecretChangeDetectionStrategy, containerLogMaxFiles, containerLogMaxSize,
           containerLogMaxWorkers, containerLogMonitorInterval, containerRuntimeEndpoint, contentType, cpuCFSQuota,
-          cpuCFSQuotaPeriod, cpuManagerPolicy, cpuManagerPolicyOptions, cpuManagerReconcilePeriod, crashLoopBackOff,
+          cpuCFSQuotaPeriod, cpuManagerPolicy, cpuManagerPolicyOptions, cpuManagerReconcilePeriod, crashLoopBackOff, defaultPodSysctls,
           enableContentionProfiling, enableControllerAttachDetach, enableDebugFlagsHandler, enableDebuggingHandlers,
           enableProfilingHandler, enableServer, enableSystemLogHandler, enableSystemLogQuery, enforceNodeAllocatable,
           eventBurst, eventRecordQPS, evictionHard, evictionMaxPodGracePeriod, evictionMinimumReclaim,
