@@ -38,6 +38,10 @@ fn pod_pulls_its_image_through_nat_beside_a_firewall() {
 
     world.run_ok(&["apply", "--yes"]);
     world.assert_converged();
+    assert!(
+        testbed.shell("iptables -S FORWARD | tail -n 1").ends_with("-j DROP"),
+        "the host routes for its neighbors"
+    );
     let packets_sent = || testbed.shell("iptables -t mangle -nvxL POSTROUTING | awk '/br0/ { print $1 }'");
     assert_eq!(packets_sent(), "0", "the nodes sent packets by themselves");
     // The health check of cluster DNS asks the host's own resolver for the root zone.
@@ -65,6 +69,7 @@ fn pod_pulls_its_image_through_nat_beside_a_firewall() {
 
     world.destroy_ok();
     assert!(!testbed.shell("iptables-save").contains("castrum"));
+    assert_eq!(testbed.shell("cat /proc/sys/net/ipv4/ip_forward"), "0");
 }
 
 /// Creating an offline bundle downloads everything, and starts no node.

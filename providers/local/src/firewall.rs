@@ -16,6 +16,8 @@ use crate::cidr;
 use crate::error::{self, Result};
 
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
+/// Takes the place of a bridge's name in the comment of the rule that all sites share.
+const GUARD: &str = "forwarding";
 /// systemd-resolved and `NetworkManager` put a loopback address into the first file, and the real servers into their own.
 const RESOLVER_FILES: [&str; 3] =
     ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf", "/run/NetworkManager/no-stub-resolv.conf"];
@@ -53,10 +55,7 @@ impl<'a> Firewall<'a> {
         restore(&commands)?;
 
         if self.outbound && !is_forwarding() {
-            fs::write(FORWARDING, "1").map_err(error::file("write", Path::new(FORWARDING)))?;
-            eprintln!(
-                "warning: enabled `net.ipv4.ip_forward` on this machine, for the nodes' outbound access"
-            );
+            enable_forwarding()?;
         }
         if self.outbound && self.resolver.is_none() {
             eprintln!(
@@ -110,7 +109,46 @@ impl<'a> Firewall<'a> {
 
 /// Deletes the rules of `bridge`. A host without iptables has none.
 pub(crate) fn remove(bridge: &str) -> Result<()> {
-    restore(&deletions(installed_rules(bridge).unwrap_or_default()))
+    restore(&deletions(installed_rules(bridge).unwrap_or_default()))?;
+
+    let guard = installed_rules(GUARD).unwrap_or_default();
+    if guard.is_empty() {
+        return Ok(());
+    }
+    let chain = run(Command::new("iptables").args(["--wait", "--list-rules", "FORWARD"]), "")?;
+    let others: Vec<_> = chain
+        .lines()
+        .filter(|line| line.starts_with("-A ") && !line.contains(&comment_prefix(GUARD)))
+        .collect();
+    if others.iter().any(|rule| rule.contains("--comment castrum-")) {
+        return Ok(());
+    }
+    // Another program, such as Docker, may have come to rely on forwarding.
+    let all_chains = ["ip", "inet"]
+        .map(|family| run(Command::new("nft").args(["list", "chains", family]), "").unwrap_or_default())
+        .concat();
+    if others.is_empty() && all_chains.matches("hook forward").count() <= 1 {
+        set_forwarding("0")?;
+    }
+    restore(&deletions(guard))
+}
+
+/// Without the rule, the host would route for every neighbor on its network, for example into its VPN.
+fn enable_forwarding() -> Result<()> {
+    let mut commands = deletions(installed_rules(GUARD)?);
+    let comment = comment_prefix(GUARD);
+    commands.push(("filter".to_owned(), format!("-A FORWARD -j DROP -m comment --comment {comment}default")));
+    restore(&commands)?;
+
+    set_forwarding("1")?;
+    eprintln!(
+        "warning: enabled `net.ipv4.ip_forward` on this machine for the nodes' outbound access; the last rule in the iptables chain `FORWARD` now drops other forwarded packets"
+    );
+    Ok(())
+}
+
+fn set_forwarding(value: &str) -> Result<()> {
+    fs::write(FORWARDING, value).map_err(error::file("write", Path::new(FORWARDING)))
 }
 
 fn comment_prefix(bridge: &str) -> String {
