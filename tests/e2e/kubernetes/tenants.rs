@@ -262,12 +262,14 @@ fn certificate_of_another_namespace_is_not_replaced(world: &TestCluster) {
     world.kubectl_line("create -n victim ingress pay --rule=pay.bank.example/*=web:80");
     await_page(Some("victim/web"), || verify("pay.bank.example", "genuine"));
 
-    for (secret, name) in [("exact", "www.shop.example"), ("wildcard", "*.shop.example")] {
+    // Traefik could prefer the third one to the victim's certificate, because that has a wildcard too.
+    for (secret, name) in
+        [("exact", "www.shop.example"), ("wildcard", "*.shop.example"), ("shadow", "*.bank.example")]
+    {
         publish("tenant", secret, &format!("{secret}.example"), &format!("DNS:{name}"));
         await_event(world, &format!("its name {name} belongs to the namespace victim"));
     }
-    // This wildcard is free, and Traefik must prefer the victim's exact name.
-    publish("tenant", "free", "own.bank.example", "DNS:*.bank.example");
+    publish("tenant", "free", "own.bank.example", "DNS:own.bank.example");
     await_page(Some("tenant/web"), || verify("own.bank.example", "free"));
     for host in ["www.shop.example", "pay.bank.example"] {
         assert_eq!(verify(host, "genuine"), Ok("victim/web\n".to_owned()));
