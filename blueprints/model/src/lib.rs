@@ -16,6 +16,7 @@ pub mod os;
 pub mod package;
 pub mod preflight;
 pub mod resource;
+pub mod restic;
 pub mod secrets;
 pub mod settings;
 pub mod status;

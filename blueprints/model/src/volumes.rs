@@ -10,6 +10,9 @@ use crate::names::NodeName;
 /// The API version of the custom resource `VolumeMove`.
 pub const MOVE_API_VERSION: &str = "castrum.internal/v1";
 
+/// On a local `PersistentVolume`: no new pod may get the volume until this time, in Unix seconds.
+pub const HELD_UNTIL_ANNOTATION: &str = "castrum.internal/held-until";
+
 /// The input of a stack's command `inspectVolumes`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -71,6 +74,9 @@ pub struct LocalVolume {
     pub bytes: Option<u64>,
     /// The only node that has the data, if the `PersistentVolume` names another, as after a restore of etcd.
     pub found_on: Option<NodeName>,
+    /// Whether the volume's node is gone or lacks the data, and no other node reports it.
+    #[serde(default)]
+    pub is_lost: bool,
 }
 
 impl LocalVolume {

@@ -204,6 +204,7 @@ mod tests {
                 claim: None,
                 bytes: Some(size),
                 found_on: None,
+                is_lost: false,
             }],
             pods: Vec::new(),
             unmanaged_pods: Vec::new(),

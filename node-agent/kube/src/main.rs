@@ -83,6 +83,10 @@ enum Role {
     Registry(registry::Args),
     /// Delete a Node
     RemoveNode { node: String },
+    /// Back up or restore files with restic, whose repository is behind standard input and output
+    Restic(volumes::restic::Args),
+    /// Connect restic to the role that has started it
+    ResticTunnel(volumes::restic::TunnelArgs),
     /// Run a container runtime without resource limits
     RunWithoutLimits(runtime::Args),
     /// Cordon, drain or uncordon a Node
@@ -112,6 +116,8 @@ async fn run(role: Role) -> Result<()> {
         Role::Registration(args) => registration::run(args).await,
         Role::Registry(args) => registry::run(args).await,
         Role::RemoveNode { node } => drain::remove(&node).await,
+        Role::Restic(args) => volumes::restic::run(&args).await,
+        Role::ResticTunnel(args) => volumes::restic::tunnel(&args),
         Role::RunWithoutLimits(args) => runtime::run(args),
         Role::SetAvailability { node, availability } => drain::set(&node, availability).await,
         Role::VolumeTunnel(args) => volumes::rsync::tunnel(args).await,

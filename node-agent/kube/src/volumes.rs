@@ -10,10 +10,12 @@ pub mod inspect;
 mod moves;
 pub mod node;
 pub mod provisioner;
+pub mod restic;
 pub mod rsync;
 mod scheduling;
 mod server;
 
+use castrum_model::volumes::HELD_UNTIL_ANNOTATION;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt as _;
 
@@ -46,6 +48,8 @@ struct Volume {
     /// Castrum's name for the node that has the data.
     node: String,
     state: VolumeState,
+    /// Until this time in Unix seconds, the CLI keeps pods off the volume for a backup or a restore.
+    held_until: Option<i64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -71,7 +75,8 @@ impl Volume {
             (_, _, Some(STAGE_NEW)) => VolumeState::New,
             _ => VolumeState::Ready,
         };
-        Some(Self { name, node: volume.labels().get(NODE_LABEL)?.clone(), state })
+        let held_until = annotation(HELD_UNTIL_ANNOTATION).and_then(|time| time.parse().ok());
+        Some(Self { name, node: volume.labels().get(NODE_LABEL)?.clone(), state, held_until })
     }
 }
 

@@ -1,4 +1,4 @@
-//! The scripts that implement CLI commands. Each is rendered for a master and runs there with `sh -eu` as root, in a
+//! The scripts that implement CLI commands. Each is rendered for a node, usually a master, and runs there with `sh -eu` as root, in a
 //! temporary directory.
 
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,10 @@ pub struct CommandScripts {
     /// `StorageReport`. `blueprints/model/src/volumes.rs` defines both JSON documents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inspect_volumes: Option<String>,
+    /// For `castrum backup`, on any node: reads a `ResticRequest` from the first line of standard input, and then reaches the
+    /// repository through standard input and output. `blueprints/model/src/restic.rs` defines the messages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_restic: Option<String>,
 }
 
 /// Identifies one of the command scripts.
@@ -42,6 +46,7 @@ pub enum CommandKind {
     ListImages,
     DeleteImage,
     InspectVolumes,
+    RunRestic,
 }
 
 impl CommandKind {
@@ -54,6 +59,7 @@ impl CommandKind {
             Self::ListImages => "listImages",
             Self::DeleteImage => "deleteImage",
             Self::InspectVolumes => "inspectVolumes",
+            Self::RunRestic => "runRestic",
         }
     }
 }
@@ -67,6 +73,7 @@ impl CommandScripts {
             &self.list_images,
             &self.delete_image,
             &self.inspect_volumes,
+            &self.run_restic,
         ]
         .into_iter()
         .flatten()
@@ -80,6 +87,7 @@ impl CommandScripts {
             CommandKind::ListImages => self.list_images.as_ref(),
             CommandKind::DeleteImage => self.delete_image.as_ref(),
             CommandKind::InspectVolumes => self.inspect_volumes.as_ref(),
+            CommandKind::RunRestic => self.run_restic.as_ref(),
         }
     }
 }

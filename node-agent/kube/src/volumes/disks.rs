@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
+use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags};
 use rustix::mount::UnmountFlags;
 
 use super::{DATA_DIRECTORY, MOUNT_ROOT, NAME_PREFIX};
@@ -29,12 +29,15 @@ pub enum CopyState {
     Frozen,
     /// On the source, after the commit.
     Superseded,
+    /// The files of a backup, until they replace those of the active copy.
+    Restored,
     /// Waits for the [`Trash`].
     Deleted,
 }
 
 impl CopyState {
-    const ALL: [Self; 5] = [Self::Active, Self::Incoming, Self::Frozen, Self::Superseded, Self::Deleted];
+    const ALL: [Self; 6] =
+        [Self::Active, Self::Incoming, Self::Frozen, Self::Superseded, Self::Restored, Self::Deleted];
 
     fn prefix(self) -> &'static str {
         match self {
@@ -42,6 +45,7 @@ impl CopyState {
             Self::Incoming => "incoming-",
             Self::Frozen => "frozen-",
             Self::Superseded => "superseded-",
+            Self::Restored => "restored-",
             Self::Deleted => "deleted-",
         }
     }
@@ -110,9 +114,16 @@ impl Inventory {
         self.pools.iter().map(|pool| free_bytes(pool)).max().unwrap_or(0)
     }
 
-    /// Creates an empty copy on the disk with the most free space, and returns its directory.
+    /// The directory for a new copy: that of the active copy, or else the one with the most free space.
+    pub fn pool_for(&self, name: &str) -> Result<&Path> {
+        let own = self.get(CopyState::Active, name).and_then(|directory| directory.parent());
+        let emptiest = || self.pools.iter().map(PathBuf::as_path).max_by_key(|pool| free_bytes(pool));
+        own.or_else(emptiest).context("no disk is mounted")
+    }
+
+    /// Creates an empty copy, and returns its directory.
     pub fn create(&self, state: CopyState, name: &str) -> Result<PathBuf> {
-        let pool = self.pools.iter().max_by_key(|pool| free_bytes(pool)).context("no disk is mounted")?;
+        let pool = self.pool_for(name)?;
 
         // Any user of the pod may write. The pool's mode keeps the node's users out.
         let staged = pool.join(format!("new-{name}"));
@@ -120,6 +131,22 @@ impl Inventory {
         fs::set_permissions(staged.join(DATA_DIRECTORY), Permissions::from_mode(0o777))?;
 
         Ok(rename(&staged, state, name)?)
+    }
+
+    /// Makes the restored copy the active one, and discards the previous files. Whenever the power fails, the volume has all of
+    /// one or all of the other. The controller mounts the copy.
+    pub fn activate_restored(&self, name: &str) -> Result<()> {
+        let restored = self.get(CopyState::Restored, name).context("the restored files are gone")?;
+        let Some(active) = self.get(CopyState::Active, name) else {
+            rename(restored, CopyState::Active, name)?;
+            return Ok(());
+        };
+
+        let from = restored.join(DATA_DIRECTORY);
+        rustix::fs::renameat_with(CWD, from, CWD, active.join(DATA_DIRECTORY), RenameFlags::EXCHANGE)?;
+        File::open(active)?.sync_all()?;
+        rename(restored, CopyState::Deleted, name)?;
+        Ok(())
     }
 
     /// Changes the state of a copy, if there is one in the state `from`. Mounts or unmounts it accordingly.
@@ -157,7 +184,7 @@ fn rename(directory: &Path, state: CopyState, name: &str) -> io::Result<PathBuf>
 
 /// Leaves a reserve, because the kubelet evicts pods once less than 15 % of the root disk is free. A node in a container sees
 /// the whole disk of its host, so its kubelet has a fixed threshold.
-fn free_bytes(pool: &Path) -> u64 {
+pub fn free_bytes(pool: &Path) -> u64 {
     let Ok(disk) = rustix::fs::statvfs(pool) else { return 0 };
     let percent = if pool == Path::new(ROOT_POOL) { 16 } else { 5 };
     let mut reserve = disk.f_blocks * disk.f_frsize / 100 * percent;
@@ -174,7 +201,8 @@ pub fn disk_kind(directory: &Path) -> &'static str {
 
 /// Whether a pod may still write to the volume. The kubelet removes its mounts only after all containers have exited.
 pub fn is_in_use(name: &str) -> io::Result<bool> {
-    let mounts = fs::read("/proc/self/mountinfo")?;
+    // A backup has its own mount namespace.
+    let mounts = fs::read("/proc/1/mountinfo")?;
     Ok(String::from_utf8_lossy(&mounts).contains(&format!("{name}/{DATA_DIRECTORY}")))
 }
 
@@ -229,11 +257,11 @@ fn unmount(path: &Path) -> io::Result<()> {
 }
 
 /// Needs Linux 5.8 (statx(2)).
-fn is_mount_point(path: &Path) -> bool {
+pub fn is_mount_point(path: &Path) -> bool {
     let status = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::empty());
     status.is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
-fn create_private(directory: &Path) -> io::Result<()> {
+pub fn create_private(directory: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }

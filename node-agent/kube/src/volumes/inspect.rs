@@ -152,7 +152,14 @@ impl Snapshot {
         let is_elsewhere =
             holders.len() == 1 && !holders.contains_key(&node) && !self.is_moving(&volume.name);
 
+        let is_known = self.usage.get(&node).is_none_or(Result::is_ok);
+        let is_lost = is_known
+            && holders.is_empty()
+            && volume.state == VolumeState::Ready
+            && !self.is_moving(&volume.name);
+
         let local = LocalVolume {
+            is_lost,
             claim: bound_claim(object),
             bytes: holders.get(&node).copied().flatten(),
             found_on: if is_elsewhere { holders.into_keys().next().cloned() } else { None },
@@ -244,7 +251,7 @@ impl Snapshot {
 
         let objection = |node: &Node| {
             // Nothing shows whether the images exist for another architecture.
-            if !pods.is_empty() && node.labels().get(ARCHITECTURE_LABEL) != architecture {
+            if !pods.is_empty() && source.is_some() && node.labels().get(ARCHITECTURE_LABEL) != architecture {
                 return Some("has another CPU architecture".to_owned());
             }
             if let Some((claim, _)) =
@@ -284,6 +291,7 @@ mod tests {
             claim: Some(name.to_owned()),
             bytes: None,
             found_on: None,
+            is_lost: false,
         });
         let shared =
             [["a", "d"], ["d", "b"], ["c", "network"]].map(|claims| claims.map(str::to_owned).into());

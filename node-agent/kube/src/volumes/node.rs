@@ -138,8 +138,12 @@ mod tests {
 
     /// The actions for a new, a ready and a reclaimable volume.
     fn actions(inventory: &Inventory) -> [Option<Action>; 3] {
-        [VolumeState::New, VolumeState::Ready, VolumeState::Reclaimable]
-            .map(|state| decide(&Volume { name: "pvc-1".to_owned(), node: String::new(), state }, inventory))
+        [VolumeState::New, VolumeState::Ready, VolumeState::Reclaimable].map(|state| {
+            decide(
+                &Volume { name: "pvc-1".to_owned(), node: String::new(), state, held_until: None },
+                inventory,
+            )
+        })
     }
 
     #[test]

@@ -231,6 +231,8 @@ pub async fn run() -> Result<()> {
 
         let moves = moves.list()?;
         volumes.retain(|volume| !moves.iter().any(|other| other.blocks_scheduling(volume)));
+        let now = jiff::Timestamp::now().as_second();
+        volumes.retain(|volume| volume.held_until.is_none_or(|end| end < now));
 
         // Labels come first, because the scheduler rejects a node that does not match the new volume's affinity.
         let mut outcome = Ok(());
@@ -284,8 +286,12 @@ mod tests {
         let Decision::Create(volume) = decision("agents-1", "accessModes: [ReadWriteOncePod]") else {
             panic!("no volume")
         };
-        let expected =
-            Volume { name: "pvc-u1".to_owned(), node: "agents-1".to_owned(), state: VolumeState::New };
+        let expected = Volume {
+            name: "pvc-u1".to_owned(),
+            node: "agents-1".to_owned(),
+            state: VolumeState::New,
+            held_until: None,
+        };
         assert_eq!(Volume::from_object(&volume), Some(expected));
 
         let spec = volume.spec.unwrap();
@@ -315,8 +321,12 @@ mod tests {
     #[test]
     fn label_follows_the_node_that_the_volume_names() {
         let nodes = [node("agents-1", &["pvc-1"]), node("agents-2", &[]), node("agents-3", &[])];
-        let volume =
-            Volume { name: "pvc-1".to_owned(), node: "agents-2".to_owned(), state: VolumeState::Ready };
+        let volume = Volume {
+            name: "pvc-1".to_owned(),
+            node: "agents-2".to_owned(),
+            state: VolumeState::Ready,
+            held_until: None,
+        };
 
         let patches = label_patches(&nodes, &[volume]);
         let label = format!("{VOLUME_LABEL_PREFIX}pvc-1");

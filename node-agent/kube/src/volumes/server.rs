@@ -152,7 +152,7 @@ async fn usage(args: &Args, caller: &str, measure: bool) -> Result<Usage> {
 }
 
 /// Ignores the exit code, because `du` fails if a pod deletes a file meanwhile.
-async fn disk_usage(directory: &Path) -> Option<u64> {
+pub(super) async fn disk_usage(directory: &Path) -> Option<u64> {
     let output = Command::new("du").arg("-skx").arg(directory).output().await.ok()?;
     let kibibytes: u64 = String::from_utf8_lossy(&output.stdout).split_whitespace().next()?.parse().ok()?;
     Some(kibibytes << 10)
