@@ -6,11 +6,12 @@
 mod members;
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use castrum_config::render::{ClusterContext, NodeContext, RenderError};
 use castrum_config::stack::ScriptKind;
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, SiteName, Timestamp};
-
+use castrum_model::restic::ResticSnapshot;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -19,6 +20,7 @@ use crate::cluster::members::is_healthy;
 use crate::desired::Desired;
 use crate::lock::{LockedComponent, Pins};
 use crate::observed::Observed;
+use crate::software::Volume;
 
 pub use members::{abandoned_restores, all_masters_lost, lost_members};
 
@@ -33,7 +35,7 @@ pub struct Backup {
     pub name: String,
     pub cluster: ClusterId,
     pub cluster_name: ClusterName,
-    /// The component, or the release if `chart` is set.
+    /// The component that took the backup, or the release if `chart` is set.
     pub component: ComponentName,
     /// The name of the release's chart. `None` for the backup of a component.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -56,9 +58,77 @@ pub struct Backup {
     /// Identifies the keyring seed that the stack's encryption keys were derived from; `None` if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seed: Option<Digest>,
+    /// Set for the backup of a volume or of the images. The backup file then holds only the repository's password.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<FileBackup>,
+}
+
+/// Files that are stored in a restic repository beside the backups.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FileBackup {
+    /// Null for the images of the registry.
+    pub volume: Option<BackedUpVolume>,
+    pub snapshot: ResticSnapshot,
+    /// How much this backup added to the repository, in bytes.
+    pub added_bytes: u64,
+}
+
+/// The claim whose files a backup has, with what is needed to create such a claim again.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackedUpVolume {
+    pub claim: Volume,
+    /// The release that the claim belonged to, and the name of its chart.
+    pub release: Option<String>,
+    pub chart: Option<String>,
+    /// A pod that used the claim. Claims with the same pod must be on one node.
+    pub pod: Option<String>,
+    /// Whether no pod used the volume during the backup. Otherwise, the files were read at different times.
+    pub was_stopped: bool,
+    /// The requested size, as a Kubernetes quantity such as `10Gi`.
+    pub size: String,
+    pub access_modes: Vec<String>,
+    pub storage_class: Option<String>,
+    pub labels: BTreeMap<String, String>,
+    /// Only those of Helm and of the backup mode.
+    pub annotations: BTreeMap<String, String>,
+}
+
+/// The data that a backup has. Retention keeps the newest backups of each subject.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BackupSubject {
+    Component(ComponentName),
+    Images,
+    Claim(Volume),
+    Release(String),
+}
+
+impl fmt::Display for BackupSubject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Component(name) => write!(f, "{name}"),
+            Self::Images => f.write_str("the images"),
+            Self::Claim(claim) => write!(f, "the claim {claim}"),
+            Self::Release(name) => write!(f, "the release `{name}`"),
+        }
+    }
 }
 
 impl Backup {
+    pub fn subject(&self) -> BackupSubject {
+        match (&self.files, self.volume()) {
+            (_, Some(volume)) => BackupSubject::Claim(volume.claim.clone()),
+            (Some(_), None) => BackupSubject::Images,
+            _ if self.chart.is_some() => BackupSubject::Release(self.component.to_string()),
+            _ => BackupSubject::Component(self.component.clone()),
+        }
+    }
+
+    pub fn volume(&self) -> Option<&BackedUpVolume> {
+        self.files.as_ref()?.volume.as_ref()
+    }
+
     /// Describes the first value in `found` that differs from the one recorded at backup time. Returns `None`
     /// if all match.
     pub fn describe_mismatch(&self, found: &SnapshotSummary) -> Option<String> {
@@ -162,18 +232,18 @@ pub fn running_version(
     if pins.previous_components.iter().filter(installs_engine).all(is_upgraded) { pinned } else { former }
 }
 
-/// The backups of `cluster` to delete so that only the newest `keep` of each component and release remain.
+/// The backups of `cluster` to delete so that only the newest `keep` of each subject remain.
 pub fn surplus<'a>(
     backups: impl IntoIterator<Item = &'a Backup>,
     cluster: &ClusterId,
     keep: usize,
 ) -> Vec<&'a Backup> {
-    let mut by_component: BTreeMap<_, Vec<&Backup>> = BTreeMap::new();
+    let mut by_subject: BTreeMap<_, Vec<&Backup>> = BTreeMap::new();
     for backup in backups.into_iter().filter(|backup| backup.cluster == *cluster) {
-        by_component.entry((&backup.component, &backup.chart)).or_default().push(backup);
+        by_subject.entry(backup.subject()).or_default().push(backup);
     }
     let mut surplus = Vec::new();
-    for mut all in by_component.into_values() {
+    for mut all in by_subject.into_values() {
         all.sort_by_key(|backup| std::cmp::Reverse((backup.taken_at, &backup.name)));
         surplus.extend(all.into_iter().skip(keep));
     }
@@ -268,6 +338,7 @@ mod tests {
             ]),
             verified: true,
             seed: None,
+            files: None,
         }
     }
 

@@ -2,6 +2,7 @@
 
 mod error;
 mod file;
+mod repository;
 mod snapshots;
 mod store;
 #[cfg(test)]
@@ -9,5 +10,6 @@ pub(crate) mod tests;
 
 pub use error::BackupFileError;
 pub use file::{BackupReader, BackupWriter, Checksum, authenticate, unlocks};
+pub use repository::{Repository, RepositoryFile};
 pub use snapshots::Snapshots;
 pub use store::{BackupEntry, BackupStore, backup_name};

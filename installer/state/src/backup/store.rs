@@ -4,6 +4,7 @@
 //! an index object named `index`, which is written last. Parts without an index were left by an interrupted run.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use castrum_artifacts::{atomic, digest_of};
-use castrum_model::names::{ComponentName, Timestamp};
+use castrum_model::names::Timestamp;
 use castrum_planner::backup::{Backup, is_backup_name};
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
@@ -280,10 +281,10 @@ fn remove_stale_temp_files(dir: &Path) -> io::Result<()> {
 }
 
 /// Returns a backup name such as `etcd-20261126T233012Z`.
-pub fn backup_name(component: &ComponentName, at: Timestamp) -> String {
+pub fn backup_name(subject: &impl Display, at: Timestamp) -> String {
     let millis = i64::try_from(at.0).unwrap_or(i64::MAX);
     let at = jiff::Timestamp::from_millisecond(millis).unwrap_or_default();
-    format!("{component}-{}", at.strftime("%Y%m%dT%H%M%SZ"))
+    format!("{subject}-{}", at.strftime("%Y%m%dT%H%M%SZ"))
 }
 
 #[cfg(test)]

@@ -34,6 +34,7 @@ pub(crate) fn sample_metadata(name: &str, bytes: &[u8]) -> Backup {
         content: SnapshotSummary::new(),
         verified: true,
         seed: None,
+        files: None,
     }
 }
 
@@ -93,7 +94,7 @@ fn replace_in_header(file: &[u8], old: &str, new: &str) -> Vec<u8> {
 
 #[test]
 fn a_backup_is_named_after_its_component_and_time() {
-    let name = backup_name(&"etcd".parse().expect("a name"), Timestamp(1_795_735_812_345));
+    let name = backup_name(&"etcd", Timestamp(1_795_735_812_345));
     assert_eq!(name, "etcd-20261126T233012Z");
     assert!(castrum_planner::backup::is_backup_name(&name));
 }

@@ -5,7 +5,9 @@
 //! Errors from the library may contain signed URLs and server responses, so they are never printed. Each is
 //! mapped to a fixed description.
 
+use std::collections::BTreeMap;
 use std::error::Error as _;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +31,7 @@ use super::credentials;
 use crate::text::chain;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// A state backend that keeps its objects under one prefix of an object store bucket.
 pub struct Bucket {
@@ -40,6 +43,20 @@ pub struct Bucket {
 impl Bucket {
     /// Configures the blueprint's bucket with credentials from the environment. Sends no request.
     pub fn open(state: &StateBackendConfig) -> Result<Self, BackendError> {
+        // Fail fast, because lease renewal has a deadline and does its own retries.
+        Self::with_limits(state, REQUEST_TIMEOUT, 2)
+    }
+
+    /// Like [`Self::open`], for objects of many megabytes.
+    pub(crate) fn open_for_large_objects(state: &StateBackendConfig) -> Result<Self, BackendError> {
+        Self::with_limits(state, TRANSFER_TIMEOUT, 10)
+    }
+
+    fn with_limits(
+        state: &StateBackendConfig,
+        timeout: Duration,
+        max_retries: usize,
+    ) -> Result<Self, BackendError> {
         // The library uses the process-wide crypto provider. Installing it a second time fails harmlessly.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let name = state.to_string();
@@ -47,16 +64,54 @@ impl Bucket {
             backend: name.clone(),
             cause: format!("cannot use the file in `AWS_CA_BUNDLE`: {error}"),
         })?;
-        let store = build(state, authorities).map_err(|error| BackendError::Refused {
-            backend: name.clone(),
-            cause: format!("the environment does not configure it correctly ({})", describe_error(&error)),
-        })?;
+        let store =
+            build(state, authorities, timeout, max_retries).map_err(|error| BackendError::Refused {
+                backend: name.clone(),
+                cause: format!(
+                    "the environment does not configure it correctly ({})",
+                    describe_error(&error)
+                ),
+            })?;
         Ok(Self::from_store(store, name, &state.prefix))
     }
 
     /// Uses `prefix` in `store`. `name` identifies the backend in messages.
     pub fn from_store(store: Arc<dyn ObjectStore>, name: String, prefix: &str) -> Self {
         Self { name, prefix: Path::from(prefix), store }
+    }
+
+    /// The size of an object in bytes; `None` if there is none.
+    pub(crate) async fn size(&self, name: &str) -> Result<Option<u64>, BackendError> {
+        match self.store.head(&self.path(name)).await {
+            Ok(meta) => Ok(Some(meta.size)),
+            Err(error) if is_absent(&error) => Ok(None),
+            Err(error) => Err(self.failed(name, &error)),
+        }
+    }
+
+    /// Reads the part of `range` that an object has; `None` if there is no such object.
+    pub(crate) async fn read_range(
+        &self,
+        name: &str,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, BackendError> {
+        match self.store.get_range(&self.path(name), range).await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(error) if is_absent(&error) => Ok(None),
+            Err(error) => Err(self.failed(name, &error)),
+        }
+    }
+
+    /// The names of all objects under a prefix, each with its size in bytes.
+    pub(crate) async fn sizes(&self, prefix: &str) -> Result<BTreeMap<String, u64>, BackendError> {
+        let listed = self.store.list(Some(&self.path(prefix))).try_collect().await;
+        let all: Vec<_> = listed.map_err(|error| self.failed(prefix, &error))?;
+        let relative_name = |path: &Path| -> Option<String> {
+            let parts: Vec<_> =
+                path.prefix_match(&self.prefix)?.map(|part| part.as_ref().to_owned()).collect();
+            Some(parts.join("/"))
+        };
+        Ok(all.iter().filter_map(|meta| Some((relative_name(&meta.location)?, meta.size))).collect())
     }
 
     fn path(&self, name: &str) -> Path {
@@ -125,16 +180,7 @@ impl StateBackend for Bucket {
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<String>, BackendError> {
-        let listed = self.store.list(Some(&self.path(prefix))).try_collect().await;
-        let all: Vec<_> = listed.map_err(|error| self.failed(prefix, &error))?;
-        let relative_name = |path: &Path| -> Option<String> {
-            let parts: Vec<_> =
-                path.prefix_match(&self.prefix)?.map(|part| part.as_ref().to_owned()).collect();
-            Some(parts.join("/"))
-        };
-        let mut names: Vec<String> = all.iter().filter_map(|meta| relative_name(&meta.location)).collect();
-        names.sort();
-        Ok(names)
+        Ok(self.sizes(prefix).await?.into_keys().collect())
     }
 
     async fn remove(&self, name: &str) -> Result<(), BackendError> {
@@ -155,21 +201,25 @@ fn extra_authorities(store: ObjectStoreKind) -> std::io::Result<Vec<Certificate>
     }
 }
 
-fn build(state: &StateBackendConfig, authorities: Vec<Certificate>) -> Result<Arc<dyn ObjectStore>, Error> {
+fn build(
+    state: &StateBackendConfig,
+    authorities: Vec<Certificate>,
+    timeout: Duration,
+    max_retries: usize,
+) -> Result<Arc<dyn ObjectStore>, Error> {
     let is_http = state.endpoint.as_deref().is_some_and(|endpoint| endpoint.starts_with("http://"));
     let client = authorities
         .into_iter()
         .fold(ClientOptions::new(), ClientOptions::with_root_certificate)
         .with_allow_http(is_http)
         .with_connect_timeout(REQUEST_TIMEOUT)
-        .with_timeout(REQUEST_TIMEOUT);
+        .with_timeout(timeout);
     let backoff = BackoffConfig {
         init_backoff: Duration::from_millis(100),
         max_backoff: Duration::from_secs(1),
         base: 2.,
     };
-    // Fail fast, because lease renewal has a deadline and does its own retries.
-    let retry = RetryConfig { backoff, max_retries: 2, retry_timeout: REQUEST_TIMEOUT };
+    let retry = RetryConfig { backoff, max_retries, retry_timeout: timeout };
     Ok(match state.store {
         ObjectStoreKind::S3 => {
             let mut s3 = AmazonS3Builder::from_env().with_bucket_name(&state.bucket);
