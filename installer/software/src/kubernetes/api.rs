@@ -145,6 +145,12 @@ impl Api {
         json(request.header(CONTENT_TYPE, "application/apply-patch+yaml").body(yaml.to_owned())).await
     }
 
+    /// Posts an object to a collection or a subresource. Returns the result, or null if the path does not exist.
+    pub async fn create(&self, path: &str, object: &Value) -> Result<Value, Error> {
+        let request = self.request(Method::POST, path, &[]).header(CONTENT_TYPE, "application/json");
+        json(request.body(object.to_string())).await
+    }
+
     /// Succeeds if the object does not exist. Does not wait for its dependents, even if an earlier deletion asked for that.
     pub async fn delete(&self, path: &str) -> Result<(), Error> {
         send(self.request(Method::DELETE, path, &[("propagationPolicy", "Background")])).await.map(drop)

@@ -193,6 +193,18 @@ pub async fn node_of(api: &Api, name: &str) -> Result<NodeName, Error> {
         .map_err(|error| Error::from_error(&error))
 }
 
+/// Deletes the Nodes that are not among Castrum's `nodes`, and returns their names.
+pub async fn delete_other_nodes(api: &Api, nodes: &[&NodeName]) -> Result<Vec<String>, Error> {
+    let mut deleted = Vec::new();
+    for Node { metadata, .. } in api.list_as("/api/v1/nodes", &[("labelSelector", NODE_LABEL)]).await? {
+        if nodes.iter().all(|node| node.as_str() != metadata.labels[NODE_LABEL]) {
+            api.delete(&format!("/api/v1/nodes/{}", metadata.name)).await?;
+            deleted.push(metadata.name);
+        }
+    }
+    Ok(deleted)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, from_value, json};

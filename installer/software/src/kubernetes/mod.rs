@@ -1,6 +1,7 @@
 //! Installs releases on Kubernetes with Helm.
 
 pub mod api;
+pub mod claim_access;
 mod claims;
 pub mod cloud;
 mod crds;

@@ -196,6 +196,30 @@ pub struct Reference {
     pub namespace: String,
     pub name: String,
     pub uid: String,
+    pub controller: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PersistentVolumeClaim {
+    pub metadata: Metadata,
+    pub spec: ClaimSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ClaimSpec {
+    pub access_modes: Vec<String>,
+    pub resources: ResourceRequirements,
+    pub storage_class_name: Option<String>,
+    pub volume_mode: String,
+    pub volume_name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ResourceRequirements {
+    pub requests: BTreeMap<String, String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -212,6 +236,7 @@ pub struct VolumeSpec {
     pub persistent_volume_reclaim_policy: String,
     pub node_affinity: VolumeNodeAffinity,
     pub csi: CsiSource,
+    pub host_path: Option<serde::de::IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]

@@ -87,7 +87,7 @@ fn observed(
 }
 
 /// A pod owns the claim of a generic ephemeral volume, and the claim that a `StatefulSet` deletes as it scales down.
-fn is_ending(claim: &Metadata) -> bool {
+pub(super) fn is_ending(claim: &Metadata) -> bool {
     claim.deletion_timestamp.is_some() || claim.owner_references.iter().any(|owner| owner.kind == "Pod")
 }
 
