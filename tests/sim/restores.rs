@@ -231,6 +231,7 @@ fn backup(cluster: &ClusterId, version: &str) -> Backup {
         content: SnapshotSummary::new(),
         verified: true,
         seed: None,
+        files: None,
     }
 }
 

@@ -32,7 +32,7 @@ pub(crate) use moves::ordinal_offset;
 pub use pins::{ImageKey, LockedComponent, LockedImage, LockedStack, Pins};
 pub use sites::LockedSite;
 pub use software::{LockedChart, LockedContainerImage, SoftwarePins};
-pub use state::{ClusterState, PendingRestore, StateChange};
+pub use state::{ClusterState, PendingRebuild, PendingRestore, StateChange};
 pub use upgrade::{PinRollbackError, roll_back_pins, upgrade_pins};
 
 /// The version of the state file and of the lock file that this build reads and writes.

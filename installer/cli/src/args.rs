@@ -352,7 +352,7 @@ pub struct Upgrade {
     /// Upgrade machine images instead of packages; machines with an older image are replaced in batches
     #[arg(long, conflicts_with = "components")]
     pub images: bool,
-    /// Install the updates of each node's distribution instead, and reboot the nodes that need it
+    /// Install the updates of each node's distribution instead, and reboot the nodes that need it; `--dry-run` previews this
     #[arg(long, conflicts_with_all = ["components", "images", "check"])]
     pub os: bool,
     #[command(flatten)]

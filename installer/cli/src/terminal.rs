@@ -25,7 +25,7 @@ use crate::view::plan::{plan_json, plan_text};
 use crate::view::progress::HumanScreen;
 use crate::view::provider::checked_line;
 use crate::view::recover::{findings_json, findings_text};
-use crate::view::restore::{release_restore_text, restore_text};
+use crate::view::restore::{data_restore_text, restore_text};
 use crate::view::style;
 use crate::view::volume::move_text;
 
@@ -190,9 +190,7 @@ impl Frontend for Terminal<'_> {
             ),
             Confirmation::DeleteImage { image, pushes } => {
                 let noun = if pushes == 1 { "push" } else { "pushes" };
-                self.confirm_action(&format!(
-                    "This deletes {pushes} {noun} of `{image}`. Images are not in backups."
-                ))
+                self.confirm_action(&format!("This deletes {pushes} {noun} of `{image}`."))
             }
             Confirmation::MoveVolumes(planned) => {
                 self.confirm_action(&format!("Castrum will move {}.", move_text(planned)))
@@ -228,17 +226,15 @@ impl Frontend for Terminal<'_> {
             Confirmation::Recover => {
                 self.prompt_yes("Create a new keyring and install its keys on these nodes?")
             }
-            Confirmation::Restore { .. } | Confirmation::RestoreReleases { .. }
-                if self.yes && !self.dry_run =>
-            {
+            Confirmation::Restore { .. } | Confirmation::RestoreData { .. } if self.yes && !self.dry_run => {
                 Ok(())
             }
             Confirmation::Restore { cluster, preview } => {
                 note(&restore_text(preview, opts.now));
                 self.prompt_for_name(cluster.as_str())
             }
-            Confirmation::RestoreReleases { cluster, backups } => {
-                note(&release_restore_text(backups, opts.now));
+            Confirmation::RestoreData { cluster, restores } => {
+                note(&data_restore_text(restores, opts.now));
                 self.prompt_for_name(cluster.as_str())
             }
             Confirmation::CheckProvider(name) => self.prompt_for(

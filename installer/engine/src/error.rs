@@ -108,6 +108,13 @@ impl Error {
         Self { causes: causes.map(ToString::to_string).collect(), ..Self::new(class, error.to_string()) }
     }
 
+    /// Makes this error the cause of one with `message`.
+    #[must_use]
+    pub(crate) fn context(self, message: impl Into<String>) -> Self {
+        let causes = self.lines().into_iter().map(str::to_owned).collect();
+        Self { message: message.into(), causes, ..self }
+    }
+
     #[must_use]
     pub fn hint(self, hint: impl Into<String>) -> Self {
         self.with_hints([hint.into()])

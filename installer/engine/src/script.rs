@@ -1,4 +1,4 @@
-//! Runs a component's scripts on a master over SSH, each in a scratch directory that is removed afterwards.
+//! Runs a component's scripts on a node over SSH, each in a scratch directory that is removed afterwards.
 //!
 //! A script locks its directory. The next script removes unlocked directories, which a power loss leaves behind.
 
@@ -51,7 +51,7 @@ impl ScriptError {
     }
 }
 
-/// Runs the scripts of one component on one master.
+/// Runs the scripts of one component on one node.
 pub struct ScriptRunner<'a> {
     pub session: Session,
     pub node: &'a NodeName,
@@ -69,6 +69,11 @@ pub struct ScriptOutput<'a> {
 }
 
 impl ScriptOutput<'_> {
+    pub fn last_stderr_line(&self) -> Option<String> {
+        let stderr = String::from_utf8_lossy(&self.stderr_tail);
+        stderr.lines().map(str::trim).rfind(|line| !line.is_empty()).map(clean)
+    }
+
     /// Returns the next chunk of stdout, or `None` at the end. Fails if the script exits with an error.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ScriptError> {
         if let Some(bytes) = self.unread.take() {
@@ -87,9 +92,8 @@ impl ScriptOutput<'_> {
                 }
                 Some(Chunk::Exit(status)) if status.is_success() => {}
                 Some(Chunk::Exit(status)) => {
-                    let stderr = String::from_utf8_lossy(&self.stderr_tail);
-                    let last_line = stderr.lines().map(str::trim).rfind(|line| !line.is_empty());
-                    let stderr = format!("{} ({status})", clean(last_line.unwrap_or("no output")));
+                    let stderr =
+                        format!("{} ({status})", self.last_stderr_line().as_deref().unwrap_or("no output"));
                     let (script_name, component, node) = (self.script_name, component.clone(), node.clone());
                     return Err(ScriptError::Failed { script_name, component, node, stderr });
                 }

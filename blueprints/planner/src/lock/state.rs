@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::availability::PinnedAvailability;
 use castrum_model::manifest::Blob;
 use castrum_model::membership::{MemberList, MemberLists, pin_member_list};
-use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
+use castrum_model::names::{ComponentName, NodeName, Role, SiteName, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::{AppliedConfig, AppliedConfigs, IrreversibleChanges, MachineConfigs, NodeLifecycle};
@@ -23,6 +23,10 @@ pub struct ClusterState {
     members: MemberLists,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     restores: BTreeMap<ComponentName, PendingRestore>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rebuild: Option<PendingRebuild>,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    abandoned_sites: BTreeSet<SiteName>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     cordons: BTreeMap<NodeName, PinnedAvailability>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -47,42 +51,88 @@ pub struct PendingRestore {
     pub snapshot: Blob,
 }
 
+/// The rebuild of a lost cluster, from its start until all data is back.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PendingRebuild {
+    /// The releases that have got empty volumes, and whose restore hook has not run yet.
+    pub empty_releases: BTreeSet<String>,
+}
+
 /// A transition of the [`ClusterState`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StateChange {
     /// Records the masters that the blueprint declares.
     SetMasters(BTreeSet<NodeName>),
     /// Records the members of a component, unless another run has changed them since `members` was derived from them.
-    SetMembers { component: ComponentName, members: MemberList },
+    SetMembers {
+        component: ComponentName,
+        members: MemberList,
+    },
     /// Prepares a new bootstrap after all masters were lost: clears all member lists.
     ClearMembers,
     /// Begins a restore, and drops the `lost` members, whose machines are gone. All remaining members count as initial members
     /// of the restored component.
-    BeginRestore { component: ComponentName, restore: PendingRestore, lost: BTreeSet<NodeName> },
+    BeginRestore {
+        component: ComponentName,
+        restore: PendingRestore,
+        lost: BTreeSet<NodeName>,
+    },
     /// Forgets the restore with this `id`, which has finished or was abandoned.
-    EndRestore { component: ComponentName, id: String },
+    EndRestore {
+        component: ComponentName,
+        id: String,
+    },
+    /// Begins to rebuild the cluster from its backups. Machines of the lost cluster may remain in the `abandoned` sites.
+    BeginRebuild {
+        abandoned: BTreeSet<SiteName>,
+    },
+    /// During a rebuild, records whether a release still lacks its data.
+    SetReleaseEmpty {
+        release: String,
+        is_empty: bool,
+    },
+    EndRebuild,
     /// Records that the operator wants a node cordoned or drained.
-    Cordon { node: NodeName, cordon: PinnedAvailability },
+    Cordon {
+        node: NodeName,
+        cordon: PinnedAvailability,
+    },
     /// Forgets the operator's cordon or drain of a node.
     Uncordon(NodeName),
     /// Marks a node's machine for replacement. If the operator `requested` it, this also lifts a cordon, which was meant for the
     /// old machine.
-    MarkForReplacement { node: NodeName, requested: bool },
+    MarkForReplacement {
+        node: NodeName,
+        requested: bool,
+    },
     /// Records that a marked node is about to be cordoned or deleted. An unmarked node is not affected.
     BeginReplacement(NodeName),
     /// Keeps a node's machine after all. If the replacement has begun, a later run uncordons the node.
-    CancelReplacement { node: NodeName, at: Timestamp },
+    CancelReplacement {
+        node: NodeName,
+        at: Timestamp,
+    },
     /// Returns a node to normal service, after its machine was replaced or it was uncordoned.
     ClearLifecycle(NodeName),
     /// Records that a run is about to decommission an undeclared machine.
-    Decommission { node: NodeName, at: Timestamp },
+    Decommission {
+        node: NodeName,
+        at: Timestamp,
+    },
     /// Records or clears the role that a node keeps until it has a new machine.
-    SetPreviousRole { node: NodeName, role: Option<Role> },
+    SetPreviousRole {
+        node: NodeName,
+        role: Option<Role>,
+    },
     /// Forgets the cordon and the decommissioning of a node that is neither declared nor has a machine.
     ForgetNode(NodeName),
     /// Records the configurations that are about to be rolled out. Earlier ones are kept until [`Self::EndRollout`],
     /// except for the `undeployed` components, which no node runs.
-    BeginRollout { components: BTreeMap<ComponentName, AppliedConfig>, undeployed: BTreeSet<ComponentName> },
+    BeginRollout {
+        components: BTreeMap<ComponentName, AppliedConfig>,
+        undeployed: BTreeSet<ComponentName>,
+    },
     /// Records the specification of the machines of each group.
     SetAppliedMachines(MachineConfigs),
     /// Records the values that later plans show as the old ones.
@@ -90,7 +140,10 @@ pub enum StateChange {
     /// Records that a backup was taken before these irreversible changes.
     RecordBackup(IrreversibleChanges),
     /// Records that the cluster has converged: every node has this configuration and its declared role.
-    EndRollout { components: BTreeMap<ComponentName, AppliedConfig>, machines: MachineConfigs },
+    EndRollout {
+        components: BTreeMap<ComponentName, AppliedConfig>,
+        machines: MachineConfigs,
+    },
     /// Forgets everything, after the cluster was destroyed.
     Reset,
 }
@@ -109,6 +162,15 @@ impl ClusterState {
     /// The restores that have begun and are not yet installed on every master.
     pub fn restores(&self) -> &BTreeMap<ComponentName, PendingRestore> {
         &self.restores
+    }
+
+    pub fn rebuild(&self) -> Option<&PendingRebuild> {
+        self.rebuild.as_ref()
+    }
+
+    /// The sites that a rebuild has stopped managing, although they may still have machines with this cluster's keys.
+    pub fn abandoned_sites(&self) -> &BTreeSet<SiteName> {
+        &self.abandoned_sites
     }
 
     /// The nodes that the operator has cordoned or drained.
@@ -187,6 +249,17 @@ impl ClusterState {
             StateChange::EndRestore { component, id } => {
                 self.restores.retain(|name, restore| *name != component || restore.id != id);
             }
+            StateChange::BeginRebuild { abandoned } => {
+                self.rebuild.get_or_insert_default();
+                self.abandoned_sites.extend(abandoned);
+            }
+            StateChange::SetReleaseEmpty { release, is_empty } => {
+                if let Some(rebuild) = &mut self.rebuild {
+                    rebuild.empty_releases.retain(|other| *other != release);
+                    rebuild.empty_releases.extend(is_empty.then_some(release));
+                }
+            }
+            StateChange::EndRebuild => self.rebuild = None,
             StateChange::Cordon { node, cordon } => {
                 self.cordons.insert(node, cordon);
             }

@@ -14,7 +14,7 @@ pub struct Watch {
     /// Take a backup when the newest one is this old, such as `6h`
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub backup_every: Option<Duration>,
-    /// With `--backup-every`: keep only the newest N backups of each component and release
+    /// With `--backup-every`: keep only the newest N backups of each component, release and volume
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "backup_every")]
     pub keep: Option<u32>,
     /// Replace the machine of an agent that has been down for this long, such as `10m`

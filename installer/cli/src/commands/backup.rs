@@ -1,6 +1,8 @@
 //! `castrum backup`.
 
-use castrum_engine::ops::{self, BackupList, BackupOptions, Error, ErrorClass, RestoreOptions, Restored};
+use castrum_engine::ops::{
+    self, BackupList, BackupOptions, Error, ErrorClass, RestoreOptions, RestoreSelection, Restored,
+};
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 
@@ -36,7 +38,12 @@ async fn run_interruptible(work: impl Future<Output = Result<(), Error>>) -> Res
 }
 
 async fn create(args: &args::BackupCreate, global: &Global) -> Result<(), Error> {
-    let options = BackupOptions { directory: args.to.as_deref(), keep: args.keep, verify: !args.no_verify };
+    let options = BackupOptions {
+        directory: args.to.as_deref(),
+        keep: args.keep,
+        verify: !args.no_verify,
+        skip_younger_than: None,
+    };
     let backups =
         ops::take_backups(&load(global)?, &Terminal::approving(global, args.dry_run.into()), options).await?;
     show(&backups, global);
@@ -63,14 +70,23 @@ fn show(list: &BackupList, global: &Global) {
 
 async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error> {
     let context = load(global)?;
-    let (backups, from) = (args.backups.clone(), args.from.clone());
-    let options = RestoreOptions { backups, from, from_cluster: args.from_cluster.clone() };
+    let selection = match &args.release {
+        _ if args.all => RestoreSelection::All { confirm_lost: args.confirm_lost },
+        Some(release) => RestoreSelection::Release(release.clone()),
+        None => RestoreSelection::Backups(args.backups.clone()),
+    };
+    let options = RestoreOptions {
+        selection,
+        rename: args.rename.clone(),
+        from: args.from.clone(),
+        from_cluster: args.from_cluster.clone(),
+    };
     match Box::pin(ops::restore(&context, &Terminal::approving_plan(global, args.approval), &options)).await?
     {
         Restored::Components(result) => return Ok(summarize(&context, &result, global)),
-        Restored::Releases(_) if global.output == Format::Table => {}
+        Restored::Data(_) if global.output == Format::Table => {}
         // Print a single line, because the restore of a component prints one event per line.
-        Restored::Releases(restored) => {
+        Restored::Data(restored) => {
             print_lines(&json_line(&backups_json(&restored.backups, &restored.store)), global.output);
         }
     }

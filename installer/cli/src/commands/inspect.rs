@@ -34,6 +34,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     inspection.observe_api(&context).await;
     let cluster = view(&context, &inspection);
     note(&context.version_notes(cluster.record));
+    note(&inspection.backup_warnings(&context).await);
     let only: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     // During a run, nodes are expected to boot and restart.
     let diagnoses = if inspection.is_running {

@@ -135,7 +135,7 @@ async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
 }
 
 async fn set_availability(options: &AvailabilityOptions, terminal: Terminal<'_>) -> Result<u8, Error> {
-    let run = ops::set_availability(&load(terminal.global)?, &terminal, options).await?;
+    let run = Box::pin(ops::set_availability(&load(terminal.global)?, &terminal, options)).await?;
     if terminal.global.output == Format::Table {
         note(&availability_text(&terminal.global.file, options, &run.outcome));
     }

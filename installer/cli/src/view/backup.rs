@@ -22,7 +22,7 @@ pub fn backups_text(listed: &[BackupEntry], store: &str, opts: &Opts) -> String 
                 cell(name),
                 cell(utc(backup.taken_at)),
                 cell(contents_summary(backup)),
-                cell(bytes(backup.size)),
+                cell(bytes(backup.files.as_ref().map_or(backup.size, |files| files.snapshot.bytes))),
                 if backup.verified { toned(Tone::Good, "yes") } else { toned(Tone::Warn, "no") },
                 cell(backup.node.to_string()),
                 cell(&backup.version),
@@ -37,8 +37,15 @@ pub fn backups_text(listed: &[BackupEntry], store: &str, opts: &Opts) -> String 
     table.render(opts)
 }
 
-/// Formats the summary that the snapshot script printed, such as `revision 7`, without its `hash` entry.
+/// Formats the summary that the snapshot script printed, such as `revision 7`, without its `hash` entry. For a volume,
+/// names its claim and whether its pods ran during the backup.
 pub(super) fn contents_summary(backup: &Backup) -> String {
+    if let Some(volume) = backup.volume() {
+        return clean(&format!("{}, {}", volume.claim, if volume.was_stopped { "stopped" } else { "live" }));
+    }
+    if backup.files.is_some() {
+        return "pushed images".to_owned();
+    }
     let entries = backup.content.iter().filter(|(key, _)| *key != "hash");
     comma_list(entries.map(|(key, value)| format!("{key} {value}")))
 }

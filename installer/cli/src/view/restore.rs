@@ -1,8 +1,8 @@
 //! The confirmation text of `castrum backup restore`: which data is replaced and which is kept.
 
-use castrum_engine::ops::RestorePreview;
+use castrum_engine::ops::{DataRestore, RestorePreview};
 use castrum_model::names::{ComponentName, Timestamp};
-use castrum_planner::backup::Backup;
+use castrum_planner::backup::{Backup, BackupSubject};
 use castrum_state::text::{clean, utc};
 
 use super::backup::contents_summary;
@@ -25,16 +25,21 @@ pub fn restore_text(view: &RestorePreview<'_>, now: Timestamp) -> String {
     view.backups.iter().map(describe).collect::<String>() + &lost_masters_text(view) + &removals_text(view)
 }
 
-/// Describes which data the restore of releases replaces.
-pub fn release_restore_text(backups: &[Backup], now: Timestamp) -> String {
-    let describe = |Backup { name, component: release, taken_at, .. }: &Backup| {
-        let (at, age) = (utc(*taken_at), duration(now.since(*taken_at)));
-        format!("`{}` rolls the data of the release `{release}` back by {age}, to {at}.", clean(name))
+/// Describes which data the restore of releases, claims and images replaces.
+pub fn data_restore_text(restores: &[DataRestore<'_>], now: Timestamp) -> String {
+    let describe = |DataRestore { backup, target }: &DataRestore<'_>| {
+        let effect = match target {
+            BackupSubject::Images => "adds the missing images of the backup".to_owned(),
+            BackupSubject::Claim(_) => {
+                format!("stops the pods of {target}, and replaces its files with the backup")
+            }
+            _ => format!("replaces the data of {target} with the backup"),
+        };
+        let age = duration(now.since(backup.taken_at));
+        clean(&format!("`{}` {effect} from {} ({age} ago).", backup.name, utc(backup.taken_at)))
     };
-    let lines = backups.iter().map(describe).collect::<Vec<_>>().join("\n");
-    format!(
-        "{lines}\n  lost:    data written since then; no copy is kept\n  keeps:   etcd and all other releases\n\n"
-    )
+    let lines = restores.iter().map(describe).collect::<Vec<_>>().join("\n");
+    format!("{lines}\n  lost:    the replaced data; no copy is kept\n  keeps:   etcd and all other data\n\n")
 }
 
 fn in_place_impact(component: &ComponentName, masters: &str) -> String {
@@ -91,6 +96,7 @@ mod tests {
             content: SnapshotSummary::from(content.map(|(key, value)| (key.to_owned(), value.into()))),
             verified: true,
             seed: None,
+            files: None,
         }
     }
 

@@ -27,6 +27,9 @@ fn status(info: &VolumeInfo) -> String {
     if let Some(node) = &info.volume.found_on {
         return format!("the data is on {node}: run `castrum volume repair`");
     }
+    if info.volume.is_lost {
+        return "the data is lost: see `castrum backup list`".to_owned();
+    }
     match (&info.last_move, &info.obstacle) {
         (Some(last), _) if !last.stage.has_ended() => last.message.clone(),
         (_, Some(obstacle)) => obstacle.clone(),

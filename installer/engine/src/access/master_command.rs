@@ -102,11 +102,15 @@ pub(crate) async fn run_on_any_master(
     Err(failure.expect("a cluster has a master"))
 }
 
-fn render(access: &NodeAccess<'_>, runner: &ScriptRunner<'_>, kind: CommandKind) -> Result<String, Error> {
+pub(crate) fn render(
+    access: &NodeAccess<'_>,
+    runner: &ScriptRunner<'_>,
+    kind: CommandKind,
+) -> Result<String, Error> {
     let script = with_contexts(&access.desired, &access.observed, runner.node, |own, cluster| {
         access.desired.renderer.command_script(runner.component, kind, own, cluster)
     });
-    script.expect("a connected master has an address").with_class(ErrorClass::Other)
+    script.expect("a connected node has an address").with_class(ErrorClass::Other)
 }
 
 /// Returns the successful results, and warns about the others. Fails if all are errors.

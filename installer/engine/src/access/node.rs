@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::resource::PowerState;
-use castrum_planner::desired::Desired;
+use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_provider::{Clock, FailureClass, Provider};
 use castrum_transport::{Session, command_line};
+use futures_util::TryFutureExt as _;
 
 use super::bastions::bastion_failure;
 use super::environment::{clock, real_fleet};
@@ -102,9 +103,30 @@ impl<'a> NodeAccess<'a> {
         Ok(Self { context, record, desired, observed })
     }
 
+    /// Adds the nodes that a moving group still has in its old site, and that the blueprint thus no longer declares.
+    pub(crate) fn with_departing_nodes(mut self) -> Self {
+        let nodes = Arc::make_mut(&mut self.desired.nodes);
+        for (site, group) in &self.desired.site_moves.departures {
+            let Some(successor) = nodes.values().find(|node| node.group == *group).cloned() else { continue };
+            for machine in self.observed.machines_of_group(site, group) {
+                let node = DesiredNode { machine: machine.clone(), ..successor.clone() };
+                nodes.extend(machine.node().map(|name| (name, node)));
+            }
+        }
+        self
+    }
+
     /// A session to the first master that accepts one.
     pub(crate) async fn master_session(&self) -> Result<Session, Error> {
-        let sessions = self.desired.masters().map(|(name, _)| Box::pin(self.session(name)));
+        Ok(self.any_master().await?.1)
+    }
+
+    /// Like [`Self::master_session`], with the master's name.
+    pub(crate) async fn any_master(&self) -> Result<(&NodeName, Session), Error> {
+        let sessions = self
+            .desired
+            .masters()
+            .map(|(name, _)| Box::pin(self.session(name).map_ok(move |session| (name, session))));
         Ok(futures_util::future::select_ok(sessions).await?.0)
     }
 

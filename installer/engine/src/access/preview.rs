@@ -130,6 +130,20 @@ impl Preview {
         unneeded
     }
 
+    /// Refuses a blueprint from before a rebuild, which leads to the machines of the lost cluster. They have the same keys and
+    /// node names as the current ones.
+    pub(crate) fn refuse_abandoned_machines(&self, context: &Context) -> Result<(), Error> {
+        let abandoned = self.desired.state.abandoned_sites();
+        let Some(path) = self.observed.machine_paths().find(|path| abandoned.contains(&path.site)) else {
+            return Ok(());
+        };
+        if context.project.read_state()?.is_some_and(|applied| applied.pins.sites.contains_key(&path.site)) {
+            return Ok(());
+        }
+        Err(Error::refused(format!("`{path}` is a machine of the lost cluster, which has since been rebuilt elsewhere"))
+            .hint("pull the current blueprint; to use that site again, first delete the old machines at their provider"))
+    }
+
     /// The existing resources that are no longer declared or will be replaced. A run deletes no others.
     pub(crate) fn removals(&self) -> BTreeSet<ResourcePath> {
         let desired = self.desired.adjusted_to(&self.observed);

@@ -7,6 +7,8 @@ use castrum_model::names::NodeName;
 use castrum_model::units::bytes;
 use castrum_model::volumes::{LocalVolume, MoveSpec, MoveStage, StorageQuery, StorageReport};
 use castrum_planner::volume_moves::PlannedMove;
+use castrum_software::kubernetes::api::Api;
+use castrum_software::kubernetes::claim_access::Claim;
 use castrum_software::kubernetes::volume_moves::{self, VolumeMove};
 use castrum_state::text::clean;
 use tokio::time::{Instant, sleep};
@@ -25,6 +27,34 @@ const MIN_STOP_SECONDS: u32 = 60;
 pub(crate) fn can_move_volumes(context: &Context) -> bool {
     context.environment().has_machines()
         && implementing_component(context, CommandKind::InspectVolumes).is_ok()
+}
+
+fn stop_seconds(context: &Context) -> u32 {
+    context.blueprint.limits.drain_seconds.max(MIN_STOP_SECONDS)
+}
+
+/// How long a pod may take to start.
+pub(crate) fn ready_timeout(context: &Context) -> Duration {
+    Duration::from_secs(context.blueprint.limits.ready_seconds.into())
+}
+
+/// How long the pods of a volume may take to stop.
+pub(crate) fn stop_timeout(context: &Context) -> Duration {
+    Duration::from_secs(stop_seconds(context).into())
+}
+
+pub(crate) async fn refuse_moving_volumes(api: &Api, claim: &Claim) -> Result<(), Error> {
+    let Some((volume, _)) = claim.local_volume() else { return Ok(()) };
+    let moves = volume_moves::list(api).await?;
+    if moves
+        .iter()
+        .any(|other| !other.stage().has_ended() && other.spec.volumes.iter().any(|name| name == volume))
+    {
+        return Err(
+            Error::refused(format!("{} is being moved", claim.name)).hint("wait until the move has ended")
+        );
+    }
+    Ok(())
 }
 
 pub(crate) async fn inspect_volumes(context: &Context, query: &StorageQuery) -> Result<StorageReport, Error> {
@@ -100,7 +130,7 @@ impl Mover<'_> {
             volumes: planned.volumes.iter().map(|volume| volume.name.clone()).collect(),
             source: planned.source.clone(),
             target: planned.target.clone(),
-            timeout_seconds: self.context.blueprint.limits.drain_seconds.max(MIN_STOP_SECONDS),
+            timeout_seconds: stop_seconds(self.context),
         };
         (self.report)(&format!("moving {planned}"));
         let created = volume_moves::create(&Box::pin(kubernetes(self.context)).await?.api, &spec).await?;
@@ -123,7 +153,7 @@ impl Mover<'_> {
 
     /// Waits until a move has ended, and returns the cause if it has failed. `subject` names the volumes in messages.
     pub(crate) async fn wait(&self, mut current: VolumeMove, subject: &str) -> Result<Option<String>, Error> {
-        let timeout = Duration::from_secs(self.context.blueprint.limits.ready_seconds.into());
+        let timeout = ready_timeout(self.context);
         let mut cluster = Box::pin(kubernetes(self.context)).await?;
         let mut deadline = Instant::now() + timeout;
         let mut reported = String::new();

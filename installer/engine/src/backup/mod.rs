@@ -9,8 +9,11 @@
 
 pub(crate) mod cluster;
 mod error;
+pub(crate) mod files;
 mod hooks;
 pub(crate) mod releases;
+mod restic;
+pub(crate) mod schedule;
 mod script;
 
 use std::fs::File;
@@ -84,6 +87,7 @@ impl BackupContext<'_> {
             content: header.content,
             verified: verify,
             seed: self.seed.clone(),
+            files: None,
         };
         let metadata = self.receive(&master, path, draft.as_file(), describe).await?;
         if verify {

@@ -1,9 +1,10 @@
 //! Backs up and restores the data of releases whose package has `backup` hooks. The hooks run through `kubectl exec`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use castrum_model::names::{Digest, NodeName, ReleaseName};
-use castrum_planner::backup::{Backup, SnapshotSummary, is_newer};
+use castrum_planner::backup::{Backup, BackupSubject, SnapshotSummary, is_newer};
 use castrum_planner::software::ObservedRelease;
 use castrum_provider::Clock as _;
 use castrum_software::chart::Chart;
@@ -18,6 +19,7 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::ReleaseHooks;
+use super::cluster::refuse_during_rebuild;
 use crate::access::kubeconfig::kubectl_program;
 use crate::access::kubernetes::kubernetes;
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -31,9 +33,12 @@ pub(crate) async fn back_up_releases(
     notifier: &dyn Notifier,
     store: &BackupStore,
     verify: bool,
+    skipped: &BTreeSet<BackupSubject>,
 ) -> Result<Vec<Result<Backup, Error>>, Error> {
     let mut charts = charts(context).await?;
-    charts.retain(|_, chart| chart.package.backup.is_some());
+    charts.retain(|name, chart| {
+        chart.package.backup.is_some() && !skipped.contains(&BackupSubject::Release(name.to_string()))
+    });
     let mut results = Vec::new();
     if !charts.is_empty() {
         let releases = Releases::connect(context, notifier).await?;
@@ -76,7 +81,7 @@ pub(crate) async fn verify_release(
     backup: &Backup,
 ) -> Result<(), Error> {
     let (charts, releases) = (charts(context).await?, Releases::connect(context, notifier).await?);
-    let release = releases.target_of(backup, &charts).await?;
+    let release = releases.target_of(backup, backup.component.as_str(), &charts).await?;
     notifier.note(&format!("{}: verifying {} on {}\n", backup.component, backup.name, release.node));
     let (path, file) = store.open(&backup.name)?;
     Ok(release.hooks.verify(backup, &path, file).await?)
@@ -109,7 +114,7 @@ impl<'a> Releases<'a> {
         Ok(Self { context, notifier, observed: cluster.observe().await?, cluster, kubectl })
     }
 
-    fn installed(&self, name: &str) -> Option<&ObservedRelease> {
+    pub(crate) fn installed(&self, name: &str) -> Option<&ObservedRelease> {
         self.observed.iter().find(|release| release.name == name && release.digest.is_some())
     }
 
@@ -136,6 +141,7 @@ impl<'a> Releases<'a> {
         store: &BackupStore,
         verify: bool,
     ) -> Result<Backup, Error> {
+        refuse_during_rebuild(&self.context.existing_record()?)?;
         let RunningRelease { observed, node, hooks } = self.running(name, chart).await?;
         self.notifier.note(&format!("{name}: taking a backup on {node}\n"));
         let pins = self.context.existing_record()?.pins;
@@ -158,19 +164,21 @@ impl<'a> Releases<'a> {
             content: SnapshotSummary::new(),
             verified: verify,
             seed: None,
+            files: None,
         };
         Ok(hooks.create(backup, &keyring, store).await?)
     }
 
-    /// The release that `backup` belongs to. Refuses a backup of another chart or of a newer data format.
+    /// The release with the name `release`, into which `backup` can be restored. Refuses a backup of another chart or of a newer data format.
     pub(crate) async fn target_of<'s>(
         &'s self,
         backup: &Backup,
+        release: &str,
         charts: &Charts,
     ) -> Result<RunningRelease<'s>, Error> {
-        let Backup { name, component: release, version, .. } = backup;
+        let Backup { name, version, .. } = backup;
         let origin = backup.chart.as_deref().unwrap_or_default();
-        let Some(chart) = charts.get(release.as_str()).filter(|chart| chart.metadata.name == origin) else {
+        let Some(chart) = charts.get(release).filter(|chart| chart.metadata.name == origin) else {
             let text = format!(
                 "`{name}` is a backup of the chart `{origin}`, but the blueprint has no release `{release}` of that chart"
             );
@@ -178,7 +186,7 @@ impl<'a> Releases<'a> {
                 "declare `software.{release}` with that chart, and run `castrum apply` first"
             )));
         };
-        let running = self.running(release.as_str(), chart).await?;
+        let running = self.running(release, chart).await?;
         if let Some(format) = running.observed.data_format.as_ref().filter(|format| is_newer(version, format))
         {
             let text = format!(

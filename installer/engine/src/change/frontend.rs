@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ClusterName, NodeName, ResourcePath, Timestamp};
 use castrum_model::volumes::LocalVolume;
-use castrum_planner::backup::Backup;
+use castrum_planner::backup::{Backup, BackupSubject};
 use castrum_planner::data_loss::DataLoss;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
@@ -111,10 +111,10 @@ pub enum Confirmation<'a> {
         cluster: &'a ClusterName,
         preview: &'a RestorePreview<'a>,
     },
-    /// Replace the data of running releases with backups.
-    RestoreReleases {
+    /// Replace the data of releases or claims with backups, or add images.
+    RestoreData {
         cluster: &'a ClusterName,
-        backups: &'a [Backup],
+        restores: &'a [DataRestore<'a>],
     },
     /// Run the conformance suite, which creates and deletes machines, against the named provider.
     CheckProvider(&'a str),
@@ -151,4 +151,10 @@ pub struct RestorePreview<'a> {
     pub lost: BTreeSet<NodeName>,
     /// Nodes that are no longer declared. The restore also deletes their machines.
     pub removed: BTreeSet<String>,
+}
+
+/// A backup, and the data that it replaces.
+pub struct DataRestore<'a> {
+    pub backup: &'a Backup,
+    pub target: BackupSubject,
 }

@@ -19,6 +19,7 @@ use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview};
 use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::access::upstream::resolve_for_apply;
+use crate::backup::cluster::rebuild_warning;
 use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
@@ -196,9 +197,11 @@ async fn observe(
     }
     if intent.goal.requires_health() {
         notifier.note(&context.version_notes(&current));
+        notifier.note(&rebuild_warning(&current));
     }
 
     let mut preview = preview(context, notifier, record.is_some().then_some(current)).await?;
+    preview.refuse_abandoned_machines(context)?;
     // A restore that starts with new masters needs nothing of the state that was lost with the old ones.
     if !intent.state_changes.contains(&StateChange::ClearMembers)
         && let Err(refusal) = preview.refuse_outdated_state(context)

@@ -15,7 +15,7 @@ mod provider_check;
 mod volume;
 
 pub use backup::create::{list_backups, take_backups, verify_backups};
-pub use backup::restore::{RestoreOptions, Restored, restore};
+pub use backup::restore::{RestoreOptions, RestoreSelection, Restored, restore};
 pub use cluster::apply::{apply, plan};
 pub use cluster::destroy::destroy;
 pub use cluster::os_update::{cancel_os_update, update_os};
@@ -64,7 +64,7 @@ pub use crate::backup::cluster::{BackupList, BackupOptions};
 pub use crate::change::billing::BilledItem;
 pub use crate::change::execute::ApplyResult;
 pub use crate::change::frontend::{
-    Confirmation, Frontend, PowerAction, PowerOptions, Report, RestorePreview,
+    Confirmation, DataRestore, Frontend, PowerAction, PowerOptions, Report, RestorePreview,
 };
 pub use crate::change::intent::ApplyOptions;
 pub use crate::change::operation::RunResult;

@@ -1,12 +1,14 @@
-//! Takes, lists and verifies backups of the cluster's replicated stores, such as etcd, and of its releases.
+//! Takes, lists and verifies backups of the cluster's replicated stores, such as etcd, and of its releases, volumes and images.
 
 use std::path::Path;
 
+use castrum_planner::backup::BackupSubject;
 use castrum_state::backup::BackupStore;
 
 use crate::backup::cluster::{
     BackupList, BackupOptions, back_up_cluster, backup_context, newest, require_data,
 };
+use crate::backup::files::StoredFiles;
 use crate::backup::releases::verify_release;
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
@@ -14,7 +16,7 @@ use crate::change::operation::Operation;
 use crate::error::Error;
 use crate::project::context::Context;
 
-/// Backs up every component and release that supports it, then prunes to `options.keep` backups each. Cancel-safe.
+/// Backs up all data of the cluster, then prunes to `options.keep` backups each. Cancel-safe.
 pub async fn take_backups(
     context: &Context,
     frontend: &dyn Frontend,
@@ -25,7 +27,7 @@ pub async fn take_backups(
     let store = BackupStore::for_project(&context.project, options.directory).name();
     let pruning = options
         .keep
-        .map(|keep| format!(", and deletes all but the newest {keep} of each component and release"));
+        .map(|keep| format!(", and deletes all but the newest {keep} of each component, release and volume"));
     approve(
         frontend,
         Confirmation::Implied(&format!(
@@ -42,7 +44,7 @@ pub fn list_backups(context: &Context, directory: Option<&Path>) -> Result<Backu
     Ok(BackupList { backups: store.list()?, store: store.name() })
 }
 
-/// Test-restores the named backups (default: the newest of each component and declared release), until one fails.
+/// Test-restores the named backups (default: the newest of each subject), until one fails.
 pub async fn verify_backups(
     context: &Context,
     frontend: &dyn Frontend,
@@ -64,10 +66,12 @@ pub async fn verify_backups(
     let mut verified = Vec::new();
     for name in names {
         let backup = store.metadata(&name)?;
-        if backup.chart.is_some() {
-            verify_release(context, frontend, &store, &backup).await?;
-        } else {
-            cluster.verify(&name).await?;
+        match backup.subject() {
+            BackupSubject::Component(_) => drop(cluster.verify(&name).await?),
+            BackupSubject::Release(_) => verify_release(context, frontend, &store, &backup).await?,
+            BackupSubject::Claim(_) | BackupSubject::Images => {
+                Box::pin(StoredFiles::open(context, &store, &name).await?.verify(context, frontend)).await?;
+            }
         }
         verified.push(backup);
     }

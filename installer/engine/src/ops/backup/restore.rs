@@ -1,4 +1,5 @@
-//! Replaces the data of replicated stores, such as etcd, with backups. Also restores releases.
+//! Replaces the data of replicated stores, such as etcd, with backups. [`data`] restores releases, volumes and
+//! images, and [`rebuild`] a whole cluster.
 //!
 //! ```text
 //! verify the files ──▶ safety checks ──▶ approval ──▶ copy to the backup store ──▶ record in the state file ──▶ apply
@@ -6,15 +7,20 @@
 //!
 //! Nothing changes before the restore is recorded in the state file. After that, every `apply` continues it.
 
+mod data;
+mod rebuild;
+
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use castrum_artifacts::atomic::directory_of;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ComponentName, ResourceKind, Timestamp};
 use castrum_model::volumes::StorageQuery;
 use castrum_planner::backup::{
-    Backup, RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable, lost_members,
+    Backup, BackupSubject, RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable,
+    lost_members,
 };
 use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
 use castrum_state::backup::{BackupFileError, BackupStore, authenticate};
@@ -24,8 +30,6 @@ use castrum_state::text::utc;
 use crate::access::preview::{Preview, preview_with};
 use crate::access::volumes::{can_move_volumes, inspect_volumes, reassign_misplaced};
 use crate::backup::cluster::{BackupList, newest, require_data};
-use crate::backup::releases::{Releases, charts};
-use crate::change::approve::approve;
 use crate::change::checked_plan;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend, RestorePreview};
@@ -37,20 +41,32 @@ use crate::project::context::Context;
 use crate::reconcile::Engine;
 
 pub struct RestoreOptions {
-    /// The names or file paths of the backups, at most one per component or release.
-    pub backups: Vec<PathBuf>,
+    pub selection: RestoreSelection,
+    /// The name of the release or the claim to restore into, instead of the one that was backed up.
+    pub rename: Option<String>,
     /// The directory in which names are looked up. `None` uses the backups stored with the project's state.
     pub from: Option<PathBuf>,
     /// The id of another cluster whose backups are accepted too.
     pub from_cluster: Option<String>,
 }
 
+/// The backups to restore.
+pub enum RestoreSelection {
+    /// Names or file paths, at most one per component, release or claim.
+    Backups(Vec<PathBuf>),
+    /// The newest backups of this release: that of its hook, or else those of its claims.
+    Release(String),
+    /// The newest backups of everything, on new machines. With `confirm_lost`, the sites and hosts that the blueprint no longer
+    /// declares count as lost without evidence.
+    All { confirm_lost: bool },
+}
+
 /// The result of [`restore`].
 pub enum Restored {
-    /// The run that restored components.
+    /// The run that restored components, or the last run of a rebuild.
     Components(Box<ApplyResult>),
-    /// The backups that were restored into running releases.
-    Releases(BackupList),
+    /// The backups of releases, volumes and images that were restored.
+    Data(BackupList),
 }
 
 /// Restores backups, or continues a restore that has begun.
@@ -66,19 +82,36 @@ pub async fn restore(
         .with_class(ErrorClass::Usage)
         .map_err(|error| error.hint("`castrum backup list -o json` shows the cluster IDs"))?;
     let store = BackupStore::for_project(&context.project, options.from.as_deref());
-    let (releases, components): (Vec<_>, Vec<_>) =
-        find_all(options, context)?.into_iter().partition(|(backup, _)| backup.chart.is_some());
+    let names = match &options.selection {
+        RestoreSelection::Backups(names) => names.clone(),
+        RestoreSelection::Release(release) => data::newest_of_release(context, &store, release)?,
+        RestoreSelection::All { confirm_lost } => {
+            let result = Box::pin(rebuild::rebuild(&operation, options, *confirm_lost)).await?;
+            return Ok(Restored::Components(Box::new(result)));
+        }
+    };
+
+    let (components, data): (Vec<_>, Vec<_>) = find_all(&names, options, context)?
+        .into_iter()
+        .partition(|found| matches!(found.backup.subject(), BackupSubject::Component(_)));
     if components.is_empty() {
-        let restored = restore_releases(&operation, releases, from.as_ref()).await?;
-        return Ok(Restored::Releases(BackupList::new(&store, restored)));
+        let restored = Box::pin(data::restore_data(&operation, data, options, from.as_ref())).await?;
+        return Ok(Restored::Data(BackupList::new(&store, restored)));
     }
-    if let Some((Backup { name, .. }, _)) = releases.first() {
-        return Err(Error::usage(format!(
-            "`{name}` is the backup of a release, and cannot be restored together with a component"
-        ))
-        .hint("restore the components first, and then the releases with a second `castrum backup restore`"));
+    if let Some(LocatedBackup { backup, .. }) = data.first() {
+        let text = format!(
+            "`{}` is a backup of {}, and cannot be restored together with a component",
+            backup.name,
+            backup.subject()
+        );
+        return Err(Error::usage(text)
+            .hint("restore the components first, and then the rest with a second `castrum backup restore`"));
     }
-    let result = Box::pin(restore_components(&operation, components, from.as_ref())).await?;
+    if options.rename.is_some() {
+        return Err(Error::usage("a component cannot be restored under another name").hint("remove `--as`"));
+    }
+
+    let result = Box::pin(restore_components(&operation, components, from.as_ref(), None)).await?;
     if can_move_volumes(context) {
         Box::pin(locate_volumes(context, frontend)).await;
     }
@@ -109,27 +142,28 @@ async fn locate_volumes(context: &Context, frontend: &dyn Frontend) {
     }
 }
 
+/// `next` is a changed record to start from.
 async fn restore_components(
     operation: &Operation<'_>,
     found: Vec<LocatedBackup>,
     from: Option<&ClusterId>,
+    next: Option<ClusterRecord>,
 ) -> Result<ApplyResult, Error> {
     let (context, frontend) = (operation.context, operation.frontend);
-    let pinned = context.existing_record()?;
+    let pinned = next.clone().map_or_else(|| context.existing_record(), Ok)?;
     // Observe with retries, because a master whose machine is not observed now is permanently removed from the
     // membership.
     let preview = preview_with(context, frontend, Some(pinned.clone()), Engine::observe_for_run).await?;
     let mut record = pinned.clone();
     let abandoned = abandoned_restores(&preview.desired, &preview.observed);
     end_superseded_restores(frontend, &mut record, &found, &abandoned);
-    for (metadata, _) in &found {
-        check_restorable(metadata, &preview.desired, &record.pins, from)?;
+    for LocatedBackup { backup, .. } in &found {
+        check_restorable(backup, &preview.desired, &record.pins, from)?;
     }
-    let (in_progress, new): (Vec<_>, Vec<_>) = found
-        .into_iter()
-        .partition(|(metadata, _)| record.state.restores().contains_key(&metadata.component));
-    for (metadata, _) in &in_progress {
-        frontend.note(&format!("resuming the restore of {}\n", metadata.component));
+    let (in_progress, new): (Vec<_>, Vec<_>) =
+        found.into_iter().partition(|found| record.state.restores().contains_key(&found.backup.component));
+    for LocatedBackup { backup, .. } in &in_progress {
+        frontend.note(&format!("resuming the restore of {}\n", backup.component));
     }
     preview.masters(Some(&record))?;
     // Refuse undeclared masters, which would keep running the old etcd after the restore.
@@ -148,9 +182,10 @@ async fn restore_components(
     drop(preview);
 
     let checked =
-        checked_plan(operation, Intent { goal: Goal::Restore, state_changes, ..Intent::default() }).await?;
-    for (metadata, _) in &new {
-        refuse_unknown_encryption_key(context, &record, metadata)?;
+        checked_plan(operation, Intent { goal: Goal::Restore, next, state_changes, ..Intent::default() })
+            .await?;
+    for LocatedBackup { backup, .. } in &new {
+        refuse_unknown_encryption_key(context, &record, backup)?;
     }
     let plan = checked.plan();
     effects.removed = removed_paths(&plan.report.forecast)
@@ -166,8 +201,9 @@ async fn restore_components(
     };
     let approved = checked.approve(frontend, request)?;
 
-    for (metadata, external_file) in in_progress.into_iter().chain(new) {
-        import_backup(context, &metadata, external_file)?;
+    // Later runs that resume the restore read the backups from the project's store.
+    for found in in_progress.into_iter().chain(new).filter(|found| found.external.is_some()) {
+        BackupStore::for_project(&context.project, None).import(&found.backup, found.file)?;
     }
     Box::pin(approved.execute(operation)).await
 }
@@ -199,7 +235,8 @@ fn end_superseded_restores(
 ) {
     for (component, pending) in record.state.restores().clone() {
         let backup = &pending.backup;
-        let is_superseded = found.iter().any(|(next, _)| next.component == component && next.name != *backup);
+        let is_superseded =
+            found.iter().any(|next| next.backup.component == component && next.backup.name != *backup);
         if is_superseded {
             frontend.note(&format!("abandoning the unfinished restore of {component} from `{backup}`\n"));
         }
@@ -209,46 +246,48 @@ fn end_superseded_restores(
     }
 }
 
-/// A backup's metadata, and its file if that is outside the project's backup store.
-type LocatedBackup = (Backup, Option<File>);
-
-/// Copies an external backup into the project's backup store, where later runs that resume the restore read
-/// it.
-fn import_backup(context: &Context, metadata: &Backup, external_file: Option<File>) -> Result<(), Error> {
-    let Some(file) = external_file else { return Ok(()) };
-    Ok(BackupStore::for_project(&context.project, None).import(metadata, file)?)
+/// A backup whose whole file is authenticated.
+struct LocatedBackup {
+    backup: Backup,
+    file: File,
+    /// The store that has the backup, unless that is the project's.
+    external: Option<BackupStore>,
 }
 
-/// Locates the requested backups. Fails if two belong to the same component.
-fn find_all(options: &RestoreOptions, context: &Context) -> Result<Vec<LocatedBackup>, Error> {
-    if options.from.is_some() && options.backups.iter().all(|backup| is_path(backup)) {
+/// Locates the requested backups. Fails if two have the same subject.
+fn find_all(
+    names: &[PathBuf],
+    options: &RestoreOptions,
+    context: &Context,
+) -> Result<Vec<LocatedBackup>, Error> {
+    if options.from.is_some() && names.iter().all(|backup| is_path(backup)) {
         let text = "`--from` has no effect, because every backup is given as the path of a file";
         return Err(Error::usage(text).hint("remove `--from`, or give the names of the backups"));
     }
-    let mut found: Vec<LocatedBackup> = Vec::new();
-    for backup in &options.backups {
-        let (metadata, file) = find(backup, options, context)?;
-        let Backup { name, component, .. } = &metadata;
-        if let Some((other, _)) = found.iter().find(|(other, _)| {
-            other.component == *component && other.chart.is_some() == metadata.chart.is_some()
-        }) {
-            let text = format!("`{}` and `{name}` are both backups of {component}", other.name);
-            return Err(Error::usage(text).hint("pass at most one backup per component or release"));
+    let mut all: Vec<LocatedBackup> = Vec::new();
+    for name in names {
+        let found = find(name, options, context)?;
+        let subject = found.backup.subject();
+        if let Some(other) = all.iter().find(|other| other.backup.subject() == subject) {
+            let text =
+                format!("`{}` and `{}` are both backups of {subject}", other.backup.name, found.backup.name);
+            return Err(Error::usage(text).hint("pass at most one backup per component, release or claim"));
         }
-        found.push((metadata, file));
+        all.push(found);
     }
-    Ok(found)
+    Ok(all)
 }
 
 /// Opens a backup given by its file path or by its name in a store, and authenticates the whole file.
-fn find(backup: &Path, options: &RestoreOptions, context: &Context) -> Result<LocatedBackup, Error> {
-    let (path, file) = if is_path(backup) {
-        (backup.to_owned(), File::open(backup).map_err(BackupFileError::file(backup))?)
+fn find(name: &Path, options: &RestoreOptions, context: &Context) -> Result<LocatedBackup, Error> {
+    let directory = if is_path(name) { Some(directory_of(name)) } else { options.from.as_deref() };
+    let store = BackupStore::for_project(&context.project, directory);
+    let (path, file) = if is_path(name) {
+        (name.to_owned(), File::open(name).map_err(BackupFileError::file(name))?)
     } else {
-        BackupStore::for_project(&context.project, options.from.as_deref()).open(&backup.to_string_lossy())?
+        store.open(&name.to_string_lossy())?
     };
-    let is_external = options.from.is_some() || is_path(backup);
-    Ok((authenticate(&path, &file)?, is_external.then_some(file)))
+    Ok(LocatedBackup { backup: authenticate(&path, &file)?, file, external: directory.map(|_| store) })
 }
 
 fn is_path(backup: &Path) -> bool {
@@ -295,7 +334,7 @@ fn plan_restores<'a>(
     preview: &Preview,
 ) -> Result<(RestorePreview<'a>, Vec<StateChange>), Error> {
     let Preview { desired, observed, clock, .. } = preview;
-    let backups: Vec<&Backup> = new.iter().map(|(metadata, _)| metadata).collect();
+    let backups: Vec<&Backup> = new.iter().map(|found| &found.backup).collect();
     let masters: BTreeSet<_> = desired.masters().map(|(name, _)| name.clone()).collect();
     let mut changes = Vec::new();
     // A restore in progress may have re-created only some masters, so look for lost masters only at the start.
@@ -322,41 +361,4 @@ fn plan_restores<'a>(
 fn new_id(now: Timestamp) -> Result<String, Error> {
     let at: String = utc(now).chars().filter(char::is_ascii_alphanumeric).collect();
     Ok(format!("{at}-{:08x}", u32::from_be_bytes(random_bytes()?)))
-}
-
-/// After a confirmation, replaces the data of running releases with authenticated backups. A backup without a file is in
-/// the project's store. `from` is another cluster whose backups are accepted.
-pub(crate) async fn restore_releases(
-    operation: &Operation<'_>,
-    found: Vec<(Backup, Option<File>)>,
-    from: Option<&ClusterId>,
-) -> Result<Vec<Backup>, Error> {
-    let (context, frontend) = (operation.context, operation.frontend);
-    let pins = context.existing_record()?.pins;
-    let (backups, files): (Vec<_>, Vec<_>) = found.into_iter().unzip();
-    if let Some(foreign) =
-        backups.iter().find(|backup| backup.cluster != pins.cluster_id && from != Some(&backup.cluster))
-    {
-        return Err(RestoreRefusal::OtherCluster {
-            found: foreign.cluster.clone(),
-            expected: pins.cluster_id,
-        }
-        .into());
-    }
-    let (charts, releases) = (charts(context).await?, Releases::connect(context, frontend).await?);
-    let mut targets = Vec::new();
-    for backup in &backups {
-        targets.push(releases.target_of(backup, &charts).await?);
-    }
-    approve(frontend, Confirmation::RestoreReleases { cluster: &pins.cluster_name, backups: &backups })?;
-    for ((backup, file), release) in backups.iter().zip(files).zip(targets) {
-        let file = match file {
-            Some(file) => file,
-            None => BackupStore::for_project(&context.project, None).open(&backup.name)?.1,
-        };
-        frontend.note(&format!("{}: restoring {} on {}\n", backup.component, backup.name, release.node));
-        release.hooks.restore(backup, Path::new(&backup.name), file).await?;
-        frontend.note(&format!("{}: restored\n", backup.component));
-    }
-    Ok(backups)
 }

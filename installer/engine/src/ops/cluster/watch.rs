@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use castrum_model::names::{ComponentName, NodeName};
+use castrum_planner::backup::BackupSubject;
 use castrum_planner::data_loss::lost_with_resources;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, NodeLifecycle, StateChange};
@@ -19,6 +20,7 @@ use castrum_state::clock::SystemClock;
 use crate::access::health::observe_api;
 use crate::access::preview::{Preview, preview};
 use crate::backup::cluster::{BackupOptions, back_up_cluster, newest, require_data};
+use crate::backup::schedule::record_interval;
 use crate::change::applied::unapplied_input;
 use crate::change::checked_plan;
 use crate::change::data_loss::observe_volumes;
@@ -42,7 +44,7 @@ const MAX_BACKOFF_EXPONENT: u32 = 6;
 pub struct WatchOptions {
     /// `None` takes no backups.
     pub backup_every: Option<Duration>,
-    /// How many backups of each component and release to keep. `None` keeps all.
+    /// How many backups of each component, release and volume to keep. `None` keeps all.
     pub keep: Option<u32>,
     /// How long an agent must be down before its machine is replaced. `None` replaces none.
     pub replace_after: Option<Duration>,
@@ -110,6 +112,7 @@ pub struct Watch {
     unhealthy: BTreeSet<WatchAlert>,
     repairs: Backoff,
     backups: Backoff,
+    has_recorded_interval: bool,
 }
 
 /// Consecutive failures. Retries back off, because each one holds the lock and adds a run or a partial set of backups.
@@ -155,6 +158,7 @@ impl Watch {
             unhealthy: BTreeSet::new(),
             repairs: Backoff::default(),
             backups: Backoff::default(),
+            has_recorded_interval: false,
         })
     }
 
@@ -333,6 +337,10 @@ impl Watch {
         frontend: &dyn Frontend,
     ) -> Result<Vec<String>, Error> {
         let Some(every) = self.options.backup_every else { return Ok(Vec::new()) };
+        if !self.has_recorded_interval {
+            // If the API is down, the next pass tries again.
+            self.has_recorded_interval = record_interval(context, every).await.is_ok();
+        }
         if !self.backups.take_turn() {
             return Ok(Vec::new());
         }
@@ -340,7 +348,7 @@ impl Watch {
         let backups = newest(context, &context.existing_record()?, &store)?;
         // The last backup of a component that was since removed must not keep a backup due forever.
         let current = backups.iter().filter(|backup| {
-            backup.chart.is_none() && context.stack.components.contains_key(&backup.component)
+            matches!(backup.subject(), BackupSubject::Component(name) if context.stack.components.contains_key(&name))
         });
         let last = current.map(|backup| backup.taken_at).min();
         let is_recent = last.is_some_and(|last| Duration::from_millis(SystemClock.now().since(last)) < every);
@@ -348,7 +356,10 @@ impl Watch {
         if is_recent && self.backups.failure.is_none() {
             return Ok(Vec::new());
         }
-        let options = BackupOptions { directory: None, keep: self.options.keep, verify: true };
+        // A retry repeats only what has failed. Otherwise it would stop pods again, and its copies would displace older backups.
+        let skip_younger_than = self.backups.failure.is_some().then_some(every);
+        let options =
+            BackupOptions { directory: None, keep: self.options.keep, verify: true, skip_younger_than };
         let _operation = Operation::begin(context, frontend, "backup")?;
         let created = back_up_cluster(context, frontend, require_data(context)?, options).await?;
         self.backups = Backoff::default();

@@ -21,6 +21,8 @@ use crate::access::health::{API_POLL_INTERVAL, observe_api};
 use crate::access::moved_hosts::find_moved_hosts;
 use crate::access::node::stop_times;
 use crate::access::preview::{Preview, preview};
+use crate::backup::cluster::rebuild_warning;
+use crate::backup::schedule::overdue_warning;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::notifier::Notifier;
 use crate::project::context::{Context, record_with_placeholders};
@@ -43,6 +45,18 @@ impl Inspection {
     pub async fn observe_api(&mut self, context: &Context) {
         let Preview { desired, observed, clock, .. } = &self.preview;
         self.api = observe_api(context, desired, observed, clock.now()).await;
+    }
+
+    /// Lines that warn of an unfinished rebuild or an overdue backup. Call it after [`Self::observe_api`].
+    pub async fn backup_warnings(&self, context: &Context) -> String {
+        let mut text = rebuild_warning(&self.record);
+        if matches!(self.api, ObservedApi::Answered { .. }) {
+            match overdue_warning(context, self.preview.clock.now()).await {
+                Ok(warning) => text.extend(warning),
+                Err(error) => tracing::warn!("cannot read the time of the last backup: {}", error.summary()),
+            }
+        }
+        text
     }
 }
 
