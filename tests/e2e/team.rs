@@ -2,7 +2,7 @@
 //! and nothing else from the original workstation.
 
 #[path = "../../installer/cli/tests/state/s3.rs"]
-mod s3;
+pub(crate) mod s3;
 
 use std::fs;
 use std::path::PathBuf;

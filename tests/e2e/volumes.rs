@@ -1,7 +1,9 @@
 //! Moves local volumes between real nodes, by hand and in plans, with faults at each stage.
 
+mod backups;
+
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -35,10 +37,14 @@ fn volumes_move_with_their_workloads() {
         ("destroy", TestCluster::destroy_ok),
     ];
     let world = TestCluster::kubernetes("volumes", &[("masters", "master", 1), ("agents", "agent", 2)]);
+    disable_monitoring(&world);
+    run_steps("volumes", &world, STEPS);
+}
+
+pub(crate) fn disable_monitoring(world: &TestCluster) {
     for unused in ["admin-router", "alertmanager", "log-server", "node-exporter", "prometheus"] {
         world.set(&format!("stack.settings.{unused}.enabled"), json!(false));
     }
-    run_steps("volumes", &world, STEPS);
 }
 
 /// A claim as `castrum volume list` shows it.
@@ -74,8 +80,12 @@ impl Placement {
 }
 
 fn run_files_script(world: &TestCluster, action: &str) -> String {
+    run_files_script_in(world, action, &locate(world, FILES).files(world, ""))
+}
+
+fn run_files_script_in(world: &TestCluster, action: &str, directory: &Path) -> String {
     let mut python = Command::new("python3");
-    python.args(["-c", include_str!("volumes/files.py"), action]).arg(locate(world, FILES).files(world, ""));
+    python.args(["-c", include_str!("volumes/files.py"), action]).arg(directory);
     let ran = RunningProcess::start(python, world.dir()).wait(SETTLE_TIMEOUT);
     assert_eq!(ran.code, 0, "{}", ran.tail());
     ran.stdout

@@ -82,8 +82,14 @@ impl ExistingHosts {
 
     /// Creates the hosts and waits until they have booted.
     pub fn create(dir: &Path, machines: u32) -> Self {
+        Self::create_in(dir, NetworkSpec { nodes: machines, ..NetworkSpec::default() })
+    }
+
+    /// Like [`Self::create`], with one host for each of the network's `nodes`.
+    pub fn create_in(dir: &Path, network: NetworkSpec) -> Self {
+        let machines = network.nodes;
         let mut hosts = Self::prepare(dir);
-        hosts.ensure_network(NetworkSpec { nodes: machines, ..NetworkSpec::default() });
+        hosts.ensure_network(network);
         let provider = local(&hosts.cluster, LocalOptions::default());
         let key = new_key(&dir.join(KEY));
         let created = (1..=machines).map(async |number| {
@@ -113,6 +119,13 @@ impl ExistingHosts {
             )
         });
         listed.collect::<Vec<_>>().join(", ")
+    }
+
+    /// A group with one host, for a JSON blueprint.
+    pub fn group(&self, role: &str, site: &str, number: usize) -> serde_json::Value {
+        let machine: serde_json::Value =
+            serde_saphyr::from_str(&self.blueprint_entries([number].into_iter())).expect("YAML");
+        serde_json::json!({ "role": role, "site": site, "machines": [machine] })
     }
 
     /// Gives a host a default route through this machine. The `local` provider configures none.

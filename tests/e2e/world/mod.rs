@@ -37,6 +37,7 @@ pub use stack::write_example;
 const PROJECTS: &str = "/var/tmp/castrum-e2e";
 /// A copy with which the cluster is destroyed if a failed test has left an invalid blueprint.
 const INITIAL_BLUEPRINT: &str = "cluster.initial";
+const SECOND_HOSTS_DIR: &str = "second-hosts";
 
 /// Timeout for one `apply`, sufficient even on a busy machine.
 pub const APPLY_TIMEOUT: Duration = Duration::from_mins(10);
@@ -59,6 +60,13 @@ pub struct TestCluster {
 }
 
 impl TestCluster {
+    /// A directory for a second set of [`ExistingHosts`], which is also deleted with the project.
+    pub fn second_hosts_dir(&self) -> PathBuf {
+        let dir = self.dir.join(SECOND_HOSTS_DIR);
+        fs::create_dir_all(&dir).expect("a directory");
+        dir
+    }
+
     /// Creates a project directory with a blueprint for `groups` and the example stack. Does not create any machines.
     pub fn new(name: &str, groups: &[(&str, &str, u32)], extra_yaml: &str) -> Self {
         let (dir, slot) = project(name);
@@ -273,7 +281,13 @@ fn leftovers(id: &ClusterId) -> Vec<String> {
 fn remove_state_backend(dir: &Path) {
     let path = dir.join("cluster.yaml");
     let text = fs::read_to_string(&path).expect("a blueprint");
-    let kept: String = text.split_inclusive('\n').filter(|line| !line.starts_with("state:")).collect();
+    let kept = match serde_json::from_str(&text) {
+        Ok(serde_json::Value::Object(mut blueprint)) => {
+            blueprint.remove("state");
+            serde_json::Value::Object(blueprint).to_string()
+        }
+        _ => text.split_inclusive('\n').filter(|line| !line.starts_with("state:")).collect(),
+    };
     fs::write(path, kept).expect("the file is written");
 }
 
@@ -296,6 +310,7 @@ fn clean_up(dir: &Path) -> Vec<String> {
         left = leftovers(&id);
     }
     left.extend(existing_hosts::delete_hosts(dir));
+    left.extend(existing_hosts::delete_hosts(&dir.join(SECOND_HOSTS_DIR)));
     if left.is_empty() {
         fs::remove_dir_all(dir).expect("the project directory is removed");
     }
