@@ -5,3 +5,4 @@ mod controllers;
 mod example;
 mod harness;
 mod live;
+mod site_move;

@@ -33,6 +33,7 @@ ip address add {admin}/32 dev uplink
 ip address add {non_admin}/32 dev uplink
 ip link set uplink up
 ip route add default via 100.64.0.1 dev uplink onlink src {admin}
+sysctl net.ipv4.ip_forward=1
 """
 CLOUD = """
 ip address add 100.64.0.1/32 dev uplink
@@ -59,7 +60,8 @@ def ask(emulator, endpoint):
 
 
 class Enforcer:
-    def __init__(self, admin, non_admin):
+    def __init__(self, admin, non_admin, peered):
+        self.peered = peered
         self.internet = Namespace()
         self.cloud = Namespace()
         self.internet.shell(INTERNET.format(cloud=self.cloud.path, admin=admin, non_admin=non_admin))
@@ -74,7 +76,7 @@ class Enforcer:
 
     def enforce(self, topology):
         self.topology = topology
-        self.cloud.shell("nft -f -", firewall.ruleset(topology))
+        self.cloud.shell("nft -f -", firewall.ruleset(topology, self.peered))
         self.resolver.addresses = {one.dns_name.lower(): one.address for one in topology.listeners if one.dns_name}
 
         for balancer in list(self.balancers):
@@ -118,9 +120,10 @@ def main():
     parser.add_argument("--proxy", required=True, help="the URL at which the provider calls the emulator")
     parser.add_argument("--admin", required=True, help="the default source address in `internet`")
     parser.add_argument("--non-admin", required=True, help="a second address in `internet`")
+    parser.add_argument("--peered", action="append", default=[], help="a range in `internet` that is routed to the cloud")
     options = parser.parse_args()
 
-    enforcer = Enforcer(options.admin, options.non_admin)
+    enforcer = Enforcer(options.admin, options.non_admin, options.peered)
     urls = [options.emulator, options.proxy, *(ask(options.emulator, "isolate") or [])]
     relay = Relay(enforcer.internet, {urlsplit(url).port for url in urls})
     print(json.dumps({"internet": enforcer.internet.path, "cloud": enforcer.cloud.path}), flush=True)

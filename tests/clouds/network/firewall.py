@@ -28,6 +28,7 @@ table ip cloud {{
     chain forward {{
         type filter hook forward priority filter
         ct state established,related accept
+        {peered}
         iifname uplink ct status & dnat == 0 goto refuse
         iifname != uplink jump check_egress
         oifname != uplink jump check_ingress
@@ -73,9 +74,17 @@ def statements(subject, peer_field, rules):
         yield f"{subject} ip {peer_field} {{ {', '.join(rule.peers)} }} {protocol} {ports} {verdict}"
 
 
-def ruleset(topology):
-    """A script that replaces all rules at once. Established connections stay."""
-    parts = {name: [] for name in ("ingress", "egress", "clients", "isolated", "inbound", "outbound")}
+def ruleset(topology, peered):
+    """A script that replaces all rules at once. Established connections stay.
+
+    The ranges in `peered` are behind `uplink`, and are routed without NAT, as through a VPN.
+    """
+    parts = {name: [] for name in ("ingress", "egress", "clients", "isolated", "inbound", "outbound", "peered")}
+    for other in peered:
+        parts["peered"].append(f"iifname uplink ip saddr {other} goto check_ingress")
+        parts["peered"].append(f"oifname uplink ip daddr {other} goto check_egress")
+        parts["outbound"].append(f"ip daddr {other} return")
+
     for interface in topology.interfaces:
         address = interface.address
         parts["ingress"] += statements(f"ip daddr {address}", "saddr", interface.ingress)

@@ -34,6 +34,8 @@ use crate::world::{ExistingHosts, TestCluster};
 pub const ADMIN_ADDRESS: &str = "100.64.113.10";
 /// A second address of the test, outside that range.
 pub const NON_ADMIN_ADDRESS: &str = "100.64.200.10";
+/// A range on the emulated internet that is routed to the cloud's network, as through a VPN.
+pub const PEERED_RANGE: &str = "10.77.0.0/24";
 const ENFORCER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clouds/network/enforcer.py");
 
 /// An account for one cluster. Its instances boot, whichever program creates them.
@@ -91,7 +93,7 @@ impl BootedCloud {
 
         let mut enforcer = Command::new("python3")
             .args(["-B", ENFORCER, "--emulator", &account.emulator_url(), "--proxy", &account.proxy.url()])
-            .args(["--admin", ADMIN_ADDRESS, "--non-admin", NON_ADMIN_ADDRESS])
+            .args(["--admin", ADMIN_ADDRESS, "--non-admin", NON_ADMIN_ADDRESS, "--peered", PEERED_RANGE])
             .current_dir(world.dir())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
