@@ -55,7 +55,7 @@ fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
     let renderer = Renderer::new(&blueprint, &stack, &inputs).expect("the templates parse");
     let cluster = ClusterContext::new(&nodes);
     let mut session = renderer.session(&cluster);
-    let render = |name| session.render(name, &nodes[0]).expect("renders").manifest.config.clone();
+    let render = |name| session.render(name, &nodes[0]).expect("renders").manifest().config.clone();
     stack.components.keys().flat_map(render).collect()
 }
 

@@ -3,9 +3,10 @@
 //! `variables.rs` defines the template variables, and `helpers.rs` the helpers.
 //!
 //! A template file that reads no field of `node` except `role` is rendered once per role, and so is a component that
-//! has only such templates. A template gets the large variables only if it reads them. Both keep rendering linear in
-//! the number of nodes.
+//! has only such templates. Most other components are rendered once per class of nodes; see `classes.rs`. A template
+//! gets the large variables only if it reads them.
 
+pub(crate) mod classes;
 mod credentials;
 mod helpers;
 mod scripts;
@@ -30,7 +31,8 @@ use handlebars::{Context, Handlebars, RenderErrorReason};
 use serde_json::{Value, json};
 
 use crate::blueprint::Blueprint;
-use crate::stack::{CheckTemplate, Component, SharedSecret, Stack, Variables};
+use crate::stack::{CheckTemplate, Component, SharedSecret, Stack, Variables, only_prints_identity};
+use classes::{ClassComponent, ClassInstance, Classes, Identity, Sharing};
 
 /// An address that is reserved for documentation (RFC 5737).
 const SAMPLE_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
@@ -112,17 +114,42 @@ impl<'a> ClusterContext<'a> {
     }
 }
 
-/// A rendered component with its digest.
-#[derive(Debug, Clone, PartialEq)]
+/// A component as it is rendered for one node. Clones share the content.
+#[derive(Debug, Clone)]
 pub struct Rendered {
-    pub manifest: Arc<ComponentManifest>,
+    /// The digest of [`Self::manifest`].
     pub digest: Digest,
+    content: Content,
+}
+
+#[derive(Debug, Clone)]
+enum Content {
+    Complete(Arc<ComponentManifest>),
+    OfClass(Arc<ClassInstance>),
 }
 
 impl Rendered {
-    fn new(manifest: ComponentManifest) -> Self {
+    /// Computes the digest of `manifest`.
+    pub fn new(manifest: ComponentManifest) -> Self {
         let manifest = manifest.with_digest();
-        Self { digest: manifest.digest.clone(), manifest: Arc::new(manifest) }
+        Self { digest: manifest.digest.clone(), content: Content::Complete(Arc::new(manifest)) }
+    }
+
+    /// The node's component. The first call may have to copy it from the node's class.
+    pub fn manifest(&self) -> &Arc<ComponentManifest> {
+        match &self.content {
+            Content::Complete(manifest) => manifest,
+            Content::OfClass(instance) => instance.manifest(&self.digest),
+        }
+    }
+
+    /// Like [`Self::manifest`], but copies nothing. The digest may be another, and texts outside the live config may have
+    /// placeholders for the node's names and address. It must not be published.
+    pub fn outline(&self) -> &Arc<ComponentManifest> {
+        match &self.content {
+            Content::Complete(manifest) => manifest,
+            Content::OfClass(instance) => instance.outline(),
+        }
     }
 }
 
@@ -175,6 +202,8 @@ struct PreparedComponent {
     provided_secrets: BTreeMap<String, ProvidedSecret>,
     read: Variables,
     is_per_node: bool,
+    /// Whether the output differs within a class of nodes only in the node's identity.
+    is_per_class: bool,
     /// The template files that render the same on all nodes of a role.
     shared_templates: Vec<String>,
     /// The template files and inline templates that read the variable `nodes`.
@@ -208,7 +237,11 @@ impl Renderer {
             let reads_nodes = |text: &str| Variables::in_text(text).contains("nodes");
             let files = component.template_paths().filter(|path| reads_nodes(&stack.template_text(path)));
             let inline = component.inline_templates().into_iter().filter(|text| reads_nodes(text));
+            let texts = component.template_paths().map(|path| stack.template_text(path));
             let mut prepared = PreparedComponent {
+                is_per_class: texts
+                    .chain(component.inline_templates())
+                    .all(|text| only_prints_identity(&text)),
                 node_list_templates: files.cloned().chain(inline).collect(),
                 shared_templates: component.template_paths().filter(is_shared).cloned().collect(),
                 provided_secrets: provided_secrets.collect(),
@@ -335,6 +368,7 @@ impl Renderer {
             nodes: cluster.all,
             node_list_templates: &prepared.node_list_templates,
             shared: None,
+            has_placeholders: false,
         }
     }
 
@@ -416,6 +450,7 @@ impl Renderer {
             cluster,
             shared: BTreeMap::new(),
             shared_files: BTreeMap::new(),
+            classes: Classes::default(),
             samples: BTreeMap::new(),
         }
     }
@@ -428,6 +463,7 @@ pub struct Session<'a> {
     cluster: &'a ClusterContext<'a>,
     shared: BTreeMap<(ComponentName, Role, Architecture), Rendered>,
     shared_files: BTreeMap<(ComponentName, Role, Architecture), SharedFiles>,
+    classes: Classes,
     /// The results of [`Self::render_sample`], by group.
     samples: BTreeMap<(ComponentName, String), Rendered>,
 }
@@ -437,8 +473,12 @@ type SharedFiles = BTreeMap<String, OnceCell<String>>;
 
 impl Session<'_> {
     pub fn render(&mut self, name: &ComponentName, node: &NodeContext<'_>) -> Result<Rendered, RenderError> {
-        if self.renderer.components[name].is_per_node {
-            return self.render_one(name, node);
+        let prepared = &self.renderer.components[name];
+        if prepared.is_per_node {
+            return match Identity::of(node).filter(|_| prepared.is_per_class) {
+                Some(identity) => self.render_in_class(name, node, identity),
+                None => self.render_one(name, node),
+            };
         }
         let key = (name.clone(), node.role, node.architecture);
         if let Some(rendered) = self.shared.get(&key) {
@@ -473,7 +513,43 @@ impl Session<'_> {
         Ok(rendered)
     }
 
+    /// Renders the first two nodes of a class in full. The second one proves that the placeholders give the same result.
+    fn render_in_class(
+        &mut self,
+        name: &ComponentName,
+        node: &NodeContext<'_>,
+        identity: Identity,
+    ) -> Result<Rendered, RenderError> {
+        let sharing = self.classes.sharing(name, node);
+        match sharing {
+            Sharing::Shared(component) => Ok(ClassComponent::for_node(component, identity)),
+            Sharing::Impossible => self.render_one(name, node),
+            Sharing::Unused => {
+                *sharing = Sharing::UsedOnce;
+                self.render_one(name, node)
+            }
+            Sharing::UsedOnce => {
+                let rendered = self.render_one(name, node)?;
+                let outline = self.expand(name, node, true).ok();
+                let component =
+                    outline.and_then(|outline| ClassComponent::verified(outline, identity, &rendered));
+                *self.classes.sharing(name, node) = component.map_or(Sharing::Impossible, Sharing::Shared);
+                Ok(rendered)
+            }
+        }
+    }
+
     fn render_one(&mut self, name: &ComponentName, node: &NodeContext<'_>) -> Result<Rendered, RenderError> {
+        self.expand(name, node, false).map(Rendered::new)
+    }
+
+    /// Expands all templates of a component. The result has no digest yet.
+    fn expand(
+        &mut self,
+        name: &ComponentName,
+        node: &NodeContext<'_>,
+        has_placeholders: bool,
+    ) -> Result<ComponentManifest, RenderError> {
         let PreparedComponent { component, inputs, wave, provided_secrets, shared_templates, .. } =
             &self.renderer.components[name];
         let unrendered = || shared_templates.iter().map(|path| (path.clone(), OnceCell::new())).collect();
@@ -481,12 +557,19 @@ impl Session<'_> {
             .shared_files
             .entry((name.clone(), node.role, node.architecture))
             .or_insert_with(unrendered);
-        let expander =
-            TemplateExpander { shared: Some(shared), ..self.renderer.expander(name, node, self.cluster) };
+        let mut expander = TemplateExpander {
+            shared: Some(shared),
+            has_placeholders,
+            ..self.renderer.expander(name, node, self.cluster)
+        };
+        if has_placeholders {
+            classes::insert_placeholders(&mut expander.context.data_mut()["node"]);
+        }
+
         let is_on_node = |required: &&ComponentName| self.renderer.roles(required).contains(&node.role);
         let mut config = expander.files(&component.config)?;
         config.extend(inputs.emulation.clone().map(|text| (EMULATION_FILE.to_owned(), text)));
-        Ok(Rendered::new(ComponentManifest {
+        Ok(ComponentManifest {
             name: name.clone(),
             wave: *wave,
             requires: component.requires.iter().filter(is_on_node).cloned().collect(),
@@ -510,7 +593,7 @@ impl Session<'_> {
             sealed: None,
             digest: Digest::of(b""),
             digests: DigestCache::default(),
-        }))
+        })
     }
 }
 
@@ -525,6 +608,8 @@ struct TemplateExpander<'a> {
     nodes: &'a [NodeContext<'a>],
     node_list_templates: &'a [String],
     shared: Option<&'a SharedFiles>,
+    /// Whether the variable `node` has placeholders for the node's identity.
+    has_placeholders: bool,
 }
 
 impl TemplateExpander<'_> {
@@ -721,6 +806,7 @@ mod tests {
                 nodes: &[],
                 node_list_templates: &[],
                 shared: None,
+                has_placeholders: false,
             };
             expander.live_files(&[("*".to_owned(), "listing".to_owned())].into())
         };
@@ -789,11 +875,8 @@ mod tests {
         files.iter().chain(templates).map(|(path, text)| ((*path).to_owned(), (*text).to_owned())).collect()
     }
 
-    /// Renders `web` for two agents in one session.
-    fn render_web(files: &StackFiles) -> [Arc<ComponentManifest>; 2] {
-        let names: [NodeName; 2] = ["agents-1", "agents-2"].map(|name| name.parse().unwrap());
-        let labels = BTreeMap::new();
-        let nodes = names.each_ref().map(|name| NodeContext {
+    fn agent<'a>(name: &'a NodeName, labels: &'a BTreeMap<String, String>) -> NodeContext<'a> {
+        NodeContext {
             architecture: Architecture::Amd64,
             name,
             role: Role::Agent,
@@ -801,17 +884,24 @@ mod tests {
             group: "agents",
             site: "here",
             zone: None,
-            labels: &labels,
+            labels,
             taints: &[],
             schedulable: true,
             disks: &[],
             instance: None,
             is_load_balanced: true,
-        });
+        }
+    }
+
+    /// Renders `web` for two agents in one session.
+    fn render_web(files: &StackFiles) -> [Arc<ComponentManifest>; 2] {
+        let names: [NodeName; 2] = ["agents-1", "agents-2"].map(|name| name.parse().unwrap());
+        let labels = BTreeMap::new();
+        let nodes = names.each_ref().map(|name| agent(name, &labels));
         let (renderer, cluster) = (renderer(&blueprint(), files).unwrap(), ClusterContext::new(&nodes));
         let mut session = renderer.session(&cluster);
         let web = "web".parse().unwrap();
-        nodes.each_ref().map(|node| session.render(&web, node).unwrap().manifest)
+        nodes.each_ref().map(|node| Arc::clone(session.render(&web, node).unwrap().manifest()))
     }
 
     #[test]
@@ -833,6 +923,99 @@ mod tests {
         for (web, name) in [(first, "agents-1"), (second, "agents-2")] {
             assert_eq!([web.config["a"].as_str(), web.config["b"].as_str()], ["agent", name]);
             assert!(web.config.values().all(|text| text.capacity() < 100));
+        }
+    }
+
+    /// Checks that nodes get the same components from one session as from a session each, which shares nothing.
+    fn assert_sharing_changes_nothing(blueprint: &Blueprint, files: &StackFiles) {
+        let names: Vec<NodeName> = (1..=90).map(|number| format!("node-{number}").parse().unwrap()).collect();
+        let instance = |number: u8| CloudInstance {
+            provider_id: if number == 80 { "a\"b".to_owned() } else { format!("aws:///zone/i-{number}") },
+            node_name: number.is_multiple_of(7).then(|| format!("ip-{number}.internal")),
+            zone: number.is_multiple_of(5).then(|| "c".to_owned()),
+        };
+        let instances: Vec<_> = (0..90).map(instance).collect();
+        let labels = BTreeMap::new();
+        let nodes = names.iter().zip(0_u8..).map(|(name, number)| NodeContext {
+            role: [Role::Master, Role::Agent, Role::PublicAgent][usize::from(number % 3)],
+            address: IpAddr::from([192, 0, 2, number * 2]),
+            zone: (number % 2 == 0).then_some("a"),
+            instance: (number >= 30).then(|| &instances[usize::from(number)]),
+            ..agent(name, &labels)
+        });
+        let nodes: Vec<_> = nodes.collect();
+        let renderer = renderer(blueprint, files).unwrap();
+        let cluster = ClusterContext::new(&nodes[..6]);
+
+        let mut session = renderer.session(&cluster);
+        for node in &nodes {
+            for name in renderer.names().filter(|name| renderer.roles(name).contains(&node.role)) {
+                let alone = renderer.session(&cluster).render(name, node).unwrap();
+                let shared = session.render(name, node).unwrap();
+                assert_eq!(shared.manifest(), alone.manifest(), "{name} on {}", node.name);
+                assert_eq!(shared.digest, alone.digest, "{name} on {}", node.name);
+            }
+        }
+    }
+
+    #[test]
+    fn classes_do_not_change_the_kubernetes_stack_or_the_example() {
+        let mut blueprint = blueprint();
+        blueprint.stack.settings.clear();
+        assert_sharing_changes_nothing(&blueprint, &crate::stacks::files("kubernetes").unwrap());
+        assert_sharing_changes_nothing(&blueprint, &crate::stacks::example());
+    }
+
+    #[test]
+    fn classes_do_not_change_templates_that_compute_with_the_identity() {
+        for template in [
+            "{{#if (eq node.name \"node-26\")}}special{{/if}}",
+            "{{#with node}}{{#if (eq name \"node-26\")}}special{{/if}}{{/with}}",
+            "{{replace node.address \"50\" \"x\"}}",
+            "{{json node.providerId}} {{node.registeredName}} {{node.zone}}",
+            "{{#if node.providerId}}cloud{{/if}}",
+            "{{#toml node.labels}}\"{{node.name}}\" = 1\nnode-25x = 2{{/toml}}",
+            "\u{fdd0} {{node.address}}",
+        ] {
+            assert_sharing_changes_nothing(
+                &blueprint(),
+                &small_stack("config: {a: file}", &[("file", template)]),
+            );
+        }
+    }
+
+    #[test]
+    fn classes_do_not_change_live_config_or_the_order_of_certificate_subjects() {
+        assert_sharing_changes_nothing(
+            &blueprint(),
+            &small_stack("liveConfig: {a: file}", &[("file", "{{node.name}}")]),
+        );
+
+        let certificate =
+            "{authority: a, commonName: a, usages: [client], organizations: [\"{{node.name}}\", node-25x]}";
+        let stack = "{apiVersion: castrum.stack/v2, name: a, version: 1.0.0, description: A., authorities: {a: {description: A.}}}";
+        let fields = format!("credentials: {{certificates: {{a: {certificate}}}}}");
+        assert_sharing_changes_nothing(&blueprint(), &small_stack(&fields, &[("stack.yaml", stack)]));
+    }
+
+    #[test]
+    fn later_agents_of_a_class_share_every_kubernetes_component() {
+        let mut blueprint = blueprint();
+        blueprint.stack.settings.clear();
+        let renderer = renderer(&blueprint, &crate::stacks::files("kubernetes").unwrap()).unwrap();
+        let names: Vec<NodeName> =
+            (1..=4).map(|number| format!("agents-{number}").parse().unwrap()).collect();
+        let labels = BTreeMap::new();
+        let nodes: Vec<_> = names.iter().map(|name| agent(name, &labels)).collect();
+        let cluster = ClusterContext::new(&nodes);
+
+        let mut session = renderer.session(&cluster);
+        for name in renderer.names().filter(|name| renderer.roles(name).contains(&Role::Agent)) {
+            let rendered: Vec<_> = nodes.iter().map(|node| session.render(name, node).unwrap()).collect();
+            assert!(
+                Arc::ptr_eq(rendered[2].outline(), rendered[3].outline()),
+                "{name} is rendered for each node"
+            );
         }
     }
 

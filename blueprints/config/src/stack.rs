@@ -47,6 +47,7 @@ pub use members::MemberScripts;
 pub use setting::{Setting, SettingType};
 pub use source::{CondaPackage, CondaSource, DebSource, FileSource, OciImage, Source, TarballSource};
 pub use templates::Variables;
+pub(crate) use templates::only_prints_identity;
 pub use upstream::{MinorVersion, Upstream, UpstreamFile, UpstreamProject, next_version};
 pub use versions::{NEW_BINARY_REASON, VersionRule, VersionStep, minor_of, release_of};
 

@@ -171,12 +171,18 @@ impl Manifest {
 
     /// Returns the manifest with `content` computed. The components must already have their digests.
     #[must_use]
-    pub fn with_digest(mut self) -> Self {
+    pub fn with_digest(self) -> Self {
+        let components = self.components.clone();
+        self.with_component_digests(&components.iter().map(|component| &component.digest).collect::<Vec<_>>())
+    }
+
+    /// Like [`Self::with_digest`], but takes the digests of the components, in their order, from `digests`.
+    #[must_use]
+    pub fn with_component_digests(mut self, digests: &[&Digest]) -> Self {
         let generation = std::mem::take(&mut self.generation);
         let components = std::mem::take(&mut self.components);
         let bake = self.bake.take();
         self.content = Digest::of(b"");
-        let digests: Vec<&Digest> = components.iter().map(|component| &component.digest).collect();
         let restores: Vec<_> = components.iter().filter_map(|component| component.restore.as_ref()).collect();
         // Hash the requirements' own digest, which omits their hints, so that rewording a hint changes nothing.
         let preflight = self.preflight.take();
@@ -364,12 +370,26 @@ impl ComponentManifest {
 
     #[must_use]
     pub fn with_digest(mut self) -> Self {
-        let (bootstrap_config, restore) = (std::mem::take(&mut self.bootstrap_config), self.restore.take());
+        self.digest = Digest::of(self.digested_json().as_bytes());
+        self
+    }
+
+    /// The JSON text from which `digest` is computed. Leaves the component as it was.
+    pub fn digested_json(&mut self) -> String {
+        let bootstrap_config = std::mem::take(&mut self.bootstrap_config);
         let live_config = std::mem::take(&mut self.live_config);
+        let restore = self.restore.take();
         let sealed = self.sealed.take();
-        self.digest = Digest::of(b"");
-        self.digest = Digest::of_json(&self);
-        Self { bootstrap_config, live_config, restore, sealed, ..self }
+        let digest = std::mem::replace(&mut self.digest, Digest::of(b""));
+
+        let json = serde_json::to_string(self).expect("a component serializes to JSON");
+
+        self.bootstrap_config = bootstrap_config;
+        self.live_config = live_config;
+        self.restore = restore;
+        self.sealed = sealed;
+        self.digest = digest;
+        json
     }
 
     /// The digest of all inputs of the process. A change needs a restart.

@@ -1,10 +1,11 @@
 //! Finds the nodes whose deployed components differ from the desired ones.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use castrum_config::render::RenderError;
 use castrum_model::manifest::Manifest;
-use castrum_model::names::{ComponentName, GroupName, NodeName, Timestamp};
+use castrum_model::names::{ComponentName, Digest, GroupName, NodeName, Timestamp};
 use castrum_model::status::NodeStatus;
 
 use crate::change::{ComponentDeployment, DeployedVersions};
@@ -13,7 +14,7 @@ use crate::forecast;
 use crate::observed::Observed;
 use crate::plan::{Action, Forecast};
 use crate::planner::Planner;
-use crate::rollout::manifests::desired_manifests;
+use crate::rollout::manifests::{RenderedNode, desired_manifests};
 
 /// Returns the [`forecast`](forecast::forecast) and the deployed versions. Both need the components of every node,
 /// which are rendered only once.
@@ -36,7 +37,7 @@ fn compare(
     desired: &Desired,
     observed: &Observed,
     forecast: &Forecast,
-    pending: &BTreeMap<NodeName, Manifest>,
+    pending: &BTreeMap<NodeName, Arc<RenderedNode>>,
 ) -> DeployedVersions {
     let status_of = |name: &NodeName| Some(&observed.heartbeat(name)?.status);
     let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
@@ -55,8 +56,10 @@ fn compare(
     let mut deployed = DeployedVersions { components: BTreeMap::new(), others };
     let is_before_bootstrap = is_before_bootstrap(desired, observed);
     for (name, node) in desired.nodes.iter() {
-        match (status_of(name), published.get(name).copied().or_else(|| pending.get(name))) {
-            (Some(status), Some(manifest)) => deployed.add_node(name, &node.group, status, manifest),
+        let target = published.get(name).map(|manifest| Target::published(manifest));
+        match (status_of(name), target.or_else(|| pending.get(name).map(|content| Target::pending(content))))
+        {
+            (Some(status), Some(target)) => deployed.add_node(name, &node.group, status, &target),
             (Some(status), None) => {
                 status.components.keys().for_each(|name| deployed.entry(name).unknown += 1);
             }
@@ -85,18 +88,40 @@ fn is_before_bootstrap(desired: &Desired, observed: &Observed) -> bool {
         && observed.nodes.values().all(|node| node.heartbeat.is_none())
 }
 
+/// The manifest that a node is compared with, and the digests of its components.
+struct Target<'a> {
+    manifest: &'a Manifest,
+    digests: Vec<&'a Digest>,
+}
+
+impl<'a> Target<'a> {
+    fn published(manifest: &'a Manifest) -> Self {
+        Self { manifest, digests: manifest.components.iter().map(|component| &component.digest).collect() }
+    }
+
+    fn pending(content: &'a RenderedNode) -> Self {
+        Self {
+            manifest: &content.outline,
+            digests: content.components.iter().map(|rendered| &rendered.digest).collect(),
+        }
+    }
+}
+
 impl DeployedVersions {
-    /// Counts each component that the node reports as up to date or differing, compared with `manifest`.
-    fn add_node(&mut self, name: &NodeName, group: &GroupName, status: &NodeStatus, manifest: &Manifest) {
+    /// Counts each component that the node reports as up to date or differing, compared with `target`.
+    fn add_node(&mut self, name: &NodeName, group: &GroupName, status: &NodeStatus, target: &Target<'_>) {
+        let Target { manifest, digests } = target;
         let keys_change =
             manifest.credentials.as_ref().map(|keys| &keys.digest) != status.credentials.as_ref();
         for (component, current) in &status.components {
-            let (deployment, target) = (self.entry(component), manifest.component(component));
-            if target.is_some_and(|target| target.digest == current.applied) {
+            let deployment = self.entry(component);
+            let target =
+                manifest.components.iter().zip(digests).find(|(target, _)| target.name == *component);
+            if target.is_some_and(|(_, digest)| **digest == current.applied) {
                 deployment.up_to_date += 1;
                 continue;
             }
-            let reads_keys = target.is_some_and(|target| target.credentials.is_some());
+            let reads_keys = target.is_some_and(|(target, _)| target.credentials.is_some());
             deployment.rekeyed += usize::from(keys_change && reads_keys);
             deployment.differing.entry(group.clone()).or_default().insert(name.clone());
         }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use castrum_model::names::Role;
 use castrum_model::secrets::{CertificateRequest, ProvidedSecret, SecretFiles};
 
+use super::classes::is_host_placeholder;
 use super::{RenderError, TemplateExpander};
 use crate::stack::{CertificateTemplate, Component, SharedSecret};
 
@@ -44,7 +45,8 @@ impl TemplateExpander<'_> {
         for entry in &template.names {
             names.extend(self.text(&location, entry)?.split_whitespace().map(str::to_owned));
         }
-        if let Some(name) = names.iter().find(|name| !is_host(name)) {
+        let is_valid = |name: &str| is_host(name) || (self.has_placeholders && is_host_placeholder(name));
+        if let Some(name) = names.iter().find(|name| !is_valid(name)) {
             let message = format!("`{name}` is neither an IP address nor a DNS name");
             let location = format!("`{location}`");
             return Err(RenderError::Render { component: self.component.clone(), location, message });

@@ -101,10 +101,10 @@ impl Session<'_> {
         id: &str,
         snapshot: &Blob,
     ) -> Result<Rendered, RenderError> {
-        let name = &rendered.manifest.name;
+        let name = &rendered.outline().name;
         let script = self.renderer.script(name, ScriptKind::Restore, node, self.cluster)?;
         let Some(script) = script else { return Ok(rendered.clone()) };
         let restore = RestoreManifest { id: id.to_owned(), snapshot: snapshot.clone(), script };
-        Ok(Rendered::new(ComponentManifest { restore: Some(restore), ..(*rendered.manifest).clone() }))
+        Ok(Rendered::new(ComponentManifest { restore: Some(restore), ..(**rendered.manifest()).clone() }))
     }
 }

@@ -86,20 +86,33 @@ pub(super) fn for_node(
 }
 
 impl NodeContext<'_> {
+    pub(super) fn registered_name(&self) -> &str {
+        let required_name = self.instance.and_then(|instance| instance.node_name.as_deref());
+        required_name.unwrap_or(self.name.as_str())
+    }
+
+    pub(super) fn provider_id(&self) -> &str {
+        self.instance.map_or("", |instance| &instance.provider_id)
+    }
+
+    /// The zone that the provider reports, or else that of the blueprint. Empty if there is none.
+    pub(super) fn effective_zone(&self) -> &str {
+        let reported = self.instance.and_then(|instance| instance.zone.as_deref());
+        reported.or(self.zone).unwrap_or_default()
+    }
+
     pub(super) fn value(&self) -> Value {
         let disk = |disk: &Disk| json!({ "mount": disk.mount, "sizeGiB": disk.size_gib });
-        let required_name = self.instance.and_then(|instance| instance.node_name.as_deref());
-        let zone = self.instance.and_then(|instance| instance.zone.as_deref()).or(self.zone);
         json!({
             "name": self.name,
-            "registeredName": required_name.unwrap_or(self.name.as_str()),
-            "providerId": self.instance.map_or("", |instance| &instance.provider_id),
+            "registeredName": self.registered_name(),
+            "providerId": self.provider_id(),
             "loadBalanced": self.is_load_balanced,
             "role": self.role,
             "address": self.address,
             "group": self.group,
             "site": self.site,
-            "zone": zone.unwrap_or_default(),
+            "zone": self.effective_zone(),
             "labels": self.labels,
             "taints": self.taints,
             "schedulable": self.schedulable,

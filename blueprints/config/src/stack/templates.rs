@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::{Component, Stack, StackFiles};
+use crate::render::classes::is_identity;
 
 /// The variables that some templates read, each as a path such as `settings.port`.
 ///
@@ -49,6 +50,28 @@ impl Variables {
     fn component_names(&self) -> BTreeSet<&str> {
         self.0.iter().filter_map(|path| path.strip_prefix("components.")?.split('.').next()).collect()
     }
+}
+
+/// Whether a template uses a node's identity, such as its name and address, only by printing it. The nodes of a class then get
+/// the same output, apart from those values.
+pub(crate) fn only_prints_identity(text: &str) -> bool {
+    let reads_identity = |path: &String| match path.split_once('.') {
+        Some(("node", field)) => is_identity(field.split('.').next().unwrap_or(field)),
+        _ => ["node", "existing", "leaving"].contains(&path.as_str()),
+    };
+    // The block `toml` parses its content and sorts the keys.
+    let is_rewritten = expressions(text).any(|expression| expression.starts_with("#toml"));
+    let prints = |expression: &str| {
+        let printed = expression.strip_prefix("json ").unwrap_or(expression);
+        let field = printed.trim_start_matches("@root.").strip_prefix("node.");
+        !is_rewritten && field.is_some_and(is_identity)
+    };
+    expressions(text).all(|expression| {
+        // All nodes of a class have a provider ID, or none has.
+        expression == "#if node.providerId"
+            || prints(expression)
+            || !paths(expression).any(|path| reads_identity(&path))
+    })
 }
 
 impl Component {

@@ -108,8 +108,8 @@ struct CachedNode {
 #[derive(Debug)]
 pub(crate) struct RenderedNode {
     pub(crate) components: Vec<Rendered>,
-    /// The manifest, without its generation.
-    pub(crate) manifest: Manifest,
+    /// The node's [`Self::manifest`], but with the [outlines](Rendered::outline) of its components.
+    pub(crate) outline: Manifest,
 }
 
 impl RenderCache {
@@ -157,7 +157,7 @@ impl RenderCache {
             stale.extend(desired.renderer.names().filter(changed).cloned());
             self.restores.clone_from(restores);
         }
-        let is_stale = |rendered: &Rendered| stale.contains(&rendered.manifest.name);
+        let is_stale = |rendered: &Rendered| stale.contains(&rendered.outline().name);
         for cached in self.nodes.values_mut().filter(|_| !stale.is_empty()) {
             if let Some(content) = cached.content.take_if(|content| content.components.iter().any(is_stale)) {
                 cached.reusable.clone_from(&content.components);
@@ -189,25 +189,25 @@ impl RenderCache {
         let mut uncached = CachedNode::default();
         let cached =
             if self.is_disabled { &mut uncached } else { self.nodes.entry(node.name.clone()).or_default() };
-        let has_other_keys = |content: &Arc<RenderedNode>| content.manifest.credentials != credentials;
+        let has_other_keys = |content: &Arc<RenderedNode>| content.outline.credentials != credentials;
         let machine = Some(MachineFacts::of(node));
         if cached.machine != machine || cached.content.as_ref().is_some_and(has_other_keys) {
             *cached = CachedNode { machine, ..CachedNode::default() };
         }
         if let Some(content) = &cached.content
-            && content.manifest.availability == desired_availability(desired, node.name)
-            && content.components.iter().map(|rendered| &rendered.manifest.name).eq(enabled.iter().copied())
-            && content.manifest.failed_peers == node_fields.excused
-            && content.manifest.incarnation == node_fields.incarnation
-            && content.manifest.member_operations == node_fields.member_operations
+            && content.outline.availability == desired_availability(desired, node.name)
+            && content.components.iter().map(|rendered| &rendered.outline().name).eq(enabled.iter().copied())
+            && content.outline.failed_peers == node_fields.excused
+            && content.outline.incarnation == node_fields.incarnation
+            && content.outline.member_operations == node_fields.member_operations
         {
             return Ok(Arc::clone(content));
         }
         let mut reusable = cached.content.take().map_or_else(Vec::new, |content| content.components.clone());
         reusable.append(&mut cached.reusable);
-        let is_sampled = self.sampled.contains(node.name);
+        let is_sampled = self.sampling.sampled.contains(node.name);
         let render = |&name: &&ComponentName| {
-            if let Some(rendered) = reusable.iter().find(|old| old.manifest.name == *name) {
+            if let Some(rendered) = reusable.iter().find(|old| old.outline().name == *name) {
                 return Ok(rendered.clone());
             }
             let rendered = render_component(session, name, node, restores, is_sampled)?;
@@ -265,9 +265,16 @@ impl RenderedNode {
             credentials,
             member_operations: node_fields.member_operations,
             batch_rollback: BTreeMap::new(),
-            components: components.iter().map(|rendered| Arc::clone(&rendered.manifest)).collect(),
+            components: components.iter().map(|rendered| Arc::clone(rendered.outline())).collect(),
         };
-        Self { components, manifest: manifest.with_digest() }
+        let digests: Vec<_> = components.iter().map(|rendered| &rendered.digest).collect();
+        Self { outline: manifest.with_component_digests(&digests), components }
+    }
+
+    /// The node's manifest, without its generation.
+    pub(crate) fn manifest(&self) -> Manifest {
+        let components = self.components.iter().map(|rendered| Arc::clone(rendered.manifest())).collect();
+        Manifest { components, ..self.outline.clone() }
     }
 }
 
@@ -290,26 +297,24 @@ fn render_component(
 /// Adds the credentials digest to a component that reads the node's certificates or has secret files, so that
 /// it restarts when they change.
 fn with_credentials(rendered: Rendered, credentials: &Digest) -> Rendered {
-    let component = &rendered.manifest;
+    let component = rendered.outline();
     let mut texts = component.config.values().chain(&component.unit);
     let has_credentials = component.secrets.is_some() || texts.any(|text| text.contains(PKI_DIR));
     if !has_credentials || component.credentials.as_ref() == Some(credentials) {
         return rendered;
     }
-    let manifest =
-        ComponentManifest { credentials: Some(credentials.clone()), ..(**component).clone() }.with_digest();
-    let digest = manifest.digest.clone();
-    Rendered { manifest: Arc::new(manifest), digest }
+    Rendered::new(ComponentManifest {
+        credentials: Some(credentials.clone()),
+        ..(**rendered.manifest()).clone()
+    })
 }
 
 fn with_held_version(rendered: Rendered, held: Option<ComponentVersion>) -> Rendered {
     let Some(held) = held else { return rendered };
-    let mut manifest = ComponentManifest { bundle: Some(held.bundle), ..(*rendered.manifest).clone() };
+    let mut manifest = ComponentManifest { bundle: Some(held.bundle), ..(**rendered.manifest()).clone() };
     manifest.config.remove(EMULATION_FILE);
     manifest.config.extend(held.emulation.map(|text| (EMULATION_FILE.to_owned(), text)));
-
-    let manifest = manifest.with_digest();
-    Rendered { digest: manifest.digest.clone(), manifest: Arc::new(manifest) }
+    Rendered::new(manifest)
 }
 
 /// The policy by which a node keeps or rolls back a change. Its timeouts are shorter than the CLI's, so that
@@ -354,10 +359,10 @@ pub(crate) fn desired_manifests(
     desired: &Desired,
     observed: &Observed,
     cache: &mut RenderCache,
-) -> Result<BTreeMap<NodeName, Manifest>, RenderError> {
+) -> Result<BTreeMap<NodeName, Arc<RenderedNode>>, RenderError> {
     let desired = &*desired.adjusted_to(observed);
     let node_states = enrollment::plan(&mut Draft::new(desired, observed, observed.taken_at));
-    let contexts = listed_nodes(desired, &node_states);
+    let contexts = cache.listed_nodes(desired, &node_states);
     cache.update_inputs(desired, &contexts, &RestoreProgress::default());
     let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
     let mut session = desired.renderer.session(&cluster);
@@ -368,8 +373,10 @@ pub(crate) fn desired_manifests(
         let components = desired.role_components[&node_state.node.role].iter();
         let reported: Vec<&ComponentName> =
             components.filter(|name| last.status.components.contains_key(*name)).collect();
-        let content = cache.content(desired, &mut session, &node, &reported, NodeFields::default())?;
-        manifests.insert((*name).clone(), content.manifest.clone());
+        let fields =
+            NodeFields { incarnation: Some(last.status.incarnation.clone()), ..NodeFields::default() };
+        let content = cache.content(desired, &mut session, &node, &reported, fields)?;
+        manifests.insert((*name).clone(), content);
     }
     Ok(manifests)
 }

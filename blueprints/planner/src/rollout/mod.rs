@@ -63,7 +63,7 @@ pub(crate) fn plan<'a>(
         };
         if has_stale_disruptive_manifest(desired, node_state) {
             let content = cache.content(desired, &mut session, &node, &[], NodeFields::default())?;
-            revoke_manifest(draft, node_state, &content.manifest);
+            revoke_manifest(draft, node_state, &content.outline);
             continue;
         }
         let live = node_state.heartbeat.map(|heartbeat| ReachableNode { name, node_state, heartbeat });
@@ -115,21 +115,21 @@ fn node_update<'a>(
         if reported.applied != rendered.digest {
             differing.push(name);
         }
-        changes_live_config |= reported.live_config != rendered.manifest.live_config_digest();
+        changes_live_config |= reported.live_config != rendered.outline().live_config_digest();
     }
     let rollback = nodes::active_rollback(desired, name, node_state);
     let is_desired = |(name, digest): (&ComponentName, &Digest)| {
-        content.components.iter().any(|target| target.manifest.name == *name && target.digest == *digest)
+        content.components.iter().any(|target| target.outline().name == *name && target.digest == *digest)
     };
     let failed = rollback.filter(|rolled_back| rolled_back.at_fault().any(is_desired));
     let is_retry = rollback.is_none() && nodes::is_retry_pending(desired, name, node_state);
-    let published = nodes::latest_content(node_state) == Some(&content.manifest.content) && !is_retry;
+    let published = nodes::latest_content(node_state) == Some(&content.outline.content) && !is_retry;
     let complete = enabled.len() == desired.role_components[&node_state.node.role].len();
     let agent = match node_state.heartbeat.filter(|heartbeat| nodes::runs_other_agent(desired, heartbeat)) {
         None => AgentChange::None,
         Some(_) if readiness.blobs.contains(&desired.agent(name).digest) => AgentChange::Due,
         Some(_) => AgentChange::NotUploaded,
     };
-    let content = content.manifest.content.clone();
+    let content = content.outline.content.clone();
     NodeUpdate { content, differing, changes_live_config, agent, published, complete, failed }
 }

@@ -42,12 +42,12 @@ pub(super) fn publish(
         if let Some(hold) = hold {
             return await_turn(draft, live, hold, update);
         }
-        let manifest = Manifest { batch_rollback: batch_rollback.to.clone(), ..content.manifest.clone() };
+        let manifest = Manifest { batch_rollback: batch_rollback.to.clone(), ..content.manifest() };
         let reason = StepReason::BatchRollback { cause: batch_rollback.cause.clone() };
         return add_publish_step(draft, live.node_state, manifest.with_digest(), reason);
     }
     let reported = &live.heartbeat.status.components;
-    let mut restored = content.manifest.components.iter().filter(|component| component.restore.is_some());
+    let mut restored = content.outline.components.iter().filter(|component| component.restore.is_some());
     let restore_due = restored.any(|component| restore::is_due(component, reported.get(&component.name)));
     if update.published || has_nothing_to_start {
         return;
@@ -65,16 +65,16 @@ pub(super) fn publish(
     }
     let expired = keys::interrupts_nothing(draft.desired, live, &update.differing);
     if let Some(hold) = hold.filter(|_| !restore_due && !expired) {
-        return match non_disruptive_update(live, &content.manifest) {
+        return match non_disruptive_update(live, content) {
             Some((manifest, reason)) => add_publish_step(draft, live.node_state, manifest, reason),
             None => await_turn(draft, live, hold, update),
         };
     }
     let mut manifest =
-        with_irreversible_components(draft.observed, draft.desired, live.name, &content.manifest);
+        with_irreversible_components(draft.observed, draft.desired, live.name, content.manifest());
     if let Some(policy) = manifest.bake.as_mut().filter(|_| live.node_state.node.role != Role::Master) {
         // A component whose own certificate has expired cannot take part in a drain.
-        if expired && content.components.iter().any(|rendered| rendered.manifest.secrets.is_some()) {
+        if expired && content.components.iter().any(|rendered| rendered.outline().secrets.is_some()) {
             policy.drain_timeout = 0;
         }
         // A manifest that changes no component keeps the node in its current batch.
@@ -186,8 +186,9 @@ fn operation_reason(operation: &MemberOperation) -> StepReason {
 /// The manifest for a master that must wait for its turn: its current one, plus member operations, live config
 /// and new components whose dependencies are unchanged. The masters ahead of it may need these to become healthy.
 /// Also withdraws an unfinished operation that was reassigned. `None` if there is nothing to publish.
-fn non_disruptive_update(live: &ReachableNode<'_>, target: &Manifest) -> Option<(Manifest, StepReason)> {
+fn non_disruptive_update(live: &ReachableNode<'_>, content: &RenderedNode) -> Option<(Manifest, StepReason)> {
     let current = live.node_state.observed?.manifest.as_ref().filter(|current| !current.is_placeholder())?;
+    let target = &content.manifest();
     let done = |(name, operation): (&ComponentName, &MemberOperation)| {
         let status = live.heartbeat.status.components.get(name);
         status.is_some_and(|status| status.last_member_operation == Some(operation.serial))

@@ -58,7 +58,7 @@ fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentM
         is_load_balanced: false,
     }];
     let cluster = ClusterContext::new(&nodes);
-    renderer.session(&cluster).render(&component.parse().unwrap(), &nodes[0]).unwrap().manifest
+    renderer.session(&cluster).render(&component.parse().unwrap(), &nodes[0]).unwrap().manifest().clone()
 }
 
 #[test]

@@ -255,9 +255,8 @@ pub(crate) fn with_irreversible_components(
     observed: &Observed,
     desired: &Desired,
     node: &NodeName,
-    manifest: &Manifest,
+    mut manifest: Manifest,
 ) -> Manifest {
-    let mut manifest = manifest.clone();
     let Some(policy) = manifest.bake.as_mut().filter(|_| desired.nodes[node].role == Role::Master) else {
         return manifest;
     };

@@ -1,0 +1,274 @@
+//! Renders a component once for a class of nodes, instead of once for each node.
+//!
+//! The nodes of a class differ only in their identity: their names, address and provider ID. Most templates only print
+//! those values. Such a component is rendered with placeholders. A node's digest then takes one pass over that text, and
+//! the node gets a copy of its own only when a manifest is published to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+
+use castrum_model::manifest::ComponentManifest;
+use castrum_model::names::{ComponentName, Digest, Role};
+use castrum_model::os::Architecture;
+use castrum_model::resource::Disk;
+use serde_json::Value;
+
+use super::{Content, NodeContext, Rendered};
+
+/// The fields of the variable `node` that make up its identity, each with its placeholder. Unicode reserves these
+/// noncharacters for a program's internal use.
+const IDENTITY: [(&str, char); 4] = [
+    ("name", '\u{fdd0}'),
+    ("registeredName", '\u{fdd1}'),
+    ("address", '\u{fdd2}'),
+    ("providerId", '\u{fdd3}'),
+];
+
+/// Whether `field` of the variable `node` differs between the nodes of a class.
+pub(crate) fn is_identity(field: &str) -> bool {
+    IDENTITY.iter().any(|(name, _)| *name == field)
+}
+
+/// Whether `text` is the placeholder of a node's name or address, which are always valid in a certificate.
+pub(super) fn is_host_placeholder(text: &str) -> bool {
+    let mut hosts = IDENTITY.iter().filter(|(field, _)| ["name", "address"].contains(field));
+    hosts.any(|(_, placeholder)| text.chars().eq([*placeholder]))
+}
+
+fn is_placeholder(character: char) -> bool {
+    IDENTITY.iter().any(|(_, placeholder)| *placeholder == character)
+}
+
+/// A node's values for the fields of [`IDENTITY`].
+#[derive(Debug)]
+pub(super) struct Identity([String; 4]);
+
+impl Identity {
+    /// Returns `None` if a value would need escaping in JSON, which its placeholder does not get.
+    pub(super) fn of(node: &NodeContext<'_>) -> Option<Self> {
+        let values = [
+            node.name.as_str().to_owned(),
+            node.registered_name().to_owned(),
+            node.address.to_string(),
+            node.provider_id().to_owned(),
+        ];
+        let is_plain = |byte: u8| byte.is_ascii_graphic() && byte != b'"' && byte != b'\\';
+        values.iter().all(|value| value.bytes().all(is_plain)).then_some(Self(values))
+    }
+}
+
+/// Replaces the identity in the variable `node` with placeholders. An empty provider ID stays, because `{{#if}}` tests for it.
+pub(super) fn insert_placeholders(node: &mut Value) {
+    for (field, placeholder) in IDENTITY {
+        if field != "providerId" || node[field] != "" {
+            node[field] = placeholder.to_string().into();
+        }
+    }
+}
+
+/// The classes that one rendering session has seen, by group.
+#[derive(Debug, Default)]
+pub(super) struct Classes(BTreeMap<String, Vec<Class>>);
+
+impl Classes {
+    /// How the class of `node` shares `component`.
+    pub(super) fn sharing(&mut self, component: &ComponentName, node: &NodeContext<'_>) -> &mut Sharing {
+        let classes = self.0.entry(node.group.to_owned()).or_default();
+        let index = classes.iter().position(|class| class.contains(node)).unwrap_or_else(|| {
+            classes.push(Class::of(node));
+            classes.len() - 1
+        });
+        classes[index].components.entry(component.clone()).or_default()
+    }
+}
+
+/// All template variables of a node of one group, except its identity.
+#[derive(Debug)]
+struct Class {
+    role: Role,
+    architecture: Architecture,
+    site: String,
+    zone: String,
+    labels: BTreeMap<String, String>,
+    taints: Vec<String>,
+    schedulable: bool,
+    disks: Vec<Disk>,
+    has_provider_id: bool,
+    is_load_balanced: bool,
+    components: BTreeMap<ComponentName, Sharing>,
+}
+
+impl Class {
+    fn of(node: &NodeContext<'_>) -> Self {
+        Self {
+            role: node.role,
+            architecture: node.architecture,
+            site: node.site.to_owned(),
+            zone: node.effective_zone().to_owned(),
+            labels: node.labels.clone(),
+            taints: node.taints.to_vec(),
+            schedulable: node.schedulable,
+            disks: node.disks.to_vec(),
+            has_provider_id: !node.provider_id().is_empty(),
+            is_load_balanced: node.is_load_balanced,
+            components: BTreeMap::new(),
+        }
+    }
+
+    fn contains(&self, node: &NodeContext<'_>) -> bool {
+        // Every field is named, so that a new one cannot be forgotten here.
+        let NodeContext {
+            name: _,
+            address: _,
+            group: _,
+            zone: _,
+            instance: _,
+            role,
+            architecture,
+            site,
+            labels,
+            taints,
+            schedulable,
+            disks,
+            is_load_balanced,
+        } = *node;
+        self.role == role
+            && self.architecture == architecture
+            && self.site == site
+            && self.zone == node.effective_zone()
+            && self.labels == *labels
+            && self.taints == taints
+            && self.schedulable == schedulable
+            && self.disks == disks
+            && self.has_provider_id != node.provider_id().is_empty()
+            && self.is_load_balanced == is_load_balanced
+    }
+}
+
+/// Whether the nodes of a class share a component.
+#[derive(Debug, Default)]
+pub(super) enum Sharing {
+    #[default]
+    Unused,
+    /// Only one node has needed the component so far, so sharing would save nothing.
+    UsedOnce,
+    Shared(Arc<ClassComponent>),
+    /// Filling in the placeholders would not give every node its component.
+    Impossible,
+}
+
+/// A component that is rendered with placeholders.
+#[derive(Debug)]
+pub(super) struct ClassComponent {
+    outline: Arc<ComponentManifest>,
+    /// The JSON encoding of `outline`.
+    json: Pattern,
+    /// The part of it that the digest covers.
+    digested_json: Pattern,
+}
+
+impl ClassComponent {
+    /// Returns `None` if `outline` cannot serve a class, or does not give the `expected` component for the node with `identity`.
+    /// That happens if a setting contains a placeholder, for example.
+    pub(super) fn verified(
+        mut outline: ComponentManifest,
+        identity: Identity,
+        expected: &Rendered,
+    ) -> Option<Arc<Self>> {
+        if !can_be_filled(&outline) {
+            return None;
+        }
+
+        let component = Arc::new(Self {
+            json: Pattern::parse(&serde_json::to_string(&outline).ok()?),
+            digested_json: Pattern::parse(&outline.digested_json()),
+            outline: Arc::new(outline),
+        });
+        let is_readable = component.fill(&identity).is_ok();
+        let filled = Self::for_node(&component, identity);
+        (is_readable && filled.manifest() == expected.manifest()).then_some(component)
+    }
+
+    pub(super) fn for_node(component: &Arc<Self>, identity: Identity) -> Rendered {
+        let digest = Digest::of(component.digested_json.fill(&identity).as_bytes());
+        let instance =
+            ClassInstance { component: Arc::clone(component), identity, manifest: OnceLock::new() };
+        Rendered { digest, content: Content::OfClass(Arc::new(instance)) }
+    }
+
+    fn fill(&self, identity: &Identity) -> serde_json::Result<ComponentManifest> {
+        serde_json::from_str(&self.json.fill(identity))
+    }
+}
+
+/// Whether all placeholders are in places where filling them in changes nothing else.
+fn can_be_filled(outline: &ComponentManifest) -> bool {
+    // The planner compares the digest of the outline's live config.
+    let mut live_config = outline.live_config.iter().flat_map(|(path, text)| [path, text]);
+    let mut certificates = outline.secrets.iter().flat_map(|secrets| secrets.certificates.values());
+    !live_config.any(|text| text.contains(is_placeholder))
+        && certificates
+            .all(|request| has_fixed_order(&request.names) && has_fixed_order(&request.organizations))
+}
+
+/// Whether the texts stay distinct and in this order, whatever replaces their placeholders.
+fn has_fixed_order(texts: &BTreeSet<String>) -> bool {
+    let could_pass = |text: &str, other: &str| {
+        text.split_once(is_placeholder).is_some_and(|(before, _)| other.starts_with(before))
+    };
+    let mut neighbors = texts.iter().zip(texts.iter().skip(1));
+    neighbors.all(|(first, second)| !could_pass(first, second) && !could_pass(second, first))
+}
+
+/// The component of one node of a class.
+#[derive(Debug)]
+pub(super) struct ClassInstance {
+    component: Arc<ClassComponent>,
+    identity: Identity,
+    manifest: OnceLock<Arc<ComponentManifest>>,
+}
+
+impl ClassInstance {
+    pub(super) fn outline(&self) -> &Arc<ComponentManifest> {
+        &self.component.outline
+    }
+
+    pub(super) fn manifest(&self, digest: &Digest) -> &Arc<ComponentManifest> {
+        self.manifest.get_or_init(|| {
+            let manifest =
+                self.component.fill(&self.identity).expect("an identity needs no escaping in JSON");
+            Arc::new(ComponentManifest { digest: digest.clone(), ..manifest })
+        })
+    }
+}
+
+/// A text with gaps for the values of an [`Identity`].
+#[derive(Debug)]
+struct Pattern {
+    /// The text before each gap, and the index of the gap's value.
+    parts: Vec<(String, usize)>,
+    end: String,
+}
+
+impl Pattern {
+    fn parse(text: &str) -> Self {
+        let mut parts = Vec::new();
+        let mut start = 0;
+        for (at, gap) in text.match_indices(is_placeholder) {
+            let index = IDENTITY.iter().position(|(_, placeholder)| gap.starts_with(*placeholder));
+            parts.push((text[start..at].to_owned(), index.expect("the gap is a placeholder")));
+            start = at + gap.len();
+        }
+        Self { parts, end: text[start..].to_owned() }
+    }
+
+    fn fill(&self, identity: &Identity) -> String {
+        let pieces = || {
+            let parts = self.parts.iter().flat_map(|(literal, index)| [literal, &identity.0[*index]]);
+            parts.chain([&self.end]).map(String::as_str)
+        };
+        let mut text = String::with_capacity(pieces().map(str::len).sum());
+        text.extend(pieces());
+        text
+    }
+}
