@@ -8,7 +8,7 @@ use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
 use castrum_planner::deployed;
-use castrum_planner::forecast::forecast;
+use castrum_planner::forecast::{forecast, forecast_each_node};
 use castrum_planner::observed::{FailedAttempt, Observed};
 use castrum_planner::plan::{Action, Plan, Progress, StepId};
 use castrum_planner::planner::{Planner, plan};
@@ -54,7 +54,7 @@ fn nodes_not_yet_reached_by_a_rollout_are_reported_with_their_old_version() {
 
 /// The sorted step ids of all rounds. Duplicates are kept, because such a step runs twice.
 fn previewed_steps(cluster: &Cluster, observed: &Observed, now: Timestamp) -> Vec<String> {
-    let forecast = forecast(&cluster.desired(), observed, now).expect("manifests render");
+    let forecast = forecast(&cluster.desired(), observed, now).expect("manifests render").expanded();
     assert_eq!(forecast.progress, Progress::Converged);
     let mut steps: Vec<String> =
         forecast.rounds.into_iter().flat_map(|r| r.steps).map(|s| s.id.to_string()).collect();
@@ -119,6 +119,40 @@ fn same_input_gives_a_byte_identical_plan_and_preview() {
             assert_eq!(bytes(), bytes());
         }
     }
+}
+
+#[test]
+fn preview_follows_one_new_agent_per_group_and_expands_to_that_of_all_nodes() {
+    for stack in [stack::stack(), stack::example()] {
+        let fixture = PlanFixture::empty(&cluster_of(stack, 3, 12, 3));
+        let (desired, observed, now) = (&fixture.desired, &fixture.observed, fixture.now);
+        let preview = forecast(desired, observed, now).expect("manifests render");
+
+        let classes: Vec<_> =
+            preview.classes.iter().map(|(node, others)| (node.as_str(), others.len())).collect();
+        assert_eq!(classes, [("agents-1", 11), ("edges-1", 2)]);
+        assert_eq!(preview.expanded(), forecast_each_node(desired, observed, now).expect("manifests render"));
+    }
+}
+
+/// A cluster whose masters restart nothing when agents are added.
+fn without_node_list(agents: u32) -> Cluster {
+    let mut cluster = small(agents);
+    cluster.stack.components.remove("panel");
+    cluster.stack.waves.remove("panel");
+    cluster
+}
+
+#[test]
+fn preview_follows_every_new_agent_if_the_run_also_changes_running_nodes() {
+    let converged = PlanFixture::converged(&without_node_list(2));
+    let classes = |cluster: Cluster| {
+        let mut desired = cluster.desired();
+        desired.state.copy_membership(&converged.desired.state);
+        forecast(&desired, &converged.observed, converged.now).expect("manifests render").classes.len()
+    };
+    assert_eq!(classes(without_node_list(8)), 1);
+    assert_eq!(classes(without_node_list(8).set("runtime", "level", json!(3))), 0);
 }
 
 /// A deviation from a converged cluster.
@@ -208,7 +242,10 @@ fn with_deviations(mut fixture: PlanFixture, deviations: Vec<Deviation>) -> Plan
                 fixture.observed.record_failure(&step, failed, fixture.now);
             }
             Deviation::Setting => {
-                fixture.desired = small(4).set("runtime", "level", json!(9)).desired();
+                let agents = fixture.desired.nodes.values().filter(|node| node.role == Role::Agent).count();
+                fixture.desired = small(agents.try_into().expect("a few nodes"))
+                    .set("runtime", "level", json!(9))
+                    .desired();
             }
         }
     }
@@ -298,6 +335,21 @@ fn is_settled(fixture: &PlanFixture, node: &NodeName) -> bool {
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn classes_of_new_agents_never_change_a_preview(deviations in proptest::collection::vec(any_deviation(), 0..4)) {
+        thread_local! {
+            static GROWING: PlanFixture = {
+                let mut fixture = PlanFixture::converged(&without_node_list(2));
+                let converged = std::mem::replace(&mut fixture.desired, without_node_list(6).desired());
+                fixture.desired.state.copy_membership(&converged.state);
+                fixture
+            };
+        }
+        let PlanFixture { desired, observed, now, .. } = with_deviations(GROWING.with(Clone::clone), deviations);
+        let preview = forecast(&desired, &observed, now).expect("manifests render");
+        prop_assert_eq!(preview.expanded(), forecast_each_node(&desired, &observed, now).expect("manifests render"));
+    }
 
     #[test]
     fn every_plan_is_safe_and_deterministic(deviations in proptest::collection::vec(any_deviation(), 0..14)) {

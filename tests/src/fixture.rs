@@ -152,6 +152,7 @@ pub fn name(text: &str) -> NodeName {
 
 /// The step ids of each round of a preview, without manifest generations.
 pub fn rounds(preview: &Forecast) -> Vec<Vec<String>> {
+    let preview = preview.clone().expanded();
     let describe = |step: &Step| match &step.id {
         StepId::Publish { node, .. } => format!("publish {node}"),
         StepId::SetMembers { component, .. } => format!("members of {component}"),

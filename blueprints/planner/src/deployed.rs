@@ -26,7 +26,7 @@ pub fn forecast_and_compare(
     let mut planner = Planner::for_preview(desired, observed);
     // If the pending manifests cannot be rendered, their nodes count as unknown.
     let pending = desired_manifests(desired, observed, &mut planner.rendered).unwrap_or_default();
-    let forecast = forecast::run(planner, desired, observed, now)?.forecast;
+    let forecast = forecast::preview(&mut planner, desired, observed, now)?;
     let deployed = compare(desired, observed, &forecast, &pending);
     Ok((forecast, deployed))
 }

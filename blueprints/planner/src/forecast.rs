@@ -2,6 +2,8 @@
 //!
 //! The preview uses the same planner as `apply`, so a run differs only if the cluster behaves differently.
 
+mod classes;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -19,6 +21,7 @@ use crate::desired::{Desired, DesiredNode};
 use crate::observed::{DecommissionStage, Observed};
 use crate::plan::{Action, Blocked, Condition, Forecast};
 use crate::planner::Planner;
+pub(crate) use classes::NewAgents;
 
 /// An upper bound on rounds. A real cluster needs a few rounds per level of component dependencies.
 const MAX_ROUNDS: usize = 400;
@@ -35,7 +38,17 @@ pub struct ForecastOutcome {
 
 /// Forecasts rounds until no step is left, even after waiting, or until `MAX_ROUNDS` is reached.
 pub fn forecast(desired: &Desired, observed: &Observed, now: Timestamp) -> Result<Forecast, RenderError> {
-    run(Planner::for_preview(desired, observed), desired, observed, now).map(|outcome| outcome.forecast)
+    preview(&mut Planner::for_preview(desired, observed), desired, observed, now)
+}
+
+/// Like [`forecast`], but follows every node. The result equals that of [`Forecast::expanded`].
+pub fn forecast_each_node(
+    desired: &Desired,
+    observed: &Observed,
+    now: Timestamp,
+) -> Result<Forecast, RenderError> {
+    let mut planner = Planner::for_preview(desired, observed);
+    Ok(run(&mut planner, NewAgents::default(), desired, observed, now)?.forecast)
 }
 
 /// Forecasts all rounds with each node's own manifest, and also returns the resulting state.
@@ -44,11 +57,30 @@ pub fn forecast_outcome(
     observed: &Observed,
     now: Timestamp,
 ) -> Result<ForecastOutcome, RenderError> {
-    run(Planner::default(), desired, observed, now)
+    run(&mut Planner::default(), NewAgents::default(), desired, observed, now)
 }
 
-pub(crate) fn run(
-    mut planner: Planner,
+/// Forecasts with one new agent per group if the run only adds to the cluster, and otherwise with all nodes.
+pub(crate) fn preview(
+    planner: &mut Planner,
+    desired: &Desired,
+    observed: &Observed,
+    now: Timestamp,
+) -> Result<Forecast, RenderError> {
+    let new_agents = NewAgents::find(desired, observed);
+    if !new_agents.is_empty() {
+        let forecast = run(planner, new_agents, desired, observed, now)?.forecast;
+        if forecast.classes.is_empty() || classes::only_adds(&forecast) {
+            return Ok(forecast);
+        }
+    }
+    Ok(run(planner, NewAgents::default(), desired, observed, now)?.forecast)
+}
+
+/// Runs the rounds. Each class of `new_agents` is folded into one node once its nodes have joined.
+fn run(
+    planner: &mut Planner,
+    mut new_agents: NewAgents,
     desired: &Desired,
     observed: &Observed,
     now: Timestamp,
@@ -57,6 +89,7 @@ pub(crate) fn run(
     let (desired, observed) = (desired.clone(), observed.clone());
     let mut cluster = SimulatedCluster { desired, observed, indices, now, before_first_wait: true };
     let mut rounds = Vec::new();
+    let mut classes = BTreeMap::new();
     loop {
         let mut next = planner.plan(&cluster.desired, &cluster.observed, now)?;
         let progress = next.progress();
@@ -76,7 +109,15 @@ pub(crate) fn run(
         }
         if last {
             let SimulatedCluster { desired, observed, .. } = cluster;
-            return Ok(ForecastOutcome { forecast: Forecast { rounds, progress }, desired, observed });
+            return Ok(ForecastOutcome {
+                forecast: Forecast { rounds, classes, progress },
+                desired,
+                observed,
+            });
+        }
+        // The first round lists the waits of every node.
+        if !rounds.is_empty() {
+            classes.extend(new_agents.fold(&mut cluster.desired, &mut cluster.observed));
         }
         cluster.let_time_pass();
     }

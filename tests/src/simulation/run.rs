@@ -10,7 +10,9 @@ use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
+use castrum_planner::forecast::{forecast, forecast_each_node};
 use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
+use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Blocked, Condition, FailureArea, Progress, StepId, StepReason};
 use castrum_provider::Clock;
 use castrum_provider_sim::{ComponentBehavior, SimEvent};
@@ -62,6 +64,8 @@ pub(super) struct ScenarioRunner {
     pub(super) checker: InvariantChecker,
     log: Vec<String>,
     pub(super) cursor: HistoryCursor,
+    /// The cluster as the last finished run saw it.
+    last_observed: Observed,
 }
 
 /// How many entries of each history the checker has processed.
@@ -104,7 +108,7 @@ impl ScenarioRunner {
         harness.world.record();
         harness.project.track_keys(&harness.world);
         let (checker, log, cursor) = (InvariantChecker::default(), Vec::new(), HistoryCursor::default());
-        Self { harness, scenario: scenario.clone(), checker, log, cursor }
+        Self { harness, scenario: scenario.clone(), checker, log, cursor, last_observed: Observed::default() }
     }
 
     fn into_report(mut self) -> ScenarioReport {
@@ -122,6 +126,7 @@ impl ScenarioRunner {
         self.checker.counters.count_step(step);
         self.log.push(format!("{step:?}"));
         self.prepare(&step.command);
+        self.check_preview();
         let fault_free =
             step.faults.is_empty() && step.kills.is_empty() && step.concurrent_after_ms.is_none();
         if fault_free {
@@ -141,6 +146,22 @@ impl ScenarioRunner {
         }
         if self.checker.violations.is_empty() {
             self.check_final_state(&step.command).await;
+        }
+    }
+
+    /// Checks that following one new agent per group gives the same preview as following all of them.
+    fn check_preview(&mut self) {
+        let desired = self.harness.desired();
+        let (observed, now) = (&self.last_observed, self.last_observed.taken_at);
+        if desired.nodes.keys().all(|name| observed.nodes.contains_key(name)) {
+            return;
+        }
+
+        let preview = forecast(&desired, observed, now).expect("manifests render");
+        if !preview.classes.is_empty()
+            && preview.expanded() != forecast_each_node(&desired, observed, now).expect("manifests render")
+        {
+            self.checker.violation("classes of nodes do not change a preview", "the two previews differ");
         }
     }
 
@@ -318,6 +339,7 @@ impl ScenarioRunner {
             }
             RunEnd::Finished(outcome) => outcome,
         };
+        self.last_observed.clone_from(&outcome.observed);
         let failures: Vec<String> = outcome
             .plan
             .failures

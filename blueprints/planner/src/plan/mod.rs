@@ -8,9 +8,11 @@ mod step;
 mod subject;
 mod wait;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
+use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
@@ -78,8 +80,46 @@ pub struct Forecast {
     /// The plan of each round. The last has no steps, unless the forecast hit its round limit. Only the first and
     /// the last list their waits: in between, most components of every node wait for a later round.
     pub rounds: Vec<Plan>,
+    /// New agent nodes that get the same manifests in the same rounds. `rounds` has the `Publish` steps of each key, which
+    /// stand for those of the nodes in its value too. Such steps only start components. All other steps are listed for every node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub classes: BTreeMap<NodeName, Vec<NodeName>>,
     /// How close the cluster is to the desired state after the last round.
     pub progress: Progress,
+}
+
+impl Forecast {
+    /// Returns the forecast with the `Publish` steps of every node, and without `classes`.
+    #[must_use]
+    pub fn expanded(mut self) -> Self {
+        let classes = std::mem::take(&mut self.classes);
+        if classes.is_empty() {
+            return self;
+        }
+
+        for round in &mut self.rounds {
+            let copies: Vec<Step> =
+                round.steps.iter().flat_map(|step| copies_for_class(step, &classes)).collect();
+            round.steps.extend(copies);
+            // The planner lists manifests last, by node.
+            round.steps.sort_by_cached_key(|step| match &step.id {
+                StepId::Publish { node, .. } => Some(node.clone()),
+                _ => None,
+            });
+        }
+        self
+    }
+}
+
+/// The steps that `step` stands for, apart from itself.
+fn copies_for_class(step: &Step, classes: &BTreeMap<NodeName, Vec<NodeName>>) -> Vec<Step> {
+    let Action::Publish { manifest, .. } = &step.action else { return Vec::new() };
+    let copy_for = |node: &NodeName| {
+        let manifest = Manifest { node: node.clone(), ..(**manifest).clone() }.with_digest();
+        let content = manifest.content.clone();
+        Step::new(Action::Publish { manifest: Arc::new(manifest), content }, step.reason.clone())
+    };
+    classes.get(&manifest.node).into_iter().flatten().map(copy_for).collect()
 }
 
 /// The first few names of a set of nodes, and the number of the others. Its size does not grow with the cluster.

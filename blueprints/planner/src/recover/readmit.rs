@@ -3,7 +3,7 @@
 //! A node is done when its restarted node agent reports that every previously healthy component passes its
 //! checks. If a master does not recover within `timeouts.ready`, no further node is changed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::resource::PowerState;
@@ -48,7 +48,7 @@ pub fn forecast_recover(
         }
         rounds.push(next);
         if last {
-            return Forecast { rounds, progress };
+            return Forecast { rounds, classes: BTreeMap::new(), progress };
         }
     }
 }

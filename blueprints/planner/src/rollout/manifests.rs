@@ -43,8 +43,7 @@ pub(crate) struct NodeFields {
 #[derive(Debug, Default)]
 pub(crate) struct RenderCache {
     is_disabled: bool,
-    /// The nodes that get their group's sample components.
-    sampled: Arc<BTreeSet<NodeName>>,
+    sampling: Arc<Sampling>,
     cache_key: Option<CacheKey>,
     masters: Vec<Peer>,
     machines: Vec<MachineFacts>,
@@ -53,6 +52,15 @@ pub(crate) struct RenderCache {
     /// The versions that components keep instead of their pinned ones.
     held_versions: BTreeMap<ComponentName, ComponentVersion>,
     nodes: BTreeMap<NodeName, CachedNode>,
+}
+
+/// The new nodes that a preview does not render exactly.
+#[derive(Debug, Default)]
+pub(crate) struct Sampling {
+    /// The nodes that get their group's sample components.
+    pub(crate) sampled: BTreeSet<NodeName>,
+    /// The nodes that are left out of the template variable `nodes`.
+    pub(crate) unlisted: BTreeSet<NodeName>,
 }
 
 /// A component's program, and the older version that it emulates, if any.
@@ -118,9 +126,21 @@ impl RenderCache {
         Self { is_disabled: true, ..Self::default() }
     }
 
-    /// A cache for a preview, in which the `sampled` nodes share one rendering per group.
-    pub(crate) fn sampling(sampled: BTreeSet<NodeName>) -> Self {
-        Self { sampled: Arc::new(sampled), ..Self::default() }
+    /// A cache for a preview.
+    pub(crate) fn sampling(sampling: Sampling) -> Self {
+        Self { sampling: Arc::new(sampling), ..Self::default() }
+    }
+
+    /// The template contexts of the nodes that appear in the configuration of other nodes.
+    pub(super) fn listed_nodes<'a>(
+        &self,
+        desired: &Desired,
+        node_states: &NodeStates<'a>,
+    ) -> Vec<NodeContext<'a>> {
+        let listed =
+            node_states.iter().filter(|(name, state)| members::is_listed_to_peers(desired, name, state.node));
+        let contexts = listed.filter_map(|(name, state)| context(desired, name, state));
+        contexts.filter(|node| !self.sampling.unlisted.contains(node.name)).collect()
     }
 
     /// Updates the inputs and drops the cached components that depend on a changed one.
@@ -134,12 +154,13 @@ impl RenderCache {
         let masters: Vec<_> =
             masters.map(|node| Peer { name: node.name.clone(), address: node.address }).collect();
         let same = |(renderer, known): &CacheKey| {
-            Arc::ptr_eq(renderer, &desired.renderer) && *known == desired.nodes
+            Arc::ptr_eq(renderer, &desired.renderer)
+                && (Arc::ptr_eq(known, &desired.nodes) || *known == desired.nodes)
         };
         if !self.cache_key.as_ref().is_some_and(same) || self.masters != masters {
             let cache_key = Some((Arc::clone(&desired.renderer), Arc::clone(&desired.nodes)));
-            let (is_disabled, sampled) = (self.is_disabled, Arc::clone(&self.sampled));
-            *self = Self { is_disabled, sampled, cache_key, masters, ..Self::default() };
+            let sampling = Arc::clone(&self.sampling);
+            *self = Self { is_disabled: self.is_disabled, sampling, cache_key, masters, ..Self::default() };
         }
         let mut stale = BTreeSet::new();
         let machines: Vec<_> = nodes.iter().map(MachineFacts::of).collect();
@@ -344,13 +365,6 @@ pub(super) fn context<'a>(
     let node = node_state.node;
     let member = || members::find_member(desired, name).map(|member| member.address);
     Some(node.context(name, node_state.address.or_else(member)?, node_state.instance))
-}
-
-/// The template contexts of the nodes that appear in the configuration of other nodes.
-pub(super) fn listed_nodes<'a>(desired: &Desired, node_states: &NodeStates<'a>) -> Vec<NodeContext<'a>> {
-    let listed =
-        node_states.iter().filter(|(name, state)| members::is_listed_to_peers(desired, name, state.node));
-    listed.filter_map(|(name, state)| context(desired, name, state)).collect()
 }
 
 /// Renders the desired manifests of the nodes, limited to the components that they last reported. Skips nodes that

@@ -27,7 +27,7 @@ use crate::safety::preflight;
 use crate::safety::progress::ProgressAnalysis;
 use crate::{membership, restore};
 use components::{await_health, enabled_components};
-use manifests::{NodeFields, RenderCache, RenderedNode, context, listed_nodes};
+use manifests::{NodeFields, RenderCache, RenderedNode, context};
 use publish::{has_stale_disruptive_manifest, publish, revoke_manifest};
 use schedule::schedule_updates;
 use upgrade_order::UpgradeOrder;
@@ -40,7 +40,7 @@ pub(crate) fn plan<'a>(
     cache: &mut RenderCache,
 ) -> Result<(), RenderError> {
     let desired = draft.desired;
-    let contexts = listed_nodes(desired, node_states);
+    let contexts = cache.listed_nodes(desired, node_states);
     let masters = contexts.iter().filter(|node| node.role == Role::Master).count();
     let expected = nodes::masters(node_states).count();
     if masters < expected && !members::has_all_member_lists(desired) {

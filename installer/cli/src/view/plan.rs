@@ -32,7 +32,7 @@ const MAX_SHOWN: usize = 8;
 /// Renders the previewed steps, the changes and the disruption report as text.
 pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed, opts: &Opts) -> String {
     let mut text = Text::new(opts);
-    let mut tracker = Tracker::new(observed);
+    let mut tracker = Tracker::new(forecast, observed);
     if opts.verbose {
         round_sections(&mut text, forecast, &mut tracker);
     } else {
@@ -62,12 +62,12 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
     text.out
 }
 
-fn round_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
+fn round_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker<'_>) {
     let with_steps = forecast.rounds.iter().filter(|round| !round.steps.is_empty());
     for (at, round) in with_steps.enumerate() {
         text.heading(&format!("Round {}", at + 1));
         for line in lines(&round.steps, tracker) {
-            line.write(text);
+            line.with_classes(forecast).write(text);
         }
         if at == 0 {
             wait_lines(text, &round.blocked, MAX_SHOWN);
@@ -76,7 +76,7 @@ fn round_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
 }
 
 /// Groups the steps of all rounds by what they change, and leaves out those that only serve another step.
-fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
+fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker<'_>) {
     let mut infrastructure = Vec::new();
     let mut platform = Vec::new();
     let mut started: BTreeMap<String, BTreeSet<ComponentName>> = BTreeMap::new();
@@ -94,7 +94,7 @@ fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
                 infrastructure.push(line);
             }
             _ if line.is_routine && line.warning.is_none() => {}
-            _ => platform.push(line),
+            _ => platform.push(line.with_classes(forecast)),
         }
     }
 
@@ -104,14 +104,9 @@ fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker) {
     }
     for (components, subjects) in by_components {
         let kind = LineKind::Start(components.into_iter().collect());
-        platform.push(Line {
-            sign: '+',
-            kind,
-            subjects,
-            reason: String::new(),
-            warning: None,
-            is_routine: false,
-        });
+        let line =
+            Line { sign: '+', kind, subjects, reason: String::new(), warning: None, is_routine: false };
+        platform.push(line.with_classes(forecast));
     }
 
     let is_rolling = forecast.rounds.iter().filter(|round| !round.steps.is_empty()).count() > 1
@@ -166,17 +161,27 @@ fn unobserved_lines(text: &mut Text, observed: &Observed) {
 
 /// Tracks each node's started components, node agent binary and availability across the previewed rounds, and
 /// counts the steps.
-#[derive(Default)]
-struct Tracker {
+struct Tracker<'a> {
+    forecast: &'a Forecast,
     components: BTreeMap<NodeName, BTreeSet<ComponentName>>,
     agents: BTreeMap<NodeName, Digest>,
     availability: BTreeMap<NodeName, Availability>,
     totals: Totals,
 }
 
-impl Tracker {
-    fn new(observed: &Observed) -> Self {
-        let mut tracker = Self::default();
+impl<'a> Tracker<'a> {
+    fn new(forecast: &'a Forecast, observed: &Observed) -> Self {
+        let mut tracker = Self {
+            forecast,
+            components: BTreeMap::new(),
+            agents: BTreeMap::new(),
+            availability: BTreeMap::new(),
+            totals: Totals::default(),
+        };
+        if forecast.rounds.iter().all(|round| round.steps.is_empty()) {
+            return tracker;
+        }
+
         for (name, node) in &observed.nodes {
             let status = node.heartbeat.as_ref().map(|heartbeat| &heartbeat.status);
             let running = status.iter().flat_map(|status| status.components.keys());
@@ -204,7 +209,8 @@ impl Tracker {
         let running = self.components.entry(node.clone()).or_default();
         let names = manifest.components.iter().map(|component| component.name.clone());
         let started: Vec<ComponentName> = names.filter(|name| running.insert(name.clone())).collect();
-        self.totals.started += started.len();
+        let represented = self.forecast.classes.get(node).map_or(&[][..], Vec::as_slice);
+        self.totals.started += started.len() * (1 + represented.len());
         let previous = self.availability.insert(node.clone(), availability).unwrap_or_default();
         let kind = match agent_change {
             Some(change) => LineKind::Agent(change),
@@ -212,7 +218,7 @@ impl Tracker {
             None if availability != previous => return ('~', LineKind::Available(availability)),
             None => LineKind::Change,
         };
-        self.totals.reconfigured.insert(node.clone());
+        self.totals.reconfigured.extend(represented.iter().chain([node]).cloned());
         ('~', kind)
     }
 }
@@ -259,7 +265,7 @@ struct Totals {
     bytes: u64,
 }
 
-fn lines<'a>(steps: impl IntoIterator<Item = &'a Step>, tracker: &mut Tracker) -> Vec<Line> {
+fn lines<'a>(steps: impl IntoIterator<Item = &'a Step>, tracker: &mut Tracker<'_>) -> Vec<Line> {
     let mut order: Vec<Line> = Vec::new();
     let mut indexes: BTreeMap<_, usize> = BTreeMap::new();
     for step in steps {
@@ -289,7 +295,7 @@ fn lines<'a>(steps: impl IntoIterator<Item = &'a Step>, tracker: &mut Tracker) -
 
 /// Returns the step's sign (`+`, `-` or `~`), its kind and the name of its node, component or resource. Also records
 /// the step in `tracker`.
-fn describe(step: &Step, tracker: &mut Tracker) -> (char, LineKind, String) {
+fn describe(step: &Step, tracker: &mut Tracker<'_>) -> (char, LineKind, String) {
     let totals = &mut tracker.totals;
     match &step.action {
         Action::Ensure(ensure) => {
@@ -362,6 +368,19 @@ fn resource_kind(ensure: &EnsureStep) -> LineKind {
 }
 
 impl Line {
+    /// Adds the nodes that the subjects of a line about manifests stand for.
+    fn with_classes(mut self, forecast: &Forecast) -> Self {
+        if matches!(
+            self.kind,
+            LineKind::Start(_) | LineKind::Agent(_) | LineKind::Change | LineKind::Available(_)
+        ) {
+            let represented = self.subjects.iter().filter_map(|node| forecast.classes.get(node.as_str()));
+            let represented: Vec<_> = represented.flatten().map(NodeName::to_string).collect();
+            self.subjects.extend(represented);
+        }
+        self
+    }
+
     fn sentence(&self, opts: &Opts) -> String {
         let subjects: BTreeSet<_> = self.subjects.iter().collect();
         let count = subjects.len();
@@ -455,7 +474,8 @@ impl Totals {
 /// Returns the previewed rounds as JSON. Manifests are identified by node and generation, without their
 /// contents.
 pub fn plan_json(forecast: &Forecast, changes: Changes<'_>, observed: &Observed) -> Value {
-    let mut tracker = Tracker::new(observed);
+    let forecast = &forecast.clone().expanded();
+    let mut tracker = Tracker::new(forecast, observed);
     let rounds = forecast
         .rounds
         .iter()
@@ -488,7 +508,7 @@ pub fn plan_json(forecast: &Forecast, changes: Changes<'_>, observed: &Observed)
     Document::Plan(fields).to_value()
 }
 
-fn step_json<'a>(step: &'a Step, tracker: &mut Tracker) -> json::Step<'a> {
+fn step_json<'a>(step: &'a Step, tracker: &mut Tracker<'_>) -> json::Step<'a> {
     let before = match &step.action {
         Action::Publish { manifest, .. } => tracker.agent_before(manifest).cloned(),
         _ => None,

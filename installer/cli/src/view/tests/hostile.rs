@@ -1,5 +1,7 @@
 //! Tests that text from nodes and providers cannot inject terminal escape sequences.
 
+use std::collections::BTreeMap;
+
 use castrum_model::names::Timestamp;
 use castrum_model::status::Phase;
 use castrum_planner::event::EventKind;
@@ -41,7 +43,8 @@ fn assert_sanitized(view: &str, text: &str) {
 
 fn texts(case: &Case) -> Vec<(String, String)> {
     let (cluster, opts) = (case.cluster(), opts(90));
-    let forecast = Forecast { rounds: vec![case.plan.clone()], progress: Progress::Partial };
+    let forecast =
+        Forecast { rounds: vec![case.plan.clone()], classes: BTreeMap::new(), progress: Progress::Partial };
     let finish = RunSummary { errors: &[], cluster, events: &events(), blueprint: EVIL, code: 30 };
     let mut texts = vec![
         ("plan".to_owned(), plan_text(&forecast, no_changes(), &case.observed, &opts)),

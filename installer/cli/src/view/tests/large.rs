@@ -1,5 +1,6 @@
 //! Ten thousand nodes: every view stays short.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use castrum_model::manifest::{MANIFEST_FORMAT, Manifest};
@@ -85,6 +86,7 @@ fn plan_for_ten_thousand_nodes_fits_in_few_lines() {
     let first = plan(&case.desired, &case.observed, NOW).unwrap();
     let second = Plan { steps: publications(&case), blocked: waits(), ..Plan::default() };
     let forecast = Forecast {
+        classes: BTreeMap::new(),
         rounds: vec![first, second.clone(), Plan { steps: Vec::new(), ..second }],
         progress: Progress::Pending,
     };
