@@ -4,11 +4,13 @@
 //! been restarted.
 //!
 //! The first line is a [`SavedWorld`] in JSON. One line for each node follows, in the order of their names, with the
-//! state of its node agent. Those lines hold most of the data, and that of a [`Settled`] node is parsed only on use.
+//! state of its node agent after its length in bytes. Those lines hold most of the data, and that of a [`Settled`] node is
+//! read only on use.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, Write as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +22,7 @@ use castrum_model::names::{ClusterId, ComponentName, NodeName, Role, SiteName, T
 use castrum_model::status::NodeStatus;
 use serde::{Deserialize, Serialize};
 
-use crate::lazy::{FromLine as _, Lazy};
+use crate::lazy::{FromLine as _, Lazy, Line};
 use crate::node::{AgentState, Node, OsState};
 use crate::quorum::Quorum;
 use crate::resources::ResourceStore;
@@ -70,6 +72,17 @@ pub(crate) struct WorldFile {
 /// 5% of the run time.
 const SAVE_PAUSE_FACTOR: u32 = 20;
 const BUFFER_BYTES: usize = 1 << 20;
+/// The width of the length at the start of a node's line.
+const LENGTH_DIGITS: usize = 10;
+
+/// Finds the node's line that starts at `offset`.
+fn line_at(file: &Arc<fs::File>, offset: u64) -> io::Result<Line> {
+    let mut digits = [0; LENGTH_DIGITS];
+    file.read_exact_at(&mut digits, offset)?;
+    let length = String::from_utf8_lossy(&digits).parse();
+    let length = length.map_err(|_| io::Error::other("it has the format of another version; delete it"))?;
+    Ok(Line { file: Arc::clone(file), offset: offset + LENGTH_DIGITS as u64, length })
+}
 
 impl WorldFile {
     pub(crate) fn new(path: PathBuf, is_read_only: bool) -> Self {
@@ -81,14 +94,15 @@ impl WorldFile {
         let start = Instant::now();
         let read_error = |source| WorldError::Read { path: self.path.clone(), source };
         let parse_error = |source| WorldError::Parse { path: self.path.clone(), source };
-        let mut lines = match fs::File::open(&self.path) {
-            Ok(file) => io::BufReader::with_capacity(BUFFER_BYTES, file).lines(),
+        let file = match fs::File::open(&self.path) {
+            Ok(file) => Arc::new(file),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(source) => return Err(read_error(source)),
         };
-        let mut next_line =
-            || lines.next().unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into())).map_err(read_error);
-        let mut saved: SavedWorld<'_> = serde_json::from_str(&next_line()?).map_err(parse_error)?;
+        let mut first_line = String::new();
+        io::BufReader::with_capacity(BUFFER_BYTES, &*file).read_line(&mut first_line).map_err(read_error)?;
+        let mut offset = first_line.len() as u64;
+        let mut saved: SavedWorld<'_> = serde_json::from_str(&first_line).map_err(parse_error)?;
         if saved.cluster != state.cluster {
             return Err(WorldError::OtherCluster { path: self.path.clone(), cluster: saved.cluster });
         }
@@ -96,13 +110,14 @@ impl WorldFile {
         state.stored = manifests.map(|(name, manifest)| (name, StoredManifest::new(manifest, 0))).collect();
         state.nodes = saved.nodes.into_owned();
         for (name, node) in &mut state.nodes {
-            let line = next_line()?;
+            let line = line_at(&file, offset).map_err(read_error)?;
+            offset = line.offset + u64::from(line.length) + 1;
             let Some((settled, status)) = saved.settled.remove(name) else {
-                node.core = NodeMachine::from_line(&line).map_err(parse_error)?.into();
+                node.core =
+                    NodeMachine::from_line(&line.read().map_err(read_error)?).map_err(parse_error)?.into();
                 continue;
             };
-            let line = Arc::from(line);
-            let (manifest, id) = (Lazy::unparsed(Arc::clone(&line)), settled.manifest.clone());
+            let (manifest, id) = (Lazy::unparsed(line.clone()), settled.manifest.clone());
             state.stored.insert(name.clone(), StoredManifest { manifest, id, role: node.role, version: 0 });
             node.core = Lazy::unparsed(line);
             (node.run.settled, node.run.status) = (Some(settled), Some(status.into_owned()));
@@ -155,7 +170,7 @@ impl WorldFile {
             }
         }
         let saved = SavedWorld {
-            format_version: 2,
+            format_version: 3,
             cluster: state.cluster.clone(),
             time: state.time,
             resources: Cow::Borrowed(&state.resources),
@@ -171,11 +186,11 @@ impl WorldFile {
         let mut file = io::BufWriter::with_capacity(BUFFER_BYTES, fs::File::create(&temp_path)?);
         serde_json::to_writer(&mut file, &saved)?;
         for Node { core, .. } in state.nodes.values() {
-            file.write_all(b"\n")?;
-            match core.line() {
-                Some(line) => file.write_all(line.as_bytes())?,
-                None => serde_json::to_writer(&mut file, &(core.backend(), core.state()))?,
-            }
+            let line = match core.line() {
+                Some(line) => line.read()?,
+                None => serde_json::to_string(&(core.backend(), core.state()))?,
+            };
+            write!(file, "\n{:0LENGTH_DIGITS$}{line}", line.len())?;
         }
         file.into_inner()?;
         fs::rename(&temp_path, &self.path)
