@@ -5,6 +5,10 @@ use std::process::ExitCode;
 
 use castrum_software::post_render;
 
+/// Planning a large cluster makes millions of small allocations, on which glibc's allocator spends a quarter of the time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     if std::env::args_os().skip(1).eq([post_render::COMMAND]) {
         return filter_for_helm();
