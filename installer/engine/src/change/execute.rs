@@ -11,10 +11,10 @@ use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, ImageKey, StateChange, machine_configs};
-use castrum_planner::plan::Progress;
+use castrum_planner::plan::{Action, Forecast, Progress, Step, StepId};
 use castrum_state::backup::BackupStore;
+use castrum_state::events::Events;
 use castrum_state::keyring::trust::unix_seconds;
-use castrum_state::store::{read_journal, runs};
 use ring::rand::SystemRandom;
 
 use super::applied::record_applied;
@@ -199,7 +199,6 @@ impl Execution<'_> {
         }
 
         let run = RunResult::finish_with_software(engine, outcome, failure, &errors);
-        let (events, _) = read_journal(&context.project.journal_path()).unwrap_or_default();
         Ok(ApplyResult {
             run,
             observed_at,
@@ -208,7 +207,7 @@ impl Execution<'_> {
             desired,
             // The run may have changed the record.
             record: context.record().ok().flatten().unwrap_or(record),
-            events: runs(events).pop().unwrap_or_default(),
+            events: operation.recorder.take(),
             diagnoses,
         })
     }

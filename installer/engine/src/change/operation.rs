@@ -9,7 +9,7 @@ use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::{FailureArea, FailureReason, PlanFailure, Progress, Subject};
 use castrum_provider::{Clock, Fleet};
-use castrum_state::events::{Events, Listener};
+use castrum_state::events::{Events, Listener, Recorder};
 use castrum_state::keyring::trust::{Trust, unix_seconds};
 use castrum_state::store::{
     AcquireLeaseError, CommandLock, Journal, Lease, LockHolder, Project, describe_lease,
@@ -33,6 +33,8 @@ pub(crate) struct Operation<'a> {
     /// The command's name in the journal and in the lock.
     verb: &'static str,
     run_id: String,
+    /// The events of the run.
+    pub(super) recorder: Recorder,
     /// `None` in a dry run, which blocks no other command, and in a nested operation.
     lock: Option<CommandLock>,
 }
@@ -97,12 +99,13 @@ impl<'a> Operation<'a> {
         let (project, run_id) = (&context.project, format!("{:x}-{:x}", unix_seconds(), std::process::id()));
         project.check_bucket()?;
         if frontend.is_dry_run() {
-            return Ok(Self { context, frontend, verb, run_id, lock: None });
+            return Ok(Self { context, frontend, verb, run_id, recorder: Recorder::default(), lock: None });
         }
         project.create_work_dir()?;
         let holder = LockHolder { run: run_id.clone(), pid: std::process::id(), verb: verb.to_owned() };
         let guard = CommandLock::take(&project.work_dir(), &holder)?;
-        let operation = Self { context, frontend, verb, run_id, lock: Some(guard) };
+        let operation =
+            Self { context, frontend, verb, run_id, recorder: Recorder::default(), lock: Some(guard) };
         if let Some(remote) = project.remote() {
             let wait = |lease: &Lease| {
                 frontend.note(&format!(
@@ -124,6 +127,7 @@ impl<'a> Operation<'a> {
             frontend: self.frontend,
             verb,
             run_id: format!("{}-{verb}", self.run_id),
+            recorder: Recorder::default(),
             lock: None,
         }
     }
@@ -134,7 +138,7 @@ impl<'a> Operation<'a> {
         let path = project.journal_path();
         let journal = Journal::open(&path).map_err(|error| cannot_write(&path, &error))?;
         let nodes = self.context.blueprint.groups.values().map(|group| group.count as usize).sum();
-        let mut listeners: Vec<Box<dyn Listener>> = vec![Box::new(journal)];
+        let mut listeners: Vec<Box<dyn Listener>> = vec![Box::new(journal), Box::new(self.recorder.clone())];
         listeners.extend(self.frontend.listener(Activity::Run { nodes, clock }));
         if let Some(remote) = project.remote().and_then(|remote| remote.journal_listener()) {
             listeners.push(Box::new(remote));

@@ -204,6 +204,7 @@ impl Engine {
     ) -> bool {
         let now = self.clock.now();
         let mut progressed = false;
+        let mut events = Vec::new();
         for update in updates {
             match update {
                 FleetEvent::Status(status, age_ms) => {
@@ -230,24 +231,21 @@ impl Engine {
                     }
                     if reporting.insert(node.clone()) {
                         progressed = true;
-                        self.events.emit(EventKind::NodeReachable { node: node.clone() });
+                        events.push(EventKind::NodeReachable { node: node.clone() });
                     }
-                    for event in phase_changes {
-                        progressed = true;
-                        self.events.emit(event);
-                    }
+                    progressed |= !phase_changes.is_empty();
+                    events.extend(phase_changes);
                 }
                 FleetEvent::Published(node, published) => observed.record_published(&node, published, now),
                 FleetEvent::MasterManifest(manifest) => observed.record_master_manifest(&manifest),
                 FleetEvent::Admitted(node) => {
                     observed.admitted.insert(node.clone());
-                    self.events.emit(EventKind::NodeJoined { node });
+                    events.push(EventKind::NodeJoined { node });
                 }
-                FleetEvent::Refused(node, reason) => {
-                    self.events.emit(EventKind::NodeRefused { node, reason });
-                }
+                FleetEvent::Refused(node, reason) => events.push(EventKind::NodeRefused { node, reason }),
             }
         }
+        self.events.emit_all(events);
         progressed
     }
 }
@@ -392,12 +390,12 @@ impl<'e> Run<'e> {
         let mut new_steps = Vec::new();
         for step in &plan.steps {
             if !self.has_earlier_publish(step) && self.running.insert(step.id.clone()) {
-                self.engine
-                    .events
-                    .emit(EventKind::StepStarted { id: step.id.clone(), reason: step.reason.clone() });
                 new_steps.push(step.clone());
             }
         }
+        let started =
+            |step: &Step| EventKind::StepStarted { id: step.id.clone(), reason: step.reason.clone() };
+        self.engine.events.emit_all(new_steps.iter().map(started));
         new_steps
     }
 

@@ -37,10 +37,18 @@ impl Journal {
 
 impl Listener for Journal {
     fn on_event(&mut self, event: &Event) {
-        let Ok(line) = serde_json::to_vec(event) else { return };
+        self.on_events(std::slice::from_ref(event));
+    }
+
+    fn on_events(&mut self, events: &[Event]) {
+        let lines: Vec<_> = events.iter().filter_map(|event| serde_json::to_vec(event).ok()).collect();
+        if lines.is_empty() {
+            return;
+        }
+
         let partial_line = self.partial_line;
         // Only log a write error, because a full disk must not abort the run.
-        if let Err(error) = append(&mut self.file, &mut self.partial_line, &line)
+        if let Err(error) = append(&mut self.file, &mut self.partial_line, &lines.join(&b'\n'))
             && !partial_line
         {
             tracing::warn!(%error, "failed to write the journal; free up disk space");
