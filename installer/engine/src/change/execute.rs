@@ -1,9 +1,10 @@
 //! The last stage of a change: backups, pinning, the reconcile loop, the software steps and the final health check.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_model::names::Timestamp;
+use castrum_model::names::{ResourceKind, Timestamp};
 use castrum_planner::change::{
     Change, DeployedVersions, begin_decommissions, begin_rollout, forget_deleted_nodes, to_back_up,
 };
@@ -11,7 +12,7 @@ use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, ImageKey, StateChange, machine_configs};
-use castrum_planner::plan::{Action, Forecast, Progress, Step, StepId};
+use castrum_planner::plan::{Action, Forecast, Progress, Step};
 use castrum_state::backup::BackupStore;
 use castrum_state::events::Events;
 use castrum_state::keyring::trust::unix_seconds;
@@ -31,7 +32,7 @@ use super::safeguards::{refuse_forbidden, refuse_unapproved_irreversible};
 use super::volume_moves::Removals;
 use crate::access::boot::report_failed_boots;
 use crate::access::diagnose::{Diagnosis, diagnose_nodes};
-use crate::access::environment::{pin_artifacts, run_fleet};
+use crate::access::environment::{clock, pin_artifacts, run_fleet};
 use crate::access::health::{await_health, observe_api, repeat_probes};
 use crate::access::site_identity::pin_identities;
 use crate::access::site_preflight::NewImages;
@@ -46,7 +47,7 @@ use crate::project::blueprint_edit::BlueprintEdit;
 use crate::project::context::{Context, record_with_placeholders};
 use crate::project::stack_secrets::pin_secrets;
 use crate::project::variables::overridden_variables;
-use crate::reconcile::{Engine, Outcome, Sites};
+use crate::reconcile::{Engine, Noop, Outcome, Sites};
 use crate::software::Software;
 
 /// How long `apply` waits at least for Nodes and releases to become healthy, after a change and without one.
@@ -286,14 +287,29 @@ async fn start(
     record.pins.images.extend(images);
     pin_images(&preview.sites, &ImageKey::all(&context.blueprint), &mut record.pins).await?;
     let unneeded = preview.unneeded_artifacts(&record.pins);
-    // A bundle has pinned everything, including its own node agent.
-    if intent.bundle.is_none() {
-        pin_artifacts(context, &mut record, &unneeded, &events).await?;
+    let mut image_steps = Vec::new();
+    if context.environment().has_machines() && record.state.applied_components().is_empty() {
+        image_steps = steps_that_create_images(&report.forecast);
     }
-    if let Some(software) = software {
-        software.pin_images(context, &unneeded, &events).await?;
-        software.record(context, &mut record.pins);
+    if !image_steps.is_empty() {
+        // `destroy` must find the images, even if a download fails.
+        pin_identities(&preview.sites, &mut record).await?;
+        project.write_record(&record)?;
     }
+    let node_images = build_node_images(context, record.clone(), image_steps, &preview.desired, &events);
+    let downloads = async {
+        // A bundle has pinned everything, including its own node agent.
+        if intent.bundle.is_none() {
+            pin_artifacts(context, &mut record, &unneeded, &events).await?;
+        }
+        if let Some(software) = software {
+            software.pin_images(context, &unneeded, &events).await?;
+            software.record(context, &mut record.pins);
+        }
+        Ok(())
+    };
+    tokio::try_join!(Box::pin(node_images), Box::pin(downloads))?;
+
     let configs = context.component_configs(&record);
     // Check the changes again, because the versions of newly pinned packages were unknown in the preview.
     let changes = context.changes(Some(&record), &configs, deployed);
@@ -311,6 +327,34 @@ async fn start(
     let fleet =
         run_fleet(context, &record, &sites, &trust, ManifestSyncScope::All, preview.has_unverified_state())?;
     Ok((operation.engine(approval, sites, fleet, Some(trust), events), desired, record))
+}
+
+fn steps_that_create_images(forecast: &Forecast) -> Vec<Step> {
+    let first_round = forecast.rounds.iter().take(1).flat_map(|round| &round.steps);
+    let creates_image = |step: &&Step| match &step.action {
+        Action::Ensure(ensure) => ensure.create && ensure.path.kind == ResourceKind::Image,
+        _ => false,
+    };
+    first_round.filter(creates_image).cloned().collect()
+}
+
+/// Builds the node images of a new cluster ahead of its run, because that takes as long as the downloads and needs none of them.
+async fn build_node_images(
+    context: &Context,
+    record: ClusterRecord,
+    steps: Vec<Step>,
+    desired: &Desired,
+    events: &Events,
+) -> Result<(), Error> {
+    if steps.is_empty() {
+        return Ok(());
+    }
+
+    let sites = context.sites(&record).await?;
+    let clock = clock(&sites);
+    let engine = Engine { events: events.clone(), ..Engine::observer(sites, Arc::new(Noop), clock, None) };
+    engine.run_ahead(steps, desired).await;
+    Ok(())
 }
 
 /// Backs up all components that support it, and verifies the backups, if an irreversible change puts their

@@ -193,6 +193,21 @@ impl Engine {
         }
     }
 
+    /// Tries `steps`, which must not create machines, once before a run. The run repeats those that fail, and reports their errors.
+    pub(crate) async fn run_ahead(&self, steps: Vec<Step>, desired: &Desired) {
+        let mut observed = Observed::default();
+        let mut run = Run::new(self);
+        let steps = run.claim_new_steps(&Plan { steps, ..Plan::default() });
+        let no_user_data = UserDataByNode::new();
+        let jobs =
+            execute::jobs(self, &run.rate_limiter, steps, desired, &observed, no_user_data, &desired.state);
+        run.jobs.extend(jobs);
+        while let Some(mut results) = run.jobs.next().await {
+            results.retain(|step| step.result.is_ok());
+            run.record_results(results, &mut observed);
+        }
+    }
+
     /// Applies fleet updates to `observed`. Returns whether a node reported for the first time or a component
     /// changed phase. With `desired`, ignores the phases of removed members, whose components are bound to fail.
     fn apply_updates(
