@@ -38,9 +38,30 @@ impl Project {
         Self::new(std::path::absolute(binary_path("castrum"))?, "cluster.yaml", &blueprint)
     }
 
-    /// An initialized configuration of `count` resources. Their type is built in, so nothing is downloaded.
+    /// An initialized configuration of `count` resources with the dependencies of clusters: each hundred has a network, three
+    /// masters that refer to it, and 96 agents that refer to the masters. Their type is built in, so nothing is downloaded.
     pub fn terraform(program: &str, count: u32) -> Outcome<Self> {
-        let configuration = format!("resource \"terraform_data\" \"node\" {{\n  count = {count}\n}}\n");
+        let mut configuration = String::new();
+        let mut declare = |name: &str, input: &str| {
+            writeln!(configuration, "resource \"terraform_data\" \"{name}\" {{\n  input = {{ {input} }}\n}}")
+        };
+        for cluster in 0..count / 100 {
+            declare(&format!("net{cluster}"), &format!("cidr = \"10.{cluster}.0.0/16\""))?;
+            let mut masters = Vec::new();
+            for number in 0..MASTERS {
+                let name = format!("m{cluster}_{number}");
+                declare(&name, &format!("name = \"{name}\", net = terraform_data.net{cluster}.output.cidr"))?;
+                masters.push(format!("terraform_data.{name}.output.name"));
+            }
+            for number in 0..96 {
+                let name = format!("a{cluster}_{number}");
+                declare(
+                    &name,
+                    &format!("name = \"{name}\", masters = join(\",\", [{}])", masters.join(", ")),
+                )?;
+            }
+        }
+
         let project = Self::new(program.into(), "main.tf", &configuration)?;
         project.measure(&["init"])?;
         Ok(project)

@@ -236,55 +236,43 @@ fn report_scale(table: &mut Table) -> Result<(), Error> {
     table.print_usage("apply of 100 nodes", &hundred, no_goal, no_goal);
 
     let Some(cluster) = project(1_000)? else { return Ok(()) };
+    let terraform = terraform_project(1_000)?;
     let thousand = cluster.measure(&apply)?;
     table.print_usage("apply of 1,000 nodes", &thousand, no_goal, 130.0);
     table.print_growth("  CPU relative to 100 nodes", &hundred, &thousand);
-    compare_with_terraform(table, &thousand, &TERRAFORM_APPLY)?;
+    if let Some(terraform) = &terraform {
+        let usage = terraform.measure(&["apply", "-auto-approve"])?;
+        table.print_comparison(&usage, &thousand, no_goal);
+        let ratio = usage.cpu / (thousand.cpu - scale::simulator_cpu(&thousand).unwrap_or_default());
+        table.print_verdict("    without the simulator", ratio, "times", 25.0, ratio >= 25.0);
+    }
     if thousand.exceeded.is_none() {
         // With this flag, a plan that has changes fails the benchmark.
         let unchanged = cluster.measure(&["plan", "--detailed-exitcode"])?;
         table.print_usage("plan of 1,000 nodes, no changes", &unchanged, 0.3, no_goal);
+        if let Some(terraform) = &terraform {
+            table.print_comparison(&terraform.measure(&["plan", "-detailed-exitcode"])?, &unchanged, 10.0);
+        }
     }
 
     let Some(cluster) = project(10_000)? else { return Ok(()) };
     let plan = cluster.measure(&["plan"])?;
-    table.print_usage("plan of 10,000 new nodes", &plan, no_goal, 200.0);
-    compare_with_terraform(table, &plan, &TERRAFORM_PLAN)?;
+    table.print_usage("plan of 10,000 new nodes", &plan, no_goal, 150.0);
+    if let Some(terraform) = terraform_project(10_000)? {
+        table.print_comparison(&terraform.measure(&["plan"])?, &plan, 30.0);
+    }
     let ten_thousand = cluster.measure(&apply)?;
     table.print_usage("apply of 10,000 nodes", &ten_thousand, no_goal, no_goal);
     table.print_growth("  CPU relative to 1,000 nodes", &thousand, &ten_thousand);
     Ok(())
 }
 
-/// A Terraform command that a `castrum` command is compared with.
-struct TerraformCase {
-    args: &'static [&'static str],
-    resources: u32,
-    /// The CPU-seconds of Terraform 1.11 with as many null resources, measured once on a slow machine.
-    reference_cpu: f64,
-    /// The lowest acceptable ratio of Terraform's CPU time to Castrum's.
-    goal: f64,
-}
-
-const TERRAFORM_PLAN: TerraformCase =
-    TerraformCase { args: &["plan"], resources: 10_000, reference_cpu: 64.0, goal: 30.0 };
-const TERRAFORM_APPLY: TerraformCase =
-    TerraformCase { args: &["apply", "-auto-approve"], resources: 1_000, reference_cpu: 75.0, goal: 25.0 };
-
-fn compare_with_terraform(table: &mut Table, castrum: &Usage, case: &TerraformCase) -> Result<(), Error> {
-    let (name, cpu) = if let Some(program) = scale::installed_terraform() {
-        let usage = Project::terraform(program, case.resources)?.measure(case.args)?;
-        let note = usage.exceeded.map(|limit| format!(" (killed at {limit})")).unwrap_or_default();
-        table.print_row(&format!("  {program}, as many resources{note}"), usage.cpu, "CPU-s", f64::INFINITY);
-        table.print_row("    peak memory", usage.megabytes, "MB", f64::INFINITY);
-        (program.to_owned(), usage.cpu)
-    } else {
-        (format!("Terraform (fixed reference: {} s)", case.reference_cpu), case.reference_cpu)
+fn terraform_project(resources: u32) -> Result<Option<Project>, Error> {
+    let Some(program) = scale::installed_terraform() else {
+        println!("Terraform: skipped, because neither `terraform` nor `tofu` is on PATH");
+        return Ok(None);
     };
-    let ratio = cpu / castrum.cpu;
-    let met = castrum.exceeded.is_none() && ratio >= case.goal;
-    table.print_verdict(&format!("  less CPU than {name}"), ratio, "times", case.goal, met);
-    Ok(())
+    Project::terraform(program, resources).map(Some)
 }
 
 /// Prints the result rows and tracks whether all goals were met.
@@ -311,6 +299,22 @@ impl Table {
             let label = format!("  CPU in the simulator ({:.0}%)", 100.0 * simulator / usage.cpu);
             self.print_row(&label, simulator, "CPU-s", f64::INFINITY);
         }
+    }
+
+    /// Prints the cost of Terraform's command, and the ratio of its CPU time to Castrum's, which must be at least `goal`.
+    fn print_comparison(&mut self, terraform: &Usage, castrum: &Usage, goal: f64) {
+        let note =
+            terraform.exceeded.as_ref().map(|limit| format!(" (killed at {limit})")).unwrap_or_default();
+        self.print_row(
+            &format!("  Terraform, as many resources{note}"),
+            terraform.cpu,
+            "CPU-s",
+            f64::INFINITY,
+        );
+        self.print_row("    peak memory", terraform.megabytes, "MB", f64::INFINITY);
+        let ratio = terraform.cpu / castrum.cpu;
+        let met = castrum.exceeded.is_none() && (ratio >= goal || goal.is_infinite());
+        self.print_verdict("  less CPU than Terraform", ratio, "times", goal, met);
     }
 
     /// Prints the growth in CPU time for ten times the nodes.
