@@ -24,6 +24,9 @@ pub struct ObservedVolume {
     pub replicated_by: Option<String>,
     /// Whether the data stays when the claim is deleted.
     pub is_retained: bool,
+    /// If the claim is deleted, the nodes whose pods still use it. The claim disappears when these pods stop.
+    #[serde(default)]
+    pub deleted_claim_users: BTreeSet<NodeName>,
 }
 
 impl ObservedVolume {
@@ -192,6 +195,16 @@ pub fn lost_with_claims(claims: &[DeletedClaim], volumes: Option<&[ObservedVolum
         data: Data::Claim(claim.clone()),
         release: Some(release.to_string()),
         cause: cause.clone(),
+    });
+    losses.collect()
+}
+
+/// The data of the deleted claims that disappear once the `drained` nodes have stopped their pods.
+pub fn lost_with_drains(drained: &BTreeSet<NodeName>, volumes: &[ObservedVolume]) -> Vec<DataLoss> {
+    let losses = volumes.iter().filter(|volume| !volume.is_retained).filter_map(|volume| {
+        let node = volume.deleted_claim_users.intersection(drained).next()?;
+        let cause = format!("it was deleted, and disappears with its pod when {node} is drained");
+        Some(DataLoss { data: volume.data(), release: None, cause })
     });
     losses.collect()
 }

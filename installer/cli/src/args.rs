@@ -546,7 +546,7 @@ pub struct Drain {
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]
-    pub approval: Approval,
+    pub approval: PlanApproval,
 }
 
 /// Subcommands of `castrum provider`.

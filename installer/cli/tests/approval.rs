@@ -409,3 +409,40 @@ fn node_that_may_hold_replicas_needs_consent() {
     assert!(error.contains("any replicas of driver.longhorn.io on agents-2"), "{error}");
     project.run("node replace agents-2 --yes --allow-data-loss", 0);
 }
+
+#[test]
+fn drain_that_ends_a_deleted_claim_needs_consent() {
+    let project = Project::applied(&json!([]));
+    let file = ".castrum/releases.json";
+    let mut software: Value = serde_json::from_slice(&project.read(file)).expect("JSON");
+    software["volumes"]["db"]["node"] = Value::Null;
+    software["volumes"]["db"]["deleted_claim_users"] = json!(["agents-1"]);
+    fs::write(project.0.path().join(file), software.to_string()).expect("written");
+    let assert_refused = |command: &str| {
+        let [_, error] = project.run(&format!("{command} --yes"), REFUSED);
+        assert!(error.contains("disappears with its pod when agents-1 is drained"), "{command}: {error}");
+    };
+    let set_flag = |component: &str| {
+        let settings = json!({ component: { "extraArgs": { "v": 3 } } });
+        project.edit(|blueprint| blueprint["stack"] = json!({ "settings": settings }));
+    };
+
+    for command in ["node drain agents-1", "node replace agents-1", "keys rotate", "upgrade --os"] {
+        assert_refused(command);
+    }
+    for command in [
+        "node drain agents-2 --yes",
+        "node uncordon agents-2",
+        "node cordon agents-1",
+        "node drain agents-1 --yes --allow-data-loss",
+        "node uncordon agents-1",
+    ] {
+        project.run(command, 0);
+    }
+
+    set_flag("kube-scheduler");
+    project.run("apply --yes", 0);
+    set_flag("kubelet");
+    assert_refused("apply");
+    project.run("apply --yes --allow-data-loss", 0);
+}

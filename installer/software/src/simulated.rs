@@ -2,7 +2,7 @@
 //!
 //! A release with the value `storage` or `volume` gets one claim, on the node with the fewest volumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 
@@ -113,6 +113,7 @@ impl Installer for SimulatedInstaller {
                 disk: *disk,
                 replicated_by: None,
                 is_retained: false,
+                deleted_claim_users: BTreeSet::new(),
             });
         }
         state.releases.insert(name, deployment.desired.clone());

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::Approval;
+use super::{Approval, PlanApproval};
 
 /// Subcommands of `castrum keys`.
 #[derive(Debug, Subcommand)]
@@ -12,7 +12,7 @@ pub enum Keys {
     /// List the cluster's keys and the nodes' certificates
     List,
     /// Replace all keys with new ones while the cluster keeps running
-    Rotate(Approval),
+    Rotate(PlanApproval),
     /// Re-encrypt the keyring with a new passphrase or key, which future backups also use
     ///
     /// The new passphrase is read from `CASTRUM_KEYRING_NEW_PASSPHRASE`, or from the file named by

@@ -18,7 +18,7 @@ pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
         args::Keys::List => list(&load_quietly(global)?, global).await,
         args::Keys::Rotate(approval) => {
             let context = load(global)?;
-            let result = ops::rotate_keys(&context, &Terminal::approving(global, *approval)).await?;
+            let result = ops::rotate_keys(&context, &Terminal::approving_plan(global, *approval)).await?;
             Ok(summarize(&context, &result, global))
         }
         args::Keys::Reseal(approval) => {

@@ -53,7 +53,7 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
         Node::Drain(args) => {
             let options = options(&args.cordon.node, Availability::Drained, &args.cordon.reason)?;
             let options = AvailabilityOptions { timeout: args.timeout, force: args.force, ..options };
-            set_availability(&options, Terminal::approving(global, args.approval)).await
+            set_availability(&options, Terminal::approving_plan(global, args.approval)).await
         }
         Node::Uncordon { node, dry_run, .. } => {
             set_availability(

@@ -4,11 +4,15 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 
-use castrum_model::names::{NodeName, ResourceKind, ResourcePath};
+use castrum_model::availability::Availability;
+use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath, Role};
+use castrum_planner::change::DeployedVersions;
 use castrum_planner::data_loss::{
-    Data, DataLossPlan, ObservedVolume, PlannedBackup, lost_with_claims, lost_with_resources,
+    Data, DataLossPlan, ObservedVolume, PlannedBackup, lost_with_claims, lost_with_drains,
+    lost_with_resources,
 };
-use castrum_planner::desired::Desired;
+use castrum_planner::desired::{Desired, DesiredNode};
+use castrum_planner::plan::{Action, Forecast};
 use castrum_planner::software::ObservedRelease;
 use castrum_provider::{Failure, FailureClass};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -41,20 +45,22 @@ pub(crate) async fn observe_volumes(context: &Context, desired: &Desired) -> Opt
     }
 }
 
-/// Adds to `report` the data that is lost with the resources that a run may delete and with its changes to releases, and the
-/// moves that save the other volumes.
+/// Adds to `report` the data that is lost with the resources that a run may delete, with its drains and with its changes to
+/// releases, and the moves that save the other volumes.
 pub(super) async fn plan_data_changes(
     context: &Context,
     notifier: &dyn Notifier,
     preview: &Preview,
     report: &mut PlanReport,
 ) -> Result<(), Error> {
-    let PlanReport { data_loss: plan, software, forecast, volume_moves, .. } = report;
+    let PlanReport { data_loss: plan, software, forecast, volume_moves, deployed_versions, .. } = report;
     let Preview { desired, observed, .. } = preview;
     plan.losses.clone_from(&software.lost_fields);
     let mut paths = preview.removals();
     paths.retain(|path| matches!(path.kind, ResourceKind::Machine | ResourceKind::Volume));
-    if paths.is_empty() && software.deleted_claims.is_empty() {
+    let mut drained = drained_nodes(desired, forecast, deployed_versions);
+    drained.extend(paths.iter().filter_map(ResourcePath::node));
+    if paths.is_empty() && drained.is_empty() && software.deleted_claims.is_empty() {
         return Ok(());
     }
 
@@ -70,6 +76,7 @@ pub(super) async fn plan_data_changes(
         *volume_moves = planned.moves;
     }
     plan.losses.extend(losses);
+    plan.losses.extend(lost_with_drains(&drained, volumes.as_deref().unwrap_or_default()));
     plan.losses.sort_by(|a, b| a.data.cmp(&b.data));
     plan.losses.dedup_by(|a, b| a.data == b.data);
     for volume in volumes.into_iter().flatten() {
@@ -81,6 +88,52 @@ pub(super) async fn plan_data_changes(
         return Ok(());
     }
     plan_backups(context, notifier, plan).await
+}
+
+/// The data that is lost if `node` is drained and nothing else changes.
+pub(crate) async fn plan_drain_losses(
+    context: &Context,
+    notifier: &dyn Notifier,
+    desired: &Desired,
+    node: &NodeName,
+) -> Result<DataLossPlan, Error> {
+    let volumes = observe_volumes(context, desired).await.unwrap_or_default();
+    let losses = lost_with_drains(&[node.clone()].into(), &volumes);
+    let mut plan = DataLossPlan { losses, ..DataLossPlan::default() };
+    if !plan.losses.is_empty() {
+        plan_backups(context, notifier, &mut plan).await?;
+    }
+    Ok(plan)
+}
+
+/// The nodes that a run may drain without deleting them: on the operator's request, or before a restart.
+fn drained_nodes(desired: &Desired, forecast: &Forecast, deployed: &DeployedVersions) -> BTreeSet<NodeName> {
+    let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
+    let requested = steps.filter_map(|step| match &step.action {
+        Action::Publish { manifest, .. } if manifest.availability == Availability::Drained => {
+            Some(&manifest.node)
+        }
+        _ => None,
+    });
+    // Masters restart without a drain.
+    let restarted = desired.nodes.iter().filter(|(name, node)| {
+        node.role != Role::Master
+            && deployed.differing_on(name).any(|changed| is_workload_process(desired, node, changed))
+    });
+    requested.chain(restarted.map(|(name, _)| name)).cloned().collect()
+}
+
+/// Whether `component` has a process that the workloads of `node` depend on.
+fn is_workload_process(desired: &Desired, node: &DesiredNode, component: &ComponentName) -> bool {
+    let on_node = &desired.role_components[&node.role];
+    let mut pending: Vec<_> = desired.drainable_components(node).collect();
+    let mut needed = BTreeSet::new();
+    while let Some(name) = pending.pop() {
+        if on_node.contains(name) && needed.insert(name) {
+            pending.extend(desired.renderer.requires(name));
+        }
+    }
+    needed.contains(component) && desired.renderer.has_process(component)
 }
 
 /// Finds the release of each lost claim, and whether it can be backed up.
@@ -116,7 +169,7 @@ async fn plan_backup(context: &Context, notifier: &dyn Notifier, release: &Obser
 }
 
 /// Takes the backups that the plan promised.
-pub(super) async fn back_up_before_loss(
+pub(crate) async fn back_up_before_loss(
     context: &Context,
     notifier: &dyn Notifier,
     plan: &DataLossPlan,

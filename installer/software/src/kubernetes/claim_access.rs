@@ -127,7 +127,13 @@ impl Claim {
     }
 
     fn has_running_pod(&self) -> bool {
-        self.pods.iter().any(|pod| pod.spec.node_name.is_some() && pod.metadata.deletion_timestamp.is_none())
+        self.running_on().next().is_some()
+    }
+
+    /// The names of the Nodes that run a pod with the claim.
+    pub(super) fn running_on(&self) -> impl Iterator<Item = &str> {
+        let running = self.pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
+        running.filter_map(|pod| pod.spec.node_name.as_deref())
     }
 
     /// The name of a pod that uses the claim, or waits for it.

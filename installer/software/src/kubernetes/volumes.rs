@@ -1,6 +1,6 @@
 //! Lists the volumes that hold data, and protects them while releases change.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use castrum_model::names::NodeName;
@@ -51,12 +51,17 @@ pub async fn observe(api: &Api) -> Result<Vec<ObservedVolume>, Error> {
     Ok(volumes.iter().filter_map(|volume| observed(volume, &claims, &in_use, &nodes)).collect())
 }
 
-/// The UIDs of the deleted claims whose data a pod still works with. They disappear when that pod stops.
-async fn deleted_claims_in_use(api: &Api, claims: &[AnyObject]) -> Result<BTreeSet<String>, Error> {
-    let mut in_use = BTreeSet::new();
+/// The deleted claims whose data a pod still works with, by UID, each with the Nodes of these pods. They disappear when
+/// the pods stop.
+async fn deleted_claims_in_use(
+    api: &Api,
+    claims: &[AnyObject],
+) -> Result<BTreeMap<String, Vec<String>>, Error> {
+    let mut in_use = BTreeMap::new();
     if claims.iter().any(|claim| claim.metadata.deletion_timestamp.is_some()) {
-        let lasting = claim_access::list(api).await?;
-        in_use.extend(lasting.iter().filter(|claim| claim.is_deleted()).map(|claim| claim.uid().to_owned()));
+        for claim in claim_access::list(api).await?.iter().filter(|claim| claim.is_deleted()) {
+            in_use.insert(claim.uid().to_owned(), claim.running_on().map(str::to_owned).collect());
+        }
     }
     Ok(in_use)
 }
@@ -65,13 +70,14 @@ async fn deleted_claims_in_use(api: &Api, claims: &[AnyObject]) -> Result<BTreeS
 fn observed(
     volume: &PersistentVolume,
     claims: &BTreeMap<&str, &AnyObject>,
-    deleted_in_use: &BTreeSet<String>,
+    deleted_in_use: &BTreeMap<String, Vec<String>>,
     nodes: &BTreeMap<String, NodeName>,
 ) -> Option<ObservedVolume> {
     let PersistentVolume { metadata, spec } = volume;
     let claim = claims.get(spec.claim_ref.as_ref()?.uid.as_str()).map(|claim| &claim.metadata);
     let is_kept = spec.persistent_volume_reclaim_policy == "Retain";
-    let is_temporary = claim.is_none_or(|claim| is_ending(claim) && !deleted_in_use.contains(&claim.uid));
+    let users = claim.and_then(|claim| deleted_in_use.get(&claim.uid));
+    let is_temporary = claim.is_none_or(|claim| is_ending(claim) && users.is_none());
     if is_temporary && !is_kept {
         return None;
     }
@@ -95,6 +101,11 @@ fn observed(
         },
         replicated_by: is_replicated.then(|| spec.csi.driver.clone()),
         is_retained: is_kept && !metadata.labels.contains_key(PROTECTED_LABEL),
+        deleted_claim_users: users
+            .into_iter()
+            .flatten()
+            .filter_map(|name| nodes.get(name).cloned())
+            .collect(),
     })
 }
 
@@ -163,7 +174,7 @@ mod tests {
         {
             let spec = json!({ "claimRef": {}, "persistentVolumeReclaimPolicy": "Retain", "csi": { "driver": driver } });
             let volume = parse(&json!({ "spec": spec })).unwrap();
-            let volume = observed(&volume, &BTreeMap::new(), &BTreeSet::new(), &BTreeMap::new()).unwrap();
+            let volume = observed(&volume, &BTreeMap::new(), &BTreeMap::new(), &BTreeMap::new()).unwrap();
             assert_eq!(volume.replicated_by.is_some(), is_replicated, "{driver}");
         }
     }
@@ -181,7 +192,7 @@ mod tests {
             observed(
                 &parse_document(&volume).unwrap(),
                 &[(claim.metadata.uid.as_str(), &claim)].into(),
-                &BTreeSet::new(),
+                &BTreeMap::new(),
                 &nodes,
             )?
             .node
@@ -191,5 +202,22 @@ mod tests {
         assert!(node("Retain", "{uid: other}").is_some());
         assert!(node("Delete", "{uid: other}").is_none());
         assert!(node("Delete", "{uid: a, ownerReferences: [{kind: Pod}]}").is_none());
+    }
+
+    #[test]
+    fn deleted_claim_on_network_storage_names_the_node_of_its_pod() {
+        let volume: PersistentVolume =
+            parse_document("spec: {claimRef: {uid: a}, persistentVolumeReclaimPolicy: Delete}").unwrap();
+        let claim: AnyObject =
+            parse_document("metadata: {uid: a, deletionTimestamp: '2026-01-01T00:00:00Z'}").unwrap();
+        let claims = [("a", &claim)].into();
+        let node: NodeName = "agents-1".parse().unwrap();
+        let nodes = [("agents-1.example.org".to_owned(), node.clone())].into();
+        let in_use = [("a".to_owned(), vec!["agents-1.example.org".to_owned()])].into();
+
+        let used = observed(&volume, &claims, &in_use, &nodes).unwrap();
+        assert_eq!(used.node, None);
+        assert_eq!(Vec::from_iter(used.deleted_claim_users), [node]);
+        assert_eq!(observed(&volume, &claims, &BTreeMap::new(), &nodes), None);
     }
 }

@@ -7,6 +7,7 @@ use castrum_planner::lock::{ClusterRecord, StateChange};
 use crate::access::environment::run_fleet;
 use crate::access::preview::{Preview, preview};
 use crate::change::approve::approve;
+use crate::change::data_loss::{back_up_before_loss, plan_drain_losses};
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::{Operation, RunResult, classify};
 use crate::change::safeguards::refuse_without_keyring;
@@ -97,7 +98,7 @@ pub async fn set_availability(
     let keys = (*current.desired.keys).clone();
     current.desired = pinned.with_keys(keys).only(node.clone());
     let (forecast, deployed) = current.forecast_and_compare()?;
-    let plan = current.report(forecast);
+    let mut plan = current.report(forecast);
     // Refuse if the node has other pending changes, because its next manifest would include them.
     if let Some(component) = deployed.differing_on(node).next() {
         let text = format!(
@@ -106,13 +107,20 @@ pub async fn set_availability(
         return Err(Error::refused(text).hint("run `castrum apply` first, or revert the change"));
     }
     if plan.has_steps() {
+        if options.want == Availability::Drained {
+            plan.data_loss = Box::pin(plan_drain_losses(context, frontend, &current.desired, node)).await?;
+        }
         frontend.report(Report::Plan { plan: &plan, for_approval: false });
+    }
+    if !plan.data_loss.losses.is_empty() {
+        frontend.confirm(Confirmation::DataLoss(&plan.data_loss.losses))?;
     }
     let approval = if plan.has_steps() && options.want == Availability::Drained {
         approve(frontend, Confirmation::Drain(node))?
     } else {
         approve(frontend, Confirmation::Implied(&format!("This marks {node} as {}.", options.want)))?
     };
+    Box::pin(back_up_before_loss(context, frontend, &plan.data_loss)).await?;
     context.project.update_state(|stored| stored.state = record.state.clone())?;
     let trust = context.trust(&record.pins.cluster_id)?;
     let fleet = run_fleet(
