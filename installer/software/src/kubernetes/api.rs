@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use castrum_state::text::{chain, clean};
-use reqwest::header::{ACCEPT, CONTENT_TYPE};
+use reqwest::header::{ACCEPT, CONTENT_TYPE, HeaderMap, RETRY_AFTER};
 use reqwest::{Certificate, Client, Identity, Method, RequestBuilder, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -16,7 +16,10 @@ use crate::{Error, ErrorKind};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const THROTTLED_RETRIES: usize = 10;
+/// The delay after a throttled request whose response names none.
 const THROTTLED_DELAY: Duration = Duration::from_secs(1);
+/// The longest that a throttled request waits, over all its retries.
+const THROTTLED_TIMEOUT: Duration = Duration::from_secs(30);
 /// Asks for a list without the objects' contents.
 const METADATA_ONLY: &str =
     "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
@@ -229,16 +232,25 @@ async fn send_with_retries(request: RequestBuilder) -> reqwest::Result<Response>
     let (client, request) = request.build_split();
     let request = request?;
     if request.method() == Method::GET {
+        let mut remaining = THROTTLED_TIMEOUT;
         for _ in 0..THROTTLED_RETRIES {
             let Some(attempt) = request.try_clone() else { break };
             let response = client.execute(attempt).await?;
-            if response.status() != StatusCode::TOO_MANY_REQUESTS {
+            let delay = retry_delay(response.headers());
+            if response.status() != StatusCode::TOO_MANY_REQUESTS || delay > remaining {
                 return Ok(response);
             }
-            sleep(THROTTLED_DELAY).await;
+            remaining -= delay;
+            sleep(delay).await;
         }
     }
     client.execute(request).await
+}
+
+/// `Retry-After` may also be a date (RFC 9110, section 10.2.3), but the API server sends only seconds.
+fn retry_delay(headers: &HeaderMap) -> Duration {
+    let seconds = headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
+    seconds.map_or(THROTTLED_DELAY, Duration::from_secs)
 }
 
 fn rejection(cause: &str) -> Error {
@@ -247,4 +259,63 @@ fn rejection(cause: &str) -> Error {
 
 fn failure(cause: &str) -> Error {
     rejection(cause).hint("check the cluster with `castrum status`")
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+    use tokio::net::TcpListener;
+    use tokio::time::Instant;
+
+    use super::*;
+
+    /// Sends a request to a server that throttles the first `throttled` attempts. Returns the final status and the number
+    /// of attempts.
+    async fn attempts(method: Method, throttled: usize, retry_after: u32) -> (u16, usize) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let mut count = 0;
+        let serve = async {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let mut lines = BufReader::new(&mut stream).lines();
+                while lines.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+                count += 1;
+                let status = if count > throttled { "200 OK" } else { "429 Too Many Requests" };
+                let headers = format!("Retry-After: {retry_after}\r\nContent-Length: 0\r\nConnection: close");
+                stream.write_all(format!("HTTP/1.1 {status}\r\n{headers}\r\n\r\n").as_bytes()).await.unwrap();
+            }
+        };
+
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let client = Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
+        let status = tokio::select! {
+            response = Box::pin(send_with_retries(client.request(method, url))) => response.unwrap().status(),
+            () = serve => panic!("the server has stopped"),
+        };
+        (status.as_u16(), count)
+    }
+
+    #[tokio::test]
+    async fn throttled_read_is_repeated_after_the_delay_that_the_server_names() {
+        let started = Instant::now();
+        assert_eq!(attempts(Method::GET, 1, 2).await, (200, 2));
+        assert!(started.elapsed() >= Duration::from_secs(2));
+    }
+
+    #[tokio::test]
+    async fn throttled_read_fails_after_too_many_attempts_or_too_long_a_delay() {
+        assert_eq!(attempts(Method::GET, usize::MAX, 0).await, (429, THROTTLED_RETRIES + 1));
+        assert_eq!(attempts(Method::GET, 1, 3600).await, (429, 1));
+    }
+
+    #[tokio::test]
+    async fn throttled_write_is_not_repeated() {
+        assert_eq!(attempts(Method::POST, 1, 0).await, (429, 1));
+    }
+
+    #[test]
+    fn missing_or_unreadable_delay_is_the_default() {
+        let date = HeaderMap::from_iter([(RETRY_AFTER, "Fri, 31 Dec 1999 23:59:59 GMT".parse().unwrap())]);
+        assert_eq!([retry_delay(&HeaderMap::new()), retry_delay(&date)], [THROTTLED_DELAY; 2]);
+    }
 }
