@@ -159,8 +159,10 @@ fn sites_with_firewalls_need_known_and_disjoint_ranges() {
         );
     }
     cluster.write_blueprint(&with_ranges("10.1.0.0/16", ""));
-    let output = cluster.run(&["plan", "-v"], 10);
-    assert!(output.contains("`sites.there.nodeRanges`"), "{output}");
+    for args in [&["validate"][..], &["plan", "-v"]] {
+        let output = cluster.run(args, 10);
+        assert!(output.contains("`sites.there.nodeRanges`"), "{output}");
+    }
 }
 
 #[test]

@@ -376,6 +376,9 @@ pub struct Validation {
     /// Whether the site may have an `image`. Must equal [`Capabilities::image_sources`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub image_sources: bool,
+    /// Whether the site has firewalls, which need the address ranges of all other sites.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub firewalls: bool,
     /// Whether the provider creates the site's network. No other site may use an address in such a network.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub creates_network: bool,

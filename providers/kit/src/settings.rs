@@ -130,6 +130,7 @@ pub(crate) fn validate<C: Cloud>(request: &ValidationRequest) -> Validation {
         schema: schema(C::SCHEMA),
         problems,
         ranges: cidr.and_then(Value::as_str).map(str::to_owned).into_iter().collect(),
+        firewalls: true,
         creates_network,
         default_pool: creates_network.then(|| "10.0.0.0/8".to_owned()),
         ..Validation::default()

@@ -262,13 +262,21 @@ impl Settings {
 pub fn validate(request: &ValidationRequest) -> Validation {
     let cidr = request.settings.get("cidr");
     let mut problems: Vec<_> = cidr.and_then(|cidr| check_prefix("cidr", cidr, 8..=24)).into_iter().collect();
-    if request.settings.contains_key("zones") && !Settings::read(&request.settings).cloud {
+    let settings = Settings::read(&request.settings);
+    if request.settings.contains_key("zones") && !settings.cloud {
         let message = "`zones` has no effect on a simulated site that is not a cloud";
         problems.push(SettingProblem::new("zones", message, "remove it, or add `cloud: true`"));
     }
     let schema = SettingsSchema { site: Some(schema::site()), ..SettingsSchema::default() };
     let ranges = cidr.and_then(serde_json::Value::as_str).map(str::to_owned).into_iter().collect();
-    Validation { schema, problems, ranges, creates_network: true, ..Validation::default() }
+    Validation {
+        schema,
+        problems,
+        ranges,
+        firewalls: settings.cloud,
+        creates_network: true,
+        ..Validation::default()
+    }
 }
 
 fn read_all(top: Reader<'_>) -> Settings {

@@ -26,7 +26,7 @@ use castrum_state::store::{Project, is_stream, random_bytes};
 
 use super::host_files::read_host_files;
 use super::problems::unknown_reference;
-use super::site_networks::complete_node_ranges;
+use super::site_networks::{check_node_ranges, complete_node_ranges};
 use super::values_files::merge_values_files;
 use super::variables::{composed_document, refuse_omitted_variables};
 use super::{add_ons, software_validation, validation};
@@ -137,6 +137,10 @@ impl Context {
         let warnings = checked.warnings.render() + &document.findings_with(&software_problems).render();
         problems.extend(software_problems);
         complete_node_ranges(&mut blueprint, &answers);
+        // An invalid setting can be the reason why a site's addresses are unknown.
+        if problems.iter().all(|problem| problem.code.is_warning()) {
+            problems.extend(check_node_ranges(&blueprint, &answers));
+        }
         let mut findings = document.findings_with(&problems);
         findings.list.extend(checked.warnings.list);
         findings.hide_secrets();

@@ -135,6 +135,33 @@ pub(crate) fn complete_node_ranges(blueprint: &mut Blueprint, answers: &BTreeMap
     }
 }
 
+/// Reports each site whose nodes have unknown addresses, although a firewall in another site must allow them. Call it after
+/// [`complete_node_ranges`].
+pub(crate) fn check_node_ranges(
+    blueprint: &Blueprint,
+    answers: &BTreeMap<SiteName, Validation>,
+) -> Vec<Problem> {
+    let populated = || answers.iter().filter(|(site, _)| blueprint.populated_groups(site).next().is_some());
+    // A provider that could not be asked has the default answer, and may well know the addresses.
+    let unknown = populated().filter(|(site, answer)| {
+        blueprint.sites[*site].node_ranges.is_empty() && **answer != Validation::default()
+    });
+    let problems = unknown.filter_map(|(site, _)| {
+        let (other, _) = populated().find(|(other, answer)| *other != site && answer.firewalls)?;
+        Some(Problem {
+            keys: owned(&["sites", site.as_str()]),
+            code: Code::MissingKey,
+            message: format!(
+                "the firewalls of site `{other}` must allow the nodes of site `{site}`, but their addresses are unknown"
+            ),
+            hint: Some(format!(
+                "set the site's `cidr` if Castrum creates its network, or else list their ranges in `sites.{site}.nodeRanges`"
+            )),
+        })
+    });
+    problems.collect()
+}
+
 /// The networks and then the addresses of a site, as far as the blueprint determines them.
 fn spans<'a>(blueprint: &Blueprint, site: &'a SiteName, answer: &Validation) -> Vec<AddressSpan<'a>> {
     let site_keys = |path: &[&str]| owned(&[&["sites", site.as_str()], path].concat());
@@ -303,5 +330,22 @@ groups:
         let partly_known = "{ address: 10.5.0.2 }, { address: host }";
         assert_eq!(ranges("", partly_known)[2], "");
         assert_eq!(ranges(", nodeRanges: [10.6.0.0/24]", partly_known)[2], "10.5.0.2/32 10.6.0.0/24");
+    }
+
+    #[test]
+    fn firewall_needs_the_ranges_of_each_site_whose_provider_has_answered() {
+        let unknown = |a: Value, b: Value| {
+            let (mut blueprint, answers) = cluster(a, b, "", "{ address: 10.5.0.2 }");
+            complete_node_ranges(&mut blueprint, &answers);
+            let problems = check_node_ranges(&blueprint, &answers);
+            problems.iter().map(|problem| problem.keys.join(".")).collect::<Vec<_>>()
+        };
+        let cloud = || json!({ "firewalls": true, "ranges": ["10.1.0.0/16"] });
+        let dhcp = || json!({ "image_sources": true });
+
+        assert_eq!(unknown(cloud(), dhcp()), ["sites.b"]);
+        assert_eq!(unknown(cloud(), bridge()), [""; 0]);
+        assert_eq!(unknown(bridge(), dhcp()), [""; 0]);
+        assert_eq!(unknown(cloud(), json!({})), [""; 0]);
     }
 }
