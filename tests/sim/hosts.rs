@@ -86,8 +86,11 @@ fn inventory_host_that_moves_to_another_group_is_released_first() {
 fn warnings_are_attached_to_the_steps_that_create_and_remove_the_machine() {
     let (fixture, record) = converged(&agents_on(&["x", "y"]));
     let next = agents_on(&["y", "z"]);
-    let warnings =
-        MachineWarnings { create: Some("overwrites".to_owned()), remove: Some("erases".to_owned()) };
+    let warnings = MachineWarnings {
+        create: Some("overwrites".to_owned()),
+        remove: Some("erases".to_owned()),
+        refusal: None,
+    };
     let capabilities = next.capabilities(|provider| {
         provider.warnings =
             ["agents-1", "agents-2", "agents-3"].map(|node| (name(node), warnings.clone())).into();
@@ -133,7 +136,7 @@ fn with_unfinished_machine() -> PlanFixture {
 #[test]
 fn resumed_installation_shows_its_warning_and_does_not_count_towards_the_boot_timeout() {
     let mut fixture = with_unfinished_machine();
-    let warnings = MachineWarnings { create: Some("overwrites".to_owned()), remove: None };
+    let warnings = MachineWarnings { create: Some("overwrites".to_owned()), ..MachineWarnings::default() };
     fixture.desired.warnings = Arc::new(BTreeMap::from([(machine("agents-1"), warnings)]));
     let plan = fixture.plan();
     assert_eq!(plan.failures, []);

@@ -52,7 +52,7 @@ pub struct Capabilities {
     /// The site's zones, over which the planner spreads the machines of groups that name none.
     #[serde(default)]
     pub zones: Vec<String>,
-    /// What the plan must tell the operator before a node's machine is created or removed.
+    /// What the plan must tell the operator before a node's machine is created, updated or removed.
     #[serde(default)]
     pub warnings: BTreeMap<NodeName, MachineWarnings>,
     /// Facts about the site, such as `region`, to which the values of an add-on refer as `${site.NAME}`.
@@ -67,6 +67,9 @@ pub struct MachineWarnings {
     pub create: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remove: Option<String>,
+    /// Why the provider will refuse to update the existing machine to the blueprint's settings, and what to do instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refusal: Option<String>,
 }
 
 /// Site settings that only take effect when a machine is created, such as the instance type: values by setting name.

@@ -223,3 +223,13 @@ fn image_build_rejects_bad_input_before_it_builds() {
     project.expect_message("image build --release arch", 1, "cannot build an image of release `arch`");
     project.expect_message("image build --out .", 1, "which is not from an image build");
 }
+
+#[test]
+fn plan_fails_if_it_updates_a_machine_that_its_provider_will_refuse() {
+    let project = Project::new(1, "{ warnings: { agents-2: { refusal: its network cannot change } } }");
+    project.run("apply --yes", 0);
+    project.run("node power off agents-1 --yes", 0);
+    project.run("plan", 0);
+    project.run("node power off agents-2 --yes", 0);
+    project.expect_message("plan", 11, "site `here`: its network cannot change");
+}

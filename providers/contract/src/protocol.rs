@@ -414,7 +414,8 @@ mod tests {
 
     #[test]
     fn capabilities_round_trip_and_unknown_values_are_dropped() {
-        let warnings = MachineWarnings { create: Some("overwrites the disk".to_owned()), remove: None };
+        let warnings =
+            MachineWarnings { create: Some("overwrites the disk".to_owned()), ..MachineWarnings::default() };
         let original = Capabilities {
             provider: "example".to_owned(),
             kinds: vec![ResourceKind::Network, ResourceKind::Machine],

@@ -100,11 +100,15 @@ fn observed_image(path: ResourcePath, spec: ImageSpec) -> ObservedResource {
     ObservedResource { path, id, spec, ready: true, note: None, machine: None, address: None }
 }
 
-fn warnings(host: &Host) -> MachineWarnings {
+fn warnings(host: &Host, refusal: Option<Failure>) -> MachineWarnings {
     let name = &host.name;
     MachineWarnings {
         create: host.overwrite_disk.then(|| format!("overwrites any data on the root disk of host `{name}`")),
         remove: host.erase_on_destroy.then(|| format!("erases the root disk of host `{name}`")),
+        refusal: refusal.map(|Failure { message, hint, .. }| match hint {
+            Some(hint) => format!("{message}; {hint}"),
+            None => message,
+        }),
     }
 }
 
@@ -120,7 +124,11 @@ fn identity() -> String {
 #[async_trait]
 impl Provider for MetalProvider {
     fn capabilities(&self) -> Capabilities {
-        let warnings = self.rack.hosts.iter().map(|(node, host)| (node.clone(), warnings(host)));
+        let warnings = self
+            .rack
+            .hosts
+            .iter()
+            .map(|(node, host)| (node.clone(), warnings(host, self.rack.refusal(node, host))));
         Capabilities {
             provider: "metal".to_owned(),
             kinds: vec![ResourceKind::Image, ResourceKind::Machine],

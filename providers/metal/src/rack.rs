@@ -152,12 +152,7 @@ impl Rack {
                 || (record.has_image() && (user_data.is_none() || was_interrupted))
         };
         if let Some(mut record) = existing.clone().filter(keeps_disk) {
-            if let Some(setting) = installed_setting_changed(&record, &host) {
-                let message = format!("host `{}`: `{setting}` cannot change on an installed host", host.name);
-                let hint =
-                    format!("undo the change, or run `castrum node replace {node}` to reinstall the host");
-                return Err(Failure::new(FailureClass::Invalid, message).with_hint(hint));
-            }
+            check_installed_settings(&record, &host)?;
             let is_unchanged = record.spec == digest && power == PowerState::On;
             (record.spec, record.host) = (digest, host.clone());
             if record.phase != Phase::Installed {
@@ -205,6 +200,17 @@ impl Rack {
         let mut record = self.store.claim(node, &host, digest).await?;
         Attempt { rack: self, bmc: &bmc, record: &mut record, progress }.install(&imager, payload).await?;
         Ok(response(Change::Created, &record))
+    }
+
+    /// The failure with which [`Self::ensure`] would refuse the settings `host` for the installed `node`. An unreadable
+    /// record gives `None`, because `observe` reports it.
+    pub fn refusal(&self, node: &NodeName, host: &Host) -> Option<Failure> {
+        let record =
+            self.store.machine(node.as_str()).ok()?.filter(|record| record.phase == Phase::Installed)?;
+        check_same_host(&record, host)
+            .and_then(|()| self.check_same_bmc(&record, host))
+            .and_then(|()| check_installed_settings(&record, host))
+            .err()
     }
 
     /// Once the imager has written to a host, its BMC is known to be the right one. A new URL might lead to another server.
@@ -259,6 +265,14 @@ fn check_same_host(record: &Record, host: &Host) -> Result<(), Failure> {
     Err(Failure::new(FailureClass::Invalid, message).with_hint("give the new server a new `name`"))
 }
 
+fn check_installed_settings(record: &Record, host: &Host) -> Result<(), Failure> {
+    let Some(setting) = installed_setting_changed(record, host) else { return Ok(()) };
+    let message = format!("host `{}`: `{setting}` cannot change on an installed host", host.name);
+    let hint =
+        format!("undo the change, or run `castrum node replace {}` to reinstall the host", record.node);
+    Err(Failure::new(FailureClass::Invalid, message).with_hint(hint))
+}
+
 /// A setting that differs from the installed system, and that only a new installation can apply.
 fn installed_setting_changed(record: &Record, host: &Host) -> Option<&'static str> {
     let disk_differs = record.disk.as_ref().is_some_and(|disk| !disks::matches(&host.root_disk, disk));
@@ -289,5 +303,37 @@ fn observed(record: &Record, power: PowerState) -> ObservedResource {
             instance: None,
         }),
         address: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_imager::Disk;
+    use castrum_model::names::{ClusterId, Digest};
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::settings::tests::host;
+
+    #[tokio::test]
+    async fn refusal_of_an_installed_hosts_settings_is_known_without_its_bmc() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = [("stateDir".to_owned(), json!(dir.path()))].into();
+        let rack =
+            Rack::open(Hello::new(ClusterId::from_bytes([1; 6]), "rack".parse().unwrap(), settings)).unwrap();
+        let node: NodeName = "agents-1".parse().unwrap();
+        let refusal = |extra: &Value| rack.refusal(&node, &host(extra)).map(|failure| failure.message);
+        let other_mac = json!({ "bootMac": "52:54:00:00:00:0B" });
+        let other_bmc =
+            json!({ "bmc": { "url": "ipmi://r2", "username": "admin", "password": "env:PASSWORD" } });
+
+        assert_eq!(refusal(&other_mac), None);
+        let record = rack.store.claim(&node, &host(&json!({})), Digest::of(b"")).await.unwrap();
+        assert_eq!(refusal(&other_mac), None);
+
+        rack.store.save(&Record { phase: Phase::Installed, disk: Some(Disk::default()), ..record }).unwrap();
+        assert_eq!(refusal(&json!({})), None);
+        assert!(refusal(&other_mac).unwrap().contains("`bootMac` cannot change"));
+        assert!(refusal(&other_bmc).unwrap().contains("`bmc.url` names another"));
     }
 }

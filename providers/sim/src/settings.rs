@@ -55,7 +55,7 @@ pub struct Settings {
     pub zones: Vec<String>,
     /// Whether the site reports boot stages, has consoles, and can select boot devices.
     pub console: bool,
-    /// The warnings that a plan shows for creating or removing each node's machine.
+    /// The warnings that a plan shows for creating, updating or removing each node's machine.
     pub warnings: BTreeMap<NodeName, MachineWarnings>,
     /// The file in which the world is saved between processes; `None` keeps it in memory only.
     pub state: Option<String>,
@@ -297,7 +297,11 @@ fn read_all(top: Reader<'_>) -> Settings {
         zones: top.list("zones").into_iter().collect(),
         console: top.flag("console"),
         warnings: top.named("warnings", |node| {
-            Some(MachineWarnings { create: node.text("create"), remove: node.text("remove") })
+            Some(MachineWarnings {
+                create: node.text("create"),
+                remove: node.text("remove"),
+                refusal: node.text("refusal"),
+            })
         }),
         state: top.text("state"),
         cidr: top.text("cidr").as_deref().and_then(parse_cidr),

@@ -1,10 +1,11 @@
 //! Checks with each site's provider that a run can work, before the run creates anything.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_model::resource::{MachineSpec, ResourceSpec};
 use castrum_planner::lock::{ImageKey, LockedImage};
+use castrum_planner::plan::{Action, EnsureStep, Forecast};
 use castrum_provider::{Failure, Provider};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -91,6 +92,20 @@ impl Preview {
     /// The failures that would block a run, in the clouds that get new machines or could not be observed.
     pub(crate) async fn cloud_preflight(&self) -> Vec<SiteFailure> {
         self.blocking(self.check_sites(Scope::Clouds).await.0)
+    }
+
+    /// The updates of machines in `forecast` that their providers will refuse. A run fails only for these machines.
+    pub(crate) fn refused_updates(&self, forecast: &Forecast) -> Vec<SiteFailure> {
+        let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
+        let updated = steps.filter_map(|step| match &step.action {
+            Action::Ensure(EnsureStep { path, create: false, .. }) => Some(path),
+            _ => None,
+        });
+        let failures = updated.collect::<BTreeSet<_>>().into_iter().filter_map(|path| {
+            let message = self.desired.warnings.get(path)?.refusal.clone()?;
+            Some(SiteFailure { site: path.site.to_string(), message, hint: None })
+        });
+        failures.collect()
     }
 
     /// A site that is down must not block the other sites of an existing cluster: the run reports it and leaves it unchanged.

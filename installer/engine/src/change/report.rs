@@ -40,7 +40,7 @@ pub struct PlanReport {
     pub data_loss: DataLossPlan,
     /// Resources whose deletion has to wait, so `forecast` does not list it. The run deletes them if the wait ends.
     pub blocked_removals: BTreeSet<ResourcePath>,
-    /// The reasons why a cloud cannot create the new machines.
+    /// The reasons why a provider cannot create or update machines.
     pub(crate) preflight: Vec<SiteFailure>,
     pub observed: Observed,
     pub now: Timestamp,
@@ -69,7 +69,7 @@ impl PlanReport {
             || self.forecast.progress == Progress::Pending
     }
 
-    /// Fails if the plan contains a forbidden change or an avoidable disruption, or if a cloud cannot create its machines.
+    /// Fails if the plan contains a forbidden change or an avoidable disruption, or if a provider cannot create or update its machines.
     pub fn check(&self) -> Result<(), Error> {
         refuse_forbidden(&self.changes)?;
         refuse_violations(&self.disruption)?;

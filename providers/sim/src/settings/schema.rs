@@ -16,6 +16,7 @@ pub(super) fn site() -> Value {
         [
             ("create", text("The side effect of creating it.")),
             ("remove", text("The side effect of removing it.")),
+            ("refusal", text("The reason with which `plan` refuses to update it.")),
         ],
     );
     object(

@@ -35,7 +35,9 @@ pub async fn plan(
             ));
         }
     }
-    Ok(PlanReport { preflight: preview.cloud_preflight().await, ..report })
+    let mut preflight = preview.cloud_preflight().await;
+    preflight.extend(preview.refused_updates(&report.forecast));
+    Ok(PlanReport { preflight, ..report })
 }
 
 /// Makes the cluster match its blueprint.
