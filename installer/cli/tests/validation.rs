@@ -252,3 +252,13 @@ fn arguments_that_would_be_ignored_are_rejected() {
     let check = ["provider", "check", "ssh", "--setting", "bastion=jump", "--yes"];
     assert_exit(&castrum(project_dir.path(), &check), 10, &["no setting `bastion`"]);
 }
+
+#[test]
+fn operating_system_is_rejected_on_a_simulated_site_without_images() {
+    let message = "cannot choose the operating system";
+    assert_rejected(&blueprint("sim, os: debian-12", "", ""), 3, message);
+    assert_rejected(&blueprint("sim", ", os: debian-12", ""), 6, message);
+
+    let with_images = project(&blueprint("sim, os: debian-12, settings: { newestImage: image-1 }", "", ""));
+    assert_exit(&castrum(with_images.path(), &["validate"]), 0, &[]);
+}

@@ -355,6 +355,7 @@ pub struct SettingsSchema {
 
 /// A provider's verdict on a site's settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent fields of the protocol")]
 pub struct Validation {
     #[serde(default)]
     pub schema: SettingsSchema,
@@ -376,6 +377,9 @@ pub struct Validation {
     /// Whether the site may have an `image`. Must equal [`Capabilities::image_sources`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub image_sources: bool,
+    /// Whether the provider cannot choose the operating system of machines, so that `os` is an error.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fixed_os: bool,
     /// Whether the site has firewalls, which need the address ranges of all other sites.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub firewalls: bool,

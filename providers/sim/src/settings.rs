@@ -273,6 +273,7 @@ pub fn validate(request: &ValidationRequest) -> Validation {
         schema,
         problems,
         ranges,
+        fixed_os: !settings.image && settings.newest_image.is_none(),
         firewalls: settings.cloud,
         creates_network: true,
         ..Validation::default()

@@ -130,6 +130,16 @@ fn check_settings(
             ),
         });
     }
+    let systems = groups_of(blueprint, name).map(|(name, group)| ("groups", name.as_str(), &group.os));
+    let systems = systems.chain([("sites", name.as_str(), &site.os)]);
+    for (section, name, _) in systems.filter(|(.., os)| os.is_some() && validation.fixed_os) {
+        problems.push(Problem {
+            keys: [section, name, "os"].map(str::to_owned).into(),
+            code: Code::Conflict,
+            message: format!("provider `{provider}` cannot choose the operating system of machines"),
+            hint: Some("remove `os`".to_owned()),
+        });
+    }
     let none = no_settings();
     let group_checker = SchemaChecker::new(
         format!("provider `{provider}`"),
