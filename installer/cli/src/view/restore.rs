@@ -45,7 +45,7 @@ pub fn data_restore_text(restores: &[DataRestore<'_>], now: Timestamp) -> String
 fn in_place_impact(component: &ComponentName, masters: &str) -> String {
     format!(
         "  lost:    data written to {component} since then; each master keeps a copy of its previous \
-         data\n  stops:   {component} on {masters}, all at once, for a few seconds. Requests fail during \
+         data until you delete it\n  stops:   {component} on {masters}, all at once, for a few seconds. Requests fail during \
          that time\n  keeps:   all other components and all workloads\n"
     )
 }
@@ -115,7 +115,7 @@ mod tests {
             text(&view),
             "\
 `etcd-20261127T000831Z` rolls etcd back by 3h 00m, to 2026-11-27T00:08:31Z (revision 7).
-  lost:    data written to etcd since then; each master keeps a copy of its previous data
+  lost:    data written to etcd since then; each master keeps a copy of its previous data until you delete it
   stops:   etcd on masters-1, masters-2, all at once, for a few seconds. Requests fail during that time
   keeps:   all other components and all workloads
 
