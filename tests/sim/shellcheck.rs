@@ -18,7 +18,7 @@ stack: {settings: {keepalived: {address: 192.0.2.9}}}
 ";
 
 /// The text of each script, by a file name that shows its component and its template.
-fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
+fn rendered_scripts(mut stack: Stack, blueprint: &str) -> BTreeMap<String, String> {
     // A manifest has only some kinds of scripts, so all of them become config files.
     for (name, component) in &mut stack.components {
         let scripts = component.template_paths().filter(|path| path.ends_with(".sh.hbs"));
@@ -27,7 +27,7 @@ fn rendered_scripts(mut stack: Stack) -> BTreeMap<String, String> {
     }
 
     let blueprint =
-        check::check(&document::read("lint.yaml", BLUEPRINT.as_bytes())).expect("valid").blueprint;
+        check::check(&document::read("lint.yaml", blueprint.as_bytes())).expect("valid").blueprint;
     let unpinned = ComponentInputs::default();
     let inputs = RenderInputs {
         os_update: None,
@@ -69,8 +69,24 @@ fn example_scripts_pass_shellcheck() {
     assert_clean(castrum_tests::stack::example());
 }
 
+#[test]
+fn drain_ignores_the_lease_only_if_leader_election_is_off() {
+    for (flags, is_off) in [
+        ("{}", false),
+        ("{leader-elect: true, profiling: false}", false),
+        ("{leader-elect: false}", true),
+        ("{leader-elect: 'false'}", true),
+    ] {
+        let stack = Stack::read(&stacks::files("kubernetes").expect("built in")).expect("valid");
+        let settings = format!("kube-controller-manager: {{extraArgs: {flags}}}, keepalived:");
+        let scripts = rendered_scripts(stack, &BLUEPRINT.replace("keepalived:", &settings));
+        let script = &scripts["kubelet:kubelet:set-availability.sh.hbs"];
+        assert_eq!(script.contains(r#""$2" --no-leader-election"#), is_off, "{flags}: {script}");
+    }
+}
+
 fn assert_clean(stack: Stack) {
-    let scripts = rendered_scripts(stack);
+    let scripts = rendered_scripts(stack, BLUEPRINT);
     assert!(scripts.contains_key("etcd:etcd:restore.sh.hbs"), "{:?}", scripts.keys());
     let directory = tempfile::tempdir().expect("a directory");
     for (name, text) in &scripts {

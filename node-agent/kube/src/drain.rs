@@ -88,7 +88,8 @@ async fn set_leaving(nodes: &Api<Node>, node: &Node, is_leaving: bool) -> Result
     ignore_race(patch.send(nodes, &name).await).with_context(|| format!("failed to update the Node {name}"))
 }
 
-pub async fn set(name: &str, availability: Availability) -> Result<()> {
+/// With `needs_leader`, evictions wait until the controller manager has a leader.
+pub async fn set(name: &str, availability: Availability, needs_leader: bool) -> Result<()> {
     let client = api::client().await?;
     let nodes = Api::all(client.clone());
     let Some(node) = set_cordon(&nodes, name, availability).await? else {
@@ -114,20 +115,21 @@ pub async fn set(name: &str, availability: Availability) -> Result<()> {
     }
 
     pods.retain(|pod| pod.metadata.deletion_timestamp.is_none());
-    if let Some(blocker) = evict_all(&client, &pods).await? {
+    if let Some(blocker) = evict_all(&client, &pods, needs_leader).await? {
         println!("blocker {}", blocker.replace(char::is_control, " "));
     }
     Ok(())
 }
 
 /// Requests each eviction once, and describes one that was refused.
-async fn evict_all(client: &Client, pods: &[Pod]) -> Result<Option<String>> {
+async fn evict_all(client: &Client, pods: &[Pod], needs_leader: bool) -> Result<Option<String>> {
     if pods.is_empty() {
         return Ok(None);
     }
-    if !controller_manager_has_leader(client)
-        .await
-        .context("failed to read the controller manager's Lease")?
+    if needs_leader
+        && !controller_manager_has_leader(client)
+            .await
+            .context("failed to read the controller manager's Lease")?
     {
         let cause = "the Lease kube-system/kube-controller-manager is not being renewed";
         return Ok(Some(format!("the controller manager has no leader: {cause}")));
@@ -168,7 +170,7 @@ async fn controller_manager_has_leader(client: &Client) -> Result<bool> {
         lease.map(|lease| lease?.spec?.renew_time)
     };
 
-    // Without leader election, there is no Lease.
+    // Without leader election, there may be no Lease.
     let Some(first) = renewal().await? else { return Ok(true) };
     for _ in 0..10 {
         sleep(Duration::from_millis(500)).await;

@@ -90,7 +90,13 @@ enum Role {
     /// Run a container runtime without resource limits
     RunWithoutLimits(runtime::Args),
     /// Cordon, drain or uncordon a Node
-    SetAvailability { node: String, availability: drain::Availability },
+    SetAvailability {
+        node: String,
+        availability: drain::Availability,
+        /// The controller manager elects no leader, so ignore a Lease that it has left behind
+        #[arg(long)]
+        no_leader_election: bool,
+    },
     /// Connect rsync to another node's volume server
     VolumeTunnel(volumes::rsync::TunnelArgs),
 }
@@ -119,7 +125,9 @@ async fn run(role: Role) -> Result<()> {
         Role::Restic(args) => volumes::restic::run(&args).await,
         Role::ResticTunnel(args) => volumes::restic::tunnel(&args),
         Role::RunWithoutLimits(args) => runtime::run(args),
-        Role::SetAvailability { node, availability } => drain::set(&node, availability).await,
+        Role::SetAvailability { node, availability, no_leader_election } => {
+            drain::set(&node, availability, !no_leader_election).await
+        }
         Role::VolumeTunnel(args) => volumes::rsync::tunnel(args).await,
     }
 }
