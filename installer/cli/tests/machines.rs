@@ -233,3 +233,19 @@ fn plan_fails_if_it_updates_a_machine_that_its_provider_will_refuse() {
     project.run("node power off agents-2 --yes", 0);
     project.expect_message("plan", 11, "site `here`: its network cannot change");
 }
+
+#[test]
+fn power_and_console_find_machines_that_are_no_longer_declared() {
+    let project = Project::new(3, "{ console: true }");
+    project.run("apply --yes", 0);
+    project.edit("count: 2", "count: 1");
+    project.edit("count: 3", "count: 1");
+
+    assert!(project.run("node console agents-2", 0).stdout.contains("agents-2 login:"));
+    project.run("node power off agents-2 --yes", 0);
+    assert_eq!(project.json("node power on agents-2")["before"], "off");
+    project.expect_message("node console agents-3", 64, "declares no node `agents-3`");
+
+    project.run("node power off masters-3 --yes", 0);
+    project.expect_message("node power off masters-2 --yes", 24, "loses its quorum: 1 of 3 members remain");
+}

@@ -18,26 +18,35 @@ use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
 use crate::reconcile::{endpoints, reach};
 
-/// The machine of a declared node, with its provider.
+/// The machine of a node, with its provider.
 pub(crate) struct NodeMachine {
     pub(crate) provider: Arc<dyn Provider>,
     pub(crate) path: ResourcePath,
-    pub(crate) role: Role,
+    /// Whether the node is declared as a master, or is still a member of a store.
+    pub(crate) is_master: bool,
     pub(crate) clock: Arc<dyn Clock>,
 }
 
 impl NodeMachine {
-    /// Opens the provider. The machine need not exist, so that a host whose installation failed is found too.
+    /// Opens the provider. A declared machine need not exist, so that a host whose installation failed is found too. An
+    /// existing machine need not be declared, as during a scale-down or a move to another site.
     pub(crate) async fn find(context: &Context, name: &NodeName) -> Result<Self, Error> {
         let (sites, desired) = context.resolve(Some(context.existing_record()?)).await?;
-        let node = desired.nodes.get(name).ok_or_else(|| Error::unknown_node(name, desired.nodes.keys()))?;
-        let provider = sites.provider_for(&node.machine).expect("the site of a declared node is open");
-        Ok(Self {
-            provider: Arc::clone(provider),
-            path: node.machine.clone(),
-            role: node.role,
-            clock: clock(&sites),
-        })
+        let declared = desired.nodes.get(name);
+        let mut path = declared.map(|node| node.machine.clone());
+        // Listing machines can be slow, and a declared node can be elsewhere only if there are several sites.
+        if path.is_none() || sites.0.len() > 1 {
+            let resources = sites.observe().await.resources;
+            if path.as_ref().is_none_or(|path| !resources.contains_key(path)) {
+                path = resources.into_keys().find(|other| other.node().as_ref() == Some(name)).or(path);
+            }
+        }
+
+        let path = path.ok_or_else(|| Error::unknown_node(name, desired.nodes.keys()))?;
+        let provider = sites.provider_for(&path).expect("the site of a declared or observed machine is open");
+        let is_master = declared.is_some_and(|node| node.role == Role::Master)
+            || desired.state.members().values().any(|list| list.members.contains_key(name));
+        Ok(Self { provider: Arc::clone(provider), path, is_master, clock: clock(&sites) })
     }
 }
 

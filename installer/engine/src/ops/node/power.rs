@@ -28,7 +28,7 @@ pub async fn set_power(
 ) -> Result<PowerChange, Error> {
     let PowerOptions { node, action, force, boot_device, .. } = options;
     let _operation = Operation::begin(context, frontend, "node power")?;
-    let NodeMachine { provider, path, role, clock } = NodeMachine::find(context, node).await?;
+    let NodeMachine { provider, path, is_master, clock } = NodeMachine::find(context, node).await?;
     let capabilities = provider.capabilities();
     let name = &capabilities.provider;
     let Some(power) = provider.power() else {
@@ -51,7 +51,7 @@ pub async fn set_power(
     let before = power.state(&path).await.map_err(failed("read the power state of"))?;
     let stops = *action != PowerAction::On && before != PowerState::Off;
     if stops {
-        if role == Role::Master {
+        if is_master {
             check_quorum(&preview(context, frontend, context.record()?).await?, frontend, options)?;
         }
         approve(frontend, Confirmation::Power(options))?;
@@ -117,7 +117,8 @@ fn check_quorum(current: &Preview, frontend: &dyn Frontend, options: &PowerOptio
 /// Whether the machine of `node` is on, and has recently reported `store` as healthy.
 fn is_serving(current: &Preview, node: &NodeName, store: &ComponentName) -> bool {
     let Preview { desired, observed, clock, .. } = current;
-    let machine = desired.nodes.get(node).and_then(|declared| observed.machine(&declared.machine));
+    let path = observed.machine_paths().find(|path| path.name == node.as_str());
+    let machine = path.and_then(|path| observed.machine(path));
     let is_stopped =
         machine.is_some_and(|machine| matches!(machine.power, PowerState::Off | PowerState::Paused));
     let heartbeat = observed.recent_heartbeat(node, &desired.limits, clock.now());
