@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::time::Duration;
 
+use castrum_config::document::VariableInputs;
 use castrum_engine::cancel::Cancel;
 use castrum_engine::ops::{
     self, Activity, Confirmation, Context, Error, ErrorClass, Frontend, Notifier, Report, Watch, WatchAlert,
@@ -39,14 +40,17 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
         allow_data_loss,
         max_unhealthy: args.max_unhealthy,
     };
-    let (mut watch, cluster) = in_new_runtime(global, async {
+    let (mut watch, cluster) = in_new_runtime(global, &global.inputs, async {
         let context = load(global)?;
         Ok((Watch::new(&context, options)?, context.blueprint.name.to_string()))
     })?;
     let mut reporter = Reporter { args, global, cluster, firing: BTreeMap::new() };
     while !frontend.cancel.is_set() {
-        let pass = async { Ok(watch.pass(&Context::load(&global.file, &global.inputs)?, &frontend).await) };
-        let pass = in_new_runtime(global, pass).unwrap_or_else(|error| WatchPass {
+        let pass = ops::reread_variables(&global.inputs).and_then(|inputs| {
+            let pass = async { Ok(watch.pass(&Context::load(&global.file, &inputs)?, &frontend).await) };
+            in_new_runtime(global, &inputs, pass)
+        });
+        let pass = pass.unwrap_or_else(|error| WatchPass {
             alerts: [(WatchAlert::CheckFailed, error.summary())].into(),
             ..WatchPass::default()
         });
@@ -59,8 +63,12 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
 }
 
 /// Runs `work` on a runtime of its own, so that none of its tasks and connections outlives it.
-fn in_new_runtime<T>(global: &Global, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-    let runtime = ops::runtime_for_blueprint(&global.file, &global.inputs)?;
+fn in_new_runtime<T>(
+    global: &Global,
+    inputs: &VariableInputs,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let runtime = ops::runtime_for_blueprint(&global.file, inputs)?;
     let result = runtime.block_on(work);
     runtime.shutdown_background();
     result

@@ -42,7 +42,7 @@ impl Worker {
         Self { blueprint: blueprint.into(), inputs: Arc::new(inputs.clone()) }
     }
 
-    /// Loads the current blueprint and runs `operation`. Returns an [`outcome`] with the operation's `notes`.
+    /// Loads the current blueprint and variable files, and runs `operation`. Returns an [`outcome`] with the operation's `notes`.
     pub async fn run<F>(&self, operation: F) -> Value
     where
         F: AsyncFnOnce(&Context, &Viewer) -> Result<Value, Error> + Send + 'static,
@@ -65,13 +65,14 @@ impl Worker {
         let Self { blueprint, inputs } = self.clone();
         let thread = tokio::task::spawn_blocking(move || {
             let viewer = Viewer::default();
-            let mut outcome =
-                outcome(Context::load(&blueprint, &inputs).map(Context::observer).and_then(|context| {
-                    let runtime = runtime(&context)?;
-                    let result = runtime.block_on(operation(&context, &viewer));
-                    runtime.shutdown_background();
-                    result
-                }));
+            let context =
+                ops::reread_variables(&inputs).and_then(|inputs| Context::load(&blueprint, &inputs));
+            let mut outcome = outcome(context.map(Context::observer).and_then(|context| {
+                let runtime = runtime(&context)?;
+                let result = runtime.block_on(operation(&context, &viewer));
+                runtime.shutdown_background();
+                result
+            }));
             outcome["notes"] = viewer.notes.into_inner().unwrap_or_else(PoisonError::into_inner).into();
             outcome
         });

@@ -77,7 +77,7 @@ pub use crate::notifier::{Activity, Notifier};
 pub use crate::offline_bundle::{BundleContent, BundleIndex, BundleInfo, create_bundle, inspect_bundle};
 pub use crate::project::blueprint_edit::BlueprintEdit;
 pub use crate::project::context::Context;
-pub use crate::project::variables::read_variables;
+pub use crate::project::variables::{read_variables, reread_variables};
 pub use crate::project::version_notes::support_notes;
 pub use crate::software::registry::PushedImage;
 pub use image::{ImageDeletion, StoredImage, delete_image, list_images, push_image};

@@ -14,17 +14,30 @@ use crate::error::Error;
 
 /// Collects the values of variables from the environment, `files` and `arguments`.
 pub fn read_variables(files: &[PathBuf], arguments: &[(String, String)]) -> Result<VariableInputs, Error> {
-    let read = |path: &PathBuf| match read_blueprint(path) {
-        Ok(bytes) => Ok((path.display().to_string(), bytes)),
-        Err(error) => {
-            Err(Error::usage(format!("cannot read the variable file `{}`: {}", path.display(), error.source)))
-        }
-    };
-    let files = files.iter().map(read).collect::<Result<_, _>>()?;
+    let read = |path: &PathBuf| Ok((path.display().to_string(), read_variable_file(path)?));
+    let files = files.iter().map(read).collect::<Result<_, Error>>()?;
     let environment = std::env::vars_os().filter_map(|(name, value)| {
         Some((name.to_str()?.strip_prefix(ENV_PREFIX)?.to_owned(), value.to_string_lossy().into_owned()))
     });
     Ok(VariableInputs { environment: environment.collect(), files, arguments: arguments.to_vec() })
+}
+
+/// Reads the variable files of `earlier` again. A pipe can be read only once, so it keeps its values.
+pub fn reread_variables(earlier: &VariableInputs) -> Result<VariableInputs, Error> {
+    let mut inputs = earlier.clone();
+    for (name, bytes) in &mut inputs.files {
+        let path = Path::new(name);
+        if !is_stream(path) {
+            *bytes = read_variable_file(path)?;
+        }
+    }
+    Ok(inputs)
+}
+
+fn read_variable_file(path: &Path) -> Result<Vec<u8>, Error> {
+    read_blueprint(path).map_err(|error| {
+        Error::usage(format!("cannot read the variable file `{}`: {}", path.display(), error.source))
+    })
 }
 
 /// Parses `bytes` as the blueprint at `path`, merges it into its bases and expands its variables.
@@ -66,4 +79,26 @@ pub(crate) fn refuse_omitted_variables(document: &Document, pins: &Pins) -> Resu
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_read_again_but_pipes_keep_their_values() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("values.yaml");
+        std::fs::write(&path, "agents: 1").unwrap();
+        let mut earlier = read_variables(std::slice::from_ref(&path), &[]).unwrap();
+        earlier.files.push(("/dev/fd/63".to_owned(), b"token: a".to_vec()));
+
+        std::fs::write(&path, "agents: 2").unwrap();
+        let files = reread_variables(&earlier).unwrap().files;
+        assert_eq!(files[0].1, b"agents: 2");
+        assert_eq!(files[1].1, b"token: a");
+
+        std::fs::remove_file(&path).unwrap();
+        assert!(reread_variables(&earlier).is_err());
+    }
 }
