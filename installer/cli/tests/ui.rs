@@ -250,3 +250,14 @@ fn open_page_follows_an_apply_and_the_blueprint() {
     write(BLUEPRINT.replace("count: 2", "count: 3"));
     status.next_matching(|result| result["data"]["nodes"][3]["name"] == "agents-3");
 }
+
+#[test]
+fn stopped_node_is_diagnosed() {
+    let dashboard = Dashboard::signed_in();
+    dashboard.apply();
+    assert!(castrum(dashboard.dir.path(), &["node", "power", "off", "agents-2", "--yes"]).status.success());
+
+    let result = dashboard.get("watch?topics=diagnoses");
+    let [diagnosis] = &result["data"].as_array().expect("a list")[..] else { panic!("{result:#}") };
+    assert_eq!([&diagnosis["node"], &diagnosis["cause"]], ["agents-2", "machine-off"]);
+}

@@ -82,6 +82,17 @@ impl Snapshot {
     }
 }
 
+/// Why nodes are unreachable or failing. Empty during a run, in which nodes are expected to boot and restart.
+pub async fn diagnoses(context: &Context, frontend: &dyn Frontend) -> Result<Value, Error> {
+    let Inspection { preview, record, is_running, .. } =
+        ops::inspect(context, frontend, context.record()?).await?;
+    if is_running {
+        return Ok(json!([]));
+    }
+    let now = preview.clock.now();
+    Ok(json!(ops::diagnose_nodes(context, &record, &preview.desired, &preview.observed, now, None).await))
+}
+
 pub fn releases(releases: &[ReleaseInfo]) -> Value {
     let with_status = |release: &ReleaseInfo| {
         let (tone, status) = release_status(release);

@@ -26,6 +26,7 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[serde(rename_all = "lowercase")]
 pub enum Topic {
     Status,
+    Diagnoses,
     Usage,
     Run,
     Software,
@@ -38,8 +39,9 @@ pub enum Topic {
 }
 
 impl Topic {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Status,
+        Self::Diagnoses,
         Self::Usage,
         Self::Run,
         Self::Software,
@@ -58,6 +60,8 @@ impl Topic {
             Self::Status | Self::Software | Self::Backups => [2, 5],
             Self::Pods | Self::Events | Self::Claims | Self::Volumes => [5, 5],
             Self::Usage | Self::Alerts => [15, 15],
+            // A diagnosis logs in to the failing nodes.
+            Self::Diagnoses => [30, 30],
         };
         seconds.map(Duration::from_secs)
     }
@@ -148,6 +152,7 @@ impl Feeds {
                 self.snapshot.send_replace(Some(Arc::clone(&snapshot)));
                 snapshot.status()
             }
+            Topic::Diagnoses => Box::pin(documents::diagnoses(context, viewer)).await?,
             Topic::Usage => json!(ops::cluster_usage(context).await?),
             Topic::Run => documents::run(context, viewer, None)?,
             Topic::Software => documents::releases(&ops::list_releases(context, viewer).await?),

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
 /// The most operations that run at once: one for each feed, and a few single requests.
-const MAX_OPERATIONS: usize = 14;
+const MAX_OPERATIONS: usize = 15;
 /// As much as the main thread has, on which the other commands run.
 const STACK_BYTES: usize = 8 << 20;
 

@@ -1,7 +1,7 @@
 import { request } from "../api.js";
 import { h } from "../dom.js";
 import { ago, duration } from "../format.js";
-import { badge, card, facts, link, loaded, muted, prose, table, tags, usageMeter } from "../widgets.js";
+import { badge, card, diagnosisCard, facts, link, loaded, muted, prose, table, tags, usageMeter } from "../widgets.js";
 import { nodeState } from "./nodes.js";
 
 const PHASE_TONES = { healthy: "good", failing: "bad" };
@@ -16,19 +16,20 @@ export default function node({ id, redraw }) {
     redraw();
   }
 
-  function render({ status, usage }) {
+  function render({ status, diagnoses, usage }) {
     if (status?.data !== observation) {
       observation = status.data;
       load();
     }
     return loaded(result, (node) => [
       node.problem && h("p.notice.warn", prose(node.problem)),
+      diagnosisCard(diagnoses, [node]),
       card("Machine", summary(node, observation.now, usage?.data), h("a", { href: link(["logs"], { node: id }) }, "Logs")),
       card("Components", components(node, observation.components), "In boot order"),
     ]);
   }
 
-  return { topics: ["usage"], render };
+  return { topics: ["diagnoses", "usage"], render };
 }
 
 function summary(node, now, usage) {

@@ -1,6 +1,6 @@
 import { h } from "../dom.js";
 import { ago, bytes, counted, duration, percent, sum } from "../format.js";
-import { badge, bar, card, empty, link, loaded, muted, nodeLink, prose, table, usageMeter } from "../widgets.js";
+import { badge, bar, card, diagnosisCard, empty, link, loaded, muted, nodeLink, prose, table, usageMeter } from "../widgets.js";
 import { alertName } from "./alerts.js";
 import { nodeState } from "./nodes.js";
 import { runState } from "./runs.js";
@@ -10,11 +10,12 @@ const MAX_ROWS = 5;
 
 export default function overview() {
   return {
-    topics: ["usage", "software", "alerts", "run", "backups"],
-    render: ({ status, usage, software, alerts, run, backups }) =>
+    topics: ["diagnoses", "usage", "software", "alerts", "run", "backups"],
+    render: ({ status, diagnoses, usage, software, alerts, run, backups }) =>
       loaded(status, (cluster) => [
         h("div.grid.tiles", nodesTile(cluster), componentsTile(cluster), softwareTile(software), alertsTile(alerts)),
         problems(cluster),
+        diagnosisCard(diagnoses, cluster.nodes),
         usage?.data
           ? h("div.grid", usageCard("CPU", usage, "cpu", cores), usageCard("Memory", usage, "memory", memory))
           : card("CPU and memory", loaded(usage)),
