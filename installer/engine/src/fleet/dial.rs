@@ -103,11 +103,24 @@ impl FallbackDialer {
         }
     }
 
+    fn has_joined(&self) -> bool {
+        let record = self.shared.trust.enrollment(&self.endpoint.peer.name);
+        record.is_ok_and(|record| record.is_some_and(|record| record.key.is_some()))
+    }
+
     /// Opens a tunnel to the node agent. Returns `None` if the SSH login fails.
     async fn tunnel(&self) -> Option<Result<Tunnel, SshError>> {
         let session = self.shared.session(&self.endpoint).await.ok()?;
         Some(session.tunnel("127.0.0.1", AGENT_PORT, CONNECT_TIMEOUT).await)
     }
+}
+
+/// Whether to try a tunnel after `error` from a machine that a provider created. A refusal can come from a firewall. But
+/// before the node has joined, its node agent is just not listening yet, and SSH cannot get past a failed bastion.
+fn is_tunnel_useful(error: &io::Error, has_joined: impl FnOnce() -> bool) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<SshError>());
+    error.kind() != ErrorKind::ConnectionRefused
+        || (!matches!(cause, Some(SshError::Bastion { .. })) && has_joined())
 }
 
 #[async_trait]
@@ -122,9 +135,7 @@ impl Dial for FallbackDialer {
             Ok(stream) => return Ok(stream),
             Err(error) => error,
         };
-        // A machine that a provider created has its own address. Either its node agent is not listening yet, or
-        // SSH would fail at the bastion too.
-        if error.kind() == ErrorKind::ConnectionRefused && self.endpoint.existing.is_none() {
+        if self.endpoint.existing.is_none() && !is_tunnel_useful(&error, || self.has_joined()) {
             return Err(error);
         }
         match self.tunnel().await {
@@ -142,5 +153,17 @@ impl Dial for FallbackDialer {
         let tunnel = self.tunnel().await.and_then(Result::ok);
         self.prefers_tunnel.store(tunnel.is_some(), Ordering::Relaxed);
         Some(Box::new(tunnel?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refused_connection_falls_back_to_a_tunnel_once_the_node_has_joined() {
+        assert!(is_tunnel_useful(&ErrorKind::ConnectionRefused.into(), || true));
+        assert!(!is_tunnel_useful(&ErrorKind::ConnectionRefused.into(), || false));
+        assert!(is_tunnel_useful(&ErrorKind::TimedOut.into(), || false));
     }
 }
