@@ -87,6 +87,17 @@ impl ImageCache {
         Self { dir }
     }
 
+    /// Runs `work` with an empty cache on the same file system, which is deleted afterwards. The entries of this cache stay,
+    /// because a provider may be using them.
+    pub fn with_empty<T>(&self, work: impl FnOnce(&Self) -> T) -> T {
+        let empty = Self::new(self.dir.join(format!(".temporary-{}", std::process::id())));
+        // A killed process with the same id may have left the directory behind.
+        let _ = fs::remove_dir_all(&empty.dir);
+        let result = work(&empty);
+        let _ = fs::remove_dir_all(&empty.dir);
+        result
+    }
+
     /// The location of the image whose recipe has `digest`. The image may not be built yet.
     pub fn locate(&self, digest: &Digest) -> BuiltImage {
         BuiltImage { dir: self.dir.join(digest.as_str()) }

@@ -256,6 +256,24 @@ fn export_has_valid_checksums_and_replaces_only_an_earlier_export() {
 }
 
 #[test]
+fn empty_cache_neither_reads_nor_changes_the_shared_one() {
+    let host = Host::new();
+    let digest = Digest::of(b"recipe");
+    let store = |cache: &ImageCache, packages: &str| {
+        let path = cache.locate(&digest).package_list();
+        assert!(!path.exists());
+        fs::create_dir_all(path.parent().expect("a directory")).expect("created");
+        fs::write(&path, packages).expect("written");
+        path
+    };
+
+    let shared = store(&host.cache(), "old");
+    let temporary = host.cache().with_empty(|empty| store(empty, "new"));
+    assert_eq!(fs::read_to_string(shared).expect("the entry stays"), "old");
+    assert!(!temporary.exists());
+}
+
+#[test]
 fn seed_is_a_fat_volume_with_the_label_and_files_of_nocloud() {
     let (host, user_data) = (Host::new(), UserData::new("#cloud-config\n{}\n".to_owned()));
     let seed = Seed {

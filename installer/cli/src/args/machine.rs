@@ -66,6 +66,9 @@ pub struct ImageBuild {
     /// Directory to write to; an earlier image in it is replaced
     #[arg(long, value_name = "DIR", default_value = "castrum-image")]
     pub out: PathBuf,
+    /// Build with the mirror's current packages, even if the image is cached
+    #[arg(long)]
+    pub no_cache: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

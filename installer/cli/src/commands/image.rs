@@ -24,6 +24,7 @@ pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
         release: &args.release,
         packages: &args.packages,
         dir: &args.out,
+        no_cache: args.no_cache,
     };
     let image = ops::build_image(&Terminal::new(global), &options)?;
     match global.output {

@@ -28,6 +28,8 @@ pub struct ImageOptions<'a> {
     /// Debian packages to install in addition to those that every node needs.
     pub packages: &'a [String],
     pub dir: &'a Path,
+    /// Build with the mirror's current packages, and neither read nor change the cache.
+    pub no_cache: bool,
 }
 
 /// Builds the image unless it is cached, and copies it to the directory. Blocks for minutes.
@@ -40,7 +42,9 @@ pub fn build_image(frontend: &dyn Frontend, options: &ImageOptions<'_>) -> Resul
     let recipe = Recipe::new(options.release, options.architecture, options.target)?
         .with_packages(options.packages.iter().cloned());
     let report = |activity: &str| frontend.note(&format!("{activity}\n"));
-    Ok(ImageCache::default().export(&recipe, options.dir, &report)?)
+    let export = |cache: &ImageCache| cache.export(&recipe, options.dir, &report);
+    let cache = ImageCache::default();
+    Ok(if options.no_cache { cache.with_empty(export) } else { export(&cache) }?)
 }
 
 /// See section 5.6.1 of the Debian Policy Manual.
