@@ -169,8 +169,8 @@ impl Inner {
             | EventKind::BootStage { .. }
             | EventKind::StepDone { .. }
             | EventKind::NodeReachable { .. } => few,
-            EventKind::ComponentPhase { phase, .. } => {
-                *phase == Phase::Failing || few && *phase == Phase::Healthy
+            EventKind::ComponentPhase { node, phase, .. } => {
+                !self.state.is_leaving(node) && (*phase == Phase::Failing || few && *phase == Phase::Healthy)
             }
             EventKind::Refreshed { unobserved, .. } => *unobserved > 0,
             EventKind::StepStarted { .. }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
+use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::status::Phase;
 use castrum_planner::event::{Event, EventKind};
@@ -32,6 +33,8 @@ pub(super) struct State {
     activities: BTreeMap<StepId, String>,
     machines: BTreeSet<NodeName>,
     reachable: BTreeSet<NodeName>,
+    /// The nodes that the run is removing from the cluster, and whose components are therefore bound to fail.
+    leaving: BTreeSet<NodeName>,
     phases: BTreeMap<NodeName, BTreeMap<ComponentName, Phase>>,
     by_phase: BTreeMap<Phase, usize>,
     /// The components that were failing at some time of the run.
@@ -71,6 +74,10 @@ impl State {
         self.failed_components.contains(&(node.clone(), component.clone()))
     }
 
+    pub(super) fn is_leaving(&self, node: &NodeName) -> bool {
+        self.leaving.contains(node)
+    }
+
     pub(super) fn advance_to(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
     }
@@ -86,6 +93,7 @@ impl State {
             }
             EventKind::StepStarted { id, reason } => {
                 self.steps.insert(id.clone(), (event.at, reason.clone()));
+                self.track_leaving(id);
             }
             EventKind::StepProgress { id, done, total } => self.progress(id, *done, *total, event.at),
             EventKind::StepActivity { id, message, .. } | EventKind::BootStage { id, message, .. }
@@ -126,7 +134,35 @@ impl State {
         }
     }
 
+    fn track_leaving(&mut self, id: &StepId) {
+        let Some(node) = id.node() else { return };
+        match id {
+            StepId::Remove { .. }
+            | StepId::Decommission { stage: DecommissionStep::Drain | DecommissionStep::Force, .. } => {
+                self.leaving.insert(node);
+            }
+            StepId::Ensure { .. } | StepId::Decommission { stage: DecommissionStep::Cancel, .. } => {
+                self.leaving.remove(&node);
+            }
+            _ => {}
+        }
+    }
+
+    /// Stops counting a node that gets no new machine.
+    fn forget(&mut self, node: &NodeName) {
+        self.reachable.remove(node);
+        for phase in self.phases.remove(node).unwrap_or_default().into_values() {
+            self.by_phase.entry(phase).and_modify(|count| *count = count.saturating_sub(1));
+        }
+    }
+
     fn step_done(&mut self, id: &StepId) {
+        if let StepId::Remove { path } = id
+            && self.reason_of(id) == Some(&StepReason::Undeclared)
+            && let Some(node) = path.node()
+        {
+            self.forget(&node);
+        }
         self.retried.remove(id);
         self.steps.remove(id);
         self.transfers.remove(id);
@@ -183,7 +219,11 @@ impl State {
         }
         match self.nodes {
             0 => parts.push(format!("{} reachable", counted(self.reachable.len(), "node"))),
-            nodes => parts.push(format!("{}/{nodes} reachable", self.reachable.len())),
+            // Nodes that are no longer declared report until they are removed.
+            nodes => {
+                let reachable = self.reachable.len();
+                parts.push(format!("{reachable}/{} reachable", nodes.max(reachable)));
+            }
         }
         let phases = self.by_phase.iter().rev().map(|(phase, count)| (*count, phase.as_str()));
         let steps =

@@ -4,9 +4,11 @@ use std::io::{self, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
+use castrum_model::availability::DecommissionStep;
 use castrum_model::names::Timestamp;
+use castrum_model::status::Phase;
 use castrum_planner::event::EventKind;
-use castrum_planner::plan::StepId;
+use castrum_planner::plan::{StepId, StepReason};
 use castrum_state::events::Listener as _;
 use indicatif::{ProgressDrawTarget, TermLike};
 use insta::assert_snapshot;
@@ -314,4 +316,42 @@ fn log_reports_a_long_download_every_15_seconds() {
         screen.on_event(&at(second * 1000, EventKind::StepProgress { id, done: 1 << 20, total: 0 }));
     }
     assert_eq!(out.text().matches("fetch etcd: ").count(), 2, "{}", out.text());
+}
+
+#[test]
+fn undeclared_nodes_count_until_they_are_removed() {
+    let (out, mut screen) = resizable_screen(false, Arc::new(80.into()), 1);
+    for name in ["agents-1", "agents-2"] {
+        screen.on_event(&at(0, EventKind::NodeReachable { node: node(name) }));
+    }
+    screen.on_event(&waiting(1_000));
+    assert!(out.text().contains("2/2 reachable"), "{}", out.text());
+
+    let id = StepId::Remove { path: "here/machine/agents-1".parse().unwrap() };
+    screen.on_event(&at(2_000, EventKind::StepStarted { id: id.clone(), reason: StepReason::Undeclared }));
+    screen.on_event(&at(3_000, EventKind::StepDone { id, outcome: "removed".to_owned() }));
+    screen.on_event(&waiting(4_000));
+    assert!(out.text().contains("1/1 reachable"), "{}", out.text());
+}
+
+#[test]
+fn failures_of_a_leaving_node_are_printed_again_only_for_its_new_machine() {
+    let (out, mut screen) = screen(false, 80);
+    let mut failures_after = |id: StepId| {
+        screen.on_event(&at(0, EventKind::StepStarted { id, reason: StepReason::Replaced }));
+        let component = "kubelet".parse().unwrap();
+        let failing = EventKind::ComponentPhase {
+            node: node("agents-1"),
+            component,
+            phase: Phase::Failing,
+            note: None,
+        };
+        screen.on_event(&at(0, failing));
+        out.text().matches("is failing").count()
+    };
+    let decommission = |stage| StepId::Decommission { node: node("agents-1"), stage };
+
+    assert_eq!(failures_after(decommission(DecommissionStep::Cordon)), 1);
+    assert_eq!(failures_after(decommission(DecommissionStep::Drain)), 1);
+    assert_eq!(failures_after(StepId::Ensure { path: "here/machine/agents-1".parse().unwrap() }), 2);
 }
