@@ -29,7 +29,7 @@ EMULATED := $(filter-out openstack,$(CLOUDS))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
-	build build-quick build-quick-vm agent kube nodes-amd64 nodes-arm64 cli imager install uninstall dist dist-macos debian-mirror sbom pins bench bench-clouds setup setup-test setup-oidc setup-promtool setup-browser setup-clouds setup-conformance setup-vm format deny advisories lint lint-scripts lint-workflows list-providers \
+	build build-quick build-quick-vm agent kube nodes-amd64 nodes-arm64 cli imager install uninstall dist dist-macos debian-mirror sbom pins bench bench-clouds setup setup-test setup-oidc setup-promtool setup-browser setup-clouds setup-conformance setup-vm format deny advisories lint lint-docs lint-scripts lint-workflows list-providers \
 	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-volumes test-sources test-vm test-soak test-all test-live test-upstream \
 	setup-cross build-arm64 test-platforms test-macos test-cli-arm64 test-scenarios-arm64 test-outbound \
 	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
@@ -278,6 +278,10 @@ advisories:
 # Not part of `make test`, because Debian 12 has no package of actionlint. CONTRIBUTING.md shows how to install it.
 lint-workflows:
 	actionlint
+
+# Not part of `make test`, because it processes all dependencies a second time.
+lint-docs:
+	RUSTDOCFLAGS=-Dwarnings cargo doc --no-deps --document-private-items
 
 format:
 	cargo fmt --all --check

@@ -37,6 +37,16 @@ jobs:
         uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with: { name: logs-gate, path: ~/.cache/castrum-ci/test-logs }
 
+  doc-comments:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false }
+      - uses: ./.github/actions/setup
+      - run: tests/packages.sh build
+      - run: make lint-docs
+
   workflows:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
