@@ -58,7 +58,7 @@ pub struct FleetTimes {
     pub one_copy: f64,
     /// From the moment that the master has the artifact until every agent has verified and stored it.
     pub distribution: f64,
-    /// The median of [`REPEATS`] runs of `castrum status`.
+    /// The median of `REPEATS` runs of `castrum status`.
     pub status: f64,
 }
 

@@ -42,10 +42,10 @@ pub struct CreationCost {
     pub total_cpu: f64,
 }
 
-/// Wall times in seconds. Each is the median of [`REPEATS`] runs.
+/// Wall times in seconds. Each is the median of `REPEATS` runs.
 #[derive(Debug, Clone, Copy)]
 pub struct SoftwareCost {
-    /// `plan` without changes, with no release and with [`RELEASES`].
+    /// `plan` without changes, with no release and with `RELEASES`.
     pub empty_plan: f64,
     pub full_plan: f64,
     /// The installation of one app, by `castrum apply` and by `helm install --wait`.

@@ -1,7 +1,7 @@
 //! The validated blueprint: every value is valid, every reference resolves and defaults are applied.
 //!
 //! `check` builds it from a [`Document`](crate::document), and it is immutable afterwards. `resolve` then
-//! pins ids, versions and digests, which produces a [`Desired`](castrum_planner::desired::Desired).
+//! pins ids, versions and digests, which produces the planner's `Desired`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! Parses a blueprint into a tree with source positions and reports all syntax, type and key errors at once.
 //!
-//! Read in this order: [`tree`] (YAML to nodes), [`fields`] (the field table), [`validate`] (checks the tree against the
-//! table), [`raw`] (converts the tree to types). Rules that involve several values are in [`check`](crate::check).
+//! Read in this order: `tree` (YAML to nodes), `fields` (the field table), `validate` (checks the tree against the
+//! table), `raw` (converts the tree to types). Rules that involve several values are in [`check`](crate::check).
 //! [`schema`], [`explain`] and [`fmt`] are driven by the same table. [`compose()`] adds overlays and variables.
 
 mod compose;

@@ -4,7 +4,7 @@
 //! [`NodeMachine`] accepts manifests, bakes changes, rolls them back, tracks actions and builds the node's
 //! status. Its [`NodeState`] survives a restart of the agent.
 //!
-//! Each round calls [`decide`], a pure function from the manifest and the [`NodeFacts`] to the
+//! Each round calls [`decide()`], a pure function from the manifest and the [`NodeFacts`] to the
 //! [`Action`]s that are due and the phase of each component:
 //!
 //! ```text

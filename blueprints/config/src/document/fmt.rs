@@ -1,6 +1,6 @@
 //! Formats a blueprint canonically: keys in field table order, two-space indentation, comments preserved.
 //!
-//! Comments are attached to their entries (`comments`), and then the tree is written out ([`emit`]). The
+//! Comments are attached to their entries (`comments`), and then the tree is written out (`emit`). The
 //! output is parsed again, and formatting fails unless the data and the comments are unchanged.
 
 mod comments;

@@ -12,7 +12,7 @@ pub struct SignedManifest {
     pub node: NodeName,
     /// A copy of the manifest's generation.
     pub generation: u64,
-    /// A copy of [`Manifest::content`].
+    /// A copy of [`Manifest::content`](super::Manifest::content).
     pub content: Digest,
     /// The manifest as JSON; the signature is over these bytes.
     pub manifest: String,
