@@ -48,7 +48,7 @@ pub fn unpack(bundle: &Path, target: &Path, runtimes: &Path) -> Result<(), Unpac
 
 /// Hard-links the runtimes of the unpacked bundle `dir` to where its programs expect them. A runtime is named after its
 /// content, so an existing file is the same file from another bundle.
-fn link_runtimes(dir: &Path, runtimes: &Path) -> Result<(), FileError> {
+fn link_runtimes(dir: &Path, runtimes: &Path) -> Result<(), UnpackError> {
     for runtime in list_dir(&dir.join(BUNDLE_RUNTIME_DIR))? {
         let shared = runtimes.join(runtime.file_name().unwrap_or_default());
         make_dir(&shared)?;
@@ -56,6 +56,10 @@ fn link_runtimes(dir: &Path, runtimes: &Path) -> Result<(), FileError> {
         set_mode(runtimes, 0o755)?;
         set_mode(&shared, 0o755)?;
         for library in list_dir(&runtime)? {
+            if library.is_symlink() {
+                let entry = library.strip_prefix(dir).unwrap_or(&library).to_owned();
+                return Err(UnpackError::Refused { entry, reason: "is a symlink in a runtime" });
+            }
             let link = shared.join(library.file_name().unwrap_or_default());
             match fs::hard_link(&library, &link) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -124,6 +128,10 @@ fn unpack_into(bundle: &Path, dir: &Path) -> Result<(), UnpackError> {
                 let to = safe_relative_path(&to)
                     .ok_or_else(|| refuse("is a link that escapes the target directory"))?;
                 create_real_parents(dir, &to).map_err(refuse)?;
+                // A second name for a symlink would resolve its `..` from another directory.
+                if dir.join(&to).is_symlink() {
+                    return Err(refuse("is a hard link to a symlink"));
+                }
                 remove(&destination)?;
                 fs::hard_link(dir.join(to), &destination)
                     .map_err(FileError::context("link", &destination))?;
@@ -261,7 +269,7 @@ mod tests {
     fn unsafe_entries_are_rejected_and_leave_no_files() {
         let file = EntryType::Regular;
         let link = EntryType::Symlink;
-        let cases: [&[(&str, EntryType, u32, &str)]; 10] = [
+        let cases: [&[(&str, EntryType, u32, &str)]; 12] = [
             &[("../evil", file, 0o644, "x")],
             &[("/evil", file, 0o644, "x")],
             &[("a/../../evil", file, 0o644, "x")],
@@ -271,12 +279,15 @@ mod tests {
             &[("a/b", link, 0o777, "../c"), ("a/b/evil", file, 0o644, "x")],
             &[("d/l", link, 0o777, ".."), ("e", link, 0o777, "d/l/../..")],
             &[("a", EntryType::Link, 0o644, "../../etc/passwd")],
+            &[("a/b/l", link, 0o777, "../.."), ("out", EntryType::Link, 0o777, "a/b/l")],
+            &[(".runtime/abc/libc.so.6", link, 0o777, "../../x")],
             &[("null", EntryType::Char, 0o666, "")],
         ];
         for case in cases {
             let dir = tempfile::tempdir().unwrap();
             let target = dir.path().join("in/store/etcd-1");
-            let result = unpack(&bundle(dir.path(), case), &target, dir.path());
+            let runtimes = tempfile::tempdir().unwrap();
+            let result = unpack(&bundle(dir.path(), case), &target, runtimes.path());
             assert!(matches!(result, Err(UnpackError::Refused { .. })), "{case:?}: {result:?}");
             assert_eq!(fs::read_dir(dir.path().join("in/store")).unwrap().count(), 0, "{case:?}");
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "{case:?}");
