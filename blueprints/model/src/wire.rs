@@ -97,6 +97,15 @@ pub struct ReceivedStatus {
     pub status: NodeStatus,
 }
 
+/// Parses a status that a master will relay unchanged.
+///
+/// A [`WatchResponse`] nests the status three levels deep, so it is parsed at that depth here. Otherwise one node could send
+/// a status that makes the whole response exceed the parser's depth limit.
+pub fn parse_relayed_status(json: &[u8]) -> serde_json::Result<NodeStatus> {
+    let nested = [b"[[[", json, b"]]]"].concat();
+    serde_json::from_slice(&nested).map(|[[[status]]]: [[[NodeStatus; 1]; 1]; 1]| status)
+}
+
 /// Identifies one version of a node's manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestVersion {
@@ -139,4 +148,31 @@ pub struct ProbeResponse {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireError {
     pub error: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::names::ClusterId;
+
+    #[test]
+    fn status_is_accepted_only_if_the_watch_response_can_be_parsed() {
+        let (cluster, node) = (ClusterId::from_bytes([7; 6]), "agents-1".parse().unwrap());
+        let status = NodeStatus::initial(cluster, node, "1".to_owned(), "boot".to_owned(), Timestamp(0));
+        let fields = serde_json::to_string(&status).unwrap().split_off(1);
+        let accepted = (120..130).filter(|&depth| {
+            let nested = "[".repeat(depth) + &"]".repeat(depth);
+            let reason = format!(r#"{{"kind":"os-update","error":"","unknown":{nested}}}"#);
+            let json = format!(
+                r#"{{"rolled_back":{{"generation":1,"components":{{}},"at":0,"reason":{reason}}},{fields}"#
+            );
+            let response = format!(
+                r#"{{"cursor":1,"statuses":[{{"age_ms":0,"status":{json}}}],"joins":[],"published":{{}}}}"#
+            );
+            let is_accepted = parse_relayed_status(json.as_bytes()).is_ok();
+            assert_eq!(is_accepted, serde_json::from_str::<WatchResponse>(&response).is_ok(), "{depth}");
+            is_accepted
+        });
+        assert!((1..10).contains(&accepted.count()), "the depths must include the limit");
+    }
 }

@@ -44,12 +44,11 @@ pub(super) async fn read(ctx: &Context, body: Body, limit: usize) -> Result<Vec<
 }
 
 pub(super) async fn json<T: DeserializeOwned>(ctx: &Context, body: Body, limit: usize) -> Result<T> {
-    parse(&read(ctx, body, limit).await?)
+    serde_json::from_slice(&read(ctx, body, limit).await?).map_err(|error| malformed(&error))
 }
 
-pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
-    serde_json::from_slice(json)
-        .map_err(|error| ErrorResponse::new(StatusCode::BAD_REQUEST, error.to_string()))
+pub(super) fn malformed(error: &serde_json::Error) -> ErrorResponse {
+    ErrorResponse::new(StatusCode::BAD_REQUEST, error.to_string())
 }
 
 /// Streams `file`, and holds `permit` until the response ends. Each read blocks, but too briefly to need another thread.

@@ -17,8 +17,7 @@ use axum::{Extension, Json, Router};
 use bytes::Bytes;
 use castrum_model::manifest::{Peer, SignedManifest};
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
-use castrum_model::status::NodeStatus;
-use castrum_model::wire::{JoinResponse, ProbeResponse, PublishResponse, StateCopy};
+use castrum_model::wire::{JoinResponse, ProbeResponse, PublishResponse, StateCopy, parse_relayed_status};
 use hyper::header::CONTENT_TYPE;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -140,7 +139,7 @@ async fn decommission(State(ctx): Ctx, Path(node): Path<NodeName>, body: Body) -
 async fn status(State(ctx): Ctx, Extension(caller): CallerExt, body: Body) -> Result<NoContent> {
     let relay = relay(&ctx)?;
     let json = body::read(&ctx, body, ctx.limits.status_body).await?;
-    let status: NodeStatus = body::parse(&json)?;
+    let status = parse_relayed_status(&json).map_err(|error| body::malformed(&error))?;
     caller.require_node(&status.node)?;
     if status.cluster != ctx.identity.cluster {
         return Err(ErrorResponse::new(StatusCode::CONFLICT, "the status is from another cluster"));
