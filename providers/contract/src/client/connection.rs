@@ -128,8 +128,8 @@ async fn next_message(
         Err(error) => return Err(error.to_string()),
     };
     serde_json::from_slice(&line).ok().filter(Value::is_object).map(Some).ok_or_else(|| {
-        let start: String = String::from_utf8_lossy(&line).chars().take(80).collect();
-        format!("expected a JSON object, found: {start}")
+        // The redactor shortens the text. It would not recognize a secret that was cut here.
+        format!("expected a JSON object, found: {}", String::from_utf8_lossy(&line))
     })
 }
 

@@ -127,6 +127,15 @@ for call in calls():
 }
 
 #[tokio::test]
+async fn long_malformed_line_is_redacted_before_it_is_shortened() {
+    let script = format!("for call in calls():\n    print('.' * 50 + '{CANARY}' + '.' * 9000, flush=True)");
+    let (_dir, provider) = start(&script).await;
+    let message = provider.ensure(&network()).await.expect_err("malformed output").message;
+    assert!(message.contains("[user data]") && !message.contains(&CANARY[..8]), "{message}");
+    assert!(message.len() < 500, "{message}");
+}
+
+#[tokio::test]
 async fn crash_during_a_call_is_transient_and_includes_the_last_log_lines() {
     let (_dir, provider) = start(
         r#"
