@@ -22,6 +22,8 @@ static CATALOG: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../blueprints/cat
 
 /// Helm's own limit on an unpacked chart, in bytes.
 const MAX_CHART_BYTES: u64 = 100 << 20;
+/// How deep packed subcharts may be nested. An archive can contain itself.
+const MAX_SUBCHART_DEPTH: u32 = 16;
 
 /// File contents by relative path.
 pub type Files = BTreeMap<String, Vec<u8>>;
@@ -330,8 +332,15 @@ fn read_directory(root: &Path) -> io::Result<Files> {
 }
 
 fn read_archive(path: &Path) -> io::Result<Files> {
-    let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(fs::File::open(path)?));
-    let (mut files, mut size) = (Files::new(), 0);
+    // The limit covers the headers too, because the `tar` crate reads a long name of any size into memory.
+    let mut tar = flate2::read::GzDecoder::new(fs::File::open(path)?).take(MAX_CHART_BYTES + 1);
+    let files = read_tar(&mut tar);
+    check_size(MAX_CHART_BYTES + 1 - tar.limit())?;
+    files
+}
+
+fn read_tar(tar: impl io::Read) -> io::Result<Files> {
+    let (mut archive, mut files) = (tar::Archive::new(tar), Files::new());
     for entry in archive.entries()? {
         let mut entry = entry?;
         if !entry.header().entry_type().is_file() {
@@ -341,8 +350,6 @@ fn read_archive(path: &Path) -> io::Result<Files> {
         let Some(inner) = below_top_directory(&path) else {
             return Err(io::Error::other(format!("the entry `{}` is outside the chart", path.display())));
         };
-        size += entry.size();
-        check_size(size)?;
         entry.read_to_end(files.entry(inner).or_default())?;
     }
     Ok(files)
@@ -390,6 +397,16 @@ pub fn secret_sources(
 
 /// Replaces each packed subchart, such as `charts/db-1.0.0.tgz`, with a directory of its files.
 pub(crate) fn unpack_subcharts(files: Files) -> io::Result<Files> {
+    unpack_nested(files, 0, &mut 0)
+}
+
+/// `size` counts the bytes of all subcharts so far.
+fn unpack_nested(files: Files, depth: u32, size: &mut u64) -> io::Result<Files> {
+    if depth > MAX_SUBCHART_DEPTH {
+        return Err(io::Error::other(format!(
+            "its subcharts are nested more than {MAX_SUBCHART_DEPTH} deep"
+        )));
+    }
     let mut unpacked = Files::new();
     for (path, content) in files {
         let is_subchart =
@@ -400,7 +417,10 @@ pub(crate) fn unpack_subcharts(files: Files) -> io::Result<Files> {
         };
         let archive = tempfile::NamedTempFile::new()?;
         std::fs::write(&archive, content)?;
-        let inner = unpack_subcharts(read_archive(archive.path())?)?;
+        let inner = read_archive(archive.path())?;
+        *size += inner.iter().map(|(name, content)| (name.len() + content.len()) as u64).sum::<u64>();
+        check_size(*size)?;
+        let inner = unpack_nested(inner, depth + 1, size)?;
         unpacked.extend(inner.into_iter().map(|(name, content)| (format!("{stem}/{name}"), content)));
     }
     Ok(unpacked)
@@ -459,6 +479,24 @@ mod tests {
         let merged = chart.with_defaults(&values).unwrap();
         assert_eq!(value_at(&merged, "a.c"), Some(&json!(2)));
         assert_eq!(Value::from(merged), json!({ "a": { "b": 5, "c": 2 }, "list": [2] }));
+    }
+
+    #[test]
+    fn nesting_of_packed_subcharts_is_limited() {
+        let wrap = |files: Files| {
+            let gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+            let mut builder = tar::Builder::new(gzip);
+            for (path, content) in files {
+                let mut header = tar::Header::new_gnu();
+                header.set_size(content.len() as u64);
+                builder.append_data(&mut header, format!("a/{path}"), content.as_slice()).unwrap();
+            }
+            Files::from([("charts/a.tgz".to_owned(), builder.into_inner().unwrap().finish().unwrap())])
+        };
+        let innermost = Files::from([("Chart.yaml".to_owned(), b"name: a".to_vec())]);
+        let deepest = (0..MAX_SUBCHART_DEPTH).fold(innermost, |files, _| wrap(files));
+        assert_eq!(unpack_subcharts(deepest.clone()).unwrap().len(), 1);
+        assert!(unpack_subcharts(wrap(deepest)).unwrap_err().to_string().contains("nested"));
     }
 
     #[test]

@@ -25,6 +25,9 @@ use crate::chart::{Chart, Files, documents, parse_document};
 pub const DIGEST_LABEL: &str = "castrum.internal/digest";
 pub const DATA_FORMAT_LABEL: &str = "castrum.internal/data-format";
 
+/// The size limit of a decompressed revision. Anyone who may write Secrets can store 1 MiB that expands to almost 1 GiB.
+const MAX_REVISION_BYTES: u64 = 64 << 20;
+
 const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob"];
 
 /// The latest revision of a release.
@@ -467,7 +470,7 @@ fn timestamp(object: &Value, pointer: &str) -> Option<Timestamp> {
 
 fn decode(data: &str) -> Option<Value> {
     let (compressed, mut json) = (BASE64.decode(BASE64.decode(data).ok()?).ok()?, Vec::new());
-    GzDecoder::new(compressed.as_slice()).read_to_end(&mut json).ok()?;
+    GzDecoder::new(compressed.as_slice()).take(MAX_REVISION_BYTES).read_to_end(&mut json).ok()?;
     serde_json::from_slice(&json).ok()
 }
 
@@ -482,6 +485,17 @@ mod tests {
         let owned = ["data-db-0", "data-db-12", "data-db-2-0", "data-db-old-0", "db"]
             .map(|claim| owns_claim(&set, claim));
         assert_eq!(owned, [true, true, false, false, false]);
+    }
+
+    #[test]
+    fn revision_that_expands_beyond_the_limit_is_not_decoded() {
+        let decode_padded = |padding: u64| {
+            let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+            std::io::copy(&mut std::io::repeat(b' ').take(padding).chain(&b"1"[..]), &mut gzip).unwrap();
+            decode(&BASE64.encode(BASE64.encode(gzip.finish().unwrap())))
+        };
+        assert_eq!(decode_padded(1), Some(json!(1)));
+        assert_eq!(decode_padded(MAX_REVISION_BYTES), None);
     }
 
     #[test]
