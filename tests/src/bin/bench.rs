@@ -1,10 +1,12 @@
 //! `make bench`: measures the cost of planning and applying, and compares boot time with its critical path.
 //!
 //! Goals are printed next to the measurements. With `--check`, a missed goal gives exit code 1. Other arguments select
-//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `controllers`, `policies`, `software`, `volumes` and `fleet` need root. `clouds CLOUD..` counts the API calls
+//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `kubeadm`, `nodes`, `controllers`, `policies`, `software`, `volumes` and `fleet` need root. `clouds CLOUD..` counts the API calls
 //! of these providers instead.
 
 use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::{Command, Stdio};
 
 use castrum_model::names::Role;
 use castrum_planner::plan::Progress;
@@ -33,6 +35,8 @@ const BENCHMARKS: &[Benchmark] = &[
     ("footprint", report_footprint),
     ("imaging", report_imaging),
     ("kubernetes", report_kubernetes),
+    ("kubeadm", report_kubeadm),
+    ("nodes", report_nodes),
     ("controllers", report_controllers),
     ("policies", report_policies),
     ("software", report_software),
@@ -104,6 +108,49 @@ fn report_kubernetes(table: &mut Table) -> Result<(), Error> {
     let label = format!("  Castrum's share: {:.1} / {:.1} CPU-s", cost.castrum_cpu, cost.total_cpu);
     table.print_row(&label, 100.0 * cost.castrum_cpu / cost.total_cpu, "%", 15.0);
     Ok(())
+}
+
+fn report_kubeadm(table: &mut Table) -> Result<(), Error> {
+    let times = run_script("kubeadm.py")?;
+    let kubeadm = times["kubeadm pod"];
+    table.print_row("kubeadm, from booted hosts to a pod that answers", kubeadm, "s", f64::INFINITY);
+    table.print_row("  CPU time", times["kubeadm cpu"], "CPU-s", f64::INFINITY);
+    for (case, label, goal) in
+        [("same", "the same components", 0.7), ("default", "the default stack", f64::INFINITY)]
+    {
+        let value = |name: &str| times[&format!("{case} {name}")];
+        table.print_row(
+            &format!("Castrum with {label}: {:.1} s", value("pod")),
+            value("pod") / kubeadm,
+            "times",
+            goal,
+        );
+        table.print_row("  until `apply` has verified every node", value("command"), "s", f64::INFINITY);
+        table.print_row("  CPU time", value("cpu"), "CPU-s", f64::INFINITY);
+    }
+    Ok(())
+}
+
+fn report_nodes(table: &mut Table) -> Result<(), Error> {
+    let usage = run_script("nodes.py")?;
+    for (role, [memory, disk, cpu]) in [("agent", [330.0, 450.0, 0.3]), ("master", [f64::INFINITY; 3])] {
+        let value = |name: &str| usage[&format!("{role} {name}")];
+        table.print_row(&format!("idle {role}: memory with the OS (PSS)"), value("memory"), "MiB", memory);
+        table.print_row("  disk without the OS image", value("disk"), "MB", disk);
+        table.print_row("  share of a core, all processes", value("cpu"), "%", f64::INFINITY);
+        table.print_row("  share of a core, Castrum's own processes", value("own cpu"), "%", cpu);
+    }
+    Ok(())
+}
+
+/// Runs a script of `tests/bench`, which prints its measurements as JSON.
+fn run_script(name: &str) -> Result<Measurements, Error> {
+    let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("bench").join(name));
+    let output = script.arg(footprint::binary_path("castrum")).stderr(Stdio::inherit()).output()?;
+    if !output.status.success() {
+        return Err(format!("`{name}` ended with {}; see its output above", output.status).into());
+    }
+    Ok(serde_json::from_slice(&output.stdout)?)
 }
 
 fn report_controllers(table: &mut Table) -> Result<(), Error> {
