@@ -94,6 +94,10 @@ impl ActionExecutor {
         let (required, probe_ports) = (requirements.clone(), listeners.open_ports());
         let measured = run_blocking(move || measure(&paths, &required, is_fresh, &probe_ports)).await;
         let mut measurements = measured.ok_or(ActionError::NoThread)?;
+        // A peer's probe may have opened listeners in the meantime, on ports that were thus free.
+        for port in listeners.open_ports() {
+            measurements.ports.entry(port).and_modify(|holder| *holder = None);
+        }
         measurements.paths = sites::measure_paths(cluster, manifest, &requirements).await;
         if is_fresh {
             measurements.peers = peers::probe_peers(cluster, listeners, &requirements).await;
