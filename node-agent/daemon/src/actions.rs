@@ -157,8 +157,14 @@ impl ActionExecutor {
                 let entry = entry.ok_or_else(|| ActionError::Outdated("these credentials".to_owned()))?;
                 install_credentials(paths.root(), entry)?;
             }
-            Action::Activate { release } => activate(paths, manifest, release)?,
-            Action::Reload { .. } => systemd.reload().await?,
+            Action::Activate { release } => {
+                systemd.record_unit_files(manifest, paths.active().is_symlink());
+                activate(paths, manifest, release)?;
+            }
+            Action::Reload { .. } => {
+                systemd.record_unit_files(manifest, true);
+                systemd.reload_if_needed().await?;
+            }
             Action::Start { component, .. } => {
                 write_bootstrap_config(paths, find(component)?)?;
                 systemd.start(component).await?;

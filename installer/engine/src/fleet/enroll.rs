@@ -32,8 +32,10 @@ unit=castrum-agent.service
 is_crashing() { [ "$(systemctl show --property=NRestarts --value $unit)" -ge 5 ]; }
 seconds=0
 if is_crashing; then seconds=15; systemctl reset-failed $unit; fi
-systemctl daemon-reload
-systemctl enable --quiet $unit
+if [ "$(systemctl show --property=NeedDaemonReload --value $unit)" != no ] || systemctl is-active --quiet $unit; then
+    systemctl daemon-reload
+fi
+systemctl enable --quiet --no-reload $unit
 systemctl restart --no-block $unit
 for _ in $(seq $seconds); do
     sleep 1

@@ -11,7 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use castrum_agent_core::{UnitSnapshot, UnitState};
-use castrum_model::names::{ComponentName, Timestamp, hex};
+use castrum_model::manifest::Manifest;
+use castrum_model::names::{ComponentName, Digest, Timestamp, hex};
 use futures_util::StreamExt as _;
 use futures_util::stream::select;
 use serde::Serialize;
@@ -78,10 +79,28 @@ struct Inner {
     stale: Mutex<BTreeSet<ComponentName>>,
     /// The object path and the result of recently finished jobs.
     ended: Mutex<VecDeque<(String, String)>>,
+    unit_files: Mutex<UnitFiles>,
     to_refresh: Notify,
     job_ended: Notify,
     changed: Notify,
     refresh_lock: tokio::sync::Mutex<()>,
+}
+
+/// The unit files that systemd may have read. It reads an added file by itself, so only a change needs a reload.
+#[derive(Debug, Default)]
+struct UnitFiles {
+    /// `None` until this process has recorded them.
+    digests: Option<BTreeMap<ComponentName, Digest>>,
+    needs_reload: bool,
+}
+
+impl UnitFiles {
+    fn record(&mut self, digests: BTreeMap<ComponentName, Digest>, has_release: bool) {
+        self.needs_reload |= self.digests.as_ref().map_or(has_release, |before| {
+            before.iter().any(|(name, digest)| digests.get(name) != Some(digest))
+        });
+        self.digests = Some(digests);
+    }
 }
 
 impl Systemd {
@@ -128,7 +147,14 @@ impl Systemd {
         let unit = unit_name(component);
         // Ignore the error: the call fails if there is nothing to reset, which is the usual case.
         let _: Result<(), _> = self.call("reset a unit", ROOT, MANAGER, "ResetFailedUnit", &(&unit,)).await;
-        self.job(component, "StartUnit", JOB_TIMEOUT).await
+        match self.job(component, "StartUnit", JOB_TIMEOUT).await {
+            // systemd detects an added unit file by the time of its directory, which may be too coarse.
+            Err(SystemdError::Call { .. }) => {
+                self.reload().await?;
+                self.job(component, "StartUnit", JOB_TIMEOUT).await
+            }
+            result => result,
+        }
     }
 
     pub async fn restart(&self, component: &ComponentName) -> Result<(), SystemdError> {
@@ -143,8 +169,24 @@ impl Systemd {
         self.job(component, "StopUnit", JOB_TIMEOUT).await
     }
 
+    /// Call it before the manifest's unit files are linked. `has_release` says whether earlier ones exist.
+    pub fn record_unit_files(&self, manifest: &Manifest, has_release: bool) {
+        let with_unit = manifest.components.iter().filter(|component| component.unit.is_some());
+        let digests = with_unit.map(|component| (component.name.clone(), component.unit_digest()));
+        lock(&self.inner.unit_files).record(digests.collect(), has_release);
+    }
+
+    /// Reloads the unit files unless the recorded ones were only added. A reload takes tenths of a second.
+    pub async fn reload_if_needed(&self) -> Result<(), SystemdError> {
+        if lock(&self.inner.unit_files).needs_reload {
+            self.reload().await?;
+            lock(&self.inner.unit_files).needs_reload = false;
+        }
+        Ok(())
+    }
+
     /// Reloads all unit files, like `systemctl daemon-reload`.
-    pub async fn reload(&self) -> Result<(), SystemdError> {
+    async fn reload(&self) -> Result<(), SystemdError> {
         self.call("reload its unit files", ROOT, MANAGER, "Reload", &()).await
     }
 
@@ -395,6 +437,23 @@ mod tests {
     fn object_paths_are_escaped_as_the_service_manager_does() {
         let path = unit_path(&"node-exporter".parse().unwrap());
         assert_eq!(path, "/org/freedesktop/systemd1/unit/castrum_2dnode_2dexporter_2eservice");
+    }
+
+    #[test]
+    fn only_added_unit_files_need_no_reload() {
+        let needs_reload = |has_release, releases: &[&[(&str, &str)]]| {
+            let mut files = UnitFiles::default();
+            for units in releases {
+                let digests =
+                    units.iter().map(|(name, text)| (name.parse().unwrap(), Digest::of(text.as_bytes())));
+                files.record(digests.collect(), has_release);
+            }
+            files.needs_reload
+        };
+        assert!(!needs_reload(false, &[&[("etcd", "a")], &[("etcd", "a"), ("web", "b")]]));
+        assert!(needs_reload(true, &[&[("etcd", "a")]]), "the files of the previous process are unknown");
+        assert!(needs_reload(false, &[&[("etcd", "a")], &[]]));
+        assert!(needs_reload(false, &[&[("etcd", "a")], &[("etcd", "b")], &[("etcd", "a")]]));
     }
 
     #[tokio::test]
