@@ -716,6 +716,7 @@ impl TemplateExpander<'_> {
                 ..http.clone()
             }),
             Assertion::Tcp(address) => Assertion::Tcp(self.text(location, address)?),
+            Assertion::StatusFile(path) => Assertion::StatusFile(self.text(location, path)?),
             Assertion::Exec(args) => {
                 Assertion::Exec(args.iter().map(|arg| self.text(location, arg)).collect::<Result<_, _>>()?)
             }

@@ -486,6 +486,8 @@ pub enum Assertion {
     /// A command exits with 0 (ok), 1 (warning) or 2 (critical). Any other exit code, or a timeout, is
     /// unknown.
     Exec(Vec<String>),
+    /// The file at this path contains `ok`. Any other content describes a problem.
+    StatusFile(String),
 }
 
 /// An HTTP request and its expected response.

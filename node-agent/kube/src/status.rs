@@ -1,4 +1,4 @@
-//! The status file through which a controller answers the node agent's health check.
+//! The status file through which a controller answers the node agent's `statusFile` check.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

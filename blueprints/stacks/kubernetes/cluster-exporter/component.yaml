@@ -20,4 +20,4 @@ checks:
   - name: synced
     description: The exporter has read all pods and Nodes.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

@@ -13,4 +13,4 @@ checks:
   - name: space
     description: This member's database fits its quota.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

@@ -13,4 +13,4 @@ checks:
   - name: programmed
     description: The route and the rules exist.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

@@ -22,4 +22,4 @@ checks:
   - name: synced
     description: The gateway has read the Ingresses and the objects that they refer to.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

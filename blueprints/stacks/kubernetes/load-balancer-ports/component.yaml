@@ -15,4 +15,4 @@ checks:
   - name: programmed
     description: The node's rules match the Services.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

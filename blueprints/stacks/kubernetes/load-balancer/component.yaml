@@ -27,4 +27,4 @@ checks:
   - name: synced
     description: The controller has read the Services and the public agents.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

@@ -34,4 +34,4 @@ checks:
   - name: mounted
     description: Every disk and every volume on it is mounted.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

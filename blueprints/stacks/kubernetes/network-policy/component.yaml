@@ -16,4 +16,4 @@ checks:
   - name: enforced
     description: The node's rules match the NetworkPolicies of its pods.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

@@ -17,4 +17,4 @@ checks:
   - name: applied
     description: Every Node has its labels and taints.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

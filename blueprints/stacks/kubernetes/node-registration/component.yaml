@@ -16,4 +16,4 @@ checks:
   - name: exists
     description: The Node exists.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

@@ -41,7 +41,7 @@ checks:
   - name: programmed
     description: The node's routes, rules and CNI configuration match the Nodes.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"
 changes:
   settings:
     backend: {class: forbidden, reason: "running pods would lose their network, so choose a network add-on such as cilium when you create a cluster"}

@@ -19,4 +19,4 @@ checks:
   - name: compiled
     description: The server has read all pods, namespaces and NetworkPolicies.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

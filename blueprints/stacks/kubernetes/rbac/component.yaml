@@ -60,4 +60,4 @@ checks:
   - name: applied
     description: All objects exist.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

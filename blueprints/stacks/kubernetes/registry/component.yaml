@@ -44,4 +44,4 @@ checks:
     description: The registry has copied the images of the other reachable masters.
     upgradeGate: true
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, /run/castrum-registry/status]
+      statusFile: /run/castrum-registry/status

@@ -19,4 +19,4 @@ checks:
   - name: reconciled
     description: The provisioner watches the claims, and every Node has the labels of its volumes.
     assert:
-      exec: ["{{components.castrum-kube.store}}/bin/castrum-kube", check, "/run/castrum-{{component}}/status"]
+      statusFile: "/run/castrum-{{component}}/status"

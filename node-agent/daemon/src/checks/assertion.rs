@@ -1,6 +1,8 @@
-//! Evaluates one HTTP, TCP or command assertion. An inconclusive result is `Unknown` and never counts as
-//! healthy.
+//! Evaluates one HTTP, TCP, command or file assertion. An inconclusive result is `Unknown` and never counts
+//! as healthy.
 
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::net::SocketAddr;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
@@ -9,6 +11,7 @@ use std::time::Duration;
 use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::status::Verdict;
 use futures_util::future::join;
+use rustix::fs::{Mode, OFlags};
 use rustix::process::{Pid, Signal, kill_process_group};
 use rustls::ClientConfig;
 use serde_json::Value;
@@ -56,6 +59,7 @@ pub(crate) async fn evaluate(
         },
         Assertion::Tcp(to) => check_tcp(to, time_limit).await,
         Assertion::Exec(command) => check_exec(command, time_limit).await,
+        Assertion::StatusFile(path) => check_status_file(path),
     };
     let line = observed.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default().trim();
     AssertionResult { verdict, summary: line.chars().take(MAX_SUMMARY_CHARS).collect(), is_leader }
@@ -184,6 +188,25 @@ fn address(to: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(parse_host(host)?, port.parse().ok()?))
 }
 
+fn check_status_file(path: &str) -> (Verdict, String) {
+    let read = || {
+        // The directory belongs to the component's account, which must not make root read another file or wait for a pipe.
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+        let mut content = Vec::new();
+        file.take(MAX_OUTPUT_BYTES as u64).read_to_end(&mut content)?;
+        io::Result::Ok(String::from_utf8_lossy(&content).into_owned())
+    };
+    match read() {
+        Ok(text) if text.trim() == "ok" => (Verdict::Ok, text),
+        Ok(text) if !text.trim().is_empty() => (Verdict::Critical, text),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            (Verdict::Unknown, format!("failed to read `{path}`: {error}"))
+        }
+        _ => (Verdict::Critical, "the component has not reported its status yet".to_owned()),
+    }
+}
+
 async fn check_exec(command: &[String], time_limit: Duration) -> (Verdict, String) {
     let Some((program, arguments)) = command.split_first() else {
         return (Verdict::Unknown, "the command is empty".to_owned());
@@ -216,7 +239,7 @@ async fn check_exec(command: &[String], time_limit: Duration) -> (Verdict, Strin
 
 /// Waits for the command, and returns its status and the tail of its stdout (of stderr, if it failed without
 /// any). Background processes that keep the pipes open are not awaited.
-async fn wait_for_exit(child: &mut Child) -> std::io::Result<(ExitStatus, String)> {
+async fn wait_for_exit(child: &mut Child) -> io::Result<(ExitStatus, String)> {
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
     let (mut output, mut errors) = (Vec::new(), Vec::new());
     let status = {
@@ -315,6 +338,21 @@ mod tests {
 
     async fn verdict(assertion: Assertion) -> (Verdict, String) {
         check(&assertion, TIMEOUT).await
+    }
+
+    #[tokio::test]
+    async fn status_file_passes_only_if_it_is_no_link_and_contains_ok() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = |name| verdict(Assertion::StatusFile(dir.path().join(name).display().to_string()));
+        assert_eq!(read("status").await.0, Verdict::Critical);
+
+        std::fs::write(dir.path().join("status"), "no route").unwrap();
+        assert_eq!(read("status").await, (Verdict::Critical, "no route".to_owned()));
+        std::fs::write(dir.path().join("status"), "ok\n").unwrap();
+        assert_eq!(read("status").await.0, Verdict::Ok);
+
+        std::os::unix::fs::symlink("status", dir.path().join("link")).unwrap();
+        assert_eq!(read("link").await.0, Verdict::Unknown);
     }
 
     #[test]
