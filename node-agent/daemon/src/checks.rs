@@ -24,8 +24,8 @@ use assertion::AssertionResult;
 use history::Change;
 pub use history::CheckHistory;
 
-/// The first retry delay after a failed check. It doubles with each failure, at most to the check's interval.
-const FIRST_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The first retry delay after a failed check. It grows with each failure, at most to the check's interval.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest retry delay for a check that has not passed since its task was started.
 const MAX_STARTUP_DELAY: Duration = Duration::from_secs(2);
 
@@ -180,7 +180,9 @@ impl CheckInterval {
         let limit = if self.passed_once { failing_delay } else { MAX_STARTUP_DELAY };
         let limit = limit.min(self.every);
         let pause = self.next.min(limit);
-        self.next = self.next.saturating_mul(2).min(limit);
+        // Dependents wait for the first success, which is thus noticed after about a tenth more than the start took.
+        let growth = if self.passed_once { self.next } else { self.next / 10 };
+        self.next = self.next.saturating_add(growth).min(limit);
         pause
     }
 }
@@ -239,11 +241,11 @@ mod tests {
     fn checks_retry_quickly_until_they_pass() {
         let mut interval = CheckInterval::new(Duration::from_secs(10));
         let millis = |interval: &mut CheckInterval, ok| interval.after(ok).as_millis();
-        let eager: Vec<_> = (0..6).map(|_| millis(&mut interval, false)).collect();
-        assert_eq!(eager, [200, 400, 800, 1600, 2000, 2000]);
+        let eager: Vec<_> = (0..40).map(|_| millis(&mut interval, false)).collect();
+        assert_eq!((&eager[..3], eager[39]), (&[100, 110, 121][..], 2000));
         assert_eq!(millis(&mut interval, true), 10_000);
-        let failing: Vec<_> = (0..7).map(|_| millis(&mut interval, false)).collect();
-        assert_eq!(failing, [200, 400, 800, 1600, 3200, 6400, 10_000]);
+        let failing: Vec<_> = (0..8).map(|_| millis(&mut interval, false)).collect();
+        assert_eq!(failing, [100, 200, 400, 800, 1600, 3200, 6400, 10_000]);
         for _ in 0..100 {
             let pause = jittered(Duration::from_secs(10));
             assert!((Duration::from_secs(9)..=Duration::from_secs(11)).contains(&pause), "{pause:?}");

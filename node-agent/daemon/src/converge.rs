@@ -45,6 +45,9 @@ pub use status::first_status;
 
 /// The longest wait for the next round after a failed one, in milliseconds.
 const RETRY_ROUND_MS: u64 = 5_000;
+/// How often a master without a manifest looks for uploaded blobs, in milliseconds. The first components then start
+/// while the other bundles are being uploaded.
+const UPLOAD_POLL_MS: u64 = 200;
 /// How often a master deletes unused blobs, in milliseconds. It also does so after each new manifest.
 const COLLECT_EVERY_MS: u64 = 3_600_000;
 /// How long a backup snapshot is kept after the last manifest stops referencing it. Another node may be about
@@ -216,7 +219,9 @@ impl Converger {
         }
         let Some(manifest) = self.machine.manifest().cloned() else {
             self.status.report_blobs(self.executor.context.artifact_store.digests());
-            return self.machine.retry_unsaved_at();
+            let is_master = self.executor.context.identity.role == Role::Master;
+            let upload = is_master.then(|| now.monotonic.plus(UPLOAD_POLL_MS));
+            return upload.into_iter().chain(self.machine.retry_unsaved_at()).min();
         };
         let result = self.converge(manifest, now).map_err(|error| chain(&error));
         let wake_at = result.clone().unwrap_or_else(|error| {

@@ -23,7 +23,7 @@ use lenient::Lenient;
 
 /// The longest time between two passes, and so the longest time that drift goes unrepaired.
 pub const RESYNC: Duration = Duration::from_secs(10);
-/// The first delay after a failure. It doubles up to [`RESYNC`].
+/// The first delay after a failure. It grows up to [`RESYNC`].
 const FIRST_RETRY: Duration = Duration::from_millis(250);
 /// The shortest time between two passes, which turns a burst of events into one pass.
 const DEBOUNCE: Duration = Duration::from_millis(100);
@@ -73,7 +73,8 @@ impl Controller {
                             format!("failed to watch {}: {}", K::plural(&()), describe_watch_error(error));
                         sender.send_modify(|store| store.fail(problem));
                         sleep(delay).await;
-                        delay = (delay * 2).min(RESYNC / 2);
+                        // A new cluster refuses the watch until `addons` has granted it, so the delay grows slowly.
+                        delay = (delay + delay / 4).min(RESYNC / 2);
                     }
                 }
             }

@@ -3,7 +3,7 @@
 //! ```text
 //! connect (directly, else through SSH) ──▶ watch(after) ──▶ updates, join requests ──▶ watch(after) ...
 //!    ▲                                        │ failed
-//!    └───── back off 0.2 s, growing to 2 s ◀──┘
+//!    └───── back off 0.1 s, growing to 2 s ◀──┘
 //! ```
 
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use super::dial::FallbackDialer;
 use super::{FleetShared, admit, lock};
 use crate::client::{MasterApiError, MasterClient};
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(200);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// A master that takes longer to accept manifests counts as down. It receives the manifests when it reconnects, so the run does
 /// not wait.
@@ -112,8 +112,9 @@ async fn watch_loop(handle: MasterHandle, attempted: watch::Sender<bool>, retry_
         tracing::debug!(master = %handle.client.node(), error = chain(&error), "watch failed");
         handle.up.store(false, Ordering::Relaxed);
         attempted.send_replace(true);
-        let _ = timeout(backoff, retry_now.notified()).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        // A node agent that was just enrolled needs a moment before it listens.
+        let was_enrolled = timeout(backoff, retry_now.notified()).await.is_ok();
+        backoff = if was_enrolled { INITIAL_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
     }
 }
 
