@@ -51,6 +51,17 @@ pub struct CheckReport {
 
 type Key = (ComponentName, String);
 
+/// What a result adds to the previous one of its check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CheckUpdate {
+    /// The verdict or the leadership changed.
+    Changed,
+    /// A repeated failure, whose message may differ, or a new result of an upgrade gate, for which a rollout may wait.
+    Refreshed,
+    /// A health check passed again, or the result is from a task that has been stopped or replaced.
+    Unchanged,
+}
+
 /// Owns the running check tasks and their latest results.
 #[derive(Debug)]
 pub struct CheckRunner {
@@ -93,11 +104,10 @@ impl CheckRunner {
         self.receiver.recv().await.expect("the runner holds a sender")
     }
 
-    /// Records a check result, unless the task that produced it has since been stopped or replaced. Returns
-    /// whether the verdict or the leadership changed.
-    pub fn record(&mut self, CheckReport { key, task_id, result }: CheckReport) -> bool {
+    /// Records a check result, unless the task that produced it has since been stopped or replaced.
+    pub fn record(&mut self, CheckReport { key, task_id, result }: CheckReport) -> CheckUpdate {
         let Some(running) = self.running.get_mut(&key).filter(|running| running.task_id == task_id) else {
-            return false;
+            return CheckUpdate::Unchanged;
         };
         let AssertionResult { verdict, summary: output, is_leader } = result;
         let now = wall_clock();
@@ -111,7 +121,13 @@ impl CheckRunner {
         let since = unchanged.map_or(now, |previous| previous.since);
         let changed = unchanged.is_none_or(|previous| previous.is_leader != is_leader);
         running.result = Some(CheckResult { verdict, since, at: now, output, is_leader });
-        changed
+        if changed {
+            CheckUpdate::Changed
+        } else if verdict != Verdict::Ok || running.scheduled.check.upgrade_gate {
+            CheckUpdate::Refreshed
+        } else {
+            CheckUpdate::Unchanged
+        }
     }
 
     /// The latest results of `checks`, omitting any from an older definition or from other `invocations`.
@@ -268,9 +284,9 @@ mod tests {
         checks.sync(scheduled(&path, "one"));
         assert!(checks.is_pending());
         let found = checks.next_report().await;
-        assert!(checks.record(found));
+        assert_eq!(checks.record(found), CheckUpdate::Changed);
         let repeated = checks.next_report().await;
-        assert!(!checks.record(repeated));
+        assert_eq!(checks.record(repeated), CheckUpdate::Refreshed);
         assert!(!checks.is_pending());
         let first = checks.results(&etcd)["file"].clone();
         let fresh = |check: &Check, invocation: &str| {

@@ -31,7 +31,8 @@ use tracing::{error, field, info, warn};
 
 use crate::actions::ActionExecutor;
 use crate::actions::facts::probe;
-use crate::checks::{CheckHistory, CheckRunner, Invocations, ScheduledCheck};
+use crate::artifact_store::FORWARDING_TIME;
+use crate::checks::{CheckHistory, CheckRunner, CheckUpdate, Invocations, ScheduledCheck};
 use crate::clock::{monotonic, wall_clock};
 use crate::error::chain;
 use crate::host::files::FileError;
@@ -57,7 +58,9 @@ const SNAPSHOT_GRACE: Duration = Duration::from_secs(15);
 /// How long the next round waits for further events, so that one round handles a burst of them.
 const EVENT_DELAY: Duration = Duration::from_millis(10);
 /// The same wait after a check that only repeated its verdict.
-const REPEATED_RESULT_DELAY: Duration = Duration::from_secs(1);
+const REFRESHED_RESULT_DELAY: Duration = Duration::from_secs(1);
+/// The same wait if nothing depends on the result. It paces the rounds of an idle node, which repair drift.
+const UNCHANGED_RESULT_DELAY: Duration = Duration::from_secs(8);
 
 /// How often a drained node checks that it still has no workloads.
 const RECOUNT_EVERY: Duration = Duration::from_mins(1);
@@ -162,9 +165,11 @@ impl Converger {
                     }
                 }
                 report = self.checks.next_report() => {
-                    if !self.checks.record(report) {
-                        delay = REPEATED_RESULT_DELAY;
-                    }
+                    delay = match self.checks.record(report) {
+                        CheckUpdate::Changed => EVENT_DELAY,
+                        CheckUpdate::Refreshed => REFRESHED_RESULT_DELAY,
+                        CheckUpdate::Unchanged => UNCHANGED_RESULT_DELAY,
+                    };
                 }
                 Some(read) = self.journal_reads.join_next() => {
                     if let Ok((component, log)) = read {
