@@ -272,7 +272,13 @@ impl Converger {
             }
         }
         self.checks.sync(self.scheduled_checks(&round));
-        self.collect_relayed_blobs(&round, now.monotonic);
+        let Round { manifest, decision, .. } = &round;
+        if decision.actions.is_empty() && decision.wake_at.is_none() && self.machine.is_idle() {
+            match manifest.role {
+                Role::Master => self.collect_relayed_blobs(manifest, now.monotonic),
+                Role::Agent | Role::PublicAgent => self.remove_unpacked_bundles(&round),
+            }
+        }
 
         let uncounted = round.decision.availability.as_ref().is_some_and(|status| {
             status.desired == Availability::Drained && status.workload.is_none() && status.note.is_none()
@@ -376,14 +382,22 @@ impl Converger {
         dependencies.into_iter().map(|name| (name.clone(), invocation(name))).collect()
     }
 
-    /// On a master, deletes blobs that no manifest references, once the node has converged. Recent blobs are
-    /// kept, so this repeats periodically.
-    fn collect_relayed_blobs(&mut self, round: &Round, now: Timestamp) {
-        let Round { manifest, decision, .. } = round;
-        let converged = decision.actions.is_empty() && decision.wake_at.is_none() && self.machine.is_idle();
+    /// On a converged agent, deletes the downloaded bundles once no other node is sent here for them.
+    fn remove_unpacked_bundles(&self, round: &Round) {
+        let mut keep = round.facts.blobs.clone();
+        for bundle in round.manifest.components.iter().filter_map(|component| component.bundle.as_ref()) {
+            keep.remove(&bundle.digest);
+        }
+        if let Err(error) = self.executor.context.artifact_store.collect_garbage(&keep, FORWARDING_TIME) {
+            warn!(error = chain(&error), "failed to remove unpacked bundles");
+        }
+    }
+
+    /// On a converged master, deletes blobs that no manifest references. Recent blobs are kept, so this repeats
+    /// periodically.
+    fn collect_relayed_blobs(&mut self, manifest: &Manifest, now: Timestamp) {
         let (generation, at) = self.collected;
-        let collected = generation == manifest.generation && now.since(at) < COLLECT_EVERY_MS;
-        if manifest.role != Role::Master || !converged || collected {
+        if generation == manifest.generation && now.since(at) < COLLECT_EVERY_MS {
             return;
         }
         self.collected = (manifest.generation, now);

@@ -98,6 +98,10 @@ impl TestCluster {
     /// Flips one bit of a blob in a node's artifact store. A second call restores the blob.
     pub fn toggle_blob_corruption(&self, node: &str, blob: &Digest) {
         let path = self.root(node).join("var/lib/castrum/artifacts").join(blob.to_string());
+        // An agent deletes a bundle soon after it has unpacked it.
+        if !node.starts_with("masters-") && !path.exists() {
+            return;
+        }
         let mut bytes = fs::read(&path).expect("the blob");
         bytes[999] ^= 1;
         fs::write(&path, bytes).expect("the blob is written");

@@ -4,40 +4,41 @@
 //! little more than the time of two copies.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use castrum_model::manifest::Peer;
 use castrum_model::names::Digest;
 
+use crate::artifact_store::FORWARDING_TIME;
+
 /// The number of nodes that download from one source.
 const FAN_OUT: usize = 2;
-/// A tree is dropped after this time without a request, because its nodes may no longer exist.
-const MAX_IDLE: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Default)]
 pub(super) struct DownloadTrees {
-    trees: BTreeMap<Digest, Tree>,
-}
-
-#[derive(Debug)]
-struct Tree {
-    /// The nodes in breadth-first order.
-    nodes: Vec<Peer>,
-    last_request: Instant,
+    /// The nodes of each tree in breadth-first order, with the time at which they joined.
+    trees: BTreeMap<Digest, Vec<(Peer, Instant)>>,
 }
 
 impl DownloadTrees {
     /// Adds `node` to the blob's tree and returns its parent, or `None` if it downloads from the masters. A node
     /// that asks again keeps its position, so it never downloads from its own descendant.
     pub(super) fn join(&mut self, digest: &Digest, node: Peer, now: Instant) -> Option<Peer> {
-        self.trees.retain(|_, tree| now.saturating_duration_since(tree.last_request) < MAX_IDLE);
-        let tree = self.trees.entry(digest.clone()).or_insert(Tree { nodes: Vec::new(), last_request: now });
-        tree.last_request = now;
-        let position = tree.nodes.iter().position(|other| other.name == node.name).unwrap_or_else(|| {
-            tree.nodes.push(node);
-            tree.nodes.len() - 1
+        let has_blob = |asked: Instant| now.saturating_duration_since(asked) < FORWARDING_TIME;
+        self.trees.retain(|_, tree| tree.last().is_some_and(|(_, asked)| has_blob(*asked)));
+        let tree = self.trees.entry(digest.clone()).or_default();
+        let position = tree.iter().position(|(other, _)| other.name == node.name).unwrap_or_else(|| {
+            tree.push((node.clone(), now));
+            tree.len() - 1
         });
-        Some(tree.nodes[(position / FAN_OUT).checked_sub(1)?].clone())
+
+        let (parent, asked) = tree[(position / FAN_OUT).checked_sub(1)?].clone();
+        if has_blob(asked) {
+            return Some(parent);
+        }
+        // The parent may have deleted the blob, or may no longer exist, so a new tree begins.
+        *tree = vec![(node, now)];
+        None
     }
 }
 
@@ -57,6 +58,9 @@ mod tests {
         let parents: Vec<_> = (1..=7).map(|number| parent(number, start)).collect();
         assert_eq!(parents, ["master", "master", "agents-1", "agents-1", "agents-2", "agents-2", "agents-3"]);
         assert_eq!(parent(1, start), "master", "a node keeps its position");
-        assert_eq!(parent(7, start + MAX_IDLE), "master");
+        assert_eq!(parent(8, start + FORWARDING_TIME / 2), "agents-3");
+
+        let later = [9, 10, 11].map(|number| parent(number, start + FORWARDING_TIME));
+        assert_eq!(later, ["master", "master", "agents-9"]);
     }
 }
