@@ -25,6 +25,9 @@ use crate::paths::Paths;
 use crate::self_update::trial::{self, SelfUpdateState};
 use crate::state_file::{StateFile, StateFileError};
 
+/// How many bundles are unpacked at once. These threads end when they are idle.
+const MAX_BLOCKING_THREADS: usize = 4;
+
 /// Why the node agent cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
@@ -56,7 +59,7 @@ pub fn run(paths: &Paths) -> Result<(), ServiceError> {
         .init();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .max_blocking_threads(1)
+        .max_blocking_threads(MAX_BLOCKING_THREADS)
         .thread_keep_alive(Duration::from_millis(100))
         .build()
         .map_err(ServiceError::Runtime)?;

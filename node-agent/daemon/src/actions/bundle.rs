@@ -5,19 +5,23 @@
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, symlink};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
+use std::sync::Mutex;
 
 use castrum_model::manifest::BUNDLE_RUNTIME_DIR;
 use tar::{Entry, EntryType};
 
 use crate::host::files::{
-    FileError, list_dir, make_dir, parent, remove, rename_synced, safe_relative_path, set_mode,
+    FileError, digest_of, list_dir, make_dir, parent, remove, rename_synced, safe_relative_path, set_mode,
     temporary_sibling,
 };
+use crate::sync::lock;
 
 /// The largest zstd window (2^27 = 128 MiB). A larger one would need too much memory on a small machine.
 const LARGEST_WINDOW_LOG: u32 = 27;
+/// The size of each write, and of the smallest hole.
+const CHUNK_BYTES: usize = 128 << 10;
 
 /// Why unpacking a bundle failed.
 #[derive(Debug, thiserror::Error)]
@@ -49,6 +53,10 @@ pub fn unpack(bundle: &Path, target: &Path, runtimes: &Path) -> Result<(), Unpac
 /// Hard-links the runtimes of the unpacked bundle `dir` to where its programs expect them. A runtime is named after its
 /// content, so an existing file is the same file from another bundle.
 fn link_runtimes(dir: &Path, runtimes: &Path) -> Result<(), UnpackError> {
+    static LINKING: Mutex<()> = Mutex::new(());
+    // Bundles that are unpacked at the same time must see each other's libraries.
+    let _linking = lock(&LINKING);
+    let installed = list_dir(runtimes)?;
     for runtime in list_dir(&dir.join(BUNDLE_RUNTIME_DIR))? {
         let shared = runtimes.join(runtime.file_name().unwrap_or_default());
         make_dir(&shared)?;
@@ -60,11 +68,29 @@ fn link_runtimes(dir: &Path, runtimes: &Path) -> Result<(), UnpackError> {
                 let entry = library.strip_prefix(dir).unwrap_or(&library).to_owned();
                 return Err(UnpackError::Refused { entry, reason: "is a symlink in a runtime" });
             }
-            let link = shared.join(library.file_name().unwrap_or_default());
+            let name = library.file_name().unwrap_or_default();
+            share_library(&library, installed.iter().map(|other| other.join(name)))?;
+            let link = shared.join(name);
             match fs::hard_link(&library, &link) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 linked => linked.map_err(FileError::context("link", &link))?,
             }
+        }
+    }
+    Ok(())
+}
+
+/// Replaces `library` with a hard link to an equal file, so that the disk and the memory hold only one copy.
+fn share_library(library: &Path, candidates: impl Iterator<Item = PathBuf>) -> Result<(), FileError> {
+    let metadata = |path: &Path| {
+        let found = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_file)?;
+        Some((found.len(), found.permissions()))
+    };
+    let Some(own) = metadata(library) else { return Ok(()) };
+    for candidate in candidates.filter(|candidate| metadata(candidate).as_ref() == Some(&own)) {
+        if digest_of(&candidate)? == digest_of(library)? {
+            remove(library)?;
+            return fs::hard_link(&candidate, library).map_err(FileError::context("link", library));
         }
     }
     Ok(())
@@ -153,10 +179,17 @@ fn extract_file<R: Read>(entry: &mut Entry<'_, R>, destination: &Path, mode: u32
         _ => {}
     }
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(destination)?;
-    // Use a large buffer: binaries are tens of MiB, and the default is 8 KiB.
-    let mut file = io::BufWriter::with_capacity(64 << 10, file);
-    io::copy(entry, &mut file)?;
-    file.into_inner()?.set_permissions(Permissions::from_mode(mode))
+    let (mut chunk, mut offset) = (Vec::with_capacity(CHUNK_BYTES), 0);
+    while entry.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)? > 0 {
+        // Zeros become a hole. A relocated program is padded to its size in memory, which adds 29 MB to runc.
+        if chunk.iter().any(|byte| *byte != 0) {
+            file.write_all_at(&chunk, offset)?;
+        }
+        offset += chunk.len() as u64;
+        chunk.clear();
+    }
+    file.set_len(offset)?;
+    file.set_permissions(Permissions::from_mode(mode))
 }
 
 fn link_target<R: Read>(entry: &Entry<'_, R>) -> io::Result<PathBuf> {
@@ -246,6 +279,21 @@ mod tests {
     }
 
     #[test]
+    fn only_equal_libraries_share_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let runtimes = dir.path().join("runtime");
+        let inode = |name: &str, content| {
+            let path = format!(".runtime/{name}/libc.so.6");
+            let bundle = bundle(dir.path(), &[(&path, EntryType::Regular, 0o755, content)]);
+            unpack(&bundle, &dir.path().join(name), &runtimes).unwrap();
+            fs::metadata(runtimes.join(name).join("libc.so.6")).unwrap().ino()
+        };
+        let first = inode("a", "2.36");
+        assert_ne!(inode("b", "2.41"), first);
+        assert_eq!(inode("c", "2.36"), first);
+    }
+
+    #[test]
     fn a_bundle_is_unpacked_with_modes_and_links() {
         let dir = tempfile::tempdir().unwrap();
         let entries = [
@@ -263,6 +311,18 @@ mod tests {
         assert_eq!(fs::read_to_string(target.join("usr/bin/alias")).unwrap(), "x");
         assert_eq!(fs::metadata(target.join("usr/bin")).unwrap().permissions().mode() & 0o777, 0o555);
         assert_eq!(fs::read_dir(dir.path().join("store")).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn zeros_take_no_disk_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let text = format!("a{0}b{0}", "\0".repeat(10 * CHUNK_BYTES));
+        let bundle = bundle(dir.path(), &[("file", EntryType::Regular, 0o644, &text)]);
+        unpack(&bundle, &dir.path().join("store"), dir.path()).unwrap();
+
+        let file = dir.path().join("store/file");
+        assert_eq!(fs::read_to_string(&file).unwrap(), text);
+        assert!(fs::metadata(file).unwrap().blocks() * 512 <= 3 * CHUNK_BYTES as u64);
     }
 
     #[test]
