@@ -126,6 +126,7 @@ pub async fn run(args: Args) -> Result<()> {
     let (connection, netlink, _) = rtnetlink::new_connection().context("failed to open a netlink socket")?;
     tokio::spawn(connection);
     let mut table = Table::new(controller.trigger());
+    let mut jumps = kube_proxy::Jumps::watch(controller.trigger());
     let mut host_ports_are_intact = false;
 
     let reconcile = async || {
@@ -139,7 +140,7 @@ pub async fn run(args: Args) -> Result<()> {
         device::ensure_forwarding(&uplink)?;
         cni::restore_plugins(&args.plugins).context("failed to restore the CNI plugins")?;
         cni::ensure(&network)?;
-        host_ports_are_intact &= kube_proxy::resync_if_flushed().await?;
+        host_ports_are_intact &= jumps.resync_if_flushed().await?;
 
         let attachments = attachments::running();
         routes::restore_pod_routes(&netlink, &attachments).await?;

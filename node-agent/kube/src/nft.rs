@@ -6,7 +6,6 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow};
-use futures_util::TryFutureExt as _;
 use ipnet::Ipv4Net;
 use nftables::batch::Batch;
 use nftables::expr::{
@@ -19,6 +18,8 @@ use nftables::schema::{
 use nftables::stmt::{JumpTarget, Mangle, Match, Operator, Statement};
 use nftables::types::{NfChainPolicy, NfChainType, NfFamily, NfHook};
 use tokio::sync::Notify;
+
+pub use monitor::Monitor;
 
 pub const ACCEPT: Statement<'static> = Statement::Accept(None);
 pub const DROP: Statement<'static> = Statement::Drop(None);
@@ -109,6 +110,7 @@ impl Ruleset {
 /// The ruleset that was applied last, and how the kernel listed the table afterwards.
 pub struct Table {
     changed: Arc<Notify>,
+    monitor: Option<Monitor>,
     applied: Option<Ruleset>,
     listing: String,
 }
@@ -117,14 +119,21 @@ impl Table {
     /// Once a ruleset is applied, each change to the table notifies `changed`. A firewall that reloads with
     /// `flush ruleset` would otherwise leave the pods unprotected until the next periodic pass.
     pub fn new(changed: Arc<Notify>) -> Self {
-        Self { changed, applied: None, listing: String::new() }
+        Self { changed, monitor: None, applied: None, listing: String::new() }
     }
 
     /// Applies `desired` if it has changed, or if another program has changed the table. Returns whether the table
     /// needed no write.
     pub async fn ensure(&mut self, desired: Ruleset) -> Result<bool> {
-        if self.applied.as_ref() == Some(&desired) {
-            if desired.list_from_kernel().await.is_ok_and(|listing| listing == self.listing) {
+        let changed = &self.changed;
+        let monitor =
+            self.monitor.get_or_insert_with(|| Monitor::start(&[desired.table], Arc::clone(changed)));
+        // The ruleset stays forgotten if a step fails or is cancelled, so the next call writes it.
+        if self.applied.take().as_ref() == Some(&desired) {
+            if !monitor.take_change()
+                || desired.list_from_kernel().await.is_ok_and(|listing| listing == self.listing)
+            {
+                self.applied = Some(desired);
                 return Ok(true);
             }
             tracing::warn!(
@@ -135,12 +144,6 @@ impl Table {
 
         helper::apply_ruleset_async(&desired.transaction()).await.map_err(nft_error)?;
         self.listing = desired.list_from_kernel().await?;
-        if self.applied.is_none() {
-            let watch = monitor::watch(desired.table, Arc::clone(&self.changed));
-            tokio::spawn(
-                watch.inspect_err(|error| tracing::warn!("failed to watch nftables for changes: {error}")),
-            );
-        }
         self.applied = Some(desired);
         Ok(false)
     }

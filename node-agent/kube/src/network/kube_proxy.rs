@@ -3,8 +3,13 @@
 //! kube-proxy notices only that its empty canary chains were deleted, and a flush deletes no chain. Services would stay
 //! unreachable until its next full sync (kubernetes/kubernetes#129128).
 
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result};
 use tokio::process::Command;
+use tokio::sync::Notify;
+
+use crate::nft::Monitor;
 
 const CANARY: &str = "KUBE-PROXY-CANARY";
 /// For each table, one of kube-proxy's jumps: its chain, comment and target (`pkg/proxy/iptables/proxier.go`).
@@ -22,8 +27,29 @@ pub(super) async fn iptables(table: &str, args: &[&str]) -> Result<Option<i32>> 
     Ok(output.context("failed to run iptables")?.status.code())
 }
 
-/// Returns whether the rules were intact. They also count as intact if kube-proxy has never written any.
-pub async fn resync_if_flushed() -> Result<bool> {
+/// The jumps of kube-proxy. They are checked only after a change to their chains.
+pub struct Jumps {
+    monitor: Monitor,
+    were_intact: bool,
+}
+
+impl Jumps {
+    pub fn watch(changed: Arc<Notify>) -> Self {
+        Self { monitor: Monitor::start(&JUMPS.map(|[_, chain, ..]| chain), changed), were_intact: false }
+    }
+
+    /// Returns whether the rules were intact. They also count as intact if kube-proxy has never written any.
+    pub async fn resync_if_flushed(&mut self) -> Result<bool> {
+        if self.monitor.take_change() || !self.were_intact {
+            // A check that fails or is cancelled is repeated.
+            self.were_intact = false;
+            self.were_intact = check_and_resync().await?;
+        }
+        Ok(self.were_intact)
+    }
+}
+
+async fn check_and_resync() -> Result<bool> {
     for [table, chain, comment, target] in JUMPS {
         let check = ["--check", chain, "--match", "comment", "--comment", comment, "--jump", target];
         if iptables(table, &check).await? == Some(MISSING_RULE) {
