@@ -10,4 +10,5 @@ source:
 image: {name: "castrum.internal/system:1", entrypoint: [/usr/bin/catatonit, -P], user: "65535:65535"}
 config:
   import.sh: system-image/import.sh.hbs
+  restore.sh: system-image/restore.sh.hbs
 unit: system-image/unit.service.hbs
