@@ -117,10 +117,11 @@ checks:
       http: {url: "http://127.0.0.1:10248/healthz"}
   - name: registered
     description: The kubelet has registered with the API server.
+    # Not the Lease, which the kubelet may create 10 s after the Node.
     every: 30
     assert:
       http:
-        url: "https://127.0.0.1:6444/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{{node.registeredName}}{{settings.nodeNameSuffix}}"
+        url: "https://127.0.0.1:6444/api/v1/nodes/{{node.registeredName}}{{settings.nodeNameSuffix}}"
         tls: {ca: "{{secrets}}/api-ca.crt", certificate: "{{secrets}}/client.crt", key: "{{secrets}}/client.key"}
 changes:
   versions:
