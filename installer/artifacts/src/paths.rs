@@ -1,6 +1,22 @@
 //! Paths inside a bundle. They are relative to the bundle root and have no leading slash, `.` or `..`. The
 //! root is the empty string.
 
+/// The longest path in bytes. It leaves room for the node's store directory within Linux's `PATH_MAX`.
+const MAX_PATH: usize = 1024;
+/// The longest path component in bytes, which is Linux's `NAME_MAX`.
+const MAX_NAME: usize = 255;
+
+/// Checks that a node can create `path`, or a link to it.
+fn check_representable(path: &str) -> Result<(), &'static str> {
+    if path.contains('\0') {
+        return Err("contains a NUL byte");
+    }
+    if path.len() > MAX_PATH || path.split('/').any(|part| part.len() > MAX_NAME) {
+        return Err("has a name or a target that is too long");
+    }
+    Ok(())
+}
+
 /// Normalizes a tar entry's name and strips `strip` leading components; `None` if nothing is left. `Err` is
 /// the rule that the name violates.
 pub(crate) fn normalize_entry_path(name: &[u8], strip: u32) -> Result<Option<String>, &'static str> {
@@ -8,9 +24,7 @@ pub(crate) fn normalize_entry_path(name: &[u8], strip: u32) -> Result<Option<Str
     if name.starts_with('/') {
         return Err("is an absolute path");
     }
-    if name.contains('\0') {
-        return Err("contains a NUL byte");
-    }
+    check_representable(name)?;
     let parts: Vec<&str> = name.split('/').filter(|part| !part.is_empty() && *part != ".").collect();
     if parts.contains(&"..") {
         return Err("contains `..`");
@@ -32,6 +46,7 @@ pub(crate) fn merged_usr(path: &str) -> String {
 /// Resolves the target of a symlink at `path`. An absolute target starts at the bundle root, and a relative
 /// one must not escape the root.
 pub(crate) fn destination(path: &str, target: &str) -> Result<String, &'static str> {
+    check_representable(target)?;
     let mut parts: Vec<&str> = if target.starts_with('/') {
         Vec::new()
     } else {
@@ -113,6 +128,14 @@ mod tests {
         assert_eq!(relative("usr/lib/x/a", "usr/share/b"), "../../share/b");
         assert_eq!(relative("usr/lib/a", "usr/lib"), ".");
         assert_eq!(relative("a", "etc/b"), "etc/b");
+    }
+
+    #[test]
+    fn names_and_targets_that_a_node_cannot_create_are_rejected() {
+        for hostile in ["x".repeat(MAX_NAME + 1), "x/".repeat(MAX_PATH), "a\0b".to_owned()] {
+            assert!(normalize_entry_path(hostile.as_bytes(), 0).is_err(), "{hostile}");
+            assert!(destination("link", &hostile).is_err(), "{hostile}");
+        }
     }
 
     #[test]

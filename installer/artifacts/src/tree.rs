@@ -4,6 +4,7 @@
 //! Packages arrive in any order but a bundle is written in path order, so the content must be buffered. An
 //! anonymous file needs no memory and disappears however the process ends.
 
+use castrum_model::manifest::BUNDLE_RUNTIME_DIR;
 use castrum_model::os::Architecture;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
@@ -133,6 +134,10 @@ impl Tree {
     }
 
     fn insert(&mut self, path: String, mut node: Node) -> Result<(), EntryError> {
+        // The bundles of a node share this directory, so a package could replace the libraries of another component.
+        if paths::matches_prefix(BUNDLE_RUNTIME_DIR, &path) {
+            return Err(EntryError::Rule("is in the directory that Castrum reserves for libraries"));
+        }
         self.parents.insert(paths::parent(&path).to_owned());
         if let Some((dir, name)) = path.rsplit_once('/')
             && Architecture::ALL
@@ -140,6 +145,10 @@ impl Tree {
                 .contains(&dir.strip_prefix("usr/").unwrap_or(dir))
         {
             self.libraries.insert(name.to_owned(), node.clone());
+        }
+        // Entries that the filter excludes take memory too.
+        if self.parents.len().max(self.current.len()).max(self.libraries.len()) > MAX_NODES {
+            return Err(EntryError::Rule(TOO_LARGE));
         }
         if !self.filter.includes(&path) {
             return Ok(());
@@ -319,19 +328,23 @@ impl Tree {
 
     /// Whether `path` exists, following symlinks as the kernel would with the bundle as the root directory.
     fn exists(&self, path: &str) -> bool {
-        self.canonicalize(path, 0)
+        self.canonicalize(path, &mut 0)
             .is_some_and(|real| real.is_empty() || self.nodes.contains_key(&real) || self.has_children(&real))
     }
 
-    fn canonicalize(&self, path: &str, depth: u32) -> Option<String> {
-        if depth > MAX_SYMLINKS {
+    /// `followed` counts the symlinks of the whole lookup. A limit on their nesting alone would allow exponential work.
+    fn canonicalize(&self, path: &str, followed: &mut u32) -> Option<String> {
+        if *followed > MAX_SYMLINKS {
             return None;
         }
         let mut real = String::new();
         for part in path.split('/').filter(|part| !part.is_empty()) {
             let next = if real.is_empty() { part.to_owned() } else { format!("{real}/{part}") };
             real = match self.nodes.get(&next) {
-                Some((Node::Link { destination }, _)) => self.canonicalize(destination, depth + 1)?,
+                Some((Node::Link { destination }, _)) => {
+                    *followed += 1;
+                    self.canonicalize(destination, followed)?
+                }
                 _ => next,
             };
         }

@@ -2,6 +2,7 @@
 //! escape the tree.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _};
 use std::path::Path;
@@ -9,11 +10,17 @@ use std::path::Path;
 use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::MultiGzDecoder;
 use liblzma::bufread::XzDecoder;
+use liblzma::stream::{CONCATENATED, Stream};
 use tar::{Entry, EntryType};
 use zip::ZipArchive;
 
 use super::tree::{EntryError, Tree};
 use super::{Archive, ArtifactError, Result, paths};
+
+/// The size limit of one entry's headers, including long names and pax records, which the `tar` crate reads into memory.
+const MAX_HEADER_BYTES: u64 = 1 << 20;
+/// The memory limit of the xz decoder in bytes. `xz -9` needs 65 MiB, but a file can ask for 4 GiB.
+const MAX_XZ_MEMORY: u64 = 256 << 20;
 
 /// How an archive's entry paths map to bundle paths.
 #[derive(Clone, Copy)]
@@ -55,7 +62,9 @@ fn decompress<'a>(reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
         [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(reader)),
         [b'B', b'Z', b'h', ..] => Box::new(MultiBzDecoder::new(reader)),
         [0x28, 0xb5, 0x2f, 0xfd, ..] => Box::new(zstd::Decoder::with_buffer(reader)?),
-        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Box::new(XzDecoder::new_multi_decoder(reader)),
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => {
+            Box::new(XzDecoder::new_stream(reader, Stream::new_auto_decoder(MAX_XZ_MEMORY, CONCATENATED)?))
+        }
         _ => Box::new(reader),
     })
 }
@@ -115,11 +124,16 @@ fn add_entries(
 ) -> Result<()> {
     let corrupt =
         |error: io::Error| ArtifactError::Corrupt { package: package.to_owned(), detail: error.to_string() };
-    let mut archive = tar::Archive::new(reader);
+    let limit = Cell::new(MAX_HEADER_BYTES);
+    let mut archive = tar::Archive::new(LimitedReader { inner: reader, position: 0, limit: &limit });
     let mut members = 0_u64;
     for entry in archive.entries().map_err(corrupt)? {
         let mut entry = entry.map_err(corrupt)?;
         members += 1;
+        // The `size` of a sparse file includes its holes.
+        let is_sparse = entry.header().entry_type().is_gnu_sparse();
+        let stored = if is_sparse { entry.header().entry_size().map_err(corrupt)? } else { entry.size() };
+        limit.set(entry.raw_file_position().saturating_add(stored).saturating_add(MAX_HEADER_BYTES));
         if entry.header().entry_type() == EntryType::XGlobalHeader {
             continue;
         }
@@ -130,6 +144,25 @@ fn add_entries(
         return Err(corrupt(io::Error::other("the file contains no tar entries")));
     }
     Ok(())
+}
+
+/// Fails once it has read past the offset `limit`, which its owner advances with each entry.
+struct LimitedReader<'a> {
+    inner: &'a mut dyn Read,
+    position: u64,
+    limit: &'a Cell<u64>,
+}
+
+impl Read for LimitedReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.position > self.limit.get() {
+            let message = format!("the headers of an entry are larger than {} MiB", MAX_HEADER_BYTES >> 20);
+            return Err(io::Error::other(message));
+        }
+        let count = self.inner.read(buffer)?;
+        self.position += count as u64;
+        Ok(count)
+    }
 }
 
 fn entry_error(package: &str, path: String, error: EntryError) -> ArtifactError {

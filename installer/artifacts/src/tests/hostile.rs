@@ -34,6 +34,10 @@ async fn unsafe_tar_entries_are_rejected_with_their_path() {
             hard_link("usr/x", "etc/shadow"),
             "package `app` was rejected: `usr/x` is a hard link to a file that does not precede it",
         ),
+        (
+            file(".runtime/abc/libc.so.6", "x"),
+            "package `app` was rejected: `.runtime/abc/libc.so.6` is in the directory that Castrum reserves for libraries",
+        ),
         (set_id(0o4755), "package `app` was rejected: `usr/bin/x` has a setuid or setgid bit"),
         (set_id(0o2755), "package `app` was rejected: `usr/bin/x` has a setuid or setgid bit"),
         (
@@ -66,6 +70,23 @@ async fn symlink_loops_are_omitted() {
     let members = vec![file("usr/x", "x"), link("usr/a", "b"), link("usr/b", "a"), link("usr/c", "c/d")];
     let blob = fixture.bundle_debs(&deb_spec(&["app"], &[]), &[("app", members)]).await.unwrap();
     assert_eq!(fixture.listing(&blob), ["0755 usr/", "0644 usr/x: x"]);
+}
+
+#[tokio::test]
+async fn symlink_lookup_is_limited_in_total_and_not_only_in_depth() {
+    // Each link passes ten times through the previous one.
+    let mut members = vec![link("0", ".")];
+    members.extend((1..30).map(|level| link(&level.to_string(), &format!("{}/", level - 1).repeat(10))));
+    let fixture = TestCache::new();
+    let blob = fixture.bundle_debs(&deb_spec(&["app"], &[]), &[("app", members)]).await.unwrap();
+    assert_eq!(fixture.listing(&blob).len(), 2);
+}
+
+#[tokio::test]
+async fn oversized_tar_header_is_not_read_into_memory() {
+    let name = TarEntry { bytes: vec![b'x'; 8 << 20], ..member(EntryType::GNULongName, "././@LongLink", 0) };
+    let message = corrupt(&deb_of(&[file("usr/ok", "x"), name, file("x", "x")])).await;
+    assert_eq!(message, "app: the headers of an entry are larger than 1 MiB");
 }
 
 #[tokio::test]
