@@ -14,7 +14,7 @@ use std::io::{self, Cursor, Read as _};
 use castrum_model::manifest::{BUNDLE_RUNTIME_DIR, RUNTIME_DIR};
 use castrum_model::names::Digest;
 use castrum_model::os::Architecture;
-use elb::{DynamicTag, Elf, ElfPatcher, SegmentKind};
+use elb::{DynamicTag, Elf, ElfPatcher, SectionKind, SegmentKind};
 
 use super::elf::{is_dynamic_program, loader, needed_libraries};
 use super::tree::{Content, Tree};
@@ -32,6 +32,11 @@ const fn page_size(architecture: Architecture) -> u64 {
 /// not match the bundle's glibc.
 const LOADED_ON_DEMAND: [&str; 6] =
     ["libdl.so.2", "libgcc_s.so.1", "libm.so.6", "libpthread.so.0", "libresolv.so.2", "librt.so.1"];
+
+/// By how many bytes a program may be larger in memory than on disk. Patching pads the file to its size in memory.
+const MAX_GROWTH: u64 = 256 << 20;
+/// The end of the largest address space of a Linux process.
+const MAX_ADDRESS: u64 = 1 << 56;
 
 /// Adds a runtime to `tree` and patches its programs. Does nothing if no file needs a library.
 pub(crate) fn relocate(tree: &mut Tree, architecture: Architecture) -> Result<()> {
@@ -88,7 +93,10 @@ fn needed_closure(tree: &Tree, architecture: Architecture) -> Result<BTreeMap<St
 fn patch(program: Vec<u8>, directory: &str, architecture: Architecture) -> Result<Vec<u8>, elb::Error> {
     let text = |text: String| CString::new(text).expect("a directory name has no NUL");
     let mut file = Cursor::new(program);
-    let mut patcher = ElfPatcher::new(Elf::read(&mut file, page_size(architecture))?, file);
+    let elf = Elf::read_unchecked(&mut file, page_size(architecture))?;
+    check_bounds(&elf, file.get_ref().len() as u64)?;
+    elf.check()?;
+    let mut patcher = ElfPatcher::new(elf, file);
     patcher.set_interpreter(&text(format!("{directory}/{}", loader(architecture))))?;
     // Unlike `RUNPATH`, `RPATH` also applies to the dependencies of libraries and plugins.
     patcher.remove_dynamic_tag(DynamicTag::Runpath)?;
@@ -98,15 +106,45 @@ fn patch(program: Vec<u8>, directory: &str, architecture: Architecture) -> Resul
     Ok(file.into_inner())
 }
 
+/// Checks the offsets, sizes and indexes in the headers. `elb` allocates, seeks and indexes by them without a check.
+fn check_bounds(elf: &Elf, file_size: u64) -> Result<(), elb::Error> {
+    let ends_by = |start: u64, size: u64, limit: u64| start.checked_add(size).is_some_and(|end| end <= limit);
+    let sections_fit = elf.sections.iter().all(|section| {
+        (section.kind == SectionKind::NoBits || ends_by(section.offset, section.size, file_size))
+            && ends_by(section.virtual_address, section.size, MAX_ADDRESS)
+    });
+    let segments_fit = elf.segments.iter().all(|segment| {
+        ends_by(segment.offset, segment.file_size, file_size)
+            && ends_by(segment.virtual_address, segment.memory_size, MAX_ADDRESS)
+    });
+    if !sections_fit || !segments_fit {
+        return Err(malformed("a section or segment lies outside the file or the address space"));
+    }
+    let names = elf.sections.get(usize::from(elf.header.section_names_index));
+    if names.is_none_or(|names| names.kind != SectionKind::StringTable) {
+        return Err(malformed("the section names are missing"));
+    }
+    Ok(())
+}
+
+fn malformed(reason: &str) -> elb::Error {
+    io::Error::other(reason).into()
+}
+
 /// Moves the program headers to an offset in the file that equals their offset in memory. Linux before 5.18 assumes that
 /// the two are equal (commit 0da1d5002745), and the program crashes otherwise.
 fn move_program_headers(file: &mut Cursor<Vec<u8>>, page_size: u64) -> Result<(), elb::Error> {
     let mut elf = Elf::read(file, page_size)?;
     let loaded = || elf.segments.iter().filter(|segment| segment.kind == SegmentKind::Loadable);
-    let base = loaded().next().map_or(0, |first| first.virtual_address - first.offset);
+    let base = loaded().next().and_then(|first| first.virtual_address.checked_sub(first.offset));
+    let base = base.ok_or_else(|| malformed("the first segment has no valid address"))?;
     let memory_end =
         loaded().map(|segment| segment.virtual_address + segment.memory_size).max().unwrap_or(base);
-    let offset = (memory_end - base).max(file.get_ref().len() as u64).next_multiple_of(page_size);
+    let file_size = file.get_ref().len() as u64;
+    let offset = (memory_end - base).max(file_size).next_multiple_of(page_size);
+    if offset - file_size > MAX_GROWTH {
+        return Err(malformed(&format!("the file would grow by more than {} MiB", MAX_GROWTH >> 20)));
+    }
     // The patcher put the headers into a loadable segment of their own, so two segments start there.
     let current = std::mem::replace(&mut elf.header.program_header_offset, offset);
     for segment in elf.segments.iter_mut().filter(|segment| segment.offset == current) {
@@ -124,6 +162,26 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    /// Patches `/bin/cat` after `change` has edited its headers, and returns the error.
+    fn patch_error(change: impl FnOnce(&mut Elf)) -> String {
+        let mut file = Cursor::new(fs::read("/bin/cat").unwrap());
+        let mut elf = Elf::read(&mut file, page_size(Architecture::HOST)).unwrap();
+        change(&mut elf);
+        elf.write_unchecked(&mut file).unwrap();
+        patch(file.into_inner(), "/runtime", Architecture::HOST).map(drop).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn sizes_in_the_headers_cannot_exhaust_memory() {
+        let error = patch_error(|elf| elf.sections.last_mut().unwrap().size = 1 << 40);
+        assert!(error.contains("outside the file"), "{error}");
+        let error = patch_error(|elf| {
+            let last = elf.segments.iter_mut().rfind(|segment| segment.kind == SegmentKind::Loadable);
+            last.unwrap().memory_size = 1 << 40;
+        });
+        assert!(error.contains("would grow"), "{error}");
+    }
 
     #[test]
     fn patched_program_loads_only_the_given_libraries_and_suits_old_kernels() {
