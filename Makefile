@@ -30,7 +30,7 @@ PROVIDERS ?= local libvirt metal $(EMULATED)
 
 .PHONY: demo demo-libvirt demo-metal clean-demo clean-demo-libvirt clean-demo-metal \
 	build build-quick build-quick-vm agent kube nodes-amd64 nodes-arm64 cli imager install uninstall dist dist-macos debian-mirror sbom pins bench bench-clouds setup setup-test setup-oidc setup-promtool setup-browser setup-clouds setup-conformance setup-vm format deny advisories lint lint-docs lint-scripts lint-workflows list-providers \
-	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-volumes test-sources test-vm test-soak test-all test-live test-upstream \
+	test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-volumes test-sources test-vm test-soak test-fuzz test-all test-live test-upstream \
 	setup-cross build-arm64 test-platforms test-macos test-cli-arm64 test-scenarios-arm64 test-outbound \
 	test-unit test-sim test-smoke test-provider-local test-provider-libvirt test-provider-metal test-aws-faults \
 	test-scenarios test-scenarios-kubernetes test-scenarios-conformance test-scenarios-resilience test-scenarios-ssh test-scenarios-distributions test-scenarios-software test-scenarios-catalog test-scenarios-volumes test-scenarios-sources test-mirror test-scenarios-vm test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite \
@@ -213,8 +213,18 @@ test-platforms:
 test-soak:
 	$(SUITE) setup-test lint $(EMULATED:%=lint-%) test-soak-sim test-soak-mutants test-soak-aws test-soak-clouds test-azurite
 
+# ONLY=archive selects a target. FUZZ_SECONDS is the time for each; with 0, the targets only run their corpus.
+FUZZ_SECONDS ?= 600
+CARGO_FUZZ_VERSION := 0.13.2
+CARGO_FUZZ_ROOT := $(abspath $(TARGET)/cargo-fuzz-$(CARGO_FUZZ_VERSION))
+test-fuzz: export PATH := $(CARGO_FUZZ_ROOT)/bin:$(PATH)
+test-fuzz:
+	@tests/packages.sh fuzz
+	@test -x $(CARGO_FUZZ_ROOT)/bin/cargo-fuzz || cargo install cargo-fuzz --version $(CARGO_FUZZ_VERSION) --locked --debug --root $(CARGO_FUZZ_ROOT)
+	tests/fuzz/run.sh $(TARGET) $(FUZZ_SECONDS) $(ONLY)
+
 test-all:
-	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-volumes test-sources test-vm test-platforms test-soak
+	$(SUITE) test test-providers test-openstack test-clouds-boot test-e2e test-kubernetes test-conformance test-resilience test-ssh test-distributions test-software test-catalog test-volumes test-sources test-vm test-platforms test-soak test-fuzz
 
 # Uses a real account, so it is part of no suite. Its project is outside $(TARGET), because `cargo clean` must not lose a cluster.
 test-live:
@@ -285,6 +295,7 @@ lint-docs:
 
 format:
 	cargo fmt --all --check
+	cargo fmt --manifest-path tests/fuzz/Cargo.toml --check
 
 SCRIPT_DIRS := .cargo .ci blueprints docs installer node-agent providers tests
 lint-scripts:

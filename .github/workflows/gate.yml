@@ -47,6 +47,16 @@ jobs:
       - run: tests/packages.sh build
       - run: make lint-docs
 
+  # No other build compiles the fuzz targets.
+  fuzz-seeds:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false }
+      - uses: ./.github/actions/setup
+      - run: make test-fuzz FUZZ_SECONDS=0
+
   workflows:
     runs-on: ubuntu-24.04
     timeout-minutes: 10

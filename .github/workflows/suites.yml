@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        suite: [catalog, conformance, distributions, e2e, kubernetes, platforms, resilience, soak, software, sources, ssh, vm, volumes]
+        suite: [catalog, conformance, distributions, e2e, fuzz, kubernetes, platforms, resilience, soak, software, sources, ssh, vm, volumes]
         include:
           # The OpenStack testbed needs root.
           - { suite: clouds-boot, wrapper: tests/as-root.sh }

@@ -1,0 +1,185 @@
+//! Reads backup files and offline bundles, which must be accepted only as they were written.
+//!
+//! Each line of the input is a step:
+//!
+//! - `backup JSON` or `bundle JSON` writes a file with this metadata or index, encrypted or signed with a valid key.
+//! - `edit [OFFSET, LENGTH, BYTES]` replaces a range of that file.
+//!
+//! An input that starts with the magic of age or with the name of the index is instead the file itself.
+
+#![no_main]
+
+extern crate self as castrum_artifacts;
+extern crate self as rcgen;
+extern crate self as russh;
+
+#[path = "../../../installer/artifacts/src/atomic.rs"]
+mod atomic;
+
+mod keys {
+    pub use ssh_key::{self, Algorithm, HashAlg, PrivateKey, PublicKey};
+}
+
+mod store {
+    #[derive(Debug, thiserror::Error)]
+    #[error("no state is used")]
+    pub struct StateError;
+
+    impl StateError {
+        pub fn hint(&self) -> String {
+            String::new()
+        }
+    }
+}
+
+#[path = "../../../installer/state/src/keyring"]
+mod keyring {
+    pub mod encryption;
+    mod encryption_key;
+    mod error;
+    mod unlock;
+
+    pub use error::KeyringError;
+    pub use unlock::Unlock;
+
+    pub struct KeyringFile(pub Unlock);
+
+    impl KeyringFile {
+        pub fn load(&self) -> Result<((), encryption_key::EncryptionKey), KeyringError> {
+            Ok(((), self.0.initial_key()?))
+        }
+    }
+}
+
+#[path = "../../../installer/state/src/backup"]
+mod backup {
+    mod error;
+    pub mod file;
+
+    pub use error::BackupFileError;
+}
+
+#[path = "../../../installer/engine/src/offline_bundle/file.rs"]
+mod offline_bundle;
+
+use std::io::Error;
+use std::path::Path;
+use std::slice;
+use std::sync::LazyLock;
+
+use backup::file::{BackupReader, BackupWriter};
+use castrum_fuzz::{digest_of, mutate_json_lines, tagged_lines, write_seeds};
+use castrum_model::names::Digest;
+use castrum_planner::backup::Backup;
+use keyring::{KeyringFile, Unlock};
+use offline_bundle::BundleIndex;
+use serde_json::json;
+
+const CONTENT: &[u8] = b"content";
+
+/// Uses a key file, because a passphrase would spend all time in scrypt.
+static KEYRING: LazyLock<KeyringFile> =
+    LazyLock::new(|| KeyringFile(Unlock::KeyFile(tempfile::tempdir().unwrap().keep().join("key"))));
+static SIGNER: LazyLock<keys::PrivateKey> =
+    LazyLock::new(|| ssh_key::private::Ed25519Keypair::from_seed(&[7; 32]).into());
+
+libfuzzer_sys::fuzz_target!(init: write_seeds(seeds()), |input: &[u8]| run(input));
+libfuzzer_sys::fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, seed: u32| {
+    mutate_json_lines(data, size, max_size, seed)
+});
+
+fn run(input: &[u8]) {
+    if input.starts_with(b"age-") {
+        return assert!(read_backup(input).is_none_or(|snapshot| snapshot == CONTENT));
+    }
+    if input.starts_with(b"index.json") {
+        return assert!(
+            read_bundle(input).is_none_or(|index| write_bundle(&index).as_deref() == Some(input))
+        );
+    }
+    let mut steps = tagged_lines(input);
+    match steps.next() {
+        Some((b"backup", json)) => {
+            let Ok(metadata) = serde_json::from_slice::<Backup>(json) else { return };
+            let written = write_backup(&metadata);
+            let file = edited(&written, steps);
+            let describes_content =
+                metadata.size == CONTENT.len() as u64 && metadata.sha256 == Digest::of(CONTENT);
+            assert_eq!(
+                read_backup(&file).as_deref(),
+                (describes_content && file == written).then_some(CONTENT)
+            );
+        }
+        Some((b"bundle", json)) => {
+            let Ok(index) = serde_json::from_slice(json) else { return };
+            let Some(written) = write_bundle(&index) else { return };
+            let file = edited(&written, steps);
+            assert_eq!(read_bundle(&file), (file == written).then_some(index));
+        }
+        _ => {}
+    }
+}
+
+fn edited<'a>(file: &[u8], steps: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Vec<u8> {
+    let mut file = file.to_vec();
+    for (offset, length, bytes) in
+        steps.filter_map(|(_, json)| serde_json::from_slice::<(usize, usize, String)>(json).ok())
+    {
+        let start = offset % (file.len() + 1);
+        file.splice(start..start.saturating_add(length).min(file.len()), bytes.bytes());
+    }
+    file
+}
+
+fn write_backup(metadata: &Backup) -> Vec<u8> {
+    let mut writer = BackupWriter::new(&KEYRING, metadata, Path::new("backup"), Vec::new()).unwrap();
+    writer.write(CONTENT).unwrap();
+    writer.finish().unwrap()
+}
+
+fn read_backup(file: &[u8]) -> Option<Vec<u8>> {
+    let mut snapshot = Vec::new();
+    let reader = BackupReader::new(slice::from_ref(&KEYRING.0), Path::new("backup"), file).ok()?;
+    reader.read_all(|chunk| snapshot.extend_from_slice(chunk)).ok()?;
+    Some(snapshot)
+}
+
+/// `None` if the index lists a blob other than [`CONTENT`].
+fn write_bundle(index: &BundleIndex) -> Option<Vec<u8>> {
+    let mut file = Vec::new();
+    offline_bundle::write(&mut file, index, &SIGNER, |_| Ok(CONTENT)).ok()?;
+    Some(file)
+}
+
+fn read_bundle(mut file: &[u8]) -> Option<BundleIndex> {
+    let (index, signer) = offline_bundle::read_index(&mut file).ok()?;
+    offline_bundle::read_blobs(&mut file, &index, |_, blob| Ok(digest_of(blob)?.0)).ok()?;
+    (signer.key_data() == SIGNER.public_key().key_data()).then_some(index)
+}
+
+fn seeds() -> Vec<Vec<u8>> {
+    let (digest, size) = (Digest::of(CONTENT), CONTENT.len());
+    let metadata = json!({
+        "name": "etcd-1", "cluster": "070707070707", "cluster_name": "demo", "component": "etcd", "version": "3",
+        "node": "masters-1", "members": ["masters-1"], "taken_at": 1, "size": size, "sha256": digest,
+        "content": { "revision": 1 }, "verified": true,
+    });
+    let blob = json!({ "digest": digest, "size": size });
+    let index = json!({
+        "castrum_version": "1", "stack": { "name": "a", "version": "1", "digest": digest }, "agent": blob,
+        "components": { "etcd": { "source": digest, "bundle": blob, "glibc": [2, 36], "variants": { "arm64": {} } } },
+        "software": {}, "helm": digest, "node_image": { "recipe": digest, "archive": digest },
+        "images": { "a": { "digest": digest, "archive": digest } }, "blobs": { digest.as_str(): size },
+    });
+    let mut seeds = vec![
+        write_backup(&serde_json::from_value(metadata.clone()).unwrap()),
+        write_bundle(&serde_json::from_value(index.clone()).unwrap()).unwrap(),
+    ];
+    for edit in ["", "edit [100,1,\"x\"]", "edit [1000,0,\"\\n\"]"] {
+        seeds.extend([
+            format!("backup {metadata}\n{edit}").into_bytes(),
+            format!("bundle {index}\n{edit}").into_bytes(),
+        ]);
+    }
+    seeds
+}
