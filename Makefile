@@ -76,7 +76,7 @@ clean-demo-libvirt clean-demo-metal: clean-%:
 setup:
 	@tests/packages.sh build demo
 
-# Lightly optimized, and the binaries share their compiled dependencies.
+# Hardly optimized, and the binaries share their compiled dependencies.
 build-quick:
 	cargo build --profile quick $(DEMO_PROGRAMS:%=--package %)
 	install -D --strip -t $(DIST) $(addprefix $(TARGET)/quick/,$(DEMO_PROGRAMS))
