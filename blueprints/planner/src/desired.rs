@@ -56,7 +56,7 @@ pub struct Desired {
     pub preflight: BTreeMap<(Role, Architecture), Arc<Preflight>>,
     /// The address ranges of container networks. No node may have an address in one.
     pub container_ranges: Arc<[ContainerRange]>,
-    /// The state from the state file. A run and a forecast advance it with [`Desired::apply`].
+    /// The state from the state file. A run and a forecast advance it with [`ClusterState::apply`].
     pub state: ClusterState,
     /// If set, the plan only cordons, drains or uncordons this node.
     pub only: Option<NodeName>,

@@ -22,7 +22,7 @@ pub(crate) fn write<W: Write>(
     write_tar(nodes, spool, zstd::Encoder::new(out, LEVEL)?, on_progress)?.finish()
 }
 
-/// Like [`write`], but without compression.
+/// Like [`write()`], but without compression.
 pub(crate) fn write_tar<W: Write>(
     nodes: &BTreeMap<String, Node>,
     spool: &Spool,
@@ -60,7 +60,7 @@ pub(crate) fn write_tar<W: Write>(
     builder.into_inner()
 }
 
-/// The total number of file bytes that [`write`] will report. Hard links count once.
+/// The total number of file bytes that [`write()`] will report. Hard links count once.
 pub(crate) fn total_bytes(nodes: &BTreeMap<String, Node>) -> u64 {
     let sizes = nodes.values().filter_map(|node| match node {
         Node::File { content, .. } => Some((content.id, content.size)),

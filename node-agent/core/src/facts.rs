@@ -37,7 +37,7 @@ pub struct NodeFacts {
     pub accounts: BTreeSet<String>,
     /// The manifest's data directories that exist and have the right owner.
     pub directories: BTreeSet<String>,
-    /// The [`units_digest`] of the unit files that the service manager last read.
+    /// The `units_digest` of the unit files that the service manager last read.
     pub units_loaded: Option<Digest>,
     /// The installed components: those that were activated and have not been removed.
     pub components: BTreeMap<ComponentName, ComponentFacts>,
@@ -219,7 +219,7 @@ pub enum Action {
     InstallCredentials { credentials: Digest },
     /// Switch atomically to the release with this [`release_name`], and link its units for systemd.
     Activate { release: String },
-    /// Make systemd reload the unit files, which have this [`units_digest`].
+    /// Make systemd reload the unit files, which have this `units_digest`.
     Reload { units: Digest },
     /// Start a unit that does not run.
     Start { component: ComponentName, process: Digest },

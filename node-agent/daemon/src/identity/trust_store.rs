@@ -28,7 +28,7 @@ pub(super) fn write(pki: &Path, identity: &Identity, authorities: &[String]) -> 
     write_certificates(&pki.join("ca.crt"), &authorities.concat())
 }
 
-/// Like [`write`], for a node whose components keep their certificate: CAs that `ca.crt` already contains keep their order.
+/// Like [`write()`], for a node whose components keep their certificate: CAs that `ca.crt` already contains keep their order.
 /// The issuer of `node.crt` must stay first, because some servers (Caddy 2.6) read only the first certificate of the file.
 pub(crate) fn write_keeping_order(pki: &Path, identity: &Identity) -> Result<(), IdentityError> {
     let before = std::fs::read_to_string(pki.join("ca.crt")).unwrap_or_default();
