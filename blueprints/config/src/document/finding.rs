@@ -3,7 +3,7 @@
 use std::fmt::{self, Write as _};
 
 use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
-use castrum_model::diagnostic::Severity;
+use castrum_model::diagnostic::{Severity, is_unprintable};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -150,6 +150,8 @@ impl std::error::Error for Findings {}
 
 impl Finding {
     fn render(&self, file: &str) -> String {
+        // The name of a file or of a `--var` is outside input too.
+        let file = file.replace(is_unprintable, "\u{fffd}");
         // The position goes into the title, where editors find it. The library would compute the column from the
         // excerpt, which is wrong for a shortened or redacted line.
         let prefix = format!("{file}:{}:{}: {}", self.line, self.column, self.severity.as_str());

@@ -407,6 +407,12 @@ state: { url: \"s3://b/p\" }
 }
 
 #[test]
+fn file_name_cannot_send_control_characters_to_the_terminal() {
+    let findings = check(&read("a\u{1b}[2J\0", b"typo: 1")).map(drop).expect_err("an unknown key").render();
+    assert!(findings.starts_with("a\u{fffd}[2J\u{fffd}:1:1: "), "{findings:?}");
+}
+
+#[test]
 fn unquoted_minor_version_is_not_read_as_a_number() {
     let findings =
         check(&read("test", b"stack: { version: 1.30 }")).map(drop).expect_err("a number").render();
