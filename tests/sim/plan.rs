@@ -82,6 +82,33 @@ fn component_waits_for_its_bundle_in_the_artifact_store() {
 }
 
 #[test]
+fn manifest_lists_the_uploaded_bundles_of_waiting_components_for_prefetching() {
+    let mut fixture = PlanFixture::converged(&small(1));
+    for component in ["edge", "pool", "engine", "runtime"] {
+        fixture.disable("edges-1", component);
+    }
+    let prefetched = |fixture: &PlanFixture| {
+        let mut names = Vec::new();
+        for step in fixture.plan().steps {
+            if let Action::Publish { manifest, .. } = step.action {
+                names.extend(manifest.prefetch.keys().map(ToString::to_string));
+            }
+        }
+        names
+    };
+    assert_eq!(fixture.newly_enabled("edges-1"), ["runtime"]);
+    assert_eq!(prefetched(&fixture), ["edge", "engine"]);
+
+    for master in ["masters-1", "masters-2", "masters-3"] {
+        fixture.edit_status(master, |status| {
+            status.blobs.remove(&castrum_tests::cluster::blob("edge").digest);
+        });
+        fixture.observed.nodes.get_mut(&name(master)).expect("the node is observed").uploaded.clear();
+    }
+    assert_eq!(prefetched(&fixture), ["engine"]);
+}
+
+#[test]
 fn component_waits_for_its_dependencies_on_its_node() {
     let mut fixture = PlanFixture::converged(&small(1));
     fixture.disable("agents-1", "engine");

@@ -72,7 +72,7 @@ pub struct Manifest {
     pub incarnation: Option<String>,
     /// The manifest's sequence number for this node. It grows with every change of content.
     pub generation: u64,
-    /// The digest of all fields except `generation`, `bake` and the components' `bootstrap_config`.
+    /// The digest of all fields except `generation`, `bake`, `prefetch` and the components' `bootstrap_config`.
     pub content: Digest,
     pub agent: Blob,
     /// On a master: the node agents for other CPU architectures, which new machines download before they join.
@@ -107,6 +107,9 @@ pub struct Manifest {
     /// For a batch rollback: the components to revert, with their digests from before the node's last change.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub batch_rollback: BTreeMap<ComponentName, Digest>,
+    /// The bundles of components that still wait for their dependencies. The node downloads and unpacks them in advance.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub prefetch: BTreeMap<ComponentName, Blob>,
     /// The components that the node should run now, in boot order. A component is listed once its
     /// dependencies in the cluster are healthy, and stays listed if they fail later.
     pub components: Vec<Arc<ComponentManifest>>,
@@ -182,6 +185,7 @@ impl Manifest {
         let generation = std::mem::take(&mut self.generation);
         let components = std::mem::take(&mut self.components);
         let bake = self.bake.take();
+        let prefetch = std::mem::take(&mut self.prefetch);
         self.content = Digest::of(b"");
         let restores: Vec<_> = components.iter().filter_map(|component| component.restore.as_ref()).collect();
         // Hash the requirements' own digest, which omits their hints, so that rewording a hint changes nothing.
@@ -190,7 +194,7 @@ impl Manifest {
         let live_configs: Vec<_> =
             components.iter().map(|component| component.live_config_digest()).collect();
         let content = Digest::of_json(&(&self, digests, restores, preflight_digest, live_configs));
-        Self { generation, content, preflight, bake, components, ..self }
+        Self { generation, content, preflight, bake, prefetch, components, ..self }
     }
 
     /// Returns the manifest with the live config that `newer` has for its components. `content` is not recomputed.

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_model::availability::AvailabilityStatus;
-use castrum_model::manifest::{ComponentManifest, Manifest};
+use castrum_model::manifest::{Blob, ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
 use castrum_model::preflight::PreflightReport;
 use castrum_model::status::{Phase, Verdict};
@@ -91,6 +91,9 @@ pub fn decide(manifest: &Manifest, facts: &NodeFacts, now: Timestamp) -> Decisio
     decider.reconcile_availability(decider.effective_availability(may_begin));
     decider.run_member_operations();
     decider.run_hook(unprepared.is_empty(), switched);
+    if switched {
+        decider.prefetch();
+    }
     let is_up_to_date =
         |component: &Arc<ComponentManifest>| component.unit.is_none() || facts.is_running_current(component);
     if switched && decider.decision.actions.is_empty() && manifest.components.iter().all(is_up_to_date) {
@@ -137,16 +140,9 @@ impl Decider<'_> {
         let mut due = Vec::new();
         let mut phase = Phase::Preparing;
         let name = component.name.clone();
-        if let Some(blob) = &component.bundle
-            && !self.facts.stores.contains(&store_name(&name, blob))
-        {
+        if let Some(action) = component.bundle.as_ref().and_then(|blob| self.bundle_action(&name, blob)) {
             phase = Phase::Fetching;
-            let (component, blob) = (name.clone(), blob.clone());
-            due.push(if self.facts.blobs.contains(&blob.digest) {
-                Action::Unpack { component, blob }
-            } else {
-                Action::Fetch { component, blob }
-            });
+            due.push(action);
         }
         if let Some(blob) = self.missing_snapshot(component) {
             phase = Phase::Fetching;
@@ -187,6 +183,28 @@ impl Decider<'_> {
         }
         self.set_phase(&name, phase, note);
         false
+    }
+
+    /// The download or the extraction of a bundle, whichever comes next. `None` once the bundle is unpacked.
+    fn bundle_action(&self, component: &ComponentName, blob: &Blob) -> Option<Action> {
+        if self.facts.stores.contains(&store_name(component, blob)) {
+            None
+        } else if self.facts.blobs.contains(&blob.digest) {
+            Some(Action::Unpack { component: component.clone(), blob: blob.clone() })
+        } else {
+            Some(Action::Fetch { component: component.clone(), blob: blob.clone() })
+        }
+    }
+
+    /// Schedules the bundles of the components that start later. A failure is retried only by the next manifest.
+    fn prefetch(&mut self) {
+        for (component, blob) in &self.manifest.prefetch {
+            if let Some(action) = self.bundle_action(component, blob)
+                && self.error_of(&action).is_none()
+            {
+                self.schedule(action);
+            }
+        }
     }
 
     /// Stops the components that are no longer in the manifest, in reverse boot order, once the files of all
@@ -412,6 +430,7 @@ impl Decider<'_> {
         let previous = others.max_by_key(|release| generation(release));
         let retained: BTreeSet<&String> = facts.active.iter().chain(previous).collect();
         let mut desired = desired_release(self.manifest);
+        desired.stores.extend(self.manifest.prefetch.iter().map(|(name, blob)| store_name(name, blob)));
         for release in retained.iter().filter_map(|release| facts.releases.get(*release)) {
             desired.stores.extend(release.stores.iter().cloned());
             desired.configs.extend(release.configs.iter().cloned());
@@ -433,6 +452,7 @@ impl Decider<'_> {
             return BTreeSet::new();
         }
         let bundles = self.manifest.components.iter().filter_map(|c| c.bundle.as_ref());
+        let bundles = bundles.chain(self.manifest.prefetch.values());
         let desired: BTreeSet<&Digest> = bundles.map(|b| &b.digest).chain(&self.facts.pinned).collect();
         self.facts.blobs.iter().filter(|blob| !desired.contains(blob)).cloned().collect()
     }

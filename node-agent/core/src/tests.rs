@@ -73,6 +73,7 @@ fn manifest(role: Role, generation: u64, components: Vec<ComponentManifest>) -> 
         preflight: None,
         member_operations: std::collections::BTreeMap::new(),
         batch_rollback: std::collections::BTreeMap::new(),
+        prefetch: std::collections::BTreeMap::new(),
         incarnation: None,
         failed_peers: BTreeSet::new(),
         authorized_keys: Vec::new(),
@@ -161,6 +162,37 @@ fn components_are_installed_in_boot_order() {
             "start top",
         ]
     );
+}
+
+/// The manifest that precedes [`pair`], while `top` waits for a dependency.
+fn pair_before_top() -> Manifest {
+    let prefetch = [(name("top"), component("top", 2, &["base"], 1).bundle.expect("a bundle"))].into();
+    Manifest { prefetch, ..manifest(Role::Agent, 1, vec![component("base", 1, &[], 1)]) }
+}
+
+#[test]
+fn prefetched_bundle_is_kept_until_its_component_starts() {
+    let mut facts = NodeFacts::default();
+    let rounds = describe(&converge(&pair_before_top(), &mut facts));
+    assert_eq!(rounds[2..], ["activate", "reload", "start base, fetch top", "unpack top"]);
+    assert_eq!(
+        describe(&converge(&pair(2), &mut facts)),
+        ["configure top, create-account top", "create-directory top", "activate", "reload", "start top"]
+    );
+}
+
+#[test]
+fn failed_prefetch_is_not_retried_and_fails_no_component() {
+    let manifest = pair_before_top();
+    let mut facts = NodeFacts::default();
+    let _ = converge(&Manifest { prefetch: BTreeMap::new(), ..manifest.clone() }, &mut facts);
+    let fetch = Action::Fetch { component: name("top"), blob: manifest.prefetch[&name("top")].clone() };
+    assert_eq!(decide(&manifest, &facts, NOW).actions, std::slice::from_ref(&fetch));
+
+    facts.attempts.push(Attempt { action: fetch, count: 1, last: NOW, error: Some("not found".to_owned()) });
+    let decision = decide(&manifest, &facts, NOW.plus(60_000));
+    assert!(decision.actions.is_empty() && decision.wake_at.is_none(), "{decision:?}");
+    assert!(decision.phases.values().all(|progress| progress.phase == Phase::Healthy), "{decision:?}");
 }
 
 #[test]

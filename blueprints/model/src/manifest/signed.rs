@@ -1,9 +1,11 @@
 //! Signed manifests, and the header fields that a master reads when it relays a manifest to its node.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::{Blob, Peer};
-use crate::names::{ClusterId, Digest, NodeName, Role};
+use crate::names::{ClusterId, ComponentName, Digest, NodeName, Role};
 
 /// A manifest in transit: its exact bytes and the keyring's signature over them (Ed25519, RFC 8032).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +54,8 @@ pub struct ManifestHeader {
     #[serde(default)]
     other_agents: Vec<Blob>,
     pub masters: Vec<Peer>,
+    #[serde(default)]
+    prefetch: BTreeMap<ComponentName, Blob>,
     components: Vec<ComponentHeader>,
 }
 
@@ -72,7 +76,7 @@ impl ManifestHeader {
         let needed = self.components.iter().flat_map(|component| {
             component.bundle.iter().chain(component.restore.as_ref().map(|restore| &restore.snapshot))
         });
-        needed.chain([&self.agent]).chain(&self.other_agents)
+        needed.chain([&self.agent]).chain(&self.other_agents).chain(self.prefetch.values())
     }
 
     /// The snapshots that the node restores data from.

@@ -500,6 +500,7 @@ mod blocked_install {
             preflight: Some(Arc::new(Preflight::new(requirements()))),
             member_operations: std::collections::BTreeMap::new(),
             batch_rollback: std::collections::BTreeMap::new(),
+            prefetch: std::collections::BTreeMap::new(),
             incarnation: None,
             failed_peers: BTreeSet::new(),
             authorized_keys: Vec::new(),

@@ -286,6 +286,7 @@ impl RenderedNode {
             credentials,
             member_operations: node_fields.member_operations,
             batch_rollback: BTreeMap::new(),
+            prefetch: BTreeMap::new(),
             components: components.iter().map(|rendered| Arc::clone(rendered.outline())).collect(),
         };
         let digests: Vec<_> = components.iter().map(|rendered| &rendered.digest).collect();

@@ -3,9 +3,10 @@
 //! A master that becomes unreachable during its update would apply its change whenever it returns, even if other masters are down
 //! by then. So its pending manifest is revoked, and it gets the change again when the schedule allows.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use castrum_model::manifest::{ComponentManifest, Manifest, MemberOperation};
+use castrum_model::manifest::{Blob, ComponentManifest, Manifest, MemberOperation};
 use castrum_model::names::{ComponentName, Role};
 use castrum_model::status::{NodeStatus, RolledBack};
 
@@ -82,8 +83,29 @@ pub(super) fn publish(
         policy.batch =
             if update.differing.is_empty() { current_batch } else { schedule.batch.as_ref() }.cloned();
     }
+    manifest.prefetch = upcoming_bundles(draft.desired, live, &manifest, readiness);
     let reason = if restore_due { StepReason::Restore } else { reason(draft, live, &manifest, update) };
     add_publish_step(draft, live.node_state, manifest, reason);
+}
+
+/// The uploaded bundles of the node's components that `manifest` does not start yet.
+fn upcoming_bundles(
+    desired: &Desired,
+    live: &ReachableNode<'_>,
+    manifest: &Manifest,
+    readiness: &ClusterReadiness<'_>,
+) -> BTreeMap<ComponentName, Blob> {
+    let node = live.node_state.node;
+    let mut bundles = BTreeMap::new();
+    for name in &desired.role_components[&node.role] {
+        if manifest.component(name).is_none()
+            && let Some(bundle) = desired.renderer.bundle(name, node.architecture)
+            && readiness.blobs.contains(&bundle.digest)
+        {
+            bundles.insert(name.clone(), bundle.clone());
+        }
+    }
+    bundles
 }
 
 fn reason(

@@ -48,6 +48,7 @@ fn manifest() -> Manifest {
         preflight: None,
         member_operations: std::collections::BTreeMap::new(),
         batch_rollback: std::collections::BTreeMap::new(),
+        prefetch: std::collections::BTreeMap::new(),
         incarnation: None,
         failed_peers: BTreeSet::new(),
         authorized_keys: Vec::new(),
@@ -93,7 +94,7 @@ fn digests_stored_in_the_node_state_are_stable() {
 }
 
 #[test]
-fn content_digest_ignores_only_generation_and_bake_policy() {
+fn content_digest_ignores_only_generation_bake_policy_and_prefetch() {
     let content = |change: &dyn Fn(&mut Manifest)| {
         let mut manifest = manifest();
         change(&mut manifest);
@@ -107,6 +108,8 @@ fn content_digest_ignores_only_generation_and_bake_policy() {
     assert_ne!(content(&|manifest| manifest.components.clear()), same);
     let policy = castrum_model::manifest::BakePolicy::default();
     assert_eq!(content(&|manifest| manifest.bake = Some(policy.clone())), same);
+    let prefetch = [("later".parse().expect("a name"), manifest().agent)];
+    assert_eq!(content(&|manifest| manifest.prefetch = prefetch.clone().into()), same);
     assert_ne!(content(&|manifest| manifest.agent.digest = Digest::of(b"another")), same);
     let wave = |manifest: &mut Manifest| {
         let mut component = component();

@@ -63,6 +63,7 @@ fn manifest(generation: u64, components: Vec<ComponentManifest>) -> Manifest {
         bake: None,
         member_operations: std::collections::BTreeMap::new(),
         batch_rollback: std::collections::BTreeMap::new(),
+        prefetch: std::collections::BTreeMap::new(),
         availability: castrum_model::availability::Availability::Active,
         credentials: None,
         components: components.into_iter().map(Arc::new).collect(),

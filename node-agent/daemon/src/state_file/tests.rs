@@ -65,6 +65,7 @@ impl Cluster {
             bake: None,
             member_operations: std::collections::BTreeMap::new(),
             batch_rollback: std::collections::BTreeMap::new(),
+            prefetch: std::collections::BTreeMap::new(),
             availability: castrum_model::availability::Availability::Active,
             credentials: None,
             components: Vec::new(),

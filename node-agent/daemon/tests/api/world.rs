@@ -302,6 +302,7 @@ impl TestCluster {
             bake: None,
             member_operations: std::collections::BTreeMap::new(),
             batch_rollback: std::collections::BTreeMap::new(),
+            prefetch: std::collections::BTreeMap::new(),
             availability: Availability::Active,
             credentials: None,
             components: component.map(ComponentManifest::with_digest).map(Arc::new).into_iter().collect(),

@@ -47,6 +47,7 @@ fn publications(case: &Case) -> Vec<Step> {
             bake: None,
             member_operations: std::collections::BTreeMap::new(),
             batch_rollback: std::collections::BTreeMap::new(),
+            prefetch: std::collections::BTreeMap::new(),
             availability: castrum_model::availability::Availability::Active,
             credentials: None,
             components: Vec::new(),
