@@ -555,3 +555,16 @@ fn missing_blobs_are_uploaded_only_to_the_master_that_already_has_some() {
     let steps = fixture.steps();
     assert_eq!(steps, ["upload to masters-2"], "the other masters fetch from the one that has blobs");
 }
+
+#[test]
+fn bundles_on_the_longest_chain_of_dependencies_are_uploaded_first() {
+    let mut fixture = PlanFixture::converged(&small(1));
+    for master in ["masters-1", "masters-2", "masters-3"] {
+        fixture.edit_status(master, |status| status.blobs.clear());
+        fixture.observed.nodes.get_mut(&name(master)).expect("the node is observed").uploaded.clear();
+    }
+    let plan = fixture.plan();
+    let Action::Upload { blobs, .. } = &plan.steps[0].action else { panic!("no upload: {plan:#?}") };
+    let expected = ["agent", "runtime", "store", "engine", "gauge", "panel", "edge"];
+    assert_eq!(*blobs, expected.map(castrum_tests::cluster::blob));
+}

@@ -1,10 +1,11 @@
 //! Uploads artifacts to one reachable master. All other nodes download them from their peers.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_config::render::Renderer;
 use castrum_model::manifest::Blob;
-use castrum_model::names::{Digest, NodeName};
+use castrum_model::names::{ComponentName, Digest, NodeName};
 
 use crate::cluster::nodes::{self, NodeStates, blobs_of, stored_blobs};
 use crate::cluster::readiness::UploadOutlook;
@@ -34,12 +35,13 @@ pub(crate) fn plan(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) -> Uploa
     if stalled { UploadOutlook::Stalled } else { UploadOutlook::CanProgress }
 }
 
-/// The blobs to upload: the agent binary first, because new nodes need it first, then the bundles in boot
-/// order, then the snapshots to restore.
+/// The blobs to upload: the agent binary, which new nodes need first, then the bundles, then the snapshots to restore.
+/// Bundles on the longest chain of dependencies come first, so that the chain starts while the others are uploaded.
 fn required_blobs(draft: &Draft<'_>) -> Vec<Blob> {
     let renderer = &draft.desired.renderer;
+    let chain_lengths = dependent_chain_lengths(renderer);
     let mut names: Vec<_> = renderer.names().collect();
-    names.sort_by_key(|name| (renderer.wave(name), *name));
+    names.sort_by_key(|name| (Reverse(chain_lengths[name]), renderer.wave(name), *name));
     let mut blobs = Vec::new();
     let snapshots = draft.desired.state.restores().values().map(|restore| &restore.snapshot);
     let bundles = names.into_iter().flat_map(|name| renderer.bundles(name));
@@ -49,4 +51,20 @@ fn required_blobs(draft: &Draft<'_>) -> Vec<Blob> {
         }
     }
     blobs
+}
+
+/// For each component, the number of components on the longest chain that waits for it.
+fn dependent_chain_lengths(renderer: &Renderer) -> BTreeMap<&ComponentName, u32> {
+    let mut dependents_first: Vec<_> = renderer.names().collect();
+    dependents_first.sort_by_key(|name| Reverse(renderer.wave(name)));
+
+    let mut lengths = BTreeMap::new();
+    for name in dependents_first {
+        let own = *lengths.entry(name).or_insert(0);
+        for required in renderer.requires(name) {
+            let length = lengths.entry(required).or_insert(0);
+            *length = (own + 1).max(*length);
+        }
+    }
+    lengths
 }
