@@ -50,7 +50,8 @@ async fn run_scenario(scenario: FaultScenario) {
     let apply = tokio::time::timeout(APPLY_TIMEOUT, Box::pin(harness.apply_until_converged()));
     let (outcome, runs) = apply.await.expect("the runs end");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{scenario}: {:#?}", outcome.plan);
-    let (calls, applied) = (harness.emulator.calls().await, began.elapsed());
+    let calls = harness.emulator.calls().await;
+    let applied = began.elapsed();
     // Printed only if the next assertion fails, to show which calls were missing.
     calls.iter().filter(|call| !call.is_read_only()).for_each(|call| println!("{call:?}"));
     assert_same(&harness.emulator.normalized_account().await, &expected_account);
@@ -143,7 +144,8 @@ async fn converges_when_half_of_writes_return_internal_errors() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `make test-soak`"]
 async fn converges_under_ec2_rate_limits() {
-    let (name, limits) = ("limits of EC2".to_owned(), json!({ "buckets": true }));
+    let name = "limits of EC2".to_owned();
+    let limits = json!({ "buckets": true });
     run_scenario(FaultScenario { name, faults: json!([]), limits, stale: 0, cluster: small(2) }).await;
 }
 

@@ -29,7 +29,8 @@ pub struct ExampleProject {
 
 impl ExampleProject {
     pub fn new() -> Self {
-        let (emulator, dir) = (Emulator::start(), tempfile::tempdir().unwrap());
+        let emulator = Emulator::start();
+        let dir = tempfile::tempdir().unwrap();
         write_wrapper(&emulator, dir.path(), &[]);
         let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../blueprints/examples/aws.yaml");
         let text = std::fs::read_to_string(example).unwrap();
@@ -81,7 +82,8 @@ impl ExampleProject {
     /// happen on a busy machine if the previous run was killed late and left little to do.
     async fn apply_killed_after(&self, calls: usize) -> bool {
         self.emulator.clear_calls().await;
-        let (out, all) = (Stdio::null(), Stdio::inherit());
+        let out = Stdio::null();
+        let all = Stdio::inherit();
         let mut apply = self.command("apply aws.yaml --yes").stdout(out).stderr(all).spawn().unwrap();
         while self.emulator.calls().await.len() < calls && apply.try_wait().unwrap().is_none() {
             tokio::time::sleep(Duration::from_millis(20)).await;

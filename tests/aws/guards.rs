@@ -88,7 +88,8 @@ async fn create_copies(emulator: &Emulator) -> Vec<String> {
 
 /// Copies the first load balancer or target group with its tags, under its name plus a suffix.
 async fn copy_elb(emulator: &Emulator, kind: &str, name: &str, fields: &[(&str, &str)]) -> String {
-    let (listed, arn) = (emulator.call(ELB, &format!("Describe{kind}s"), &[]).await, format!("{kind}Arn"));
+    let listed = emulator.call(ELB, &format!("Describe{kind}s"), &[]).await;
+    let arn = format!("{kind}Arn");
     let name = format!("{}-2", elements(&listed, name)[0]);
     let created = emulator.call(ELB, &format!("Create{kind}"), &[fields, &[("Name", &name)]].concat()).await;
     let copy = elements(&created, &arn)[0];
@@ -154,10 +155,11 @@ async fn duplicate_volume_is_deleted_only_if_its_creation_never_completed() {
 async fn duplicate_gateways_and_route_tables_are_in_the_plan_before_they_are_deleted() {
     let harness = converged(minimal(1)).await;
     let emulator = &harness.emulator;
-    let (vpc, subnet) = (original(emulator, (NETWORK, "vpc")).await, original(emulator, SUBNET).await);
+    let vpc = original(emulator, (NETWORK, "vpc")).await;
+    let subnet = original(emulator, SUBNET).await;
     let address = create(emulator, "AllocateAddress", &[("Domain", "vpc")], "allocationId").await;
-    let (in_vpc, nat) =
-        ([("VpcId", vpc.as_str())], [("SubnetId", subnet.as_str()), ("AllocationId", &address)]);
+    let in_vpc = [("VpcId", vpc.as_str())];
+    let nat = [("SubnetId", subnet.as_str()), ("AllocationId", &address)];
     for (part, action, fields, id) in [
         ((NETWORK, "internet-gateway"), "CreateInternetGateway", &[][..], "internetGatewayId"),
         ((NETWORK, "private-route-table-eu-central-1a"), "CreateRouteTable", &in_vpc[..], "routeTableId"),
@@ -184,7 +186,8 @@ async fn duplicate_gateways_and_route_tables_are_in_the_plan_before_they_are_del
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_address_in_use_is_released_unless_another_owner_has_it() {
     let harness = converged(minimal(1)).await;
-    let (emulator, request) = (&harness.emulator, request(&harness, ADDRESS.0));
+    let emulator = &harness.emulator;
+    let request = request(&harness, ADDRESS.0);
     let kept = original(emulator, ADDRESS).await;
     let duplicate = create(emulator, "AllocateAddress", &[], "allocationId").await;
     copy_tags(emulator, ADDRESS, &duplicate).await;
@@ -205,8 +208,8 @@ async fn duplicate_address_in_use_is_released_unless_another_owner_has_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_security_group_is_named_and_only_an_unused_nat_gateway_is_deleted() {
     let harness = MotoCluster::new(Emulator::start(), minimal(1)).await;
-    let (emulator, requests) =
-        (&harness.emulator, [NETWORK, "here/firewall/nodes"].map(|path| request(&harness, path)));
+    let emulator = &harness.emulator;
+    let requests = [NETWORK, "here/firewall/nodes"].map(|path| request(&harness, path));
     let vpc = harness.cloud.ensure(&requests[0]).await.unwrap().resource.id;
     let ours = harness.cloud.ensure(&requests[1]).await.unwrap().resource.id;
     let fields = [("VpcId", vpc.as_str()), ("GroupName", "database"), ("GroupDescription", "theirs")];
@@ -250,7 +253,8 @@ async fn size_change_keeps_the_instance_if_an_instance_type_is_set() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn site_identity_contains_the_aws_account_and_region() {
-    let (emulator, dir) = (Emulator::start(), tempfile::tempdir().unwrap());
+    let emulator = Emulator::start();
+    let dir = tempfile::tempdir().unwrap();
     let role = [("RoleArn", "arn:aws:iam::210987654321:role/admin"), ("RoleSessionName", "test")];
     let assumed = emulator.call("sts", "AssumeRole", &role).await;
     let other_account = ("AWS_ACCESS_KEY_ID", elements(&assumed, "AccessKeyId")[0]);
@@ -272,7 +276,8 @@ async fn destroy_refuses_another_account_and_keeps_the_lock_file() {
     let project = ExampleProject::new();
     let site = json!({ "provider": "aws", "identity": "account 210987654321, region eu-central-1" });
     let lock = json!({ "format_version": 3, "cluster_id": CLUSTER, "cluster_name": "demo", "sites": { "cloud": site } });
-    let (path, before) = (project.dir.path().join("aws.castrum.lock"), project.emulator.account().await);
+    let path = project.dir.path().join("aws.castrum.lock");
+    let before = project.emulator.account().await;
     fs::write(&path, lock.to_string()).unwrap();
     let (_, output) = project.run(24, "destroy aws.yaml --yes");
     assert!(output.contains("210987654321") && output.contains("123456789012"), "{output}");

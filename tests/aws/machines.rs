@@ -64,7 +64,8 @@ async fn instance_is_terminated_only_after_it_has_drained() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_group_with_an_identity_has_a_profile_and_containers_cannot_reach_it() {
-    let (emulator, mut cluster) = (Emulator::start(), minimal(0));
+    let emulator = Emulator::start();
+    let mut cluster = minimal(0);
     emulator.call("iam", "CreateInstanceProfile", &[("InstanceProfileName", "edge-nodes")]).await;
     cluster
         .blueprint

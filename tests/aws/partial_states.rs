@@ -103,7 +103,9 @@ async fn check_partial_states(command: ClusterOperation) {
     }
     let watching = began.elapsed();
     let every = if all_points() { 1 } else { states.len() / DEFAULT_STATES };
-    let (mut covered, mut run, mut unfinished) = (0, 0, 0);
+    let mut covered = 0;
+    let mut run = 0;
+    let mut unfinished = 0;
     for same in states.values().skip(every / 2).step_by(every) {
         let (pause, snapshot) = &snapshots[same[0]];
         harness.restore(snapshot).await;

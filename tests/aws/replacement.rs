@@ -36,7 +36,8 @@ fn replaced(before: &BTreeMap<String, String>, after: &BTreeMap<String, String>)
 /// Records machine changes in the lock file, as a confirmed run does. Returns each change's class and nodes.
 pub async fn record_machine_changes(harness: &MotoCluster) -> Vec<(ChangeClass, Vec<String>)> {
     let (engine, _events, _canceller) = harness.engine();
-    let (capabilities, desired) = (engine.sites.capabilities(), harness.desired());
+    let capabilities = engine.sites.capabilities();
+    let desired = harness.desired();
     let desired_machines = machine_configs(&harness.cluster.blueprint, &capabilities);
     let diff = MachineDiff::new(&harness.project.cluster_record(), desired_machines, &capabilities);
     let observed = engine.observe(&desired).await;

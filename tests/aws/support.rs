@@ -104,7 +104,8 @@ pub async fn assert_destroy_restores_account(harness: &MotoCluster, before: &str
 /// Asserts that two texts are equal, showing the lines around the first difference.
 pub fn assert_same(now: &str, before: &str) {
     let lines = |text: &str| text.lines().map(str::to_owned).collect::<Vec<_>>();
-    let (now, before) = (lines(now), lines(before));
+    let now = lines(now);
+    let before = lines(before);
     let at =
         now.iter().zip(&before).position(|(one, other)| one != other).unwrap_or(now.len().min(before.len()));
     let around = |lines: &[String]| {

@@ -266,7 +266,8 @@ async fn cli_login_is_used_only_if_the_environment_selects_no_credential() {
     let account = Account::start(Cloud::Azure).await;
     let dir = tempfile::tempdir().unwrap();
     let token = json!({ "accessToken": "emulated-access-token", "expires_on": 4_102_444_800_u64, "tokenType": "Bearer" });
-    let (az, log) = (dir.path().join("az"), dir.path().join("log"));
+    let az = dir.path().join("az");
+    let log = dir.path().join("log");
     fs::write(&az, format!("#!/bin/sh\necho \"$*\" >> '{}'\necho '{token}'\n", log.display())).unwrap();
     fs::set_permissions(&az, fs::Permissions::from_mode(0o755)).unwrap();
     let preflight_with = async |variables: &[(&str, &str)]| {

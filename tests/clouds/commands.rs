@@ -110,7 +110,8 @@ pub async fn subnet_in_the_pod_range_is_refused_before_anything_is_created(accou
 
 /// Asserts that the commands of an existing cluster end with exit code 11 if `setting` names a missing account.
 async fn assert_missing_account_is_refused(cloud: Cloud, setting: &str) {
-    let (account, dir) = (Account::start(cloud).await, tempfile::tempdir().unwrap());
+    let account = Account::start(cloud).await;
+    let dir = tempfile::tempdir().unwrap();
     let (head, tail) = example_without_sites(cloud);
     let mut sites = json!({ "cloud": { "provider": cloud.name(), "settings": account.settings } });
     sites["cloud"]["settings"][setting] = json!("missing-account");

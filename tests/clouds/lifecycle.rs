@@ -53,7 +53,8 @@ pub async fn lifecycle_leaves_foreign_objects_alone(account: &Account) {
 }
 
 async fn assert_created_as_declared(account: &Account, cluster: &CloudCluster) {
-    let (instances, observed) = (account.instances().await, cluster.cloud.observe().await.resources);
+    let instances = account.instances().await;
+    let observed = cluster.cloud.observe().await.resources;
     assert_eq!(instances.keys().collect::<Vec<_>>(), ["agents-1", "edges-1", "masters-1"]);
     for (node, instance) in &instances {
         let machine = observed[&machine_path(node)].machine.as_ref().unwrap();
@@ -95,7 +96,8 @@ async fn calls_of_plan(account: &Account, cluster: &CloudCluster) -> Vec<String>
 }
 
 async fn assert_scales(account: &Account, cluster: &mut CloudCluster) {
-    let (inventory, instances) = (account.inventory().await, account.instances().await);
+    let inventory = account.inventory().await;
+    let instances = account.instances().await;
     let calls = calls_of_plan(account, cluster).await;
     for name in ["agents", "edges"] {
         group(&mut cluster.cluster, name).count = 2;

@@ -17,7 +17,8 @@ fn fault_point(call: &Call) -> Option<String> {
 
 /// Runs `apply` and `destroy` twice: undisturbed, and then through `run` while the proxy injects `fault`.
 async fn assert_no_orphans(account: &Account, fault: Fault, run: impl AsyncFn(Command, &mut CloudCluster)) {
-    let (empty, cluster) = (account.inventory().await, account.declare(three_roles()).await);
+    let empty = account.inventory().await;
+    let cluster = account.declare(three_roles()).await;
     let mut clean_runs = Vec::new();
     for command in [Command::Apply, Command::Destroy] {
         command.run(&cluster).await;

@@ -27,7 +27,8 @@ const EXPORTER: u16 = 19100;
 /// network namespace.
 pub fn assert_agent_key_opens_only_its_own_api(world: &TestCluster) {
     let nodes = Node::all(world);
-    let (master, agent) = (first(&nodes, Role::Master), first(&nodes, Role::PublicAgent));
+    let master = first(&nodes, Role::Master);
+    let agent = first(&nodes, Role::PublicAgent);
     let ports = listening_ports(world, &nodes);
     let client = agent.client("node.crt", "node.key");
     assert_accepted_only(&client, &ports, |request| request.port == AGENT_PORT);
@@ -78,7 +79,8 @@ pub fn assert_admin_certificate_opens_the_router(world: &TestCluster) {
     let health = RunningProcess::start(curl, world.dir()).wait(LIMIT);
     assert!(health.stdout.contains(r#""status":"ok""#), "{line}\n{}", health.tail());
 
-    let (nodes, admin) = (Node::all(world), client("admin"));
+    let nodes = Node::all(world);
+    let admin = client("admin");
     assert_eq!(fs::metadata(&admin.key).expect("the key").mode() & 0o777, 0o600);
     let master = first(&nodes, Role::Master);
     let ports = [AGENT_PORT, ETCD, EXPORTER, ROUTER].map(|port| master.request(port, "GET /"));
@@ -144,7 +146,8 @@ fn assert_cannot_serve_as(agent: &Node, master: &Node) {
 fn listening_ports<'a>(world: &TestCluster, nodes: &'a [Node]) -> Vec<Request<'a>> {
     let mut requests = Vec::new();
     for node in nodes {
-        let (mut all, mut exposed) = (BTreeSet::new(), BTreeSet::new());
+        let mut all = BTreeSet::new();
+        let mut exposed = BTreeSet::new();
         for line in world.exec(&node.name, "ss --no-header --listening --numeric --tcp --udp").lines() {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let (address, port) = fields[4].rsplit_once(':').expect("a local address");

@@ -21,7 +21,8 @@ const BROKEN_AGENT: &str =
 fn node_agent_update_and_its_rollback_restart_no_component() {
     let world = TestCluster::new("agent-update", SMALL, "timeouts: { ready: 60s }\n");
     world.apply_ok();
-    let (units, first) = (component_invocations(&world), agent_digests(&world));
+    let units = component_invocations(&world);
+    let first = agent_digests(&world);
 
     // Appending bytes changes the binary's digest, which identifies its version, but not its behaviour.
     let built = fs::read(castrum_binary().with_file_name("castrum-agent")).expect("the agent");
@@ -98,8 +99,8 @@ fn status(world: &TestCluster, node: &str) -> NodeStatus {
 fn agent_digests(world: &TestCluster) -> BTreeMap<String, Digest> {
     let process = "sha256sum /proc/$(systemctl show --property=MainPID --value castrum-agent.service)/exe";
     let reported = world.nodes().iter().map(|node| {
-        let (reported, runs) =
-            (status(world, node).agent.expect("an agent digest"), world.exec(node, process));
+        let reported = status(world, node).agent.expect("an agent digest");
+        let runs = world.exec(node, process);
         assert!(runs.starts_with(reported.as_str()), "{node} reports {reported}, but runs {runs}");
         (node.clone(), reported)
     });

@@ -125,7 +125,8 @@ fn backup_restores_into_a_new_cluster() {
 fn start_and_kill_invalid_restore(world: &TestCluster, template: &Value) {
     let bytes = b"not a snapshot";
     let metadata: Backup = serde_json::from_value(template.clone()).expect("backup metadata");
-    let (name, size) = ("etcd-20200101T000000Z".to_owned(), bytes.len() as u64);
+    let name = "etcd-20200101T000000Z".to_owned();
+    let size = bytes.len() as u64;
     let metadata = Backup { name, size, sha256: Digest::of(bytes), ..metadata };
     let path = world.dir().join(format!(".castrum/backups/{}.castrum-backup", metadata.name));
     let out = File::create_new(&path).expect("a file");

@@ -67,8 +67,8 @@ fn service_stays_available_while_all_web_servers_restart() {
 /// Makes a new setting break the web server on the first public agent that gets it. The private agent in the same
 /// batch is healthy, but must roll back too.
 fn assert_batch_rolls_back(world: &TestCluster) {
-    let (config, drop_in_dir) =
-        ("/opt/castrum/active/web/config/index.html", "/run/systemd/system/castrum-web.service.d");
+    let config = "/opt/castrum/active/web/config/index.html";
+    let drop_in_dir = "/run/systemd/system/castrum-web.service.d";
     let refuses = format!("[Service]\\nExecStartPre=grep -q hello {config}\\n");
     world.ssh(
         "public-1",
@@ -80,7 +80,8 @@ fn assert_batch_rolls_back(world: &TestCluster) {
             .map(|node| world.exec(node, "readlink /opt/castrum/active"))
     };
     let server = ("agents-1".to_owned(), "castrum-web.service".to_owned());
-    let (before, started) = (active_releases(), world.units().remove(&server));
+    let before = active_releases();
+    let started = world.units().remove(&server);
     let ran = world.apply();
     eprintln!("rolled back in {:?}", ran.took);
     let expected = "also rolled back, as part of the same batch: agents-1";
@@ -102,7 +103,8 @@ fn start_probing(edges: [SocketAddr; 2]) -> (Arc<AtomicBool>, JoinHandle<ProbeSt
     let stop = Arc::new(AtomicBool::new(false));
     let stop_flag = Arc::clone(&stop);
     let prober = std::thread::spawn(move || {
-        let (mut stats, mut last) = (ProbeStats::default(), Instant::now());
+        let mut stats = ProbeStats::default();
+        let mut last = Instant::now();
         while !stop_flag.load(Ordering::Relaxed) {
             if edges.iter().any(|edge| answers(*edge)) {
                 (stats.answered, stats.longest_outage, last) =

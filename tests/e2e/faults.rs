@@ -67,7 +67,8 @@ struct FaultTest<'w> {
 impl FaultTest<'_> {
     /// Runs `inject`, then asserts that the cluster stayed available and has converged.
     fn run_scenario(&self, scenario: &str, inject: fn(&Self)) {
-        let (samples, begun) = (self.monitor.samples(), Instant::now());
+        let samples = self.monitor.samples();
+        let begun = Instant::now();
         inject(self);
         let stats = self.monitor.since(samples);
         print_uncaptured(format!("{scenario}: {:?}; {stats}", begun.elapsed()));
@@ -129,7 +130,8 @@ impl FaultTest<'_> {
     /// Sets up a state that a kill rarely leaves: only one master has a node's new manifest, and the node
     /// polls a different master.
     fn publish_to_one_master(&self) {
-        let (world, node): (_, NodeName) = (self.world, "public-2".parse().expect("a valid name"));
+        let world = self.world;
+        let node: NodeName = "public-2".parse().expect("a valid name");
         let heartbeat_age = |master: &&str| {
             let heartbeats = block_on(world.master(master).watch(0)).expect("an answer").statuses;
             heartbeats
@@ -198,9 +200,11 @@ impl FaultTest<'_> {
             self.change_settings(quota, 2);
             let (apply, master) = self.apply_until_published("masters-");
             self.world.partition(&master, partition);
-            let (samples, before) = (self.monitor.samples(), self.invocation_ids("etcd", "masters-"));
+            let samples = self.monitor.samples();
+            let before = self.invocation_ids("etcd", "masters-");
             let ran = apply.run.wait(APPLY_TIMEOUT);
-            let (stats, after) = (self.monitor.since(samples), self.invocation_ids("etcd", "masters-"));
+            let stats = self.monitor.since(samples);
+            let after = self.invocation_ids("etcd", "masters-");
             self.world.heal_partitions();
             eprintln!("  {master} cut off ({partition:?}): code {} after {:?}; {stats}", ran.code, ran.took);
             assert!(ran.code == HEALTH || ran.code == PARTIAL, "{}", ran.tail());
@@ -219,7 +223,8 @@ impl FaultTest<'_> {
     /// Fills the CLI's disk before one run, and again in the middle of another.
     fn fill_cli_disk(&self) {
         self.change_settings(6, 2);
-        let (dir, small) = (self.world.dir(), self.world.dir().join("small"));
+        let dir = self.world.dir();
+        let small = self.world.dir().join("small");
         fs::create_dir_all(&small).expect("a directory");
         let castrum = self.world.castrum_in(&small);
         let mut command = Command::new("unshare");

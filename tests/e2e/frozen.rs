@@ -17,8 +17,8 @@ const PARTIAL: i32 = 30;
 
 #[test]
 fn nodes_frozen_at_boot_are_skipped_and_completed_after_resuming() {
-    let (world, frozen) =
-        (TestCluster::new("frozen-at-boot", LARGE, BOOT_TIMEOUT), ["agents-1", "masters-2"]);
+    let world = TestCluster::new("frozen-at-boot", LARGE, BOOT_TIMEOUT);
+    let frozen = ["agents-1", "masters-2"];
     let mut apply = world.follow(&["apply", "--yes"]);
     for _ in frozen {
         let created = apply.find("agents-1 or masters-2 to be created", |event| {

@@ -30,7 +30,9 @@ fn recover_replaces_a_lost_keyring_without_restarting_components() {
     let access = format!("access: {{ authorizedKeys: [\"{}\"] }}\n", key.public);
     let world = TestCluster::new("recover", PAIR, &access);
     world.apply_ok();
-    let (units, generations, old) = (world.units(), generations(&world), KeyringCopy::capture(&world));
+    let units = world.units();
+    let generations = generations(&world);
+    let old = KeyringCopy::capture(&world);
     delete_local_state(&world);
     assert_missing_keyring_is_reported(&world);
     assert_recover_requires_confirmation(&world, &key);
@@ -283,7 +285,8 @@ impl KeyringCopy {
 /// Adds a key to `access.authorizedKeys` of a running cluster and removes it again. Neither change replaces a
 /// machine.
 pub fn assert_authorized_keys_reach_existing_nodes(world: &TestCluster) {
-    let (key, units) = (UserSshKey::new(), world.units());
+    let key = UserSshKey::new();
+    let units = world.units();
     let private = key.home.join(".ssh/id_ed25519");
     let listed = format!("access: {{ authorizedKeys: [\"{}\"] }}\nstack:", key.public);
     for (from, to, accepted) in [("stack:", listed.as_str(), true), (listed.as_str(), "stack:", false)] {

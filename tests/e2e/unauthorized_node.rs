@@ -43,7 +43,8 @@ impl<'w> RogueNode<'w> {
         agent.arg("--root").arg(&self.root).args(["join", "prepare"]).stdin(Stdio::null());
         let request = agent.output().expect("the agent runs");
         assert!(request.status.success(), "{}", String::from_utf8_lossy(&request.stderr));
-        let (body, ca) = (self.root.join("request.json"), self.root.join("ca.pem"));
+        let body = self.root.join("request.json");
+        let ca = self.root.join("ca.pem");
         fs::write(&body, &request.stdout).expect("a request");
         fs::write(&ca, self.world.trust().ca_pem()).expect("a certificate");
         let host = node_dns(&"masters-1".parse().expect("a valid name"));

@@ -103,7 +103,8 @@ async fn find_image(account: &Account, program: &Path) -> Result<String, Failure
 #[tokio::test]
 async fn logins_federation_and_the_metadata_server_give_credentials() {
     let account = Account::start(Cloud::Gcp).await;
-    let (origin, subject) = (account.proxy.url(), tempfile::NamedTempFile::new().unwrap());
+    let origin = account.proxy.url();
+    let subject = tempfile::NamedTempFile::new().unwrap();
     let url = format!("{origin}/token");
     fs::write(&subject, "test-secret").unwrap();
     let login = |kind: &str, token: &str| {

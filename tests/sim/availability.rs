@@ -108,7 +108,8 @@ fn drain_timeout_restarts_with_a_new_manifest() {
     let late = u64::from(fixture.desired.limits.drain_seconds) * 2_000;
     advance_time(&mut fixture, late);
     assert_eq!(fixture.plan().progress(), Progress::Partial);
-    let (node, now) = (name("agents-1"), fixture.now);
+    let node = name("agents-1");
+    let now = fixture.now;
     let current = fixture.observed.nodes[&node].published.clone().expect("the node has a manifest");
     fixture.observed.record_published(&node, current.clone(), now);
     assert_eq!(fixture.plan().progress(), Progress::Partial, "the manifest is unchanged");

@@ -71,7 +71,8 @@ fn changed(before: &Observed, after: &Observed) -> Vec<u32> {
 
 /// For each restart of a node's runtime, whether the node was drained then.
 fn restarts(harness: &Harness, node: &str) -> Vec<bool> {
-    let (mut drained, mut restarts) = (false, Vec::new());
+    let mut drained = false;
+    let mut restarts = Vec::new();
     for event in harness.world.events().iter().filter(|event| event.node == name(node)) {
         match &event.kind {
             SimEventKind::AvailabilitySet(_, availability) => {
@@ -152,7 +153,8 @@ fn later_run_previews_and_performs_the_batch_rollback() {
     on_sim(async {
         let (harness, before) = before_a_change_that_fails_on("edges-3").await;
         cancel_before_rollback(&harness).await;
-        let (desired, now) = (harness.desired(), harness.world.now());
+        let desired = harness.desired();
+        let now = harness.world.now();
         let observed = harness.engine().0.observe(&desired).await;
         assert_eq!(changed(&before, &observed), [1, 2, 4]);
         let preview = forecast(&desired, &observed, now).expect("manifests render");
@@ -260,7 +262,8 @@ fn node_cordoned_after_the_change_rolls_back_with_its_batch() {
     on_sim(async {
         let (harness, before) = before_a_change_that_fails_on("edges-3").await;
         cancel_before_rollback(&harness).await;
-        let (availability, since) = (Availability::Cordoned, harness.world.now());
+        let availability = Availability::Cordoned;
+        let since = harness.world.now();
         let pinned = PinnedAvailability {
             desired: availability,
             since,
@@ -279,8 +282,10 @@ fn with_runtime(version: &str) -> Cluster {
     let rule = json!({"package": "runtime", "forward": "minor", "back": "patch", "reason": "A test rule."});
     let declared = cluster.stack.components.get_mut(&runtime()).expect("the stack has the component");
     declared.changes.versions = Some(serde_json::from_value(rule).expect("a rule"));
-    let (name, architecture) = ("runtime".to_owned(), "amd64".to_owned());
-    let (bundle, sha256) = (Some(blob(version)), Digest::of(version.as_bytes()));
+    let name = "runtime".to_owned();
+    let architecture = "amd64".to_owned();
+    let bundle = Some(blob(version));
+    let sha256 = Digest::of(version.as_bytes());
     let packages =
         vec![LockedPackage { name, version: version.to_owned(), architecture, sha256, size: 1, path: None }];
     cluster
@@ -295,7 +300,8 @@ fn with_runtime(version: &str) -> Cluster {
 fn irreversible_upgrade_has_no_batch_rollback() {
     for (next, batches) in [("1.6.21", 4), ("1.7.0", 0)] {
         on_sim(async {
-            let (before, after) = (with_runtime("1.6.20"), with_runtime(next));
+            let before = with_runtime("1.6.20");
+            let after = with_runtime(next);
             let previous = component_configs(
                 &before.stack,
                 &before.blueprint.stack,
@@ -328,8 +334,8 @@ fn irreversible_upgrade_has_no_batch_rollback() {
 #[test]
 fn rollout_continues_past_a_draining_node_but_not_past_a_starting_component() {
     for (phase, continues) in [(Phase::Waiting, true), (Phase::Starting, false)] {
-        let (before, mut fixture) =
-            (PlanFixture::converged(&cluster(1)), PlanFixture::converged(&cluster(2)));
+        let before = PlanFixture::converged(&cluster(1));
+        let mut fixture = PlanFixture::converged(&cluster(2));
         fixture.observed.nodes.insert(name("edges-8"), before.observed.nodes[&name("edges-8")].clone());
         let reported =
             AvailabilityStatus { desired: Availability::Drained, reached: false, workload: None, note: None };

@@ -149,7 +149,8 @@ fn mounted_xfs_partition_grows_with_its_disk() {
 #[test]
 fn volume_is_mounted_and_keeps_its_data() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (root, mount) = (dir.path(), dir.path().join("data"));
+    let root = dir.path();
+    let mount = dir.path().join("data");
     fs::create_dir(root.join("devices")).expect("a directory");
     fs::write(root.join("disks.py"), DISKS_SCRIPT).expect("the script");
     let disk = BootDisk { volume: "vol-0a1b2c".to_owned(), mount: mount.display().to_string() };

@@ -76,7 +76,8 @@ fn run_ends_after_no_progress_for_the_longest_timeout() {
             let harness = Harness::new(small(2), Settings { faults, ..Settings::default() });
             let begun = harness.world.now();
             let (outcome, _) = harness.apply().await.expect("manifests render");
-            let (plan, took) = (outcome.plan, harness.world.now().since(begun) / 1000);
+            let plan = outcome.plan;
+            let took = harness.world.now().since(begun) / 1000;
             assert_eq!(outcome.progress, Some(Progress::Partial), "{:#?}", plan.blocked);
             assert_eq!(
                 plan.blocked.iter().any(|blocked| !blocked.stalled),
@@ -138,7 +139,8 @@ fn cancellation_does_not_wait_for_a_stale_provider() {
 
 #[test]
 fn recreated_machine_does_not_inherit_the_ready_timeout() {
-    let (mut fixture, node) = (PlanFixture::converged(&small(1)), name("agents-1"));
+    let mut fixture = PlanFixture::converged(&small(1));
+    let node = name("agents-1");
     fixture.edit_status("agents-1", |status| {
         (status.generation, status.content) = (0, None);
         status.components.clear();

@@ -83,7 +83,8 @@ fn drain_timeout_forces_the_decommission() {
     let mut fixture = scaled_down(2);
     mark_both_cordoned(&mut fixture);
     fixture.observed.record_decommission_stage(&name("agents-3"), DecommissionStage::Removed);
-    let (message, at) = ("no master answers".to_owned(), None);
+    let message = "no master answers".to_owned();
+    let at = None;
     let retry_at = Some(fixture.now.plus(1_000));
     let failed = |fixture: &mut PlanFixture, step: &StepId| {
         let failed = FailedAttempt { message: message.clone(), call: at.clone(), retry_at };
@@ -181,7 +182,8 @@ fn node_name_of_an_existing_host_follows_its_address_not_its_list_position() {
     let replaced = with(&["w", "y", "z"], &record);
     assert_eq!(replaced, ["ensure here/machine/agents-4"], "agents-1 still serves, so its name is taken");
 
-    let (fewer, none) = (on_existing_hosts(&["y", "z"]).blueprint, BTreeSet::new());
+    let fewer = on_existing_hosts(&["y", "z"]).blueprint;
+    let none = BTreeSet::new();
     record.pins.pin_sites(&fewer, &fixture.observed);
     assert!(!record.pins.forget_unused(&fewer, &fixture.observed, &none), "the machine still exists");
     fixture.observed.record_deletion(&"here/machine/agents-1".parse().expect("a path"));

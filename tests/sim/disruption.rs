@@ -475,10 +475,12 @@ fn avoidable_violations(
     world: &ClusterModel,
     down: &[(NodeName, BTreeSet<ComponentName>)],
 ) -> Violations {
-    let (left, mut found) = (world.without(down), Violations::new());
+    let left = world.without(down);
+    let mut found = Violations::new();
     let masters = nodes(fixture, Role::Master);
     let store: ComponentName = "store".parse().expect("a valid name");
-    let (before, after) = (quorum(world, &masters, &store), quorum(&left, &masters, &store));
+    let before = quorum(world, &masters, &store);
+    let after = quorum(&left, &masters, &store);
     let best = |needs_more: usize| masters.len().saturating_sub(1 + needs_more) * 2 > masters.len();
     if before.0 && !after.0 && best(0) {
         found.insert((AvailabilityRule::Quorum, store.to_string()));
@@ -489,7 +491,8 @@ fn avoidable_violations(
     let serving =
         |world: &ClusterModel, members: &[NodeName]| members.iter().filter(|node| world.serves(node)).count();
     let least = fixture.desired.limits.min_public_agents(public.len()).max(1);
-    let (before, after) = (serving(world, &public), serving(&left, &public));
+    let before = serving(world, &public);
+    let after = serving(&left, &public);
     // While several nodes are down, there must be room for one more failure.
     if public.len() > 1 && after < before && after < least + usize::from(before - after > 1) {
         found.insert((AvailabilityRule::MinAvailable, String::new()));
@@ -504,7 +507,8 @@ fn avoidable_violations(
             found.insert((AvailabilityRule::Group, group.clone()));
             continue;
         }
-        let (before, after) = (serving(world, &all), serving(&left, &all));
+        let before = serving(world, &all);
+        let after = serving(&left, &all);
         if private && before - after > 1 && after <= all.len() / 2 {
             found.insert((AvailabilityRule::Half, group.clone()));
         }
@@ -533,7 +537,8 @@ fn agents_by_group_and_zone(fixture: &PlanFixture) -> BTreeMap<String, BTreeMap<
 
 /// Finds violations by trying every subset of the nodes that each round changes.
 fn brute_force_violations(fixture: &PlanFixture, forecast: &Forecast) -> Violations {
-    let (mut world, mut found) = (ClusterModel::from_fixture(fixture), Violations::new());
+    let mut world = ClusterModel::from_fixture(fixture);
+    let mut found = Violations::new();
     for round in &forecast.rounds {
         let disrupted = disrupted_nodes(fixture, &world, round);
         let mut at_once = Violations::new();

@@ -45,7 +45,8 @@ fn parses(line: &str, in_prose: bool) -> bool {
 
 #[test]
 fn castrum_commands_in_the_docs_are_accepted_by_the_cli() {
-    let (mut count, mut invalid) = (0, Vec::new());
+    let mut count = 0;
+    let mut invalid = Vec::new();
     for (path, text) in documents() {
         let blocks = commands(&text);
         count += blocks.len();

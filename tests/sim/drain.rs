@@ -146,7 +146,8 @@ fn operator_cordon_survives_a_rollout() {
         for (node, availability) in
             [("agents-1", Availability::Cordoned), ("agents-2", Availability::Drained)]
         {
-            let (since, reason) = (harness.world.now(), None);
+            let since = harness.world.now();
+            let reason = None;
             let pinned = PinnedAvailability {
                 desired: availability,
                 since,

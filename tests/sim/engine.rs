@@ -172,8 +172,8 @@ fn replacement_machine_starts_with_no_enabled_components() {
     let agent = node("agents-1");
     let observed_node = &fixture.observed.nodes[&agent];
     assert!(!observed_node.enabled.is_empty());
-    let (published, heartbeat) =
-        (observed_node.published.clone(), observed_node.heartbeat.as_ref().expect("a heartbeat"));
+    let published = observed_node.published.clone();
+    let heartbeat = observed_node.heartbeat.as_ref().expect("a heartbeat");
     let mut status = (*heartbeat.status).clone();
     // Another CLI process created the machine, unnoticed by this one.
     status.incarnation = "another".to_owned();
@@ -401,7 +401,8 @@ fn two_concurrent_applies_create_each_resource_once() {
     for seed in 0..20 {
         on_sim(async {
             let harness = Harness::new(small(4), Settings { seed, ..Settings::default() });
-            let ((one, ..), (two, ..)) = (harness.engine(), harness.engine());
+            let (one, ..) = harness.engine();
+            let (two, ..) = harness.engine();
             let later = async {
                 tokio::time::sleep(std::time::Duration::from_millis(seed * 700)).await;
                 two.converge(harness.desired()).await
@@ -519,7 +520,8 @@ fn settled_node_is_loaded_with_its_status_and_still_recovers_from_a_crash() {
     let dir = tempfile::tempdir().expect("a directory");
     let state = Some(dir.path().join("world.json").display().to_string());
     let settings = Settings { state, ..Settings::default() };
-    let (agent, mut saved) = (node("agents-1"), None);
+    let agent = node("agents-1");
+    let mut saved = None;
     on_sim(async {
         let harness = Harness::new(small(3), settings.clone());
         harness.apply().await.expect("manifests render");

@@ -34,7 +34,9 @@ fn nodes_not_yet_reached_by_a_rollout_are_reported_with_their_old_version() {
     let converged = PlanFixture::converged(&small(2));
     let store: ComponentName = "store".parse().expect("a valid name");
     let deployed_counts = |fixture: &PlanFixture| {
-        let (desired, observed, now) = (&fixture.desired, &fixture.observed, fixture.now);
+        let desired = &fixture.desired;
+        let observed = &fixture.observed;
+        let now = fixture.now;
         let (preview, versions) =
             deployed::forecast_and_compare(desired, observed, now).expect("manifests render");
         assert_eq!(preview, forecast(desired, observed, now).expect("manifests render"));
@@ -125,7 +127,9 @@ fn same_input_gives_a_byte_identical_plan_and_preview() {
 fn preview_follows_one_new_agent_per_group_and_expands_to_that_of_all_nodes() {
     for stack in [stack::stack(), stack::example()] {
         let fixture = PlanFixture::empty(&cluster_of(stack, 3, 12, 3));
-        let (desired, observed, now) = (&fixture.desired, &fixture.observed, fixture.now);
+        let desired = &fixture.desired;
+        let observed = &fixture.observed;
+        let now = fixture.now;
         let preview = forecast(desired, observed, now).expect("manifests render");
 
         let classes: Vec<_> =
@@ -271,7 +275,8 @@ fn on_component(
 
 /// Asserts the properties that every plan must have.
 fn assert_plan_is_safe(fixture: &PlanFixture, plan: &Plan) {
-    let (desired, observed) = (&fixture.desired, &fixture.observed);
+    let desired = &fixture.desired;
+    let observed = &fixture.observed;
     let healthy = |node: &NodeName, name: &str| {
         let heartbeat = observed.nodes.get(node).and_then(|observed_node| observed_node.heartbeat.as_ref());
         heartbeat.is_some_and(|heartbeat| {

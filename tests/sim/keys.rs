@@ -268,7 +268,8 @@ fn rotation_on_an_unobserved_site_ends_as_partial() {
 fn expired_certificates_are_replaced_without_waiting_for_healthy_peers() {
     let mut fixture = PlanFixture::converged(&test_cluster());
     let renewed_after_expiry = |name: &str| {
-        let (issued, expires) = (fixture.now, fixture.now.plus(YEAR));
+        let issued = fixture.now;
+        let expires = fixture.now.plus(YEAR);
         let certificate = Some(format!("another of {name}"));
         NodeCertificate {
             certificate,
@@ -281,7 +282,8 @@ fn expired_certificates_are_replaced_without_waiting_for_healthy_peers() {
     };
     let nodes =
         fixture.nodes().into_iter().map(|node| (node.clone(), renewed_after_expiry(node.as_str()))).collect();
-    let (authorities, verify_keys) = (vec!["CA 1".to_owned()], vec!["key 1".to_owned()]);
+    let authorities = vec!["CA 1".to_owned()];
+    let verify_keys = vec!["key 1".to_owned()];
     fixture.desired =
         fixture.desired.with_keys(PublicKeys { authorities, verify_keys, nodes, ..PublicKeys::default() });
     let published = |fixture: &PlanFixture| {
@@ -307,7 +309,8 @@ fn expired_certificates_are_replaced_without_waiting_for_healthy_peers() {
 #[test]
 fn key_installation_times_out_only_on_a_node_that_was_sent_the_new_keys() {
     let mut fixture = PlanFixture::converged(&test_cluster());
-    let (authorities, verify_keys) = (vec!["CA 1".to_owned()], vec!["key 1".to_owned()]);
+    let authorities = vec!["CA 1".to_owned()];
+    let verify_keys = vec!["key 1".to_owned()];
     fixture.desired = fixture.desired.with_keys(PublicKeys {
         rotated: true,
         authorities,
@@ -337,7 +340,8 @@ fn key_installation_times_out_only_on_a_node_that_was_sent_the_new_keys() {
 #[test]
 fn expired_certificates_are_renewed_and_delivered_over_ssh_to_unreachable_nodes() {
     let mut fixture = PlanFixture::converged(&test_cluster());
-    let (issued, expires) = (Timestamp(fixture.now.0 - 2 * YEAR), Timestamp(fixture.now.0 - YEAR));
+    let issued = Timestamp(fixture.now.0 - 2 * YEAR);
+    let expires = Timestamp(fixture.now.0 - YEAR);
     let certificate = NodeCertificate {
         certificate: None,
         issued,
@@ -347,7 +351,8 @@ fn expired_certificates_are_renewed_and_delivered_over_ssh_to_unreachable_nodes(
         renewable: true,
     };
     let nodes = fixture.nodes().into_iter().map(|node| (node, certificate.clone())).collect();
-    let (authorities, verify_keys) = (vec!["CA 1".to_owned()], vec!["key 1".to_owned()]);
+    let authorities = vec!["CA 1".to_owned()];
+    let verify_keys = vec!["key 1".to_owned()];
     fixture.desired =
         fixture.desired.with_keys(PublicKeys { authorities, verify_keys, nodes, ..PublicKeys::default() });
     for observed_node in fixture.observed.nodes.values_mut() {

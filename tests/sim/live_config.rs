@@ -45,7 +45,8 @@ async fn apply(harness: &mut Harness, cluster: Cluster) -> (BTreeSet<NodeName>, 
     let (outcome, _) = harness.apply().await.expect("manifests render");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
     assert_converged(harness);
-    let (mut started, mut reloaded) = (BTreeSet::new(), BTreeSet::new());
+    let mut started = BTreeSet::new();
+    let mut reloaded = BTreeSet::new();
     for event in harness.world.events().into_iter().skip(before) {
         match event.kind {
             SimEventKind::Started(_) => started.extend([event.node]),
@@ -96,7 +97,8 @@ fn agents_learn_of_new_masters_before_all_old_ones_are_replaced() {
         harness.project.change(|record| record.state.mark_for_replacement(masters.clone()));
         // The agents get their live config only with this change, for which they wait until the masters have it.
         apply(&mut harness, cluster(3, 3).set("runtime", "level", json!(2))).await;
-        let (mut removed, mut informed) = (BTreeSet::new(), BTreeSet::new());
+        let mut removed = BTreeSet::new();
+        let mut informed = BTreeSet::new();
         for event in &harness.world.events() {
             match &event.kind {
                 SimEventKind::MembersChanged(_, MemberChange::Remove, node, _) => {

@@ -57,7 +57,8 @@ fn unreachable_leaving_member_is_removed_before_a_healthy_one() {
     fewer.record.state.copy_membership(&converged.desired.state);
     fewer.record.state.edit_members(|members| {
         let store = members.get_mut("store").expect("the store has a member list");
-        let (executor, node) = (name("masters-1"), name("masters-3"));
+        let executor = name("masters-1");
+        let node = name("masters-3");
         let address = store.members[&node].address;
         *store =
             store.begin_change(PendingMemberChange { executor, kind: MemberChange::Remove, node, address });
@@ -101,7 +102,8 @@ fn adding_a_store_member_waits_for_checks_on_the_existing_members_only() {
 #[test]
 fn master_replacement_with_the_most_progress_finishes_before_another_continues() {
     let mut fixture = PlanFixture::converged(&with_masters(5));
-    let (slow, fast) = (name("masters-2"), name("masters-4"));
+    let slow = name("masters-2");
+    let fast = name("masters-4");
     fixture.desired.state.mark_for_replacement([slow.clone(), fast.clone()]);
     fixture.desired.state.edit_members(|members| {
         for (component, member_list) in members {
@@ -163,11 +165,13 @@ fn member_operation_goes_to_one_member_and_moves_if_that_member_is_lost() {
 
 #[test]
 fn superseded_member_addition_is_undone_by_a_removal() {
-    let (store, converged) = (component("store"), PlanFixture::converged(&with_masters(3)));
+    let store = component("store");
+    let converged = PlanFixture::converged(&with_masters(3));
     let mut grown = with_masters(5);
     grown.record.state.copy_membership(&converged.desired.state);
-    let (executor, node, address) =
-        (name("masters-1"), name("masters-4"), "10.0.0.99".parse().expect("a valid address"));
+    let executor = name("masters-1");
+    let node = name("masters-4");
+    let address = "10.0.0.99".parse().expect("a valid address");
     let pending = PendingMemberChange { executor, kind: MemberChange::Add, node: node.clone(), address };
     let member_list = converged.desired.state.members()[&store].begin_change(pending);
     let mut fixture =
@@ -191,7 +195,8 @@ fn superseded_member_addition_is_undone_by_a_removal() {
     let mut elsewhere = fixture.clone();
     let other = elsewhere.observed.nodes.get_mut(&name("masters-2")).expect("the node is observed");
     let manifest = std::sync::Arc::make_mut(other.manifest.as_mut().expect("a manifest"));
-    let (kind, script) = (MemberChange::Add, String::new());
+    let kind = MemberChange::Add;
+    let script = String::new();
     let operation = MemberOperation { serial: removal.serial - 1, kind, node: node.clone(), address, script };
     manifest.member_operations.insert(store.clone(), operation);
     assert_eq!(next(&elsewhere), None);
@@ -286,14 +291,18 @@ fn existing_host_cannot_become_a_master_under_another_name() {
     let host_id = converged.observed.resources[&machine("masters-2")].id.clone();
     for (path, spec) in std::sync::Arc::make_mut(&mut desired.resources).iter_mut() {
         if let (ResourceSpec::Machine(spec), "heads-1") = (spec, path.name.as_str()) {
-            let (address, none) = (host_id.clone(), None::<String>);
-            let (user, key, host_key) = (none.clone(), none.clone(), none);
+            let address = host_id.clone();
+            let none = None::<String>;
+            let user = none.clone();
+            let key = none.clone();
+            let host_key = none;
             spec.existing =
                 Some(ExistingMachine { address, private_address: None, port: None, user, key, host_key });
         }
     }
     let refused = masters_to_pin(&pinned, &desired, &converged.observed);
-    let (node, member) = (name("heads-1"), name("masters-2"));
+    let node = name("heads-1");
+    let member = name("masters-2");
     assert_eq!(refused, Err(MasterChangeError::HostRenamed { node, member }));
 }
 

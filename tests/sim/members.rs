@@ -155,7 +155,8 @@ async fn converged_cluster(cluster: Cluster, settings: Settings) -> (Harness, Me
     harness.world.record();
     let outcome = harness.apply_until_observed().await.expect("manifests render");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-    let (mut tracker, mut cursor) = (MemberTracker::new(&harness), 0);
+    let mut tracker = MemberTracker::new(&harness);
+    let mut cursor = 0;
     process_new_events(&harness, &mut tracker, &mut cursor);
     (harness, tracker, cursor)
 }
@@ -212,7 +213,8 @@ fn dead_master_is_replaced_before_a_pending_store_change() {
             assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
             assert_converged(&harness);
             let store = component("store");
-            let (mut promoted_at, mut restarted) = (None, Vec::new());
+            let mut promoted_at = None;
+            let mut restarted = Vec::new();
             for (at, event) in harness.world.events().into_iter().enumerate().skip(cursor) {
                 match event.kind {
                     SimEventKind::MembersChanged(name, MemberChange::Promote, ..) if name == store => {
@@ -445,7 +447,8 @@ fn unreachable_member_blocks_additions_and_is_reported() {
 
 /// Polls `run` at most `polls` times, then drops it. Returns whether it was dropped unfinished.
 async fn kill_after_polls<T>(run: impl Future<Output = T>, polls: usize) -> bool {
-    let (mut run, count) = (pin!(run), Cell::new(0));
+    let mut run = pin!(run);
+    let count = Cell::new(0);
     std::future::poll_fn(|cx: &mut Context<'_>| {
         count.set(count.get() + 1);
         match run.as_mut().poll(cx) {

@@ -71,8 +71,9 @@ impl KillCase {
     }
 
     fn final_state(&self, harness: &Harness) -> FinalState {
-        let (summary, resources, audit) =
-            (harness.world.summary(), harness.world.resources(), harness.world.audit());
+        let summary = harness.world.summary();
+        let resources = harness.world.resources();
+        let audit = harness.world.audit();
         if self.destroys {
             assert_eq!((audit.resources, audit.agents), (0, 0));
         } else {
@@ -110,7 +111,9 @@ impl KillCase {
 
     /// All kill points of all operations. Journal entries that leave the same state are tested once.
     fn points(operations: &[InterceptedOperation]) -> (usize, Vec<(usize, KillPoint)>) {
-        let (mut all, mut points, mut marks) = (0, Vec::new(), BTreeSet::new());
+        let mut all = 0;
+        let mut points = Vec::new();
+        let mut marks = BTreeSet::new();
         for (nth, operation) in operations.iter().enumerate() {
             let kill_points: &[KillPoint] = if operation.journal {
                 &[KillPoint::Before, KillPoint::AfterResponse]
@@ -132,7 +135,8 @@ impl KillCase {
     fn kill_at_every_point(&self, min_points: usize) {
         let (expected, operations) = self.run_without_kill();
         let (all, points) = Self::points(&operations);
-        let (next, missed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let next = AtomicUsize::new(0);
+        let missed = AtomicUsize::new(0);
         let work = || {
             while let Some(kill_at) = points.get(next.fetch_add(1, Ordering::Relaxed)) {
                 let (final_state, was_killed) = self.run_with_kill(*kill_at);
@@ -424,7 +428,8 @@ async fn stuck_destroy(faults: Faults) -> (BTreeMap<String, String>, BTreeSet<Re
         "`destroy` should end as partial: {:#?}",
         outcome.plan
     );
-    let (left, took) = (harness.world.resources(), harness.world.now().since(begun) / 1000);
+    let left = harness.world.resources();
+    let took = harness.world.now().since(begun) / 1000;
     let declared: BTreeSet<String> =
         harness.desired().resources.keys().map(|path| format!("remove {path}")).collect();
     assert!(

@@ -33,7 +33,8 @@ fn plan_reports_a_duplicate_to_delete_even_if_the_resource_spec_changed() {
     network.ready = false;
     network.note.clone_from(&note);
     fixture.observed.record_resource(network);
-    let (plan, reason) = (fixture.plan(), StepReason::NotReady { note });
+    let plan = fixture.plan();
+    let reason = StepReason::NotReady { note };
     assert!(plan.steps.iter().any(|step| step.reason == reason), "{plan:#?}");
 }
 

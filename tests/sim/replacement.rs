@@ -97,8 +97,9 @@ fn replacing_all_machines_starts_with_masters_and_proceeds_in_batches() {
         let outages_of = |expected: Role| {
             all.iter().filter(|(node, ..)| role(node) == expected).cloned().collect::<Vec<_>>()
         };
-        let (masters, agents, edges) =
-            (outages_of(Role::Master), outages_of(Role::Agent), outages_of(Role::PublicAgent));
+        let masters = outages_of(Role::Master);
+        let agents = outages_of(Role::Agent);
+        let edges = outages_of(Role::PublicAgent);
         assert_eq!((masters.len(), agents.len(), edges.len()), (3, 5, 3));
         assert_eq!(max_down_at_once(&masters), 1, "{masters:?}");
         let last = masters.iter().map(|(.., until)| *until).max().expect("masters were replaced");
@@ -347,8 +348,8 @@ fn group_moves_to_another_site_in_batches() {
             .collect();
         let at = |id: &str| steps.iter().position(|round| round.iter().any(|step| step == id));
         for n in 1..=nodes {
-            let (gone, created) =
-                (format!("remove here/machine/{group}-{n}"), format!("ensure there/machine/{group}-{n}"));
+            let gone = format!("remove here/machine/{group}-{n}");
+            let created = format!("ensure there/machine/{group}-{n}");
             assert!(at(&gone).expect("removed") < at(&created).expect("created"), "{group}-{n}: {steps:#?}");
         }
         let most =
@@ -432,8 +433,10 @@ fn role_change_replaces_machines_while_each_role_keeps_serving() {
                 record.state.replaced_nodes().is_empty() && record.state.previous_roles().next().is_none(),
                 "{record:#?}"
             );
-            let (agents, edges) = (["agents-1", "agents-2", "agents-3"], ["edges-1", "edges-2", "edges-3"]);
-            let (agents, edges) = (&agents[..count as usize], &edges[..count as usize]);
+            let agents = ["agents-1", "agents-2", "agents-3"];
+            let edges = ["edges-1", "edges-2", "edges-3"];
+            let agents = &agents[..count as usize];
+            let edges = &edges[..count as usize];
             assert!(min_serving_nodes(&harness, Role::PublicAgent, edges, agents) >= public);
             // The only private agent must go down to become the public one.
             assert!(min_serving_nodes(&harness, Role::Agent, agents, edges) >= usize::from(count > 1));
@@ -538,10 +541,8 @@ fn replacement_marks_follow_which_observed_machines_differ_from_the_blueprint() 
         [(SITE.parse().expect("a valid name"), Capabilities { immutable: fixed, ..Capabilities::default() })]
             .into();
     let group: GroupName = "agents".parse().expect("a valid name");
-    let (specs, mut other) = (
-        machine_configs(&cluster.blueprint, &capabilities),
-        machine_configs(&cluster.blueprint, &capabilities),
-    );
+    let specs = machine_configs(&cluster.blueprint, &capabilities);
+    let mut other = machine_configs(&cluster.blueprint, &capabilities);
     other.get_mut(&group).expect("agents").cpus += 2;
     // The operator changed the size, one machine was replaced, and the change was then reverted.
     fixture.observed.resources.get_mut(&machine("agents-2")).expect("the machine exists").spec =

@@ -76,7 +76,8 @@ fn restore_uploads_the_snapshot_then_goes_to_all_masters_together() {
 fn snapshot_that_a_master_dropped_is_uploaded_again() {
     let mut fixture = PlanFixture::converged(&small(2));
     fixture.desired.state.begin_restore(&store(), restore("one"));
-    let (master, snapshot) = (name("masters-1"), blob("snapshot").digest);
+    let master = name("masters-1");
+    let snapshot = blob("snapshot").digest;
     fixture.observed.record_upload(&master, [snapshot.clone()]);
     let mut steps_after = |has_snapshot: bool| {
         let heartbeat =
@@ -263,8 +264,8 @@ fn a_backup_of_another_cluster_or_a_newer_engine_is_refused() {
         path: None,
     };
     record.pins.components.get_mut("store").expect("pinned").packages.push(engine);
-    let (own, other): (_, ClusterId) =
-        (record.pins.cluster_id.clone(), "ba9876543210".parse().expect("a valid id"));
+    let own = record.pins.cluster_id.clone();
+    let other: ClusterId = "ba9876543210".parse().expect("a valid id");
     let refused = |backup: &Backup, record: &ClusterRecord, from| {
         check_restorable(backup, &desired, &record.pins, from).err()
     };
@@ -328,7 +329,8 @@ fn masters_count_as_all_lost_only_if_none_exists_and_the_site_is_observed() {
 #[test]
 fn restore_with_lost_masters_is_refused_if_another_component_would_lack_a_majority() {
     let mut fixture = PlanFixture::converged(&Cluster { stack: stack_with_two_member_lists(), ..small(1) });
-    let (store, pool): (_, ComponentName) = (store(), "pool".parse().expect("a valid name"));
+    let store = store();
+    let pool: ComponentName = "pool".parse().expect("a valid name");
     let both = BTreeSet::from([store.clone(), pool.clone()]);
     let lost = |components: &BTreeSet<ComponentName>, fixture: &PlanFixture| {
         lost_members(components, &fixture.desired, &fixture.observed)

@@ -134,7 +134,8 @@ fn with_page(page: &str) -> Cluster {
 
 /// Asserts that the preview passes the disruption check.
 fn assert_no_disruption(harness: &Harness, observed: &Observed) {
-    let (desired, now) = (harness.desired(), harness.world.now());
+    let desired = harness.desired();
+    let now = harness.world.now();
     let rounds = forecast(&desired, observed, now).expect("manifests render");
     let report = check_disruption(&desired, observed, &rounds, &[], now);
     assert!(report.is_safe(), "{:#?}", report.violations);
@@ -211,10 +212,12 @@ fn with_store_version(version: &str) -> Cluster {
     let rule = json!({"package": "store", "forward": "minor", "back": "patch", "reason": "A test rule."});
     let store = cluster.stack.components.get_mut(&component("store")).expect("the stack has the component");
     store.changes.versions = Some(serde_json::from_value(rule).expect("a rule"));
-    let (name, architecture) = ("store".to_owned(), "amd64".to_owned());
+    let name = "store".to_owned();
+    let architecture = "amd64".to_owned();
     let (version, sha256) = (version.to_owned(), Digest::of(version.as_bytes()));
     let bundle = |name: &str| Some(blob(&format!("{name} {version}")));
-    let (store, panel) = (bundle("store"), bundle("panel"));
+    let store = bundle("store");
+    let panel = bundle("panel");
     let packages = vec![LockedPackage { name, version, architecture, sha256, size: 1, path: None }];
     let store = LockedComponent { packages, bundle: store, ..LockedComponent::default() };
     let panel = LockedComponent { bundle: panel, ..LockedComponent::default() };
@@ -226,7 +229,8 @@ fn with_store_version(version: &str) -> Cluster {
 fn last_master_of_an_irreversible_upgrade_does_not_roll_back() {
     for (broken, rolls_back) in [("masters-1", true), ("masters-3", false)] {
         on_sim(async {
-            let (before, after) = (with_store_version("3.4.23"), with_store_version("3.5.16"));
+            let before = with_store_version("3.4.23");
+            let after = with_store_version("3.5.16");
             let applied = component_configs(
                 &before.stack,
                 &before.blueprint.stack,
@@ -311,7 +315,8 @@ fn last_master_gets_an_irreversible_upgrade_only_after_the_others_stayed_healthy
     let before = PlanFixture::converged(&with_store_version("3.4.23"));
     let mut fixture = PlanFixture::converged(&with_store_version("3.5.16"));
     fixture.desired = during_irreversible_upgrade(with_store_version("3.5.16"), &fixture.desired);
-    let (last, limits) = (name("masters-3"), fixture.desired.limits);
+    let last = name("masters-3");
+    let limits = fixture.desired.limits;
     fixture.observed.nodes.insert(last.clone(), before.observed.nodes[&last].clone());
     let start = fixture.now;
     // The other masters have been healthy for `healthy` seconds and received the change `published` seconds

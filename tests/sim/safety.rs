@@ -62,7 +62,8 @@ proptest! {
             harness.world.record();
             // Change the configuration of the store and the runtime on every master.
             harness.cluster = small(agents).set("store", "quota", json!(11)).set("runtime", "level", json!(2));
-            let (one, second) = (harness.engine(), harness.engine());
+            let one = harness.engine();
+            let second = harness.engine();
             let outcomes = if two {
                 let (a, b) = tokio::join!(one.0.converge(harness.desired()), second.0.converge(harness.desired()));
                 vec![a, b]

@@ -57,7 +57,8 @@ fn status_from_before_a_change_does_not_satisfy_a_wait() {
 #[test]
 fn every_command_suggested_by_a_wait_parses() {
     let fixture = PlanFixture::converged(&small(1));
-    let (node, check) = (name("agents-1"), "answers".to_owned());
+    let node = name("agents-1");
+    let check = "answers".to_owned();
     let names = ["store", "pool"].map(component);
     let mut conditions = vec![
         Condition::Canary { node: node.clone() },
@@ -67,16 +68,19 @@ fn every_command_suggested_by_a_wait_parses() {
         Condition::Availability { workload: None },
     ];
     for component in names {
-        let (node, check) = (node.clone(), check.clone());
+        let node = node.clone();
+        let check = check.clone();
         conditions.push(Condition::Checks { component: component.clone() });
         conditions.push(Condition::Component { component: component.clone() });
         conditions.push(Condition::UpgradeGate { node, component, check });
     }
     for condition in conditions {
-        let (subject, node) =
-            (castrum_planner::plan::Subject::Node { node: node.clone() }, Some(node.clone()));
-        let (waits_for, last_seen, since, stalled) =
-            (WaitReason::Operator, String::new(), fixture.now, false);
+        let subject = castrum_planner::plan::Subject::Node { node: node.clone() };
+        let node = Some(node.clone());
+        let waits_for = WaitReason::Operator;
+        let last_seen = String::new();
+        let since = fixture.now;
+        let stalled = false;
         let blocked = Blocked { subject, waits_for, condition, since, last_seen, node, stalled };
         let command = blocked.explain(&fixture.desired, &fixture.observed).command.expect("a command");
         let line = format!("castrum {command} -f cluster.yaml");
@@ -161,7 +165,8 @@ fn failing_check_reports_its_next_run_and_its_timeout() {
         ((*check).to_owned(), u64::from(*every) * 1000)
     };
     fixture.edit_status("agents-1", |status| {
-        let (verdict, output) = (Verdict::Critical, "refused".to_owned());
+        let verdict = Verdict::Critical;
+        let output = "refused".to_owned();
         let at = Timestamp(status.at.0 - 700);
         let result = CheckResult { verdict, since: at, at, output, is_leader: false };
         status

@@ -99,7 +99,8 @@ impl PlanFixture {
 
     /// Moves a component on `node` to `phase` at the current time.
     pub fn set_phase(&mut self, node: &str, component: &str, phase: Phase) {
-        let (now, component) = (self.now, component.parse::<ComponentName>().expect("a valid name"));
+        let now = self.now;
+        let component = component.parse::<ComponentName>().expect("a valid name");
         self.edit_status(node, |status| {
             status.components.get_mut(&component).expect("the component is installed").phase = phase;
         });

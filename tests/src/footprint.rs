@@ -66,8 +66,10 @@ impl Drop for Agent {
 
 /// Enrolls a node without a master, as the CLI does over SSH.
 fn join(binary: &Path, root: &Path, port: u16) -> Outcome<()> {
-    let (rng, now) = (SystemRandom::new(), unix_seconds());
-    let (cluster, node): (ClusterId, NodeName) = ("0123456789ab".parse()?, "agents-1".parse()?);
+    let rng = SystemRandom::new();
+    let now = unix_seconds();
+    let cluster: ClusterId = "0123456789ab".parse()?;
+    let node: NodeName = "agents-1".parse()?;
     let mut keyring = Keyring::generate(cluster.clone(), now, &rng)?;
     let expires = now + 600;
     let token = keyring.offer_token(&node, 1, expires, now)?;

@@ -184,7 +184,9 @@ pub struct MemoryProject {
 impl MemoryProject {
     /// A project with this state file.
     pub fn new(record: ClusterRecord) -> Self {
-        let (keyring, clock, disk_full) = (Keyring::default(), OnceLock::new(), AtomicBool::new(false));
+        let keyring = Keyring::default();
+        let clock = OnceLock::new();
+        let disk_full = AtomicBool::new(false);
         Self { record: Mutex::new(record), keyring, member_lists: Mutex::default(), clock, disk_full }
     }
 

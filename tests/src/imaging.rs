@@ -73,10 +73,12 @@ pub fn write_times(imager: &Path) -> Outcome<WriteTimes> {
 /// Answers the imager's requests until this process exits. Returns the base URL.
 fn serve(instruction: &Instruction, image: PathBuf) -> Outcome<String> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let (address, instruction) = (listener.local_addr()?, serde_json::to_vec(instruction)?);
+    let address = listener.local_addr()?;
+    let instruction = serde_json::to_vec(instruction)?;
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let (instruction, image) = (instruction.clone(), image.clone());
+            let instruction = instruction.clone();
+            let image = image.clone();
             std::thread::spawn(move || answer(stream, &instruction, &image));
         }
     });

@@ -147,7 +147,8 @@ impl Interceptor {
         if log.killed {
             return None;
         }
-        let (nth, marker) = (log.operations.len(), (now, log.sent, log.completed));
+        let nth = log.operations.len();
+        let marker = (now, log.sent, log.completed);
         log.operations.push(InterceptedOperation { description, journal, marker });
         if log.kill_at == Some((nth, KillPoint::Before)) {
             log.killed = true;
@@ -244,14 +245,16 @@ impl Provider for Intercepted<dyn Provider> {
     }
 
     async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
-        let (inner, request) = (Arc::clone(&self.inner), request.clone());
+        let inner = Arc::clone(&self.inner);
+        let request = request.clone();
         self.interceptor
             .send_lossy(format!("ensure {}", request.path), async move { inner.ensure(&request).await })
             .await
     }
 
     async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {
-        let (inner, path) = (Arc::clone(&self.inner), path.clone());
+        let inner = Arc::clone(&self.inner);
+        let path = path.clone();
         self.interceptor.send_lossy(format!("remove {path}"), async move { inner.remove(&path).await }).await
     }
 
@@ -263,14 +266,16 @@ impl Provider for Intercepted<dyn Provider> {
 #[async_trait]
 impl PowerControl for Intercepted<dyn Provider> {
     async fn state(&self, machine: &ResourcePath) -> Result<PowerState, Failure> {
-        let (inner, machine) = (Arc::clone(&self.inner), machine.clone());
+        let inner = Arc::clone(&self.inner);
+        let machine = machine.clone();
         let call =
             async move { inner.power().expect("the provider supports power control").state(&machine).await };
         self.interceptor.send_lossy("power state".to_owned(), call).await
     }
 
     async fn set(&self, machine: &ResourcePath, request: PowerState) -> Result<(), Failure> {
-        let (inner, machine) = (Arc::clone(&self.inner), machine.clone());
+        let inner = Arc::clone(&self.inner);
+        let machine = machine.clone();
         let call = async move {
             inner.power().expect("the provider supports power control").set(&machine, request).await
         };
@@ -278,7 +283,8 @@ impl PowerControl for Intercepted<dyn Provider> {
     }
 
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure> {
-        let (inner, machine) = (Arc::clone(&self.inner), machine.clone());
+        let inner = Arc::clone(&self.inner);
+        let machine = machine.clone();
         let call =
             async move { inner.power().expect("the provider supports power control").kill(&machine).await };
         self.interceptor.send_lossy("power kill".to_owned(), call).await
@@ -296,7 +302,8 @@ impl Fleet for Intercepted<dyn Fleet> {
     }
 
     async fn enroll(&self, enrollment: &Enrollment) -> Result<(), Failure> {
-        let (inner, enrollment) = (Arc::clone(&self.inner), enrollment.clone());
+        let inner = Arc::clone(&self.inner);
+        let enrollment = enrollment.clone();
         let description = format!("enroll {}", enrollment.endpoint.peer.name);
         self.interceptor.send_lossy(description, async move { inner.enroll(&enrollment).await }).await
     }
@@ -307,7 +314,9 @@ impl Fleet for Intercepted<dyn Fleet> {
         blobs: &[Blob],
         sent: &(dyn Fn(u64) + Send + Sync),
     ) -> Result<(), Failure> {
-        let (inner, to, blobs) = (Arc::clone(&self.inner), node.clone(), blobs.to_vec());
+        let inner = Arc::clone(&self.inner);
+        let to = node.clone();
+        let blobs = blobs.to_vec();
         let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
         let call =
             async move { inner.upload(&to, &blobs, &move |bytes| sender.send(bytes).unwrap_or(())).await };
@@ -323,7 +332,8 @@ impl Fleet for Intercepted<dyn Fleet> {
     }
 
     async fn publish(&self, manifests: &[Publication]) -> Result<BTreeMap<NodeName, String>, Failure> {
-        let (inner, manifests) = (Arc::clone(&self.inner), manifests.to_vec());
+        let inner = Arc::clone(&self.inner);
+        let manifests = manifests.to_vec();
         let nodes: BTreeSet<&str> = manifests.iter().map(|one| one.manifest.node.as_str()).collect();
         let description = format!("publish to {} nodes", nodes.len());
         self.interceptor.send_lossy(description, async move { inner.publish(&manifests).await }).await
@@ -334,7 +344,8 @@ impl Fleet for Intercepted<dyn Fleet> {
         node: &NodeName,
         stage: DecommissionStep,
     ) -> Result<DecommissionProgress, Failure> {
-        let (inner, target) = (Arc::clone(&self.inner), node.clone());
+        let inner = Arc::clone(&self.inner);
+        let target = node.clone();
         self.interceptor
             .send_lossy(
                 format!("decommission {node}"),

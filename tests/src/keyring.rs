@@ -135,7 +135,8 @@ impl KeyringState {
         let stage_at_join = self.stages.iter().rfind(|(since, _)| *since <= at);
         let signer = stage_at_join.and_then(|(_, keys)| keys.authorities.first());
         let current = signer.is_none() || signer == self.keys.authorities.first();
-        let (issued, expires) = (at, at.plus(YEAR_MS));
+        let issued = at;
+        let expires = at.plus(YEAR_MS);
         let certificate = NodeCertificate {
             certificate: None,
             issued,

@@ -97,11 +97,13 @@ fn measure_software(castrum: &Path, dir: &Path) -> Outcome<SoftwareCost> {
     let chart = helm::StagedChart::new(&Chart::built_in("app").ok_or("the catalog has no `app`")?)?;
     fs::write(dir.join("values.yaml"), APP_VALUES)?;
     run(castrum, dir, &["kubeconfig", "--out", "kubeconfig"])?;
-    let (mut apply, mut plain) = (Vec::new(), Vec::new());
+    let mut apply = Vec::new();
+    let mut plain = Vec::new();
     for count in 1..=REPEATS {
         declare(count)?;
         apply.push(run(castrum, dir, &["apply", "--yes"])?);
-        let (name, chart) = (format!("plain-{count}"), chart.path().display().to_string());
+        let name = format!("plain-{count}");
+        let chart = chart.path().display().to_string();
         plain.push(run(
             &program,
             dir,

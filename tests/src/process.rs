@@ -38,9 +38,11 @@ pub fn measure(command: &mut Command, limits: Limits) -> Outcome<Usage> {
     // A file, because a full pipe would block the process.
     let mut stderr = tempfile::tempfile()?;
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr.try_clone()?);
-    let (cpu_before, started) = (children_cpu()?, Instant::now());
+    let cpu_before = children_cpu()?;
+    let started = Instant::now();
     let mut child = command.spawn().map_err(|error| format!("cannot start {command:?}: {error}"))?;
-    let (mut megabytes, mut exceeded) = (0.0, None);
+    let mut megabytes = 0.0;
+    let mut exceeded = None;
     let status = loop {
         std::thread::sleep(SAMPLE_INTERVAL);
         if let Some(status) = child.try_wait()? {

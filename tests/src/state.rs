@@ -58,7 +58,8 @@ impl StateFixture for ClusterState {
     }
 
     fn begin_restore(&mut self, component: &ComponentName, restore: PendingRestore) {
-        let (component, lost) = (component.clone(), BTreeSet::new());
+        let component = component.clone();
+        let lost = BTreeSet::new();
         self.apply(StateChange::BeginRestore { component, restore, lost });
     }
 }

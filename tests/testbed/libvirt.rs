@@ -38,7 +38,8 @@ async fn corrupt_image_and_full_pool_are_reported_and_the_next_attempt_succeeds(
     let Some(testbed) = Testbed::enter("--pool-size 1m") else { return };
     let mut site = Site::new(testbed, "libvirt", bridged());
     let provider = site.open().await;
-    let (image, machine) = (site.image_request(), site.machine_request("nodes-1"));
+    let image = site.image_request();
+    let machine = site.machine_request("nodes-1");
 
     site.image.sha256 = Digest::of(b"another image");
     assert_fails(

@@ -122,7 +122,8 @@ impl Site {
 
     /// `castrum` in the testbed's directory. Programs in its subdirectory `bin` hide those of the system.
     fn castrum(&self, arguments: &str) -> Command {
-        let (dir, mut command) = (&self.testbed.dir, Command::new(program("castrum")));
+        let dir = &self.testbed.dir;
+        let mut command = Command::new(program("castrum"));
         let path = format!("{}/bin:{}", dir.display(), std::env::var("PATH").expect("a search path"));
         command
             .args(arguments.split(' '))

@@ -309,8 +309,10 @@ impl<'a> Validator<'a> {
     fn blueprint(&self) -> Option<Blueprint> {
         let raw = self.raw;
         let sites = raw.sites.iter().map(|site| {
-            let (provider, image) = (site.provider.clone()?, site.image.clone());
-            let (node_ranges, settings) = (site.node_ranges.clone(), site.settings.clone());
+            let provider = site.provider.clone()?;
+            let image = site.image.clone();
+            let node_ranges = site.node_ranges.clone();
+            let settings = site.settings.clone();
             let bastion = site.bastion.clone();
             Some((
                 site.name.parse().ok()?,

@@ -73,7 +73,8 @@ impl HostConfig {
 
     /// Returns these settings of a site, overridden or extended by those of one of its groups.
     pub(crate) fn merged_with(&self, group: &Self) -> Self {
-        let (mut site, group) = (self.clone(), group.clone());
+        let mut site = self.clone();
+        let group = group.clone();
         site.files.retain(|file| group.files.iter().all(|own| own.path != file.path));
         site.sysctls.extend(group.sysctls);
         Self {
@@ -115,7 +116,8 @@ impl HostConfig {
     }
 
     pub(crate) fn variables(&self, overlay_mtu: Option<u32>) -> Value {
-        let (proxy, dns) = (self.proxy.clone().unwrap_or_default(), self.dns.clone().unwrap_or_default());
+        let proxy = self.proxy.clone().unwrap_or_default();
+        let dns = self.dns.clone().unwrap_or_default();
         let file = |file: &HostFile| {
             format!("{} {} {}", file.mode, file.path, escape(file.content.as_deref().unwrap_or_default()))
         };

@@ -899,7 +899,8 @@ mod tests {
         let names: [NodeName; 2] = ["agents-1", "agents-2"].map(|name| name.parse().unwrap());
         let labels = BTreeMap::new();
         let nodes = names.each_ref().map(|name| agent(name, &labels));
-        let (renderer, cluster) = (renderer(&blueprint(), files).unwrap(), ClusterContext::new(&nodes));
+        let renderer = renderer(&blueprint(), files).unwrap();
+        let cluster = ClusterContext::new(&nodes);
         let mut session = renderer.session(&cluster);
         let web = "web".parse().unwrap();
         nodes.each_ref().map(|node| Arc::clone(session.render(&web, node).unwrap().manifest()))

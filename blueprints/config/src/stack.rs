@@ -423,7 +423,8 @@ impl Stack {
         };
         let mut sources = files.clone();
         sources.insert(units::TASK_UNIT_PATH.to_owned(), units::TASK_UNIT.to_owned());
-        let (mut findings, mut templates) = (Vec::new(), BTreeMap::new());
+        let mut findings = Vec::new();
+        let mut templates = BTreeMap::new();
         for (name, component) in &mut document.components {
             let mut report = |text: &str| findings.push(locate(name, text));
             units::expand_task(component, &mut report);
@@ -496,7 +497,8 @@ fn add_component_files(
     files: &StackFiles,
     components: &mut BTreeMap<ComponentName, Component>,
 ) -> Result<BTreeMap<ComponentName, String>, StackError> {
-    let (mut paths, mut findings) = (BTreeMap::new(), Vec::new());
+    let mut paths = BTreeMap::new();
+    let mut findings = Vec::new();
     for (path, text) in files {
         let Some(directory) = path.strip_suffix("/component.yaml") else { continue };
         match (directory.parse::<ComponentName>(), serde_saphyr::from_str(text)) {

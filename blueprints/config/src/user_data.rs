@@ -178,7 +178,8 @@ mod tests {
     #[test]
     fn large_user_data_is_yaml_that_fits_the_limit_of_every_cloud() {
         let token = JoinToken::parse(&"ab".repeat(32)).expect("a token");
-        let (boot, node) = (boot(), "agents-1".parse().expect("a name"));
+        let boot = boot();
+        let node = "agents-1".parse().expect("a name");
         let keys = vec!["ssh-ed25519 AAAA".to_owned(); 8];
         let disks = (1..=8).map(|number| BootDisk {
             // Azure has the longest IDs.
@@ -206,7 +207,8 @@ mod tests {
         let token = JoinToken::parse(&"ab".repeat(32)).expect("a token");
         let node = "masters-1".parse().expect("a name");
         let render = |extra: Option<&Settings>| -> serde_json::Value {
-            let (authorized_keys, disks) = (Vec::new(), Vec::new());
+            let authorized_keys = Vec::new();
+            let disks = Vec::new();
             let inputs = UserDataInputs {
                 node: &node,
                 authorized_keys,

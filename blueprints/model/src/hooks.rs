@@ -52,7 +52,8 @@ impl Hooks {
             HookStage::Before => self.before.clone(),
             HookStage::After => self.after.clone(),
         }?;
-        let (change, components) = (change.to_owned(), components.to_owned());
+        let change = change.to_owned();
+        let components = components.to_owned();
         Some(HookRun { stage, script, timeout_seconds: self.timeout_seconds, change, components })
     }
 }

@@ -86,7 +86,8 @@ impl PublicKeys {
         if self.authorities.is_empty() || (certificate.is_none() && !keys_changed) {
             return None;
         }
-        let (mut authorities, mut verify_keys) = (self.authorities.clone(), self.verify_keys.clone());
+        let mut authorities = self.authorities.clone();
+        let mut verify_keys = self.verify_keys.clone();
         // Until the first rotation, the SSH login key comes from the user data.
         let mut login_keys = if keys_changed { self.login_keys.clone() } else { Vec::new() };
         // Keep the old CA and keys first in the lists until the node has a certificate from the new CA. Its
@@ -98,7 +99,8 @@ impl PublicKeys {
             verify_keys.reverse();
             login_keys.reverse();
         }
-        let (former_cas, digest) = (self.former_cas.clone(), Digest::of(b""));
+        let former_cas = self.former_cas.clone();
+        let digest = Digest::of(b"");
         let credentials =
             Credentials { certificate, authorities, former_cas, verify_keys, login_keys, digest };
         Some(Arc::new(credentials.with_digest()))
@@ -242,7 +244,9 @@ mod tests {
             RotationStage::Reissue => vec![format!("new {kind}"), format!("old {kind}")],
         };
         let nodes = BTreeMap::from([(name("agents-1"), node_certificate(1000, 13_000))]);
-        let (authorities, verify_keys, login_keys) = (both("CA"), both("key"), both("login"));
+        let authorities = both("CA");
+        let verify_keys = both("key");
+        let login_keys = both("login");
         let former_cas = vec!["lost CA".to_owned()];
         PublicKeys { stage, rotated: false, authorities, verify_keys, login_keys, former_cas, nodes }
     }
@@ -266,10 +270,8 @@ mod tests {
 
     #[test]
     fn after_a_lost_keyring_certificates_are_renewed_only_on_expiry_or_rotation() {
-        let (node, after) = (
-            name("agents-1"),
-            PublicKeys { former_cas: vec!["lost CA".to_owned()], ..keys(RotationStage::Steady) },
-        );
+        let node = name("agents-1");
+        let after = PublicKeys { former_cas: vec!["lost CA".to_owned()], ..keys(RotationStage::Steady) };
         assert!(after.needs_rotation() && !keys(RotationStage::Overlap).needs_rotation());
         assert_eq!(after.renewal_due(&node, Timestamp(12_999)), None);
         assert_eq!(after.renewal_due(&node, Timestamp(13_000)), Some(Renewal::Expired));

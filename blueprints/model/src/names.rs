@@ -273,7 +273,8 @@ impl FromStr for ResourcePath {
             let kind = ResourceKind::ALL.into_iter().find(|known| known.as_str() == kind)?;
             Some(Self { site: site.parse().ok()?, kind, name: name.to_owned() })
         };
-        let (kind, rule) = ("resource path", "write SITE/KIND/NAME");
+        let kind = "resource path";
+        let rule = "write SITE/KIND/NAME";
         parse().ok_or_else(|| NameError { kind, text: text.chars().take(120).collect(), rule })
     }
 }

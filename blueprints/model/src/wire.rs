@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn status_is_accepted_only_if_the_watch_response_can_be_parsed() {
-        let (cluster, node) = (ClusterId::from_bytes([7; 6]), "agents-1".parse().unwrap());
+        let cluster = ClusterId::from_bytes([7; 6]);
+        let node = "agents-1".parse().unwrap();
         let status = NodeStatus::initial(cluster, node, "1".to_owned(), "boot".to_owned(), Timestamp(0));
         let fields = serde_json::to_string(&status).unwrap().split_off(1);
         let accepted = (120..130).filter(|&depth| {

@@ -291,7 +291,8 @@ pub fn check_restorable(
 ) -> Result<(), RestoreRefusal> {
     let component = backup.component.clone();
     if backup.cluster != pins.cluster_id && from != Some(&backup.cluster) {
-        let (found, expected) = (backup.cluster.clone(), pins.cluster_id.clone());
+        let found = backup.cluster.clone();
+        let expected = pins.cluster_id.clone();
         return Err(RestoreRefusal::OtherCluster { found, expected });
     }
     if desired.renderer.backup(&component).is_none() {

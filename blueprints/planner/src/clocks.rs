@@ -35,7 +35,8 @@ pub fn check_clock_skew(observed: &Observed, ignored: bool) -> Vec<PreflightFail
     let failures = skews.into_iter().filter_map(|(peer, skew_ms, message)| {
         let severity =
             clock_severity(skew_ms).map(|severity| if ignored { Severity::Warning } else { severity })?;
-        let (category, hint) = (PreflightCategory::Clock, CLOCK_HINT.to_owned());
+        let category = PreflightCategory::Clock;
+        let hint = CLOCK_HINT.to_owned();
         Some(PreflightFailure { category, severity, message, hint, peer })
     });
     failures.collect()

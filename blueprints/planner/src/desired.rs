@@ -104,7 +104,8 @@ impl Desired {
             let moved = node.machine != *path && !observed.resources.contains_key(&node.machine);
             moved.then_some((name, path))
         });
-        let (moved, needed) = (moved.collect::<Vec<_>>(), masters::still_needed(self, observed));
+        let moved = moved.collect::<Vec<_>>();
+        let needed = masters::still_needed(self, observed);
         let removed = masters::removed_members(self, observed);
         let is_moving = self.site_moves.is_in_progress(observed);
         let as_declared = moved.is_empty() && needed.is_empty() && removed.is_empty() && !is_moving;
@@ -337,7 +338,8 @@ pub fn resolve(
     }
 
     let renderer = Arc::new(renderer(blueprint, stack, record)?);
-    let (mut resources, mut nodes) = (BTreeMap::new(), BTreeMap::new());
+    let mut resources = BTreeMap::new();
+    let mut nodes = BTreeMap::new();
     for site in blueprint.sites.keys() {
         let provider =
             capabilities.get(site).ok_or_else(|| ResolveError::UnknownSite { site: site.clone() })?;

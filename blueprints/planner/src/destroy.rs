@@ -80,7 +80,8 @@ fn add_removal(plan: &mut Plan, path: &ResourcePath, observed: &Observed, now: T
             plan.blocked.push(wait.into_blocked(false));
         }
         None => {
-            let (message, attempts) = (failure.message.clone(), failure.attempts);
+            let message = failure.message.clone();
+            let attempts = failure.attempts;
             let reason = FailureReason::RemovalFailed { path: path.clone(), message, attempts };
             fail(plan, step.id.into(), reason, failure.first);
         }

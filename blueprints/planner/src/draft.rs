@@ -45,7 +45,8 @@ impl Wait {
 
 impl<'a> Draft<'a> {
     pub(crate) fn new(desired: &'a Desired, observed: &'a Observed, now: Timestamp) -> Self {
-        let (masters, plan) = (desired.masters().collect(), Plan::default());
+        let masters = desired.masters().collect();
+        let plan = Plan::default();
         Self {
             desired,
             observed,
@@ -122,7 +123,8 @@ impl<'a> Draft<'a> {
     }
 
     fn record_step_failure(&mut self, action: &Action, failure: &StepFailure) {
-        let (message, attempts) = (failure.message.clone(), failure.attempts);
+        let message = failure.message.clone();
+        let attempts = failure.attempts;
         let reason = FailureReason::StepFailed { step: action.id(), message, attempts };
         match action.node() {
             Some(node) => self.fail_node(&node, reason, failure.first, action.area()),

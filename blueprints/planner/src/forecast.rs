@@ -86,7 +86,8 @@ fn run(
     now: Timestamp,
 ) -> Result<ForecastOutcome, RenderError> {
     let indices = desired.nodes.keys().cloned().zip(1..).collect();
-    let (desired, observed) = (desired.clone(), observed.clone());
+    let desired = desired.clone();
+    let observed = observed.clone();
     let mut cluster = SimulatedCluster { desired, observed, indices, now, before_first_wait: true };
     let mut rounds = Vec::new();
     let mut classes = BTreeMap::new();
@@ -146,7 +147,8 @@ impl SimulatedCluster {
     /// Pretends that time has passed: healthy nodes have been healthy for long, and passing checks ran again.
     fn let_time_pass(&mut self) {
         self.before_first_wait = false;
-        let (now, nodes) = (self.now, &mut self.observed.nodes);
+        let now = self.now;
+        let nodes = &mut self.observed.nodes;
         let timeout_ms = u64::from(self.desired.limits.heartbeat_seconds) * 1000;
         for observation in nodes.values_mut() {
             if let Some(healthy_period) = &mut observation.healthy_period {
@@ -230,7 +232,8 @@ impl SimulatedCluster {
             incarnation: "assumed".to_owned(),
             instance: None,
         });
-        let (id, spec) = (format!("assumed:{path}"), Some(spec.digest()));
+        let id = format!("assumed:{path}");
+        let spec = Some(spec.digest());
         ObservedResource { path: path.clone(), id, spec, ready: true, note: None, machine, address: None }
     }
 
@@ -329,7 +332,8 @@ fn healthy(component: &ComponentManifest, manifest: &Manifest, since: Timestamp)
 }
 
 fn initial_status(desired: &Desired, node: &NodeName, now: Timestamp) -> NodeStatus {
-    let (cluster, incarnation) = (desired.cluster.clone(), "assumed".to_owned());
+    let cluster = desired.cluster.clone();
+    let incarnation = "assumed".to_owned();
     NodeStatus {
         agent_version: String::new(),
         agent: Some(desired.agent(node).digest.clone()),

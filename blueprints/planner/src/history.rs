@@ -85,7 +85,8 @@ mod tests {
     #[test]
     fn failed_steps_of_the_last_run_are_reported_until_they_succeed() {
         let failed = |at, id: &str| {
-            let (message, hint) = ("out of capacity".to_owned(), Some("raise the quota".to_owned()));
+            let message = "out of capacity".to_owned();
+            let hint = Some("raise the quota".to_owned());
             event(
                 at,
                 EventKind::StepFailed {

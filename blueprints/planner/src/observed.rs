@@ -399,7 +399,8 @@ impl ObservedNode {
     }
 
     fn reset_for_new_machine(&mut self) {
-        let (published, published_at) = (self.published.take(), self.published_at);
+        let published = self.published.take();
+        let published_at = self.published_at;
         *self = Self { published, published_at, is_recreated: true, ..Self::default() };
     }
 }

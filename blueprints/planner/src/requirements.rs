@@ -26,8 +26,8 @@ pub fn for_role(
     stack: &Stack,
     pins: &Pins,
 ) -> Requirements {
-    let (ignored, platform) =
-        (blueprint.preflight.ignored.clone(), Some(platform(role, architecture, stack, pins)));
+    let ignored = blueprint.preflight.ignored.clone();
+    let platform = Some(platform(role, architecture, stack, pins));
     let mut requirements = Requirements { ignored, platform, ..Requirements::default() };
     let sites: BTreeSet<_> = blueprint.groups.values().map(|group| &group.site).collect();
     if sites.len() > 1 {

@@ -385,7 +385,8 @@ pub fn plan_software(
                     .push(ReleaseConflict::Foreign { name: name.clone(), namespace: namespace.clone() });
             }
             (None, Some(other)) => {
-                let (from, to) = (other.namespace.clone(), namespace.clone());
+                let from = other.namespace.clone();
+                let to = namespace.clone();
                 plan.conflicts.push(ReleaseConflict::Moved { name: name.clone(), from, to });
             }
             _ => match current.and_then(|current| unsupported_change(name, release, current)) {
@@ -427,7 +428,8 @@ fn unsupported_change(
 
 /// The releases that `name` needs, directly or through others.
 fn all_needs(name: &ReleaseName, desired: &BTreeMap<ReleaseName, DesiredRelease>) -> BTreeSet<ReleaseName> {
-    let (mut found, mut queue) = (BTreeSet::new(), vec![name]);
+    let mut found = BTreeSet::new();
+    let mut queue = vec![name];
     while let Some(next) = queue.pop() {
         let needs = desired.get(next).into_iter().flat_map(|release| &release.needs);
         queue.extend(needs.filter(|needed| found.insert((*needed).clone())));
@@ -586,8 +588,8 @@ mod tests {
             );
             matches!(plan.conflicts[..], [ReleaseConflict::Immutable { .. }])
         };
-        let (storage, volume) =
-            (|size| json!({ "storage": size }), |size| json!({ "volume": { "size": size } }));
+        let storage = |size| json!({ "storage": size });
+        let volume = |size| json!({ "volume": { "size": size } });
         assert!(is_refused(json!({}), storage("6Gi"), ReleaseStatus::Deployed));
         assert!(is_refused(volume("1Gi"), volume("2Gi"), ReleaseStatus::Deployed));
         assert!(!is_refused(json!({}), storage("5Gi"), ReleaseStatus::Deployed));

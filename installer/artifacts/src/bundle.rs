@@ -147,7 +147,8 @@ impl BundleJob {
             (nodes, spool) =
                 single_file_tree(&image.name, oci::FILE_NAME, 0o644, &archive, new_spool()?)?.finish();
         }
-        let (total, staged) = (pack::total_bytes(&nodes), staging.file()?);
+        let total = pack::total_bytes(&nodes);
+        let staged = staging.file()?;
         let mut on_progress = |done| self.report_progress(Stage::Pack, done, total).map_err(io::Error::other);
         let written = pack::write(&nodes, &spool, HashingWriter::new(staged.as_file()), &mut on_progress);
         let written = written.map_err(|source| self.write_error(source, staged.path()))?;

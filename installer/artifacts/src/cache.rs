@@ -91,7 +91,8 @@ impl Cache {
         if target.is_file() {
             return Ok(target);
         }
-        let (source, staging) = (self.blob_path(bundle), self.staging()?);
+        let source = self.blob_path(bundle);
+        let staging = self.staging()?;
         let mut staged = staging.file()?;
         let extract = || {
             let mut archive = tar::Archive::new(zstd::Decoder::new(File::open(&source)?)?);
@@ -130,7 +131,8 @@ impl Cache {
         let mut file = File::open(path).map_err(ArtifactError::file("read", path))?;
         let (found, size) = digest_of(&mut file).map_err(ArtifactError::file("read", path))?;
         if found != *expected {
-            let (name, expected) = (name.to_owned(), expected.clone());
+            let name = name.to_owned();
+            let expected = expected.clone();
             return Err(ArtifactError::WrongDigest { name, expected, found });
         }
         let staged = TempPath::try_from_path(path).map_err(ArtifactError::file("read", path))?;

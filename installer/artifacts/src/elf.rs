@@ -90,7 +90,8 @@ pub(crate) mod tests {
     pub(crate) fn minimal_elf(needs: &str) -> Vec<u8> {
         let mut file = vec![0; 64 + 2 * 64];
         file[..7].copy_from_slice(b"\x7fELF\x02\x01\x01");
-        let (need, strings) = (file.len() as u64, file.len() as u64 + 32);
+        let need = file.len() as u64;
+        let strings = file.len() as u64 + 32;
         let mut put = |at: usize, bytes: &[u8]| file[at..at + bytes.len()].copy_from_slice(bytes);
         put(0x28, &64_u64.to_le_bytes());
         put(0x3a, &64_u16.to_le_bytes());

@@ -114,7 +114,9 @@ async fn with_progress<T>(
 
 /// Runs [`Cache::verify_and_store`] on a blocking thread, and returns the size of the file.
 async fn verify_and_store(cache: &Cache, path: PathBuf, name: &str, expected: &Digest) -> Result<u64> {
-    let (cache, artifact, expected) = (cache.clone(), name.to_owned(), expected.clone());
+    let cache = cache.clone();
+    let artifact = name.to_owned();
+    let expected = expected.clone();
     let hashed =
         tokio::task::spawn_blocking(move || cache.verify_and_store(&artifact, &path, &expected)).await;
     hashed.map_err(|_| ArtifactError::Cancelled { artifact: name.to_owned() })?.map(|blob| blob.size)

@@ -171,7 +171,8 @@ impl PlatformImage {
 
 impl CachedLayer {
     fn new(cache: &Cache, blob: &Blob) -> Result<Self> {
-        let (path, key) = (cache.blob_path(&blob.digest), Digest::of_json(&("diff id", &blob.digest)));
+        let path = cache.blob_path(&blob.digest);
+        let key = Digest::of_json(&("diff id", &blob.digest));
         if let Some(diff_id) = cache.cached_result(&key) {
             return Ok(Self { path, blob: blob.clone(), diff_id });
         }

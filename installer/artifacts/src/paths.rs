@@ -65,7 +65,8 @@ pub(crate) fn destination(path: &str, target: &str) -> Result<String, &'static s
 /// The relative target for a symlink at `path` that points to `destination`.
 pub(crate) fn relative(path: &str, destination: &str) -> String {
     let split = |text| str::split(text, '/').filter(|part| !part.is_empty()).collect::<Vec<&str>>();
-    let (from, to) = (split(parent(path)), split(destination));
+    let from = split(parent(path));
+    let to = split(destination);
     let shared = from.iter().zip(&to).take_while(|(one, other)| one == other).count();
     let up = from[shared..].iter().map(|_| "..");
     let parts: Vec<&str> = up.chain(to[shared..].iter().copied()).collect();

@@ -39,13 +39,15 @@ pub(crate) async fn archived_program(cache: &Cache, archive: Archive, path: &str
         fetch_archive(&Downloader::default(), cache, archive.clone(), &|_| ()).await?;
     }
     let artifact = path.to_owned();
-    let (cache, path) = (cache.clone(), path.to_owned());
+    let cache = cache.clone();
+    let path = path.to_owned();
     let task = tokio::task::spawn_blocking(move || extract(&cache, &archive, path, &target).map(|()| target));
     task.await.map_err(|_| ArtifactError::Cancelled { artifact })?
 }
 
 fn extract(cache: &Cache, archive: &Archive, path: String, target: &Path) -> Result<()> {
-    let (name, staging) = (file_name(&archive.url), cache.staging()?);
+    let name = file_name(&archive.url);
+    let staging = cache.staging()?;
     let spool = tempfile::tempfile_in(staging.path()).map_err(|source| ArtifactError::Spool { source })?;
     let mut tree = Tree::new(Filter { keep: vec![path.clone()], drop: Vec::new() }, spool);
     unpack::add_archive(&mut tree, name, &cache.blob_path(&archive.sha256), archive)?;

@@ -74,7 +74,8 @@ fn needed_closure(tree: &Tree, architecture: Architecture) -> Result<BTreeMap<St
         let mut waiting = needed_libraries(tree.read(content)).unwrap_or_default();
         while let Some(library) = waiting.pop() {
             let Some(content) = tree.library(&library) else {
-                let (package, path) = (package.to_owned(), path.to_owned());
+                let package = package.to_owned();
+                let path = path.to_owned();
                 return Err(ArtifactError::MissingLibrary { package, path, library });
             };
             if found.insert(library, content).is_none() {

@@ -191,7 +191,8 @@ pub fn artifact_specs(
                 ResolvedSource::File(file.clone(), files.get(&file.path).ok_or_else(missing)?.clone())
             }
         };
-        let (mut provided, mut release) = (stack.provided.clone(), None);
+        let mut provided = stack.provided.clone();
+        let mut release = None;
         if let Source::Deb(deb) = declared {
             provided.extend(deb.without.iter().cloned());
             release = choice.release_of(name.as_str(), deb.release.as_deref()).map(str::to_owned);

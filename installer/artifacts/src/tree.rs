@@ -241,7 +241,8 @@ impl Tree {
         for (path, content, package) in self.files() {
             let needed = needed_libraries(self.read(content)).unwrap_or_default();
             if let Some(library) = needed.into_iter().find(|library| !available.contains(library.as_str())) {
-                let (package, path) = (package.to_owned(), path.to_owned());
+                let package = package.to_owned();
+                let path = path.to_owned();
                 return Err(ArtifactError::MissingLibrary { package, path, library });
             }
         }
@@ -252,8 +253,8 @@ impl Tree {
     pub(crate) fn check_parents_are_dirs(&self) -> Result<()> {
         for (path, (_, origin)) in &self.nodes {
             if let Some((_, ancestor_origin)) = self.non_dir_ancestor(path) {
-                let (first, second) =
-                    (self.packages[*ancestor_origin].clone(), self.packages[*origin].clone());
+                let first = self.packages[*ancestor_origin].clone();
+                let second = self.packages[*origin].clone();
                 return Err(ArtifactError::Conflict { path: path.clone(), first, second });
             }
         }
@@ -368,7 +369,8 @@ pub(crate) struct Spool {
 
 impl Spool {
     fn append(&mut self, mut bytes: impl Read) -> Result<Content, EntryError> {
-        let (id, offset) = (self.next, self.end);
+        let id = self.next;
+        let offset = self.end;
         self.next += 1;
         loop {
             let count = match bytes.read(&mut self.buffer) {
@@ -389,8 +391,10 @@ impl Spool {
         if one.size != other.size {
             return Ok(false);
         }
-        let (mut one, mut other) = (self.reader(one), self.reader(other));
-        let (mut left, mut right) = (vec![0; 1 << 16], vec![0; 1 << 16]);
+        let mut one = self.reader(one);
+        let mut other = self.reader(other);
+        let mut left = vec![0; 1 << 16];
+        let mut right = vec![0; 1 << 16];
         loop {
             let count = one.read(&mut left)?;
             other.read_exact(&mut right[..count])?;

@@ -40,7 +40,8 @@ pub(crate) fn add_deb(tree: &mut Tree, package: &str, path: &Path) -> Result<()>
 /// Returns the content of the member `data.tar*` of a Debian package, which is an `ar` archive (deb(5), ar(5)).
 fn data_member(mut file: File) -> io::Result<impl Read> {
     let invalid = || io::Error::other("the file is not a Debian package");
-    let (mut magic, mut header) = ([0; 8], [0; 60]);
+    let mut magic = [0; 8];
+    let mut header = [0; 60];
     if file.read_exact(&mut magic).is_err() || magic != *b"!<arch>\n" {
         return Err(invalid());
     }

@@ -22,7 +22,8 @@ stack: { name: kubernetes }
 #[test]
 fn admin_cert_writes_a_short_lived_certificate_and_a_private_key() {
     let temp_dir = tempfile::tempdir().expect("a directory");
-    let (dir, out) = (temp_dir.path(), temp_dir.path().join("my certs"));
+    let dir = temp_dir.path();
+    let out = temp_dir.path().join("my certs");
     fs::write(dir.join("cluster.yaml"), BLUEPRINT).expect("written");
     let issue = |args: &[&str]| castrum(dir, &[&["keys", "admin-cert", "--out", "my certs"], args].concat());
     assert!(!issue(&[]).status.success(), "there is no cluster yet");

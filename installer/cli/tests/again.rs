@@ -70,7 +70,8 @@ impl TestDir {
         command.args(args).current_dir(self.0.path()).env_clear().env("HOME", self.0.path());
         let running = command.stdin(terminal).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
         let mut running = running.expect("castrum runs");
-        let (mut message, mut errors) = (Vec::new(), running.stderr.take().expect("a pipe"));
+        let mut message = Vec::new();
+        let mut errors = running.stderr.take().expect("a pipe");
         while !message.ends_with(b"to continue: ") {
             let mut byte = [0];
             assert_eq!(errors.read(&mut byte).expect("read"), 1, "{}", String::from_utf8_lossy(&message));

@@ -278,7 +278,8 @@ fn keyring_can_be_reencrypted_with_a_passphrase_or_a_key() {
         command.stdin(std::process::Stdio::null()).output().expect("castrum runs")
     };
     assert_eq!(code(&run("", "apply --yes")), 0);
-    let (old, new) = ("CASTRUM_KEYRING_PASSPHRASE=first", "CASTRUM_KEYRING_NEW_PASSPHRASE=first");
+    let old = "CASTRUM_KEYRING_PASSPHRASE=first";
+    let new = "CASTRUM_KEYRING_NEW_PASSPHRASE=first";
     assert_eq!(code(&run(new, "keys reseal")), 64, "confirmation should require a terminal");
     let sealed = run(new, "keys reseal --yes");
     assert_eq!(code(&sealed), 0, "{}", text(&sealed.stderr));

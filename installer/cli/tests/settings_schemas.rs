@@ -138,7 +138,8 @@ fn invalid_secret_is_not_printed() {
 #[test]
 fn groups_must_match_what_the_provider_accepts() {
     let project = Project::new(&rack_verdict());
-    let (named, addressed) = ("machines: [{ name: one }]", "machines: [{ address: one }]");
+    let named = "machines: [{ name: one }]";
+    let addressed = "machines: [{ address: one }]";
     for (provider, group, part) in [
         ("rack", "count: 1", "needs `machines`"),
         ("rack", addressed, "not an `address`"),

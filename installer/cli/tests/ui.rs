@@ -91,7 +91,8 @@ impl Dashboard {
             body.len()
         );
         stream.write_all(text.as_bytes()).expect("the request is sent");
-        let (mut body, mut headers) = (BufReader::new(stream), String::new());
+        let mut body = BufReader::new(stream);
+        let mut headers = String::new();
         while body.read_line(&mut headers).expect("a header") > "\r\n".len() {}
         let status = headers.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status");
         Response { status, headers, body }

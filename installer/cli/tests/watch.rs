@@ -60,7 +60,8 @@ impl Project {
         command.args(["watch", "--interval", "1s", "--alert-command"]);
         command.arg("echo \"sent $CASTRUM_ALERT $CASTRUM_ALERT_STATUS\"").current_dir(self.0.path());
         command.env_clear().env("HOME", self.0.path()).env("PATH", "/usr/bin:/bin").stderr(log);
-        let (mut running, started) = (Running(command.spawn().expect("castrum runs")), Instant::now());
+        let mut running = Running(command.spawn().expect("castrum runs"));
+        let started = Instant::now();
         while !self.read("log").contains(expected) {
             assert!(started.elapsed() < Duration::from_mins(2), "{}", self.read("log"));
             sleep(Duration::from_millis(100));

@@ -193,7 +193,8 @@ impl OfflineBundle {
     ) -> Result<(), Error> {
         let cache = cache()?;
         let images = self.images.iter().map(|(reference, image)| {
-            let ((name, tag), path) = (reference.on_masters(), cache.blob_path(&image.archive));
+            let (name, tag) = reference.on_masters();
+            let path = cache.blob_path(&image.archive);
             let archive = Box::pin(async move { Ok(Box::new(path) as ArchiveFile) });
             RegistryImage { name, tag, digest: image.digest.clone(), archive }
         });
@@ -375,7 +376,8 @@ mod tests {
 
     fn index(etcd: &str, chart: &str) -> BundleIndex {
         let digest = Digest::of(etcd.as_bytes());
-        let (name, architecture) = ("etcd".to_owned(), "amd64".to_owned());
+        let name = "etcd".to_owned();
+        let architecture = "amd64".to_owned();
         let package = LockedPackage {
             name,
             version: etcd.to_owned(),
@@ -418,7 +420,8 @@ mod tests {
     #[test]
     fn bundle_with_other_pins_is_an_upgrade_that_can_be_rolled_back() {
         let mut pins = ClusterRecord::new("0123456789ab".parse().unwrap(), "demo".parse().unwrap()).pins;
-        let (first, second) = (index("1", "1"), index("2", "2"));
+        let first = index("1", "1");
+        let second = index("2", "2");
         assert!(merge_pins(&mut pins, &first).is_empty());
         assert_eq!(merge_pins(&mut pins, &second), ["etcd", "shop"]);
         assert!(merge_pins(&mut pins, &second).is_empty(), "a repeated apply is no upgrade");

@@ -56,7 +56,8 @@ pub async fn pin(
     pins.components.retain(|name, _| sources.contains_key(name));
     let new = unpinned(sources, pins);
     if !new.is_empty() {
-        let (id, reason) = (StepId::ResolvePackages, StepReason::UnpinnedComponents { count: new.len() });
+        let id = StepId::ResolvePackages;
+        let reason = StepReason::UnpinnedComponents { count: new.len() };
         pins.components
             .extend(resolve_step(id, reason, new, ListFreshness::Cached, mirror, cache, events).await?);
     }
@@ -82,7 +83,8 @@ pub async fn resolve_newest(
     events: &Events,
 ) -> Result<BTreeMap<ComponentName, LockedComponent>, PinError> {
     sources.retain(|name, spec| spec.is_deb() && (chosen.is_empty() || chosen.contains(name)));
-    let (id, reason) = (StepId::CheckPackages, StepReason::PackagedComponents { count: sources.len() });
+    let id = StepId::CheckPackages;
+    let reason = StepReason::PackagedComponents { count: sources.len() };
     Ok(resolve_step(id, reason, sources, ListFreshness::Fresh, mirror, cache, events).await?)
 }
 
@@ -93,7 +95,8 @@ pub fn changed_archives(
     pins: &Pins,
 ) -> BTreeMap<ComponentName, LockedComponent> {
     let changed = unpinned(sources, pins).into_iter().filter_map(|(name, spec)| {
-        let (source, packages) = (Some(spec.digest()), vec![spec.archive_package()?]);
+        let source = Some(spec.digest());
+        let packages = vec![spec.archive_package()?];
         let previous =
             pins.previous_components.get(&name).filter(|previous| previous.source == source).cloned();
         Some((
@@ -282,7 +285,8 @@ pub(crate) async fn bundle_missing(
     if missing.is_empty() {
         return Ok(());
     }
-    let (id, reason) = (StepId::BuildBundles, StepReason::MissingBundles { count: missing.len() });
+    let id = StepId::BuildBundles;
+    let reason = StepReason::MissingBundles { count: missing.len() };
     events.emit(EventKind::StepStarted { id: id.clone(), reason });
     let bundles = build_bundles(&missing, &pins.components, mirror, cache, events).await?;
     let bytes: u64 = bundles.values().map(|bundle| bundle.size).sum();
@@ -290,7 +294,8 @@ pub(crate) async fn bundle_missing(
     for (component, bundle) in bundles {
         let Some(locked) = pins.components.get_mut(&component) else { continue };
         if let Some(pinned) = locked.bundle.as_ref().filter(|pinned| pinned.digest != bundle.digest) {
-            let (built, pinned) = (bundle.digest, pinned.digest.clone());
+            let built = bundle.digest;
+            let pinned = pinned.digest.clone();
             return Err(PinError::BundleMismatch { component, built, pinned });
         }
         pin_bundle(locked, bundle, cache);
@@ -440,8 +445,10 @@ mod tests {
         };
         let named = specs_of("usr/bin/etcd, usr/bin/etcdctl", Some("trixie"));
         assert_eq!(released(&named, &pins), Some(Some("trixie".to_owned())), "nothing is pinned yet");
-        let (name, version) = ("etcd-server".to_owned(), "3.4".to_owned());
-        let (architecture, sha256) = ("amd64".to_owned(), Digest::of(b"etcd"));
+        let name = "etcd-server".to_owned();
+        let version = "3.4".to_owned();
+        let architecture = "amd64".to_owned();
+        let sha256 = Digest::of(b"etcd");
         let packages = vec![LockedPackage { name, version, architecture, sha256, size: 1, path: None }];
         let source = Some(named[&etcd].digest());
         let pinned = LockedComponent { source, packages, ..LockedComponent::default() };

@@ -94,7 +94,9 @@ impl ScriptOutput<'_> {
                 Some(Chunk::Exit(status)) => {
                     let stderr =
                         format!("{} ({status})", self.last_stderr_line().as_deref().unwrap_or("no output"));
-                    let (script_name, component, node) = (self.script_name, component.clone(), node.clone());
+                    let script_name = self.script_name;
+                    let component = component.clone();
+                    let node = node.clone();
                     return Err(ScriptError::Failed { script_name, component, node, stderr });
                 }
             }

@@ -53,7 +53,8 @@ impl Software {
         if !context.blueprint.software.is_empty() {
             let cache = &cache()?;
             let resolved = context.blueprint.software.iter().map(async |(name, release)| {
-                let (local, pinned) = (context.charts.get(name), pins.charts.get(name));
+                let local = context.charts.get(name);
+                let pinned = pins.charts.get(name);
                 Ok::<_, Error>((
                     name,
                     sources::resolve(release, local, pinned, cache, &context.blueprint, &context.base_dir)
@@ -116,7 +117,8 @@ impl Software {
                 };
                 release.values.values_mut().try_for_each(|value| substitute(value, &variables))?;
             }
-            let (mut values, mut secrets) = (release.values.clone(), Vec::new());
+            let mut values = release.values.clone();
+            let mut secrets = Vec::new();
             for (path, source) in secret_sources(name, &release, chart) {
                 let secret = read_secret(context, keyring, &source).map_err(|error| Error {
                     message: format!("`software.{name}`: {}", error.message),
@@ -399,7 +401,8 @@ mod tests {
             };
             plan_software(&BTreeMap::new(), &names.iter().map(installed).collect::<Vec<_>>())
         };
-        let (mut plan, approved) = (uninstall(&["cache", "db"]), uninstall(&["cache"]));
+        let mut plan = uninstall(&["cache", "db"]);
+        let approved = uninstall(&["cache"]);
         let errors: Vec<_> =
             skip_unapproved(&mut plan, &approved).into_iter().map(|error| error.message).collect();
         assert_eq!(errors, ["did not uninstall `db`, because the approved plan did not list that"]);

@@ -271,7 +271,9 @@ fn set_at(values: &mut Map<String, Value>, path: &[Segment], value: Value) {
 
 /// The documents of a YAML stream, without their separators.
 pub fn documents(stream: &str) -> impl Iterator<Item = &str> {
-    let (mut documents, mut start, mut at) = (Vec::new(), 0, 0);
+    let mut documents = Vec::new();
+    let mut start = 0;
+    let mut at = 0;
     for line in stream.split_inclusive('\n') {
         if line
             .strip_prefix("---")
@@ -314,11 +316,14 @@ fn relative(path: &Path, root: &Path) -> String {
 
 /// Follows symbolic links, as Helm does, and skips hidden directories such as `.git`.
 fn read_directory(root: &Path) -> io::Result<Files> {
-    let (mut files, mut dirs, mut size) = (Files::new(), vec![root.to_owned()], 0);
+    let mut files = Files::new();
+    let mut dirs = vec![root.to_owned()];
+    let mut size = 0;
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
-            let (path, metadata) = (entry.path(), fs::metadata(entry.path())?);
+            let path = entry.path();
+            let metadata = fs::metadata(entry.path())?;
             if metadata.is_file() {
                 size += metadata.len();
                 check_size(size)?;
@@ -340,7 +345,8 @@ fn read_archive(path: &Path) -> io::Result<Files> {
 }
 
 fn read_tar(tar: impl io::Read) -> io::Result<Files> {
-    let (mut archive, mut files) = (tar::Archive::new(tar), Files::new());
+    let mut archive = tar::Archive::new(tar);
+    let mut files = Files::new();
     for entry in archive.entries()? {
         let mut entry = entry?;
         if !entry.header().entry_type().is_file() {

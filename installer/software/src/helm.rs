@@ -139,10 +139,12 @@ fn memory_file(content: &[u8]) -> io::Result<File> {
 /// is dropped, Helm is asked to stop, and marks the release as failed.
 pub async fn run(mut command: Command, input: &[u8]) -> Result<String, Error> {
     let run = async {
-        let (mut stdout, mut stderr) = (memory_file(&[])?, memory_file(&[])?);
+        let mut stdout = memory_file(&[])?;
+        let mut stderr = memory_file(&[])?;
         command.stdin(memory_file(input)?).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
         let status = StopOnDrop(command.process_group(0).spawn()?).0.wait().await?;
-        let (file, mut bytes) = (if status.success() { &mut stdout } else { &mut stderr }, Vec::new());
+        let file = if status.success() { &mut stdout } else { &mut stderr };
+        let mut bytes = Vec::new();
         file.rewind()?;
         file.read_to_end(&mut bytes)?;
         Ok((status, String::from_utf8_lossy(&bytes).into_owned()))

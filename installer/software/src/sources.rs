@@ -159,7 +159,8 @@ pub async fn resolve(
         let chart = local.expect("validation has read every local chart");
         return Ok(pin(Arc::clone(chart), release.source.to_string(), chart.digest()));
     };
-    let (source, wanted) = (format!("{url}/{name}"), release.version.as_deref());
+    let source = format!("{url}/{name}");
+    let wanted = release.version.as_deref();
     let pinned = pinned.filter(|pinned| pinned.source == source && satisfies(&pinned.version, wanted));
     let sha256 = match pinned {
         Some(pinned) if cache.blob(&pinned.sha256).is_some() => pinned.sha256.clone(),

@@ -38,7 +38,9 @@ mod tests {
     #[test]
     fn failed_agent_update_is_not_retried_until_the_desired_agent_changes() {
         let blob = |text: &str| Blob { digest: Digest::of(text.as_bytes()), size: 1 };
-        let (first, second, third) = (blob("1"), blob("2"), blob("3"));
+        let first = blob("1");
+        let second = blob("2");
+        let third = blob("3");
         let failed_update =
             FailedAgentUpdate { agent: second.digest.clone(), reason: "it did not come up".to_owned() };
         assert_eq!(check_agent_update(&first, &first.digest, None), AgentUpdate::UpToDate);

@@ -351,7 +351,8 @@ fn crashing_process_is_not_healthy_between_crashes() {
 fn oneshot_unit_is_starting_while_it_runs_and_healthy_as_soon_as_it_succeeds() {
     let unit = Some("[Service]\nType=oneshot\nRemainAfterExit=yes\n".to_owned());
     let task = ComponentManifest { unit, checks: Vec::new(), ..component("task", 1, &[], 1) };
-    let (manifest, mut facts) = (manifest(Role::Agent, 1, vec![task]), NodeFacts::default());
+    let manifest = manifest(Role::Agent, 1, vec![task]);
+    let mut facts = NodeFacts::default();
     let _ = converge(&manifest, &mut facts);
     for (state, restarts, expected) in
         [(UnitState::Activating, 0, Phase::Starting), (UnitState::Active, 2, Phase::Healthy)]
@@ -417,7 +418,8 @@ fn component_without_a_process_is_not_healthy_before_its_dependencies() {
     let mut chain = vec![component("base", 1, &[], 1), component("mid", 2, &["base"], 1)];
     chain[1].unit = None;
     chain.push(component("top", 3, &["mid"], 1));
-    let (manifest, mut facts) = (manifest(Role::Agent, 1, chain), NodeFacts::default());
+    let manifest = manifest(Role::Agent, 1, chain);
+    let mut facts = NodeFacts::default();
     let _ = converge(&manifest, &mut facts);
     for state in facts.components.values_mut() {
         (state.unit.state, state.healthy_with) = (UnitState::Inactive, None);

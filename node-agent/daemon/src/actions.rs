@@ -91,7 +91,8 @@ impl ActionExecutor {
         let requirements =
             manifest.preflight.as_ref().map(|preflight| preflight.requirements.clone()).unwrap_or_default();
         let paths = self.paths.clone();
-        let (required, probe_ports) = (requirements.clone(), listeners.open_ports());
+        let required = requirements.clone();
+        let probe_ports = listeners.open_ports();
         let measured = run_blocking(move || measure(&paths, &required, is_fresh, &probe_ports)).await;
         let mut measurements = measured.ok_or(ActionError::NoThread)?;
         // A peer's probe may have opened listeners in the meantime, on ports that were thus free.
@@ -202,7 +203,8 @@ impl ActionExecutor {
                         .into_iter()
                         .flat_map(|(dir, names)| names.iter().map(move |name| dir.join(name)))
                         .collect();
-                let (store, runtimes) = (paths.store(), paths.runtimes());
+                let store = paths.store();
+                let runtimes = paths.runtimes();
                 let removal = run_blocking(move || {
                     garbage.iter().try_for_each(|path| remove_atomic(path))?;
                     bundle::remove_unused_runtimes(&store, &runtimes)
@@ -215,7 +217,8 @@ impl ActionExecutor {
     }
 
     async fn verified_blob(&self, digest: &Digest) -> Result<PathBuf, ActionError> {
-        let (store, digest) = (Arc::clone(&self.context.artifact_store), digest.clone());
+        let store = Arc::clone(&self.context.artifact_store);
+        let digest = digest.clone();
         Ok(run_blocking(move || store.verify(&digest)).await.ok_or(ActionError::NoThread)??)
     }
 }

@@ -152,7 +152,8 @@ impl ArtifactStore {
         let (sender, result) = watch::channel(None);
         let (progress_sender, progress) = watch::channel(None);
         in_flight.insert(blob.clone(), (result.clone(), Download { size: blob.size, progress }));
-        let (store, blob) = (Arc::clone(self), blob.clone());
+        let store = Arc::clone(self);
+        let blob = blob.clone();
         tokio::spawn(async move {
             let fetched = fetch::fetch(&store, &blob, &progress_sender).await.map_err(Arc::new);
             lock(&store.in_flight).remove(&blob);

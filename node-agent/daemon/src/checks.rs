@@ -156,7 +156,9 @@ impl CheckRunner {
     fn start(&mut self, key: Key, scheduled: ScheduledCheck) -> RunningCheck {
         self.started += 1;
         let task_id = self.started;
-        let (check, tls, sender) = (scheduled.check.clone(), Arc::clone(&self.tls), self.sender.clone());
+        let check = scheduled.check.clone();
+        let tls = Arc::clone(&self.tls);
+        let sender = self.sender.clone();
         let task = Task::spawn(async move {
             let timeout = Duration::from_secs(check.timeout.into());
             let mut interval = CheckInterval::new(Duration::from_secs(check.every.into()));
@@ -319,7 +321,8 @@ mod tests {
     #[tokio::test]
     async fn check_history_survives_an_agent_restart_unless_its_file_is_corrupt() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, history_path) = (dir.path().join("there"), dir.path().join("history.json"));
+        let path = dir.path().join("there");
+        let history_path = dir.path().join("history.json");
         let run_agent = || async {
             let mut checks = checks(&history_path);
             checks.sync(scheduled(&path, "one"));

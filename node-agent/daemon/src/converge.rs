@@ -243,7 +243,8 @@ impl Converger {
         if let Err(error) = self.executor.context.remove_unused_snapshots(SNAPSHOT_GRACE) {
             warn!(error = chain(&error), "failed to remove the snapshots of finished restores");
         }
-        let (generation, observation) = (manifest.generation, self.observe(manifest)?);
+        let generation = manifest.generation;
+        let observation = self.observe(manifest)?;
         let Some(round) = self.machine.reconcile(observation, now)? else {
             let reason =
                 self.machine.state().rolled_back.as_ref().map(|rollback| rollback.reason.to_string());
@@ -263,7 +264,8 @@ impl Converger {
             _ => {}
         }
         for component in round.manifest.components.iter().filter(|c| round.read_logs.contains(&c.name)) {
-            let (name, unit) = (component.name.clone(), component.unit_name());
+            let name = component.name.clone();
+            let unit = component.unit_name();
             self.journal_reads.spawn(async move { (name, read_journal(&unit).await) });
         }
         for action in &round.decision.actions {
@@ -298,7 +300,8 @@ impl Converger {
             let checks = component.map_or_else(BTreeMap::new, |component| {
                 self.checks.fresh_results(&name, &component.checks, &self.invocations(&manifest, component))
             });
-            let (unit, answer) = (self.executor.systemd.snapshot(&name), self.workloads.get(&name));
+            let unit = self.executor.systemd.snapshot(&name);
+            let answer = self.workloads.get(&name);
             let workloads = answer.map(|(workloads, _)| workloads.clone());
             let recount_workload = answer.is_some_and(|(_, at)| at.elapsed() > RECOUNT_EVERY);
             (name, ComponentObservation { unit, checks, workloads, recount_workload })
@@ -322,8 +325,10 @@ impl Converger {
             self.announce_manifest();
         }
         info!(component = action.component().map(field::display), "{}", action.as_str());
-        let (executor, manifest, action, finished_sender) =
-            (Arc::clone(&self.executor), Arc::clone(manifest), action.clone(), self.finished_sender.clone());
+        let executor = Arc::clone(&self.executor);
+        let manifest = Arc::clone(manifest);
+        let action = action.clone();
+        let finished_sender = self.finished_sender.clone();
         tokio::spawn(async move {
             let mut workloads = None;
             let result = match &action {

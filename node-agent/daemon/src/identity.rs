@@ -139,7 +139,8 @@ impl Identity {
         let verify_keys = keys.collect::<Option<Vec<_>>>();
         let verify_keys = verify_keys.ok_or_else(|| bad("verify_key", "not 32 bytes in base64"))?;
         let authorities: Vec<String> = std::iter::once(boot.ca).chain(boot.authorities).collect();
-        let (trusted, others) = (certificates("cluster's CA certificate", &authorities)?, boot.former_cas);
+        let trusted = certificates("cluster's CA certificate", &authorities)?;
+        let others = boot.former_cas;
         let former = certificates("CA certificate of an earlier keyring", &others)?;
         Ok(Self {
             root: root.to_owned(),
@@ -229,7 +230,8 @@ impl Identity {
         for former in &self.former {
             component_roots.add(former.clone()).map_err(IdentityError::Tls)?;
         }
-        let (components, client) = (client(component_roots)?, client(self.roots()?)?);
+        let components = client(component_roots)?;
+        let client = client(self.roots()?)?;
         let verifier = Arc::new(verifier::CallerVerifier::new(self.roots()?)?);
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])

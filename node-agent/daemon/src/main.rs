@@ -48,7 +48,9 @@ fn main() -> ExitCode {
 }
 
 fn run(paths: &Paths, arguments: &[String]) -> Result<ExitCode, Failure> {
-    let (root, stdin, stdout) = (paths.root(), &mut io::stdin(), &mut io::stdout());
+    let root = paths.root();
+    let stdin = &mut io::stdin();
+    let stdout = &mut io::stdout();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["run"] => service::run(paths)?,
         ["status"] => print_file(&paths.status())?,

@@ -57,7 +57,8 @@ pub fn reenroll_command(root: &Path, input: &mut impl Read) -> Result<(), Reenro
     let handover: ResignedManifests = serde_json::from_slice(&text).map_err(ReenrollError::Handover)?;
     let paths = Paths::new(root);
     let stage = paths.at(REENROLL_DIR);
-    let (own, new) = (Identity::load(root)?, Identity::load(&stage)?);
+    let own = Identity::load(root)?;
+    let new = Identity::load(&stage)?;
     let name = |identity: &Identity| format!("{} in cluster {}", identity.node, identity.cluster);
     if (&own.cluster, &own.node) != (&new.cluster, &new.node) {
         return Err(ReenrollError::OtherNode { prepared: name(&new), own: name(&own) });

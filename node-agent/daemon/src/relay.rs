@@ -77,7 +77,8 @@ impl Relay {
         }
         let cursor = watch::Sender::new(changes.newest());
         let joins = Joins::new(max_joins, max_joins_per_node);
-        let (statuses, generations) = (Statuses::default(), BTreeMap::new());
+        let statuses = Statuses::default();
+        let generations = BTreeMap::new();
         let downloads = DownloadTrees::default();
         let state = State { changes, manifests, statuses, joins, downloads, generations };
         Ok(Self { identity, state: Mutex::new(state), cursor })
@@ -191,7 +192,8 @@ impl Relay {
         let state_of_request = {
             let mut state = lock(&self.state);
             state.expire();
-            let (node, csr) = (request.statement.node.clone(), Digest::of(&request.statement.csr));
+            let node = request.statement.node.clone();
+            let csr = Digest::of(&request.statement.csr);
             let state_of_request = state.joins.submit(request, from, Instant::now())?;
             if matches!(state_of_request, JoinRequestState::Wait(_)) {
                 self.changed(&mut state, ChangeKey::Join(node, csr));

@@ -125,7 +125,8 @@ impl Device {
     }
 
     fn zero(&self, range: Range<u64>) -> Result<(), Error> {
-        let (mut offset, end) = (range.start, range.end.min(self.size));
+        let mut offset = range.start;
+        let end = range.end.min(self.size);
         let zeros = buffer(MIB);
         while offset < end {
             let length = usize::try_from(end - offset).map_or(zeros.len(), |left| left.min(zeros.len()));

@@ -76,7 +76,8 @@ fn simulated_disks(dir: &Path) -> Result<Vec<Disk>, Error> {
 }
 
 fn physical_disks() -> Result<Vec<Disk>, Error> {
-    let (mut names, mut changed) = (Vec::new(), Instant::now());
+    let mut names = Vec::new();
+    let mut changed = Instant::now();
     wait_for(DISKS_TIMEOUT, || {
         let current = list(Path::new(BLOCK_DEVICES), is_disk).ok()?;
         if current != names {

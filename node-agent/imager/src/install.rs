@@ -49,7 +49,8 @@ pub fn install(client: &Client, device: &Device, install: &Install) -> Result<Op
     }
 
     client.log(format!("writing the image ({} MiB) to disk {}", install.image_bytes / MIB, device.name));
-    let (started, image) = (Instant::now(), client.image()?);
+    let started = Instant::now();
+    let image = client.image()?;
     let efi_partition = client.with_progress(install.image_bytes, |written| {
         let head = stream(image, device, install, written)?;
         device.write(table::seed_offset(device), &seed)?;
@@ -88,7 +89,8 @@ fn stream(
 
 /// Copies the image into `pipe`, and returns its hexadecimal digest.
 fn download(mut image: impl Read, mut pipe: PipeWriter) -> Result<String, Error> {
-    let (mut hasher, mut data) = (Sha256::new(), vec![0; 128 << 10]);
+    let mut hasher = Sha256::new();
+    let mut data = vec![0; 128 << 10];
     loop {
         let length = image.read(&mut data).context("download the image")?;
         if length == 0 || pipe.write_all(&data[..length]).is_err() {

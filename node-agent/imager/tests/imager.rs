@@ -190,8 +190,8 @@ impl Fixture {
         // The imager closes the connection when it refuses the image.
         let _ = stream.write_all(&body[..body.len().min(self.image_limit)]);
         if self.kill && path == IMAGE_PATH {
-            let (image, deadline) =
-                (fs::read(self.image()).unwrap(), Instant::now() + Duration::from_mins(1));
+            let image = fs::read(self.image()).unwrap();
+            let deadline = Instant::now() + Duration::from_mins(1);
             while fs::read(self.disk("sda")).unwrap()[4 * MIB..8 * MIB] != image[4 * MIB..8 * MIB] {
                 assert!(Instant::now() < deadline, "the imager wrote nothing");
                 sleep(Duration::from_millis(20));
@@ -233,7 +233,8 @@ fn install_writes_the_image_grows_the_last_partition_and_adds_the_seed() {
     fixture.install().assert_done();
 
     let path = fixture.disk("sda");
-    let (disk, image) = (fs::read(&path).unwrap(), fs::read(fixture.image()).unwrap());
+    let disk = fs::read(&path).unwrap();
+    let image = fs::read(fixture.image()).unwrap();
     assert_eq!(disk.len(), DISK_BYTES);
     assert!(disk[..446] == image[..446] && disk[34 * 512..IMAGE_BYTES] == image[34 * 512..]);
     assert!(disk[38 * MIB..].starts_with(SEED));

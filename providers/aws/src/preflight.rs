@@ -46,8 +46,8 @@ async fn check_existing_network(aws: &Aws, demand: &Demand<'_>) -> Result<(), Fa
     }
     for ((zone, is_public), machines) in needed {
         let subnet = aws.existing_subnet(zone, is_public).await?;
-        let (id, free) =
-            (subnet.subnet_id().unwrap_or_default(), subnet.available_ip_address_count().unwrap_or_default());
+        let id = subnet.subnet_id().unwrap_or_default();
+        let free = subnet.available_ip_address_count().unwrap_or_default();
         aws.site.check_subnet(id, subnet.cidr_block().unwrap_or_default())?;
         if machines > free {
             return Err(invalid(format!(

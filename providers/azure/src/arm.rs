@@ -244,7 +244,8 @@ impl Arm {
         let status_link = first.header("azure-asyncoperation");
         let location = first.header("location").filter(|_| first.status == StatusCode::ACCEPTED);
         let Some(link) = status_link.or(location) else { return Ok(()) };
-        let (started, mut delay) = (Instant::now(), first.retry_after());
+        let started = Instant::now();
+        let mut delay = first.retry_after();
         while started.elapsed() < MAX_OPERATION_TIME {
             tokio::time::sleep(delay.unwrap_or(DEFAULT_POLL_DELAY).max(MIN_POLL_DELAY)).await;
             let poll = self.follow(operation, link).await?;
@@ -279,7 +280,8 @@ impl Arm {
     async fn send(&self, operation: &str, request: RequestBuilder) -> Result<Response, Failure> {
         let lost = |error: reqwest::Error| no_response(operation, &error);
         let response = request.bearer_auth(self.credentials.token().await?).send().await.map_err(lost)?;
-        let (status, headers) = (response.status(), response.headers().clone());
+        let status = response.status();
+        let headers = response.headers().clone();
         let bytes = response.bytes().await.map_err(lost)?;
         let body = match serde_json::from_slice(&bytes) {
             Ok(body) => body,

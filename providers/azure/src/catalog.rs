@@ -139,7 +139,8 @@ fn missing_image(id: &str) -> Failure {
 impl Azure {
     pub(crate) async fn sizes(&self) -> Result<&[Size], Failure> {
         let list = || async {
-            let (subscription, region) = (self.subscription_id(), &self.settings.region);
+            let subscription = self.subscription_id();
+            let region = &self.settings.region;
             let path =
                 format!("{subscription}/providers/Microsoft.Compute/skus?$filter=location eq '{region}'");
             let mut sizes = Vec::new();

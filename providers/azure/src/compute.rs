@@ -147,7 +147,8 @@ impl Azure {
 
     pub(crate) async fn power(&self, machine: &ObservedResource, action: PowerAction) -> Result<(), Failure> {
         let AzureSettings { subscription, resource_group: group, .. } = &self.settings;
-        let (machines, name) = (self.client(json!({})).virtual_machines_client(), self.name(&machine.path));
+        let machines = self.client(json!({})).virtual_machines_client();
+        let name = self.name(&machine.path);
         let is_off = machine.machine.as_ref().is_some_and(|machine| machine.power == PowerState::Off);
         match action {
             PowerAction::Start => outcome(machines.start(group, name, subscription).send().await),

@@ -279,7 +279,8 @@ impl Layout<'_> {
     }
 
     async fn interface(&self, spec: &MachineSpec) -> Result<Value, Failure> {
-        let (site, attached) = (&self.azure.site, &spec.attached);
+        let site = &self.azure.site;
+        let attached = &spec.attached;
         let no_firewall = || invalid(format!("the spec of `{}` names no firewall", self.path));
         let firewall = attached.firewall.as_deref().ok_or_else(no_firewall)?;
         let security_group = self.dependency(ResourceKind::Firewall, firewall, Type::SecurityGroup).await?;
@@ -309,7 +310,8 @@ impl Layout<'_> {
 
     /// The fields that only a new machine gets.
     async fn launch_settings(&self, request: &EnsureRequest, spec: &MachineSpec) -> Result<Value, Failure> {
-        let (site, custom_data) = (&self.azure.site, BASE64_STANDARD.encode(user_data(request)?));
+        let site = &self.azure.site;
+        let custom_data = BASE64_STANDARD.encode(user_data(request)?);
         let image = spec
             .image
             .as_deref()

@@ -189,7 +189,8 @@ impl Azure {
     }
 
     async fn create_new(&self, desired: &DesiredObject<Type>) -> Result<(), Failure> {
-        let (object_type, name) = (desired.object_type, &desired.name);
+        let object_type = desired.object_type;
+        let name = &desired.name;
         match self.get(object_type, name).await? {
             None => {}
             Some(found) if self.site.owner(name, &found.labels).is_some() => {
@@ -268,7 +269,8 @@ impl ObjectApi for Azure {
         existing: &Object<Type>,
         desired: &DesiredObject<Type>,
     ) -> Result<Object<Type>, Failure> {
-        let (object_type, name) = (existing.object_type, &existing.name);
+        let object_type = existing.object_type;
+        let name = &existing.name;
         match object_type {
             Type::Machine => {
                 // The patch replaces the whole list, and a CSI driver may have attached a disk since the listing.

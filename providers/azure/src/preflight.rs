@@ -36,7 +36,8 @@ pub async fn check(azure: &Azure, demand: &Demand<'_>) -> Vec<Failure> {
 
 /// Checks that each machine's image exists, and that its size supports the image, the disks and spot pricing.
 async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
-    let (mut failures, mut generations) = (Vec::new(), BTreeMap::new());
+    let mut failures = Vec::new();
+    let mut generations = BTreeMap::new();
     for id in demand.images() {
         let image = match azure.image(id).await {
             Ok(image) => image,
@@ -101,7 +102,8 @@ async fn identities(azure: &Azure, demand: &Demand<'_>) -> Findings {
 
 async fn existing_network(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let Some(existing) = &azure.site.settings.network else { return Ok(Vec::new()) };
-    let (id, name) = (&existing.id, existing.subnets.first().map_or("", String::as_str));
+    let id = &existing.id;
+    let name = existing.subnets.first().map_or("", String::as_str);
     let wrong = |problem: &str| {
         invalid(format!("the virtual network `{id}` {problem}"))
             .with_hint("correct the site's `network` setting")
@@ -161,7 +163,8 @@ async fn permissions(azure: &Azure, demand: &Demand<'_>) -> Findings {
     if missing.is_empty() {
         return Ok(Vec::new());
     }
-    let (group, missing) = (&azure.settings.resource_group, missing.join(", "));
+    let group = &azure.settings.resource_group;
+    let missing = missing.join(", ");
     let text = format!("the credentials lack these permissions on the resource group `{group}`: {missing}");
     Ok(vec![Failure::new(FailureClass::Denied, text).with_hint(ROLE_HINT)])
 }
@@ -178,8 +181,8 @@ async fn quotas(azure: &Azure, demand: &Demand<'_>) -> Findings {
             add(&machine_type.reference, machine_type.cpus.into());
         }
     }
-    let (networks, balancers) =
-        (demand.missing(ResourceKind::Network), demand.missing(ResourceKind::LoadBalancer));
+    let networks = demand.missing(ResourceKind::Network);
+    let balancers = demand.missing(ResourceKind::LoadBalancer);
     let has_gateway = demand.machines.iter().any(|machine| !machine.options.is_public);
     let gateways = if has_gateway { networks.len() } else { 0 };
     let frontends = if azure.site.settings.private { 0 } else { balancers.len() };

@@ -86,7 +86,8 @@ impl ProcessProvider {
             Connection::open(&launcher, &hello, &context, timeouts.handshake).await?;
         let capabilities = response.capabilities.to_capabilities(&context.name);
         let process = Mutex::new(ProcessState { connection: Some(connection), last_start_failure: None });
-        let (launcher, version) = (Box::new(launcher), response.version);
+        let launcher = Box::new(launcher);
+        let version = response.version;
         Ok(Self { launcher, hello, timeouts, context, capabilities, version, process })
     }
 
@@ -151,7 +152,8 @@ impl ProcessProvider {
         let connection = self.connection().await?;
         let response = connection.call(&method, deadline).await?;
         serde_json::from_value(response).map_err(|error| {
-            let (name, error) = (method.name(), describe_json_error(&error));
+            let name = method.name();
+            let error = describe_json_error(&error);
             self.context.invalid(&format!("returned an invalid response to `{name}` ({error})"))
         })
     }
@@ -195,7 +197,8 @@ impl Provider for ProcessProvider {
         let mut ensured: EnsureResponse =
             self.call(Method::Ensure { request: wire }, self.timeouts.mutation).await?;
         if ensured.resource.path != request.path {
-            let (returned, requested) = (&ensured.resource.path, &request.path);
+            let returned = &ensured.resource.path;
+            let requested = &request.path;
             let text = format!("returned resource `{returned}` when asked to ensure `{requested}`");
             return Err(self.context.invalid(&text));
         }

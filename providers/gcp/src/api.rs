@@ -224,7 +224,8 @@ impl Api {
         region: &str,
         names: Option<&str>,
     ) -> Result<Vec<Value>, Failure> {
-        let (key, filter) = (object_type.collection(), names.map(|names| format!("name eq \"{names}\"")));
+        let key = object_type.collection();
+        let filter = names.map(|names| format!("name eq \"{names}\""));
         let method = format!("{key}.list");
         let page = |token| self.collection(object_type).page(region, filter.as_deref(), token);
         if !object_type.is_zonal() {
@@ -413,8 +414,8 @@ impl Api {
         resource: &str,
         permissions: &[&str],
     ) -> Result<Vec<String>, ApiError> {
-        let (path, body) =
-            (format!("v1/{resource}:testIamPermissions"), json!({ "permissions": permissions }));
+        let path = format!("v1/{resource}:testIamPermissions");
+        let body = json!({ "permissions": permissions });
         let response: GrantedPermissions =
             self.request("testIamPermissions", service, &path, Some(body)).await?;
         Ok(response.permissions)
@@ -448,7 +449,8 @@ impl Api {
             None => client.get(url),
         };
         let response = request.send().await.map_err(lost)?;
-        let (status, body) = (response.status(), response.bytes().await.map_err(lost)?);
+        let status = response.status();
+        let body = response.bytes().await.map_err(lost)?;
         if !status.is_success() {
             return Err(ApiError::of_response(
                 method,

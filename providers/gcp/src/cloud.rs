@@ -94,7 +94,8 @@ impl Gcp {
         let existing = self.site.settings.network.as_ref()?;
         let project =
             if existing.id.contains('/') { link::project(&existing.id) } else { &self.settings.project };
-        let (region, subnet) = (&self.settings.region, existing.subnets.first()?);
+        let region = &self.settings.region;
+        let subnet = existing.subnets.first()?;
         Some(Placement {
             network: format!("projects/{project}/global/networks/{}", link::name(&existing.id)),
             subnet: format!("projects/{project}/regions/{region}/subnetworks/{subnet}"),

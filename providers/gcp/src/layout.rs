@@ -201,7 +201,8 @@ impl Gcp {
 
         let backends: Vec<_> =
             groups.iter().map(|group| json!({ "group": group, "balancingMode": "CONNECTION" })).collect();
-        let (mut services, mut rules) = (Vec::new(), Vec::new());
+        let mut services = Vec::new();
+        let mut rules = Vec::new();
         for port @ Port { number, protocol } in spec.ports.iter().copied() {
             let name = self.site.object_name(&format!("{name}-{}-{number}", protocol.as_str()));
             let protocol = protocol.as_str().to_uppercase();

@@ -36,7 +36,8 @@ impl Gcp {
         spec: &MachineSpec,
         builder: &Builder<'_, Self>,
     ) -> Result<(), Failure> {
-        let (attached, zone) = (&spec.attached, require_zone(spec.zone.as_deref())?);
+        let attached = &spec.attached;
+        let zone = require_zone(spec.zone.as_deref())?;
         let find = async |kind, name: &str, object_type| {
             objects::find(self, &self.site.path(kind, name), object_type).await
         };

@@ -122,7 +122,8 @@ impl ObjectApi for Gcp {
         existing: &Object<Type>,
         desired: &DesiredObject<Type>,
     ) -> Result<Object<Type>, Failure> {
-        let (api, Object { object_type, id, body, .. }) = (self.api().await?, existing);
+        let api = self.api().await?;
+        let Object { object_type, id, body, .. } = existing;
         match object_type {
             Type::Router | Type::Firewall | Type::HealthCheck | Type::BackendService => {
                 api.update(*object_type, id, overlay(body.clone(), &desired.body)).await?;
@@ -141,7 +142,8 @@ impl ObjectApi for Gcp {
     }
 
     async fn set_labels(&self, object: &Object<Type>, labels: &Labels) -> Result<(), Failure> {
-        let (api, Object { object_type, id, body, .. }) = (self.api().await?, object);
+        let api = self.api().await?;
+        let Object { object_type, id, body, .. } = object;
         // The root disk comes first: only the instance's labels show that tags are missing.
         if *object_type == Type::Instance {
             self.tag_root_disk(object).await?;
@@ -155,7 +157,8 @@ impl ObjectApi for Gcp {
     }
 
     async fn delete(&self, object: &Object<Type>) -> Result<(), Failure> {
-        let (api, Object { object_type, id, body, .. }) = (self.api().await?, object);
+        let api = self.api().await?;
+        let Object { object_type, id, body, .. } = object;
         let result = match object_type {
             Type::Membership => {
                 let Membership { group, instance } = parse(body)?;

@@ -63,7 +63,8 @@ fn needed_permissions(gcp: &Gcp) -> Vec<&'static str> {
 }
 
 async fn permissions(gcp: &Gcp) -> Result<(), Failure> {
-    let (project, mut missing) = (&gcp.settings.project, needed_permissions(gcp));
+    let project = &gcp.settings.project;
+    let mut missing = needed_permissions(gcp);
     match gcp.api().await?.granted("cloudresourcemanager", &format!("projects/{project}"), &missing).await {
         Ok(granted) => missing.retain(|needed| !granted.iter().any(|permission| permission == needed)),
         Err(error) => return skip_if_unavailable(&format!("the permissions in `{project}`"), error),
@@ -144,7 +145,8 @@ fn internal_ports(gcp: &Gcp, NewMachine { spec, .. }: &NewMachine<'_>) -> Result
 
 /// See <https://cloud.google.com/compute/docs/disks/persistent-disks#machine-series-support>.
 fn disk_type(gcp: &Gcp, machine: &NewMachine<'_>) -> Result<(), Failure> {
-    let (name, disk_type) = (&machine.machine_type.name, &gcp.settings.disk_type);
+    let name = &machine.machine_type.name;
+    let disk_type = &gcp.settings.disk_type;
     let generation = series(name).chars().find_map(|c| c.to_digit(10)).unwrap_or_default();
     let is_supported = if disk_type.starts_with("pd-") { generation <= 3 } else { generation >= 3 };
     if is_supported {

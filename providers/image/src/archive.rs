@@ -13,7 +13,8 @@ impl ImageCache {
     /// Builds the image of `recipe` unless it is cached, and writes it to the file `archive`.
     pub fn pack(&self, recipe: &Recipe, archive: &Path, report: Reporter<'_>) -> Result<(), Failure> {
         require_root()?;
-        let (image, plain) = (self.build(recipe, report)?, archive.with_extension("tar"));
+        let image = self.build(recipe, report)?;
+        let plain = archive.with_extension("tar");
         report("compressing the node image");
         run(tar(&plain, &image.dir).args(["--create", "--sort=name", "."]), "")?;
         let compress = || {

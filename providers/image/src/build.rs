@@ -70,7 +70,8 @@ impl Recipe {
                 .with_hint("use `debian-11`, `debian-12`, `debian-13` or `host`"));
             }
         };
-        let (setup, bootable) = (include_str!("scripts/setup.sh"), include_str!("scripts/bootable.sh"));
+        let setup = include_str!("scripts/setup.sh");
+        let bootable = include_str!("scripts/bootable.sh");
         let (packages, mut scripts) = match (target, architecture) {
             (Target::Container, _) => (vec![BASE_PACKAGES], vec![setup]),
             (Target::Vm, Architecture::Amd64) => {

@@ -165,7 +165,8 @@ impl ImageCache {
     ) -> Result<DiskFile, Failure> {
         let name = format!("disk.{}", format.extension());
         let dir = self.entry(&format!("{key}.{}", format.extension()), |dir| {
-            let (input, path) = (input()?, dir.join(&name));
+            let input = input()?;
+            let path = dir.join(&name);
             report(&format!("converting the image to {}", format.extension()));
             let disk_bytes = convert(&input, &path, format)?;
             let disk = DiskFile { sha256: sha256_of(&path)?, disk_bytes, path };

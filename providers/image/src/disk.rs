@@ -41,7 +41,8 @@ const BOOT_CODE_BYTES: usize = 440;
 
 /// Creates the raw disk and the EFI system partition of `image` from its root file system.
 pub(crate) fn write(image: &BuiltImage, recipe: &Recipe) -> Result<(), Failure> {
-    let (root, disk) = (image.rootfs(), image.raw_disk());
+    let root = image.rootfs();
+    let disk = image.raw_disk();
     let usage = run(Command::new("du").args(["--summarize", "--block-size=1M"]).arg(&root), "")?;
     let used_mib: u64 = usage.split_whitespace().next().and_then(|mib| mib.parse().ok()).unwrap_or_default();
     // Room for the journal, the inode tables and the first boot.

@@ -69,7 +69,8 @@ impl ImageCache {
         }
 
         report("computing the checksums");
-        let (mut files, mut checksums) = (BTreeMap::new(), String::new());
+        let mut files = BTreeMap::new();
+        let mut checksums = String::new();
         for path in written {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let digest = sha256_of(&path)?;

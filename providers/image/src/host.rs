@@ -58,7 +58,8 @@ fn package_of(program: &str) -> String {
 /// The SHA-256 digest of a file.
 pub fn sha256_of(path: &Path) -> Result<Digest, Failure> {
     let mut file = File::open(path).map_err(file_error("open", path))?;
-    let (mut hasher, mut buffer) = (Sha256::new(), vec![0; 1 << 20]);
+    let mut hasher = Sha256::new();
+    let mut buffer = vec![0; 1 << 20];
     loop {
         match file.read(&mut buffer).map_err(file_error("read", path))? {
             0 => return Ok(Digest::from_bytes(hasher.finalize().into())),

@@ -147,7 +147,8 @@ fn assert_fails(result: Result<DiskFile, Failure>, class: FailureClass, expected
 
 #[test]
 fn download_resumes_after_a_cut_connection() {
-    let (host, server) = (Host::new(), Server::start(&[Answer::Cut, Answer::Range]));
+    let host = Host::new();
+    let server = Server::start(&[Answer::Cut, Answer::Range]);
     assert_fails(host.download(&server), FailureClass::Transient, "failed to download the image `disk.raw`");
     assert_holds_the_disk(&host.download(&server).expect("a disk"));
     assert_eq!(server.offsets(), [0, DISK_BYTES / 2]);
@@ -155,21 +156,24 @@ fn download_resumes_after_a_cut_connection() {
 
 #[test]
 fn download_starts_over_if_the_server_ignores_ranges() {
-    let (host, server) = (Host::new(), Server::start(&[Answer::Cut, Answer::IgnoreRange]));
+    let host = Host::new();
+    let server = Server::start(&[Answer::Cut, Answer::IgnoreRange]);
     assert!(host.download(&server).is_err());
     assert_holds_the_disk(&host.download(&server).expect("a disk"));
 }
 
 #[test]
 fn only_server_errors_are_retried() {
-    let (host, server) = (Host::new(), Server::start(&[Answer::Status(404), Answer::Status(503)]));
+    let host = Host::new();
+    let server = Server::start(&[Answer::Status(404), Answer::Status(503)]);
     assert_fails(host.download(&server), FailureClass::Invalid, "404 Not Found");
     assert_fails(host.download(&server), FailureClass::Transient, "503");
 }
 
 #[test]
 fn file_with_the_wrong_digest_is_refused_and_not_kept() {
-    let (host, server) = (Host::new(), Server::start(&[Answer::Range, Answer::Range]));
+    let host = Host::new();
+    let server = Server::start(&[Answer::Range, Answer::Range]);
     let sha256 = Digest::of(b"another image");
     let local = host.write("disk.raw", &raw_disk()).display().to_string();
     for location in [&server.url, &server.url, &local] {
@@ -181,10 +185,12 @@ fn file_with_the_wrong_digest_is_refused_and_not_kept() {
 
 #[test]
 fn concurrent_and_later_callers_share_one_download() {
-    let (host, server) = (Host::new(), Server::start(&[Answer::Range]));
+    let host = Host::new();
+    let server = Server::start(&[Answer::Range]);
     thread::scope(|scope| {
         for format in [DiskFormat::Qcow2, DiskFormat::RawZstd].repeat(3) {
-            let (host, server) = (&host, &server);
+            let host = &host;
+            let server = &server;
             scope.spawn(move || host.disk(server.source(), format).expect("a disk"));
         }
     });
@@ -226,8 +232,8 @@ fn incomplete_compressed_and_damaged_images_are_refused() {
 
 #[test]
 fn export_has_valid_checksums_and_replaces_only_an_earlier_export() {
-    let (host, recipe) =
-        (Host::new(), |target| Recipe::new("debian-12", Architecture::HOST, target).expect("a recipe"));
+    let host = Host::new();
+    let recipe = |target| Recipe::new("debian-12", Architecture::HOST, target).expect("a recipe");
     // Filling the cache avoids a build, which needs root and a mirror.
     for target in [Target::Vm, Target::Metal] {
         let cached = host.cache().locate(&recipe(target).digest());
@@ -275,7 +281,8 @@ fn empty_cache_neither_reads_nor_changes_the_shared_one() {
 
 #[test]
 fn seed_is_a_fat_volume_with_the_label_and_files_of_nocloud() {
-    let (host, user_data) = (Host::new(), UserData::new("#cloud-config\n{}\n".to_owned()));
+    let host = Host::new();
+    let user_data = UserData::new("#cloud-config\n{}\n".to_owned());
     let seed = Seed {
         instance_id: "i-1",
         hostname: "agents-1",

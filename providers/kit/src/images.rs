@@ -24,7 +24,8 @@ pub fn vendor_image(release: &str, architecture: Architecture) -> Result<VendorI
     let image = |(aws_owner, gcp_project), aws_name, gcp_family, azure| {
         Ok(VendorImage { aws_owner, aws_name, gcp_project, gcp_family, azure })
     };
-    let (debian, ubuntu) = (("136693071363", "debian-cloud"), ("099720109477", "ubuntu-os-cloud"));
+    let debian = ("136693071363", "debian-cloud");
+    let ubuntu = ("099720109477", "ubuntu-os-cloud");
     let rocky = ("792107900819", "rocky-linux-cloud");
     match (release, architecture) {
         ("debian-11", Amd64) => {

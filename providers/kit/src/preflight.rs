@@ -194,7 +194,8 @@ fn check_addresses<C: Cloud>(demand: &Demand<'_>) -> Option<Failure> {
         .chain(demand.machines.iter().filter_map(|new| new.spec.zone.as_ref()))
         .collect();
     let existing = demand.existing.iter().filter(|path| path.kind == ResourceKind::Machine).count();
-    let (needed, capacity) = (existing + demand.additional().count(), C::capacity(range, zones.len()));
+    let needed = existing + demand.additional().count();
+    let capacity = C::capacity(range, zones.len());
     (needed > capacity).then(|| {
         invalid(format!(
             "the range {range} has room for at most {capacity} machines, but the site has {needed}"

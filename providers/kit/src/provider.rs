@@ -149,7 +149,8 @@ impl<C: Cloud> Provider for CloudProvider<C> {
     }
 
     async fn observe(&self) -> Observation {
-        let (site, taken_at) = (&self.cloud.site().name, now());
+        let site = &self.cloud.site().name;
+        let taken_at = now();
         let identity = match self.identity().await {
             Ok(identity) => Some(identity),
             Err(failure) => return Observation::failed(site, with_hint(failure), taken_at),
@@ -177,7 +178,8 @@ impl<C: Cloud> Provider for CloudProvider<C> {
     }
 
     async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse, Failure> {
-        let (path, kind) = (&request.path, request.spec.kind());
+        let path = &request.path;
+        let kind = request.spec.kind();
         if path.kind != kind {
             return Err(invalid(format!("`{path}` does not match its spec, which is of kind {kind}")));
         }

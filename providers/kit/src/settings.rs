@@ -198,7 +198,8 @@ mod tests {
     #[test]
     fn setting_that_a_cloud_removes_is_missing_from_the_site_and_group_schemas() {
         let patched = schema(r#"{ "properties": { "spot": null, "project": { "type": "string" } } }"#);
-        let (site, group) = (patched.site.expect("a schema"), patched.group.expect("a schema"));
+        let site = patched.site.expect("a schema");
+        let group = patched.group.expect("a schema");
         let has = |schema: &Value| {
             ["spot", "project", "identity"].map(|name| schema["properties"].get(name).is_some())
         };

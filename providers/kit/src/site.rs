@@ -76,7 +76,8 @@ impl Site {
     }
 
     pub fn options<'a>(&'a self, machine: &'a MachineSpec) -> MachineOptions<'a> {
-        let (site, group) = (&self.settings, &machine.group_settings);
+        let site = &self.settings;
+        let group = &machine.group_settings;
         let text = |name| group.get(name).and_then(Value::as_str);
         let spot = group.get("spot").and_then(Value::as_bool).unwrap_or(site.spot);
         MachineOptions {

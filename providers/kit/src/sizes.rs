@@ -32,7 +32,8 @@ pub(crate) fn select<'a>(
     let architecture = machine.architecture;
     let runs_image = |known: &MachineType| known.architecture.is_none_or(|own| own == architecture);
     let Some(name) = named else {
-        let (cpus, memory) = (machine.size.cpus, machine.size.memory_mib);
+        let cpus = machine.size.cpus;
+        let memory = machine.size.memory_mib;
         let usable = offered.iter().filter(|known| runs_image(known) && known.preference.is_some());
         let fitting = usable.filter(|known| known.cpus >= cpus && known.memory_mib >= memory);
         return fitting

@@ -146,7 +146,8 @@ pub(crate) struct Definition<'a> {
 
 impl Definition<'_> {
     pub(crate) fn to_xml(&self, host: &Hypervisor<'_>, settings: &Settings) -> Result<String> {
-        let (owner, path) = (host.owner, &self.record.path);
+        let owner = host.owner;
+        let path = &self.record.path;
         let file = |path: &_, content| escape(host.file(&owner.volume_name(path, &content))).into_owned();
         // Disks are given as files, because the AppArmor helper of libvirt cannot resolve `<disk type='volume'>`.
         let disk = |file: String, format: &str, letter: char, extra: &str| {

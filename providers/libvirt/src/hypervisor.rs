@@ -69,7 +69,8 @@ impl Connector {
             let message = format!("the storage pool `{pool_name}` on {label} cannot hold qcow2 files");
             invalid(message, "set `pool` to a pool of type `dir`, `fs` or `netfs`")
         })?;
-        let (directory, pool_uuid) = (directory.to_owned(), pool.uuid_string().map_err(failed)?);
+        let directory = directory.to_owned();
+        let pool_uuid = pool.uuid_string().map_err(failed)?;
         Ok(Hypervisor { owner, endpoint: &self.endpoint, label, connection, pool, pool_uuid, directory })
     }
 }
@@ -186,7 +187,8 @@ impl Hypervisor<'_> {
         let mut transfer = || {
             let stream = Stream::new(&self.connection, 0).map_err(failed)?;
             volume.upload(&stream, 0, 0, 0).map_err(failed)?;
-            let (mut chunk, mut total) = (vec![0; CHUNK_BYTES], 0);
+            let mut chunk = vec![0; CHUNK_BYTES];
+            let mut total = 0;
             let copied = loop {
                 let length = match content.read(&mut chunk) {
                     Ok(0) => break Ok(()),
@@ -221,7 +223,8 @@ impl Hypervisor<'_> {
         let size = volume.info_flags(sys::VIR_STORAGE_VOL_GET_PHYSICAL).map_err(failed)?.allocation;
         let stream = Stream::new(&self.connection, 0).map_err(failed)?;
         volume.download(&stream, size.saturating_sub(limit), limit, 0).map_err(failed)?;
-        let (mut content, mut chunk) = (Vec::new(), vec![0; CHUNK_BYTES]);
+        let mut content = Vec::new();
+        let mut chunk = vec![0; CHUNK_BYTES];
         while let length @ 1.. = stream.recv(&mut chunk).map_err(failed)?.unsigned_abs() {
             content.extend_from_slice(&chunk[..length]);
         }

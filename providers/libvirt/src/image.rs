@@ -107,7 +107,8 @@ pub(crate) fn ensure(
         }
         change = if existed { Change::Changed } else { Change::Created };
         let name = |content| site.owner.volume_name(path, &content);
-        let (base, marker) = (name(Content::Base(digest.clone())), name(Content::Marker(digest.clone())));
+        let base = name(Content::Base(digest.clone()));
+        let marker = name(Content::Marker(digest.clone()));
         host.delete_volume(&marker)?;
         delete_unused(host)?;
         // A base that still exists has root disks on it, so it is complete and must not be overwritten.

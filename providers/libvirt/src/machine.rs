@@ -107,7 +107,8 @@ impl<'a> Machine<'a> {
 
     fn save_record(&self) -> Result<()> {
         let element = format!("<resource>{}</resource>", self.record.to_text());
-        let (kind, flags) = (sys::VIR_DOMAIN_METADATA_ELEMENT.cast_signed(), sys::VIR_DOMAIN_AFFECT_CONFIG);
+        let kind = sys::VIR_DOMAIN_METADATA_ELEMENT.cast_signed();
+        let flags = sys::VIR_DOMAIN_AFFECT_CONFIG;
         let saved = self.domain.set_metadata(kind, Some(&element), Some("castrum"), Some(NAMESPACE), flags);
         saved.map_err(self.host.failed(&self.action("update the metadata of")))
     }
@@ -248,7 +249,8 @@ pub(crate) fn ensure(
             return Ok(EnsureResponse { change: Change::Created, resource: machine.status() });
         }
     };
-    let (before, digest) = (machine.status(), request.spec.digest());
+    let before = machine.status();
+    let digest = request.spec.digest();
     if machine.record.spec != digest {
         machine.record.spec = digest;
         let link = Link::of(machine.host, site.settings)?;
@@ -282,7 +284,9 @@ fn base_image(host: &Hypervisor<'_>, spec: &MachineSpec) -> Result<String> {
     if spec.size.disk_gib << 30 >= bytes {
         return Ok(name);
     }
-    let (node, size, needed) = (&spec.node, spec.size.disk_gib, bytes.div_ceil(1 << 30));
+    let node = &spec.node;
+    let size = spec.size.disk_gib;
+    let needed = bytes.div_ceil(1 << 30);
     Err(invalid(
         format!(
             "failed to create the root disk of machine `{node}`: it has {size} GiB, but the image needs {needed} GiB"
@@ -329,8 +333,10 @@ fn create<'a>(
     incomplete: Option<Machine<'_>>,
 ) -> Result<Machine<'a>> {
     preflight(site, spec)?;
-    let (host, path) = (placement(site, spec)?, &request.path);
-    let (base, link) = (base_image(host, spec)?, Link::of(host, site.settings)?);
+    let host = placement(site, spec)?;
+    let path = &request.path;
+    let base = base_image(host, spec)?;
+    let link = Link::of(host, site.settings)?;
     for name in &spec.attached.volumes {
         let volume = site.owner.path(ResourceKind::Volume, name);
         if host.volume(&site.owner.volume_name(&volume, &Content::Data))?.is_none() {

@@ -116,7 +116,8 @@ pub(crate) mod tests {
 
     #[test]
     fn volume_names_round_trip() {
-        let (owner, digest) = (owner(1, "kvm"), Digest::of(b"image"));
+        let owner = owner(1, "kvm");
+        let digest = Digest::of(b"image");
         for content in [
             Content::Base(digest.clone()),
             Content::Marker(digest),

@@ -165,7 +165,8 @@ pub(crate) fn ensure(
 ) -> Result<EnsureResponse> {
     let host = &site.hosts[0];
     let _allocation = Lock::acquire("ranges")?;
-    let (existing, requested) = (find(host, path)?, spec.cidr.as_deref().and_then(parse_cidr));
+    let existing = find(host, path)?;
+    let requested = spec.cidr.as_deref().and_then(parse_cidr);
     let range = match &existing {
         Some(network) => network.range,
         None => choose_range(host, requested, spec.nodes)?,

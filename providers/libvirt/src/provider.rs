@@ -148,9 +148,12 @@ impl Provider for LibvirtProvider {
     }
 
     async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse> {
-        let (node, request, progress) = (request.path.node(), request.clone(), Progress::current());
+        let node = request.path.node();
+        let request = request.clone();
+        let progress = Progress::current();
         let ensured = self.exclusively(move |site| {
-            let (path, digest) = (&request.path, request.spec.digest());
+            let path = &request.path;
+            let digest = request.spec.digest();
             match &request.spec {
                 ResourceSpec::Image(spec) => image::ensure(site, path, spec, &digest, &progress),
                 ResourceSpec::Network(spec) if site.settings.bridge.is_none() => {

@@ -206,7 +206,8 @@ fn address(name: &str, text: &str, problems: &mut Vec<SettingProblem>) -> Option
 /// Publishes the schemas, and reports the problems that they cannot express.
 pub(crate) fn validate(request: &ValidationRequest) -> Validation {
     let schema = |text| Some(serde_json::from_str(text).expect("the embedded schema is JSON"));
-    let (site, group) = (schema(include_str!("site.schema.json")), schema(include_str!("group.schema.json")));
+    let site = schema(include_str!("site.schema.json"));
+    let group = schema(include_str!("group.schema.json"));
     let mut validation = Validation {
         schema: SettingsSchema { site, group, host: None },
         image_sources: true,
@@ -278,7 +279,8 @@ mod tests {
             let settings = serde_json::from_value(settings).unwrap();
             validate(&ValidationRequest { settings, ..ValidationRequest::default() })
         };
-        let (bridge, nat) = (validated(bridged()), validated(json!({})));
+        let bridge = validated(bridged());
+        let nat = validated(json!({}));
         assert!(!bridge.creates_network && bridge.isolated.is_none());
         assert_eq!(bridge.ranges, ["10.90.0.0/24"]);
         assert_eq!(bridge.addresses[0].last, Ipv4Addr::new(10, 90, 0, 149));

@@ -31,7 +31,8 @@ fn attached_to<'a>(host: &'a Hypervisor<'a>, name: &str) -> Result<Option<Machin
 }
 
 pub(crate) fn ensure(site: &Site<'_>, path: &ResourcePath, spec: &VolumeSpec) -> Result<EnsureResponse> {
-    let (host, name) = (site.host(&spec.zone)?, site.owner.volume_name(path, &Content::Data));
+    let host = site.host(&spec.zone)?;
+    let name = site.owner.volume_name(path, &Content::Data);
     let bytes = spec.size_gib << 30;
     let change = match host.capacity(&name)? {
         None => {
@@ -65,7 +66,8 @@ fn grow(host: &Hypervisor<'_>, name: &str, bytes: u64) -> Result<()> {
 }
 
 pub(crate) fn remove(site: &Site<'_>, path: &ResourcePath) -> Result<RemoveOutcome> {
-    let (name, mut outcome) = (site.owner.volume_name(path, &Content::Data), RemoveOutcome::Absent);
+    let name = site.owner.volume_name(path, &Content::Data);
+    let mut outcome = RemoveOutcome::Absent;
     for host in &site.hosts {
         if host.volume(&name)?.is_some() {
             if let Some(machine) = attached_to(host, &name)? {

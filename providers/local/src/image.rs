@@ -18,7 +18,8 @@ pub(crate) fn ensure_resource(
     spec: &ImageSpec,
     progress: &Progress,
 ) -> Result<(Change, Record)> {
-    let (recipe, cache) = (recipe(spec)?, store.options.images());
+    let recipe = recipe(spec)?;
+    let cache = store.options.images();
     let _lock = DirLock::acquire(&store.dir(&request.path)?)?;
     let old = store.read(&request.path)?;
     let mut record =

@@ -166,7 +166,9 @@ fn become_node(spec: &NodeSpec) -> Result<std::convert::Infallible, String> {
 }
 
 fn mount_root(spec: &NodeSpec) -> Result<(), String> {
-    let (lower, upper, work) = (spec.lower.display(), spec.upper.display(), spec.work.display());
+    let lower = spec.lower.display();
+    let upper = spec.upper.display();
+    let work = spec.work.display();
     let options = format!("lowerdir={lower},upperdir={upper},workdir={work}");
     let options = step("build the overlay options", CString::new(options))?;
     step("mount the root", mount("overlay", &spec.root, "overlay", MountFlags::empty(), options.as_c_str()))
@@ -189,7 +191,8 @@ fn make_devices(root: &Path) -> Result<(), String> {
     let dev = root.join("dev");
     step("mount /dev", mount("tmpfs", &dev, "tmpfs", MountFlags::NOSUID, c"mode=755"))?;
     for name in DEVICES {
-        let (source, mount_point) = (Path::new("/dev").join(name), dev.join(name));
+        let source = Path::new("/dev").join(name);
+        let mount_point = dev.join(name);
         if !source.exists() {
             continue;
         }
@@ -242,7 +245,8 @@ fn protect_host(root: &Path) -> Result<(), String> {
 /// Mounts a read-only file that holds `value` over the kernel setting `name`, a path below `/proc/sys`.
 fn cover_setting(root: &Path, name: &str, value: &str) -> Result<(), String> {
     let file = root.join(format!("run/castrum-{}", name.replace('/', "-")));
-    let (target, action) = (root.join("proc/sys").join(name), format!("cover /proc/sys/{name}"));
+    let target = root.join("proc/sys").join(name);
+    let action = format!("cover /proc/sys/{name}");
     step(&action, fs::write(&file, format!("{value}\n")))?;
     step(&action, mount_bind(&file, &target))?;
     step(&action, mount_remount(&target, READ_ONLY, c""))

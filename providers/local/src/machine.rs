@@ -282,7 +282,8 @@ fn node_spec(store: &Store, record: &Record, details: &MachineDetails, cgroup: &
 
 /// The image's root file system, rebuilt if the cache was cleared.
 fn image_dir(store: &Store, details: &MachineDetails) -> Result<PathBuf> {
-    let (cache, digest) = (&store.options.image_cache, &details.image);
+    let cache = &store.options.image_cache;
+    let digest = &details.image;
     let rootfs = store.options.images().locate(digest).rootfs();
     if rootfs.is_dir() {
         return Ok(rootfs);
@@ -301,7 +302,8 @@ fn image_dir(store: &Store, details: &MachineDetails) -> Result<PathBuf> {
 }
 
 fn create_veth(store: &Store, record: &Record, details: &MachineDetails, pid: i32) -> Result<()> {
-    let (veth, bridge) = (&details.veth, &details.bridge);
+    let veth = &details.veth;
+    let bridge = &details.bridge;
     let alias = ip::alias(&store.cluster, &record.path);
     ip::batch(&[
         format!("link add {veth} type veth peer name eth0 address {} netns {pid}", details.mac),

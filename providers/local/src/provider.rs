@@ -118,7 +118,8 @@ impl Provider for LocalProvider {
     }
 
     async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse> {
-        let (request, progress) = (request.clone(), Progress::current());
+        let request = request.clone();
+        let progress = Progress::current();
         self.blocking(move |this| this.ensure_blocking(&request, &progress)).await
     }
 

@@ -240,7 +240,8 @@ impl DirLock {
         flock(&file, FlockOperation::LockExclusive)
             .map_err(|errno| error::file("lock", dir)(errno.into()))?;
         // Check that the path still names the locked directory: the previous holder may have removed it.
-        let (ours, theirs) = (file.metadata().map_err(error::file("stat", dir))?, fs::metadata(dir).ok());
+        let ours = file.metadata().map_err(error::file("stat", dir))?;
+        let theirs = fs::metadata(dir).ok();
         let same = theirs.is_some_and(|theirs| (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()));
         Ok(same.then(|| Self { dir: dir.to_owned(), _file: file }))
     }

@@ -65,7 +65,8 @@ fn host_passes_preflight() {
 
 fn two_clusters_run_independently_on_one_host() {
     let test = TestHarness::new();
-    let (one, two) = (test.fixture(fresh_cluster()), test.fixture(fresh_cluster()));
+    let one = test.fixture(fresh_cluster());
+    let two = test.fixture(fresh_cluster());
     let started = Instant::now();
     test.run(async { tokio::join!(one.create(3), two.create(2)) });
     println!("  5 nodes launched after {:.1?}", started.elapsed());
@@ -83,7 +84,8 @@ fn two_clusters_run_independently_on_one_host() {
         let output = fixture
             .in_node(*node, "cat /etc/hostname /root/marker; grep -c . /etc/ssh/ssh_host_ed25519_key.pub");
         assert_eq!(output, format!("node-{node}\nuser data of node-{node}\n1\n"));
-        let (address, name) = (fixture.address(*node), format!("node-{node}"));
+        let address = fixture.address(*node);
+        let name = format!("node-{node}");
         let named = fixture.in_node(*node, &format!("getent ahosts {name} >&2 && getent hosts {address}"));
         assert!(named.split_whitespace().any(|field| field == name), "{named}");
         assert_eq!(fixture.in_node(*node, "systemctl --failed --no-legend"), "");
@@ -157,7 +159,8 @@ fn nodes_can_be_paused_stopped_killed_and_restarted() {
 
 fn interrupted_create_is_completed_by_the_next_run() {
     let test = TestHarness::new();
-    let (most, mut interrupted) = (250, false);
+    let most = 250;
+    let mut interrupted = false;
     let later = std::iter::successors(Some(2 * most), |millis| Some(2 * millis)).take(5);
     for millis in [3, 10, 20, 30, 45, 60, 80, 110, 150, most].into_iter().chain(later) {
         // Use the longer delays only on a slow host, where no kill has interrupted a creation yet.
@@ -224,7 +227,8 @@ fn killed_image_build_leaves_no_processes_or_mounts() {
     let mut test = TestHarness::new();
     let cache = test.options.state_root.with_file_name("images");
     test.options.image_cache.clone_from(&cache);
-    let (one, two) = (test.fixture(fresh_cluster()), test.fixture(fresh_cluster()));
+    let one = test.fixture(fresh_cluster());
+    let two = test.fixture(fresh_cluster());
     test.interrupt_creation(&one.cluster, Duration::from_secs(8));
     let entries = || {
         let names =
@@ -251,7 +255,8 @@ fn killed_image_build_leaves_no_processes_or_mounts() {
 
 fn resources_of_another_cluster_are_not_modified() {
     let test = TestHarness::new();
-    let (ours, theirs) = (test.fixture(fresh_cluster()), test.fixture(fresh_cluster()));
+    let ours = test.fixture(fresh_cluster());
+    let theirs = test.fixture(fresh_cluster());
     test.run(theirs.create(1));
     // Put the other cluster's records in this cluster's directory.
     let own = test.options.state_root.join(ours.cluster.as_str());

@@ -94,7 +94,8 @@ impl BootServer {
         let dnsmasq = OnceCell::new();
         let server =
             Self { address, endpoint, registry, dir, http, dnsmasq, _interface_lock: interface_lock };
-        let (imager, path) = (imager.clone(), server.initramfs());
+        let imager = imager.clone();
+        let path = server.initramfs();
         blocking(move || media::write_initramfs(&imager, &path)).await?;
         Ok(server)
     }
@@ -104,7 +105,9 @@ impl BootServer {
     }
 
     async fn start_dnsmasq(&self, site: &Site) -> Result<(), Failure> {
-        let (site, address, registry) = (site.clone(), self.address, self.registry.clone());
+        let site = site.clone();
+        let address = self.address;
+        let registry = self.registry.clone();
         let url = format!("http://{}{SCRIPT_PATH}", self.endpoint);
         let start =
             move || Dnsmasq::start(&site, address, &url, move |mac, stage| registry.reached(mac, stage));
@@ -112,7 +115,8 @@ impl BootServer {
     }
 
     fn update_dnsmasq(&self) -> Result<(), Failure> {
-        let (clients, mut entries) = (self.registry.lock(), String::new());
+        let clients = self.registry.lock();
+        let mut entries = String::new();
         for client in clients.by_token.values().filter(|client| client.pxe) {
             let lease = client.lease.map(|address| format!(",{address}")).unwrap_or_default();
             let _ = writeln!(entries, "{}{lease}", client.mac);
@@ -144,7 +148,9 @@ impl Session {
     ) -> Result<Self, Failure> {
         let (sender, signals) = mpsc::unbounded_channel();
         let session = Self { server, token: random_hex::<16>(), signals };
-        let (server, network, pxe) = (&session.server, &host.network, host.boot == BootMethod::Pxe);
+        let server = &session.server;
+        let network = &host.network;
+        let pxe = host.boot == BootMethod::Pxe;
         let address = network.address.map(|address| address.0);
         let lease = address.map(|address| address.addr()).filter(|_| pxe && site.dhcp == DhcpMode::Server);
         if let Some(lease) = lease.filter(|lease| !server.address.contains(lease)) {
@@ -167,7 +173,9 @@ impl Session {
             server.start_dnsmasq(site).await?;
             [("/kernel", imager.kernel()), ("/initrd", server.initramfs())].into()
         } else {
-            let (imager, initramfs, iso) = (imager.clone(), server.initramfs(), session.iso());
+            let imager = imager.clone();
+            let initramfs = server.initramfs();
+            let iso = session.iso();
             blocking(move || media::write_iso(&imager, &initramfs, &arguments, &iso)).await?;
             [(ISO_PATH, session.iso())].into()
         };

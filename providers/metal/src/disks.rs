@@ -52,7 +52,8 @@ pub fn root_disk<'a>(
     let hints = &host.root_disk;
     let matching: Vec<&Disk> = disks.iter().filter(|disk| matches(hints, disk)).collect();
     let [disk] = matching[..] else {
-        let (count, all) = (matching.len(), list(disks));
+        let count = matching.len();
+        let all = list(disks);
         let message = if *hints == DiskHints::default() {
             format!("the host has {count} fixed disks instead of one; disks: {all}")
         } else {
@@ -60,7 +61,8 @@ pub fn root_disk<'a>(
         };
         return Err(invalid(message, "select one disk with `rootDisk`, for example by its `serial`"));
     };
-    let (name, required) = (describe(disk), required_disk_bytes(image_bytes));
+    let name = describe(disk);
+    let required = required_disk_bytes(image_bytes);
     if disk.size_bytes < required {
         let message = format!("the disk {name} is too small: the image needs {}", size(required));
         return Err(invalid(message, "select a larger disk with `rootDisk`"));
@@ -195,7 +197,8 @@ mod tests {
 
     #[test]
     fn record_and_contents_must_both_show_ownership() {
-        let (cluster, recorded) = (cluster(), disk("a", 9));
+        let cluster = cluster();
+        let recorded = disk("a", 9);
         let ours = Contents::Node { cluster: cluster.to_string() };
         let foreign = Contents::Other { description: "data".to_owned() };
         let allowed = |serial: &str, contents: &Contents, unfinished: bool| {

@@ -104,7 +104,8 @@ fn arguments(site: &Site, address: Ipv4Net, script_url: &str) -> Vec<String> {
         enable-tftp";
     let mut options: Vec<String> = common.split_whitespace().map(str::to_owned).collect();
     options.extend([format!("interface={}", site.interface), format!("tftp-root={IPXE_DIR}")]);
-    let (network, netmask) = (address.network(), address.netmask());
+    let network = address.network();
+    let netmask = address.netmask();
     // The client architectures of RFC 4578. Firmware for x86-64 UEFI sends either 7 or 9.
     let loaders = [(0, BIOS_LOADER), (7, UEFI_LOADER), (9, UEFI_LOADER)];
     match site.dhcp {

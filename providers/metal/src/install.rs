@@ -167,7 +167,8 @@ impl Attempt<'_> {
 
     async fn follow_imager(&mut self, session: &mut Session, task: Task<'_>) -> Result<(), Failure> {
         let limit = self.rack.site.stage_timeout.0;
-        let (mut deadline, mut written) = (Instant::now() + limit, 0);
+        let mut deadline = Instant::now() + limit;
+        let mut written = 0;
         let mut is_instructed = false;
         loop {
             let Ok(Some(signal)) = timeout_at(deadline, session.signals.recv()).await else {
@@ -177,7 +178,8 @@ impl Attempt<'_> {
             match signal {
                 Signal::Reached(stage) => has_advanced = self.reach(stage, "booting the imager")?,
                 Signal::Hardware(hardware, reply) => {
-                    let (cpus, memory) = (hardware.cpus, hardware.memory_bytes >> 20);
+                    let cpus = hardware.cpus;
+                    let memory = hardware.memory_bytes >> 20;
                     let summary =
                         format!("{cpus} CPUs, {memory} MiB of memory, address {}", hardware.address);
                     has_advanced = self.reach(BootStage::Imager, &summary)?;
@@ -283,7 +285,8 @@ impl Attempt<'_> {
     }
 
     async fn select(&self, device: BootDevice) -> Result<(), Failure> {
-        let (persistent, firmware) = (device == BootDevice::Disk, self.record.host.firmware);
+        let persistent = device == BootDevice::Disk;
+        let firmware = self.record.host.firmware;
         self.bmc.set_boot(BootOverride { device, persistent, firmware }).await
     }
 
@@ -310,8 +313,8 @@ impl Attempt<'_> {
 
     /// Waits until the installed system answers SSH, and returns its address.
     pub async fn await_system(&self) -> Result<Ipv4Addr, Failure> {
-        let (address, limit) =
-            (self.record.address.unwrap_or(Ipv4Addr::UNSPECIFIED), self.rack.site.boot_timeout);
+        let address = self.record.address.unwrap_or(Ipv4Addr::UNSPECIFIED);
+        let limit = self.rack.site.boot_timeout;
         self.progress.report(&format!("waiting for SSH at {address}"));
         if timeout(limit.0, await_ssh((address, SSH_PORT).into())).await.is_err() {
             let message = format!("the installed system did not answer SSH at {address} within {limit}");
@@ -330,7 +333,9 @@ impl Attempt<'_> {
     /// The failure of a host that did not reach its next stage. It is not retryable, because a retry would only
     /// restart the host in a loop.
     fn timed_out(&self, session: &Session) -> Failure {
-        let (site, mac, endpoint) = (&self.rack.site, &self.record.host.boot_mac, session.endpoint());
+        let site = &self.rack.site;
+        let mac = &self.record.host.boot_mac;
+        let endpoint = session.endpoint();
         let (missing, hint) = match self.next_stage() {
             BootStage::Dhcp => {
                 let unlisted_macs = session.unlisted_macs().join(", ");

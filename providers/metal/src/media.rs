@@ -36,7 +36,8 @@ pub fn imager_program() -> Result<PathBuf, Failure> {
 
 /// Writes Debian's initramfs, followed by an archive with the imager, to `path`.
 pub fn write_initramfs(image: &BuiltImage, path: &Path) -> Result<(), Failure> {
-    let (program, base) = (imager_program()?, image.initramfs());
+    let program = imager_program()?;
+    let base = image.initramfs();
     let imager = fs::read(&program).map_err(file_error("read", &program))?;
     let mut base = File::open(&base).map_err(file_error("open", &base))?;
     let mut write = || {

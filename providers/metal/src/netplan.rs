@@ -15,7 +15,8 @@ pub fn network_config(host: &Host) -> Value {
         let name = port_name(index);
         config["ethernets"][&name] = json!({ "match": { "macaddress": mac }, "set-name": name });
     }
-    let (mut section, mut device) = ("ethernets", port_name(0));
+    let mut section = "ethernets";
+    let mut device = port_name(0);
     if let Some(bond) = &network.bond {
         (section, device) = ("bonds", "bond0".to_owned());
         config[section][&device] = json!({

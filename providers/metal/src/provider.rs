@@ -32,7 +32,8 @@ impl MetalProvider {
 
     async fn list(&self) -> Result<Vec<ObservedResource>, Failure> {
         let store = &self.rack.store;
-        let (images, machines) = (store.images()?, store.machines()?);
+        let images = store.images()?;
+        let machines = store.machines()?;
         let mut resources = join_all(machines.iter().map(|record| self.rack.observe(record))).await;
         resources.extend(images.into_iter().map(|(name, spec)| {
             observed_image(ResourcePath { site: store.site.clone(), kind: ResourceKind::Image, name }, spec)
@@ -68,7 +69,8 @@ impl MetalProvider {
     /// The programs and files that this machine lacks for the site's hosts.
     fn missing_tools(&self) -> Vec<Failure> {
         let any = |needs: fn(&Host) -> bool| self.rack.hosts.values().any(needs);
-        let (pxe, ipmi) = (any(|host| host.boot == BootMethod::Pxe), any(|host| host.bmc.is_ipmi()));
+        let pxe = any(|host| host.boot == BootMethod::Pxe);
+        let ipmi = any(|host| host.bmc.is_ipmi());
         let virtual_media = any(|host| host.boot == BootMethod::VirtualMedia);
         let search_path = std::env::var_os("PATH").unwrap_or_default();
         let has_program = |name| std::env::split_paths(&search_path).any(|dir| dir.join(name).is_file());
@@ -96,7 +98,8 @@ impl MetalProvider {
 }
 
 fn observed_image(path: ResourcePath, spec: ImageSpec) -> ObservedResource {
-    let (id, spec) = (path.name.clone(), Some(ResourceSpec::Image(spec).digest()));
+    let id = path.name.clone();
+    let spec = Some(ResourceSpec::Image(spec).digest());
     ObservedResource { path, id, spec, ready: true, note: None, machine: None, address: None }
 }
 

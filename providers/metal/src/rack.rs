@@ -40,7 +40,8 @@ pub struct Rack {
 
 impl Rack {
     pub fn open(hello: Hello) -> Result<Self, Failure> {
-        let (site, base_dir) = (Site::parse(&hello.settings)?, hello.base_dir.unwrap_or_default());
+        let site = Site::parse(&hello.settings)?;
+        let base_dir = hello.base_dir.unwrap_or_default();
         let hosts = hello.hosts.into_iter().map(|(node, host)| Ok((node, Host::parse(&host)?)));
         Ok(Self {
             store: Store { dir: base_dir.join(&site.state_dir), cluster: hello.cluster, site: hello.site },
@@ -85,7 +86,8 @@ impl Rack {
 
     /// The compressed node image. Builds or downloads it unless it is cached.
     pub async fn node_image(spec: &ImageSpec) -> Result<DiskFile, Failure> {
-        let (spec, progress) = (spec.clone(), Progress::current());
+        let spec = spec.clone();
+        let progress = Progress::current();
         blocking(move || {
             ImageCache::default()
                 .disk(&spec, Target::Metal, DiskFormat::RawZstd, &|step| progress.report(step))
@@ -127,7 +129,8 @@ impl Rack {
         request: &EnsureRequest,
         spec: &MachineSpec,
     ) -> Result<EnsureResponse, Failure> {
-        let (node, host) = (&spec.node, Self::host_of(spec)?);
+        let node = &spec.node;
+        let host = Self::host_of(spec)?;
         let _lock = self.store.lock_machine(node.as_str()).await?;
         self.store.check_owner(node, &host)?;
         let existing = self.store.machine(node.as_str())?;
@@ -138,7 +141,8 @@ impl Rack {
         let at_power = |failure| at_stage(&host.name, BootStage::Power, failure);
         let bmc = self.bmc(&host).map_err(at_power)?;
         let power = bmc.power_state().await.map_err(at_power)?;
-        let (progress, digest) = (Progress::current(), request.spec.digest());
+        let progress = Progress::current();
+        let digest = request.spec.digest();
         let user_data = request.user_data.as_ref();
         let response =
             |change, record: &Record| EnsureResponse { change, resource: observed(record, PowerState::On) };
@@ -195,7 +199,8 @@ impl Rack {
                 format!("host `{}`: the image `{name}` is not ready", host.name),
             )
         })?;
-        let (image, imager) = (Self::node_image(&image_spec).await?, self.imager(progress.clone()).await?);
+        let image = Self::node_image(&image_spec).await?;
+        let imager = self.imager(progress.clone()).await?;
         let payload = Payload { image: &image, is_vendor_image: image_spec.source.is_some(), user_data };
         let mut record = self.store.claim(node, &host, digest).await?;
         Attempt { rack: self, bmc: &bmc, record: &mut record, progress }.install(&imager, payload).await?;
@@ -218,7 +223,8 @@ impl Rack {
         if record.disk.is_none() || record.host.bmc.has_same_url(&host.bmc) {
             return Ok(());
         }
-        let (name, recorded) = (&host.name, &record.host.bmc.url);
+        let name = &host.name;
+        let recorded = &record.host.bmc.url;
         let message =
             format!("host `{name}` was installed through the BMC `{recorded}`, but `bmc.url` names another");
         let hint = format!(
@@ -257,7 +263,8 @@ fn check_same_host(record: &Record, host: &Host) -> Result<(), Failure> {
     if record.host.name == host.name && record.host.is_same_server(host) {
         return Ok(());
     }
-    let (node, former) = (&record.node, &record.host.boot_mac);
+    let node = &record.node;
+    let former = &record.host.boot_mac;
     let message = format!(
         "host `{}`: node {node} is recorded on another server, whose `bootMac` is {former}",
         host.name

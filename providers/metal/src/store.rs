@@ -266,7 +266,8 @@ fn read_all<T: DeserializeOwned>(dir: &Path) -> Result<Vec<(String, T)>, Failure
 
 /// Replaces the file atomically and durably. The caller must hold a lock that covers the file.
 fn write(path: &Path, value: &impl Serialize) -> Result<(), Failure> {
-    let (dir, temporary) = (path.parent().unwrap_or(path), path.with_extension("new"));
+    let dir = path.parent().unwrap_or(path);
+    let temporary = path.with_extension("new");
     create_private_dir(dir)?;
     let replace = || {
         let mut file = File::create(&temporary)?;
@@ -304,7 +305,8 @@ mod tests {
     #[tokio::test]
     async fn server_of_another_cluster_is_refused_under_any_name() {
         let dir = tempfile::tempdir().unwrap();
-        let (ours, theirs) = (store(dir.path(), 1), store(dir.path(), 2));
+        let ours = store(dir.path(), 1);
+        let theirs = store(dir.path(), 2);
         claim(&theirs, &host(&json!({}))).await.unwrap();
         let renamed = Host { name: "other".to_owned(), ..host(&json!({})) };
         assert_eq!(claim(&ours, &renamed).await.unwrap_err().class, FailureClass::NotOwned);
@@ -314,7 +316,9 @@ mod tests {
     #[tokio::test]
     async fn released_disk_passes_only_to_the_same_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let (ours, theirs, host) = (store(dir.path(), 1), store(dir.path(), 2), host(&json!({})));
+        let ours = store(dir.path(), 1);
+        let theirs = store(dir.path(), 2);
+        let host = host(&json!({}));
         let record = claim(&ours, &host).await.unwrap();
         ours.release(Record { disk: Some(Disk::default()), ..record }).unwrap();
         assert!(ours.machines().unwrap().is_empty());

@@ -74,7 +74,8 @@ fn address_problems(host: &InventoryHost) -> Vec<SettingProblem> {
 }
 
 fn host_problems(host: &Host, dhcp: DhcpMode) -> Vec<SettingProblem> {
-    let (network, mut problems) = (&host.network, Vec::new());
+    let network = &host.network;
+    let mut problems = Vec::new();
     if let Err(message) = host.bmc.check() {
         problems.push(SettingProblem { path: vec!["bmc".to_owned()], message, hint: None });
     }

@@ -231,7 +231,8 @@ impl Cloud for OpenStack {
 
     /// Includes the external network, because a floating IP cannot move to another one.
     async fn identity(&self) -> Result<String, Failure> {
-        let (login, site) = (self.session.login().await?, &self.site.settings);
+        let login = self.session.login().await?;
+        let site = &self.site.settings;
         let mut parts = vec![format!("project {}", login.project)];
         parts.extend(login.region.as_ref().map(|region| format!("region {region}")));
         if site.network.is_none() || !site.private {

@@ -268,7 +268,8 @@ impl OpenStack {
         spec: &MachineSpec,
         builder: &Builder<'_>,
     ) -> Result<(), Failure> {
-        let (name, attached) = (self.site.object_name(&request.path.name), &spec.attached);
+        let name = self.site.object_name(&request.path.name);
+        let attached = &spec.attached;
         let existing = builder.existing(Type::Server).next();
         let mut server = if existing.is_some() { json!({}) } else { self.new_server(request, spec).await? };
         let (subnet, groups) =

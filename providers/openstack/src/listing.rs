@@ -50,7 +50,8 @@ impl OpenStack {
 
     /// The site's objects of a type that is not a link, or those of the resource `only`.
     async fn owned(&self, object_type: Type, only: Option<&ResourcePath>) -> Result<Vec<Owned>, Failure> {
-        let (login, service) = (self.session.login().await?, object_type.service());
+        let login = self.session.login().await?;
+        let service = object_type.service();
         if matches!(service, Service::Cinder | Service::Octavia) && !login.offers(service) {
             return Ok(Vec::new());
         }

@@ -111,7 +111,8 @@ impl OpenStack {
         path: &str,
         body: Value,
     ) -> Result<Object, Failure> {
-        let (key, is_new) = (object_type.key(), method == Method::POST);
+        let key = object_type.key();
+        let is_new = method == Method::POST;
         let response = self.change(object_type, method, path, Some(&json!({ key: body }))).await?;
         let written = object_type.unwrap_response(response)?;
         match object_type.service() {

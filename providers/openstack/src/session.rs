@@ -137,7 +137,8 @@ impl Login {
         let token = client.get_auth_info().unwrap_or_default().token;
         let project = token.project.and_then(|project| project.id);
         let project = project.ok_or_else(|| error::login_failed("the credentials select no project"))?;
-        let (mut services, mut region) = (BTreeMap::new(), None);
+        let mut services = BTreeMap::new();
+        let mut region = None;
         for service in Service::ALL {
             if let Ok(endpoint) = client.get_service_endpoint(&service.service_type(), None).await {
                 region = region.or_else(|| endpoint.region().clone());
@@ -154,7 +155,8 @@ impl Login {
 
     /// Returns the status, and the body or the failure that it describes.
     async fn send(&self, request: Request<'_>) -> Result<(StatusCode, Result<Value, Failure>), Failure> {
-        let (operation, service_type) = (request.operation(), request.service_type());
+        let operation = request.operation();
+        let service_type = request.service_type();
         let discovered = self.services.get(&request.service).ok_or_else(|| {
             invalid(format!(
                 "the catalog has no {service_type} service ({:?}) in this region",
@@ -166,7 +168,8 @@ impl Login {
         Box::pin(discovery).await.map_err(|error| error::of_session(&error))?;
         let response = raw(request).skip_error_check(true).query_async(&self.client).await;
         let response = response.map_err(|error| error::of_request(&operation, &error))?;
-        let (status, body) = (response.status(), serde_json::from_slice(response.body()).unwrap_or_default());
+        let status = response.status();
+        let body = serde_json::from_slice(response.body()).unwrap_or_default();
         if status.is_success() {
             return Ok((status, Ok(body)));
         }

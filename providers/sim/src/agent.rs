@@ -73,7 +73,8 @@ impl NodeContext<'_> {
         self.node.wake();
         for _ in 0..MAX_ROUNDS {
             let Some(manifest) = self.node.core.manifest().cloned() else { return self.publish(None, None) };
-            let (observation, now) = (self.node.observe(manifest), self.clocks());
+            let observation = self.node.observe(manifest);
+            let now = self.clocks();
             let Ok(Some(round)) = self.node.core.reconcile(observation, now) else { continue };
             for name in &round.read_logs {
                 let log = self.node.units.get(name).and_then(|unit| unit.log.clone());
@@ -189,8 +190,8 @@ impl NodeContext<'_> {
                 fails.then(|| "simulated: the unit did not start".to_owned())
             }
             Action::ChangeMembers { component, .. } => {
-                let (quorum, operation) =
-                    (self.peers.quorums.get(component)?, manifest.member_operations.get(component)?);
+                let quorum = self.peers.quorums.get(component)?;
+                let operation = manifest.member_operations.get(component)?;
                 quorum.rejection(operation, &self.peers.connected).map(str::to_owned)
             }
             Action::SetAvailability { .. } if self.peers.masters.is_empty() => {
@@ -305,7 +306,8 @@ impl NodeContext<'_> {
 
     /// Schedules the checks that the node agent would run, and drops others. Returns whether any ran at once.
     fn sync_checks(&mut self, round: &Round) -> bool {
-        let (mut previous, mut checked) = (std::mem::take(&mut self.node.run.checks), false);
+        let mut previous = std::mem::take(&mut self.node.run.checks);
+        let mut checked = false;
         for component in &round.manifest.components {
             if !self.node.core.runs_checks(round, component) {
                 continue;

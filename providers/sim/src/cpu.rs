@@ -20,7 +20,8 @@ impl CpuMeter {
     pub(crate) fn measure<R>(&self, work: impl FnOnce() -> R) -> R {
         let Some(total) = &self.total else { return work() };
         let now = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
-        let (start, result) = (now(), work());
+        let start = now();
+        let result = work();
         *total.lock().unwrap_or_else(PoisonError::into_inner) += now().saturating_sub(start);
         result
     }

@@ -49,7 +49,8 @@ impl World {
             state.retry_waiting_nodes();
             state.peers.version
         });
-        let (world, calls) = (Arc::clone(self), AtomicU64::new(0));
+        let world = Arc::clone(self);
+        let calls = AtomicU64::new(0);
         Arc::new(SimFleet { world, cursor: Mutex::default(), attached_at, calls })
     }
 }
@@ -302,7 +303,8 @@ fn store_manifest(state: &mut WorldState, manifest: &Arc<Manifest>) -> Result<()
     let name = &manifest.node;
     let mut before = 0;
     if let Some(stored) = state.stored.get(name) {
-        let (kept, offered) = (stored.id.generation, manifest.generation);
+        let kept = stored.id.generation;
+        let offered = manifest.generation;
         match compare_offer(&stored.id, &manifest.version()) {
             Offer::Same => return Ok(()),
             Offer::Older => {

@@ -293,7 +293,8 @@ impl Node {
         (self.run.wake_at, self.run.pending_agent, self.run.settled) = (None, None, None);
 
         // Start later than the previous process, even in the same instant: start times order the statuses.
-        let (last, mut started_at) = (self.run.status.take(), self.clock(now));
+        let last = self.run.status.take();
+        let mut started_at = self.clock(now);
         if let Some(last) =
             last.as_ref().filter(|last| (started_at..started_at.plus(100)).contains(&last.started_at))
         {

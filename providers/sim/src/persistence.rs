@@ -117,7 +117,8 @@ impl WorldFile {
                     NodeMachine::from_line(&line.read().map_err(read_error)?).map_err(parse_error)?.into();
                 continue;
             };
-            let (manifest, id) = (Lazy::unparsed(line.clone()), settled.manifest.clone());
+            let manifest = Lazy::unparsed(line.clone());
+            let id = settled.manifest.clone();
             state.stored.insert(name.clone(), StoredManifest { manifest, id, role: node.role, version: 0 });
             node.core = Lazy::unparsed(line);
             (node.run.settled, node.run.status) = (Some(settled), Some(status.into_owned()));
@@ -160,7 +161,8 @@ impl WorldFile {
                 _ => Ok(()),
             };
         }
-        let (mut settled, mut manifests) = (BTreeMap::new(), BTreeMap::new());
+        let mut settled = BTreeMap::new();
+        let mut manifests = BTreeMap::new();
         for (name, stored) in &state.stored {
             let node = state.nodes.get(name);
             let found = node.and_then(|node| node.settled().zip(node.run.status.as_ref().map(Cow::Borrowed)));

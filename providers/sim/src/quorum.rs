@@ -52,7 +52,8 @@ impl Quorum {
         let member = (operation.node.clone(), operation.address);
         let reachable = self.voters.iter().filter(|(name, _)| connected.contains(name)).count();
         let all = self.voters.len();
-        let (is_voter, is_learner) = (self.voters.contains(&member), self.learners.contains(&member));
+        let is_voter = self.voters.contains(&member);
+        let is_learner = self.learners.contains(&member);
         let is_reachable = connected.contains(&member.0);
         if reachable <= all / 2 {
             return Some("no leader");

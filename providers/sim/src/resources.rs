@@ -85,7 +85,8 @@ impl ResourceStore {
         now: Timestamp,
         delay_ms: u64,
     ) -> Option<String> {
-        let (path, ready_at) = (&request.path, now.plus(delay_ms));
+        let path = &request.path;
+        let ready_at = now.plus(delay_ms);
         if self.by_path.get(path).into_iter().flatten().any(|resource| resource.key == key) {
             return None;
         }
@@ -99,7 +100,8 @@ impl ResourceStore {
             allocator.next_host = (allocator.next_host + 1) % HOSTS;
             Machine { address, power: PowerState::On, created_at: now }
         });
-        let (spec, dependencies) = (request.spec.digest(), dependencies_of(request));
+        let spec = request.spec.digest();
+        let dependencies = dependencies_of(request);
         self.add_references(&dependencies);
         let resource = Resource { id: id.clone(), key, spec, dependencies, ready_at, machine };
         self.by_path.entry(path.clone()).or_default().push(resource);
@@ -108,7 +110,8 @@ impl ResourceStore {
 
     /// Updates the spec of an existing resource. Returns whether it exists and its spec changed.
     pub(crate) fn update(&mut self, request: &EnsureRequest) -> bool {
-        let (spec, dependencies) = (request.spec.digest(), dependencies_of(request));
+        let spec = request.spec.digest();
+        let dependencies = dependencies_of(request);
         let Some(resource) = self.find_mut(&request.path).filter(|old| old.spec != spec) else {
             return false;
         };

@@ -23,7 +23,8 @@ pub(crate) struct Settled {
 impl Node {
     /// Describes the node if it has nothing to do until it gets another manifest. Masters are never settled.
     pub(crate) fn settled(&self) -> Option<Settled> {
-        let (run, status) = (&self.run, self.run.status.as_ref()?);
+        let run = &self.run;
+        let status = self.run.status.as_ref()?;
         let is_idle = run.jobs.is_empty()
             && run.wake_at.is_none()
             && run.pending_agent.is_none()

@@ -72,9 +72,11 @@ impl Sim {
         path: Option<&ResourcePath>,
         effect: impl FnOnce(&mut WorldState, u64) -> Result<R, Failure>,
     ) -> Result<R, Failure> {
-        let (verb, name) = (class.verb(), path.map_or("", |path| path.name.as_str()));
+        let verb = class.verb();
+        let name = path.map_or("", |path| path.name.as_str());
         let (nth, taken) = self.world.with_state(|state| {
-            let (nth, now) = (state.count_call(format!("{}/{verb}/{name}", self.site)), state.time);
+            let nth = state.count_call(format!("{}/{verb}/{name}", self.site));
+            let now = state.time;
             (nth, state.sites.get_mut(&self.site).map_or(Ok(()), |site| site.take_token(class, now)))
         });
         if let Err(wait) = taken {
@@ -144,7 +146,8 @@ impl Sim {
 
     /// The resources that the site's `nth` observation returns.
     fn observe_resources(&self, state: &WorldState, nth: u32) -> BTreeMap<ResourcePath, ObservedResource> {
-        let (faults, now) = (&self.settings.faults, state.time);
+        let faults = &self.settings.faults;
+        let now = state.time;
         let ages = Range::between(0, faults.stale);
         let age = |path: &ResourcePath| self.settings.rng().within(ages, ("stale", &path.name, nth));
         let mut observed = state.history.observe_site(&state.resources, &self.site, now, age);
@@ -161,7 +164,8 @@ impl Sim {
         request: &EnsureRequest,
         delay_ms: u64,
     ) -> Result<Change, Failure> {
-        let (path, now) = (&request.path, state.time);
+        let path = &request.path;
+        let now = state.time;
         let is_ready =
             |path: &ResourcePath| state.resources.find(path).is_some_and(|found| found.ready_at <= now);
         if let Some(missing) = dependencies_of(request).into_iter().find(|dependency| !is_ready(dependency)) {
@@ -191,7 +195,8 @@ impl Sim {
         }
         let created = state.resources.create(request, idempotency_key(&state.cluster, path), now, delay_ms);
         if let (Some(id), ResourceSpec::Machine(machine)) = (created, &request.spec) {
-            let (name, user_data) = (&machine.node, request.user_data.as_ref().map(UserData::expose));
+            let name = &machine.node;
+            let user_data = request.user_data.as_ref().map(UserData::expose);
             let mut node = Node::new(name.clone(), path.clone(), machine.role, id, user_data);
             // Start with a new boot count, so that events for an earlier machine with this name are dropped.
             node.run.boot_count = state.resources.created;
@@ -208,7 +213,8 @@ impl Sim {
 
 /// The observation of a deleted resource that stays visible.
 fn lingering_resource(path: &ResourcePath) -> ObservedResource {
-    let (id, note) = (format!("{}-gone", path.kind), Some("being deleted".to_owned()));
+    let id = format!("{}-gone", path.kind);
+    let note = Some("being deleted".to_owned());
     ObservedResource { path: path.clone(), id, spec: None, ready: false, note, machine: None, address: None }
 }
 
@@ -240,7 +246,8 @@ impl Provider for Sim {
 
     async fn observe(&self) -> Observation {
         self.world.warm_up();
-        let (faults, taken_at) = (&self.settings.faults, self.world.now());
+        let faults = &self.settings.faults;
+        let taken_at = self.world.now();
         let failed = |reason| Observation::failed(&self.site, reason, taken_at);
         let response = self.call(CallClass::Observe, None, |state, _| {
             if faults.stale == 0 {
@@ -273,7 +280,8 @@ impl Provider for Sim {
             ResourceKind::Machine => CallClass::Machine,
             _ => CallClass::Network,
         };
-        let (path, world) = (&request.path, &self.world);
+        let path = &request.path;
+        let world = &self.world;
         let call = self.call(class, Some(path), |state, delay| self.create_or_update(state, request, delay));
         let change = call.await?;
         if self.settings.console && kind == ResourceKind::Machine && change == Change::Created {

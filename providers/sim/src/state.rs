@@ -344,7 +344,8 @@ impl WorldState {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
         let was_frozen = node.is_frozen();
         (node.paused, node.hung) = (false, false);
-        let (boot_count, deferred) = (node.run.boot_count, std::mem::take(&mut node.run.deferred));
+        let boot_count = node.run.boot_count;
+        let deferred = std::mem::take(&mut node.run.deferred);
         for event in deferred {
             self.queue.add(now, name, boot_count, event);
         }
@@ -396,7 +397,8 @@ impl WorldState {
         let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
         let was_reporting = node.is_reporting();
         change(&mut node.faults);
-        let (is_reporting, faults) = (node.is_reporting(), node.faults);
+        let is_reporting = node.is_reporting();
+        let faults = node.faults;
         if was_reporting && !is_reporting {
             node.last_heartbeat = now;
         }

@@ -49,7 +49,8 @@ impl World {
     fn from_state(state: WorldState, is_read_only: bool) -> Arc<Self> {
         let clock = SimClock::default();
         clock.resume_from(state.time);
-        let (file, needs_warm_up) = (Mutex::new(None), AtomicBool::new(false));
+        let file = Mutex::new(None);
+        let needs_warm_up = AtomicBool::new(false);
         Arc::new(Self {
             state: Mutex::new(state),
             file,
@@ -72,7 +73,8 @@ impl World {
         if let Some(file) = &*file {
             return file.check_same_path(&path);
         }
-        let (mut opened, mut state) = (WorldFile::new(path, self.is_read_only), self.lock());
+        let mut opened = WorldFile::new(path, self.is_read_only);
+        let mut state = self.lock();
         if self.cpu.measure(|| opened.load(&mut state))? {
             self.clock.resume_from(state.time);
             self.needs_warm_up.store(true, Ordering::Relaxed);
@@ -212,7 +214,8 @@ impl World {
     /// Crashes a component's process on a node, leaving its unit failed.
     pub fn crash(&self, node: &NodeName, component: &ComponentName) {
         self.change(|state| {
-            let (now, found) = (state.time, state.nodes.get_mut(node));
+            let now = state.time;
+            let found = state.nodes.get_mut(node);
             if let Some(found) = found.filter(|found| found.core.state().components.contains_key(component)) {
                 found.wake();
                 found.set_unit(component, UnitState::Failed, now);

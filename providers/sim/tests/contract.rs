@@ -55,7 +55,9 @@ fn run<T>(work: impl Future<Output = T>) -> T {
 #[test]
 fn ensure_and_remove_are_idempotent() {
     run(async {
-        let (world, network, machine) = (world(), network(), machine(512));
+        let world = world();
+        let network = network();
+        let machine = machine(512);
         let sim = site(&world, Settings::default());
         for request in [&network, &machine] {
             assert_eq!(sim.ensure(request).await.expect("created").change, Change::Created);
@@ -70,8 +72,10 @@ fn ensure_and_remove_are_idempotent() {
 #[test]
 fn concurrent_ensures_create_one_machine() {
     run(async {
-        let (world, machine) = (world(), machine(512));
-        let (one, two) = (site(&world, Settings::default()), site(&world, Settings::default()));
+        let world = world();
+        let machine = machine(512);
+        let one = site(&world, Settings::default());
+        let two = site(&world, Settings::default());
         let (first, second) = tokio::join!(one.ensure(&machine), two.ensure(&machine));
         assert_eq!(first.expect("created").resource.id, second.expect("created").resource.id);
         assert!(world.audit().duplicates.is_empty());
@@ -82,7 +86,8 @@ fn concurrent_ensures_create_one_machine() {
 #[test]
 fn retry_after_a_lost_response_creates_no_duplicate() {
     run(async {
-        let (world, machine) = (world(), machine(512));
+        let world = world();
+        let machine = machine(512);
         let lossy = Settings { faults: Faults { after: 1.0, ..Faults::default() }, ..Settings::default() };
         let lost = site(&world, lossy).ensure(&machine).await.expect_err("the answer is lost");
         assert_eq!(lost.class, FailureClass::Transient);
@@ -131,7 +136,8 @@ fn unreachable_site_is_reported_as_unobserved_not_empty() {
 #[test]
 fn each_simulated_failure_has_the_matching_failure_class() {
     run(async {
-        let (world, machine) = (world(), machine(512));
+        let world = world();
+        let machine = machine(512);
         let class = async |settings| match site(&world, settings).ensure(&machine).await {
             Ok(_) => None,
             Err(failure) => Some((failure.class, failure.retry_after_ms.is_some())),
@@ -169,7 +175,8 @@ fn network_with_machines_cannot_be_deleted() {
 #[test]
 fn machine_stays_in_its_power_state_until_it_is_set_or_ensure_powers_it_on() {
     run(async {
-        let (world, machine) = (world(), machine(512));
+        let world = world();
+        let machine = machine(512);
         let sim = site(&world, Settings::default());
         let power = sim.power().expect("the simulator supports power control");
         assert_eq!(power.state(&machine.path).await.expect_err("no machine").class, FailureClass::Invalid);

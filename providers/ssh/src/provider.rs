@@ -190,7 +190,9 @@ impl Provider for SshProvider {
             return Err(Failure::new(FailureClass::Unsupported, message)
                 .with_hint("list the machines of the group with their addresses"));
         };
-        let (path, spec, now) = (request.path.to_string(), request.spec.digest(), now().0.to_string());
+        let path = request.path.to_string();
+        let spec = request.spec.digest();
+        let now = now().0.to_string();
         let arguments = [self.cluster.as_str(), &path, spec.as_str(), &now];
         let output = run_script(&self.options, machine, CLAIM, &arguments).await?;
         let (outcome, owner_file) = output.text.split_once('\n').unwrap_or((&output.text, ""));

@@ -65,7 +65,8 @@ impl Bastion {
 
     /// Opens a TCP connection from the bastion to `host`. `time_limit` does not cover the login to the bastion.
     pub async fn tunnel(&self, host: &str, port: u16, time_limit: Duration) -> Result<Tunnel, SshError> {
-        let (session, address) = (self.session().await?, format!("{host}:{port}"));
+        let session = self.session().await?;
+        let address = format!("{host}:{port}");
         match timeout(time_limit, session.open_tunnel(host, port)).await {
             Ok(Ok(tunnel)) => Ok(tunnel),
             Ok(Err(SshError::TunnelRefused { reason: ChannelOpenFailure::ConnectFailed, .. })) => {

@@ -151,7 +151,8 @@ impl ClientConfig {
         // The zone of an IPv6 address is an interface name, in which case matters.
         let host_name = if host_name.contains(':') { host_name.to_owned() } else { host_name.to_lowercase() };
         let mut settings = resolver.settings;
-        let (port, home) = (settings.port.unwrap_or(22).to_string(), self.home.to_string_lossy());
+        let port = settings.port.unwrap_or(22).to_string();
+        let home = self.home.to_string_lossy();
         let tokens = [
             ('h', host_name.as_str()),
             ('n', resolver.name),

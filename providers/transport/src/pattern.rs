@@ -2,8 +2,10 @@
 
 /// Whether `text` matches `pattern`, where `*` is any run of characters and `?` is one.
 pub(crate) fn matches(pattern: &str, text: &str) -> bool {
-    let (pattern, text) = (pattern.as_bytes(), text.as_bytes());
-    let (mut p, mut t) = (0, 0);
+    let pattern = pattern.as_bytes();
+    let text = text.as_bytes();
+    let mut p = 0;
+    let mut t = 0;
     // The backtracking point after the last `*`. Iterating instead of recursing avoids exponential time.
     let mut retry: Option<(usize, usize)> = None;
     while t < text.len() {

@@ -110,7 +110,8 @@ impl ClientConfig {
         if depth > MAX_HOPS {
             return Err(refuse("`ProxyJump` forms a cycle, or has too many hosts"));
         }
-        let (mut proxy_command, mut jumps) = (settings.proxy_command.clone(), Vec::new());
+        let mut proxy_command = settings.proxy_command.clone();
+        let mut jumps = Vec::new();
         for jump in &settings.proxy_jump {
             let jump = parse_jump(jump, request.auth.for_jump_host())
                 .ok_or_else(|| refuse("failed to parse a host in `ProxyJump`"))?;

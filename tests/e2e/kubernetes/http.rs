@@ -50,7 +50,8 @@ fn send(mut command: Command, world: &TestCluster, args: &[&str]) -> Response {
     command.args(["--silent", "--show-error", "--noproxy", "*", "--max-time", "30"]);
     command.args(["--write-out", "\n%{http_code}"]).args(args).current_dir(world.dir());
     let output = command.output().expect("curl starts");
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     let (body, status) = stdout.rsplit_once('\n').unwrap_or_else(|| panic!("curl {args:?}: {stderr}"));
     Response { status: status.parse().expect("a status code"), body: format!("{body}{stderr}") }
 }

@@ -58,7 +58,8 @@ pub fn only_health_and_ingress_answer_without_credentials(world: &TestCluster) {
 }
 
 pub fn root_on_the_public_agent_gains_nothing(world: &TestCluster) {
-    let (master, agent) = (world.address("masters-1"), world.address("agents-1"));
+    let master = world.address("masters-1");
+    let agent = world.address("agents-1");
     let [api, gateway, etcd, etcd_peer] = [6443, 6445, 2379, 2380].map(|port| SocketAddr::new(master, port));
     let send = |credential: &[String], server: SocketAddr, path: &str, more: &[&str]| {
         let url = format!("https://{server}{path}");
@@ -93,7 +94,8 @@ pub fn root_on_the_public_agent_gains_nothing(world: &TestCluster) {
 
     let by_name = format!("?fieldSelector=metadata.name%3D{SECRET}");
     let queries = ["", "?limit=1", "?labelSelector=", &by_name];
-    let (mut reached_api, mut reached_gateway) = (false, false);
+    let mut reached_api = false;
+    let mut reached_gateway = false;
     for (file, credential) in find_credentials(world) {
         for server in [api, gateway] {
             for (path, more) in privileged {

@@ -130,7 +130,8 @@ fn await_upstream_answer(world: &TestCluster, name: &str) {
 
 /// Answers a query with one A record (RFC 1035, section 4.1).
 fn dns_response(query: &[u8]) -> Vec<u8> {
-    let (id, rest) = (&query[..2], &query[12..]);
+    let id = &query[..2];
+    let rest = &query[12..];
     let name_length = rest.iter().position(|byte| *byte == 0).expect("the name ends") + 1;
     let question = &rest[..name_length + 4];
     let flags_and_counts = [0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0];

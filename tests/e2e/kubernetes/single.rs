@@ -81,7 +81,8 @@ fn start_issuer(world: &TestCluster) -> (RunningProcess, String) {
     node.args([ISSUER, &prefix, &address, "server.crt", "server.key"]).current_dir(world.dir());
     let mut process = RunningProcess::start(node, world.dir());
     let url = poll_until(SETTLE_TIMEOUT, "the issuer to start", || {
-        let (has_ended, output) = (process.has_ended(), process.output(-1));
+        let has_ended = process.has_ended();
+        let output = process.output(-1);
         assert!(!has_ended, "the issuer exited\n{}", output.tail());
         let url = output.stdout.lines().find_map(|line| line.strip_prefix("issuer "));
         url.map(str::to_owned).ok_or_else(|| output.tail())
@@ -105,7 +106,8 @@ fn log_in(world: &TestCluster, issuer: &str, client: &str) -> String {
     let consent = browse(&["--data", "prompt=login&login=bob&password=any", &login]);
     let callback = browse(&["--data", "prompt=consent", &consent]);
     let code = callback.split(['?', '&']).find(|pair| pair.starts_with("code=")).expect(&callback);
-    let (user, form) = (format!("{client}:secret"), format!("grant_type=authorization_code&{code}"));
+    let user = format!("{client}:secret");
+    let form = format!("grant_type=authorization_code&{code}");
     let response = curl(
         world,
         &["--cacert", "server.crt", "--user", &user, "--data", &form, &format!("{issuer}/token")],

@@ -74,7 +74,9 @@ fn every_master_has_the_image(world: &TestCluster) {
 
 fn assert_version_is_refused(world: &TestCluster, version: &str) {
     let read = |file: &str| fs::read_to_string(world.dir().join(file)).expect("the file is readable");
-    let (blueprint, lock, units) = (read("cluster.yaml"), read("castrum.lock"), world.units());
+    let blueprint = read("cluster.yaml");
+    let lock = read("castrum.lock");
+    let units = world.units();
     world.set("stack.version", json!(version));
     let ran = world.apply();
     assert!(ran.code == REFUSED && printed(&ran, "one minor version at a time"), "{}", ran.tail());
@@ -109,7 +111,8 @@ fn grow_to_three_masters_with_a_virtual_address(world: &TestCluster) {
 }
 
 fn upgrade_follows_the_version_skew_policy(world: &TestCluster) {
-    let (cluster, mut known) = (world.id(), BTreeMap::new());
+    let cluster = world.id();
+    let mut known = BTreeMap::new();
     let mut samples = BTreeSet::new();
     let sample = || {
         // Versions only rise, so reading the API servers last cannot report a skew that never existed.
@@ -144,7 +147,8 @@ fn under_load(world: &TestCluster, name: &str, operation: impl FnOnce()) {
     let ingress = SocketAddr::new(world.address("public-1"), 80);
     let url = format!("https://{}:6443/api/v1/namespaces/default/configmaps", virtual_address(world));
     let certificate = admin_certificate(world);
-    let (mut writes, mut acknowledged) = (0, Vec::new());
+    let mut writes = 0;
+    let mut acknowledged = Vec::new();
     let write = || {
         writes += 1;
         let object = format!("{name}-{writes}");

@@ -97,7 +97,8 @@ pub fn assert_service_answers(world: &TestCluster, name: &str) {
 
 /// Waits until both replicas of the app have answered through the public agent.
 pub fn await_ingress(world: &TestCluster) {
-    let (url, mut replicas) = (format!("http://{}/", world.address("public-1")), BTreeSet::new());
+    let url = format!("http://{}/", world.address("public-1"));
+    let mut replicas = BTreeSet::new();
     poll_until(SETTLE_TIMEOUT, "both replicas to answer through the ingress", || {
         let body = curl(world, &[&url]).into_result()?;
         assert!(body.starts_with("hello from hello-"), "{body}");

@@ -147,7 +147,8 @@ fn enter_empty_network_namespace(world: &TestCluster) {
 fn changed_byte_is_refused(world: &TestCluster) {
     let file =
         OpenOptions::new().read(true).write(true).open(world.dir().join("bundle.tar")).expect("the bundle");
-    let (middle, mut byte) = (file.metadata().expect("its size").len() / 2, [0]);
+    let middle = file.metadata().expect("its size").len() / 2;
+    let mut byte = [0];
     file.read_exact_at(&mut byte, middle).expect("a byte");
     file.write_all_at(&[byte[0] ^ 1], middle).expect("the byte is changed");
     assert_refused(world, &APPLY, "is not an intact bundle");

@@ -144,7 +144,8 @@ impl ExistingHosts {
 
     /// Gives a host a second interface on a bridge of this machine. `address` has a prefix length.
     pub fn connect_to_bridge(&self, number: usize, bridge: &str, address: &str) {
-        let (link, test) = (format!("ct-{}", self.cluster), std::process::id());
+        let link = format!("ct-{}", self.cluster);
+        let test = std::process::id();
         let script = format!(
             "ip link add inside type veth peer name {link} netns {test} && ip address add {address} dev inside && \
              ip link set inside up && nsenter --target {test} --net ip link set {link} master {bridge} up"

@@ -49,7 +49,8 @@ impl FollowedRun {
 
     /// Returns the next line, or `None` if it is not complete yet.
     fn line(&mut self) -> Option<Vec<u8>> {
-        let (mut file, mut line) = (File::open(&self.path).ok()?, Vec::new());
+        let mut file = File::open(&self.path).ok()?;
+        let mut line = Vec::new();
         file.seek(SeekFrom::Start(self.offset)).expect("the journal is seekable");
         let length = BufReader::new(file).read_until(b'\n', &mut line).expect("the journal is read");
         line.pop_if(|last| *last == b'\n')?;

@@ -86,7 +86,8 @@ impl TestCluster {
         // Built first, so that its `Drop` deletes the hosts even if the rest of the setup panics.
         let world = Self::with(dir, slot, groups, "");
         let hosts = ExistingHosts::create(&world.dir, groups.iter().map(|(_, _, count)| count).sum());
-        let (mut text, mut numbers) = (blueprint_header(name, "ssh"), 1..);
+        let mut text = blueprint_header(name, "ssh");
+        let mut numbers = 1..;
         for (group, role, count) in groups {
             let machines = hosts.blueprint_entries(numbers.by_ref().take(*count as usize));
             writeln!(text, "  {group}: {{ role: {role}, machines: [{machines}] }}")

@@ -50,7 +50,8 @@ impl AvailabilityMonitor {
             let all = machines.iter().filter(|(name, _)| name.starts_with(group));
             all.map(|(name, (address, _))| (name, address.to_string())).collect()
         };
-        let (masters, public) = (addresses("masters-"), addresses("public-"));
+        let masters = addresses("masters-");
+        let public = addresses("public-");
         let nodes = masters.keys().chain(public.keys()).map(|name| (*name).clone()).collect();
         let json = |group: &BTreeMap<&String, String>| serde_json::to_string(group).expect("JSON");
         let output_path = dir.join("samples");

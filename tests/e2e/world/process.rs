@@ -90,7 +90,8 @@ impl RunningProcess {
     pub fn start(mut command: Command, dir: &Path) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        let (out, err) = (dir.join(format!("run-{number}.out")), dir.join(format!("run-{number}.err")));
+        let out = dir.join(format!("run-{number}.out"));
+        let err = dir.join(format!("run-{number}.err"));
         let file = |path: &Path| Stdio::from(File::create(path).expect("a file for output"));
         command.stdin(Stdio::null()).stdout(file(&out)).stderr(file(&err));
         Self { child: command.spawn().expect("the process starts"), out, err, started: Instant::now() }

@@ -176,7 +176,8 @@ struct Node {
 
 impl Node {
     fn new() -> Self {
-        let (name, now): (NodeName, _) = ("agents-1".parse().unwrap(), Timestamp(1_000_000));
+        let name: NodeName = "agents-1".parse().unwrap();
+        let now = Timestamp(1_000_000);
         Self {
             machine: NodeMachine::new(TrustingBackend(name.clone()), NodeState::default()),
             files: NodeFacts::default(),
@@ -240,7 +241,8 @@ impl Node {
 }
 
 fn seeds() -> Vec<String> {
-    let (digest, port) = (Digest::of(b""), json!({ "number": 80, "protocol": "tcp" }));
+    let digest = Digest::of(b"");
+    let port = json!({ "number": 80, "protocol": "tcp" });
     let blob = json!({ "digest": digest, "size": 1 });
     let served = json!({ "port": port, "component": "base", "from": ["agent"] });
     let component = |name: &str, wave: u32, requires: &[&str], version: u8| {

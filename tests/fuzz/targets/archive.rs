@@ -144,7 +144,8 @@ fn tar_of(listing: &[u8]) -> Vec<u8> {
     for line in listing.split(|byte| *byte == b'\n') {
         let mut words = line.split(|byte| *byte == b' ');
         let (Some(&[flag]), Some(path)) = (words.next(), words.next()) else { continue };
-        let (kind, target) = (EntryType::new(flag), words.next().unwrap_or_default());
+        let kind = EntryType::new(flag);
+        let target = words.next().unwrap_or_default();
         for (long, name) in [(EntryType::GNULongName, path), (EntryType::GNULongLink, target)] {
             if name.len() > 100 {
                 append(long, b"long", b"", name);
@@ -189,7 +190,8 @@ fn unpack_on_node(bundle: &[u8]) -> Result<Listing, daemon::actions::bundle::Unp
     let root = tempfile::tempdir().unwrap();
     // Nested, so that an escape by a few levels stays within the temporary directory.
     let node = root.path().join("a/b/c/d");
-    let (store, runtimes) = (node.join("store"), node.join("runtimes"));
+    let store = node.join("store");
+    let runtimes = node.join("runtimes");
     fs::create_dir_all(&store).unwrap();
     fs::write(node.join("bundle"), bundle).unwrap();
     let modes = || store.ancestors().map(|dir| dir.metadata().unwrap().permissions()).collect::<Vec<_>>();
@@ -212,12 +214,14 @@ fn unpack_on_node(bundle: &[u8]) -> Result<Listing, daemon::actions::bundle::Unp
 
 /// Lists `root`, checks its links and modes, and makes its directories accessible.
 fn list(root: &Path) -> Listing {
-    let (mut listing, mut dirs) = (Listing::new(), vec![root.to_owned()]);
+    let mut listing = Listing::new();
+    let mut dirs = vec![root.to_owned()];
     while let Some(dir) = dirs.pop() {
         fs::set_permissions(&dir, Permissions::from_mode(0o700)).unwrap();
         for entry in fs::read_dir(&dir).unwrap() {
             let path = entry.unwrap().path();
-            let (metadata, inner) = (path.symlink_metadata().unwrap(), path.strip_prefix(root).unwrap());
+            let metadata = path.symlink_metadata().unwrap();
+            let inner = path.strip_prefix(root).unwrap();
             assert_eq!(metadata.permissions().mode() & 0o6000, 0, "{inner:?} is setuid or setgid");
             if let Ok(target) = path.read_link() {
                 let ups = target.components().filter(|part| *part == Component::ParentDir).count();

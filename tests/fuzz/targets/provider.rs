@@ -128,7 +128,8 @@ impl Launcher for Script {
     }
 
     async fn launch(&self, _: &LogContext) -> Result<ProcessPipes, Failure> {
-        let (lines, (mut output, reader)) = (self.0.clone(), tokio::io::duplex(1 << 20));
+        let lines = self.0.clone();
+        let (mut output, reader) = tokio::io::duplex(1 << 20);
         tokio::spawn(async move {
             for line in lines {
                 // The paused clock advances only once the client waits for its next response.

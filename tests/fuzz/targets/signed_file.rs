@@ -158,7 +158,8 @@ fn read_bundle(mut file: &[u8]) -> Option<BundleIndex> {
 }
 
 fn seeds() -> Vec<Vec<u8>> {
-    let (digest, size) = (Digest::of(CONTENT), CONTENT.len());
+    let digest = Digest::of(CONTENT);
+    let size = CONTENT.len();
     let metadata = json!({
         "name": "etcd-1", "cluster": "070707070707", "cluster_name": "demo", "component": "etcd", "version": "3",
         "node": "masters-1", "members": ["masters-1"], "taken_at": 1, "size": size, "sha256": digest,

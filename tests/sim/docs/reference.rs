@@ -74,7 +74,8 @@ pub fn cli() -> String {
             blocks.push(table(["Argument", "Description", "Default", "Environment"], &rows));
         }
 
-        let (mut rows, mut children) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut children = Vec::new();
         for child in
             command.get_subcommands().filter(|child| !child.is_hide_set() && child.get_name() != "help")
         {
@@ -149,8 +150,8 @@ fn keys(definitions: &Definitions, definition: &Definition) -> String {
             _ => member.doc.as_str(),
         };
         assert!(!description.is_empty(), "`{}::{}` has no doc comment", definition.item.name, member.name);
-        let (kind, presence) =
-            (definitions.describe(&member.rust_type), definitions.presence(definition, member));
+        let kind = definitions.describe(&member.rust_type);
+        let presence = definitions.presence(definition, member);
         rows.push([format!("`{key}`"), kind, presence, description.to_owned()]);
     }
     if !definition.is_enum {
@@ -171,7 +172,8 @@ fn bundled_stack(name: &str) -> [String; 5] {
     let stack = Stack::read(&stacks::files(name).expect("the stack is bundled")).expect("the stack is valid");
     let mut in_boot_order: Vec<_> = stack.components.iter().collect();
     in_boot_order.sort_by_key(|(name, _)| stack.waves[*name]);
-    let (mut components, mut settings) = (Vec::new(), Vec::new());
+    let mut components = Vec::new();
+    let mut settings = Vec::new();
     for (name, component) in in_boot_order {
         components.push([
             format!("`{name}`"),

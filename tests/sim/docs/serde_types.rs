@@ -79,7 +79,8 @@ impl Definitions {
                 } else if let Some(definition) = &mut open {
                     let text = text.trim_end_matches([',', ')']);
                     let (name, rust_type) = text.split_once([':', '(']).unwrap_or((text, ""));
-                    let (name, rust_type) = (name.to_owned(), rust_type.trim().to_owned());
+                    let name = name.to_owned();
+                    let rust_type = rust_type.trim().to_owned();
                     definition.members.push(Item { name, rust_type, ..item });
                 } else if let Some((keyword, rest)) = line.trim_start_matches("pub ").split_once(' ')
                     && matches!(keyword, "struct" | "enum")

@@ -40,7 +40,9 @@ pub fn commands(text: &str) -> Vec<String> {
 
 /// Splits a command line into words, up to the first shell operator or comment.
 pub fn shell_words(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut quote) = (Vec::new(), String::new(), None);
+    let mut words = Vec::new();
+    let mut word = String::new();
+    let mut quote = None;
     for c in line.replace(" 2>", " >").chars() {
         match (c, quote) {
             (c, Some(open)) if c == open => quote = None,

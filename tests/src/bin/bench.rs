@@ -192,7 +192,8 @@ fn report_software(table: &mut Table) -> Result<(), Error> {
 }
 
 fn report_fleet(table: &mut Table) -> Result<(), Error> {
-    let (times, nodes) = (fleet::times(&footprint::binary_path("castrum"))?, fleet::AGENTS);
+    let times = fleet::times(&footprint::binary_path("castrum"))?;
+    let nodes = fleet::AGENTS;
     let label =
         format!("2 MiB to {nodes} nodes: {:.1} s / {:.2} s for one copy", times.distribution, times.one_copy);
     table.print_row(&label, times.distribution / times.one_copy, "times", 8.0);
@@ -276,7 +277,8 @@ fn report_scale(table: &mut Table) -> Result<(), Error> {
         }
         Project::castrum(nodes).map(Some)
     };
-    let (apply, no_goal) = (["apply", "--yes"], f64::INFINITY);
+    let apply = ["apply", "--yes"];
+    let no_goal = f64::INFINITY;
 
     let Some(cluster) = project(100)? else { return Ok(()) };
     let hundred = cluster.measure(&apply)?;
@@ -366,7 +368,8 @@ impl Table {
 
     /// Prints the growth in CPU time for ten times the nodes.
     fn print_growth(&mut self, label: &str, smaller: &Usage, larger: &Usage) {
-        let (ratio, goal) = (larger.cpu / smaller.cpu, 12.0);
+        let ratio = larger.cpu / smaller.cpu;
+        let goal = 12.0;
         let finished = smaller.exceeded.is_none() && larger.exceeded.is_none();
         self.print_verdict(label, ratio, "times", goal, finished && ratio <= goal);
     }
@@ -423,7 +426,8 @@ fn bench_create(machines: u32) -> Measurements {
 /// Compares the time until the cluster is healthy with its critical path.
 fn bench_boot(nodes: u32) -> Measurements {
     let settings = clouds::fixed_latencies(4_000, BTreeMap::new());
-    let (latency, component) = (settings.latency, settings.component.clone());
+    let latency = settings.latency;
+    let component = settings.component.clone();
     let mut taken = 0;
     on_sim(async {
         let harness = Harness::new(cluster(nodes), settings);

@@ -26,7 +26,8 @@ fn main() -> ExitCode {
         return ExitCode::from(64);
     };
     let single_seed = seeds.end - seeds.start == 1;
-    let (mut counters, mut violation_count) = (Counters::default(), 0);
+    let mut counters = Counters::default();
+    let mut violation_count = 0;
     for seed in seeds {
         let scenario = Scenario::generate(seed);
         let report = run_scenario(&scenario);

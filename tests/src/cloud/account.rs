@@ -66,7 +66,8 @@ impl Inventory {
 
     #[track_caller]
     pub fn assert_eq(&self, expected: &Self, when: &str) {
-        let (surplus, missing) = (self.without(expected), expected.without(self));
+        let surplus = self.without(expected);
+        let missing = expected.without(self);
         assert!(
             surplus.is_empty() && missing.is_empty(),
             "{when}\nsurplus: {surplus:#?}\nmissing: {missing:#?}"

@@ -32,7 +32,8 @@ pub enum CallKind {
 
 impl Call {
     pub(super) fn parse(cloud: Cloud, head: &Parts, body: &[u8]) -> Self {
-        let (path, body) = (head.uri.path(), String::from_utf8_lossy(body));
+        let path = head.uri.path();
+        let body = String::from_utf8_lossy(body);
         // AWS has the action and its arguments in a form body.
         let (form, body) =
             if cloud == Cloud::Aws { (&*body, "") } else { (head.uri.query().unwrap_or_default(), &*body) };

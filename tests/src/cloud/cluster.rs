@@ -72,8 +72,8 @@ impl CloudCluster {
     /// Kills the provider process and starts a new one with the site's current settings.
     pub async fn restart(&mut self) {
         self.cloud.kill_process().await;
-        let (id, settings) =
-            (&self.cluster.record.pins.cluster_id, &self.cluster.blueprint.sites[&site()].settings);
+        let id = &self.cluster.record.pins.cluster_id;
+        let settings = &self.cluster.blueprint.sites[&site()].settings;
         let cloud = start_provider(self.provider, &self.program, id, settings).await;
         self.cloud = Arc::new(cloud.expect("the provider starts"));
         self.hybrid = Arc::new(self.hybrid.with_cloud(Arc::clone(&self.cloud)));

@@ -57,7 +57,9 @@ impl Proxy {
     pub(super) async fn start(cloud: Cloud, emulator: SocketAddr) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a free port");
         let address = listener.local_addr().expect("the proxy's address");
-        let (log, held, in_flight) = (Mutex::default(), watch::Sender::new(0), RwLock::default());
+        let log = Mutex::default();
+        let held = watch::Sender::new(0);
+        let in_flight = RwLock::default();
         let shared = Arc::new(Shared { cloud, emulator, log, held, in_flight });
         Self { address, server: tokio::spawn(serve(listener, Arc::clone(&shared))), shared }
     }

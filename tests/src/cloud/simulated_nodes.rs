@@ -60,7 +60,8 @@ impl HybridProvider {
 
     /// Creates a provider whose machines are already paired with simulated nodes, as saved in `pairs`.
     pub fn from_pairs(cloud: Arc<ProcessProvider>, world: &Arc<World>, pairs: MachinePairs) -> Self {
-        let (requests, paired) = (Mutex::new(pairs.requests), Mutex::new(pairs.incarnations));
+        let requests = Mutex::new(pairs.requests);
+        let paired = Mutex::new(pairs.incarnations);
         Self { requests, paired, ..Self::new(cloud, world) }
     }
 

@@ -9,7 +9,8 @@ use crate::harness::Harness;
 
 /// The provider settings with the faults of `step` applied.
 pub(super) fn faulty_settings(base: &Settings, step: &ScenarioStep) -> Settings {
-    let (mut faults, mut components) = (Faults::default(), base.components.clone());
+    let mut faults = Faults::default();
+    let mut components = base.components.clone();
     for fault in &step.faults {
         match fault {
             Fault::FlakyCalls(before, after) => (faults.before, faults.after) = (*before, *after),
@@ -63,7 +64,8 @@ async fn inject_node_fault(world: &World, node: &NodeName, node_fault: &Injected
         }
         InjectedNodeFault::Partition(inwards, outwards, duration_ms) => {
             let cut = |active: bool| {
-                let (inwards, outwards) = (*inwards && active, *outwards && active);
+                let inwards = *inwards && active;
+                let outwards = *outwards && active;
                 world
                     .change_faults(node, |faults| (faults.unreachable, faults.cut_off) = (inwards, outwards));
             };

@@ -60,8 +60,10 @@ impl ScenarioRunner {
 
     /// Checks that everything declared exists and is healthy, and that nothing else exists.
     fn check_converged(&mut self) {
-        let (harness, desired) = (&self.harness, self.harness.desired());
-        let (actual, expected) = (harness.world.summary(), converged_summary(harness));
+        let harness = &self.harness;
+        let desired = self.harness.desired();
+        let actual = harness.world.summary();
+        let expected = converged_summary(harness);
         if let Some((node, lines)) = expected.iter().find(|(node, lines)| actual.get(*node) != Some(lines)) {
             let detail = format!("{node} is {:?}, expected {lines:?}", actual.get(node));
             return self.checker.violation("all declared nodes are healthy", detail);

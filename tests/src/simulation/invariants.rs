@@ -109,7 +109,8 @@ impl InvariantChecker {
         };
         let mut workers = desired.nodes.iter().filter(|(_, node)| node.role != Role::Master);
         workers.find_map(|(name, _)| {
-            let (actual, expected) = (self.nodes.get(name)?.availability, desired_availability(name));
+            let actual = self.nodes.get(name)?.availability;
+            let expected = desired_availability(name);
             (actual != expected).then(|| format!("{name} is {actual}, expected {expected}"))
         })
     }
@@ -196,7 +197,8 @@ impl InvariantChecker {
         components: &[ComponentName],
     ) {
         let tracked = &self.nodes[node];
-        let (before, enabled) = (tracked.published.0, tracked.enabled.clone());
+        let before = tracked.published.0;
+        let enabled = tracked.enabled.clone();
         self.check_generation(node, before, generation);
         self.trust.on_signed(node, generation);
         for component in components.iter().filter(|component| !enabled.contains(*component)) {
@@ -287,7 +289,8 @@ impl InvariantChecker {
 
     /// Checks that the dependencies of a starting component are healthy on its node.
     fn check_start_order(&mut self, context: &StepContext<'_>, node: &NodeName, component: &ComponentName) {
-        let (renderer, tracked) = (&context.desired.renderer, &self.nodes[node]);
+        let renderer = &context.desired.renderer;
+        let tracked = &self.nodes[node];
         if !renderer.names().any(|name| name == component) {
             return;
         }
@@ -355,7 +358,8 @@ impl InvariantChecker {
 
     /// Checks that a node is drained before a component that hosts workload restarts.
     fn check_drained(&mut self, context: &StepContext<'_>, node: &NodeName, component: &ComponentName) {
-        let (renderer, tracked) = (&context.desired.renderer, &self.nodes[node]);
+        let renderer = &context.desired.renderer;
+        let tracked = &self.nodes[node];
         let hosts_workload =
             |name: &&ComponentName| renderer.has_availability(name) && depends_on(renderer, name, component);
         // A node may have joined a component that the stack no longer has.
@@ -389,12 +393,14 @@ impl InvariantChecker {
     /// several nodes are down, there must be room for one more failure.
     fn check_min_available(&mut self, context: &StepContext<'_>, node: &NodeName, down: &[NodeName]) {
         let declared = &context.desired.nodes;
-        let (role, group) = (declared[node].role, &declared[node].group);
+        let role = declared[node].role;
+        let group = &declared[node].group;
         let is_public = role == Role::PublicAgent;
         let counts = |name: &&NodeName| {
             declared.get(*name).is_some_and(|it| it.role == role && (is_public || it.group == *group))
         };
-        let (all, down) = (declared.keys().filter(counts).count(), down.iter().filter(counts).count());
+        let all = declared.keys().filter(counts).count();
+        let down = down.iter().filter(counts).count();
         let minimum = if is_public { context.desired.limits.min_public_agents(all) } else { all / 2 }.max(1);
         if all > 1 && context.cli_count == 1 && all - down < minimum + usize::from(down > 1) {
             self.violation(
@@ -433,7 +439,8 @@ impl InvariantChecker {
         }
         let known_at = known_before(context.desired, published);
         let voters = self.voters(context.desired, component);
-        let (all, others) = (voters.len(), voters.iter().filter(|voter| *voter != node));
+        let all = voters.len();
+        let others = voters.iter().filter(|voter| *voter != node);
         let others = others.filter(|voter| self.serves(voter, component, known_at)).count();
         let majority = all / 2 + 1;
         if others + 1 >= majority && others < majority && all > 2 {

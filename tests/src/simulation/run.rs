@@ -107,7 +107,9 @@ impl ScenarioRunner {
         let harness = Harness::new(scenario.cluster.clone(), scenario.settings.clone());
         harness.world.record();
         harness.project.track_keys(&harness.world);
-        let (checker, log, cursor) = (InvariantChecker::default(), Vec::new(), HistoryCursor::default());
+        let checker = InvariantChecker::default();
+        let log = Vec::new();
+        let cursor = HistoryCursor::default();
         Self { harness, scenario: scenario.clone(), checker, log, cursor, last_observed: Observed::default() }
     }
 
@@ -152,7 +154,8 @@ impl ScenarioRunner {
     /// Checks that following one new agent per group gives the same preview as following all of them.
     fn check_preview(&mut self) {
         let desired = self.harness.desired();
-        let (observed, now) = (&self.last_observed, self.last_observed.taken_at);
+        let observed = &self.last_observed;
+        let now = self.last_observed.taken_at;
         if desired.nodes.keys().all(|name| observed.nodes.contains_key(name)) {
             return;
         }
@@ -176,8 +179,9 @@ impl ScenarioRunner {
 
     /// Edits the blueprint, the lock file or the simulated world as `command` requires.
     fn prepare(&mut self, command: &ScenarioCommand) {
-        let (cluster, original, now) =
-            (&mut self.harness.cluster, &self.scenario.cluster, self.harness.world.now());
+        let cluster = &mut self.harness.cluster;
+        let original = &self.scenario.cluster;
+        let now = self.harness.world.now();
         match command {
             ScenarioCommand::Configure(component, setting, value) => {
                 let settings = cluster.blueprint.stack.settings.entry((*component).to_owned()).or_default();
@@ -427,8 +431,10 @@ impl ScenarioRunner {
 
     /// Feeds the new events up to `until` to the checker, in order.
     fn replay_events(&mut self, step: &ScenarioStep, fault_free: bool, until: Timestamp) {
-        let (events, desired) = (self.harness.world.events(), self.harness.desired());
-        let (member_lists, stages) = (self.harness.project.member_lists(), self.harness.project.stages());
+        let events = self.harness.world.events();
+        let desired = self.harness.desired();
+        let member_lists = self.harness.project.member_lists();
+        let stages = self.harness.project.stages();
         let cli_count = 1 + usize::from(step.concurrent_after_ms.is_some());
         let has_kills = !step.kills.is_empty();
         let stale_ms = max_staleness_ms(step);
@@ -440,7 +446,8 @@ impl ScenarioRunner {
             stale_ms,
             command: &step.command,
         };
-        let (checker, cursor) = (&mut self.checker, &mut self.cursor);
+        let checker = &mut self.checker;
+        let cursor = &mut self.cursor;
         let replay_writes = |cursor: &mut HistoryCursor, checker: &mut InvariantChecker, until: Timestamp| {
             while let Some((_, component, member_list)) =
                 member_lists.get(cursor.member_lists).filter(|(at, ..)| *at <= until)
@@ -485,7 +492,8 @@ fn set_availability(
 
 /// Begins a restore of `store` from a fake backup that is named after the time.
 fn begin_restore(record: &mut ClusterRecord, now: Timestamp) {
-    let (id, backup) = (now.0.to_string(), format!("store-{}", now.0));
+    let id = now.0.to_string();
+    let backup = format!("store-{}", now.0);
     let restore = PendingRestore { id, snapshot: blob(&backup), backup };
     record.state.begin_restore(&"store".parse().expect("a valid name"), restore);
 }

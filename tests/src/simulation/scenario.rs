@@ -122,7 +122,8 @@ impl Scenario {
     /// Generates the scenario for `seed`.
     pub fn generate(seed: u64) -> Self {
         let mut rng = SeededRng::new(seed);
-        let (masters, agents) = (rng.pick(&[1, 3, 3, 3, 3, 5]), rng.count(1, 4));
+        let masters = rng.pick(&[1, 3, 3, 3, 3, 5]);
+        let agents = rng.count(1, 4);
         // Give every fifth seed enough public agents that several may be down at once.
         let (edges, min_available) = match seed % 5 {
             3 => (rng.count(3, 5), Some(1)),
@@ -220,7 +221,8 @@ fn random_settings(seed: u64, rng: &mut SeededRng) -> Settings {
                 ComponentBehavior { check: Range::between(500, 8_000), ..ComponentBehavior::default() }
         }
         2 => {
-            let (publish, deliver) = (Range::between(20, 400), Range::between(5, 900));
+            let publish = Range::between(20, 400);
+            let deliver = Range::between(5, 900);
             settings.latency = Latencies { publish, deliver, report: deliver, ..Latencies::default() };
         }
         _ => {}
@@ -259,7 +261,8 @@ impl ClusterShape {
                 ScenarioCommand::Scale(self.names[0], count)
             }
             2 => {
-                let (worker, master) = (self.worker(rng), self.master(rng));
+                let worker = self.worker(rng);
+                let master = self.master(rng);
                 let lost = if self.masters < 3 { worker.clone() } else { master };
                 rng.pick(&[ScenarioCommand::Replace(worker), ScenarioCommand::Lose(lost)])
             }
@@ -311,7 +314,8 @@ impl ClusterShape {
 
     /// The current or, at random, the previous name of a group.
     fn group_name(&self, group: usize, rng: &mut SeededRng) -> &'static str {
-        let (name, previous) = (self.names[group], self.previous[group]);
+        let name = self.names[group];
+        let previous = self.previous[group];
         if name != previous && rng.percent(50) { previous } else { name }
     }
 
@@ -409,10 +413,12 @@ impl ClusterShape {
 
     /// Generates a node fault. A master can be lost only if `can_lose_master` is set.
     fn node_fault(&self, can_lose_master: bool, rng: &mut SeededRng) -> Fault {
-        let (mut node, at) = (self.node(rng), rng.pick(&[40, 3, 8]) * rng.between(0, 1_000));
+        let mut node = self.node(rng);
+        let at = rng.pick(&[40, 3, 8]) * rng.between(0, 1_000);
         let long = rng.between(60_000, 400_000);
         let duration_ms = rng.pick(&[long, 5_000, 20_000]);
-        let (component, direction) = (rng.pick(&["store", "runtime", "engine", "gauge"]), rng.below(3));
+        let component = rng.pick(&["store", "runtime", "engine", "gauge"]);
+        let direction = rng.below(3);
         let fault = match rng.below(10) {
             0 | 1 => InjectedNodeFault::Off,
             9 => InjectedNodeFault::Lost,

@@ -9,7 +9,8 @@ use crate::user_data::{APPENDED_KEYS, EXTRA_LIMIT, RESERVED_KEYS};
 
 impl Validator<'_> {
     pub(super) fn cloud_init(&mut self, group: &RawGroup) {
-        let (name, extra) = (group.name.as_str(), &group.cloud_init);
+        let name = group.name.as_str();
+        let extra = &group.cloud_init;
         let path = steps!["groups", name, "cloudInit"];
         if !extra.is_empty() && self.provider(group) == Some("ssh") {
             let message = "provider `ssh` does not support `cloudInit`: its hosts have already booted";

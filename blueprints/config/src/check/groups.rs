@@ -54,7 +54,8 @@ impl Validator<'_> {
 
     fn hooks(&mut self, group: &RawGroup) {
         let Some(hooks) = &group.hooks else { return };
-        let (path, ready) = (steps!["groups", group.name.as_str(), "hooks"], self.raw.limits.ready_seconds);
+        let path = steps!["groups", group.name.as_str(), "hooks"];
+        let ready = self.raw.limits.ready_seconds;
         if hooks.before.is_none() && hooks.after.is_none() {
             self.key_error(Code::MissingKey, path, "`hooks` has no command", "add `before` or `after`");
         } else if !(1..ready).contains(&hooks.timeout_seconds) {
@@ -83,7 +84,8 @@ impl Validator<'_> {
     }
 
     fn check_group_site(&mut self, group: &RawGroup) {
-        let (name, sites) = (group.name.as_str(), self.sites.len());
+        let name = group.name.as_str();
+        let sites = self.sites.len();
         match &group.site {
             FieldValue::Valid(site) if sites > 0 && !self.sites.contains_key(site.as_str()) => {
                 let known: Vec<String> = self.sites.keys().take(8).map(|known| quote(known)).collect();

@@ -13,7 +13,8 @@ const BUILDERS: [&str; 3] = ["local", "libvirt", "metal"];
 
 impl Validator<'_> {
     pub(super) fn images(&mut self) {
-        let (raw, document) = (self.raw, self.document);
+        let raw = self.raw;
+        let document = self.document;
         let [sites, groups] =
             ["sites", "groups"].map(|section| document.entries_with(section, &["os", "image"]));
         for site in raw.sites.iter().filter(|site| sites.contains(site.name.as_str())) {

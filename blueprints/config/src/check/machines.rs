@@ -75,8 +75,9 @@ impl Validator<'_> {
     /// Checks that no machine is listed twice in the cluster.
     pub(super) fn check_unique_machines(&mut self) {
         // Each map gives the first node that uses an SSH endpoint, a private address or an inventory name.
-        let (mut endpoints, mut private_addresses, mut names) =
-            (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut endpoints = BTreeMap::new();
+        let mut private_addresses = BTreeMap::new();
+        let mut names = BTreeMap::new();
         for group in &self.raw.groups {
             let FieldValue::Valid(machines) = &group.machines else { continue };
             for (index, entry) in machines.iter().enumerate() {

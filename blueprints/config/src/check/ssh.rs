@@ -9,7 +9,8 @@ const KEYS: [&str; 3] = ["port", "user", "key"];
 
 impl Validator<'_> {
     pub(super) fn ssh_defaults(&mut self) {
-        let (raw, document) = (self.raw, self.document);
+        let raw = self.raw;
+        let document = self.document;
         let [sites, groups] = ["sites", "groups"].map(|section| document.entries_with(section, &["ssh"]));
         for group in raw.groups.iter().filter(|group| groups.contains(group.name.as_str())) {
             self.check_ssh_block("groups", &group.name, &[group]);
@@ -27,7 +28,8 @@ impl Validator<'_> {
 
     /// Checks `SECTION.NAME.ssh`, which covers the hosts of `groups`.
     fn check_ssh_block(&mut self, section: &str, name: &str, groups: &[&RawGroup]) {
-        let (document, path) = (self.document, steps![section, name, "ssh"]);
+        let document = self.document;
+        let path = steps![section, name, "ssh"];
         // The group name and list index of each SSH host.
         let mut hosts = Vec::new();
         for group in groups {

@@ -26,7 +26,8 @@ pub fn compose(
     inputs: &VariableInputs,
     read_file: &dyn Fn(&Path) -> io::Result<Vec<u8>>,
 ) -> Document {
-    let (file, mut diagnostics) = (path.display().to_string(), DiagnosticCollector::default());
+    let file = path.display().to_string();
+    let mut diagnostics = DiagnosticCollector::default();
     let source = decode_source(&file, bytes, &mut diagnostics);
     let root = source.as_ref().and_then(|source| tree::build(source, &mut diagnostics));
     let mut composer = Composer { source: source.unwrap_or_else(|| Source::new(&file, "")), diagnostics };
@@ -76,9 +77,11 @@ impl Composer {
         root: Node,
         read_file: &dyn Fn(&Path) -> io::Result<Vec<u8>>,
     ) -> Option<Node> {
-        let (extends_at, sets_name) =
-            (root.entry(EXTENDS).map(|entry| entry.key_span), root.entry("name").is_some());
-        let (mut path, mut base, mut overlays) = (path.to_owned(), root, Vec::new());
+        let extends_at = root.entry(EXTENDS).map(|entry| entry.key_span);
+        let sets_name = root.entry("name").is_some();
+        let mut path = path.to_owned();
+        let mut base = root;
+        let mut overlays = Vec::new();
         while let Some(extends) = base.entry(EXTENDS) {
             path = self.base_path(&path, &extends.value, overlays.len())?;
             let bytes = read_file(&path).inspect_err(|error| {

@@ -130,7 +130,8 @@ impl Findings {
             1 => format!("1 {noun}"),
             _ => format!("{count} {noun}s"),
         };
-        let (errors, warnings) = (self.count(Severity::Error), self.count(Severity::Warning));
+        let errors = self.count(Severity::Error);
+        let warnings = self.count(Severity::Warning);
         match (errors, warnings) {
             (0, 0) => "no errors or warnings".to_owned(),
             (_, 0) => plural(errors, "error"),

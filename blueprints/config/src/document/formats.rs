@@ -562,7 +562,8 @@ fn public_key(text: &str) -> bool {
         "sk-ecdsa-sha2-nistp256@openssh.com",
     ];
     let mut parts = text.splitn(3, ' ');
-    let (kind, key) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""));
+    let kind = parts.next().unwrap_or("");
+    let key = parts.next().unwrap_or("");
     let body = key.trim_end_matches('=');
     let base64 = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'+' | b'/');
     KINDS.contains(&kind)

@@ -99,7 +99,8 @@ groups:
     fn scaling_changes_only_the_counts_and_keeps_comments() {
         let text = scale_to(&[("agents", 12), ("masters", 5), ("edges", 2), ("flow", 7)]).expect("scaled");
         let lines = |text: &str| text.lines().map(str::to_owned).collect::<Vec<_>>();
-        let (before, after) = (lines(TEXT), lines(&text));
+        let before = lines(TEXT);
+        let after = lines(&text);
         let new: Vec<&String> = after.iter().filter(|line| !before.contains(line)).collect();
         assert_eq!(
             new,

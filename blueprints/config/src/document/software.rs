@@ -15,7 +15,8 @@ const SOFTWARE: &str = "software";
 
 /// Returns the text of a valid document with the new release `name`. `None` if its layout prevents the edit.
 pub fn with_release(document: &Document, name: &str, release: &Value) -> Option<String> {
-    let (source, root) = (&document.source, document.root.as_ref()?);
+    let source = &document.source;
+    let root = document.root.as_ref()?;
     let mut text = source.text.clone();
     match root.entry(SOFTWARE) {
         None if is_flow(root) => insert_in_flow(&mut text, root, SOFTWARE, &json!({ name: release })),
@@ -46,10 +47,12 @@ pub fn with_release(document: &Document, name: &str, release: &Value) -> Option<
 
 /// Returns the text of a valid document without the release `name`. `None` if its layout prevents the edit.
 pub fn without_release(document: &Document, name: &str) -> Option<String> {
-    let (source, software) = (&document.source, document.root.as_ref()?.entry(SOFTWARE)?);
+    let source = &document.source;
+    let software = document.root.as_ref()?.entry(SOFTWARE)?;
     let entries = software.value.entries();
     let index = entries.iter().position(|entry| &*entry.key == name)?;
-    let (mut text, mut expected) = (source.text.clone(), document.data()?);
+    let mut text = source.text.clone();
+    let mut expected = document.data()?;
     expected[SOFTWARE].as_object_mut()?.remove(name);
     if is_flow(&software.value) {
         let Entry { key_span, value, .. } = &entries[index];

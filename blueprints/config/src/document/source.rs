@@ -91,7 +91,8 @@ impl Source {
 
     /// The text of a line (from 1), without its break.
     pub(crate) fn line_text(&self, line: usize) -> &str {
-        let (start, end) = (self.line_start(line), self.line_start(line + 1));
+        let start = self.line_start(line);
+        let end = self.line_start(line + 1);
         self.text.get(start..end).unwrap_or("").trim_end_matches(['\n', '\r'])
     }
 

@@ -196,7 +196,8 @@ impl Builder<'_> {
 
     fn scalar(&mut self, text: &str, style: ScalarStyle, span: Span) -> bool {
         if text.len() > MAX_SCALAR_BYTES {
-            let (size, limit) = (text.len() / 1024, MAX_SCALAR_BYTES / 1024);
+            let size = text.len() / 1024;
+            let limit = MAX_SCALAR_BYTES / 1024;
             self.too_large(span, format!("a value of {size} KiB exceeds the limit of {limit} KiB"));
             self.push_node(Node { span, kind: Kind::Rejected });
             return true;

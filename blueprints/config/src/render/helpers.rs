@@ -97,7 +97,8 @@ fn quote(arguments: &[&Value]) -> Option<String> {
 /// As in Terraform, a negative number counts back from the end of the range.
 fn cidrhost(arguments: &[&Value]) -> Option<String> {
     let [range, number] = arguments else { return None };
-    let (range, number) = (parse_cidr(range.as_str()?)?, i32::try_from(number.as_i64()?).ok()?);
+    let range = parse_cidr(range.as_str()?)?;
+    let number = i32::try_from(number.as_i64()?).ok()?;
     let address = if number < 0 {
         range.broadcast().to_bits().checked_add_signed(number + 1)
     } else {

@@ -51,7 +51,8 @@ impl Stack {
             findings.extend(conflicts.concat().iter().map(|conflict| format!("group `{name}`: {conflict}")));
         }
         let host: ComponentName = NAME.parse().expect("a valid name");
-        let (proxy, mtu) = (proxy_environment(blueprint, &self), lowest_mtu(&blueprint.groups));
+        let proxy = proxy_environment(blueprint, &self);
+        let mtu = lowest_mtu(&blueprint.groups);
         for (name, mut component) in std::mem::take(&mut self.components) {
             let is_runtime = component.category == Category::ContainerRuntimes
                 && component.unit.as_deref() != Some(TASK_UNIT_PATH);

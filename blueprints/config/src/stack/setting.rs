@@ -159,7 +159,8 @@ fn is_flag(name: &str, value: &Value) -> bool {
 
 fn is_duration(text: &str) -> bool {
     let mut units = ["y", "w", "d", "h", "m", "s", "ms"].into_iter();
-    let (mut rest, mut positive) = (text, false);
+    let mut rest = text;
+    let mut positive = false;
     while !rest.is_empty() {
         let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()));
         let (unit, tail) = tail.split_at(tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len()));

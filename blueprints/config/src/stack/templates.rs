@@ -144,7 +144,8 @@ pub(super) fn collect(
 
 /// The paths of the partials that the template at `path` includes, directly or through other partials.
 fn included<'a>(files: &'a StackFiles, path: &'a str) -> BTreeSet<&'a str> {
-    let (mut found, mut pending) = (BTreeSet::new(), vec![path]);
+    let mut found = BTreeSet::new();
+    let mut pending = vec![path];
     while let Some(path) = pending.pop() {
         let partials =
             files.get(path).into_iter().flat_map(|text| expressions(text)).filter_map(split_partial);

@@ -113,7 +113,8 @@ pub const NEW_BINARY_REASON: &str = "its binary changes";
 
 /// How far `to` is from `from`, and whether it is newer; `None` if either has no numbers.
 fn distance(from: &str, to: &str) -> Option<(VersionDistance, bool)> {
-    let (from, to) = (minor_of(&release_of(from)?), minor_of(&release_of(to)?));
+    let from = minor_of(&release_of(from)?);
+    let to = minor_of(&release_of(to)?);
     let forward = to >= from;
     let (low, high) = if forward { (from, to) } else { (to, from) };
     let gap = match (high.0 - low.0, high.1.checked_sub(low.1)) {

@@ -87,7 +87,8 @@ impl Evaluator<'_> {
         hint: String,
         peer: Option<&NodeName>,
     ) {
-        let (severity, peer) = (Severity::Warning, peer.cloned());
+        let severity = Severity::Warning;
+        let peer = peer.cloned();
         self.failures.push(PreflightFailure { category, severity, message, hint, peer });
     }
 
@@ -110,7 +111,8 @@ impl Evaluator<'_> {
         match measured {
             None if required > 0 => self.not_measured(PreflightCategory::Cpus, "the number of CPUs"),
             Some(measured) if measured < required => {
-                let (measured, required) = (format_cpus(measured), format_cpus(required));
+                let measured = format_cpus(measured);
+                let required = format_cpus(required);
                 let message =
                     format!("the machine has {measured} CPUs, but its components require {required}");
                 self.error(PreflightCategory::Cpus, message, "give the machine more CPUs");
@@ -120,7 +122,8 @@ impl Evaluator<'_> {
     }
 
     fn memory(&mut self, measured: Option<u64>) {
-        let (category, required) = (PreflightCategory::Memory, self.requirements.memory_mib);
+        let category = PreflightCategory::Memory;
+        let required = self.requirements.memory_mib;
         match measured {
             None if required > 0 => self.not_measured(category, "the amount of memory"),
             Some(measured) if measured < required => {
@@ -167,7 +170,8 @@ impl Evaluator<'_> {
     }
 
     fn kernel(&mut self, measured: &BTreeMap<KernelRequirement, u64>) {
-        let (category, requirements) = (PreflightCategory::Kernel, self.requirements);
+        let category = PreflightCategory::Kernel;
+        let requirements = self.requirements;
         for requirement in &requirements.kernel {
             if !measured.contains_key(requirement) {
                 self.not_measured(category, &format!("whether the kernel has `{requirement}`"));

@@ -30,7 +30,8 @@ impl Platform {
             let lines = output.lines().filter_map(|line| line.strip_prefix("platform ")?.split_once(' '));
             lines.filter(move |(name, _)| *name == key).map(|(_, value)| value)
         };
-        let (mut unmet, architecture) = (Vec::new(), self.architecture);
+        let mut unmet = Vec::new();
+        let architecture = self.architecture;
         if let Some(machine) = values("machine").find(|machine| *machine != architecture.machine()) {
             unmet.push((
                 format!(

@@ -6,7 +6,8 @@ const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHvH+8Y/abc= root@masters
 const OTHER_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIZZZZZZZabc=";
 
 fn token_for(cluster: &str, node: &str, incarnation: u64, expires: u64) -> JoinToken {
-    let (cluster, node) = (cluster.parse().expect("an id"), node.parse().expect("a name"));
+    let cluster = cluster.parse().expect("an id");
+    let node = node.parse().expect("a name");
     let claims = JoinClaims { cluster: &cluster, node: &node, incarnation, expires };
     JoinToken::derive(&[7; 32], &claims)
 }

@@ -35,14 +35,16 @@ pub fn lost_members(
     }
     let mut lost = BTreeSet::new();
     for (component, list) in desired.state.members() {
-        let (restored, component) = (components.contains(component), component.clone());
+        let restored = components.contains(component);
+        let component = component.clone();
         let is_master =
             |name: &NodeName| desired.nodes.get(name).is_some_and(|node| node.role == Role::Master);
         if restored && let Some(node) = list.members.keys().find(|node| !is_master(node)) {
             return Err(RestoreRefusal::UndeclaredMember { component, node: node.clone() });
         }
         let lost_here: Vec<_> = members_without_machine(list, observed).cloned().collect();
-        let (remaining, total) = (list.members.len() - lost_here.len(), list.members.len());
+        let remaining = list.members.len() - lost_here.len();
+        let total = list.members.len();
         if remaining == 0 || (!restored && remaining <= total / 2) {
             return Err(RestoreRefusal::NoQuorum { component, remaining, total });
         }

@@ -147,7 +147,8 @@ impl ComponentComparison<'_> {
         } else {
             (self.process_impact(), "the component is stopped on nodes of the removed roles")
         };
-        let (from, to) = (names(&before.roles), names(&self.desired.roles));
+        let from = names(&before.roles);
+        let to = names(&self.desired.roles);
         let hint = format!("set the component's roles back to {from}");
         Some(Difference::new(Attribute::Roles, class, reason).with_values(from, to).with_hint(hint))
     }
@@ -189,7 +190,8 @@ impl ComponentComparison<'_> {
             return None;
         }
         let name = |account: &Option<String>| account.clone().unwrap_or_else(|| "root".to_owned());
-        let (from, to) = (name(&before.account), name(&self.desired.account));
+        let from = name(&before.account);
+        let to = name(&self.desired.account);
         let keeps_data = before.directories.keys().any(|path| self.desired.directories.contains_key(path));
         let (class, reason) = if keeps_data {
             (ChangeClass::Forbidden, "the files in its data directories belong to the previous account")
@@ -288,7 +290,8 @@ impl ComponentComparison<'_> {
     }
 
     fn config_files_and_unit(&self, before: &AppliedConfig) -> Vec<Difference> {
-        let (old, new) = (&before.config, &self.desired.config);
+        let old = &before.config;
+        let new = &self.desired.config;
         let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
         let differing = paths.into_iter().filter(|path| old.get(*path) != new.get(*path));
         let difference = |path: &String| {

@@ -62,12 +62,14 @@ impl MachineDiff {
                 count: last.max(offset + applied.count),
                 ..applied.clone()
             };
-            let (from, to) = (&numbered(from), &numbered(to));
+            let from = &numbered(from);
+            let to = &numbered(to);
             let comparison = Comparison { group, offset, from, to, site: capabilities.get(&to.site) };
             let mut differences = comparison.differences();
             differences.sort_by_key(|difference| std::cmp::Reverse(difference.class));
             let Some(class) = differences.iter().map(|difference| difference.class).max() else { continue };
-            let (role, name) = (comparison.former_role(), |n| NodeName::of(group, n));
+            let role = comparison.former_role();
+            let name = |n| NodeName::of(group, n);
             if from.site == to.site {
                 let all_differ = role.is_some() || !comparison.creation_differences().is_empty();
                 let differs = |n: &u32| {
@@ -241,7 +243,8 @@ impl Comparison<'_> {
 
     /// Whether `property` changes for the node with this ordinal.
     fn differs(&self, property: MachineProperty, ordinal: u32) -> bool {
-        let (from, to) = (self.from, self.to);
+        let from = self.from;
+        let to = self.to;
         match property {
             MachineProperty::Cpus => from.cpus != to.cpus,
             MachineProperty::Memory => from.memory_mib != to.memory_mib,
@@ -270,13 +273,15 @@ impl Comparison<'_> {
 
     /// The previous role, if the group changes between private and public agent. Else `None`.
     fn former_role(&self) -> Option<Role> {
-        let (from, to) = (self.from.role?, self.to.role?);
+        let from = self.from.role?;
+        let to = self.to.role?;
         (from != to && ![from, to].contains(&Role::Master)).then_some(from)
     }
 
     /// The differences in the image and the settings, which a provider reads only when it creates a machine.
     fn creation_differences(&self) -> Vec<Difference> {
-        let (from, to) = (self.from, self.to);
+        let from = self.from;
+        let to = self.to;
         let mut all = setting_differences("", &from.settings, &to.settings, String::clone);
         let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         all.extend(setting_differences("settings.", &from.group_settings, &to.group_settings, text));
@@ -286,18 +291,21 @@ impl Comparison<'_> {
         }
         if from.image != to.image {
             let name = |image: Option<&Digest>| image.map_or_else(|| "default".to_owned(), image_name);
-            let (from, to) = (name(from.image.as_ref()), name(to.image.as_ref()));
+            let from = name(from.image.as_ref());
+            let to = name(to.image.as_ref());
             all.push(difference("image", ChangeClass::Recreate, reason()).with_values(from, to));
         }
         all
     }
 
     fn differences(&self) -> Vec<Difference> {
-        let (from, to) = (self.from, self.to);
+        let from = self.from;
+        let to = self.to;
         let mut all = Vec::new();
         if let Some((former, role)) = self.former_role().zip(to.role) {
             let reason = format!("a machine cannot change its role after joining: {REPLACED}");
-            let (former, role) = (former.to_string(), role.to_string());
+            let former = former.to_string();
+            let role = role.to_string();
             all.push(difference("role", ChangeClass::Recreate, reason).with_values(former, role));
         }
         if from.site != to.site {
@@ -305,7 +313,8 @@ impl Comparison<'_> {
                 "group {} moves to another site: new nodes join there before the old ones leave",
                 self.group
             );
-            let (from, to) = (from.site.as_str(), to.site.as_str());
+            let from = from.site.as_str();
+            let to = to.site.as_str();
             all.push(difference("site", ChangeClass::Recreate, reason).with_values(from, to));
             return all;
         }
@@ -377,7 +386,8 @@ mod tests {
 
     fn agents() -> MachineConfig {
         let site = "here".parse().expect("a name");
-        let (disks, zones) = (vec!["/data".to_owned()], vec!["a".to_owned(), "b".to_owned()]);
+        let disks = vec!["/data".to_owned()];
+        let zones = vec!["a".to_owned(), "b".to_owned()];
         let role = Some(Role::Agent);
         MachineConfig {
             site,

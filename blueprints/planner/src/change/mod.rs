@@ -54,7 +54,8 @@ pub struct Difference {
 impl Difference {
     /// A reversible difference without values or hint.
     fn new(attribute: Attribute, class: ChangeClass, reason: impl Into<String>) -> Self {
-        let (reversibility, reason) = (Reversibility::Reversible, reason.into());
+        let reversibility = Reversibility::Reversible;
+        let reason = reason.into();
         Self { attribute, from: None, to: None, class, reversibility, reason, hint: None }
     }
 
@@ -137,8 +138,8 @@ pub fn changes(
     let names: BTreeSet<&ComponentName> = desired.keys().chain(applied.keys()).collect();
     let is_running = applied.keys().any(|name| deployed.of_component(name).may_be_deployed());
     let change = |name: &ComponentName| {
-        let (previous, deployment) =
-            (applied.get(name).map_or(&[][..], Vec::as_slice), deployed.of_component(name));
+        let previous = applied.get(name).map_or(&[][..], Vec::as_slice);
+        let deployment = deployed.of_component(name);
         let is_added = is_running
             && previous.is_empty()
             && deployment.differing.is_empty()

@@ -13,7 +13,8 @@ impl Pins {
     pub fn pin_sites(&mut self, blueprint: &Blueprint, observed: &Observed) {
         for (name, site) in &blueprint.sites {
             let machines = declared_hosts(blueprint, &self.sites, name);
-            let (provider, settings) = (site.provider.clone(), site.settings.clone());
+            let provider = site.provider.clone();
+            let settings = site.settings.clone();
             let mut next = match self.sites.remove(name) {
                 Some(pinned) if observed.is_unobserved(name) => pinned,
                 pinned => LockedSite { provider, settings, ..pinned.unwrap_or_default() },

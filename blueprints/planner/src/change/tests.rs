@@ -84,7 +84,8 @@ impl Platform {
     fn version(mut self, component: &str, package: &str, version: &str) -> Self {
         let sha256 = Digest::of(version.as_bytes());
         let bundle = Some(Blob { digest: sha256.clone(), size: 1 });
-        let (package, version) = (package.to_owned(), version.to_owned());
+        let package = package.to_owned();
+        let version = version.to_owned();
         let packages = vec![LockedPackage {
             name: package,
             version,
@@ -247,7 +248,8 @@ fn version_changes_are_classified_with_their_reversibility() {
 
 #[test]
 fn quorum_store_can_be_downgraded_while_a_member_runs_the_old_version() {
-    let (old, new) = (Platform::base(), Platform::base().version("etcd", "etcd-server", "3.5.16-4"));
+    let old = Platform::base();
+    let new = Platform::base().version("etcd", "etcd-server", "3.5.16-4");
     let mut applied = old.applied();
     applied = rolled_out(&applied, &new, &all_same());
     assert_eq!(applied[&name("etcd")].len(), 2, "a node may still run the previous configuration");
@@ -263,7 +265,8 @@ fn quorum_store_can_be_downgraded_while_a_member_runs_the_old_version() {
 
 #[test]
 fn downgrade_is_forbidden_once_any_node_has_migrated_its_local_data() {
-    let (old, new) = (Platform::base(), Platform::base().version("runtime", "runtime", "26.1.5+dfsg1-9"));
+    let old = Platform::base();
+    let new = Platform::base().version("runtime", "runtime", "26.1.5+dfsg1-9");
     let mut applied = old.applied();
     applied = rolled_out(&applied, &new, &all_same());
     let mut deployed = all_differ();
@@ -339,7 +342,8 @@ fn irreversible_changes_that_affect_data_are_backed_up_once() {
     );
     let snapshot = Blob { digest: Digest::of(b"snapshot"), size: 1 };
     let restore = crate::lock::PendingRestore { id: "1".to_owned(), backup: "etcd-1".to_owned(), snapshot };
-    let (component, lost) = (name("etcd"), BTreeSet::new());
+    let component = name("etcd");
+    let lost = BTreeSet::new();
     state.apply(StateChange::BeginRestore { component, restore, lost });
     assert_eq!(needs_backup(&runtime("28.0.1-1"), &state), [""; 0], "no backup is taken during a restore");
 }
@@ -362,8 +366,10 @@ fn version_and_setting_changes_of_one_component_are_both_reported() {
 
 #[test]
 fn old_configurations_stay_recorded_until_the_rollout_ends() {
-    let (first, second) = (Platform::base(), Platform::base().set("etcd", "quotaBytes", 5_u64));
-    let (mut applied, etcd) = (first.applied(), name("etcd"));
+    let first = Platform::base();
+    let second = Platform::base().set("etcd", "quotaBytes", 5_u64);
+    let mut applied = first.applied();
+    let etcd = name("etcd");
     applied = rolled_out(&applied, &second, &all_same());
     // The second apply did not finish either, so nodes may run either configuration.
     assert_eq!(lines(&applied, &second, &all_differ()).len(), Platform::base().stack().components.len());
@@ -477,7 +483,8 @@ fn with_optional_network() -> Platform {
 
 #[test]
 fn optional_component_and_its_readers_report_their_causes() {
-    let (on, mut deployed) = (with_optional_network, all_same());
+    let on = with_optional_network;
+    let mut deployed = all_same();
     let off = || on().set("network", "enabled", false);
     deployed
         .components

@@ -61,7 +61,8 @@ impl<'a> ClusterReadiness<'a> {
             }
         }
         let addresses_missing = node_states.values().filter(|s| s.address.is_none() && !s.failed).count();
-        let (blobs, uploads_stalled) = (nodes::stored_blobs(node_states), uploads == UploadOutlook::Stalled);
+        let blobs = nodes::stored_blobs(node_states);
+        let uploads_stalled = uploads == UploadOutlook::Stalled;
         let restores = RestoreProgress::new(desired, &blobs);
         Self { components, blobs, uploads_stalled, addresses_missing, restores }
     }

@@ -120,11 +120,13 @@ impl<'a> Infrastructure<'a> {
 
     /// Fails if the site or one of its groups chooses an image in a way that the provider does not support.
     fn check_images(&self) -> Result<(), ResolveError> {
-        let (site, has_images) = (&self.blueprint.sites[self.site], self.supports(ResourceKind::Image));
+        let site = &self.blueprint.sites[self.site];
+        let has_images = self.supports(ResourceKind::Image);
         let groups = self.groups().map(|(name, group)| ("groups", name.as_str(), &group.os, &group.image));
         for (section, name, os, image) in groups.chain([("sites", self.site.as_str(), &site.os, &site.image)])
         {
-            let (field, provider) = (format!("{section}.{name}"), site.provider.clone());
+            let field = format!("{section}.{name}");
+            let provider = site.provider.clone();
             if image.is_some() && !(has_images && self.capabilities.image_sources) {
                 return Err(ResolveError::ImageUnsupported { field, provider });
             }
@@ -286,7 +288,8 @@ impl<'a> Infrastructure<'a> {
         host: Option<&ListedHost>,
         image: Option<&str>,
     ) -> BTreeMap<ResourcePath, ResourceSpec> {
-        let (node, zone) = (NodeName::of(name, ordinal), self.zone(group, ordinal));
+        let node = NodeName::of(name, ordinal);
+        let zone = self.zone(group, ordinal);
         let own_image =
             self.supports(ResourceKind::Image).then(|| resource_name(&self.blueprint.image_of(group)));
         let attached = self.attachments(group, &node, zone.as_deref());

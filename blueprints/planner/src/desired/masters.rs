@@ -34,7 +34,8 @@ pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeN
     let declared = desired.masters().next().map(|(_, node)| node);
     let former = voters.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(|name| {
         let machine = machines[name.as_str()].clone();
-        let (group, role) = (group_of(name)?, Role::Master);
+        let group = group_of(name)?;
+        let role = Role::Master;
         let next_site = machine.site.clone();
         let mut node = DesiredNode {
             role,

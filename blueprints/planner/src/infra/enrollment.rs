@@ -17,12 +17,15 @@ use crate::safety::preflight;
 const ENROLL_AGAIN_SECONDS: u32 = 20;
 
 pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
-    let (desired, observed) = (draft.desired, draft.observed);
+    let desired = draft.desired;
+    let observed = draft.observed;
     let stores: Vec<_> = desired.renderer.names().filter(|name| desired.renderer.is_quorum(name)).collect();
     let mut node_states = NodeStates::new();
     for (name, node) in desired.nodes.iter() {
-        let (machine, observation) = (observed.machine(&node.machine), observed.nodes.get(name));
-        let (mut heartbeat, mut refused) = (observed.heartbeat(name), false);
+        let machine = observed.machine(&node.machine);
+        let observation = observed.nodes.get(name);
+        let mut heartbeat = observed.heartbeat(name);
+        let mut refused = false;
         if let Some(reason) = machine.and_then(|machine| address_conflict(draft, name, machine)) {
             draft.fail_node(name, reason, observed.taken_at, FailureArea::Preflight);
             (heartbeat, refused) = (None, true);
@@ -39,7 +42,8 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
             draft.stall(Wait { subject: Subject::Change { node: name.clone() }, ..wait });
             (heartbeat, refused) = (None, true);
         }
-        let (failed, publishing) = (draft.is_node_failed(name), observed.publishing.contains(name));
+        let failed = draft.is_node_failed(name);
+        let publishing = observed.publishing.contains(name);
         // Hide the address after an address or role conflict, so that no node looks for a master there.
         let address = machine.and_then(|machine| machine.address).filter(|_| !refused);
         let instance = machine.and_then(|machine| machine.instance.as_ref());
@@ -70,7 +74,8 @@ fn role_conflict(
     node: &DesiredNode,
     heartbeat: &Heartbeat,
 ) -> Option<FailureReason> {
-    let (renderer, running) = (&draft.desired.renderer, &heartbeat.status.components);
+    let renderer = &draft.desired.renderer;
+    let running = &heartbeat.status.components;
     let depends_on = |name: &ComponentName, store: &ComponentName| {
         renderer.names().any(|known| known == name) && renderer.requires(name).contains(store)
     };

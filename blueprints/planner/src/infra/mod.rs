@@ -11,12 +11,14 @@ use crate::plan::{StepId, Subject, WaitReason};
 
 /// A wait that keeps the resource at `path` from being created or updated.
 fn resource_wait(draft: &Draft<'_>, path: &ResourcePath, waits_for: WaitReason, last_seen: &str) -> Wait {
-    let (subject, since) = (Subject::Resource { path: path.clone() }, draft.observed.taken_at);
+    let subject = Subject::Resource { path: path.clone() };
+    let since = draft.observed.taken_at;
     Wait { subject, waits_for, last_seen: last_seen.to_owned(), since, node: path.node() }
 }
 
 /// A wait that keeps the resource at `path` from being deleted.
 fn removal_wait(draft: &Draft<'_>, path: &ResourcePath, waits_for: WaitReason, last_seen: &str) -> Wait {
-    let (subject, since) = (StepId::Remove { path: path.clone() }.into(), draft.observed.taken_at);
+    let subject = StepId::Remove { path: path.clone() }.into();
+    let since = draft.observed.taken_at;
     Wait { subject, waits_for, last_seen: last_seen.to_owned(), since, node: None }
 }

@@ -16,7 +16,8 @@ use crate::plan::{Action, FailureArea, FailureReason, StepId, StepReason, Subjec
 /// Deletes undeclared resources, and returns the machines whose nodes must be decommissioned first. A
 /// master's machine is kept until the master has been removed as a member.
 pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> Vec<&'a ResourcePath> {
-    let (desired, observed) = (draft.desired, draft.observed);
+    let desired = draft.desired;
+    let observed = draft.observed;
     let users = users(draft);
     let mut to_decommission = Vec::new();
     for path in observed.resources.keys().filter(|path| !desired.resources.contains_key(*path)) {
@@ -112,7 +113,8 @@ pub(crate) fn was_master(draft: &Draft<'_>, path: &ResourcePath) -> bool {
 /// For each site, the last resource in creation order that is undeclared or not in its desired state yet. That
 /// resource may still use undeclared resources of earlier kinds, so their deletion waits for it.
 fn users<'a>(draft: &Draft<'a>) -> BTreeMap<&'a SiteName, &'a ResourcePath> {
-    let (desired, observed) = (draft.desired, draft.observed);
+    let desired = draft.desired;
+    let observed = draft.observed;
     let surplus = observed.resources.keys().filter(|path| !desired.resources.contains_key(*path));
     let mut users: BTreeMap<&SiteName, &ResourcePath> = surplus.map(|path| (&path.site, path)).collect();
     if users.is_empty() {

@@ -65,7 +65,8 @@ pub(super) const SITE_WIDE_KINDS: [ResourceKind; 2] = [ResourceKind::Image, Reso
 
 impl<'a> Prerequisites<'a> {
     fn new(draft: &Draft<'a>) -> Self {
-        let (desired, observed) = (draft.desired, draft.observed);
+        let desired = draft.desired;
+        let observed = draft.observed;
         let masters_known = are_masters_known(draft);
         let all_exist = desired.masters().all(|(_, node)| observed.resources.contains_key(&node.machine));
         let refused = if all_exist { None } else { refusal(draft) };
@@ -138,7 +139,8 @@ fn propagate_stalls(desired: &Desired, missing: &mut Missing<'_>) {
 /// Whether the masters' addresses are known. With recorded member lists, masters that are not members yet or
 /// have no machine are ignored, as long as a majority remains.
 fn are_masters_known(draft: &Draft<'_>) -> bool {
-    let (desired, observed) = (draft.desired, draft.observed);
+    let desired = draft.desired;
+    let observed = draft.observed;
     let mut masters: Vec<_> = desired.masters().collect();
     if members::has_all_member_lists(desired) {
         masters.retain(|(name, node)| {
@@ -231,7 +233,8 @@ fn is_listing_stale(draft: &Draft<'_>, path: &ResourcePath) -> bool {
 
 /// Another site that could not be observed, if the node has joined before and so may have a machine there.
 fn may_be_elsewhere(draft: &Draft<'_>, path: &ResourcePath) -> Option<SiteName> {
-    let (desired, observed) = (draft.desired, draft.observed);
+    let desired = draft.desired;
+    let observed = draft.observed;
     let unobserved = observed.unobserved.iter().find(|unobserved| unobserved.site != path.site)?;
     let name: NodeName = path.name.parse().ok()?;
     let joined = observed.heartbeat(&name).is_some()
@@ -258,7 +261,8 @@ fn is_majority_gone(draft: &Draft<'_>) -> bool {
 /// Waits for a master that sent a heartbeat shortly before its machine went missing, until it sends another
 /// or times out. Returns whether a wait was added.
 fn await_heartbeat(draft: &mut Draft<'_>, path: &ResourcePath, name: &NodeName) -> bool {
-    let (taken_at, timeout) = (draft.observed.taken_at, draft.desired.limits.heartbeat_seconds);
+    let taken_at = draft.observed.taken_at;
+    let timeout = draft.desired.limits.heartbeat_seconds;
     let before_listing = draft.observed.heartbeat(name).filter(|heartbeat| heartbeat.at <= taken_at);
     let Some(recent) = before_listing.filter(|heartbeat| !draft.overdue(heartbeat.at, timeout)) else {
         return false;
@@ -285,7 +289,8 @@ fn await_dead_member_removal(draft: &mut Draft<'_>, path: &ResourcePath, name: &
 
 /// The failure that forbids creating a missing master's machine, if any.
 fn refusal(draft: &Draft<'_>) -> Option<FailureReason> {
-    let (desired, observed) = (draft.desired, draft.observed);
+    let desired = draft.desired;
+    let observed = draft.observed;
     // With recorded member lists, a new machine is harmless: it is not a member until it is added.
     if members::has_all_member_lists(desired) && members::count_present_members(desired, observed).0 > 0 {
         return None;

@@ -84,11 +84,14 @@ mod tests {
     }
 
     fn pinned(version: &str, release: Option<&str>) -> LockedComponent {
-        let (package, architecture) = ("p".to_owned(), "amd64".to_owned());
-        let (sha256, version) = (Digest::of(version.as_bytes()), version.to_owned());
+        let package = "p".to_owned();
+        let architecture = "amd64".to_owned();
+        let sha256 = Digest::of(version.as_bytes());
+        let version = version.to_owned();
         let packages =
             vec![LockedPackage { name: package, version, architecture, sha256, size: 1, path: None }];
-        let (source, release) = (Some(Digest::of(b"source")), release.map(str::to_owned));
+        let source = Some(Digest::of(b"source"));
+        let release = release.map(str::to_owned);
         LockedComponent { source, release, packages, ..LockedComponent::default() }
     }
 

@@ -230,8 +230,8 @@ fn substitute(
         (MemberChange::Remove, _) if is_unreachable(&pending.node) => return None,
         (MemberChange::Remove, Some((false, MemberHealth::Healthy | MemberHealth::Unhealthy(_)))) => {
             let present = others.len() - missing.len();
-            let (keeps_majority, has_majority_now) =
-                (present > others.len() / 2, (present + 1) * 2 > others.len() + 1);
+            let keeps_majority = present > others.len() / 2;
+            let has_majority_now = (present + 1) * 2 > others.len() + 1;
             let (node, entry) = missing.first().filter(|_| !keeps_majority && has_majority_now)?;
             ((*node).clone(), entry.address)
         }

@@ -207,7 +207,9 @@ impl<'a> ChangeSelector<'_, 'a> {
                 .iter()
                 .filter(|member| is_leaving(member.0) && (!only_lost || lost(member)));
             let (node, entry) = candidates.clone().find(is_unhealthy).or_else(|| candidates.next_back())?;
-            let (operation, node, entry) = (MemberChange::Remove, node.clone(), entry.clone());
+            let operation = MemberChange::Remove;
+            let node = node.clone();
+            let entry = entry.clone();
             Some(RequiredChange { component, operation, node, entry })
         })
     }
@@ -265,7 +267,8 @@ impl<'a> ChangeSelector<'_, 'a> {
     /// Whether the node may still send a heartbeat in this run: its machine is declared, or the heartbeat
     /// timeout has not passed since its last heartbeat or since listening began.
     fn may_report(&self, node: &NodeName) -> bool {
-        let (observed, declared) = (self.draft.observed, &self.draft.desired.resources);
+        let observed = self.draft.observed;
+        let declared = &self.draft.desired.resources;
         let is_declared = |node_state: &NodeState<'_>| declared.contains_key(&node_state.node.machine);
         let timeout_ms = u64::from(self.draft.desired.limits.heartbeat_seconds) * 1000;
         let listens = observed.listening_since.is_none_or(|since| self.draft.now.since(since) < timeout_ms);
@@ -296,7 +299,8 @@ impl<'a> ChangeSelector<'_, 'a> {
             change: operation,
             node: node.clone(),
         };
-        let (node, address) = (node.clone(), entry.address);
+        let node = node.clone();
+        let address = entry.address;
         let member_list =
             member_list.begin_change(PendingMemberChange { executor, kind: operation, node, address });
         Selection::Begin { component, member_list, reason }
@@ -315,7 +319,8 @@ impl<'a> ChangeSelector<'_, 'a> {
     }
 
     fn wait(&self, change: &RequiredChange<'_>, condition: MemberCondition, last_seen: String) -> Wait {
-        let (component, node) = (change.component.clone(), change.node.clone());
+        let component = change.component.clone();
+        let node = change.node.clone();
         let subject = Subject::Members { component: component.clone() };
         let blocked =
             BlockedMemberChange { component, condition, change: change.operation, node: node.clone() };

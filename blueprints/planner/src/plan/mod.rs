@@ -177,7 +177,8 @@ mod tests {
     #[test]
     fn failure_serializes_with_its_fields_and_display_text_and_deserializes_unchanged() {
         let step = StepId::Publish { node: "agents-1".parse().unwrap(), generation: 3 };
-        let (subject, reason) = (step.into(), FailureReason::MachinePaused);
+        let subject = step.into();
+        let reason = FailureReason::MachinePaused;
         let failure = PlanFailure { subject, reason, since: Timestamp(1), area: FailureArea::Boot };
         let value = serde_json::to_value(&failure).unwrap();
         let step = json!({ "kind": "publish", "node": "agents-1", "generation": 3 });

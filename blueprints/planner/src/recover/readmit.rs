@@ -41,7 +41,8 @@ pub fn forecast_recover(
     let mut rounds = Vec::new();
     loop {
         let next = plan_assuming(desired, observed, &old_ca_nodes, &assumed_healthy, now);
-        let (progress, last) = (next.progress(), next.steps.is_empty());
+        let progress = next.progress();
+        let last = next.steps.is_empty();
         for node in next.steps.iter().filter_map(|step| step.action.node()) {
             old_ca_nodes.reachable.remove(&node);
             assumed_healthy.insert(node);
@@ -127,8 +128,10 @@ impl<'a> Recovery<'a> {
         &mut self,
         has_role: impl Fn(Role) -> bool,
     ) -> (Vec<&'a NodeName>, Vec<(&'a NodeName, RecoveryState)>) {
-        let (desired, observed) = (self.draft.desired, self.draft.observed);
-        let (mut remaining, mut states) = (Vec::new(), Vec::new());
+        let desired = self.draft.desired;
+        let observed = self.draft.observed;
+        let mut remaining = Vec::new();
+        let mut states = Vec::new();
         for (name, node) in desired.nodes.iter().filter(|(_, node)| has_role(node.role)) {
             let observation = observed.nodes.get(name);
             let reenrolled = observation.is_some_and(|observation| observation.enrolled_at.is_some());

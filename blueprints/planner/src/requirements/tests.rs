@@ -84,7 +84,8 @@ fn failures_after(change: impl FnOnce(&mut Measurements)) -> Vec<(PreflightCateg
 }
 
 fn site_path(between_masters: bool, state: PathState) -> SitePath {
-    let (from, to) = ("rack".parse().expect("a name"), "cloud".parse().expect("a name"));
+    let from = "rack".parse().expect("a name");
+    let to = "cloud".parse().expect("a name");
     SitePath { from, to, peer: other(), between_masters, state }
 }
 
@@ -540,7 +541,8 @@ mod blocked_install {
 
     #[test]
     fn nothing_is_installed_before_preflight_has_run() {
-        let (manifest, mut facts) = (manifest(), NodeFacts::default());
+        let manifest = manifest();
+        let mut facts = NodeFacts::default();
         let decision = decide(&manifest, &facts, NOW);
         assert_eq!(decision.actions, preflight_actions(&manifest, true));
         let component = &decision.phases[&manifest.components[0].name];

@@ -22,7 +22,8 @@ pub(super) fn await_availability(draft: &mut Draft<'_>, live: &ReachableNode<'_>
         return;
     }
     let pinned = draft.desired.state.cordons().get(live.name);
-    let (node, want) = (live.name, reported.desired);
+    let node = live.name;
+    let want = reported.desired;
     let workload = reported.workload.filter(|_| want == Availability::Drained);
     let last_seen = match (&reported.note, workload) {
         (Some(note), _) => note.clone(),

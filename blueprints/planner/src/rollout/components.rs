@@ -115,8 +115,10 @@ fn last_possible_repair(draft: &Draft<'_>, live: &ReachableNode<'_>) -> Timestam
 /// Returns whether the wait timed out and was recorded as a failure.
 fn await_manifest(draft: &mut Draft<'_>, live: &ReachableNode<'_>) -> bool {
     let Some(published) = live.node_state.pending_manifest() else { return false };
-    let (status, since) = (&live.heartbeat.status, live.published_at().unwrap_or(draft.now));
-    let (node, generation) = (live.name.clone(), published.generation);
+    let status = &live.heartbeat.status;
+    let since = live.published_at().unwrap_or(draft.now);
+    let node = live.name.clone();
+    let generation = published.generation;
     let last_seen = format!("the node is at generation {}", status.generation);
     let wait = Wait::new(
         Subject::Agent { node: node.clone() },

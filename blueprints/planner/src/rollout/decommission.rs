@@ -65,7 +65,8 @@ pub(super) fn plan<'a>(
 }
 
 fn departing_nodes<'a>(draft: &mut Draft<'a>, machines: &[&'a ResourcePath]) -> Vec<DepartingNode<'a>> {
-    let (desired, observed) = (draft.desired, draft.observed);
+    let desired = draft.desired;
+    let observed = draft.observed;
     let next_occupant = |(name, node): (&'a NodeName, &'a DesiredNode)| {
         Some((occupant(desired, observed, &node.machine)?, name))
     };
@@ -148,7 +149,8 @@ pub(super) fn decommission(draft: &mut Draft<'_>, node: NodeName, reason: StepRe
 /// Uncordons the nodes that were being decommissioned but are declared again, unless the operator cordoned
 /// them. Ignores a decommissioning of an earlier machine with the same name.
 pub(super) fn cancel_decommissions(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
-    let (desired, observed) = (draft.desired, draft.observed);
+    let desired = draft.desired;
+    let observed = draft.observed;
     for (node, since) in desired.state.decommissioned_nodes() {
         let Some(node_state) = node_states.get(node) else { continue };
         let DesiredNode { machine, role, .. } = node_state.node;

@@ -33,7 +33,8 @@ pub(super) fn interrupts_nothing(
 /// Renews the certificates that are due, also for unreachable nodes: a node with an expired certificate
 /// cannot connect.
 pub(crate) fn renew(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
-    let (keys, now) = (&draft.desired.keys, draft.now);
+    let keys = &draft.desired.keys;
+    let now = draft.now;
     // After `castrum state recover`, components still use certificates from the lost keyring. These are due once two
     // thirds of their lifetime have passed, and only a key rotation can replace them.
     let is_due = |node_state: &NodeState<'_>| {
@@ -61,13 +62,15 @@ pub(super) fn advance_rotation(
     progress: &ProgressAnalysis<'_>,
     updates: &NodeUpdates<'_>,
 ) {
-    let (desired, from) = (draft.desired, draft.desired.keys.stage);
+    let desired = draft.desired;
+    let from = draft.desired.keys.stage;
     if from == RotationStage::Steady {
         return;
     }
 
     // The waits below must not keep an otherwise idle run going: each lagging node has its own wait.
-    let (can_progress, mut behind) = (draft.can_progress(), false);
+    let can_progress = draft.can_progress();
+    let mut behind = false;
     for (name, node_state) in node_states {
         let Some(last_seen) = lag_reason(desired, name, node_state, updates.get(name)) else { continue };
         behind = true;

@@ -206,7 +206,8 @@ impl RenderCache {
         node_fields: NodeFields,
     ) -> Result<Arc<RenderedNode>, RenderError> {
         let credentials = desired.keys.credentials(node.name);
-        let (masters, restores) = (&self.masters, &self.restores);
+        let masters = &self.masters;
+        let restores = &self.restores;
         let mut uncached = CachedNode::default();
         let cached =
             if self.is_disabled { &mut uncached } else { self.nodes.entry(node.name.clone()).or_default() };

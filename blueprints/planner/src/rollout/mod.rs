@@ -109,7 +109,8 @@ fn node_update<'a>(
     enabled: &[&'a ComponentName],
     content: &RenderedNode,
 ) -> NodeUpdate<'a> {
-    let (mut differing, mut changes_live_config) = (Vec::new(), false);
+    let mut differing = Vec::new();
+    let mut changes_live_config = false;
     for (&name, rendered) in enabled.iter().zip(&content.components) {
         let Some(reported) = nodes::component_status(node_state.heartbeat, name) else { continue };
         if reported.applied != rendered.digest {

@@ -170,7 +170,8 @@ fn await_upload(
 fn report_rollback(draft: &mut Draft<'_>, live: &ReachableNode<'_>, rollback: &RolledBack) {
     let at_fault = rollback.at_fault().map(|(name, _)| name.clone()).collect();
     let waits_for = WaitReason::DifferentChange { components: at_fault, generation: rollback.generation };
-    let (message, since) = (rollback.reason.to_string(), live.heartbeat.to_local_time(rollback.at));
+    let message = rollback.reason.to_string();
+    let since = live.heartbeat.to_local_time(rollback.at);
     let wait = Wait::new(Subject::Change { node: live.name.clone() }, waits_for, message.clone(), since);
     let components = rollback.components.keys().cloned().collect();
     draft.fail(wait, FailureReason::RolledBack { components, message }, FailureArea::Health);

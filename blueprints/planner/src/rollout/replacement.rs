@@ -62,7 +62,8 @@ pub(super) fn plan<'n, 'a: 'n>(
     progress: &'n ProgressAnalysis<'a>,
     updates: &'n NodeUpdates<'a>,
 ) {
-    let (desired, observed) = (draft.desired, draft.observed);
+    let desired = draft.desired;
+    let observed = draft.observed;
     let is_observed =
         |path| observed.resources.contains_key(path) && unobserved_reason(draft, path).is_none();
     let is_due = |name: &&NodeName| desired.nodes.get(*name).is_some_and(|node| is_observed(&node.machine));
@@ -80,7 +81,8 @@ pub(super) fn plan<'n, 'a: 'n>(
         if node.role == Role::Master && hold_back_master(draft, name, node) {
             continue;
         }
-        let (from, to) = (node.role, node.next_role);
+        let from = node.role;
+        let to = node.next_role;
         let reason = if from == to { StepReason::Replaced } else { StepReason::RoleChanged { from, to } };
         let required_first =
             || if replaced.begun.contains(name) { None } else { new_nodes.required_before(name) };

@@ -79,7 +79,8 @@ pub(super) fn schedule_updates<'n, 'a: 'n>(
 /// The nodes whose machine is being decommissioned for replacement or is already gone. Their last heartbeat
 /// may still look recent.
 fn departing_nodes<'a>(draft: &Draft<'a>) -> BTreeSet<&'a NodeName> {
-    let (desired, observed) = (draft.desired, draft.observed);
+    let desired = draft.desired;
+    let observed = draft.observed;
     let leaves = |name: &NodeName, machine: &ResourcePath| {
         desired.is_replaced(machine) && observed.decommissioning.contains_key(name)
     };
@@ -114,7 +115,9 @@ impl<'a> ScheduleContext<'a> {
         progress: &'a ProgressAnalysis<'a>,
         updates: &'a NodeUpdates<'a>,
     ) -> Self {
-        let (desired, now, departing) = (draft.desired, draft.now, departing_nodes(draft));
+        let desired = draft.desired;
+        let now = draft.now;
+        let departing = departing_nodes(draft);
         let replaced =
             desired.state.replaced_nodes().into_iter().filter(|name| node_states.contains_key(*name));
         let stalled_replacements = replaced.filter(|name| is_replacement_stalled(draft, name)).collect();

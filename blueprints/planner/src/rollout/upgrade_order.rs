@@ -39,7 +39,8 @@ impl<'a> UpgradeOrder<'a> {
     /// Returns `None`, and records a wait, if a component may have to be held but no master's manifest has been
     /// read yet. Nothing may be published then.
     pub(super) fn observe(draft: &mut Draft<'a>, node_states: &NodeStates<'a>) -> Option<Self> {
-        let (desired, masters) = (draft.desired, || nodes::masters(node_states));
+        let desired = draft.desired;
+        let masters = || nodes::masters(node_states);
         let mut holds = Vec::new();
         for component in desired.renderer.names() {
             let mut listed = desired.renderer.upgrade_after(component);
@@ -107,7 +108,8 @@ impl<'a> UpgradeOrder<'a> {
     ) {
         let is_idle = update.published && update.failed.is_none();
         let Some(hold) = self.hold_on(live.node_state.node.role).filter(|_| is_idle) else { return };
-        let (subject, since) = (Subject::Change { node: live.name.clone() }, draft.observed.taken_at);
+        let subject = Subject::Change { node: live.name.clone() };
+        let since = draft.observed.taken_at;
         let wait = Wait::new(subject, hold.waits_for.clone(), describe_generation(live), since);
         draft.wait_or_stall(wait, hold.can_end(progress));
     }

@@ -116,7 +116,8 @@ pub fn check_disruption(
     changes: &[Change],
     now: Timestamp,
 ) -> DisruptionReport {
-    let (declared, desired) = (desired, &*desired.adjusted_to(observed));
+    let declared = desired;
+    let desired = &*desired.adjusted_to(observed);
     // Removing the last host setting stops no process. Components that restart for it have their own changes.
     let removes_host_settings = |change: &Change| {
         change.component.as_str() == castrum_config::host::COMPONENT

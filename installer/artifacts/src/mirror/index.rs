@@ -83,7 +83,8 @@ impl PackageIndex {
 
     /// The packages of `spec` and their dependencies, except those that the nodes provide.
     pub(super) fn resolve(&self, spec: &ArtifactSpec) -> Result<Vec<LockedPackage>> {
-        let (selected, roots) = (self.select(spec)?, roots(spec));
+        let selected = self.select(spec)?;
+        let roots = roots(spec);
         let missing = |detail| ArtifactError::Unsatisfiable { packages: roots.join(" "), detail };
         closure(&selected, &roots, &spec.provided)
             .map_err(missing)?
@@ -105,7 +106,8 @@ impl PackageIndex {
         let mut required: VecDeque<&Paragraph> =
             deb.packages.iter().map(|package| self.requested(package)).collect::<Result<_>>()?;
         let mut choices: VecDeque<&[String]> = VecDeque::new();
-        let (mut selected, mut satisfied) = (BTreeMap::new(), BTreeSet::new());
+        let mut selected = BTreeMap::new();
+        let mut satisfied = BTreeSet::new();
         loop {
             while let Some(paragraph) = required.pop_front() {
                 if selected.contains_key(&paragraph.name) {

@@ -68,7 +68,8 @@ usr/sbin/multi = usr/sbin/again
 
 #[tokio::test]
 async fn same_files_give_the_same_bundle_regardless_of_entry_order_or_mtime() {
-    let (one, other) = (TestCache::new(), TestCache::new());
+    let one = TestCache::new();
+    let other = TestCache::new();
     let spec = deb_spec(&["app"], &[]);
     let mut shuffled: Vec<_> = program().into_iter().map(|member| TarEntry { mtime: 5, ..member }).collect();
     shuffled.swap(2, 8);
@@ -81,7 +82,8 @@ async fn same_files_give_the_same_bundle_regardless_of_entry_order_or_mtime() {
 
 #[tokio::test]
 async fn cached_bundle_is_reused_without_its_packages() {
-    let (one, spec) = (TestCache::new(), deb_spec(&["app"], &[]));
+    let one = TestCache::new();
+    let spec = deb_spec(&["app"], &[]);
     let first = one.bundle_debs(&spec, &[("app", program())]).await.unwrap();
     // The package is deleted, so only the bundle cache can satisfy the next call.
     let package = one.add_package("app", &deb_of(&program()));

@@ -57,7 +57,8 @@ async fn conda_layer_is_moved_into_its_directory_below_the_merged_usr() {
 #[tokio::test]
 async fn image_archive_has_the_bundles_and_a_layer_with_the_package_list() {
     let fixture = TestCache::new();
-    let (cache, spec) = (&fixture.cache, layer_spec(json!({ "deb": { "packages": ["app"] } })));
+    let cache = &fixture.cache;
+    let spec = layer_spec(json!({ "deb": { "packages": ["app"] } }));
     let packages = [fixture.add_package("app", &deb_of(&[file("usr/bin/app", "x")]))];
     let layers = [bundle(cache, &component("app"), &spec, &packages, &|_| ()).await.unwrap()];
     let digest = ContainerImage::default()
@@ -84,8 +85,8 @@ async fn image_archive_has_the_bundles_and_a_layer_with_the_package_list() {
     let manifest = content(&json(&files["index.json"])["manifests"][0]);
     assert_eq!(Digest::of(manifest), digest);
     let manifest = json(manifest);
-    let (lower, top) =
-        (zstd::decode_all(content(&manifest["layers"][0])).unwrap(), content(&manifest["layers"][1]));
+    let lower = zstd::decode_all(content(&manifest["layers"][0])).unwrap();
+    let top = content(&manifest["layers"][1]);
     assert_eq!(json(content(&manifest["config"]))["rootfs"]["diff_ids"], json!([id(&lower), id(top)]));
     let listed = json(&files_of(top)["usr/share/castrum/packages.json"]);
     assert_eq!(listed, json!([{ "name": "app", "version": "1", "sha256": packages[0].sha256 }]));

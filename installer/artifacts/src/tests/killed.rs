@@ -82,7 +82,8 @@ async fn dropping_the_bundle_future_cancels_and_cleans_up() {
     let fixture = TestCache::new();
     let specs = large_tarball_spec(fixture.dir.path());
     Mirror::new(None).fetch(&fixture.cache, &specs, &BTreeMap::new(), &|_| ()).await.unwrap();
-    let (name, begun) = (component("large"), AtomicBool::new(false));
+    let name = component("large");
+    let begun = AtomicBool::new(false);
     let listener = |_| begun.store(true, Ordering::Relaxed);
     {
         let mut work = Box::pin(bundle(&fixture.cache, &name, &specs[&name], &[], &listener));

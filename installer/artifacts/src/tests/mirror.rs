@@ -26,9 +26,10 @@ struct TestMirror {
 
 impl TestMirror {
     fn new() -> Self {
-        let (dir, listener) = (TempDir::new().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
-        let (url, root) =
-            (format!("http://{}/debian", listener.local_addr().unwrap()), dir.path().to_owned());
+        let dir = TempDir::new().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}/debian", listener.local_addr().unwrap());
+        let root = dir.path().to_owned();
         std::thread::spawn(move || serve(&listener, &root));
         let mirror = Self { dir, url };
         mirror.gpg(&["--passphrase", "", "--quick-generate-key", "test", "ed25519", "sign", "never"]);
@@ -73,14 +74,15 @@ impl TestMirror {
         let mut list = String::new();
         for (name, version, more) in entries {
             let bytes = deb_of(&[file(&format!("usr/bin/{name}"), version)]);
-            let (path, digest, size) =
-                (format!("{pool}/{name}_{version}.deb"), Digest::of(&bytes), bytes.len());
+            let path = format!("{pool}/{name}_{version}.deb");
+            let digest = Digest::of(&bytes);
+            let size = bytes.len();
             self.write(&format!("{archive}/{path}"), &bytes);
             let head = format!("Package: {name}\nVersion: {version}\nArchitecture: all\n{more}");
             write!(list, "{head}Filename: {path}\nSize: {size}\nSHA256: {digest}\n\n").unwrap();
         }
-        let (list, path) =
-            (liblzma::encode_all(list.as_bytes(), 1).unwrap(), "main/binary-amd64/Packages.xz");
+        let list = liblzma::encode_all(list.as_bytes(), 1).unwrap();
+        let path = "main/binary-amd64/Packages.xz";
         let release = format!(
             "Codename: {suite}\nValid-Until: Fri, 01 Jan 2100 00:00:00 UTC\nSHA256:\n {} {} {path}\n",
             Digest::of(&list),
@@ -133,8 +135,9 @@ fn describe(packages: &[LockedPackage]) -> Vec<String> {
 
 #[tokio::test]
 async fn newest_versions_of_all_suites_become_a_bundle() {
-    let (mirror, fixture, spec) =
-        (TestMirror::new(), TestCache::new(), deb_spec(&["app", "light"], &["base"]));
+    let mirror = TestMirror::new();
+    let fixture = TestCache::new();
+    let spec = deb_spec(&["app", "light"], &["base"]);
     mirror.publish("bookworm-security", &[("app", "1.10", MAIN[0].2), ("light", "1~rc1", "")]);
     let client = mirror.client("");
     let packages = resolve(&client, &fixture, &spec, ListFreshness::Cached).await.unwrap();
@@ -182,10 +185,12 @@ async fn layer_has_all_dependencies_except_those_that_it_excludes() {
 
 #[tokio::test]
 async fn shipped_pins_need_no_package_lists_and_can_be_refreshed() {
-    let (mirror, spec) = (TestMirror::new(), deb_spec(&["app"], &["base"]));
+    let mirror = TestMirror::new();
+    let spec = deb_spec(&["app"], &["base"]);
     let pins =
         mirror.client("").generate_pins(&TestCache::new().cache, std::slice::from_ref(&spec)).await.unwrap();
-    let (client, fixture) = (mirror.client(&pins), TestCache::new());
+    let client = mirror.client(&pins);
+    let fixture = TestCache::new();
     assert!(client.pins_cover(&deb_spec(&["app"], &[])) && !client.pins_cover(&deb_spec(&["light"], &[])));
     fs::remove_dir_all(mirror.dir.path().join("debian/dists/bookworm")).unwrap();
     let packages = resolve(&client, &fixture, &spec, ListFreshness::Cached).await.unwrap();
@@ -222,7 +227,8 @@ async fn pinned_file_is_found_after_it_moved_and_must_keep_its_digest() {
 
 #[tokio::test]
 async fn package_lists_must_be_signed_current_and_unmodified() {
-    let (mirror, spec) = (TestMirror::new(), deb_spec(&["base"], &[]));
+    let mirror = TestMirror::new();
+    let spec = deb_spec(&["base"], &[]);
     let failure = async |client: Mirror| {
         resolve(&client, &TestCache::new(), &spec, ListFreshness::Fresh).await.unwrap_err().to_string()
     };

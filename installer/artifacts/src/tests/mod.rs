@@ -35,7 +35,9 @@ struct TarEntry {
 }
 
 fn member(kind: EntryType, path: &str, mode: u32) -> TarEntry {
-    let (path, target, bytes) = (path.to_owned(), String::new(), Vec::new());
+    let path = path.to_owned();
+    let target = String::new();
+    let bytes = Vec::new();
     TarEntry { path, kind, mode, target, bytes, mtime: 1_700_000_000 }
 }
 
@@ -154,7 +156,8 @@ fn listing(path: &Path) -> Vec<String> {
         let header = entry.header().clone();
         assert_eq!((header.mtime().unwrap(), header.uid().unwrap(), header.gid().unwrap()), (0, 0, 0));
         assert_eq!((header.username(), header.groupname()), (Ok(Some("root")), Ok(Some("root"))));
-        let (path, mode) = (entry.path().unwrap().display().to_string(), header.mode().unwrap());
+        let path = entry.path().unwrap().display().to_string();
+        let mode = header.mode().unwrap();
         let target = entry.link_name().unwrap().map(|target| target.display().to_string());
         let mut text = String::new();
         entry.read_to_string(&mut text).unwrap_or_default();

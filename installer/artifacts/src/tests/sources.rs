@@ -24,8 +24,10 @@ fn spec_of(source: &str, top: &str, choice: &StackConfig) -> ArtifactSpec {
 }
 
 async fn fetch_and_list(fixture: &TestCache, spec: ArtifactSpec) -> Result<Vec<String>, ArtifactError> {
-    let (app, packages) = (component("app"), Vec::from_iter(spec.archive_package()));
-    let (specs, locked) = ([(app.clone(), spec)].into(), [(app.clone(), packages)].into());
+    let app = component("app");
+    let packages = Vec::from_iter(spec.archive_package());
+    let specs = [(app.clone(), spec)].into();
+    let locked = [(app.clone(), packages)].into();
     Mirror::new(None).fetch(&fixture.cache, &specs, &locked, &|_| ()).await?;
     Ok(fixture.listing(&bundle(&fixture.cache, &app, &specs[&app], &locked[&app], &|_| ()).await?))
 }
@@ -41,7 +43,8 @@ async fn both_conda_formats_are_fetched_from_a_mirror_and_filtered() {
     bzip2.write_all(&tar).unwrap();
     for (kind, bytes) in [("conda", zip.finish().unwrap().into_inner()), ("tar.bz2", bzip2.finish().unwrap())]
     {
-        let (fixture, name) = (TestCache::new(), format!("tool-1.2-h0.{kind}"));
+        let fixture = TestCache::new();
+        let name = format!("tool-1.2-h0.{kind}");
         let channel = fixture.dir.path();
         fs::create_dir(channel.join("linux-64")).unwrap();
         fs::write(channel.join("linux-64").join(&name), &bytes).unwrap();

@@ -77,8 +77,8 @@ pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
 
 pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error> {
     let context = load(global)?;
-    let (terminal, target) =
-        (Terminal::approving_plan(global, args.approval), target(args.images, &args.components));
+    let terminal = Terminal::approving_plan(global, args.approval);
+    let target = target(args.images, &args.components);
     if args.os {
         return Ok(summarize(&context, &ops::update_os(&context, &terminal).await?, global));
     }
@@ -107,8 +107,8 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
 
 pub async fn rollback(args: &args::Rollback, global: &Global) -> Result<u8, Error> {
     let context = load(global)?;
-    let (terminal, target) =
-        (Terminal::approving_plan(global, args.approval), target(args.images, &args.components));
+    let terminal = Terminal::approving_plan(global, args.approval);
+    let target = target(args.images, &args.components);
     if args.os {
         return Ok(summarize(&context, &ops::cancel_os_update(&context, &terminal).await?, global));
     }
@@ -138,7 +138,8 @@ pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8
     let ApplyResult { run, api, errors, observed_at, desired, record, events, diagnoses } = result;
     let opts = note_opts(global, *observed_at);
     if global.output == Format::Table {
-        let (observed, plan) = (&run.outcome.observed, &run.outcome.plan);
+        let observed = &run.outcome.observed;
+        let plan = &run.outcome.plan;
         let cluster = ClusterView { desired, observed, api, plan, record, stack: &context.stack };
         let blueprint = context.project.blueprint_path().display().to_string();
         let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };

@@ -197,7 +197,8 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
     let desired = &watcher.desired;
     let releases: Vec<_> = context.blueprint.software.keys().collect();
     condition.check(desired, &releases).map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
-    let (mut last_message, mut awaited) = (String::new(), "the first observation of the cluster".to_owned());
+    let mut last_message = String::new();
+    let mut awaited = "the first observation of the cluster".to_owned();
     let is_met = |health: &ClusterHealth| {
         let WaitOutcome { met, awaited: pending, last_seen } = condition.evaluate(desired, health);
         let text = format!("{condition}: waiting for {pending}; last observed: {last_seen}\n");

@@ -34,7 +34,9 @@ pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
 
 async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
     let KeyList { preview, keyring, authorities } = ops::list_keys(context, &Terminal::new(global)).await?;
-    let (keys, observed, now) = (&preview.desired.keys, &preview.observed, preview.clock.now());
+    let keys = &preview.desired.keys;
+    let observed = &preview.observed;
+    let now = preview.clock.now();
     let view = KeysView { keys, authorities: &authorities, keyring: &keyring, observed };
     match global.output {
         Format::Table => print(&keys_text(&view, &opts(global, now))),

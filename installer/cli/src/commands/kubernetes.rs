@@ -21,7 +21,8 @@ const KUBECTL_TTL: u32 = 3600;
 
 pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
-    let (user, server) = (args.user.as_deref(), args.server.as_deref());
+    let user = args.user.as_deref();
+    let server = args.server.as_deref();
     let options = KubeconfigOptions { user, ttl: args.ttl, server, reuse_server: false };
     let issued = ops::issue_kubeconfig(&context, options).await?;
     if let Some(error) = &issued.unreachable {

@@ -38,7 +38,8 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
                 Ok(session) => exit_code(shell::command(&session, &line).await),
                 Err(error) if *follow => Err(error),
                 Err(error) => {
-                    let (node, component) = (Some(&node), component.as_deref());
+                    let node = Some(&node);
+                    let component = component.as_deref();
                     let query = LogQuery { node, component, limit: (*lines).max(1), ..LogQuery::default() };
                     collected_logs(&context, query, error, global).await
                 }
@@ -144,7 +145,9 @@ async fn set_availability(options: &AvailabilityOptions, terminal: Terminal<'_>)
 
 /// Describes the result of a cordon, drain or uncordon, with hints on how to resume or undo it.
 fn availability_text(file: &Path, options: &AvailabilityOptions, outcome: &Outcome) -> String {
-    let (node, availability, file) = (&options.node, options.want, file.display());
+    let node = &options.node;
+    let availability = options.want;
+    let file = file.display();
     let undo = format!("hint: run `castrum node uncordon {node} -f {file}` to undo this\n");
     let reached = options.is_reached(outcome);
     if reached && availability.is_active() {

@@ -70,7 +70,8 @@ fn node_summary(blueprint: &Blueprint) -> String {
         let groups = blueprint.groups.values().filter(|group| group.role == role);
         counted(groups.map(|group| group.count as usize).sum(), noun)
     };
-    let (masters, agents) = (nodes(Role::Master, "master"), nodes(Role::Agent, "agent"));
+    let masters = nodes(Role::Master, "master");
+    let agents = nodes(Role::Agent, "agent");
     let public_agents = nodes(Role::PublicAgent, "public agent");
     format!("{masters}, {agents} and {public_agents} in {}", counted(blueprint.sites.len(), "site"))
 }

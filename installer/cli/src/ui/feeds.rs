@@ -113,14 +113,17 @@ impl Feeds {
     }
 
     async fn keep_current(self: Arc<Self>, topic: Topic) {
-        let (feed, [shortest, longest]) = (&self.by_topic[&topic], topic.pauses());
+        let feed = &self.by_topic[&topic];
+        let [shortest, longest] = topic.pauses();
         loop {
             while feed.latest.is_closed() {
                 if timeout(RETENTION, feed.subscribed.notified()).await.is_err() {
                     feed.latest.send_replace(None);
                 }
             }
-            let (started, modified, feeds) = (Instant::now(), self.modification_times(), Arc::clone(&self));
+            let started = Instant::now();
+            let modified = self.modification_times();
+            let feeds = Arc::clone(&self);
             let mut outcome = self
                 .worker
                 .run(async move |context, viewer| feeds.observe(topic, context, viewer).await)
@@ -131,7 +134,8 @@ impl Feeds {
                 feed.latest.send_replace(line);
             }
             // A slow observation is repeated less often, which spares a busy cluster and a provider's rate limit.
-            let (finished, pause) = (Instant::now(), shortest.max(started.elapsed() * 2).min(MAX_PAUSE));
+            let finished = Instant::now();
+            let pause = shortest.max(started.elapsed() * 2).min(MAX_PAUSE);
             sleep(pause).await;
             while finished.elapsed() < longest && self.modification_times() == modified {
                 sleep(FILE_POLL_INTERVAL).await;

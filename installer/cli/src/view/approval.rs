@@ -23,7 +23,8 @@ pub fn inventory_text(inventory: &Observed, record: &ClusterRecord) -> String {
         lines.extend(site.identity.iter().map(|identity| format!("Site `{name}`: {}", clean(identity))));
     }
     for unobserved in &inventory.unobserved {
-        let (site, reason) = (&unobserved.site, clean(&unobserved.reason));
+        let site = &unobserved.site;
+        let reason = clean(&unobserved.reason);
         lines.push(format!(
             "warning: cannot list all resources of the site `{site}`, so some may remain: {reason}"
         ));

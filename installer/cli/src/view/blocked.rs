@@ -109,7 +109,8 @@ pub(crate) fn wait_section(text: &mut Text, title: &str, blocked: &[Blocked], li
 
 /// Writes one line per wait group. A terminal shows only the first `limit`, and a count of the other waits.
 pub(crate) fn wait_lines(text: &mut Text, blocked: &[Blocked], limit: usize) {
-    let (waits, limit) = (group_waits(blocked, text.opts.limit(4)), text.opts.limit(limit));
+    let waits = group_waits(blocked, text.opts.limit(4));
+    let limit = text.opts.limit(limit);
     for wait in waits.iter().take(limit) {
         let tone = if wait.stalled { Tone::Dim } else { Tone::Warn };
         text.styled(tone, 4, &format!("  . {}", wait.sentence(text.opts.now)));
@@ -132,7 +133,8 @@ pub(crate) fn failure_section(
     }
     let limit = text.opts.limit(limit);
     for failure in failures.iter().take(limit) {
-        let (subject, reason) = (clean(&failure.subject.to_string()), clean(&failure.reason.to_string()));
+        let subject = clean(&failure.subject.to_string());
+        let reason = clean(&failure.reason.to_string());
         let when = age(failure.since, text.opts.now).map_or(String::new(), |age| format!(" ({age} ago)"));
         text.styled(Tone::Bad, 4, &format!("  ! {subject} is marked as failed{when}: {reason}"));
         if let Some(hint) = hint(failure) {

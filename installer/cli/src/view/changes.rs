@@ -112,7 +112,8 @@ fn change_lines(text: &mut Text, components: &[Change], machines: &[MachineChang
         difference_lines(text, &worst.differences);
     }
     for change in components {
-        let (subject, nodes) = (change.component.as_str(), change.nodes.values().flatten());
+        let subject = change.component.as_str();
+        let nodes = change.nodes.values().flatten();
         impact_line(text, subject, nodes, change.class, change.reversibility);
         difference_lines(text, &change.differences);
     }

@@ -244,7 +244,8 @@ fn outcome<'a>(
         let last_seen = if total > 0 { format!("{total} of {total}") } else { "no matching node".to_owned() };
         return WaitOutcome { met: total > 0, awaited: awaited.to_owned(), last_seen };
     };
-    let (ready, names) = (total - pending.len(), ranges(pending.iter().map(|(name, _)| *name), 4));
+    let ready = total - pending.len();
+    let names = ranges(pending.iter().map(|(name, _)| *name), 4);
     let awaited = format!("{awaited}; {ready} of {total} ready, pending: {names}");
     WaitOutcome { met: false, awaited, last_seen: clean(&format!("{first}: {first_reason}")) }
 }

@@ -22,7 +22,8 @@ struct Endpoint<'a> {
 }
 
 fn endpoints<'a>(cluster: &ClusterView<'a>) -> Vec<Endpoint<'a>> {
-    let (mut all, mut balanced) = (Vec::new(), BTreeSet::new());
+    let mut all = Vec::new();
+    let mut balanced = BTreeSet::new();
     // A site's load balancers sort before its machines.
     for (resource, spec) in cluster.desired.resources.iter() {
         let Some(observed) = cluster.observed.resources.get(resource) else { continue };
@@ -47,7 +48,8 @@ fn endpoints<'a>(cluster: &ClusterView<'a>) -> Vec<Endpoint<'a>> {
 
 /// Adds the section that lists the endpoints, unless there are none.
 pub(super) fn endpoint_section(text: &mut Text, cluster: &ClusterView<'_>) {
-    let (all, opts) = (endpoints(cluster), text.opts);
+    let all = endpoints(cluster);
+    let opts = text.opts;
     if all.is_empty() {
         return;
     }

@@ -99,7 +99,8 @@ pub(crate) fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)
             (Tone::Bold, format!("{command} of cluster {cluster} started"))
         }
         EventKind::Refreshed { resources, reachable, unobserved } => {
-            let (resources, nodes) = (counted(*resources, "resource"), counted(*reachable, "node"));
+            let resources = counted(*resources, "resource");
+            let nodes = counted(*reachable, "node");
             let rest = (*unobserved > 0).then(|| format!(", {unobserved} could not be observed"));
             (Tone::Dim, format!("observed: {resources}, {nodes} reachable{}", rest.unwrap_or_default()))
         }

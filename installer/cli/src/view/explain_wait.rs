@@ -64,7 +64,8 @@ fn matching_waits<'a>(
 }
 
 pub fn waits_text(cluster: &ClusterView<'_>, query: WaitQuery<'_>, opts: &Opts) -> String {
-    let (waits, steps) = (matching_waits(cluster, query), query.steps(cluster));
+    let waits = matching_waits(cluster, query);
+    let steps = query.steps(cluster);
     let mut text = Text::new(opts);
     if !waits.is_empty() {
         text.line(&format!("{} of cluster {}", counted(waits.len(), "wait"), cluster.desired.name));
@@ -81,7 +82,8 @@ pub fn waits_text(cluster: &ClusterView<'_>, query: WaitQuery<'_>, opts: &Opts) 
     }
     log_sections(&mut text, cluster, waits.iter().map(|(blocked, _)| *blocked));
     if steps > 0 && !query.run {
-        let (steps, blueprint) = (counted(steps, "step"), clean(query.blueprint));
+        let steps = counted(steps, "step");
+        let blueprint = clean(query.blueprint);
         let line =
             format!("{steps} left and no run in progress; run `castrum apply {blueprint}` to continue");
         text.wrapped(0, &line);

@@ -81,7 +81,9 @@ impl Graph {
         }
         let mut groups: BTreeMap<&GroupName, Members<'_>> = BTreeMap::new();
         for (name, node) in desired.nodes.iter() {
-            let (role, site, user_data) = (node.role, &node.machine.site, node.user_data);
+            let role = node.role;
+            let site = &node.machine.site;
+            let user_data = node.user_data;
             let members = groups.entry(&node.group);
             members.or_insert_with(|| Members { role, site, user_data, names: Vec::new() }).names.push(name);
         }
@@ -113,7 +115,8 @@ impl Graph {
 
     fn group(&mut self, group: &GroupName, members: &Members<'_>, desired: &Desired) {
         let names = ranges(members.names.iter().copied(), 3);
-        let (machines, nodes) = (format!("machines/{group}"), format!("nodes/{group}"));
+        let machines = format!("machines/{group}");
+        let nodes = format!("nodes/{group}");
         let layer = MACHINES + u32::from(members.role != Role::Master);
         let detail = format!("{} in {}", counted(members.names.len(), "machine"), members.site);
         self.vertex(&machines, "machines", names, detail, layer);
@@ -187,7 +190,8 @@ fn dot(graph: &Graph, desired: &Desired) -> String {
         out.push_str("  }\n");
     }
     for (from, to) in &graph.edges {
-        let (from, to) = (&graph.vertices[*from].id, &graph.vertices[*to].id);
+        let from = &graph.vertices[*from].id;
+        let to = &graph.vertices[*to].id;
         let _ = writeln!(out, "  {} -> {};", quoted(from), quoted(to));
     }
     out.push_str("}\n");

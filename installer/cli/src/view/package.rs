@@ -28,7 +28,8 @@ pub fn packages_table(packages: &[PackageInfo], opts: &Opts) -> String {
 }
 
 pub fn details_text(details: &PackageDetails, opts: &Opts) -> String {
-    let (mut text, info) = (Text::new(opts), &details.info);
+    let mut text = Text::new(opts);
+    let info = &details.info;
     text.heading(&clean(&format!("{} {}", info.chart, info.version)));
     text.wrapped(2, &clean(&format!("  {}", info.description)));
     for (label, detail) in [

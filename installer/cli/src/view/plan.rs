@@ -202,7 +202,9 @@ impl<'a> Tracker<'a> {
 
     /// Records a planned manifest. Returns the sign (`+` or `~`) and kind of its most significant change.
     fn publish(&mut self, manifest: &Manifest) -> (char, LineKind) {
-        let (node, agent, availability) = (&manifest.node, &manifest.agent.digest, manifest.availability);
+        let node = &manifest.node;
+        let agent = &manifest.agent.digest;
+        let availability = manifest.availability;
         let agent_change =
             self.agent_before(manifest).map(|before| format!("{} -> {}", before.short(), agent.short()));
         self.agents.insert(node.clone(), agent.clone());
@@ -351,14 +353,16 @@ fn resource_kind(ensure: &EnsureStep) -> LineKind {
     let ResourceSpec::Machine(spec) = &ensure.spec else {
         return LineKind::Resource(format!("{} in {site}", ensure.path.kind));
     };
-    let (role, size) = (spec.role, spec.size);
+    let role = spec.role;
+    let size = spec.size;
     if spec.existing.is_some() {
         return LineKind::Machine(format!("in {site} ({role}, existing host)"));
     }
     if spec.host.is_some() {
         return LineKind::Machine(format!("in {site} ({role}, inventory host)"));
     }
-    let (cpus, memory) = (counted(size.cpus as usize, "cpu"), bytes(size.memory_mib.saturating_mul(1 << 20)));
+    let cpus = counted(size.cpus as usize, "cpu");
+    let memory = bytes(size.memory_mib.saturating_mul(1 << 20));
     let disks = match spec.disks.len() {
         0 => String::new(),
         count => format!(" and {}", counted(count, "additional disk")),

@@ -162,7 +162,8 @@ fn state(report: Option<&PreflightReport>) -> (Tone, &'static str) {
 /// The first line, which counts every reason why preflight fails.
 fn headline(preflight: &Preflight<'_>) -> String {
     let Preflight { cluster, sites, nodes, clocks, .. } = preflight;
-    let (name, total) = (&cluster.desired.name, counted(nodes.len(), "node"));
+    let name = &cluster.desired.name;
+    let total = counted(nodes.len(), "node");
     if preflight.is_clear() {
         return format!("Preflight of cluster {name}: 0 of {total} blocked");
     }
@@ -202,8 +203,8 @@ pub fn preflight_text(preflight: &Preflight<'_>, opts: &Opts) -> String {
 
 /// Writes one node's preflight failures, or the reason why it was not measured.
 fn node_section(text: &mut Text, cluster: &ClusterView<'_>, node: &NodeSummary<'_>) {
-    let (failures, unmeasured) =
-        (report(cluster, node).map_or(&[][..], |report| &report.failures), unmeasured(cluster, node));
+    let failures = report(cluster, node).map_or(&[][..], |report| &report.failures);
+    let unmeasured = unmeasured(cluster, node);
     if !failures.is_empty() || unmeasured.is_some() {
         text.heading(node.name.as_str());
     }

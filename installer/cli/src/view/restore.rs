@@ -13,8 +13,9 @@ use super::style::duration;
 pub fn restore_text(view: &RestorePreview<'_>, now: Timestamp) -> String {
     let describe = |backup: &&Backup| {
         let Backup { name, component, taken_at, .. } = backup;
-        let (at, age, contents) =
-            (utc(*taken_at), duration(now.since(*taken_at)), clean(&contents_summary(backup)));
+        let at = utc(*taken_at);
+        let age = duration(now.since(*taken_at));
+        let contents = clean(&contents_summary(backup));
         let impact = if view.lost == view.masters {
             format!("  lost:    data written to {component} since then\n")
         } else {

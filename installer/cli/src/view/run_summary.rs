@@ -94,7 +94,8 @@ fn notes_sections(text: &mut Text, events: &[Event]) {
 }
 
 fn verdict(text: &mut Text, finish: &RunSummary<'_>) {
-    let (desired, code) = (finish.cluster.desired, finish.code);
+    let desired = finish.cluster.desired;
+    let code = finish.code;
     let health = finish.cluster.health(text.opts.now);
     let report = health.report();
     let (tone, result) = match code {

@@ -97,7 +97,8 @@ fn headline(cluster: &ClusterView<'_>, health: &ClusterHealth, opts: &Opts) -> S
         count => format!("; {} pending", counted(count, "step")),
     };
     let progress = paint(opts.color, tone, progress);
-    let (name, id) = (&cluster.desired.name, &cluster.desired.cluster);
+    let name = &cluster.desired.name;
+    let id = &cluster.desired.cluster;
     format!("Cluster {name} ({id}): {progress}; {nodes}{platform}{software}{steps}{observed_ago}")
 }
 

@@ -77,7 +77,8 @@ pub(crate) fn wrap(text: &str, width: usize, indent: usize) -> String {
     }
     let trimmed = text.trim_start();
     let lead = text.len() - trimmed.len();
-    let (mut out, mut used) = (" ".repeat(lead), lead);
+    let mut out = " ".repeat(lead);
+    let mut used = lead;
     for (at, word) in words(trimmed).enumerate() {
         let size = word.width();
         if at > 0 && used + 1 + size > max_width {
@@ -136,7 +137,8 @@ pub(crate) fn xml(text: &str) -> String {
 
 /// Returns the start of an SVG image, up to and including its style sheet.
 pub(crate) fn svg_header(width: u64, height: u64, title: &str, description: &str, style: &str) -> String {
-    let (title, description) = (xml(title), xml(description));
+    let title = xml(title);
+    let description = xml(description);
     format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" viewBox=\"0 0 {width} {height}\" \
          role=\"img\" aria-labelledby=\"title desc\">\n<title id=\"title\">{title}</title>\n<desc id=\"desc\">{description}</desc>\n\

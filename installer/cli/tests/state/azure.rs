@@ -58,7 +58,8 @@ impl Drop for Azurite {
 fn checkouts_share_their_state_in_a_blob_container() {
     let azurite = Azurite::start();
     let team = azurite.team("clusters");
-    let (ada, ben) = (team.checkout("ada"), team.checkout("ben"));
+    let ada = team.checkout("ada");
+    let ben = team.checkout("ben");
     ben.run(&["status"]).assert(1, &["does not exist yet"]);
     // Taking the lease also verifies that the store enforces conditional writes.
     ada.run(&APPLY).assert(0, &["everything is healthy"]);

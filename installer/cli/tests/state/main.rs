@@ -32,7 +32,8 @@ fn start_stalled_apply(s3: &S3Emulator, checkout: &Checkout, how: &str) -> Runni
 fn checkouts_share_one_lock_file_keyring_and_journal() {
     let s3 = S3Emulator::start();
     let team = Team::with_emulator(s3.port, 10);
-    let (ada, ben) = (team.checkout("ada"), team.checkout("ben"));
+    let ada = team.checkout("ada");
+    let ben = team.checkout("ben");
     ben.run(&["status"]).assert(1, &["does not exist yet"]);
     ada.run(&APPLY).assert(0, &["everything is healthy"]);
 
@@ -60,7 +61,8 @@ fn checkouts_share_one_lock_file_keyring_and_journal() {
 fn second_user_is_locked_out_until_they_break_the_lease_with_unlock() {
     let s3 = S3Emulator::start();
     let team = Team::with_emulator(s3.port, 6);
-    let (ada, ben) = (team.checkout("ada"), team.checkout_with_own_simulator("ben"));
+    let ada = team.checkout("ada");
+    let ben = team.checkout_with_own_simulator("ben");
     let first = start_stalled_apply(&s3, &ada, "after");
     let id = s3.lease_json()["lease"]["id"].as_str().expect("an id").to_owned();
 
@@ -83,7 +85,8 @@ fn second_user_is_locked_out_until_they_break_the_lease_with_unlock() {
 fn lease_of_a_killed_run_is_taken_over_after_it_expires() {
     let s3 = S3Emulator::start();
     let team = Team::with_emulator(s3.port, 4);
-    let (ada, ben) = (team.checkout("ada"), team.checkout_with_own_simulator("ben"));
+    let ada = team.checkout("ada");
+    let ben = team.checkout_with_own_simulator("ben");
     let first = start_stalled_apply(&s3, &ada, "after");
     first.signal(Signal::KILL);
     first.wait();
@@ -108,14 +111,17 @@ fn steps_begun(checkout: &Checkout) -> usize {
 fn assert_paused_run_is_fenced(lease: u32, how: &str, rule: &str) {
     let s3 = S3Emulator::start();
     let team = Team::with_emulator(s3.port, lease);
-    let (ada, ben) = (team.checkout("ada"), team.checkout_with_own_simulator("ben"));
+    let ada = team.checkout("ada");
+    let ben = team.checkout_with_own_simulator("ben");
     s3.control(&format!("rule?times=1&do={how}&{rule}"));
     let mut first = ada.spawn(&APPLY);
     s3.wait_for_held_request();
     first.signal(Signal::STOP);
 
     ben.run(&APPLY).assert(0, &["from ada@", "everything is healthy"]);
-    let (stored, begun, lock) = (s3.dump(), steps_begun(&ada), ada.lock());
+    let stored = s3.dump();
+    let begun = steps_begun(&ada);
+    let lock = ada.lock();
     assert!(!first.has_ended());
     first.signal(Signal::CONT);
     s3.control("open");
@@ -249,12 +255,14 @@ fn lock_file_of_another_cluster_is_refused_and_a_missing_one_is_written() {
 fn local_state_migrates_to_the_state_backend() {
     let s3 = S3Emulator::start();
     let team = Team::with_emulator(s3.port, 10);
-    let (ada, ben) = (team.checkout("ada"), team.checkout("ben"));
+    let ada = team.checkout("ada");
+    let ben = team.checkout("ben");
     let shared = fs::read_to_string(ada.path("cluster.yaml")).expect("read");
     let alone = shared.lines().filter(|line| !line.starts_with("state:")).collect::<Vec<_>>().join("\n");
     fs::write(ada.path("cluster.yaml"), alone).expect("written");
     ada.run(&APPLY).assert(0, &[]);
-    let (keyring, lock) = (fs::read(ada.path(".castrum/keyring")).expect("a keyring"), ada.lock());
+    let keyring = fs::read(ada.path(".castrum/keyring")).expect("a keyring");
+    let lock = ada.lock();
     assert!(s3.dump().is_empty(), "without a state backend, nothing should be uploaded");
 
     fs::write(ada.path("cluster.yaml"), shared).expect("written");
@@ -269,7 +277,8 @@ fn local_state_migrates_to_the_state_backend() {
 fn the_state_bucket_of_another_cluster_is_refused() {
     let s3 = S3Emulator::start();
     let team = Team::with_emulator(s3.port, 10);
-    let (ada, ben) = (team.checkout("ada"), team.checkout("ben"));
+    let ada = team.checkout("ada");
+    let ben = team.checkout("ben");
     ada.run(&APPLY).assert(0, &[]);
     let blueprint = fs::read_to_string(ben.path("cluster.yaml")).expect("a blueprint");
     fs::write(ben.path("cluster.yaml"), blueprint.replace("name: small", "name: staging")).expect("written");

@@ -76,7 +76,8 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
     let certificate = save("admin.crt", &issued.certificate.pem, 0o644)?;
     let ca = save("ca.crt", &keys.authorities.concat(), 0o644)?;
     let expires = expiry(&issued.certificate)?;
-    let (user, serial) = (options.user.to_owned(), issued.certificate.serial.clone());
+    let user = options.user.to_owned();
+    let serial = issued.certificate.serial.clone();
     Ok(AdminCert { user, serial, expires, certificate, key, ca, routers })
 }
 

@@ -41,7 +41,8 @@ pub(crate) async fn bastion_failure(bastions: &Bastions, site: &SiteName) -> Opt
 pub(crate) async fn warn_about_bastions(bastions: &Bastions, notifier: &dyn Notifier) {
     for site in bastions.keys() {
         if let Some(Failure { message, hint, .. }) = bastion_failure(bastions, site).await {
-            let (message, hint) = (clean(&message), clean(&hint.unwrap_or_default()));
+            let message = clean(&message);
+            let hint = clean(&hint.unwrap_or_default());
             notifier.note(&format!("warning: site `{site}`: {message}\nhint: {hint}\n"));
         }
     }

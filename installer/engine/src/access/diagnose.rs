@@ -90,7 +90,8 @@ pub async fn diagnose_nodes(
     now: Timestamp,
     only: Option<&NodeName>,
 ) -> Vec<Diagnosis> {
-    let (mut found, mut suspects) = (Vec::new(), Vec::new());
+    let mut found = Vec::new();
+    let mut suspects = Vec::new();
     let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, now);
     for (name, node) in desired.nodes.iter().filter(|(name, _)| only.is_none_or(|only| only == *name)) {
         let is_reporting = !health.nodes[name].is_down();
@@ -223,7 +224,8 @@ impl Suspect {
 
     /// Turns the output of [`PROBE`] into causes. A node that does not report always gets at least one.
     fn interpret(&self, facts: &str, is_expired: bool, now: Timestamp) -> Vec<Diagnosis> {
-        let (name, address) = (&self.endpoint.peer.name, self.address);
+        let name = &self.endpoint.peer.name;
+        let address = self.address;
         let fact = |key: &str| {
             facts.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('=')).unwrap_or("").trim()
         };

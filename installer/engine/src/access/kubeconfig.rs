@@ -371,7 +371,8 @@ fn unreachable_error(context: &Context, spec: &KubeconfigSpec, address: &str) ->
     let hint = bastion.map_or_else(
         || "check the cluster with `castrum status`, and that firewalls admit this machine".to_owned(),
         |bastion| {
-            let (host, port) = (&bastion.address, spec.port);
+            let host = &bastion.address;
+            let port = spec.port;
             let login = bastion.user.as_ref().map_or_else(|| host.clone(), |user| format!("{user}@{host}"));
             let ssh_port = bastion.port.map_or_else(String::new, |port| format!(" -p {port}"));
             format!(

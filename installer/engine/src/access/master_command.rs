@@ -118,7 +118,8 @@ fn successes<T>(
     notifier: &dyn Notifier,
     results: Vec<(&NodeName, Result<T, Error>)>,
 ) -> Result<BTreeMap<NodeName, T>, Error> {
-    let (mut outputs, mut failures) = (BTreeMap::new(), Vec::new());
+    let mut outputs = BTreeMap::new();
+    let mut failures = Vec::new();
     for (node, result) in results {
         match result {
             Ok(output) => {

@@ -77,7 +77,8 @@ pub(crate) async fn find_moved_hosts(
     context: &Context,
     record: &ClusterRecord,
 ) -> Result<(Vec<MovedHost>, Vec<String>), Error> {
-    let (mut moved, mut warnings) = (Vec::new(), Vec::new());
+    let mut moved = Vec::new();
+    let mut warnings = Vec::new();
     for (site, pinned) in record.pins.sites.iter().filter(|(_, pinned)| !pinned.hosts.is_empty()) {
         let former = undeclared_hosts(&context.blueprint, &record.pins.sites, site);
         let former: Hosts =

@@ -57,8 +57,8 @@ pub fn log_command(
     lines: u32,
     follow: bool,
 ) -> Result<String, Error> {
-    let (unit, lines) =
-        (component.map(|name| unit_argument(context, name)).transpose()?, format!("--lines={lines}"));
+    let unit = component.map(|name| unit_argument(context, name)).transpose()?;
+    let lines = format!("--lines={lines}");
     let mut arguments = vec!["sudo", "-n", "journalctl", "--no-pager", "--output=short-iso", &lines];
     arguments.extend(unit.as_deref());
     arguments.extend(follow.then_some("--follow"));

@@ -49,7 +49,8 @@ pub(crate) fn refuse_changed_network(
     };
     for (setting, default) in [("network", Value::Null), ("private", Value::Bool(false))] {
         let value = |settings: &Settings| settings.get(setting).unwrap_or(&default).clone();
-        let (declared, applied) = (value(&site.settings), value(&pinned.settings));
+        let declared = value(&site.settings);
+        let applied = value(&pinned.settings);
         if !extends(&declared, &applied) {
             let text =
                 format!("`sites.{name}.settings.{setting}` cannot change after the site has been created");
@@ -100,7 +101,8 @@ pub(crate) async fn pin_identities(sites: &Sites, record: &mut ClusterRecord) ->
 }
 
 async fn read_identity(sites: &Sites, site: &SiteName) -> Result<String, Error> {
-    let (clock, mut reason) = (clock(sites), None);
+    let clock = clock(sites);
+    let mut reason = None;
     for delay in IDENTITY_DELAYS_MS {
         clock.sleep_until(clock.now().plus(delay)).await;
         let mut observation = sites.observe_site(site).await;

@@ -123,9 +123,11 @@ impl Preview {
     }
 
     async fn check_sites(&self, scope: Scope) -> (Vec<SiteFailure>, NewImages) {
-        let (mut all, mut images) = (Vec::new(), NewImages::new());
+        let mut all = Vec::new();
+        let mut images = NewImages::new();
         for (site, provider) in &self.sites.0 {
-            let (provider, machines) = (&**provider, self.new_machines(site, scope));
+            let provider = &**provider;
+            let machines = self.new_machines(site, scope);
             let is_affected = !machines.is_empty() || self.is_down(site.as_str());
             if scope == Scope::Clouds && !(is_affected && is_cloud(provider)) {
                 continue;
@@ -198,7 +200,8 @@ async fn check(
         machine.image = id.as_ref().ok().cloned();
         found.insert(key, id);
     }
-    let (mut failures, mut images) = (provider.preflight(&machines).await, NewImages::new());
+    let mut failures = provider.preflight(&machines).await;
+    let mut images = NewImages::new();
     // A failed lookup usually has a cause that the provider has just reported, such as missing credentials.
     let is_explained = !failures.is_empty();
     for (key, id) in found {

@@ -47,7 +47,8 @@ impl ReleaseHooks<'_> {
         store: &BackupStore,
     ) -> Result<Backup, BackupError> {
         let spool = store.create_temp_file()?;
-        let (path, mut checksum) = (spool.path(), Checksum::default());
+        let path = spool.path();
+        let mut checksum = Checksum::default();
         let mut writer = BackupWriter::new(keyring, &backup, path, spool.as_file())?;
         let write = |bytes: &[u8]| {
             checksum.update(bytes);
@@ -111,7 +112,8 @@ impl ReleaseHooks<'_> {
         reader: BackupReader<File>,
         backup: &Backup,
     ) -> Result<Vec<u8>, BackupError> {
-        let ((chunks, decryption), mut output) = (reader.stream(backup)?, Vec::new());
+        let (chunks, decryption) = reader.stream(backup)?;
+        let mut output = Vec::new();
         let collect = |bytes: &[u8]| {
             output.extend(bytes.iter().take(CHUNK_BYTES - output.len()));
             Ok(())
@@ -215,8 +217,8 @@ mod tests {
         });
         let result = hooks.create(serde_json::from_value(metadata).unwrap(), &keyring, &store).await;
         let stored = store.open("db-1").ok().map(|(path, file)| {
-            let (reader, mut data) =
-                (BackupReader::new(slice::from_ref(keyring.unlock()), &path, file).unwrap(), Vec::new());
+            let reader = BackupReader::new(slice::from_ref(keyring.unlock()), &path, file).unwrap();
+            let mut data = Vec::new();
             reader.read_all(|chunk| data.extend_from_slice(chunk)).unwrap();
             data
         });

@@ -141,7 +141,8 @@ impl BackupContext<'_> {
         describe: impl Fn(SnapshotHeader) -> Backup,
     ) -> Result<Backup, BackupError> {
         let (header, mut output) = master.snapshot(&self.script(master, ScriptKind::Snapshot)?).await?;
-        let (metadata, mut checksum) = (describe(header), Checksum::default());
+        let metadata = describe(header);
+        let mut checksum = Checksum::default();
         let mut writer = BackupWriter::new(&self.keyring, &metadata, path, file)?;
         while let Some(bytes) = output.next().await? {
             checksum.update(&bytes);

@@ -83,7 +83,8 @@ pub(crate) async fn verify_release(
     store: &BackupStore,
     backup: &Backup,
 ) -> Result<(), Error> {
-    let (charts, releases) = (charts(context).await?, Releases::connect(context, notifier).await?);
+    let charts = charts(context).await?;
+    let releases = Releases::connect(context, notifier).await?;
     let release = releases.target_of(backup, backup.component.as_str(), &charts).await?;
     notifier.note(&format!("{}: verifying {} on {}\n", backup.component, backup.name, release.node));
     let (path, file) = store.open(&backup.name)?;
@@ -252,11 +253,11 @@ impl<'a> Releases<'a> {
                 ))
             })
         };
-        let (take, verify, restore) = (script(&hooks.take)?, script(&hooks.verify)?, script(&hooks.restore)?);
-        let (path, selector) = (
-            format!("/api/v1/namespaces/{}/pods", observed.namespace),
-            format!("app.kubernetes.io/instance={name}"),
-        );
+        let take = script(&hooks.take)?;
+        let verify = script(&hooks.verify)?;
+        let restore = script(&hooks.restore)?;
+        let path = format!("/api/v1/namespaces/{}/pods", observed.namespace);
+        let selector = format!("app.kubernetes.io/instance={name}");
         let pods = self.cluster.api.list(&path, &[("labelSelector", &selector)]).await?;
         let container = hooks.container.clone();
         let Some(pod) = pods.iter().find(|pod| is_ready_with(pod, &container)) else {
@@ -267,11 +268,9 @@ impl<'a> Releases<'a> {
             .hint("check the release with `castrum status`"));
         };
         let node = node_of(&self.cluster.api, string(pod, "/spec/nodeName")).await?;
-        let (pod, kubectl, kubeconfig) = (
-            string(pod, "/metadata/name").to_owned(),
-            &self.kubectl,
-            helm::inherited_path(&self.cluster.kubeconfig),
-        );
+        let pod = string(pod, "/metadata/name").to_owned();
+        let kubectl = &self.kubectl;
+        let kubeconfig = helm::inherited_path(&self.cluster.kubeconfig);
         let exec = Box::new(move || -> Command {
             let mut command = helm::command(kubectl);
             command.env("KUBECONFIG", &kubeconfig).env("NO_PROXY", "*");

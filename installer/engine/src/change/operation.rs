@@ -96,7 +96,8 @@ impl<'a> Operation<'a> {
         frontend: &'a dyn Frontend,
         verb: &'static str,
     ) -> Result<Self, Error> {
-        let (project, run_id) = (&context.project, format!("{:x}-{:x}", unix_seconds(), std::process::id()));
+        let project = &context.project;
+        let run_id = format!("{:x}-{:x}", unix_seconds(), std::process::id());
         project.check_bucket()?;
         if frontend.is_dry_run() {
             return Ok(Self { context, frontend, verb, run_id, recorder: Recorder::default(), lock: None });
@@ -273,7 +274,8 @@ mod tests {
     #[test]
     fn last_event_reports_failed_or_interrupted_software_on_a_converged_platform() {
         let last_event = |class| {
-            let (plan, observed) = (Plan::default(), Observed::default());
+            let plan = Plan::default();
+            let observed = Observed::default();
             let outcome = Outcome { progress: Some(Progress::Converged), plan, observed };
             let error = Error { causes: vec!["no such image".to_owned()], ..Error::new(class, "failed") };
             json!(RunResult { outcome, failure: Some(class), ended_at: Timestamp(1) }.last_event(&[error]))

@@ -253,8 +253,8 @@ impl Run<'_> {
     }
 
     async fn step(&self, change: &ReleaseChange) -> Result<(), Error> {
-        let (events, id) =
-            (&self.engine.events, StepId::Release { name: change.name.clone(), action: change.action });
+        let events = &self.engine.events;
+        let id = StepId::Release { name: change.name.clone(), action: change.action };
         let version = change.to.as_ref().or(change.from.as_ref()).cloned().unwrap_or_default();
         events.emit(EventKind::StepStarted {
             id: id.clone(),
@@ -303,7 +303,8 @@ impl Run<'_> {
             }
         };
         let outcome = result.map_err(|error| redact(self.deployments, error)).inspect_err(|error| {
-            let (message, hint) = (error.message.clone(), error.hints.first().cloned());
+            let message = error.message.clone();
+            let hint = error.hints.first().cloned();
             events.emit(EventKind::StepFailed {
                 id: id.clone(),
                 message,

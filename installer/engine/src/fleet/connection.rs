@@ -205,7 +205,8 @@ pub(super) async fn publish(
         sent
     });
     let mut refused = BTreeMap::new();
-    let (mut accepted, mut failure) = (false, None);
+    let mut accepted = false;
+    let mut failure = None;
     for response in join_all(sends).await {
         match response {
             Ok(response) => {

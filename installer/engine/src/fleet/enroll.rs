@@ -172,7 +172,8 @@ impl<'a> EnrollSession<'a> {
     /// `extra_args` go before the `join` subcommand of `castrum-agent`.
     pub(super) async fn admit(&self, extra_args: &str) -> Result<(), Failure> {
         let endpoint = &self.enrollment.endpoint;
-        let (node, address) = (&endpoint.peer.name, endpoint.peer.address);
+        let node = &endpoint.peer.name;
+        let address = endpoint.peer.address;
         let output = self.run(&format!("{AGENT_FILE} {extra_args}join prepare"), "").await?;
         let request: JoinRequest = serde_json::from_slice(&output).map_err(|error| {
             Failure::new(FailureClass::Invalid, format!("failed to parse the agent's join request: {error}"))

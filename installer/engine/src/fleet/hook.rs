@@ -14,7 +14,8 @@ use super::login::classify;
 const GRACE_SECONDS: u64 = 10;
 
 pub(super) async fn run(shared: &FleetShared, endpoint: &NodeEndpoint, run: &HookRun) -> Result<(), Failure> {
-    let (node, seconds) = (&endpoint.peer.name, u64::from(run.timeout_seconds));
+    let node = &endpoint.peer.name;
+    let seconds = u64::from(run.timeout_seconds);
     // The values are names and fixed words, which need no escaping.
     let variables = run.environment(node).map(|(name, value)| format!("{name}='{value}'")).join(" ");
     // The script arrives on stdin. Its output goes to a file, so that a background process cannot keep the channel open.

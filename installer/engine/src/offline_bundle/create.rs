@@ -39,7 +39,8 @@ pub async fn create_bundle(
         .prefix(".castrum-bundle-")
         .tempdir_in(dir)
         .map_err(|error| cannot_write(out, &error))?;
-    let (cache, events) = (cache()?, fetch_events(notifier));
+    let cache = cache()?;
+    let events = fetch_events(notifier);
 
     let mut record = context.record_or_new()?;
     // The bundle must also serve the commit of an upgrade.

@@ -101,7 +101,8 @@ pub(super) fn write<R: Read>(
 
 /// Reads the index and verifies its signature. Returns the index and the signer, which the caller must decide to trust.
 pub(super) fn read_index(input: &mut impl Read) -> io::Result<(BundleIndex, PublicKey)> {
-    let (text, armored) = (read_entry(input, INDEX)?, read_entry(input, SIGNATURE)?);
+    let text = read_entry(input, INDEX)?;
+    let armored = read_entry(input, SIGNATURE)?;
     let signer = verify(&text, &armored)
         .ok_or_else(|| invalid("the signature does not match the index".to_owned()))?;
     let index = serde_json::from_slice(&text);
@@ -155,7 +156,8 @@ fn verify(index: &[u8], armored: &[u8]) -> Option<PublicKey> {
 
 /// The only accepted encoding of a signature. The fields that the key does not sign get their default values.
 fn encode(signature: &SshSig) -> russh::keys::ssh_key::Result<String> {
-    let (signer, value) = (signature.public_key().clone(), signature.signature().clone());
+    let signer = signature.public_key().clone();
+    let value = signature.signature().clone();
     SshSig::new(signer, NAMESPACE, HashAlg::Sha512, value)?.to_pem(LineEnding::LF)
 }
 
@@ -228,7 +230,8 @@ mod tests {
     }
 
     fn index() -> BundleIndex {
-        let (digest, size) = (Digest::of(CONTENT), CONTENT.len() as u64);
+        let digest = Digest::of(CONTENT);
+        let size = CONTENT.len() as u64;
         BundleIndex {
             castrum_version: "1.0.0".to_owned(),
             stack: LockedStack {

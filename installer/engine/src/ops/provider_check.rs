@@ -83,7 +83,8 @@ pub async fn list_providers() -> Result<Vec<ProviderInfo>, Error> {
 
 /// Starts a provider executable with a dummy site to read its version and capabilities.
 async fn query_executable(found: Executable, cluster: &ClusterId, site: &SiteName) -> ProviderInfo {
-    let (name, path) = (found.name().to_owned(), Some(found.path().to_owned()));
+    let name = found.name().to_owned();
+    let path = Some(found.path().to_owned());
     let deadlines = CallTimeouts { handshake: HANDSHAKE_TIMEOUT, ..CallTimeouts::default() };
     let hello = Hello::new(cluster.clone(), site.clone(), BTreeMap::new());
     let (version, capabilities) = match ProcessProvider::start(found, hello, deadlines).await {

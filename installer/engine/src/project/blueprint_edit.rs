@@ -31,11 +31,14 @@ impl BlueprintEdit {
 
     /// The edit as one hunk of a unified diff. It has no context lines, because they may hold secrets.
     pub fn diff(&self) -> String {
-        let (before, after): (Vec<_>, Vec<_>) = (self.before.lines().collect(), self.after.lines().collect());
+        let before: Vec<_> = self.before.lines().collect();
+        let after: Vec<_> = self.after.lines().collect();
         let head = before.iter().zip(&after).take_while(|(old, new)| old == new).count();
-        let (before, after) = (&before[head..], &after[head..]);
+        let before = &before[head..];
+        let after = &after[head..];
         let tail = before.iter().rev().zip(after.iter().rev()).take_while(|(old, new)| old == new).count();
-        let (removed, added) = (&before[..before.len() - tail], &after[..after.len() - tail]);
+        let removed = &before[..before.len() - tail];
+        let added = &after[..after.len() - tail];
         let range = |lines: &[&str]| format!("{},{}", head + usize::from(!lines.is_empty()), lines.len());
         let mut lines = vec![format!("@@ -{} +{} @@", range(removed), range(added))];
         lines.extend(removed.iter().map(|line| format!("-{line}")));

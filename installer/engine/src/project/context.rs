@@ -307,7 +307,8 @@ impl Context {
     }
 
     pub(crate) fn pin_stack(&self, pins: &mut Pins, version: &str) {
-        let (name, digest) = (self.stack.name.clone(), self.stack.digest.clone());
+        let name = self.stack.name.clone();
+        let digest = self.stack.digest.clone();
         let emulated_version = pins.emulated_version().map(str::to_owned);
         pins.stack = Some(LockedStack { name, version: version.to_owned(), emulated_version, digest });
     }
@@ -354,9 +355,11 @@ impl Context {
         let Some(pins) = record.map(|record| &record.pins) else { return text };
         for (name, spec) in self.bundle_sources(pins).unwrap_or_default() {
             let Some(locked) = pins.components.get(&name).filter(|_| spec.is_deb()) else { continue };
-            let (named, pinned) = (spec.release.as_deref(), locked.release.as_deref());
+            let named = spec.release.as_deref();
+            let pinned = locked.release.as_deref();
             if named != pinned && !locked.packages.is_empty() {
-                let (named, pinned) = (named.unwrap_or(SUITE), pinned.unwrap_or(SUITE));
+                let named = named.unwrap_or(SUITE);
+                let pinned = pinned.unwrap_or(SUITE);
                 let _ = writeln!(
                     text,
                     "note: `{name}` is pinned from release `{pinned}`, but the blueprint names `{named}`; \
@@ -487,7 +490,8 @@ fn stack_files(document: &Document, blueprint: &Blueprint, project: &Project) ->
 
 /// Reads the scripts of the blueprint's custom checks, keyed like stack files.
 fn custom_check_scripts(document: &Document, blueprint: &Blueprint, dir: &Path) -> Result<StackFiles, Error> {
-    let (mut files, mut problems) = (StackFiles::new(), Vec::new());
+    let mut files = StackFiles::new();
+    let mut problems = Vec::new();
     for (name, check) in &blueprint.checks {
         match read_script(dir, &check.run) {
             Ok(text) => {
@@ -507,7 +511,8 @@ const SCRIPT_LIMIT: u64 = 256 * 1024;
 
 fn read_script(dir: &Path, run: &str) -> Result<String, String> {
     let read_error = |error: std::io::Error| format!("cannot read the script `{run}`: {error}");
-    let (root, path) = (dir.canonicalize().map_err(read_error)?, dir.join(run));
+    let root = dir.canonicalize().map_err(read_error)?;
+    let path = dir.join(run);
     let path = path.canonicalize().map_err(read_error)?;
     if !path.starts_with(&root) {
         return Err(format!("the script `{run}` is outside the blueprint's directory"));

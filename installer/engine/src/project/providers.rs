@@ -56,7 +56,8 @@ pub(crate) async fn open(
     bastion: Option<Arc<Bastion>>,
     world: &Arc<World>,
 ) -> Result<ProviderInstance, OpenError> {
-    let (cluster, site) = (hello.cluster.clone(), hello.site.clone());
+    let cluster = hello.cluster.clone();
+    let site = hello.site.clone();
     match name {
         "ssh" => {
             let options = ssh_options(hello.base_dir.unwrap_or_default()).map_err(OpenError::Other)?;

@@ -111,7 +111,8 @@ impl<'a> Schema<'a> {
 
     fn collect_descendants(self, prefix: &str, depth: usize, found: &mut Vec<Child<'a>>) {
         for child in self.children() {
-            let (key, schema) = (join(prefix, &child.key), child.schema);
+            let key = join(prefix, &child.key);
+            let schema = child.schema;
             found.push(Child { key: key.clone(), ..child });
             if depth > 1 {
                 schema.collect_descendants(&key, depth - 1, found);

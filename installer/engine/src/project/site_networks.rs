@@ -93,7 +93,8 @@ fn conflict(one: &AddressSpan<'_>, other: &AddressSpan<'_>) -> Problem {
     if other.usage < one.usage {
         return conflict(other, one);
     }
-    let (site, setting) = (one.site, one.keys.join("."));
+    let site = one.site;
+    let setting = one.keys.join(".");
     let hint = match one.usage {
         Usage::DefaultPool => format!(
             "set `{setting}` to a range that no other site uses; if the site's network exists already, list its range \

@@ -36,7 +36,8 @@ pub(crate) fn check(
                 .push((name, release)),
         }
     }
-    let (mut charts, mut catalog) = (Charts::new(), BTreeMap::new());
+    let mut charts = Charts::new();
+    let mut catalog = BTreeMap::new();
     for (location, releases) in by_location {
         let chart = match location.read().map_err(Error::from) {
             Ok(Some(chart)) => Arc::new(chart),
@@ -154,7 +155,8 @@ fn check_host(name: &ReleaseName, release: &Release, blueprint: &Blueprint) -> O
 
 /// Finds catalog releases with the same `host`. Each of them routes the path `/`, so only one would get requests.
 fn check_duplicate_hosts(catalog: &BTreeMap<&ReleaseName, &Release>) -> Vec<Problem> {
-    let (mut owners, mut problems) = (BTreeMap::new(), Vec::new());
+    let mut owners = BTreeMap::new();
+    let mut problems = Vec::new();
     for (name, release) in catalog {
         let host = release.values.get("host").and_then(Value::as_str);
         let Some(host) = host.filter(|host| !host.is_empty()) else { continue };

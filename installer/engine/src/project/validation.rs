@@ -30,7 +30,8 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     let mut problems = check_stack(&blueprint.stack, stack);
     problems.extend(stack_settings::check_schemas(&blueprint.stack, stack));
     problems.extend(check_scheduling(blueprint, stack));
-    let (mut default_pools, mut answers) = (BTreeMap::new(), BTreeMap::new());
+    let mut default_pools = BTreeMap::new();
+    let mut answers = BTreeMap::new();
     for (name, site) in &blueprint.sites {
         let answer = ask_provider(&site.provider, name, &request_for(blueprint, name, site));
         let has_inventory = answer.as_ref().ok().map(|validation| validation.schema.host.is_some());
@@ -115,7 +116,8 @@ fn check_settings(
     site: &Site,
     validation: &Validation,
 ) -> Result<Vec<Problem>, String> {
-    let (provider, schemas) = (site.provider.as_str(), &validation.schema);
+    let provider = site.provider.as_str();
+    let schemas = &validation.schema;
     let mut problems =
         below(&["sites", name.as_str(), "settings"], site_problems(provider, &site.settings, validation)?);
     let images = groups_of(blueprint, name).map(|(name, group)| ("groups", name.as_str(), &group.image));

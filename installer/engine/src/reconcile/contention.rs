@@ -44,7 +44,8 @@ impl Run<'_> {
         if self.contention.foreign_manifests < FOREIGN_MANIFEST_THRESHOLD || !self.jobs.is_empty() {
             return;
         }
-        let (clock, cancel) = (&self.engine.clock, &self.engine.cancel);
+        let clock = &self.engine.clock;
+        let cancel = &self.engine.cancel;
         if let Some(last) = self.contention.refreshed_at {
             tokio::select! {
                 biased;

@@ -43,7 +43,8 @@ impl Engine {
     /// as failures.
     pub async fn destroy(&self) -> Outcome {
         let consistent_at = self.clock.now().plus(self.stale_ms());
-        let (mut observed, mut removed) = (self.observe_resources().await, Removed::new());
+        let mut observed = self.observe_resources().await;
+        let mut removed = Removed::new();
         let mut run = Run::new(self);
         loop {
             let plan = plan_destroy(&observed, self.clock.now());

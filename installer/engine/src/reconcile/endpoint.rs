@@ -31,6 +31,7 @@ pub(super) fn machine_endpoint(
 ) -> Option<NodeEndpoint> {
     let machine = resource.machine.as_ref()?;
     let peer = Peer { name: name.clone(), address: machine.address? };
-    let (site, address) = (resource.path.site.clone(), machine.public_address.unwrap_or(peer.address));
+    let site = resource.path.site.clone();
+    let address = machine.public_address.unwrap_or(peer.address);
     Some(NodeEndpoint { peer, role, site, address, existing })
 }

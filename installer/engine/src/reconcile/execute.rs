@@ -311,7 +311,8 @@ fn enrollment(name: &NodeName, desired: &Desired, observed: &Observed) -> Result
 
 async fn upload(engine: &Engine, id: StepId, node: NodeName, blobs: Vec<Blob>) -> Result<Effect, Failure> {
     let total = blobs.iter().map(|blob| blob.size).sum();
-    let (sent, reported) = (AtomicU64::new(0), AtomicU64::new(0));
+    let sent = AtomicU64::new(0);
+    let reported = AtomicU64::new(0);
     let progress = |bytes: u64| {
         let done = sent.fetch_add(bytes, Ordering::Relaxed) + bytes;
         // Report every eighth of the total, which keeps the journal small.

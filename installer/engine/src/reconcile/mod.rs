@@ -151,7 +151,8 @@ impl Engine {
         run.reporting.extend(reporting.map(|(name, _)| name.clone()));
         let mut planner = Planner::default();
         let mut confirmed = false;
-        let (mut last, mut awake) = (self.clock.now(), Instant::now());
+        let mut last = self.clock.now();
+        let mut awake = Instant::now();
         loop {
             let now = self.clock.now();
             // Detect a suspend of the CLI's machine, which must not count towards heartbeat timeouts.
@@ -229,7 +230,9 @@ impl Engine {
                     for (name, current) in &status.components {
                         let known = previous.and_then(|heartbeat| heartbeat.status.components.get(name));
                         if known.is_none_or(|known| known.phase != current.phase) {
-                            let (node, component, note) = (node.clone(), name.clone(), current.note.clone());
+                            let node = node.clone();
+                            let component = name.clone();
+                            let note = current.note.clone();
                             phase_changes.push(EventKind::ComponentPhase {
                                 node,
                                 component,

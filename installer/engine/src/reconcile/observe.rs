@@ -77,7 +77,8 @@ impl Engine {
         observed.taken_at = self.clock.now();
         observed.resources = observation.resources;
         observed.unobserved = observation.unobserved;
-        let (resources, unobserved) = (observed.resources.len(), observed.unobserved.len());
+        let resources = observed.resources.len();
+        let unobserved = observed.unobserved.len();
         let reachable = observed.nodes.values().filter(|node| node.heartbeat.is_some()).count();
         self.events.emit(EventKind::Refreshed { resources, reachable, unobserved });
     }
@@ -85,7 +86,8 @@ impl Engine {
     /// If any member's machine is `missing`, sleeps as long as the providers' listings can lag. Returns
     /// whether it slept to the end, in which case the caller observes again.
     async fn wait_for_listings(&self, missing: &BTreeSet<NodeName>) -> bool {
-        let (since, stale_ms) = (self.clock.now(), self.stale_ms());
+        let since = self.clock.now();
+        let stale_ms = self.stale_ms();
         if missing.is_empty() || stale_ms == 0 {
             return false;
         }
@@ -133,7 +135,8 @@ impl Run<'_> {
     /// Observes the sites, but keeps this run's view of resources that it changed too recently for the
     /// provider to list.
     async fn observe_sites(&mut self, observed: &mut Observed, desired: &Desired) {
-        let (started_at, mut previous) = (self.engine.clock.now(), std::mem::take(&mut observed.resources));
+        let started_at = self.engine.clock.now();
+        let mut previous = std::mem::take(&mut observed.resources);
         self.engine.observe_sites(observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
         let sites = &self.engine.sites;
         let stale_ms = |path: &ResourcePath| {

@@ -16,7 +16,8 @@ const UPDATE_INTERVAL_MS: u64 = 10_000;
 
 /// Runs `work`, and emits the reports of its provider calls as events of `step`.
 pub(super) async fn reported<T>(engine: &Engine, step: StepId, work: impl Future<Output = T>) -> T {
-    let (events, clock) = (engine.events.clone(), Arc::clone(&engine.clock));
+    let events = engine.events.clone();
+    let clock = Arc::clone(&engine.clock);
     let reports = Mutex::new(StepReports { step, emitted_at: BTreeMap::new() });
     let listener = move |update| {
         let event = reports.lock().unwrap_or_else(PoisonError::into_inner).event(&update, clock.now());
@@ -36,7 +37,8 @@ struct StepReports {
 impl StepReports {
     /// The event for `update`; `None` if the same activity was emitted recently.
     fn event(&mut self, update: &ProgressUpdate, now: Timestamp) -> Option<EventKind> {
-        let (id, message) = (self.step.clone(), clean(&update.message));
+        let id = self.step.clone();
+        let message = clean(&update.message);
         if let Some(stage) = update.stage {
             return Some(EventKind::BootStage { id, stage, message });
         }

@@ -125,7 +125,8 @@ impl<'a> ImageBuilder<'a> {
     /// Builds the layers that are not cached, and pins or verifies the image's digest.
     async fn build(&self, recipe: &ImageRecipe, pin: &mut LockedContainerImage) -> Result<(), Error> {
         let Self { cache, channel, events, .. } = *self;
-        let (name, mut layers) = (&recipe.name, pin.layers.clone());
+        let name = &recipe.name;
+        let mut layers = pin.layers.clone();
         let failed = |error| failure(format!("failed to build the image `{name}`"), &error);
         // A new pin names no bundles yet, but the cache may have them from another cluster.
         for (layer, declared) in layers.iter_mut().zip(&recipe.layers) {
@@ -177,7 +178,8 @@ impl<'a> ImageBuilder<'a> {
         let Self { cache, channel, mirror, events } = *self;
         let mut layers: Vec<_> = layers.iter_mut().map(|layer| build_for(layer, architecture)).collect();
         let name_at = |index: usize| layer_name(&(index + 1).to_string());
-        let (mut specs, mut locked) = (BTreeMap::new(), BTreeMap::new());
+        let mut specs = BTreeMap::new();
+        let mut locked = BTreeMap::new();
         for (index, layer) in layers.iter().enumerate().filter(|(_, layer)| !is_cached(layer, cache)) {
             specs.insert(name_at(index), recipe.layers[index].spec(channel, architecture)?);
             locked.insert(name_at(index), (**layer).clone());
@@ -300,14 +302,17 @@ mod tests {
     #[tokio::test]
     async fn pinned_image_needs_only_its_layers_and_must_keep_its_digest() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut tar, mut header) = (tar::Builder::new(Vec::new()), tar::Header::new_gnu());
+        let mut tar = tar::Builder::new(Vec::new());
+        let mut header = tar::Header::new_gnu();
         header.set_mode(0o755);
         header.set_size(1);
         tar.append_data(&mut header, "bin/app", b"x".as_slice()).unwrap();
-        let (package, channel_dir) = (tar.into_inner().unwrap(), dir.path().join("channel"));
+        let package = tar.into_inner().unwrap();
+        let channel_dir = dir.path().join("channel");
         fs::create_dir_all(channel_dir.join("noarch")).unwrap();
         fs::write(channel_dir.join("noarch/app-1-0.tar.bz2"), &package).unwrap();
-        let (sha256, channel) = (Digest::of(&package), format!("file://{}", channel_dir.display()));
+        let sha256 = Digest::of(&package);
+        let channel = format!("file://{}", channel_dir.display());
         let app = |into: &str| {
             let fields = format!("subdir: noarch, file: app-1-0.tar.bz2, sha256: \"{sha256}\", into: {into}");
             recipe("app:1", &format!("{{conda: {{{fields}}}}}")).unwrap()
@@ -328,7 +333,8 @@ mod tests {
         assert_eq!(app("usr").reference(&pins), None);
 
         fs::remove_dir_all(channel_dir).unwrap();
-        let (built, layer) = (pins.clone(), pins["app:1"].layers[0].bundle.clone().unwrap());
+        let built = pins.clone();
+        let layer = pins["app:1"].layers[0].bundle.clone().unwrap();
         let unneeded = BTreeSet::from_iter(pins["app:1"].digest.clone());
         offline.pin(&[app("opt")], &mut pins, &unneeded).await.unwrap();
         offline.pin(&[app("opt")], &mut pins, &BTreeSet::new()).await.unwrap_err();

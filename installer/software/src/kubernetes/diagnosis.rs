@@ -22,7 +22,8 @@ pub struct Unready {
 /// The unready workloads of the latest revision of a release.
 pub async fn unready(api: &Api, namespace: &str, name: &str) -> Result<Vec<Unready>, Error> {
     let revisions = Revision::latest(api, Some((namespace, name))).await?;
-    let (live, mut found) = (LiveObjects::of(api, &revisions).await?, Vec::new());
+    let live = LiveObjects::of(api, &revisions).await?;
+    let mut found = Vec::new();
     let Some(revision) = revisions.first() else { return Ok(found) };
     for declared in &revision.objects {
         let kind = string(declared, "/kind");
@@ -61,7 +62,8 @@ pub async fn unused_claims(api: &Api, namespace: &str, name: &str) -> Result<Vec
         return Ok(found);
     };
     for declared in revision.objects.iter().filter(|object| object["kind"] == "PersistentVolumeClaim") {
-        let (namespace, name) = (revision.namespace_of(declared), string(declared, "/metadata/name"));
+        let namespace = revision.namespace_of(declared);
+        let name = string(declared, "/metadata/name");
         let claim = api.get(&format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}")).await?;
         // The scheduler sets this annotation for the first pod that mounts the claim.
         let is_used = claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].is_string();
@@ -80,10 +82,8 @@ impl Unready {
     /// The events and last log lines of the newest pod, or else the events and conditions of the workload.
     pub async fn explain(&self, api: &Api) -> Result<Vec<String>, Error> {
         let subject = self.pods.first().unwrap_or(&self.object);
-        let (base, name) = (
-            format!("/api/v1/namespaces/{}", string(subject, "/metadata/namespace")),
-            string(subject, "/metadata/name"),
-        );
+        let base = format!("/api/v1/namespaces/{}", string(subject, "/metadata/namespace"));
+        let name = string(subject, "/metadata/name");
         let selector = format!("involvedObject.uid={}", string(subject, "/metadata/uid"));
         let mut events = api.list(&format!("{base}/events"), &[("fieldSelector", &selector)]).await?;
         events.sort_by_key(|event| string(event, "/lastTimestamp").to_owned());

@@ -198,7 +198,8 @@ impl Kubernetes {
         revision: u32,
         report: Reporter<'_>,
     ) -> Result<(), Error> {
-        let (name, namespace) = (change.name.as_str(), change.namespace.as_str());
+        let name = change.name.as_str();
+        let namespace = change.namespace.as_str();
         let chart = StagedChart::new(&deployment.chart)?;
         self.apply_crds(change, deployment, report).await?;
         let mut command = self.helm(namespace).await?;
@@ -243,7 +244,8 @@ impl Kubernetes {
         release: &Release,
         stuck_pods: &[String],
     ) -> Result<String, Error> {
-        let (name, namespace) = (change.name.as_str(), change.namespace.as_str());
+        let name = change.name.as_str();
+        let namespace = change.namespace.as_str();
         let selector = format!("owner=helm,name={name},status in (deployed,superseded)");
         let path = format!("/api/v1/namespaces/{namespace}/secrets");
         let history = self.api.list_metadata(&path, &[("labelSelector", &selector)]).await?;

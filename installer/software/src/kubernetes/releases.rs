@@ -250,7 +250,8 @@ impl Revision {
 
     /// The live version of one of `objects`.
     pub fn find<'a>(&self, object: &Value, live: &'a LiveObjects) -> Option<&'a Value> {
-        let (kind, name) = (string(object, "/kind"), string(object, "/metadata/name"));
+        let kind = string(object, "/kind");
+        let name = string(object, "/metadata/name");
         // An object without a namespace may also be cluster-scoped.
         [self.namespace_of(object), ""]
             .iter()
@@ -314,7 +315,8 @@ impl Revision {
             ..ObservedRelease::default()
         };
         for object in &self.objects {
-            let (kind, name) = (string(object, "/kind"), string(object, "/metadata/name"));
+            let kind = string(object, "/kind");
+            let name = string(object, "/metadata/name");
             // Kubernetes itself deletes such a Job.
             let may_be_gone = object.pointer("/spec/ttlSecondsAfterFinished").is_some() || name.is_empty();
             if let Some(error) = live.errors.get(string(object, "/apiVersion")) {
@@ -397,8 +399,8 @@ async fn list_kinds(
         .map(|resource| (string(resource, "/kind"), string(resource, "/name")));
     let lists = resources.filter(|(kind, name)| kinds.contains(kind) && !name.contains('/')).map(
         |(kind, name)| async move {
-            let (path, query) =
-                (format!("{base}/{name}"), [("labelSelector", "app.kubernetes.io/managed-by=Helm")]);
+            let path = format!("{base}/{name}");
+            let query = [("labelSelector", "app.kubernetes.io/managed-by=Helm")];
             let objects = if WORKLOAD_KINDS.contains(&kind) {
                 api.list(&path, &query).await
             } else {
@@ -469,7 +471,8 @@ fn timestamp(object: &Value, pointer: &str) -> Option<Timestamp> {
 }
 
 fn decode(data: &str) -> Option<Value> {
-    let (compressed, mut json) = (BASE64.decode(BASE64.decode(data).ok()?).ok()?, Vec::new());
+    let compressed = BASE64.decode(BASE64.decode(data).ok()?).ok()?;
+    let mut json = Vec::new();
     GzDecoder::new(compressed.as_slice()).take(MAX_REVISION_BYTES).read_to_end(&mut json).ok()?;
     serde_json::from_slice(&json).ok()
 }

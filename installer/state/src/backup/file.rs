@@ -77,7 +77,8 @@ impl<R: Read> BackupReader<R> {
 
     /// Passes the snapshot to `sink` chunk by chunk, then checks its size and digest against the metadata.
     pub fn read_all(mut self, mut sink: impl FnMut(&[u8])) -> Result<Backup, BackupFileError> {
-        let (mut buffer, mut checksum) = (Zeroizing::new(vec![0; 64 * 1024]), Checksum::default());
+        let mut buffer = Zeroizing::new(vec![0; 64 * 1024]);
+        let mut checksum = Checksum::default();
         loop {
             let read = self.snapshot.read(&mut buffer);
             match read.map_err(|error| BackupFileError::decrypting(read_error(&self.path, error)))? {

@@ -306,7 +306,8 @@ mod tests {
 
     #[test]
     fn backup_in_bucket_is_listed_only_after_its_index_is_written() {
-        let (dir, store) = (tempfile::tempdir().expect("a directory"), Arc::new(InMemory::new()));
+        let dir = tempfile::tempdir().expect("a directory");
+        let store = Arc::new(InMemory::new());
         let bucket = Arc::new(Bucket::from_store(store, "mem://state".to_owned(), "a"));
         let remote = Arc::new(RemoteState::new(bucket, 30_000).expect("a thread"));
         let backups = BackupStore::Remote(Arc::clone(&remote), dir.path().to_owned());

@@ -229,7 +229,8 @@ fn files_forged_with_the_public_key_are_refused() {
     let fixture = Fixture::new();
     let identity: age::x25519::Identity =
         fs::read_to_string(fixture.key_file()).unwrap().trim().parse().unwrap();
-    let (backup, keyring) = (encrypt(&fixture.keyring, b"data"), fs::read(fixture.keyring.path()).unwrap());
+    let backup = encrypt(&fixture.keyring, b"data");
+    let keyring = fs::read(fixture.keyring.path()).unwrap();
     for copies_mac in [false, true] {
         // The forgery has the genuine content, so only the MAC can give it away.
         let forge = |genuine: &[u8]| {

@@ -43,7 +43,8 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.serial_number = Some(SerialNumber::from(1));
-        let (epoch, not_after) = (rcgen::date_time_ymd(1970, 1, 1), seed.created + CA_LIFETIME);
+        let epoch = rcgen::date_time_ymd(1970, 1, 1);
+        let not_after = seed.created + CA_LIFETIME;
         params.not_before = epoch + Duration::from_secs(seed.created.saturating_sub(BACKDATED));
         params.not_after = epoch + Duration::from_secs(not_after);
         Self { params, key: DeterministicKey::new(seed.derive_key(&format!("authority {name}"))), not_after }

@@ -197,7 +197,8 @@ impl NodeKey {
     /// Parses a public key in SPKI format, taken from a previously verified request.
     pub(super) fn from_spki(der: &[u8]) -> Result<Self, IssueError> {
         let key = SubjectPublicKeyInfo::from_der(der).map_err(IssueError::Request)?;
-        let (algorithm, bytes) = (key.algorithm(), key.der_bytes());
+        let algorithm = key.algorithm();
+        let bytes = key.der_bytes();
         // The signature algorithm does not name the curve; the length of the point does.
         let p256 = *algorithm == PKCS_ECDSA_P256_SHA256 && bytes.len() == 65 && bytes[0] == 4;
         let ed25519 = *algorithm == PKCS_ED25519 && bytes.len() == 32;

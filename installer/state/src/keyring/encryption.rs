@@ -211,7 +211,8 @@ fn read_header(path: &Path, input: &mut impl BufRead) -> Result<String, KeyringE
     for _ in 0..MAX_HEADER_LINES {
         let start = header.len();
         input.read_until(b'\n', &mut header).map_err(|source| read_error(path, source))?;
-        let (line, path) = (&header[start..], path.to_owned());
+        let line = &header[start..];
+        let path = path.to_owned();
         if start == 0 && line.starts_with(OLD_MAGIC) {
             return Err(KeyringError::OldFormat { path });
         } else if start == 0 && !AGE_MAGIC.starts_with(line) {

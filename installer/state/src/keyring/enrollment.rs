@@ -33,7 +33,8 @@ impl Keyring {
     ) -> Result<JoinToken, EnrollError> {
         let record = self.contents.enrollments.get(node);
         if let Some(record) = record.filter(|record| record.incarnation > incarnation) {
-            let (requested, current) = (incarnation, record.incarnation);
+            let requested = incarnation;
+            let current = record.incarnation;
             return Err(EnrollError::OtherIncarnation { node: node.clone(), requested, current });
         }
         let keep = record.is_some_and(|record| {
@@ -87,7 +88,8 @@ impl Keyring {
         }
         let record = self.enrollment(node).ok_or_else(|| EnrollError::Unknown(node.clone()))?;
         if record.incarnation != statement.incarnation {
-            let (requested, current) = (statement.incarnation, record.incarnation);
+            let requested = statement.incarnation;
+            let current = record.incarnation;
             return Err(EnrollError::OtherIncarnation { node: node.clone(), requested, current });
         }
         request

@@ -144,7 +144,8 @@ impl KeyringFile {
         let bytes = self.storage.read()?;
         let file = EncryptedFile::<_, Metadata>::open(FileKind::Keyring, self.path(), bytes.as_slice())?;
         if file.metadata.cluster != self.cluster {
-            let (found, expected) = (file.metadata.cluster, self.cluster.clone());
+            let found = file.metadata.cluster;
+            let expected = self.cluster.clone();
             return Err(KeyringError::OtherCluster { path: path(), found, expected });
         }
         if bytes.len() < file.header_len() + file.metadata.payload_len() {

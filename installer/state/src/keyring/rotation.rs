@@ -158,7 +158,8 @@ impl Keyring {
         let mut infos: Vec<KeyInfo> = self.key_infos_with_der()?.into_iter().map(|(info, _)| info).collect();
         for pem in &self.contents.former_cas {
             let der = certificate::pem_to_der(pem);
-            let (authority, validity) = (Digest::of(&der), Validity::from_der(&der));
+            let authority = Digest::of(&der);
+            let validity = Validity::from_der(&der);
             infos.push(KeyInfo { usage: KeyUse::Lost, authority, validity, verify_key: None, login: None });
         }
         Ok(infos)
@@ -167,7 +168,8 @@ impl Keyring {
     /// The active keys, then the next or former ones during a rotation, each with its CA certificate in DER.
     fn key_infos_with_der(&self) -> Result<Vec<(KeyInfo, Vec<u8>)>, IssueError> {
         let info = |usage, der: &Vec<u8>, verify_key: VerifyingKey, ssh: Option<&Secret>| {
-            let (authority, validity) = (Digest::of(der), Validity::from_der(der));
+            let authority = Digest::of(der);
+            let validity = Validity::from_der(der);
             let verify_key = Some(STANDARD.encode(verify_key.as_bytes()));
             let login = ssh.map(|seed| self.public_line_of(seed)).transpose()?;
             Ok::<_, IssueError>((KeyInfo { usage, authority, validity, verify_key, login }, der.clone()))

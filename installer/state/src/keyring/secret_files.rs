@@ -68,7 +68,8 @@ impl<'a> Sealer<'a> {
         role: Role,
         not_after: u64,
     ) -> Result<Files, IssueError> {
-        let (seeds, mut files) = (self.keyring.seeds(), Files::new());
+        let seeds = self.keyring.seeds();
+        let mut files = Files::new();
         let mut add = |name: String, text: String| files.insert(format!("{SECRETS_DIR}/{name}"), text.into());
         for name in &wanted.trust {
             if !self.trust_bundles.contains_key(name) {

@@ -92,7 +92,8 @@ impl Trust {
     }
 
     fn build_tls(&self) -> Result<ClientTls, TlsError> {
-        let (identity, trusted) = (self.identity()?, self.cached_keys().authorities.concat());
+        let identity = self.identity()?;
+        let trusted = self.cached_keys().authorities.concat();
         let key = identity.private_key_pem();
         ClientTls::from_pem(&identity.certificate.pem, &key, &trusted)
     }
@@ -257,7 +258,8 @@ impl Trust {
         agent: &Digest,
     ) -> BootConfig {
         let keys = self.cached_keys();
-        let (mut authorities, mut verify_keys) = (keys.authorities.clone(), keys.verify_keys.clone());
+        let mut authorities = keys.authorities.clone();
+        let mut verify_keys = keys.verify_keys.clone();
         let take = |all: &mut Vec<String>| if all.is_empty() { String::new() } else { all.remove(0) };
         BootConfig {
             format_version: BootConfig::FORMAT,

@@ -76,7 +76,8 @@ pub fn read_journal(path: &Path) -> io::Result<(Vec<Event>, usize)> {
 
 /// Parses journal lines. Returns the events and the number of skipped lines.
 pub fn parse_journal(bytes: &[u8]) -> (Vec<Event>, usize) {
-    let (mut events, mut skipped) = (Vec::new(), 0);
+    let mut events = Vec::new();
+    let mut skipped = 0;
     // Skip empty lines, which a failed write may leave.
     for line in bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
         match serde_json::from_slice(line) {
@@ -156,7 +157,8 @@ mod tests {
     #[test]
     fn writes_after_a_full_disk_start_on_a_new_line() {
         for free in 0..12 {
-            let (mut disk, mut partial_line) = (Disk(Vec::new(), free), false);
+            let mut disk = Disk(Vec::new(), free);
+            let mut partial_line = false;
             assert!(append(&mut disk, &mut partial_line, b"{\"lost\": true}").is_err());
             assert!(append(&mut disk, &mut partial_line, b"{\"lost\": true}").is_err());
             disk.1 = usize::MAX;

@@ -15,7 +15,8 @@ const CLOCK: ClockId = ClockId::Monotonic;
 /// Reads a monotonic clock. On Linux, that is `CLOCK_BOOTTIME`, which keeps running during suspend.
 pub fn monotonic_now() -> MonotonicTime {
     let time = clock_gettime(CLOCK);
-    let (seconds, nanos) = (u64::try_from(time.tv_sec), u64::try_from(time.tv_nsec));
+    let seconds = u64::try_from(time.tv_sec);
+    let nanos = u64::try_from(time.tv_nsec);
     MonotonicTime(seconds.unwrap_or(0) * 1000 + nanos.unwrap_or(0) / 1_000_000)
 }
 

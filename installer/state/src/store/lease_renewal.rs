@@ -142,7 +142,8 @@ pub async fn acquire(
     wait: &(dyn Fn(&Lease) + Sync),
 ) -> Result<LeaseRenewer, AcquireLeaseError> {
     probe(&*backend).await?;
-    let (mut watch, mut notified) = (LeaseWatcher::default(), false);
+    let mut watch = LeaseWatcher::default();
+    let mut notified = false;
     loop {
         let (record, version) = read_record(&*backend).await?;
         let answered = monotonic_now();

@@ -86,7 +86,8 @@ impl RemoteState {
         holder: &LockHolder,
         wait: &(dyn Fn(&Lease) + Sync),
     ) -> Result<(), AcquireLeaseError> {
-        let (who, suffix) = (user_at_host(), random_suffix());
+        let who = user_at_host();
+        let suffix = random_suffix();
         let lease = |token| {
             let now = SystemClock.now();
             Lease {
@@ -100,7 +101,8 @@ impl RemoteState {
             }
         };
         let renewer = self.block(lease_renewal::acquire(Arc::clone(&self.backend), lease, wait))?;
-        let (lease_guard, record) = (Arc::clone(&renewer.guard), renewer.record.clone());
+        let lease_guard = Arc::clone(&renewer.guard);
+        let record = renewer.record.clone();
         let (requests, request_receiver) = mpsc::channel(1);
         let (entries, written) = mpsc::unbounded_channel();
         let name = format!("{:08}-{}", record.token, holder.run);

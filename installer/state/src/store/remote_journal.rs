@@ -48,7 +48,10 @@ pub async fn write(
     name: String,
     mut entries: mpsc::UnboundedReceiver<JournalMessage>,
 ) {
-    let (mut lines, mut chunk, mut number, mut warned) = (Vec::new(), Vec::new(), 1_u32, false);
+    let mut lines = Vec::new();
+    let mut chunk = Vec::new();
+    let mut number = 1_u32;
+    let mut warned = false;
     loop {
         let flow = gather(&mut entries, &mut lines).await;
         if chunk.is_empty() {

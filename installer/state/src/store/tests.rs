@@ -79,8 +79,8 @@ fn holder(run: &str) -> LockHolder {
 #[test]
 fn lease_is_renewed_while_held_and_free_after_release() {
     let store = Arc::new(InMemory::new());
-    let (first, second) =
-        (remote_state(&FlakyBackend::new(&store)), remote_state(&FlakyBackend::new(&store)));
+    let first = remote_state(&FlakyBackend::new(&store));
+    let second = remote_state(&FlakyBackend::new(&store));
     first.acquire_lease(&holder("one"), &|_| panic!("the lease should be free")).expect("free");
     let refused =
         second.acquire_lease(&holder("two"), &|lease| assert_eq!(lease.holder.run, "one")).expect_err("held");
@@ -106,7 +106,8 @@ fn writing_the_lock_file_without_the_lease_is_refused() {
 fn disconnected_holder_stops_before_takeover_and_cannot_write() {
     let store = Arc::new(InMemory::new());
     let backend = FlakyBackend::new(&store);
-    let (first, second) = (remote_state(&backend), remote_state(&FlakyBackend::new(&store)));
+    let first = remote_state(&backend);
+    let second = remote_state(&FlakyBackend::new(&store));
     first.acquire_lease(&holder("one"), &|_| {}).expect("free");
     first.pin(StateFile::State, b"one").expect("held");
     let lease_guard = first.lease_guard().expect("taken");

@@ -31,7 +31,8 @@ impl Decider<'_> {
         component: &ComponentManifest,
         status: &mut AvailabilityStatus,
     ) {
-        let (name, desired) = (&component.name, status.desired);
+        let name = &component.name;
+        let desired = status.desired;
         let Some(state) = self.facts.components.get(name) else {
             if !desired.is_active() {
                 (status.reached, status.note) = (false, Some(format!("{name} is not installed yet")));

@@ -10,7 +10,8 @@ impl Decider<'_> {
     /// Schedules `before` once the files are `prepared`, and `after` once the node has `switched` and is healthy. One
     /// component stays unhealthy until then, which makes the rollout wait.
     pub(super) fn run_hook(&mut self, prepared: bool, switched: bool) {
-        let (manifest, facts) = (self.manifest, self.facts);
+        let manifest = self.manifest;
+        let facts = self.facts;
         let Some(run) = facts.hooks.next() else { return };
         let is_due = match run.stage {
             HookStage::Before => prepared,

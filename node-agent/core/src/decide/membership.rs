@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn healthy_member_retries_a_member_operation_and_completes_it_once() {
-        let (first, net): (_, ComponentName) = (manifest(4), "net".parse().expect("a name"));
+        let first = manifest(4);
+        let net: ComponentName = "net".parse().expect("a name");
         let mut facts = NodeFacts::default();
         for _ in 0..4 {
             let due = decide(&first, &facts, NOW).actions;

@@ -59,7 +59,8 @@ impl Decider<'_> {
 
     /// Schedules a stop of each running dependent. Returns whether any has not stopped yet.
     fn stop_dependents(&mut self, dependency: &ComponentName) -> bool {
-        let (manifest, facts) = (self.manifest, self.facts);
+        let manifest = self.manifest;
+        let facts = self.facts;
         let mut any_running = false;
         for dependent in manifest.dependents(dependency) {
             let has_unit = manifest.components.iter().any(|c| c.name == *dependent && c.unit.is_some());

@@ -92,7 +92,8 @@ impl<B: Backend> NodeMachine<B> {
     pub fn replace_signature(&mut self, envelope: B::Envelope) -> Result<(), Rejection<B>> {
         let manifest = self.verify(&envelope)?;
         if let Some(current) = &self.state.manifest {
-            let (current, offered) = (current.version(), envelope.version());
+            let current = current.version();
+            let offered = envelope.version();
             if offered.generation < current.generation {
                 return Err(Rejection::Older { offered: offered.generation, current: current.generation });
             }
@@ -112,7 +113,8 @@ impl<B: Backend> NodeMachine<B> {
 
     /// The last good manifest and the accepted one; `None` unless the accepted one is baking.
     pub(crate) fn baking(&self) -> Option<(Arc<Manifest>, Arc<Manifest>)> {
-        let (before, next) = (self.last_good.as_ref()?, self.accepted.as_ref()?);
+        let before = self.last_good.as_ref()?;
+        let next = self.accepted.as_ref()?;
         self.state.rolled_back.is_none().then(|| (Arc::clone(before), Arc::clone(next)))
     }
 
@@ -174,15 +176,15 @@ impl<B: Backend> NodeMachine<B> {
         let last_good = self.last_good_for(&manifest);
         let hooks = self.state.hooks.for_manifest(self.manifest().map(AsRef::as_ref), &manifest);
         let os_update_pending = self.needs_os_update(&manifest);
-        let (retained, target) =
-            (self.state.pre_batch.clone().zip(self.pre_batch.clone()), self.rollback_target());
+        let retained = self.state.pre_batch.clone().zip(self.pre_batch.clone());
+        let target = self.rollback_target();
         let retained =
             retained.filter(|(_, pre_batch)| needs_pre_batch_manifest(pre_batch, target.as_ref(), &manifest));
         let pre_batch = retained.or_else(|| {
             last_good.clone().filter(|(_, last_good)| rollback_target(last_good, &manifest).is_some())
         });
-        let ((stored_last_good, last_good), (stored_pre_batch, pre_batch)) =
-            (last_good.unzip(), pre_batch.unzip());
+        let (stored_last_good, last_good) = last_good.unzip();
+        let (stored_pre_batch, pre_batch) = pre_batch.unzip();
         self.update(|state| {
             (state.manifest, state.rolled_back, state.hooks) = (Some(envelope), None, hooks);
             (state.last_good, state.pre_batch) = (stored_last_good, stored_pre_batch);

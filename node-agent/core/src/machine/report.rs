@@ -79,7 +79,8 @@ impl<B: Backend> NodeMachine<B> {
         now: Timestamp,
     ) -> ComponentStatus {
         let component = round.manifest.component(name);
-        let (state, unit) = (self.state.components.get(name), round.units.get(name));
+        let state = self.state.components.get(name);
+        let unit = round.units.get(name);
         let checked = component.is_some_and(|component| self.runs_checks(round, component));
         let installed = round.facts.components.get(name).filter(|_| checked);
         let mut checks = installed.map(|installed| installed.checks.clone()).unwrap_or_default();

@@ -14,7 +14,8 @@ fn change_fixture() -> (Manifest, Manifest, NodeFacts) {
             manifest(Role::Agent, generation, vec![base, component("top", 2, &["base"], 1).with_digest()]);
         Manifest { bake: policy.clone(), ..result }.with_digest()
     };
-    let (before, next) = (build(1, 1), build(2, 2));
+    let before = build(1, 1);
+    let next = build(2, 2);
     let mut facts = NodeFacts::default();
     converge(&before, &mut facts);
     (before, next, facts)
@@ -216,7 +217,8 @@ fn irreversible_upgrade_is_not_rolled_back_once_started() {
         policy.irreversible = [name("base")].into();
         result
     };
-    let (before, next) = (with("3.4", &before), with("3.5", &next));
+    let before = with("3.4", &before);
+    let next = with("3.5", &next);
     converge(&before, &mut facts);
     let end = |facts: &NodeFacts| {
         let mut bake = Bake::new(NOW);
@@ -229,7 +231,8 @@ fn irreversible_upgrade_is_not_rolled_back_once_started() {
     assert!(
         matches!(end(&facts), BakeOutcome::FailedIrreversibly(reason) if reason.component() == Some(&name("base")))
     );
-    let (before, next) = (with("3.5", &before), next.clone());
+    let before = with("3.5", &before);
+    let next = next.clone();
     let mut bake = Bake::new(NOW);
     evaluate_until(&mut bake, &before, &next, &facts, 100_000);
     let outcome = evaluate(&mut bake, &before, &next, &facts, 100_000);

@@ -69,7 +69,9 @@ fn a_manifest() -> impl Strategy<Value = Manifest> {
 /// number.
 fn credentials(keys: u8) -> Option<Arc<Credentials>> {
     let certificate = Some(format!("certificate {keys}"));
-    let (authorities, former_cas, verify_keys) = (vec!["CA".to_owned()], Vec::new(), vec!["key".to_owned()]);
+    let authorities = vec!["CA".to_owned()];
+    let former_cas = Vec::new();
+    let verify_keys = vec!["key".to_owned()];
     let digest = Digest::of(b"");
     let all =
         Credentials { certificate, authorities, former_cas, verify_keys, login_keys: Vec::new(), digest };

@@ -75,7 +75,8 @@ fn signed(manifest: &Value) -> SignedManifest {
 /// restart running components.
 #[test]
 fn digests_stored_in_the_node_state_are_stable() {
-    let (component, manifest) = (component(), manifest());
+    let component = component();
+    let manifest = manifest();
     let digests = [
         ("process", component.process_digest()),
         ("config", component.config_digest()),
@@ -145,8 +146,8 @@ fn only_the_header_of_a_newer_manifest_format_is_parsed() {
 #[test]
 fn bootstrap_config_is_not_part_of_any_digest() {
     let bootstrap_config = BTreeMap::from([("initial.env".to_owned(), "a,b".to_owned())]);
-    let (before, after) =
-        (component(), ComponentManifest { bootstrap_config: bootstrap_config.clone(), ..component() });
+    let before = component();
+    let after = ComponentManifest { bootstrap_config: bootstrap_config.clone(), ..component() };
     let with_digest = after.clone().with_digest();
     assert_eq!(
         (&with_digest.digest, with_digest.bootstrap_config.len()),

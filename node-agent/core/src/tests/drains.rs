@@ -35,7 +35,9 @@ fn agent(generation: u64, certificate: &str) -> Manifest {
 
 #[test]
 fn restart_for_new_credentials_waits_for_the_drain() {
-    let (before, next, mut facts) = (agent(1, "one"), agent(2, "two"), NodeFacts::default());
+    let before = agent(1, "one");
+    let next = agent(2, "two");
+    let mut facts = NodeFacts::default();
     let _ = converge(&before, &mut facts);
     facts.baking = true;
     let due = |facts: &NodeFacts| describe(&[decide(&next, facts, NOW).actions]).remove(0);
@@ -71,7 +73,8 @@ fn restart_for_new_credentials_waits_for_the_drain() {
 
 #[test]
 fn drained_node_is_uncordoned_only_after_the_listed_components_are_healthy() {
-    let (mut manifest, mut facts) = (agent(1, "one"), NodeFacts::default());
+    let mut manifest = agent(1, "one");
+    let mut facts = NodeFacts::default();
     manifest.components.push(Arc::new(component("dns", 3, &["pool"], 1)));
     let _ = converge(&manifest, &mut facts);
     let pool = facts.components.get_mut(&name("pool")).expect("installed");

@@ -20,8 +20,9 @@ fn live_config_change_reloads_a_reloadable_unit_and_restarts_nothing() {
         (RELOAD, &["write-live-config base", "reload-live-config base"][..]),
         ("", &["write-live-config base"]),
     ] {
-        let (before, next, mut facts) =
-            (with_peers("a", extra), with_peers("a b", extra), NodeFacts::default());
+        let before = with_peers("a", extra);
+        let next = with_peers("a b", extra);
+        let mut facts = NodeFacts::default();
         assert_eq!(describe(&converge(&before, &mut facts)).last().unwrap(), "start base");
         assert!(before.content != next.content && changed_components(&before, &next).is_empty());
         assert_eq!(phase(&decide(&next, &facts, NOW), "base"), Phase::Settling);
@@ -32,7 +33,8 @@ fn live_config_change_reloads_a_reloadable_unit_and_restarts_nothing() {
 
 #[test]
 fn process_starts_only_after_its_live_config_is_written() {
-    let (manifest, mut facts) = (with_peers("a", RELOAD), NodeFacts::default());
+    let manifest = with_peers("a", RELOAD);
+    let mut facts = NodeFacts::default();
     let _ = converge(&manifest, &mut facts);
     facts.live_configs.clear();
     facts.components.get_mut(&name("base")).unwrap().unit.state = UnitState::Inactive;
@@ -41,7 +43,8 @@ fn process_starts_only_after_its_live_config_is_written() {
 
 #[test]
 fn failed_reload_of_live_config_is_reported_and_retried() {
-    let (next, mut facts) = (with_peers("a b", RELOAD), NodeFacts::default());
+    let next = with_peers("a b", RELOAD);
+    let mut facts = NodeFacts::default();
     let _ = converge(&with_peers("a", RELOAD), &mut facts);
     let write = decide(&next, &facts, NOW).actions.remove(0);
     apply(&next, &mut facts, &write);

@@ -215,7 +215,8 @@ fn failing_member_changes_and_drain_requests_keep_their_backoff_while_the_compon
 #[test]
 fn a_restarted_agent_keeps_the_previous_status_until_its_checks_have_run() {
     let (mut machine, due) = ready_to_start();
-    let (cluster, node) = (due.manifest.cluster.clone(), due.manifest.node.clone());
+    let cluster = due.manifest.cluster.clone();
+    let node = due.manifest.node.clone();
     let initial =
         |boot: &str| NodeStatus::initial(cluster.clone(), node.clone(), "1".into(), boot.into(), NOW);
     let mut last = initial("first");
@@ -242,7 +243,8 @@ fn a_manifest_that_cannot_be_saved_is_retried() {
     assert_eq!(machine.retry_unsaved_at(), None);
 
     machine.backend().full.set(true);
-    let (mut now, mut manifest) = (Timestamp(1_000), versioned(2, 1));
+    let mut now = Timestamp(1_000);
+    let mut manifest = versioned(2, 1);
     for _ in 0..3 {
         let accepted = machine.accept(manifest, now);
         assert!(matches!(accepted, Err(Rejection::Save(_))), "{accepted:?}");
@@ -309,7 +311,8 @@ fn a_batch_rollback_returns_to_the_manifest_before_the_batch_until_another_chang
     let run = |machine: &mut Machine, manifest| {
         *machine = restarted(machine);
         assert!(machine.accept(manifest, NOW).unwrap());
-        let (runs, bakes) = (version(machine), machine.baking().is_some());
+        let runs = version(machine);
+        let bakes = machine.baking().is_some();
         assert_eq!(version(&restarted(machine)), runs);
         mark_healthy(machine);
         machine.end_bake().unwrap();

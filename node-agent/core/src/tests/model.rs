@@ -13,7 +13,8 @@ pub fn apply(manifest: &Manifest, facts: &mut NodeFacts, action: &Action) {
     crate::apply_to_files(manifest, facts, action);
     match action {
         Action::Preflight { requirements_digest, .. } => {
-            let (requirements_digest, at) = (requirements_digest.clone(), Timestamp(0));
+            let requirements_digest = requirements_digest.clone();
+            let at = Timestamp(0);
             facts.preflight = Some(PreflightReport {
                 requirements_digest,
                 at,

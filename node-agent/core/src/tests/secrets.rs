@@ -21,7 +21,8 @@ fn round_of(rounds: &[Vec<Action>], is_wanted: fn(&Action) -> bool) -> usize {
 #[test]
 fn secret_files_are_written_after_their_account_exists_and_again_only_for_new_credentials() {
     let configures = |action: &Action| matches!(action, Action::Configure { .. });
-    let (first, mut facts) = (with_secrets("old", "one"), NodeFacts::default());
+    let first = with_secrets("old", "one");
+    let mut facts = NodeFacts::default();
     let rounds = converge(&first, &mut facts);
     assert!(
         round_of(&rounds, |action| matches!(action, Action::CreateAccount { .. }))

@@ -83,7 +83,8 @@ pub(crate) fn activate(paths: &Paths, manifest: &Manifest, release: &str) -> Res
         let link = unit_link(paths, &component.name);
         if let Some(tree) = config_name(component).filter(|_| component.unit.is_some()) {
             // Not part of `create_release`, because the releases of older node agents lack this link.
-            let (name, config) = (component.unit_name(), Path::new("../../../config").join(tree));
+            let name = component.unit_name();
+            let config = Path::new("../../../config").join(tree);
             swap_link(&target.join(component.name.as_str()).join(&name), &config.join(&name))?;
             swap_link(&link, &unit_target(&component.name))?;
         } else {

@@ -82,7 +82,9 @@ async fn set(
     availability: Availability,
 ) -> Result<Option<NodeReport>, AvailabilityError> {
     let output = run_availability_script(&scripts.set, &[node.as_str(), availability.as_str()]).await?;
-    let (mut count, mut blocker, mut is_down) = (None, None, false);
+    let mut count = None;
+    let mut blocker = None;
+    let mut is_down = false;
     for line in output.lines() {
         match line.split_once(' ').unwrap_or((line, "")) {
             ("absent", "") => return Ok(None),

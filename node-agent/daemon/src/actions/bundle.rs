@@ -98,7 +98,8 @@ fn share_library(library: &Path, candidates: impl Iterator<Item = PathBuf>) -> R
 
 /// Removes the entries of `runtimes` that no bundle in `store` has.
 pub fn remove_unused_runtimes(store: &Path, runtimes: &Path) -> Result<(), FileError> {
-    let (candidates, bundles) = (list_dir(runtimes)?, list_dir(store)?);
+    let candidates = list_dir(runtimes)?;
+    let bundles = list_dir(store)?;
     for runtime in candidates {
         let in_bundle = Path::new(BUNDLE_RUNTIME_DIR).join(runtime.file_name().unwrap_or_default());
         if !bundles.iter().any(|bundle| bundle.join(&in_bundle).exists()) {
@@ -179,7 +180,8 @@ fn extract_file<R: Read>(entry: &mut Entry<'_, R>, destination: &Path, mode: u32
         _ => {}
     }
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(destination)?;
-    let (mut chunk, mut offset) = (Vec::with_capacity(CHUNK_BYTES), 0);
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    let mut offset = 0;
     while entry.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)? > 0 {
         // Zeros become a hole. A relocated program is padded to its size in memory, which adds 29 MB to runc.
         if chunk.iter().any(|byte| *byte != 0) {
@@ -266,7 +268,8 @@ mod tests {
     #[test]
     fn shared_runtime_stays_until_its_last_bundle_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, runtimes) = (dir.path().join("store"), dir.path().join("runtime"));
+        let store = dir.path().join("store");
+        let runtimes = dir.path().join("runtime");
         let bundle = bundle(dir.path(), &[(".runtime/abc/libc.so.6", EntryType::Regular, 0o755, "glibc")]);
         for name in ["one", "two"] {
             unpack(&bundle, &store.join(name), &runtimes).unwrap();

@@ -47,7 +47,8 @@ pub(super) fn directory(paths: &Paths, component: &ComponentName) -> PathBuf {
 }
 
 fn read(dir: &Path) -> Result<Files, FileError> {
-    let (mut files, mut pending) = (Files::new(), list_dir(dir)?);
+    let mut files = Files::new();
+    let mut pending = list_dir(dir)?;
     while let Some(path) = pending.pop() {
         if is_directory(&path) {
             pending.extend(list_dir(&path)?);
@@ -80,7 +81,8 @@ mod tests {
     #[test]
     fn directory_holds_exactly_the_last_written_files() {
         let root = tempfile::tempdir().unwrap();
-        let (paths, proxy) = (Paths::new(root.path()), "proxy".parse().unwrap());
+        let paths = Paths::new(root.path());
+        let proxy = "proxy".parse().unwrap();
         let files = |names: &[&str]| -> Files {
             names.iter().map(|name| ((*name).to_owned(), names.join(" "))).collect()
         };

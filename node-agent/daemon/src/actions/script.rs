@@ -184,7 +184,8 @@ mod tests {
     async fn restore_script_runs_with_the_snapshot_path_and_restore_id_as_arguments() {
         let fixture = ScriptFixture::new();
         let paths = Paths::new(fixture.0.path());
-        let (snapshot, restored) = (fixture.0.path().join("snapshot"), fixture.0.path().join("laid"));
+        let snapshot = fixture.0.path().join("snapshot");
+        let restored = fixture.0.path().join("laid");
         fs::write(&snapshot, "data").expect("written");
         let run_restore = async |script: &str| {
             let blob = Blob { digest: Digest::of(b"data"), size: 4 };
@@ -209,7 +210,8 @@ mod tests {
     async fn member_operation_gets_node_name_and_address() {
         let fixture = ScriptFixture::new();
         let script = format!("echo $0 $1 $2 >{}", fixture.0.path().join("output").display());
-        let (node, address) = ("masters-2".parse().expect("a name"), "10.0.0.2".parse().expect("an address"));
+        let node = "masters-2".parse().expect("a name");
+        let address = "10.0.0.2".parse().expect("an address");
         let operation = MemberOperation { serial: 1, kind: MemberChange::Promote, node, address, script };
         run_member_operation(&Paths::new(fixture.0.path()), &fixture.1, &operation).await.expect("done");
         assert_eq!(fixture.log(), "promote masters-2 10.0.0.2\n");

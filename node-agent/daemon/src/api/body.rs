@@ -28,7 +28,8 @@ pub(super) async fn read(ctx: &Context, body: Body, limit: usize) -> Result<Vec<
         return Err(too_large());
     }
     let all = async {
-        let (mut chunks, mut all) = (body.into_data_stream(), Vec::new());
+        let mut chunks = body.into_data_stream();
+        let mut all = Vec::new();
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk
                 .map_err(|_| ErrorResponse::new(StatusCode::BAD_REQUEST, "the request body is incomplete"))?;

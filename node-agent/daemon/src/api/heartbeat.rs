@@ -39,7 +39,8 @@ pub async fn report(ctx: Arc<Context>) {
 /// Waits until this node's API responds to a call over the network. A master's own heartbeat does not prove
 /// this, because it bypasses the API.
 pub async fn wait_until_serving(ctx: &Context) {
-    let (mut connection, mut backoff) = (Connection::default(), Backoff::default());
+    let mut connection = Connection::default();
+    let mut backoff = Backoff::default();
     let path = format!("/v1/manifest/{}?after={}&wait=0", ctx.identity.node, u64::MAX);
     loop {
         let attempt = async {

@@ -162,7 +162,8 @@ mod tests {
     #[test]
     fn one_address_cannot_take_all_connection_slots() {
         let anonymous = Arc::new(AnonymousConnections::new(3, 2));
-        let (one, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let one = IpAddr::from([10, 0, 0, 1]);
+        let other = IpAddr::from([10, 0, 0, 2]);
         let first = AnonymousConnections::try_acquire(&anonymous, one);
         let second = AnonymousConnections::try_acquire(&anonymous, one);
         assert!(first.is_some() && second.is_some());

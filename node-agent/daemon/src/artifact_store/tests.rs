@@ -96,7 +96,8 @@ fn sweep_removes_only_abandoned_partial_files() {
 #[test]
 fn unreferenced_blobs_are_collected_once_old() {
     let (_root, store) = temp_store();
-    let (kept, dropped) = (Digest::of(b"kept"), Digest::of(b"dropped"));
+    let kept = Digest::of(b"kept");
+    let dropped = Digest::of(b"dropped");
     store.put(&kept, &mut b"kept".as_slice()).unwrap();
     store.put(&dropped, &mut b"dropped".as_slice()).unwrap();
     let keep = BTreeSet::from([kept.clone()]);

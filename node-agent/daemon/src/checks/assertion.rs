@@ -240,8 +240,10 @@ async fn check_exec(command: &[String], time_limit: Duration) -> (Verdict, Strin
 /// Waits for the command, and returns its status and the tail of its stdout (of stderr, if it failed without
 /// any). Background processes that keep the pipes open are not awaited.
 async fn wait_for_exit(child: &mut Child) -> io::Result<(ExitStatus, String)> {
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let (mut output, mut errors) = (Vec::new(), Vec::new());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
+    let mut output = Vec::new();
+    let mut errors = Vec::new();
     let status = {
         let mut read = std::pin::pin!(join(read_tail(stdout, &mut output), read_tail(stderr, &mut errors)));
         tokio::select! {
@@ -358,7 +360,8 @@ mod tests {
     #[test]
     fn node_is_leader_if_the_leader_id_is_its_own() {
         let is_leader = |body: Value, own: Option<&str>| {
-            let (pointer, own) = (Some("/leader".to_owned()), own.map(str::to_owned));
+            let pointer = Some("/leader".to_owned());
+            let own = own.map(str::to_owned);
             let response = HttpResponse { status: 200, body: body.to_string().into_bytes().into() };
             reports_leadership(&HttpAssertion { pointer, leads: own, ..http(String::new()) }, &response)
         };
@@ -373,7 +376,8 @@ mod tests {
     async fn http_status_and_body_are_evaluated() {
         let url = format!("http://{}/health", serve(HEALTHY).await);
         let run = |status, pointer: Option<&str>, equals| {
-            let (pointer, url) = (pointer.map(str::to_owned), url.clone());
+            let pointer = pointer.map(str::to_owned);
+            let url = url.clone();
             verdict(Assertion::Http(HttpAssertion { status, pointer, equals, ..http(url) }))
         };
         assert_eq!(run(None, None, None).await, (Verdict::Ok, "status 200".to_owned()));
@@ -443,7 +447,8 @@ mod tests {
         let run =
             |body: Value, pointer: &str, (each, equals, absent): (Option<&str>, Option<Value>, bool)| {
                 let response = HttpResponse { status: 200, body: body.to_string().into() };
-                let (pointer, each) = (Some(pointer.to_owned()), each.map(str::to_owned));
+                let pointer = Some(pointer.to_owned());
+                let each = each.map(str::to_owned);
                 evaluate_response(
                     &HttpAssertion { pointer, each, equals, absent, ..http(String::new()) },
                     &response,

@@ -170,7 +170,8 @@ mod tests {
 
     #[test]
     fn unresponsive_new_agent_is_eventually_rejected() {
-        let (mut unresponsive, begin) = (None, Instant::now());
+        let mut unresponsive = None;
+        let begin = Instant::now();
         let mut after =
             |seconds, error| classify_failure(error, &mut unresponsive, begin + Duration::from_secs(seconds));
         assert!(matches!(after(0, SelfUpdateError::TimedOut), UpdateEvent::Delayed(_)));

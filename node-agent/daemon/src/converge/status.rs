@@ -21,8 +21,9 @@ use crate::state_file::StateFile;
 /// The status before the first round. It repeats what the previous agent process reported during the same boot.
 pub fn first_status(identity: &Identity, paths: &Paths, self_update: &SelfUpdateState) -> NodeStatus {
     let boot_id = fs::read_to_string(paths.at("/proc/sys/kernel/random/boot_id")).unwrap_or_default();
-    let (cluster, node, incarnation) =
-        (identity.cluster.clone(), identity.node.clone(), identity.incarnation.to_string());
+    let cluster = identity.cluster.clone();
+    let node = identity.node.clone();
+    let incarnation = identity.incarnation.to_string();
     let initial = NodeStatus {
         agent: Some(self_update.own().clone()),
         failed_agent_update: self_update.failed_update().cloned(),

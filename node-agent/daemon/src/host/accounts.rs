@@ -75,7 +75,8 @@ pub(crate) fn home(paths: &Paths, account: &str) -> Result<Option<(OwnerIds, Pat
 fn parse_passwd_line(line: &str) -> Option<(String, OwnerIds)> {
     let mut fields = line.split(':');
     let name = fields.next()?.to_owned();
-    let (user, group) = (fields.nth(1)?.parse().ok()?, fields.next()?.parse().ok()?);
+    let user = fields.nth(1)?.parse().ok()?;
+    let group = fields.next()?.parse().ok()?;
     Some((name, (user, group)))
 }
 

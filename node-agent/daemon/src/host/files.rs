@@ -69,7 +69,8 @@ pub(crate) fn rename_synced(from: &Path, to: &Path) -> Result<(), FileError> {
 
 pub(crate) fn digest_of(path: &Path) -> Result<Digest, FileError> {
     let mut file = File::open(path).map_err(FileError::context("open", path))?;
-    let (mut hash, mut buffer) = (Context::new(&SHA256), vec![0; 256 * 1024]);
+    let mut hash = Context::new(&SHA256);
+    let mut buffer = vec![0; 256 * 1024];
     while let count @ 1.. = file.read(&mut buffer).map_err(FileError::context("read", path))? {
         hash.update(&buffer[..count]);
     }

@@ -233,7 +233,8 @@ impl Systemd {
         }
         let result = self.property(&path, SERVICE, "Result").await.ok()?;
         let status = self.property(&path, SERVICE, "ExecMainStatus").await.ok()?;
-        let (result, status) = (String::try_from(result).ok()?, i32::try_from(status).ok()?);
+        let result = String::try_from(result).ok()?;
+        let status = i32::try_from(status).ok()?;
         Some(format!(": {result}, status {status}; see `journalctl -u {}`", unit_name(component)))
     }
 
@@ -380,12 +381,14 @@ impl Systemd {
             self.call("return a unit's state", &path, PROPERTIES, "GetAll", &(UNIT,)).await?;
         let mut text =
             |name: &str| all.remove(name).and_then(|value| String::try_from(value).ok()).unwrap_or_default();
-        let (active, sub) = (text("ActiveState"), text("SubState"));
+        let active = text("ActiveState");
+        let sub = text("SubState");
         let mut time = |name: &str| {
             let micros = all.remove(name).and_then(|value| u64::try_from(value).ok());
             Timestamp(micros.unwrap_or_default() / 1000)
         };
-        let (since, since_boot) = (time("StateChangeTimestamp"), time("StateChangeTimestampMonotonic"));
+        let since = time("StateChangeTimestamp");
+        let since_boot = time("StateChangeTimestampMonotonic");
         let invocation = all.remove("InvocationID").and_then(|value| Vec::<u8>::try_from(value).ok());
         let restarts = self.property(&path, SERVICE, "NRestarts").await?;
         Ok(UnitSnapshot {

@@ -33,7 +33,8 @@ pub enum CredentialsError {
 
 /// Installs new credentials. They are fully validated before any file is changed.
 pub fn install_credentials(root: &Path, credentials: &Credentials) -> Result<(), CredentialsError> {
-    let (paths, own) = (Paths::new(root), Identity::load(root)?);
+    let paths = Paths::new(root);
+    let own = Identity::load(root)?;
     let config = next_boot(&read_boot(root)?, credentials);
     let next = Identity::from_boot_config(root, config.clone())?;
     let current = AgentKeyPair::load(&own)?;
@@ -69,7 +70,8 @@ pub fn installed_credentials(paths: &Paths) -> Result<Option<Digest>, FileError>
 pub fn renew_command(root: &Path, input: &mut impl Read) -> Result<(), CredentialsError> {
     let mut pem = String::new();
     input.take(MAX_CERTIFICATE_BYTES).read_to_string(&mut pem).map_err(CredentialsError::Read)?;
-    let (paths, own) = (Paths::new(root), Identity::load(root)?);
+    let paths = Paths::new(root);
+    let own = Identity::load(root)?;
     let current = AgentKeyPair::load(&own)?;
     verify_certificate(&own, &pem)?;
     own.tls_from(pem.as_bytes(), &current.key)?;

@@ -75,7 +75,8 @@ impl ProbeListeners {
     }
 
     async fn listen(&self, port: Port) -> io::Result<AbortHandle> {
-        let (created, until) = (self.created, Arc::clone(&self.until));
+        let created = self.created;
+        let until = Arc::clone(&self.until);
         let expired = move || created.elapsed() >= Duration::from_millis(until.load(Ordering::Relaxed));
         let task = match port.protocol {
             Protocol::Tcp => tokio::spawn(accept(bind_any(port.number, TcpListener::bind).await?, expired)),

@@ -41,7 +41,10 @@ pub(super) async fn path_mtu(peer: SocketAddr) -> io::Result<Option<PathMtu>> {
         return Ok(None);
     }
     let interface = interface_mtu(peer)?;
-    let (mut low, mut high, mut size, mut is_black_hole) = (MIN_MTU, interface, interface, false);
+    let mut low = MIN_MTU;
+    let mut high = interface;
+    let mut size = interface;
+    let mut is_black_hole = false;
     while low < high {
         match echo(peer, size).await? {
             Echo::Answered => low = size,
@@ -57,7 +60,8 @@ pub(super) async fn path_mtu(peer: SocketAddr) -> io::Result<Option<PathMtu>> {
 /// The MTU of the interface that leads to `peer`, found as the largest datagram that the kernel accepts.
 /// `IP_MTU` cannot be used, because it returns the cached path MTU.
 pub(super) fn interface_mtu(peer: SocketAddr) -> io::Result<u16> {
-    let (mut low, mut high) = (MIN_MTU, u16::MAX);
+    let mut low = MIN_MTU;
+    let mut high = u16::MAX;
     while low < high {
         let size = high - (high - low) / 2;
         let payload = vec![0; usize::from(size) - IP_HEADER_BYTES - UDP_HEADER_BYTES];

@@ -61,7 +61,8 @@ fn select_peers(cluster: &Cluster, nodes: BTreeMap<NodeName, IpAddr>) -> Vec<Pee
 async fn probe_peer(cluster: &Cluster, requirements: &Requirements, peer: &Peer) -> Option<PeerMeasurement> {
     let probe = ProbeRequest { ports: requirements.ports.clone(), mtu: requirements.mtu };
     let call = Call::with_body(Method::POST, "/v1/probe", &probe, PROBE_TIMEOUT).limit(MAX_RESPONSE_BYTES);
-    let (requested_at, began) = (wall_clock(), Instant::now());
+    let requested_at = wall_clock();
+    let began = Instant::now();
     let probed: ProbeResponse = match cluster.client.json(peer, call).await {
         Ok(probed) => probed,
         // Skip a peer that runs an older version (404), or that has no manifest yet (503).
@@ -153,7 +154,9 @@ mod tests {
     #[tokio::test]
     async fn refused_port_counts_as_blocked_only_if_the_peer_is_listening() {
         let port = |offset, protocol| Port { number: test_port(offset), protocol };
-        let (tcp, udp, closed) = (port(4, Protocol::Tcp), port(5, Protocol::Udp), port(6, Protocol::Tcp));
+        let tcp = port(4, Protocol::Tcp);
+        let udp = port(5, Protocol::Udp);
+        let closed = port(6, Protocol::Tcp);
         let component = || "etcd".parse().unwrap();
         let served =
             [tcp, udp].map(|port| ServedPort { port, component: component(), from: Role::ALL.into() });

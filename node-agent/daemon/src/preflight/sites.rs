@@ -131,7 +131,8 @@ mod tests {
         }
 
         fn measure(&self, peer: &str) -> PathState {
-            let (namespace, peer) = (File::open(self.path()).unwrap(), peer.parse().unwrap());
+            let namespace = File::open(self.path()).unwrap();
+            let peer = peer.parse().unwrap();
             let thread = std::thread::spawn(move || {
                 rustix::thread::move_into_link_name_space(namespace.as_fd(), None).unwrap();
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -150,7 +151,9 @@ mod tests {
 
     #[test]
     fn path_through_a_router_with_a_smaller_mtu_is_measured() {
-        let (near, router, far) = (Namespace::new(), Namespace::new(), Namespace::new());
+        let near = Namespace::new();
+        let router = Namespace::new();
+        let far = Namespace::new();
         router.run(&format!(
             "ip link add near type veth peer name uplink netns {}
              ip link add far mtu 1499 type veth peer name uplink mtu 1499 netns {}

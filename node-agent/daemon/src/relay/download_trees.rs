@@ -48,7 +48,8 @@ mod tests {
 
     #[test]
     fn each_source_gets_two_nodes_until_the_tree_expires() {
-        let (mut trees, start) = (DownloadTrees::default(), Instant::now());
+        let mut trees = DownloadTrees::default();
+        let start = Instant::now();
         let mut parent = |number: u8, now| {
             let name = format!("agents-{number}").parse().unwrap();
             let parent =

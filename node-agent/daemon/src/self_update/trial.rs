@@ -35,7 +35,8 @@ impl SelfUpdateState {
     }
 
     fn open_as(paths: &Paths, own: Digest) -> Result<Self, FileError> {
-        let (trial, failed_path) = (paths.trial(), paths.failed_update());
+        let trial = paths.trial();
+        let failed_path = paths.failed_update();
         let on_trial = match read(&trial)? {
             Some((agent, _)) if agent == own => true,
             // The previous binary was restored, but the machine crashed before that was recorded.
@@ -102,7 +103,8 @@ pub fn pass(paths: &Paths) -> Result<(), FileError> {
 /// Keeps the current binary for rollback, marks the new one as on trial, and moves it into place. The next
 /// start of the service runs it.
 pub fn begin(paths: &Paths, agent: &Digest) -> Result<(), FileError> {
-    let (binary, previous) = (paths.binary(), paths.previous_binary());
+    let binary = paths.binary();
+    let previous = paths.previous_binary();
     remove(&previous)?;
     fs::hard_link(&binary, &previous).map_err(FileError::context("keep", &binary))?;
     sync_dir(parent(&previous))?;

@@ -171,7 +171,8 @@ fn manifest_stored_by_a_newer_agent_still_blocks_older_generations() {
 
 #[test]
 fn foreign_and_tampered_manifests_are_rejected() {
-    let (cluster, foreign) = (Cluster::new(), Cluster::new());
+    let cluster = Cluster::new();
+    let foreign = Cluster::new();
     let identity = cluster.identity();
     let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
     assert_eq!(rejection_kind(machine.accept(foreign.manifest("agents-1", 9, "demo"), NOW)), "unverified");
@@ -184,7 +185,8 @@ fn foreign_and_tampered_manifests_are_rejected() {
 
 #[test]
 fn only_the_stored_manifest_can_be_re_signed() {
-    let (cluster, recovered) = (Cluster::new(), Cluster::new());
+    let cluster = Cluster::new();
+    let recovered = Cluster::new();
     let identity = cluster.identity();
     let mut machine = StateFile::open(&cluster.path(), &identity).unwrap();
     machine.accept(cluster.manifest("agents-1", 7, "demo"), NOW).unwrap();

@@ -74,7 +74,8 @@ async fn concurrent_fetches_store_one_copy_of_the_blob() {
     let store = &node.ctx.artifact_store;
     let waiters: Vec<_> = (0..10)
         .map(|_| {
-            let (store, blob) = (Arc::clone(store), blob.clone());
+            let store = Arc::clone(store);
+            let blob = blob.clone();
             tokio::spawn(async move { store.fetch(&blob).await })
         })
         .collect();
@@ -110,7 +111,8 @@ async fn concurrent_fetches_share_one_request() {
 #[tokio::test]
 async fn blob_is_fetched_from_a_peer_if_no_master_has_it() {
     let world = TestCluster::new(2);
-    let (first, second) = (world.master(1).await, world.master(2).await);
+    let first = world.master(1).await;
+    let second = world.master(2).await;
     let bytes = bytes();
     let blob = blob(&bytes);
     first.ctx.artifact_store.put(&blob.digest, &mut bytes.as_slice()).unwrap();
@@ -193,8 +195,11 @@ async fn start_download_tree(world: &TestCluster, master: &Node, blob: &Blob) {
 
 #[tokio::test]
 async fn third_node_downloads_from_the_first_instead_of_the_master() {
-    let (world, bytes) = (TestCluster::new(1), bytes());
-    let (master, first, blob) = (world.master(1).await, world.agent(7).await, blob(&bytes));
+    let world = TestCluster::new(1);
+    let bytes = bytes();
+    let master = world.master(1).await;
+    let first = world.agent(7).await;
+    let blob = blob(&bytes);
     // The master lacks the blob and knows no holder, so only the upstream can provide it.
     first.ctx.artifact_store.put(&blob.digest, &mut bytes.as_slice()).unwrap();
     start_download_tree(&world, &master, &blob).await;
@@ -205,8 +210,10 @@ async fn third_node_downloads_from_the_first_instead_of_the_master() {
 
 #[tokio::test]
 async fn blob_is_fetched_from_a_master_if_the_upstream_is_down() {
-    let (world, bytes) = (TestCluster::new(1), bytes());
-    let (master, blob) = (world.master(1).await, blob(&bytes));
+    let world = TestCluster::new(1);
+    let bytes = bytes();
+    let master = world.master(1).await;
+    let blob = blob(&bytes);
     master.ctx.artifact_store.put(&blob.digest, &mut bytes.as_slice()).unwrap();
     start_download_tree(&world, &master, &blob).await;
     let third = world.agent(9).await;
@@ -217,7 +224,8 @@ async fn blob_is_fetched_from_a_master_if_the_upstream_is_down() {
 #[tokio::test]
 async fn snapshots_and_blobs_outside_the_manifest_get_no_upstream() {
     let world = TestCluster::new(1);
-    let (master, snapshot) = (world.master(1).await, blob(b"data"));
+    let master = world.master(1).await;
+    let snapshot = blob(b"data");
     for last in 7..=9 {
         let manifest = world.restoring(&format!("agents-{last}"), 1, &snapshot);
         assert!(world.publish(&master, &[manifest]).await.is_empty());
@@ -229,14 +237,17 @@ async fn snapshots_and_blobs_outside_the_manifest_get_no_upstream() {
 
 #[tokio::test]
 async fn running_download_is_forwarded_only_to_followers() {
-    let (world, bytes) = (TestCluster::new(1), bytes());
-    let (master, blob) = (world.master(1).await, blob(&bytes));
+    let world = TestCluster::new(1);
+    let bytes = bytes();
+    let master = world.master(1).await;
+    let blob = blob(&bytes);
     // The only holder sends half of the blob, and the rest on demand.
     let (_, tls) = world.enrolled("agents-8", Role::Agent, 8);
     let listener = bind((world.address(8), world.port).into()).await;
     claim(&world, &master, "agents-8", 8, &blob.digest).await;
     let node = world.agent(7).await;
-    let (store, wanted) = (Arc::clone(&node.ctx.artifact_store), blob.clone());
+    let store = Arc::clone(&node.ctx.artifact_store);
+    let wanted = blob.clone();
     let fetching = tokio::spawn(async move { store.fetch(&wanted).await });
     let (stream, _) = with_deadline("the download", listener.accept()).await.unwrap();
     let mut source = TlsAcceptor::from(tls.server).accept(stream).await.unwrap();

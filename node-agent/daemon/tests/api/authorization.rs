@@ -105,7 +105,8 @@ async fn node_can_access_only_its_own_status_and_manifest() {
 #[tokio::test]
 async fn node_can_change_only_its_own_availability_through_a_master() {
     let world = TestCluster::new(1);
-    let (master, agent) = (world.master(1).await, world.agent(9).await);
+    let master = world.master(1).await;
+    let agent = world.agent(9).await;
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
     let put = |path: &'static str, body: &'static str| TestRequest { method: "PUT", path, body: body.into() };
     let own = "/v1/availability/pool/agents-7";
@@ -132,7 +133,8 @@ async fn node_can_change_only_its_own_availability_through_a_master() {
 #[tokio::test]
 async fn only_the_cli_may_decommission_a_node() {
     let world = TestCluster::new(1);
-    let (master, agent) = (world.master(1).await, world.agent(9).await);
+    let master = world.master(1).await;
+    let agent = world.agent(9).await;
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
     let put = |path: &'static str, body: &'static str| TestRequest { method: "PUT", path, body: body.into() };
     let leave = "/v1/leave/agents-7";
@@ -172,7 +174,8 @@ async fn a_non_master_cannot_download_a_backup_snapshot_that_another_node_restor
 
 #[tokio::test]
 async fn the_api_rejects_expired_foreign_and_self_signed_agent_certificates() {
-    let (world, other) = (TestCluster::new(1), TestCluster::new(1));
+    let world = TestCluster::new(1);
+    let other = TestCluster::new(1);
     let master = world.master(1).await;
     let names = [node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)];
     let key = rcgen::KeyPair::generate().unwrap();

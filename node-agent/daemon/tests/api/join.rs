@@ -74,7 +74,8 @@ async fn a_certificate_for_another_node_role_key_or_cluster_is_not_accepted() {
     let root = world.fresh("agents-7", Role::Agent, 1);
     let identity = Identity::load(&root).unwrap();
     let request = join::prepare(&identity).unwrap();
-    let (key, address) = (key_of(&request), world.address(7));
+    let key = key_of(&request);
+    let address = world.address(7);
     let other_key = rcgen::KeyPair::generate().unwrap();
     let wrong = [
         world.certify(&key, "agents-8", Role::Agent, address),
@@ -104,7 +105,8 @@ async fn certificate_installed_over_ssh_ends_the_agents_own_join_attempts() {
         join::prepare_command(&root, &mut out).unwrap();
         serde_json::from_slice::<JoinRequest>(&out).unwrap()
     };
-    let (first, second) = (prepare(), prepare());
+    let first = prepare();
+    let second = prepare();
     assert_eq!(first.statement.csr, second.statement.csr);
     assert_ne!(first.statement.nonce, second.statement.nonce);
     second.verify(&world.token("masters-1", 1)).unwrap();

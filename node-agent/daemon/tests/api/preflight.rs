@@ -28,7 +28,8 @@ async fn probed_peer_tests_the_callers_ports_and_offers_its_own_for_testing() {
     let master = world.master(1).await;
     let node = world.client(&[node_dns(&"agents-7".parse().unwrap()), role_dns(Role::Agent)]);
     let own = TcpListener::bind((world.address(7), 0)).unwrap();
-    let (open, closed) = (own.local_addr().unwrap().port(), unique_port(0));
+    let open = own.local_addr().unwrap().port();
+    let closed = unique_port(0);
     // Masters need not reach the third port, so it is not tested.
     let serves =
         vec![served(open, Role::Master), served(closed, Role::Master), served(unique_port(1), Role::Agent)];
@@ -37,7 +38,8 @@ async fn probed_peer_tests_the_callers_ports_and_offers_its_own_for_testing() {
 
     let (status, _) = send_from(&node, world.address(7), master.address, probe()).await;
     assert_eq!(status, 503, "the master has no preflight requirements yet");
-    let (theirs, others) = (served(unique_port(2), Role::Agent), served(unique_port(3), Role::Master));
+    let theirs = served(unique_port(2), Role::Agent);
+    let others = served(unique_port(3), Role::Master);
     let requirements = Requirements { ports: vec![theirs.clone(), others], ..Requirements::default() };
     let preflight = Arc::new(Preflight::new(requirements));
     master.ctx.set_preflight(Some(Arc::clone(&preflight)), true);

@@ -70,7 +70,8 @@ pub async fn get_self_status(client: &Arc<ClientConfig>, node: &Node) -> Result<
 
 #[tokio::test]
 async fn reenrollment_changes_files_only_if_all_manifests_are_validly_re_signed() {
-    let (lost, next) = (TestCluster::new(1), TestCluster::new(1));
+    let lost = TestCluster::new(1);
+    let next = TestCluster::new(1);
     let (identity, _) = lost.enrolled(NAME, Role::Master, 1);
     let root = identity.root.clone();
     let paths = Paths::new(&root);
@@ -120,7 +121,8 @@ async fn reenrollment_changes_files_only_if_all_manifests_are_validly_re_signed(
 
 #[tokio::test]
 async fn reenrolled_agent_trusts_only_the_new_ca_but_still_reaches_its_components() {
-    let (lost, next) = (TestCluster::new(1), TestCluster::new(1));
+    let lost = TestCluster::new(1);
+    let next = TestCluster::new(1);
     let component = lost.master(1).await;
     let root = component.ctx.identity.root.clone();
     prepare(&lost, &next, &root);

@@ -182,10 +182,13 @@ async fn master_gets_its_manifest_from_its_own_relay_or_else_from_another_master
 async fn manifests_survive_a_restart_unless_corrupt() {
     let world = TestCluster::new(1);
     let master = world.master(1).await;
-    let (a, b) = (world.manifest("agents-7", 4, None), world.manifest("agents-8", 2, None));
+    let a = world.manifest("agents-7", 4, None);
+    let b = world.manifest("agents-8", 2, None);
     assert!(world.publish(&master, &[a, b]).await.is_empty());
     let before = world.watch(&master, 0).await.cursor;
-    let (identity, tls, address) = (master.ctx.identity.clone(), master.tls.clone(), master.address);
+    let identity = master.ctx.identity.clone();
+    let tls = master.tls.clone();
+    let address = master.address;
     master.kill().await;
     let damaged = identity.root.join("var/lib/castrum/manifests/agents-8.json");
     let text = std::fs::read_to_string(&damaged).unwrap().replace("test", "best");
@@ -271,7 +274,8 @@ async fn master_removes_a_snapshot_once_no_manifest_references_it() {
         master.ctx.artifact_store.put(&blob.digest, &mut &*bytes).unwrap();
         blob
     };
-    let (snapshot, coming) = (put(b"snapshot data"), put(b"blob of a manifest that has not arrived"));
+    let snapshot = put(b"snapshot data");
+    let coming = put(b"blob of a manifest that has not arrived");
     let left = |unnamed_for| {
         master.ctx.remove_unused_snapshots(unnamed_for).unwrap();
         master.ctx.artifact_store.digests()

@@ -23,7 +23,9 @@ const NAME: &str = "masters-1";
 fn credentials(certificate: Option<String>, worlds: &[&TestCluster]) -> Credentials {
     let authorities = worlds.iter().map(|world| world.ca_pem().to_owned()).collect();
     let verify_keys = worlds.iter().map(|world| world.verify_key()).collect();
-    let (former, logins, digest) = (Vec::new(), Vec::new(), Digest::of(b""));
+    let former = Vec::new();
+    let logins = Vec::new();
+    let digest = Digest::of(b"");
     Credentials { certificate, authorities, former_cas: former, verify_keys, login_keys: logins, digest }
         .with_digest()
 }
@@ -47,7 +49,8 @@ async fn accepts_client(by: &TestCluster, trusting: &TestCluster, agent: &Node) 
 
 #[tokio::test]
 async fn ca_rotation_trusts_the_old_then_both_then_only_the_new_ca() {
-    let (old, new) = (TestCluster::new(1), TestCluster::new(1));
+    let old = TestCluster::new(1);
+    let new = TestCluster::new(1);
     let (identity, _) = old.enrolled(NAME, Role::Master, 1);
     let root = identity.root.clone();
     let verifies =
@@ -91,8 +94,8 @@ fn ssh_key_rotation_replaces_only_the_clusters_keys() {
     let accounts = format!("castrum:x:{}:{}::/home/castrum:/bin/bash\n", owner.uid(), owner.gid());
     fs::create_dir_all(root.join("etc")).unwrap();
     fs::write(root.join("etc/passwd"), accounts).unwrap();
-    let (dir, line) =
-        (root.join("home/castrum/.ssh"), |key: &str| format!("ssh-ed25519 {key} castrum-{}", own.cluster));
+    let dir = root.join("home/castrum/.ssh");
+    let line = |key: &str| format!("ssh-ed25519 {key} castrum-{}", own.cluster);
     let file = dir.join("authorized_keys");
     let install_logins = |logins: &[&str]| {
         let logins = logins.iter().map(|key| line(key)).collect();
@@ -122,7 +125,8 @@ fn ssh_key_rotation_replaces_only_the_clusters_keys() {
 
 #[tokio::test]
 async fn invalid_credentials_change_no_files() {
-    let (own, other) = (TestCluster::new(1), TestCluster::new(1));
+    let own = TestCluster::new(1);
+    let other = TestCluster::new(1);
     let (identity, _) = own.enrolled(NAME, Role::Master, 1);
     let root = identity.root.clone();
     let key = key_of(&root);
@@ -155,7 +159,8 @@ async fn invalid_credentials_change_no_files() {
 
 #[tokio::test]
 async fn rotation_gives_a_reenrolled_agent_and_its_components_the_same_certificate() {
-    let (lost, own) = (TestCluster::new(1), TestCluster::new(1));
+    let lost = TestCluster::new(1);
+    let own = TestCluster::new(1);
     let (identity, _) = lost.enrolled(NAME, Role::Master, 1);
     let root = identity.root.clone();
     crate::recovery::reenroll(&lost, &own, &root);
@@ -185,7 +190,9 @@ async fn rotation_gives_a_reenrolled_agent_and_its_components_the_same_certifica
 
 #[test]
 fn a_rotation_after_recovery_keeps_the_issuer_of_the_node_certificate_first() {
-    let (lost, recovered, next) = (TestCluster::new(1), TestCluster::new(1), TestCluster::new(1));
+    let lost = TestCluster::new(1);
+    let recovered = TestCluster::new(1);
+    let next = TestCluster::new(1);
     let (identity, _) = lost.enrolled(NAME, Role::Master, 1);
     let trusted = identity.paths().pki().join("ca.crt");
     fs::write(&trusted, lost.ca_pem()).unwrap();

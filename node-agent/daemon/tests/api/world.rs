@@ -312,7 +312,9 @@ impl TestCluster {
     pub fn sign_manifest(&self, manifest: &Manifest) -> SignedManifest {
         let manifest = manifest.clone().with_digest();
         let text = serde_json::to_string(&manifest).unwrap();
-        let (node, generation, content) = (manifest.node, manifest.generation, manifest.content);
+        let node = manifest.node;
+        let generation = manifest.generation;
+        let content = manifest.content;
         self.sign_again(SignedManifest {
             node,
             generation,
@@ -396,7 +398,8 @@ impl Node {
         let address = SocketAddr::new(ip, identity.api_port);
         let listener = with_deadline("bind", bind(address)).await;
         let name = identity.node.to_string();
-        let (cluster, node) = (identity.cluster.clone(), identity.node.clone());
+        let cluster = identity.cluster.clone();
+        let node = identity.node.clone();
         let initial = NodeStatus::initial(
             cluster,
             node,

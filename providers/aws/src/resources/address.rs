@@ -30,7 +30,8 @@ pub(crate) fn status_of(aws: &Aws, addresses: &[OwnedObject<Address>]) -> Option
     let mut status = aws.status(address);
     for other in addresses.iter().filter(|other| other.id != address.id) {
         if is_used(&other.inner) {
-            let (one, other) = (&address.id, &other.id);
+            let one = &address.id;
+            let other = &other.id;
             status.add_problem(format!(
                 "it exists as {one} and {other}, and the one that its machine lacks will be deleted"
             ));

@@ -80,7 +80,8 @@ pub(crate) fn status_of(aws: &Aws, groups: &[OwnedObject<SecurityGroup>]) -> Opt
     if main.label.spec().is_none() {
         return Some(aws.status(main).build());
     }
-    let (mut status, mut has_current_admin) = (aws.status(main), true);
+    let mut status = aws.status(main);
+    let mut has_current_admin = true;
     for members in [MAIN].into_iter().chain(OTHERS) {
         let part = members.part();
         let Some(group) = members.find(groups) else {
@@ -91,7 +92,8 @@ pub(crate) fn status_of(aws: &Aws, groups: &[OwnedObject<SecurityGroup>]) -> Opt
         if members != MAIN {
             aws.check_tags(&group.label, &mut status);
         }
-        let (recorded, existing) = (group.label.state().unwrap_or_default(), ingress(&group.inner));
+        let recorded = group.label.state().unwrap_or_default();
+        let existing = ingress(&group.inner);
         if recorded.starts_with(&rules::digest(&existing)) {
             has_current_admin &= recorded == state(aws, &existing);
         } else if let Some((rule, _)) =
@@ -153,7 +155,8 @@ pub(crate) async fn ensure(
     request: &EnsureRequest,
     spec: &FirewallSpec,
 ) -> Result<Change, Failure> {
-    let (path, vpc) = (&request.path, aws.vpc_id(spec.network.as_deref()).await?);
+    let path = &request.path;
+    let vpc = aws.vpc_id(spec.network.as_deref()).await?;
     let mut before = aws.groups_without_controller_rules(Scope::One(path)).await?;
     before.retain(|group| group.inner.vpc_id() == Some(&vpc));
     let groups = join_all(
@@ -161,7 +164,8 @@ pub(crate) async fn ensure(
     );
     let groups: Groups = all_ok(groups.await)?.into_iter().collect();
     let update = |members: Members, tags| {
-        let (group, rules) = (&groups[&members], desired_rules(aws, spec, members, &groups));
+        let group = &groups[&members];
+        let rules = desired_rules(aws, spec, members, &groups);
         Box::pin(async move {
             let has_changed = ensure_rules(aws, group, &rules).await?;
             Ok(aws.retag(group, with_state(tags, &state(aws, &rules))).await? || has_changed)

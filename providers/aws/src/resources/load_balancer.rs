@@ -84,7 +84,8 @@ pub(crate) fn status_of(aws: &Aws, path: &ResourcePath, listed: &Balancers) -> O
     let Some(balancer) = listed.balancers.iter().find(|balancer| balancer.label.path == *path) else {
         return targets.first().map(|group| StatusBuilder::remnant(path, &group.id, "target group").build());
     };
-    let (Balancer { inner, listeners }, mut status) = (&balancer.inner, aws.status(balancer));
+    let Balancer { inner, listeners } = &balancer.inner;
+    let mut status = aws.status(balancer);
     match inner.state().and_then(|state| state.code()) {
         Some(LoadBalancerStateEnum::Active) => {}
         Some(LoadBalancerStateEnum::Provisioning) => status.add_problem("it is being created"),
@@ -126,7 +127,8 @@ pub(crate) async fn ensure(
     request: &EnsureRequest,
     spec: &LoadBalancerSpec,
 ) -> Result<Change, Failure> {
-    let (path, network) = (&request.path, spec.network.as_deref());
+    let path = &request.path;
+    let network = spec.network.as_deref();
     let firewall = spec.firewall.as_deref().ok_or_else(|| invalid(format!("`{path}` has no firewall")))?;
     let group = aws.resolve(ResourceKind::Firewall, firewall, &Members::Balancer(spec.role).part()).await?;
     let vpc = aws.vpc_id(network).await?;
@@ -240,8 +242,10 @@ async fn ensure_port(
     vpc: &str,
     port: &Forwarding,
 ) -> Result<(String, bool), Failure> {
-    let (path, suffix) = (&balancer.label.path, port_suffix(Some(&port.protocol), Some(port.number)));
-    let (name, tags) = (format!("{}-{suffix}", name(&aws.site.cluster, path)), aws.tags(path, TARGETS));
+    let path = &balancer.label.path;
+    let suffix = port_suffix(Some(&port.protocol), Some(port.number));
+    let name = format!("{}-{suffix}", name(&aws.site.cluster, path));
+    let tags = aws.tags(path, TARGETS);
     let existing = before.targets.iter().find(|group| group.inner.inner.target_group_name() == Some(&name));
     let mut has_changed = existing.is_none();
     let targets = if let Some(group) = existing {

@@ -62,7 +62,8 @@ pub(crate) fn status_of(
 ) -> Option<ObservedResource> {
     let live = live(instances);
     let (instance, others) = live.split_first()?;
-    let (inner, mut status) = (&instance.inner, aws.status(instance));
+    let inner = &instance.inner;
+    let mut status = aws.status(instance);
     for other in others {
         note_stateful_duplicate(&mut status, other);
     }
@@ -135,7 +136,8 @@ async fn update(
     instance: &OwnedObject<Instance>,
     attached: &AttachmentIds,
 ) -> Result<bool, Failure> {
-    let (path, inner) = (&request.path, &instance.inner);
+    let path = &request.path;
+    let inner = &instance.inner;
     let subnet = inner.subnet_id().unwrap_or_default();
     if subnet != attached.subnet {
         return Err(invalid(format!(
@@ -179,7 +181,8 @@ pub(crate) async fn set_power(
     action: PowerAction,
 ) -> Result<OwnedObject<Instance>, Failure> {
     use InstanceStateName::{Running, Stopped, Stopping};
-    let (mut backoff, mut is_requested) = (Backoff::new(), false);
+    let mut backoff = Backoff::new();
+    let mut is_requested = false;
     loop {
         let is_missing = |all: &Vec<OwnedObject<Instance>>| all.iter().all(|instance| instance.id != id);
         let listed = aws.relist_while(is_missing, || aws.instances(Scope::One(path))).await?;

@@ -73,8 +73,8 @@ pub(crate) async fn ensure(aws: &Aws, request: &EnsureRequest, spec: &VolumeSpec
             delete(aws, &other.id).await?;
         }
     }
-    let (size, zone) =
-        (volume.inner.size().unwrap_or_default(), volume.inner.availability_zone().unwrap_or_default());
+    let size = volume.inner.size().unwrap_or_default();
+    let zone = volume.inner.availability_zone().unwrap_or_default();
     if volume.inner.state() == Some(&VolumeState::Error) {
         return Err(invalid(format!("AWS reports that `{path}` ({}) has failed", volume.id)).with_hint(
             "restore the volume from a snapshot, or delete it so that Castrum creates an empty one",

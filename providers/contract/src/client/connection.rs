@@ -213,7 +213,8 @@ impl Shared {
     }
 
     fn handle_message(&self, mut message: Value) {
-        let (context, provider) = (&self.context, &*self.context.name);
+        let context = &self.context;
+        let provider = &*self.context.name;
         let (id, result) = match (message["id"].as_u64(), message["type"].as_str()) {
             (Some(id), Some("progress")) => return self.forward_progress(id, message),
             (Some(id), Some("response")) => (id, Ok(message["result"].take())),
@@ -307,8 +308,8 @@ impl Connection {
     pub(crate) async fn call(&self, method: &Method, deadline: Duration) -> Result<Value, Failure> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
-        let (line, context) =
-            (encode(&ClientMessage::Call { id, deadline_ms, method }), &self.shared.context);
+        let line = encode(&ClientMessage::Call { id, deadline_ms, method });
+        let context = &self.shared.context;
         if line.len() > LINE_LIMIT {
             return Err(context.invalid("cannot be sent this request, which exceeds the message size limit"));
         }

@@ -148,7 +148,8 @@ async fn spawn(command: &mut Command) -> io::Result<Child> {
 
 /// Forwards the provider's standard error to our log, redacted, and keeps the last lines for error messages.
 async fn forward_log(stderr: ChildStderr, last_lines: watch::Sender<VecDeque<String>>, context: LogContext) {
-    let (mut reader, mut line) = (BufReader::new(stderr), Vec::new());
+    let mut reader = BufReader::new(stderr);
+    let mut line = Vec::new();
     loop {
         let read = match next_line(&mut reader, &mut line, LOG_LINE_LIMIT).await {
             Ok(Some(read)) => read,

@@ -28,7 +28,8 @@ pub async fn validate(
         // Ignore write errors: if the process has exited, the read below sees the end of its output.
         let _ = pipes.writer.write_all(encode(&message).as_bytes()).await;
         let _ = pipes.writer.flush().await;
-        let (mut reader, mut buffer) = (BufReader::new(&mut pipes.reader), Vec::new());
+        let mut reader = BufReader::new(&mut pipes.reader);
+        let mut buffer = Vec::new();
         loop {
             let text = next_line(&mut reader, &mut buffer, LINE_LIMIT).await.ok()??;
             let message: Value = serde_json::from_slice(&text).ok()?;

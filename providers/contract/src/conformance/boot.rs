@@ -8,7 +8,8 @@ use crate::{BootDevice, FailureClass};
 impl Suite<'_> {
     pub(super) async fn console_capability(&self) -> CheckResult {
         let instance = self.open().await?;
-        let (declared, console) = (instance.provider.capabilities().console, instance.provider.console());
+        let declared = instance.provider.capabilities().console;
+        let console = instance.provider.console();
         let reason = format!("the `console` capability is {declared}, but `Provider::console` disagrees");
         require(declared == console.is_some(), reason)?;
         let Some(console) = console else { return Ok(()) };

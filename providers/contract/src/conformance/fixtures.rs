@@ -32,7 +32,8 @@ pub(super) fn one_of_each(
         rule(TrafficSource::Admin, Port { number: 22, ..PORT }),
     ];
     let layout = NetworkSpec { nodes: 8, cidr: None, zones: zones.clone(), egress: firewall.is_some() };
-    let (role, ports) = (Role::PublicAgent, vec![PORT]);
+    let role = Role::PublicAgent;
+    let ports = vec![PORT];
     vec![
         (RELEASE, ResourceSpec::Image(ImageSpec { source, ..ImageSpec::of_release(RELEASE) })),
         (NETWORK, ResourceSpec::Network(layout)),

@@ -57,8 +57,8 @@ impl Suite<'_> {
         let all = instance.all_requests();
         require(!all.is_empty(), "the provider supports no resource kinds")?;
         for request in &all {
-            let (path, EnsureResponse { change, resource }) =
-                (&request.path, instance.must_ensure(request).await?);
+            let path = &request.path;
+            let EnsureResponse { change, resource } = instance.must_ensure(request).await?;
             require(change == Change::Created, format!("`{path}` is new, but `ensure` returned {change:?}"))?;
             require(resource.ready, format!("`{path}` was created but is not ready"))?;
             instance.must_be_unchanged(request, &resource.id).await?;
@@ -70,12 +70,14 @@ impl Suite<'_> {
     }
 
     pub(super) async fn concurrent_create(&self) -> CheckResult {
-        let (one, two) = (self.open().await?, self.open().await?);
+        let one = self.open().await?;
+        let two = self.open().await?;
         let request = one.last_request()?;
         one.create_dependencies().await?;
         one.must_remove(&request.path).await?;
         let (first, second) = tokio::join!(one.must_ensure(&request), two.must_ensure(&request));
-        let (first, second) = (first?.resource.id, second?.resource.id);
+        let first = first?.resource.id;
+        let second = second?.resource.id;
         let reason =
             format!("two concurrent `ensure` calls returned different resources: {first} and {second}");
         require(first == second, reason)?;

@@ -30,7 +30,8 @@ impl Suite<'_> {
 
     pub(super) async fn remove_completely(&self) -> CheckResult {
         let instance = self.open().await?;
-        let (first, second) = (instance.machine(0, false)?, instance.machine(1, false)?);
+        let first = instance.machine(0, false)?;
+        let second = instance.machine(1, false)?;
         instance.create(&first).await?;
         let survivor = instance.create(&second).await?.resource;
         instance.must_remove(&first.path).await?;
@@ -48,7 +49,8 @@ impl Suite<'_> {
     }
 
     pub(super) async fn not_owned(&self) -> CheckResult {
-        let (ours, theirs) = (self.open().await?, self.open_for(1).await?);
+        let ours = self.open().await?;
+        let theirs = self.open_for(1).await?;
         let (request, before) = ours.create_machine().await?;
         require(theirs.observe_all().await?.is_empty(), "`observe` lists another cluster's resources")?;
         let result = theirs.remove(&request.path).await;
@@ -97,7 +99,8 @@ impl Suite<'_> {
         let offline = self.unreachable().await?;
         let (request, _) = self.open().await?.create_machine().await?;
         let observation = offline.record(offline.provider.observe().await);
-        let (resources, unobserved) = (&observation.resources, &observation.unobserved);
+        let resources = &observation.resources;
+        let unobserved = &observation.unobserved;
         let not_ready = resources.get(&request.path).is_some_and(|observed| !observed.ready);
         let reason = format!(
             "the backend is unreachable, but `observe` returned {resources:?} and reported nothing as unobserved"

@@ -53,7 +53,8 @@ impl<'a> TestedProvider<'a> {
     }
 
     pub(super) async fn must_ensure(&self, request: &EnsureRequest) -> CheckResult<EnsureResponse> {
-        let (path, ensured) = (&request.path, self.ensure(request).await);
+        let path = &request.path;
+        let ensured = self.ensure(request).await;
         let ensured = ensured.map_err(|failure| failed(format!("failed to ensure `{path}`: {failure}")))?;
         let returned = &ensured.resource.path;
         require(returned == path, format!("`ensure` of `{path}` returned resource `{returned}`"))?;
@@ -80,7 +81,8 @@ impl<'a> TestedProvider<'a> {
         &self,
         call: impl Fn() -> F,
     ) -> Result<T, Failure> {
-        let (started, limit) = (Instant::now(), self.suite.config.timeout / 4);
+        let started = Instant::now();
+        let limit = self.suite.config.timeout / 4;
         loop {
             let delay_ms = match self.record(call().await) {
                 Err(failure) if failure.class.is_retryable() && started.elapsed() < limit => {

@@ -62,8 +62,9 @@ mod tests {
     use super::*;
 
     async fn all(text: &str, limit: usize) -> Result<Vec<String>, LineError> {
-        let (mut reader, mut line, mut lines) =
-            (BufReader::with_capacity(3, text.as_bytes()), vec![], vec![]);
+        let mut reader = BufReader::with_capacity(3, text.as_bytes());
+        let mut line = vec![];
+        let mut lines = vec![];
         while let Some(line) = next_line(&mut reader, &mut line, limit).await? {
             lines.push(String::from_utf8(line).expect("UTF-8"));
         }

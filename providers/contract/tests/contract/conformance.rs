@@ -9,7 +9,8 @@ use castrum_provider::conformance::{Check, CheckReport, Suite, SuiteConfig, Verd
 use crate::memory::{Flaw, MemoryFactory, suite_config};
 
 async fn outcomes(flaw: Flaw, served: bool) -> Vec<CheckReport> {
-    let (factory, config) = (MemoryFactory::new(flaw, served), suite_config());
+    let factory = MemoryFactory::new(flaw, served);
+    let config = suite_config();
     let suite = Suite::new(&factory, &config);
     let outcomes = suite.run(&mut |_| {}).await;
     let cleaned_up = suite.cleanup().await;

@@ -64,8 +64,8 @@ fn example_provider_has_at_most_60_lines() {
 
 #[tokio::test]
 async fn example_provider_passes_the_conformance_suite() {
-    let (example, config) =
-        (Example::new(), SuiteConfig { timeout: Duration::from_mins(1), ..suite_config() });
+    let example = Example::new();
+    let config = SuiteConfig { timeout: Duration::from_mins(1), ..suite_config() };
     let suite = Suite::new(&example, &config);
     let outcomes = suite.run(&mut |_| {}).await;
     suite.cleanup().await.expect("everything is removed");

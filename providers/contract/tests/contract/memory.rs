@@ -408,8 +408,10 @@ impl Launcher for MemoryLauncher {
     }
 
     async fn launch(&self, _: &LogContext) -> Result<ProcessPipes, Failure> {
-        let (backend, flaw, unreachable, latency) =
-            (Arc::clone(&self.backend), self.flaw, self.unreachable, self.latency);
+        let backend = Arc::clone(&self.backend);
+        let flaw = self.flaw;
+        let unreachable = self.unreachable;
+        let latency = self.latency;
         let (ours, theirs) = tokio::io::duplex(64 * 1024);
         let (reader, writer) = tokio::io::split(theirs);
         let make = async move |hello: Hello| {
@@ -440,7 +442,9 @@ impl MemoryFactory {
         unreachable: bool,
     ) -> Result<ProviderInstance, Failure> {
         let hello = hello(cluster.clone());
-        let (backend, flaw, latency) = (Arc::clone(&self.backend), self.flaw, Duration::from_millis(20));
+        let backend = Arc::clone(&self.backend);
+        let flaw = self.flaw;
+        let latency = Duration::from_millis(20);
         if self.served {
             let served = MemoryLauncher { backend, flaw, unreachable, latency };
             let provider = ProcessProvider::start(served, hello, CallTimeouts::default()).await?;

@@ -141,7 +141,8 @@ async fn client_matches_the_documented_session() {
             .await
             .expect("a provider");
     assert_eq!((provider.version(), provider.capabilities().provider.as_str()), ("7", "memory"));
-    let (request, absent) = (machine(), "here/machine/agents-9".parse().expect("a path"));
+    let request = machine();
+    let absent = "here/machine/agents-9".parse().expect("a path");
     assert!(provider.preflight(&[]).await.is_empty());
     assert!(provider.observe().await.unobserved.is_empty());
     let (sender, updates) = std::sync::mpsc::channel();

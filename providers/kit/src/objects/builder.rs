@@ -111,7 +111,8 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
         desired: &DesiredObject<A::Type>,
     ) -> Result<Object<A::Type>, Failure> {
         self.progress().has_changed = true;
-        let (path, updated) = (self.path, self.api.update(existing, desired).await?);
+        let path = self.path;
+        let updated = self.api.update(existing, desired).await?;
         let hint = match path.kind {
             ResourceKind::Machine => "run `castrum node replace` to create a new machine with the same name",
             _ => {
@@ -215,7 +216,8 @@ pub(super) async fn ensure<A: ObjectApi + Cloud>(
     api: &A,
     request: &EnsureRequest,
 ) -> Result<Change, Failure> {
-    let (path, main_type) = (&request.path, A::Type::main(request.path.kind));
+    let path = &request.path;
+    let main_type = A::Type::main(request.path.kind);
     let existing = settled_objects(api, path).await?;
     require_unambiguous(path, &existing)?;
     let is_new = !existing.iter().any(|object| object.object_type == main_type);

@@ -66,7 +66,8 @@ fn status<A: ObjectApi + Cloud>(
             .first()
             .map(|first| StatusBuilder::remnant(&path, &first.id, first.object_type).build()));
     };
-    let (site, record) = (api.site(), Record::read(&main.labels));
+    let site = api.site();
+    let record = Record::read(&main.labels);
     let mut status = StatusBuilder::new(path, &main.id, record.as_ref().map(|record| record.spec.clone()));
     let mut seen = BTreeSet::new();
     for Object { object_type, id, name, labels, phase, .. } in objects {

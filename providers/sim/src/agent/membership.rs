@@ -28,7 +28,9 @@ impl NodeContext<'_> {
         if let Some(quorum) = self.peers.quorums.get_mut(component) {
             quorum.change(operation);
         }
-        let (kind, node, address) = (operation.kind, operation.node.clone(), operation.address);
+        let kind = operation.kind;
+        let node = operation.node.clone();
+        let address = operation.address;
         self.log_event(|| SimEventKind::MembersChanged(component.clone(), kind, node, address));
     }
 }

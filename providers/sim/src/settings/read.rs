@@ -32,7 +32,8 @@ impl Reader<'_> {
     pub(super) fn range(self, key: &str) -> Option<Range> {
         let value = &self.0[key];
         value.as_u64().map(Range::exactly).or_else(|| {
-            let (one, other) = (value[0].as_u64()?, value[1].as_u64()?);
+            let one = value[0].as_u64()?;
+            let other = value[1].as_u64()?;
             Some(Range::between(one.min(other), one.max(other)))
         })
     }

@@ -224,7 +224,9 @@ async fn interrupted_release_is_completed_by_the_next_release() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreachable_hosts_do_not_block_observing_the_others() {
-    let (good, mut dead, frozen) = (Server::start(), Server::start(), Server::start());
+    let good = Server::start();
+    let mut dead = Server::start();
+    let frozen = Server::start();
     let liar = KeyPair::new(good.path("liar"), "ed25519", "").public_line();
     let wrong = ExistingMachine { host_key: Some(liar), ..machine(&good) };
     let list = [machine(&good), machine(&dead), machine(&frozen), wrong];
@@ -263,7 +265,9 @@ async fn unreachable_hosts_do_not_block_observing_the_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn host_removed_from_the_blueprint_is_observed_until_released() {
-    let (stays, goes, mut dead) = (Server::start(), Server::start(), Server::start());
+    let stays = Server::start();
+    let goes = Server::start();
+    let mut dead = Server::start();
     let all = [machine(&stays), machine(&goes), machine(&dead)];
     let (before, requests) = site(OURS, &all);
     for requests in &requests {

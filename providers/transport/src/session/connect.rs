@@ -303,7 +303,8 @@ async fn open_hop(
     via: Option<Session>,
     phase: &watch::Sender<Phase>,
 ) -> Result<Session, SshError> {
-    let (address, user) = (hop.target.to_string(), hop.target.user.clone());
+    let address = hop.target.to_string();
+    let user = hop.target.user.clone();
     let check = HostKeyCheck::new(&hop.policy, &hop.target)?;
     phase.send_replace(Phase::Connecting(address.clone()));
     let abort = AbortOnDrop::default();

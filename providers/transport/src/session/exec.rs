@@ -110,7 +110,9 @@ impl Session {
 
     async fn run(&self, command: &str, stdin: Stdin, limits: &Limits) -> Result<Output, SshError> {
         let (mut reader, writer) = self.launch(command).await?;
-        let (mut stdout, mut stderr, mut status) = (Vec::new(), Vec::new(), None);
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
+        let mut status = None;
         let mut truncated = false;
         let mut append = |buffer: &mut Vec<u8>, data: &[u8], limit: usize| {
             let kept = limit.saturating_sub(buffer.len()).min(data.len());

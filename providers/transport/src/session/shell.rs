@@ -44,7 +44,8 @@ impl Session {
     ) -> Result<(ShellInput, Streaming), SshError> {
         let start = async {
             let (reader, writer) = self.channel().await?;
-            let (columns, rows) = (size.columns.into(), size.rows.into());
+            let columns = size.columns.into();
+            let rows = size.rows.into();
             writer
                 .half()?
                 .request_pty(true, terminal, columns, rows, 0, 0, &[])

@@ -16,7 +16,8 @@ async fn connect(server: &Server) -> Session {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_are_unaffected_by_the_login_shell_and_its_output() {
     let server = Server::start();
-    let (admin, limits) = (connect(&server).await, Limits::default());
+    let admin = connect(&server).await;
+    let limits = Limits::default();
     admin.check(NOISY_STARTUP_FILES, (), &limits).await.unwrap();
     let word = "it's \\\\ \\' \\c \\0101 !! $HOME `id` %s\n\t\u{e9}\u{2603} ";
     let script = format!("{}; cat; printf oops >&2; exit 7", command_line(&["printf", "%s", word]).unwrap());

@@ -24,7 +24,8 @@ async fn login(server: &Server, text: &str, auth: Auth) -> Result<Session, SshEr
 #[test]
 fn settings_equal_those_of_ssh_g() {
     let dir = tempfile::tempdir().unwrap();
-    let (home, file) = (dir.path(), dir.path().join("config"));
+    let home = dir.path();
+    let file = dir.path().join("config");
     std::fs::create_dir(home.join("conf.d")).unwrap();
     std::fs::write(home.join("conf.d/a.conf"), "Port 7\nHost db\n User included\n").unwrap();
     let local_user = run(&["id", "-un"]);
@@ -78,7 +79,9 @@ fn settings_equal_those_of_ssh_g() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proxy_command_carries_the_session_and_ends_with_it() {
     let server = Server::start();
-    let (script, record, port) = (server.path("proxy"), server.path("record"), server.port);
+    let script = server.path("proxy");
+    let record = server.path("record");
+    let port = server.port;
     // The script outlives its pipes, so only a signal ends it. It first writes more than a pipe holds to stderr.
     let body = format!(
         "echo $$ \"$@\" >{}\nhead -c 200000 /dev/zero >&2\nexec 3<>/dev/tcp/127.0.0.1/{port} 4<&0\n\
@@ -160,8 +163,8 @@ async fn rsa_user_keys_work_in_every_format_and_rsa_host_keys_with_both_hashes()
         let server = Server::with(&Setup { config, ..Setup::default() });
         std::fs::write(server.path("authorized_keys"), user.public_line()).unwrap();
         for file in &files {
-            let (auth, policy) =
-                (Auth::default().with_files([file.clone()]), HostKeyPolicy::Pinned(vec![host.public()]));
+            let auth = Auth::default().with_files([file.clone()]);
+            let policy = HostKeyPolicy::Pinned(vec![host.public()]);
             let result = Session::connect(&server.target(), &auth, policy, TIMEOUT).await;
             assert!(result.is_ok(), "{hash}, {}: {result:?}", file.display());
         }
@@ -171,7 +174,8 @@ async fn rsa_user_keys_work_in_every_format_and_rsa_host_keys_with_both_hashes()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn user_certificates_work_with_key_files_and_agent_keys() {
     let server = Server::start();
-    let (ca, key) = (&server.client, KeyPair::new(server.path("key"), "ed25519", ""));
+    let ca = &server.client;
+    let key = KeyPair::new(server.path("key"), "ed25519", "");
     let agent = Agent::with(&[&key]);
     std::fs::write(server.path("authorized_keys"), format!("cert-authority {}", ca.public_line())).unwrap();
     let public = server.path("key.pub");

@@ -15,14 +15,19 @@ fn component(text: &str) -> ComponentName {
 /// The invariants that a sequence of events violates.
 fn violated_invariants(events: &[(&str, SimEventKind)], member_lists: &[MemberList]) -> Vec<&'static str> {
     let desired = small(2).desired();
-    let (fault_free, has_kills, stale_ms, command) = (false, false, 0, &ScenarioCommand::Reapply);
+    let fault_free = false;
+    let has_kills = false;
+    let stale_ms = 0;
+    let command = &ScenarioCommand::Reapply;
     let context = StepContext { desired: &desired, cli_count: 1, fault_free, has_kills, stale_ms, command };
     let mut checker = InvariantChecker::default();
     for member_list in member_lists {
         checker.on_member_list(&context, &component("store"), member_list);
     }
     for (nth, (node, kind)) in (1..).zip(events) {
-        let (at, node, kind) = (Timestamp(nth * 100_000), name(node), kind.clone());
+        let at = Timestamp(nth * 100_000);
+        let node = name(node);
+        let kind = kind.clone();
         checker.on_event(&context, &SimEvent { at, node, kind });
     }
     checker.violations.into_iter().map(|violation| violation.rule).collect()
@@ -31,7 +36,8 @@ fn violated_invariants(events: &[(&str, SimEventKind)], member_lists: &[MemberLi
 #[test]
 fn manifest_for_a_previous_machine_enables_no_components() {
     let all = || vec![component("runtime"), component("engine")];
-    let (created, healthy) = (SimEventKind::Created, SimEventKind::Healthy(component("runtime")));
+    let created = SimEventKind::Created;
+    let healthy = SimEventKind::Healthy(component("runtime"));
     let again = [("agents-1", created.clone()), ("agents-1", healthy), ("agents-1", created)];
     let with = |last: SimEventKind| violated_invariants(&[&again[..], &[("agents-1", last)]].concat(), &[]);
     assert_eq!(with(SimEventKind::PublishedForOtherMachine(2)), Vec::<&str>::new());
@@ -44,7 +50,8 @@ fn checker_flags_a_member_removal_without_a_majority_and_a_deleted_member_machin
     let member = |nth| Member { address: address(nth), origin: MemberOrigin::Bootstrap, is_learner: false };
     let members = (1..=3).map(|nth| (name(&format!("masters-{nth}")), member(nth)));
     let first = MemberList { members: members.collect(), ..MemberList::default() };
-    let (kind, node) = (MemberChange::Remove, name("masters-3"));
+    let kind = MemberChange::Remove;
+    let node = name("masters-3");
     let removing = first.begin_change(PendingMemberChange {
         executor: name("masters-1"),
         kind,

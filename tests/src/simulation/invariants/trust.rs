@@ -34,7 +34,8 @@ const MUTUAL_TRUST: &str = "cluster peers always trust each other";
 impl TrustState {
     /// Records that a new machine trusts the current keys, which it received in its user data.
     pub(super) fn on_created(&mut self, node: &NodeName) {
-        let (trusted_cas, verify_keys) = (self.keys.authorities.clone(), self.keys.verify_keys.clone());
+        let trusted_cas = self.keys.authorities.clone();
+        let verify_keys = self.keys.verify_keys.clone();
         let logins = self.keys.login_keys.clone();
         self.nodes.insert(node.clone(), NodeTrust { issuer: None, trusted_cas, verify_keys, logins });
     }
@@ -74,7 +75,8 @@ impl InvariantChecker {
     /// Checks that every node is ready for the rotation stage that just began.
     pub(in crate::simulation) fn on_rotation_stage(&mut self, context: &StepContext<'_>, keys: &PublicKeys) {
         self.trust.keys = keys.clone();
-        let (authority, key) = (keys.authorities.first(), keys.verify_keys.first());
+        let authority = keys.authorities.first();
+        let key = keys.verify_keys.first();
         let is_unready = |trust: &NodeTrust| match keys.stage {
             RotationStage::Overlap => false,
             RotationStage::Reissue => {

@@ -45,11 +45,14 @@ pub(super) fn expand(
 ) -> BTreeMap<String, Variable> {
     let declared = root.entry(VARIABLES).map_or(&[][..], |entry| entry.value.entries());
     let mut given = read_inputs(composer, declared, inputs);
-    let (mut variables, mut values) = (BTreeMap::new(), BTreeMap::new());
+    let mut variables = BTreeMap::new();
+    let mut values = BTreeMap::new();
     let mut declared_at = Vec::new();
     for entry in declared {
         declared_at.push((entry.key.to_string(), entry.key_span));
-        let (name, default, input) = (&*entry.key, default_of(entry), given.remove(&*entry.key));
+        let name = &*entry.key;
+        let default = default_of(entry);
+        let input = given.remove(&*entry.key);
         let variable =
             Variable { default: default.and_then(raw::value), input: input.as_ref().and_then(raw::value) };
         variables.insert(name.to_owned(), variable);
@@ -257,7 +260,8 @@ impl<'a> Expander<'a> {
         if let Some((name, "")) = text.strip_prefix(OPENING).and_then(|rest| rest.split_once('}')) {
             return self.value(name, span).cloned();
         }
-        let (mut expanded, mut rest) = (String::new(), text);
+        let mut expanded = String::new();
+        let mut rest = text;
         while let Some((before, after)) = rest.split_once(OPENING) {
             if let Some(before) = before.strip_suffix('$') {
                 expanded.extend([before, OPENING]);

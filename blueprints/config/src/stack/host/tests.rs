@@ -41,7 +41,8 @@ fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentM
     };
     let renderer = Renderer::new(blueprint, &stack, &inputs).unwrap();
     renderer.check_templates(blueprint).unwrap();
-    let (name, labels) = (format!("{group}-1").parse().unwrap(), BTreeMap::new());
+    let name = format!("{group}-1").parse().unwrap();
+    let labels = BTreeMap::new();
     let nodes = [NodeContext {
         architecture: Architecture::Amd64,
         name: &name,
@@ -71,7 +72,8 @@ fn stack_is_unchanged_without_host_settings() {
 
 #[test]
 fn first_setting_changes_only_the_dependencies_of_components_that_have_none() {
-    let (with, without) = (blueprint("", "sysctls: { net.a: 1 }").unwrap(), blueprint("", "").unwrap());
+    let with = blueprint("", "sysctls: { net.a: 1 }").unwrap();
+    let without = blueprint("", "").unwrap();
     let both = |component| [&with, &without].map(|blueprint| render(blueprint, "agents", component));
     let [new, old] = both("containerd");
     assert_eq!(new.digest, old.digest);
@@ -82,7 +84,9 @@ fn first_setting_changes_only_the_dependencies_of_components_that_have_none() {
 #[test]
 fn conflicting_settings_are_refused() {
     let file = |path| format!("files: [{{ path: {path}, content: a }}]");
-    let (outer, inner, resolvers) = (file("/etc/x"), file("/etc/x/y"), file("/etc/resolv.conf"));
+    let outer = file("/etc/x");
+    let inner = file("/etc/x/y");
+    let resolvers = file("/etc/resolv.conf");
     for (site, agents, expected) in [
         (outer.as_str(), inner.as_str(), "`/etc/x/y` needs it as a directory"),
         ("dns: { servers: [10.0.0.2] }", resolvers.as_str(), "`host.dns` both manage"),
@@ -112,7 +116,8 @@ fn group_extends_the_site_and_content_is_not_a_template() {
 #[test]
 fn proxy_and_certificates_change_only_the_runtime_units_of_their_group() {
     let agents = r#"proxy: { https: "http://p:3128", noProxy: [.corp] }, caCertificates: [a]"#;
-    let (with, without) = (blueprint("", agents).unwrap(), blueprint("", "").unwrap());
+    let with = blueprint("", agents).unwrap();
+    let without = blueprint("", "").unwrap();
     let unit = |blueprint, group| render(blueprint, group, "containerd").unit.clone().unwrap();
     let changed = unit(&with, "agents");
     for part in

@@ -293,7 +293,8 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
     }
 
     fn check_canary(&self, node: &NodeName) -> Admission {
-        let (context, declared) = (self.context, self.context.node_states[node].node);
+        let context = self.context;
+        let declared = self.context.node_states[node].node;
         let in_role = self.canary_states.iter().filter(|((role, _), _)| *role == declared.next_role);
         let awaited = match &self.canary_states[&(declared.next_role, &declared.group)] {
             // Only one canary per role runs at a time.
@@ -428,7 +429,8 @@ fn is_fully_ready(context: &ScheduleContext<'_>, node_state: &NodeState<'_>) -> 
 
 /// The canary state of one node. A node that is still booting validates nothing.
 fn canary_state_of<'a>(context: &ScheduleContext<'a>, name: &'a NodeName) -> CanaryState<'a> {
-    let (node_state, update) = (&context.node_states[name], context.updates.get(name));
+    let node_state = &context.node_states[name];
+    let update = context.updates.get(name);
     if update.is_some_and(|update| update.failed.is_some()) {
         return CanaryState::Baking(name, None);
     }

@@ -116,8 +116,8 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         if last_to_upgrade(context.desired, node, differing.iter().copied(), manifest_of).is_empty() {
             return Ok(());
         }
-        let (seconds, ready_timeout) =
-            (context.desired.limits.min_ready_seconds, context.desired.limits.ready_seconds);
+        let seconds = context.desired.limits.min_ready_seconds;
+        let ready_timeout = context.desired.limits.ready_seconds;
         let others = context.masters().filter(|(name, _)| *name != node);
         let bake_ends = others.filter_map(|(name, node_state)| {
             let observation = node_state.observed?;
@@ -133,7 +133,8 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
     /// Makes a healthy master wait for pending membership changes before a clustered component is interrupted
     /// on it. A joining master adds to the quorum, and the health of a leaving one is not known here.
     fn check_membership_first(&self, node: &NodeName, differing: &[&ComponentName]) -> Admission {
-        let (desired, context) = (self.context.desired, self.context);
+        let desired = self.context.desired;
+        let context = self.context;
         let mut interrupted = context.interrupted(differing).into_iter();
         let is_joining = !members::is_listed_to_peers(desired, node, context.node_states[node].node);
         if is_joining
@@ -158,7 +159,8 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
     /// Whether updating this unhealthy master would interrupt a component that still works on it, while
     /// another master lacks that component or is still starting after its own update.
     fn is_needed_by_others(&self, node: &NodeName, differing: &[&ComponentName]) -> bool {
-        let (context, desired) = (self.context, self.context.desired);
+        let context = self.context;
+        let desired = self.context.desired;
         let own_state = &context.node_states[node];
         let in_use = |name: &&ComponentName| {
             // Count a settling component as in use: its checks may be pending after a node agent restart.
@@ -182,8 +184,8 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
     /// component that is also stuck on the master `waiting` is ignored, because it may only start once both
     /// masters are updated. That exception does not apply if the component was only just enabled on `waiting`.
     fn is_starting_up(&self, node: &NodeName, waiting: &NodeName) -> bool {
-        let (node_state, waiting) =
-            (&self.context.node_states[node], self.context.node_states[waiting].observed);
+        let node_state = &self.context.node_states[node];
+        let waiting = self.context.node_states[waiting].observed;
         let Some(republished_at) = node_state.observed.and_then(|observation| observation.republished_at)
         else {
             return false;

@@ -106,7 +106,8 @@ impl<'a> ClusterCapacity<'a> {
                 continue;
             };
             let down = down_reason(desired, observed, path, Some(heartbeat), now);
-            let (role, components) = (infer_role(desired, heartbeat), component_states(Some(heartbeat)));
+            let role = infer_role(desired, heartbeat);
+            let components = component_states(Some(heartbeat));
             // Drop any earlier entry first: two sites can each have a machine with this name.
             capacity.take(name);
             capacity.put(name, NodeCapacity { role, group: None, zone: None, down, components });

@@ -66,7 +66,8 @@ impl<'a> RuleChecker<'a> {
         let masters = desired.masters().map(|(name, _)| name).collect();
         let count_next_role =
             |role: Role| desired.nodes.values().filter(|node| node.next_role == role).count();
-        let (public, private) = (count_next_role(Role::PublicAgent), count_next_role(Role::Agent));
+        let public = count_next_role(Role::PublicAgent);
+        let private = count_next_role(Role::Agent);
         let mut groups: BTreeMap<_, BTreeMap<_, usize>> = BTreeMap::new();
         let agents = capacity.nodes.values().filter(|entry| entry.role != Role::Master);
         for (group, zone) in agents.filter_map(NodeCapacity::group_zone) {
@@ -126,7 +127,8 @@ impl<'a> RuleChecker<'a> {
         }
         for ((rule, taken_down), names) in breaks {
             let (serving, _) = self.masters_with(point, names[0]);
-            let (all, left) = (self.masters.len(), serving - taken_down.len());
+            let all = self.masters.len();
+            let left = serving - taken_down.len();
             let listed = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
             let (have, tolerate) = if names.len() > 1 { ("have", "tolerate") } else { ("has", "tolerates") };
             let effect = match rule {
@@ -154,7 +156,8 @@ impl<'a> RuleChecker<'a> {
     }
 
     fn quorum_without(&self, serving: usize, taken_down: usize) -> QuorumOutcome {
-        let (all, left) = (self.masters.len(), serving - taken_down);
+        let all = self.masters.len();
+        let left = serving - taken_down;
         let needed = all / 2 + 1;
         match (serving >= needed && left < needed, serving > needed && left == needed) {
             (true, _) if all > needed => QuorumOutcome::Violated(AvailabilityRule::Quorum),
@@ -188,8 +191,8 @@ impl<'a> RuleChecker<'a> {
         if point.capacity.machine_counts[&Role::PublicAgent] == 1 {
             return taken_down.iter().for_each(|node| self.warn(WarningKind::SinglePublic, node));
         }
-        let (minimum, left) =
-            (self.desired.limits.min_public_agents(self.public).max(1), serving - taken_down.len());
+        let minimum = self.desired.limits.min_public_agents(self.public).max(1);
+        let left = serving - taken_down.len();
         let margin = point.margin(&taken_down);
         if left < minimum + margin {
             let consequence = format!(
@@ -249,7 +252,8 @@ impl<'a> RuleChecker<'a> {
         taken_down: &BTreeMap<&'a str, BTreeSet<&'a NodeName>>,
     ) {
         let zones = &self.groups[group];
-        let (all, spread) = (zones.values().sum(), zones.len() > 1);
+        let all = zones.values().sum();
+        let spread = zones.len() > 1;
         let serving: usize = zones.keys().map(|zone| point.capacity.serving_in((group, zone))).sum();
         let together: BTreeSet<&NodeName> = taken_down.values().flatten().copied().collect();
         let left = serving - together.len();
@@ -265,7 +269,8 @@ impl<'a> RuleChecker<'a> {
             );
         }
         // This minimum does not apply to one node at a time, or a degraded group could never be changed.
-        let (minimum, margin) = (min_serving_in_group(all), point.margin(&together));
+        let minimum = min_serving_in_group(all);
+        let margin = point.margin(&together);
         if private && point.count_verified(&together) > 1 && left < minimum + margin {
             let consequence = format!(
                 "only {left} of {all} nodes of group {group} would be available, but the minimum is {minimum}{}",

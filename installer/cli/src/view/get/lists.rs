@@ -67,7 +67,8 @@ pub(super) fn resources<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<j
 }
 
 fn resource<'a>(cluster: &ClusterView<'a>, path: &'a ResourcePath) -> json::Resource<'a> {
-    let (desired, observed) = (cluster.desired.resources.get(path), cluster.observed.resources.get(path));
+    let desired = cluster.desired.resources.get(path);
+    let observed = cluster.observed.resources.get(path);
     let state = match (desired, observed) {
         (_, None) if cluster.observed.observation_failure(path).is_some() => "unobserved",
         (_, None) => "not created",

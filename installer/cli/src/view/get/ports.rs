@@ -162,7 +162,8 @@ fn groups<'a>(
     let by_group: BTreeMap<_, _> = cluster.desired.nodes.values().map(|node| (&node.group, node)).collect();
     let mut groups = BTreeMap::new();
     for node in by_group.values().filter(|node| filter.matches(node)) {
-        let (site, mut ports) = (&node.machine.site, BTreeSet::new());
+        let site = &node.machine.site;
+        let mut ports = BTreeSet::new();
         for other in by_group.values().filter(|other| other.role == node.role && other.machine.site == *site)
         {
             if other.group == node.group || clouds.contains(site) {

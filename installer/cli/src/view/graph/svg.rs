@@ -53,10 +53,13 @@ pub(super) fn draw(graph: &Graph, name: &str) -> String {
 }
 
 fn edge(out: &mut String, from: BoxPosition, to: BoxPosition) {
-    let (x1, y1) = (from.x + from.width / 2, from.y);
-    let (x2, y2) = (to.x + to.width / 2, to.y + BOX_HEIGHT);
+    let x1 = from.x + from.width / 2;
+    let y1 = from.y;
+    let x2 = to.x + to.width / 2;
+    let y2 = to.y + BOX_HEIGHT;
     let bend = y1.saturating_sub(y2) / 2;
-    let (a, b) = (y1 - bend, y2 + bend);
+    let a = y1 - bend;
+    let b = y2 + bend;
     let _ = writeln!(
         out,
         "<path class=\"edge\" marker-end=\"url(#tip)\" d=\"M{x1} {y1}C{x1} {a} {x2} {b} {x2} {y2}\"/>"
@@ -67,7 +70,9 @@ fn boxed(out: &mut String, vertex: &Vertex, position: BoxPosition) {
     let BoxPosition { x, y, width } = position;
     let radius = if vertex.kind == "component" { 10 } else { 2 };
     let middle = x + width / 2;
-    let (kind, label, detail) = (vertex.kind, xml(&vertex.label), xml(&vertex.detail));
+    let kind = vertex.kind;
+    let label = xml(&vertex.label);
+    let detail = xml(&vertex.detail);
     let _ = writeln!(
         out,
         "<g><title>{kind}: {label}, {detail}</title><rect class=\"box {kind}\" x=\"{x}\" y=\"{y}\" width=\"{width}\" height=\"{BOX_HEIGHT}\" rx=\"{radius}\"/>\

@@ -288,8 +288,8 @@ impl Transfer {
         if ms >= 500 && self.done > 0 {
             let rate = u128::from(self.done) * 1000 / u128::from(ms);
             let left = u128::from(self.total - self.done) * 1000 / rate.max(1);
-            let (rate, left) =
-                (u64::try_from(rate).unwrap_or(u64::MAX), u64::try_from(left).unwrap_or(u64::MAX));
+            let rate = u64::try_from(rate).unwrap_or(u64::MAX);
+            let left = u64::try_from(left).unwrap_or(u64::MAX);
             let _ = write!(line, ", {}/s, {} left", bytes(rate), duration(left));
         }
         line

@@ -23,7 +23,9 @@ pub fn node_text(cluster: &ClusterView<'_>, name: &NodeName, opts: &Opts) -> Opt
     let node = nodes(cluster, opts.now).into_iter().find(|node| node.name == name)?;
     let mut text = Text::new(opts);
     let (tone, health) = if node.is_healthy() { (Tone::Good, "healthy") } else { (Tone::Bad, "not healthy") };
-    let (health, healthy, total) = (paint(opts.color, tone, health), node.healthy, node.components.len());
+    let health = paint(opts.color, tone, health);
+    let healthy = node.healthy;
+    let total = node.components.len();
     text.line(&format!("Node {name}: {health}, {healthy} of {total} components healthy"));
     for (key, value) in properties(&node, opts) {
         if !value.is_empty() {

@@ -316,7 +316,8 @@ fn plan_with_failures(output: &str) -> Plan {
         last_seen: last_seen.to_owned(),
         stalled,
     };
-    let (paused, edge) = (Subject::Agent { node: node("agents-2") }, component("edge"));
+    let paused = Subject::Agent { node: node("agents-2") };
+    let edge = component("edge");
     let failing = Subject::Component { component: edge.clone(), node: node("public-1") };
     Plan {
         steps: Vec::new(),

@@ -49,7 +49,8 @@ fn abbreviates_consecutive_names_to_ranges() {
 
 #[test]
 fn subject_of_a_step_or_wait_names_its_node_if_it_has_one() {
-    let (node, component) = (super::fixtures::node, super::fixtures::component);
+    let node = super::fixtures::node;
+    let component = super::fixtures::component;
     let ensure = |path: &str| StepId::Ensure { path: path.parse().unwrap() }.into();
     let cases: [(Subject, _); 9] = [
         (StepId::Enroll { node: node("masters-1") }.into(), Some("masters-1")),
@@ -85,8 +86,8 @@ fn wrapped_text_fits_the_width() {
 
 #[test]
 fn identifiers_and_commands_are_never_split_or_truncated() {
-    let (path, command) =
-        ("/srv/clusters/production/backups/etcd.backup", "`castrum node ssh masters-1 -f a.yaml`");
+    let path = "/srv/clusters/production/backups/etcd.backup";
+    let command = "`castrum node ssh masters-1 -f a.yaml`";
     let wrapped = wrap(&format!("see {path} and run {command}, then apply"), 24, 2);
     assert!(wrapped.contains(path) && wrapped.contains(command), "{wrapped}");
     assert_eq!(fit("waits for 10.199.150.10", 18), "waits for …");

@@ -297,7 +297,8 @@ fn status_warns_about_expiring_certificates() {
     case.observed.nodes.clear();
     assert!(!status_text(&case.cluster(), &opts(110)).contains("Certificates"));
     // An agent with an expired certificate cannot connect, so the expiry comes from the keyring.
-    let (certificate, until) = (None, Timestamp(NOW.0 - 1));
+    let certificate = None;
+    let until = Timestamp(NOW.0 - 1);
     let ended = NodeCertificate {
         certificate,
         issued: Timestamp(0),

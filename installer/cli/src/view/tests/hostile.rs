@@ -42,7 +42,8 @@ fn assert_sanitized(view: &str, text: &str) {
 }
 
 fn texts(case: &Case) -> Vec<(String, String)> {
-    let (cluster, opts) = (case.cluster(), opts(90));
+    let cluster = case.cluster();
+    let opts = opts(90);
     let forecast =
         Forecast { rounds: vec![case.plan.clone()], classes: BTreeMap::new(), progress: Progress::Partial };
     let finish = RunSummary { errors: &[], cluster, events: &events(), blueprint: EVIL, code: 30 };

@@ -185,7 +185,9 @@ impl Terminal {
 /// What a terminal shows after each event.
 fn frames(width: usize) -> Vec<String> {
     let (out, mut screen) = screen(true, width);
-    let (mut terminal, mut consumed, mut frames) = (Terminal::new(width), 0, Vec::new());
+    let mut terminal = Terminal::new(width);
+    let mut consumed = 0;
+    let mut frames = Vec::new();
     for event in apply_events() {
         screen.on_event(&event);
         let text = out.text();
@@ -220,7 +222,8 @@ fn status_lines_are_erased_at_any_width() {
 fn status_lines_are_erased_after_the_window_shrinks() {
     let width = Arc::new(AtomicUsize::new(120));
     let (out, mut screen) = resizable_screen(true, Arc::clone(&width), 6);
-    let (mut terminal, mut consumed) = (Terminal::new(120), 0);
+    let mut terminal = Terminal::new(120);
+    let mut consumed = 0;
     let events = apply_events();
     let half = events.len() / 2;
     for (count, event) in events.iter().enumerate() {
@@ -298,7 +301,8 @@ fn retried_failures_are_printed_only_after_a_delay() {
     let (out, mut screen) = screen(false, 80);
     let mut failed = |ms: u64, again: bool| {
         let retry_at = again.then_some(Timestamp(T + ms + 500));
-        let (id, message) = (StepId::Enroll { node: node("masters-1") }, "connection refused".to_owned());
+        let id = StepId::Enroll { node: node("masters-1") };
+        let message = "connection refused".to_owned();
         let causes = Vec::new();
         let kind = EventKind::StepFailed { id, message, causes, hint: None, retry_at, not_ready: false };
         screen.on_event(&at(ms, kind));

@@ -27,7 +27,8 @@ pub(super) fn read(events: &[Event]) -> Option<Timeline> {
     let first = events.first()?;
     let last = events.iter().map(|event| event.at).max().unwrap_or(first.at);
     let mut reader = Reader::default();
-    let (mut verb, mut code) = (String::from("run"), None);
+    let mut verb = String::from("run");
+    let mut code = None;
     for event in events {
         match &event.kind {
             EventKind::RunStarted { command: name, .. } => verb = clean(name),
@@ -35,7 +36,8 @@ pub(super) fn read(events: &[Event]) -> Option<Timeline> {
             kind => reader.record(kind, event.at),
         }
     }
-    let (run, lanes) = (clean(&first.run), reader.close(last));
+    let run = clean(&first.run);
+    let lanes = reader.close(last);
     Some(Timeline { run, verb, started: first.at, ended: last, code, lanes, critical: Vec::new() })
 }
 
@@ -56,7 +58,8 @@ impl Reader {
     /// Adds an open span to `lane`, and returns its index and the span.
     fn push(&mut self, lane: &str, kind: Kind, label: String, start: Timestamp) -> (usize, &mut Span) {
         let spans = self.lanes.entry(lane.to_owned()).or_default();
-        let (index, phases) = (spans.len(), Vec::new());
+        let index = spans.len();
+        let phases = Vec::new();
         spans.push(Span { kind, label, step: None, start, end: start, outcome: SpanOutcome::Open, phases });
         (index, &mut spans[index])
     }

@@ -122,7 +122,8 @@ fn lane_rows(lane: &Lane, detailed: bool, critical: &dyn Fn(usize) -> bool) -> V
     if !detailed {
         return vec![Row { label, indent: false, bars: summary(lane) }];
     }
-    let (mut first, mut rows) = (Row { label, indent: false, bars: Vec::new() }, Vec::new());
+    let mut first = Row { label, indent: false, bars: Vec::new() };
+    let mut rows = Vec::new();
     for (index, span) in lane.spans.iter().enumerate() {
         let bars = bars(lane, span, critical(index));
         if span.kind != Kind::Component {
@@ -181,13 +182,16 @@ fn draw(out: &mut String, timeline: &Timeline, row: &Row, y: u64) {
     };
     let _ = writeln!(out, "<text{class}{squeeze} x=\"{at}\" y=\"{}\">{}</text>", y + 12, xml(&row.label));
     for bar in &row.bars {
-        let (from, to) = (x(timeline, bar.from), x(timeline, bar.to));
+        let from = x(timeline, bar.from);
+        let to = x(timeline, bar.to);
         let open = if bar.open { " open" } else { "" };
         // Steps overlap other spans, so they are drawn as a thin line at the bottom of the row.
         let (top, height) = if bar.class == "step" { (ROW - 6, 4) } else { (3, ROW - 6) };
-        let (top, width) = (y + top, (to - from).max(2));
+        let top = y + top;
+        let width = (to - from).max(2);
         let geometry = format!("x=\"{from}\" y=\"{top}\" width=\"{width}\" height=\"{height}\"");
-        let (class, title) = (bar.class, xml(&bar.title));
+        let class = bar.class;
+        let title = xml(&bar.title);
         let _ = writeln!(out, "<rect class=\"{class}{open}\" {geometry}><title>{title}</title></rect>");
         if bar.critical {
             let _ = writeln!(out, "<rect class=\"crit\" {geometry}/>");
@@ -200,7 +204,9 @@ fn grid(out: &mut String, timeline: &Timeline, bottom: u64) {
     for fifth in 0..=5 {
         let at = Timestamp(timeline.started.0 + total * fifth / 5);
         let x = x(timeline, at);
-        let (top, y, label) = (TOP - 4, bottom + 16, duration(at.since(timeline.started)));
+        let top = TOP - 4;
+        let y = bottom + 16;
+        let label = duration(at.since(timeline.started));
         let _ = writeln!(out, "<line class=\"grid\" x1=\"{x}\" y1=\"{top}\" x2=\"{x}\" y2=\"{bottom}\"/>");
         let _ =
             writeln!(out, "<text class=\"dim\" x=\"{x}\" y=\"{y}\" text-anchor=\"middle\">{label}</text>");

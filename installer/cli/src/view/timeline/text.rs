@@ -51,7 +51,8 @@ pub(crate) fn headline(timeline: &Timeline, opts: &Opts) -> String {
         Some(code) => paint(opts.color, Tone::Bad, &format!("exit code {code}")),
         None => paint(opts.color, Tone::Warn, "unfinished: killed or still running"),
     };
-    let (verb, run) = (&timeline.verb, &timeline.run);
+    let verb = &timeline.verb;
+    let run = &timeline.run;
     format!("{verb} {run} at {}: {}, {end}", utc(timeline.started), duration(timeline.total()))
 }
 
@@ -115,13 +116,15 @@ struct Scale<'a> {
 
 impl Scale<'_> {
     fn cell(&self, at: Timestamp) -> usize {
-        let (elapsed, total) = (at.since(self.timeline.started), self.timeline.total().max(1));
+        let elapsed = at.since(self.timeline.started);
+        let total = self.timeline.total().max(1);
         let cells = self.cells as u64;
         usize::try_from(elapsed.min(total) * cells / total).unwrap_or(self.cells)
     }
 
     fn paint(&self, cells: &mut [char], from: Timestamp, to: Timestamp, letter: char) {
-        let (from, to) = (self.cell(from), self.cell(to));
+        let from = self.cell(from);
+        let to = self.cell(to);
         let first = from.min(self.cells - 1);
         for cell in &mut cells[first..to.clamp(first + 1, self.cells)] {
             *cell = letter;

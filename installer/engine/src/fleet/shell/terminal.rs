@@ -60,7 +60,8 @@ pub(super) struct Input {
 impl Input {
     pub(super) fn read(fd: OwnedFd) -> io::Result<Self> {
         let (watched, stop) = io::pipe()?;
-        let (watched, stop) = (OwnedFd::from(watched), OwnedFd::from(stop));
+        let watched = OwnedFd::from(watched);
+        let stop = OwnedFd::from(stop);
         let (sender, chunks) = mpsc::channel(4);
         std::thread::Builder::new()
             .name("stdin".to_owned())

@@ -149,7 +149,8 @@ async fn restore_components(
     from: Option<&ClusterId>,
     next: Option<ClusterRecord>,
 ) -> Result<ApplyResult, Error> {
-    let (context, frontend) = (operation.context, operation.frontend);
+    let context = operation.context;
+    let frontend = operation.frontend;
     let pinned = next.clone().map_or_else(|| context.existing_record(), Ok)?;
     // Observe with retries, because a master whose machine is not observed now is permanently removed from the
     // membership.

@@ -81,8 +81,8 @@ impl PinChanges {
                 .chain(images.iter().map(|(name, image)| (name.clone(), package_versions(&image.layers))))
                 .collect()
         };
-        let (packages, software) =
-            (changed(&components(before), components(after)), changed(&software(before), software(after)));
+        let packages = changed(&components(before), components(after));
+        let software = changed(&software(before), software(after));
         let images = after.pins.images.iter().filter_map(|(key, image)| {
             let known = before.pins.images.get(key).filter(|known| known.id != image.id)?;
             Some((key.clone(), (known.id.clone(), image.id.clone())))
@@ -437,11 +437,12 @@ fn chosen(
     context: &Context,
     names: &[String],
 ) -> Result<(BTreeSet<ComponentName>, BTreeSet<ReleaseName>), Error> {
-    let (components, releases) = (&context.stack.components, &context.blueprint.software);
+    let components = &context.stack.components;
+    let releases = &context.blueprint.software;
     let mut chosen = (BTreeSet::new(), BTreeSet::new());
     for name in names {
-        let (component, release) =
-            (components.get_key_value(name.as_str()), releases.get_key_value(name.as_str()));
+        let component = components.get_key_value(name.as_str());
+        let release = releases.get_key_value(name.as_str());
         if component.is_none() && release.is_none() {
             let all: Vec<&str> = components
                 .keys()

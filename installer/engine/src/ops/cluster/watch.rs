@@ -461,7 +461,8 @@ mod tests {
 
     #[test]
     fn failure_stays_reported_while_its_retries_back_off() {
-        let (mut backoff, mut attempts) = (Backoff::default(), Vec::new());
+        let mut backoff = Backoff::default();
+        let mut attempts = Vec::new();
         for pass in 0..200 {
             if backoff.take_turn() {
                 attempts.push(pass);

@@ -36,7 +36,9 @@ pub fn explain_settings(provider: &str, path: &str) -> Result<Explanation, Error
         _ => return Err(no_settings()),
     };
     let root = root.ok_or_else(|| Error::usage(format!("provider `{provider}` has no {scope} settings")))?;
-    let (mut schema, mut path, mut required) = (Schema::new(&root), path.to_owned(), false);
+    let mut schema = Schema::new(&root);
+    let mut path = path.to_owned();
+    let mut required = false;
     for step in &steps[settings_at + 1..] {
         if let Some(item) =
             schema.child(ANY_ITEM).filter(|item| item.key == ANY_ITEM && schema.keys().is_empty())
@@ -82,7 +84,8 @@ pub fn explain_stack_setting(path: &str) -> Option<Explanation> {
             .into_iter()
             .map(|(name, setting)| (format!("{component}.{name}"), setting))
             .collect();
-        let (path, kind) = (path.to_owned(), "map".to_owned());
+        let path = path.to_owned();
+        let kind = "map".to_owned();
         return Some(Explanation {
             path,
             kind,

@@ -56,7 +56,8 @@ struct Discovery<'a> {
 /// node needs that.
 pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
     let mut discovery = Discovery::begin(context, frontend, context.existing_record()?).await?;
-    let (desired, observed) = (&discovery.preview.desired, &discovery.preview.observed);
+    let desired = &discovery.preview.desired;
+    let observed = &discovery.preview.observed;
     let findings = assess(desired, observed, &discovery.responses);
     let to_readmit = old_ca_nodes(desired, observed, &discovery.responses);
     let is_ambiguous = is_refused(desired, &findings);
@@ -144,7 +145,8 @@ impl<'a> Discovery<'a> {
 
     /// Records the identity of nodes that already report their status.
     fn record_reachable_nodes(&mut self) {
-        let (desired, observed) = (&self.preview.desired, &self.preview.observed);
+        let desired = &self.preview.desired;
+        let observed = &self.preview.observed;
         for (name, node) in desired.nodes.iter() {
             let entry = observed.heartbeat(name);
             let is_on = power(observed, &node.machine) == Some(PowerState::On);

@@ -55,7 +55,8 @@ impl AvailabilityOptions {
 
     /// Rejects an unknown node, an unschedulable master, a node with no drainable component, and one without a machine.
     fn check(&self, current: &Preview) -> Result<(), Error> {
-        let (desired, node) = (&current.desired, &self.node);
+        let desired = &current.desired;
+        let node = &self.node;
         let Some(declared) = desired.nodes.get(node) else {
             return Err(Error::unknown_node(node, desired.nodes.keys()));
         };

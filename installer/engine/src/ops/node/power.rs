@@ -84,14 +84,16 @@ pub async fn set_power(
 /// Refuses to stop a master that a quorum store needs. Like the disruption check, only warns if the store has too few members to
 /// survive any failure.
 fn check_quorum(current: &Preview, frontend: &dyn Frontend, options: &PowerOptions) -> Result<(), Error> {
-    let (desired, node) = (&current.desired, &options.node);
+    let desired = &current.desired;
+    let node = &options.node;
     let components = desired.role_components[&Role::Master].iter();
     for store in components.filter(|name| desired.renderer.is_quorum(name)) {
         let members: Vec<&NodeName> = match desired.state.members().get(store) {
             Some(list) => list.members.keys().collect(),
             None => desired.masters().map(|(name, _)| name).collect(),
         };
-        let (total, needed) = (members.len(), members.len() / 2 + 1);
+        let total = members.len();
+        let needed = members.len() / 2 + 1;
         let left = members.iter().filter(|name| **name != node && is_serving(current, name, store)).count();
         if left >= needed || !members.contains(&node) {
             continue;

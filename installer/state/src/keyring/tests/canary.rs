@@ -20,7 +20,8 @@ const PASSPHRASE: &str = "CANARY-passphrase";
 
 fn keyring_with_known_secrets() -> Keyring {
     let contents = keyring().contents;
-    let (join_key, ssh_seed) = (Secret::from_slice(JOIN_KEY), Secret::from_slice(SSH_SEED));
+    let join_key = Secret::from_slice(JOIN_KEY);
+    let ssh_seed = Secret::from_slice(SSH_SEED);
     Keyring::from_contents(Contents { join_key, ssh_seed, ..contents }).expect("a keyring")
 }
 
@@ -38,7 +39,8 @@ fn encodings(secret: &[u8]) -> Vec<String> {
 
 fn secrets_of(keyring: &Keyring) -> Vec<String> {
     let contents = &keyring.contents;
-    let (ca, signing) = (contents.ca_key.bytes(), contents.signing_key.bytes());
+    let ca = contents.ca_key.bytes();
+    let signing = contents.signing_key.bytes();
     // The parts of PKCS #8 that are secret: the scalar, and the seed.
     let parts = [&ca[36..68], &signing[16..48], contents.join_key.bytes(), contents.ssh_seed.bytes()];
     let mut all: Vec<String> = parts.into_iter().flat_map(encodings).collect();
@@ -105,7 +107,8 @@ fn no_public_type_prints_a_secret() {
     let signature = keyring.sign("manifest", b"x");
     let verifying = keyring.verifying_key();
     let ssh = keyring.ssh_key().expect("a key");
-    let (keys, facts) = (keyring.keys().expect("keys"), keyring.key_infos().expect("key infos"));
+    let keys = keyring.keys().expect("keys");
+    let facts = keyring.key_infos().expect("key infos");
     let credentials = keys.credentials(&name("masters-1"));
     let debug: [&dyn Debug; 17] = [
         &keys,

@@ -27,13 +27,11 @@ fn check(
 
 /// Whether `der` chains to one of these PEM CA certificates.
 pub(super) fn trusts(authorities: &[String], der: &[u8], at: u64) -> bool {
-    let (ders, der): (Vec<_>, _) = (
-        authorities
-            .iter()
-            .map(|pem| CertificateDer::from(super::super::certificate::pem_to_der(pem)))
-            .collect(),
-        CertificateDer::from(der),
-    );
+    let ders: Vec<_> = authorities
+        .iter()
+        .map(|pem| CertificateDer::from(super::super::certificate::pem_to_der(pem)))
+        .collect();
+    let der = CertificateDer::from(der);
     let anchors: Vec<_> =
         ders.iter().map(|ca| webpki::anchor_from_trusted_cert(ca).expect("an anchor")).collect();
     let time = UnixTime::since_unix_epoch(Duration::from_secs(at));
@@ -51,7 +49,8 @@ fn check_chain(
     usage: KeyUsage,
     at: u64,
 ) -> Result<(), webpki::Error> {
-    let (ca, der) = (keyring.ca_der(), CertificateDer::from(der));
+    let ca = keyring.ca_der();
+    let der = CertificateDer::from(der);
     let between: Vec<_> = between.iter().map(|der| CertificateDer::from(*der)).collect();
     let anchor = webpki::anchor_from_trusted_cert(&ca)?;
     let algorithms = [webpki::ring::ECDSA_P256_SHA256, webpki::ring::ED25519];
@@ -77,7 +76,8 @@ fn issue(keyring: &Keyring, csr: &[u8], now: u64) -> IssuedCertificate {
 fn node_certificate_is_valid_only_for_its_own_names() {
     let keyring = keyring();
     let issued = issue(&keyring, &JoiningNode::new().csr(), NOW);
-    let (server, client) = (KeyUsage::server_auth(), KeyUsage::client_auth());
+    let server = KeyUsage::server_auth();
+    let client = KeyUsage::client_auth();
     for subject in [
         "masters-1.node.castrum.internal",
         "master.role.castrum.internal",
@@ -172,7 +172,8 @@ fn ca_has_path_length_zero() {
 
 #[test]
 fn certificate_from_another_cluster_is_rejected() {
-    let (ours, theirs) = (keyring(), keyring());
+    let ours = keyring();
+    let theirs = keyring();
     let issued = issue(&theirs, &JoiningNode::new().csr(), NOW);
     assert!(check(&ours, &issued.der, "masters-1", KeyUsage::client_auth(), NOW).is_err());
 }
@@ -224,7 +225,8 @@ fn csr_with_invalid_signature_is_rejected() {
     *corrupted.last_mut().expect("bytes") ^= 1;
     assert!(matches!(NodeKey::from_der(&corrupted), Err(IssueError::Request(_))));
     // A request that contains another party's public key.
-    let (mine, theirs) = (JoiningNode::new(), JoiningNode::new());
+    let mine = JoiningNode::new();
+    let theirs = JoiningNode::new();
     let stolen = swap(&mine.csr(), mine.key.public_key_raw(), theirs.key.public_key_raw());
     assert!(matches!(NodeKey::from_der(&stolen), Err(IssueError::Request(_))));
     for garbage in [&b""[..], b"nonsense", &good[..good.len() / 2]] {

@@ -133,7 +133,8 @@ fn token_is_stable_until_it_expires_unused() {
 #[test]
 fn replaced_machine_cannot_rejoin() {
     let (mut keyring, token) = offered();
-    let (node, old) = (name("masters-1"), JoiningNode::new());
+    let node = name("masters-1");
+    let old = JoiningNode::new();
     enroll(&mut keyring, &old.request("masters-1", &token), NOW).expect("a certificate");
     let second = keyring.offer_token(&node, 2, EXPIRES, NOW).expect("a token");
     assert_ne!(second.expose(), token.expose());
@@ -156,7 +157,8 @@ fn replaced_machine_cannot_rejoin() {
 #[test]
 fn enrolled_node_gets_new_certificates_only_for_its_enrolled_key() {
     let (mut keyring, token) = offered();
-    let (node, late) = (JoiningNode::new(), EXPIRES + 300 * DAY);
+    let node = JoiningNode::new();
+    let late = EXPIRES + 300 * DAY;
     let before = keyring.renew(&identity("masters-1"), NOW, &rng());
     assert!(matches!(before, Err(EnrollError::NotEnrolled(_))));
     enroll(&mut keyring, &node.request("masters-1", &token), NOW).expect("a certificate");

@@ -71,7 +71,8 @@ fn passphrase(text: &str) -> Unlock {
 
 #[test]
 fn replacement_keyring_has_new_keys_and_records_old_cas() {
-    let (lost, next) = (KeyringFixture::new().with_keyring(), KeyringFixture::new());
+    let lost = KeyringFixture::new().with_keyring();
+    let next = KeyringFixture::new();
     let before = lost.file().open().expect("a keyring");
     next.file().create_replacement(vec![before.ca_pem()], None, NOW, &rng()).expect("a keyring");
     let after = next.file().open().expect("a keyring");

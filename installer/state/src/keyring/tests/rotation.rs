@@ -146,7 +146,8 @@ fn old_ssh_key_is_usable_until_rotation_completes() {
     let overlap = keyring.keys().expect("keys").login_keys;
     assert_eq!((overlap.len(), &overlap[0], login_keys(&keyring)), (2, &old, vec![old.clone()]));
     keyring.advance_rotation(RotationStage::Overlap, &both()).expect("advanced");
-    let (new, reissue) = (overlap[1].clone(), keyring.keys().expect("keys").login_keys);
+    let new = overlap[1].clone();
+    let reissue = keyring.keys().expect("keys").login_keys;
     assert_eq!(reissue, [new.clone(), old.clone()]);
     assert_eq!(login_keys(&keyring), reissue, "a rolled-back node may accept only the old key");
     for node in ["masters-1", "agents-1"] {
@@ -203,7 +204,8 @@ fn rotation_in_progress_is_persisted() {
     let again = file.update(begin).expect_err("a rotation is in progress");
     assert!(matches!(again, KeyringError::Keys(IssueError::RotationInProgress)));
     assert!(again.hint().contains("castrum apply"), "{}", again.hint());
-    let (one, other) = (file.open().expect("a keyring"), fixture.file().open().expect("a keyring"));
+    let one = file.open().expect("a keyring");
+    let other = fixture.file().open().expect("a keyring");
     assert_eq!(one.keys().expect("keys"), other.keys().expect("keys"));
     assert_eq!((other.stage(), other.rotation_started_at()), (RotationStage::Overlap, Some(NOW)));
 }

@@ -42,8 +42,8 @@ fn accepts(server: &Files, authority: &str, client: &Files, at: u64) -> bool {
     let bundle: Vec<_> = bundle.map(|der| der.expect("PEM")).collect();
     let anchors: Vec<_> =
         bundle.iter().map(|der| webpki::anchor_from_trusted_cert(der).expect("a CA")).collect();
-    let (der, at) =
-        (client_certificate(client), UnixTime::since_unix_epoch(std::time::Duration::from_secs(at)));
+    let der = client_certificate(client);
+    let at = UnixTime::since_unix_epoch(std::time::Duration::from_secs(at));
     let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
     let certificate = webpki::EndEntityCert::try_from(&der).expect("a certificate");
     certificate
@@ -79,7 +79,8 @@ fn adjacent_rotation_stages_interoperate_and_old_encryption_keys_remain() {
             "stage {one} cannot read stage {other}"
         );
     }
-    let (before, after) = (&stages[0], &stages[3]);
+    let before = &stages[0];
+    let after = &stages[3];
     assert!(!accepts(after, "api", before, NOW));
     assert!(!after["secrets/token.pub"].contains(before["secrets/token.pub"].as_str()));
     assert_eq!(keys(after)[1..], keys(before));
@@ -87,7 +88,8 @@ fn adjacent_rotation_stages_interoperate_and_old_encryption_keys_remain() {
 
 #[test]
 fn only_masters_get_the_seeds_which_reproduce_the_same_bytes_in_a_new_keyring() {
-    let (mut lost, mut recovered) = (keyring(), keyring());
+    let mut lost = keyring();
+    let mut recovered = keyring();
     assert!(!files(&lost, Role::PublicAgent).contains_key("seeds.json"));
     let outdated = files(&lost, Role::Master);
     lost.begin_rotation(NOW, &rng()).expect("a rotation");

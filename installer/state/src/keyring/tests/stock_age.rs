@@ -37,7 +37,8 @@ fn run(dir: &Path, commands: &str) {
 fn age_decrypts_the_keyring_and_a_backup() {
     let decrypt = documented_commands(include_str!("../encryption.rs"));
     let print_metadata = documented_commands(include_str!("../../backup/file.rs")).remove(0);
-    let (with_key, with_passphrase) = (KeyringFixture::new(), KeyringFixture::new());
+    let with_key = KeyringFixture::new();
+    let with_passphrase = KeyringFixture::new();
     for (fixture, file, commands) in [
         (&with_key, with_key.file(), &decrypt[0]),
         (&with_passphrase, with_passphrase.with_passphrase(PASSPHRASE), &decrypt[1]),

@@ -121,7 +121,8 @@ fn faults() -> impl Strategy<Value = Faults> {
 impl Actor {
     /// `speed` is the number of local milliseconds per real second.
     fn new(speed: u64, offset: u64) -> Self {
-        let (watch, term) = (LeaseWatcher::default(), None);
+        let watch = LeaseWatcher::default();
+        let term = None;
         Self { speed, offset, watch, term, request: None, last_record: None, paused_until: 0 }
     }
 

@@ -58,7 +58,8 @@ pub(crate) fn present(permissions: &[IpPermission]) -> Vec<(Rule, bool)> {
     for permission in permissions {
         let mut add = |source: Option<Source>, description: Option<&str>| {
             let protocol = permission.ip_protocol().unwrap_or("-1").to_owned();
-            let (from, to) = (permission.from_port().unwrap_or(-1), permission.to_port().unwrap_or(-1));
+            let from = permission.from_port().unwrap_or(-1);
+            let to = permission.to_port().unwrap_or(-1);
             let ours = description.is_some_and(|text| text.starts_with(RULE_DESCRIPTION));
             rules.extend(source.map(|source| (Rule { protocol, from, to, source }, ours)));
         };

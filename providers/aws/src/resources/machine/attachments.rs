@@ -198,7 +198,8 @@ async fn ensure_volumes(
     instance: &OwnedObject<Instance>,
     desired: &[String],
 ) -> Result<bool, Failure> {
-    let (existing, mut has_changed) = (volumes_of(&instance.inner), false);
+    let existing = volumes_of(&instance.inner);
+    let mut has_changed = false;
     if existing.iter().any(|id| !desired.iter().any(|desired| desired == id)) {
         for own in aws.volumes(Scope::All).await? {
             if existing.contains(&own.id.as_str()) && !desired.contains(&own.id) {

@@ -131,7 +131,8 @@ impl Builder<'_> {
     }
 
     async fn dns_hostnames(&self) -> Result<(), Failure> {
-        let (ec2, vpc) = (&self.aws.ec2, &self.vpc.id);
+        let ec2 = &self.aws.ec2;
+        let vpc = &self.vpc.id;
         let call = ec2.describe_vpc_attribute().vpc_id(vpc).attribute(VpcAttributeName::EnableDnsHostnames);
         let attribute = call.send().await.classify("DescribeVpcAttribute")?;
         if attribute.enable_dns_hostnames().and_then(AttributeBooleanValue::value) != Some(true) {
@@ -148,7 +149,9 @@ impl Builder<'_> {
     }
 
     async fn gateway(&self) -> Result<(), Failure> {
-        let (aws, path, vpc) = (self.aws, self.path, self.vpc.id.as_str());
+        let aws = self.aws;
+        let path = self.path;
+        let vpc = self.vpc.id.as_str();
         let gateway = if let Some(gateway) = self.before.gateway(vpc) {
             gateway.clone()
         } else {
@@ -202,7 +205,8 @@ impl Builder<'_> {
         existing: Option<&OwnedObject<Subnet>>,
         range: Option<String>,
     ) -> Result<(), Failure> {
-        let (aws, path) = (self.aws, self.path);
+        let aws = self.aws;
+        let path = self.path;
         if let Some(subnet) = existing {
             return self.keep(&part, subnet).await;
         }
@@ -222,7 +226,9 @@ impl Builder<'_> {
 
     /// Ensures the route table `part`, which sends the outbound traffic of `subnets` to an internet or NAT gateway.
     async fn routes(&self, part: String, subnets: Vec<String>, target: String) -> Result<(), Failure> {
-        let (aws, path, vpc) = (self.aws, self.path, self.vpc.id.as_str());
+        let aws = self.aws;
+        let path = self.path;
+        let vpc = self.vpc.id.as_str();
         let create = |token: String| {
             let tags = pending(ResourceType::RouteTable, aws.tags(path, &part));
             let call = aws.ec2.create_route_table().vpc_id(vpc).tag_specifications(tags).client_token(token);
@@ -292,7 +298,9 @@ impl Builder<'_> {
 
     /// Ensures a zone's NAT gateway with its address, and waits until it is available.
     async fn nat(&self, zone: &str) -> Result<(), Failure> {
-        let (aws, path, subnet) = (self.aws, self.path, self.id(PUBLIC_SUBNET, zone));
+        let aws = self.aws;
+        let path = self.path;
+        let subnet = self.id(PUBLIC_SUBNET, zone);
         let [part, address_part] = [NAT, NAT_ADDRESS].map(|prefix| format!("{prefix}{zone}"));
         let existing = self.before.nat(&subnet);
         let address = match self.before.address(&address_part, existing) {
@@ -304,12 +312,14 @@ impl Builder<'_> {
             Some(nat) => nat.clone(),
             None => Box::pin(self.create_nat(&part, &subnet, &address.id)).await?,
         };
-        let (mut current, mut backoff) = (Some(nat.inner.clone()), Backoff::new());
+        let mut current = Some(nat.inner.clone());
+        let mut backoff = Backoff::new();
         loop {
             match current.as_ref().and_then(|nat| Some((nat, nat.state()?))) {
                 Some((_, NatGatewayState::Available)) => return self.keep(&part, &nat).await,
                 Some((failed, NatGatewayState::Failed)) => {
-                    let (code, message) = (failed.failure_code(), failed.failure_message());
+                    let code = failed.failure_code();
+                    let message = failed.failure_message();
                     return Err(service_failure("CreateNatGateway", code, message, 400));
                 }
                 _ => backoff.wait(|| format!("the {part} of `{path}` is still being created")).await?,
@@ -325,7 +335,8 @@ impl Builder<'_> {
         subnet: &str,
         address: &str,
     ) -> Result<OwnedObject<NatGateway>, Failure> {
-        let (aws, path) = (self.aws, self.path);
+        let aws = self.aws;
+        let path = self.path;
         let list = || aws.tagged_nat_gateways(Scope::Part(path, part));
         let is_live = |nat: &NatGateway| {
             matches!(nat.state(), Some(NatGatewayState::Pending | NatGatewayState::Available))

@@ -69,7 +69,8 @@ impl<'a> AgentScheduler<'_, 'a> {
 
 /// The nodes that run a change which failed on another node of their batch.
 fn due_rollbacks<'a>(context: &ScheduleContext<'a>) -> BTreeMap<&'a NodeName, BatchRollback<'a>> {
-    let (desired, failures) = (context.desired, failures_by_batch(context));
+    let desired = context.desired;
+    let failures = failures_by_batch(context);
     if failures.is_empty() || desired.only.is_some() || !desired.state.restores().is_empty() {
         return BTreeMap::new();
     }

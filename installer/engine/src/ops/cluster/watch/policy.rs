@@ -50,7 +50,8 @@ pub(super) struct WatchedNode {
 /// do not fix, such as a network partition.
 pub(super) fn pause_reason(nodes: &[WatchedNode], limit: MaxUnhealthy) -> Option<String> {
     let masters = || nodes.iter().filter(|node| node.role == Role::Master);
-    let (up, all) = (masters().filter(|node| !node.is_down).count(), masters().count());
+    let up = masters().filter(|node| !node.is_down).count();
+    let all = masters().count();
     if up <= all / 2 {
         return Some(format!("only {up} of {all} masters are reachable"));
     }
