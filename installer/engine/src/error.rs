@@ -205,6 +205,12 @@ impl From<ProjectError> for Error {
                     .hint("free up disk space, then run `castrum apply` again; it resumes without repeating \
                          completed steps")
             }
+            ProjectError::Read { ref source, .. } | ProjectError::Write { ref source, .. }
+                if source.kind() == std::io::ErrorKind::PermissionDenied =>
+            {
+                Self::from_error(ErrorClass::Other, &error)
+                    .hint("run the command as the owner of the project's files, such as with `sudo` if root created the cluster")
+            }
             _ => Self::from_error(ErrorClass::Other, &error),
         }
     }

@@ -166,6 +166,9 @@ impl KeyringError {
             Self::Exists { path } => {
                 format!("to give the cluster new keys, move {} elsewhere first", path.display())
             }
+            Self::Write { source, .. } if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
+                "use a writable directory; key files are kept below XDG_CONFIG_HOME, or else below HOME".into()
+            }
             Self::Read { path, .. } | Self::Write { path, .. } => {
                 format!("check the permissions of {} and the free disk space", path.display())
             }
@@ -188,7 +191,13 @@ impl KeyringError {
             Self::NeedsKeyFile { .. } => {
                 "unset CASTRUM_KEYRING_PASSPHRASE and CASTRUM_KEYRING_PASSPHRASE_FILE".into()
             }
-            Self::KeyFileMissing { key } | Self::KeyFileInvalid { key } | Self::WrongKeyFile { key, .. } => {
+            Self::KeyFileMissing { key } => format!(
+                "run the command as the user, and with the HOME, that created this cluster, or copy {} from that \
+                 user; if the key is permanently lost, remove the keyring and run `castrum state recover` to create \
+                 a new one",
+                key.display()
+            ),
+            Self::KeyFileInvalid { key } | Self::WrongKeyFile { key, .. } => {
                 format!(
                     "copy {} from the machine that created this cluster; if the key is permanently lost, \
                      remove the keyring and run `castrum state recover` to create a new one",
