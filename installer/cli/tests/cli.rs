@@ -586,3 +586,13 @@ fn blueprint_option_works_before_and_after_every_command() {
         );
     }
 }
+
+#[test]
+fn missing_blueprint_is_answered_with_init() {
+    let dir = new_project(SMALL);
+    for command in ["validate", "fmt", "plan"] {
+        let output = castrum(dir.path(), &[command, "nowhere.yaml"]);
+        assert_eq!(code(&output), 10, "{command}");
+        assert!(text(&output.stderr).contains("`castrum init`"), "{command}: {output:?}");
+    }
+}

@@ -5,11 +5,18 @@ use std::path::Path;
 
 use castrum_artifacts::atomic;
 
-use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::error::{Error, ErrorClass};
 
 /// Reads a blueprint from a file, or from standard input for `-`.
 pub fn read_blueprint(path: &Path) -> Result<Vec<u8>, Error> {
-    castrum_state::store::read_blueprint(path).with_class(ErrorClass::InvalidBlueprint)
+    castrum_state::store::read_blueprint(path).map_err(|cause| {
+        let error = Error::from_error(ErrorClass::InvalidBlueprint, &cause);
+        if cause.source.kind() == std::io::ErrorKind::NotFound {
+            error.hint("create a blueprint with `castrum init`, or pass another file")
+        } else {
+            error
+        }
+    })
 }
 
 /// Replaces a blueprint atomically. Follows a symbolic link and keeps the file's permissions.

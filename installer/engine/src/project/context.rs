@@ -71,14 +71,7 @@ impl Context {
             let hint = "save the blueprint to a file; only `validate` and `fmt` read from a pipe";
             return Err(Error::usage(text).hint(hint));
         }
-        let bytes = read_blueprint(path).map_err(|error| {
-            if path.exists() {
-                error
-            } else {
-                error.hint("create a blueprint with `castrum init`, or pass another file")
-            }
-        })?;
-        Self::from_bytes(path, &bytes, inputs)
+        Self::from_bytes(path, &read_blueprint(path)?, inputs)
     }
 
     /// Like [`Self::load`], but uses `bytes` as the content of the file at `path`.
