@@ -77,9 +77,15 @@ pub(crate) async fn refuse_inaccessible_clouds(sites: &Sites) -> Result<(), Erro
 }
 
 pub(crate) fn refuse_failures(failures: &[SiteFailure]) -> Result<(), Error> {
-    let mut lines = failures.iter().map(|failure| format!("site `{}`: {}", failure.site, failure.message));
-    let Some(first) = lines.next() else { return Ok(()) };
-    let error = Error { causes: lines.collect(), ..Error::new(ErrorClass::Preflight, first) };
+    let describe = |failure: &SiteFailure| format!("site `{}`: {}", failure.site, failure.message);
+    let error = match failures {
+        [] => return Ok(()),
+        [only] => Error::new(ErrorClass::Preflight, describe(only)),
+        _ => Error {
+            causes: failures.iter().map(describe).collect(),
+            ..Error::new(ErrorClass::Preflight, format!("{} preflight checks failed", failures.len()))
+        },
+    };
     Err(error.with_hints(failures.iter().filter_map(|failure| failure.hint.clone())))
 }
 
