@@ -98,7 +98,11 @@ pub(super) fn color(global: &Global, terminal: bool) -> bool {
 }
 
 fn width(fd: impl AsFd) -> usize {
-    tcgetwinsize(fd).map_or(WIDTH, |size| usize::from(size.ws_col).max(40))
+    match tcgetwinsize(fd) {
+        // A pseudo-terminal whose size was never set, as in many CI systems, reports 0.
+        Ok(size) if size.ws_col > 0 => usize::from(size.ws_col).max(40),
+        _ => WIDTH,
+    }
 }
 
 /// A listener that prints only `Waiting` events, for use while observing the cluster.
