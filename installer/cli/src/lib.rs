@@ -48,10 +48,17 @@ pub fn main() -> ExitCode {
 fn init_logging(global: &args::Global) {
     use tracing_subscriber::EnvFilter;
     let level = ["warn", "warn", "castrum=debug,info", "trace"][usize::from(global.verbose.min(3))];
-    let filter = EnvFilter::try_from_env("CASTRUM_LOG").unwrap_or_else(|_| EnvFilter::new(level));
+    let filter = EnvFilter::try_from_env("CASTRUM_LOG");
+    let shows_only_warnings = filter.is_err() && level == "warn";
     // By default a failed write is reported with `eprintln!`, which panics when standard error is a closed pipe.
     let logger = tracing_subscriber::fmt()
         .log_internal_errors(false)
-        .with_ansi(output::color(global, io::stderr().is_terminal()));
-    let _ = logger.with_env_filter(filter).with_writer(io::stderr).try_init();
+        .with_ansi(output::color(global, io::stderr().is_terminal()))
+        .with_env_filter(filter.unwrap_or_else(|_| EnvFilter::new(level)))
+        .with_writer(io::stderr);
+    if shows_only_warnings {
+        let _ = logger.without_time().with_target(false).try_init();
+    } else {
+        let _ = logger.try_init();
+    }
 }
