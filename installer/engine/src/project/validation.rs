@@ -57,7 +57,7 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
             keys: ["sites", name.as_str(), "provider"].map(str::to_owned).into(),
             code: Code::Advice,
             message: format!("the settings of site `{name}` were not fully validated: {reason}"),
-            hint: Some("`castrum provider list` shows the installed providers".to_owned()),
+            hint: Some(unusable_provider_hint(&reason).to_owned()),
         }));
         if let Some(pool) = validation.default_pool.as_deref().and_then(parse_cidr) {
             default_pools.insert(name.clone(), pool);
@@ -271,4 +271,13 @@ fn validate_with_executable(
     // Use a new thread, because the caller may be inside a Tokio runtime, possibly with simulated time.
     std::thread::scope(|scope| scope.spawn(validate).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+fn unusable_provider_hint(reason: &str) -> &'static str {
+    // The dynamic loader's message names the library.
+    if reason.contains("libvirt.so") {
+        "install the libvirt client library: `libvirt0` on Debian and Ubuntu, or `libvirt-libs` on Rocky Linux"
+    } else {
+        "`castrum provider list` shows the installed providers"
+    }
 }
