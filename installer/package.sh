@@ -27,6 +27,11 @@ fail() {
     exit 1
 }
 
+# Prints the examples and their schema, relative to `blueprints`. The patterns leave out the state of a demo cluster.
+examples() {
+    (cd "$repository/blueprints" && find schema/blueprint.schema.json examples/*.yaml examples/{apps,stack} -type f)
+}
+
 require_binaries() {
     for program in castrum castrum-agent castrum-kube; do
         [ -x "$1/$program" ] || fail "\`$1/$program\` does not exist" 'run `make build` first'
@@ -54,6 +59,9 @@ install_tree() {
         "$binaries/castrum" completion "$shell" >"$prefix/${completions[$shell]}"
     done
     install -D -m 644 -t "$prefix/share/doc/castrum" "$repository"/{LICENSE,blueprints/examples/castrum-watch.service}
+    examples | while read -r file; do
+        install -D -m 644 "$repository/blueprints/$file" "$prefix/share/castrum/$file"
+    done
 }
 
 # Keeps files that others have added, such as a third-party provider.
@@ -63,8 +71,11 @@ uninstall_tree() {
         rm -f "$prefix/$file"
     done
     rm -f "$prefix"/share/man/man1/castrum{,-*}.1
-    for dir in "$prefix"/{libexec,share/doc}/castrum; do
-        [ ! -d "$dir" ] || rmdir --ignore-fail-on-non-empty "$dir"
+    examples | while read -r file; do
+        rm -f "$prefix/share/castrum/$file"
+    done
+    for dir in "$prefix"/{libexec,share,share/doc}/castrum; do
+        [ ! -d "$dir" ] || find "$dir" -type d -empty -delete
     done
 }
 

@@ -92,6 +92,9 @@ fn packages_are_reproducible_and_complete() {
             "/_castrum",
             "/castrum.fish",
             "doc/castrum/castrum-watch.service",
+            "share/castrum/examples/local.yaml",
+            "share/castrum/examples/apps/hello.yaml",
+            "share/castrum/schema/blueprint.schema.json",
         ] {
             assert!(files.contains(file), "{file}: {files}");
         }
