@@ -33,6 +33,7 @@ spec:
               echo "hello from $HOSTNAME" >/www/index.html
               trap exit TERM
               busybox httpd -f -p 8080 -h /www &
+              echo "listening on port 8080"
               wait
           ports:
             - { name: http, containerPort: 8080 }
