@@ -251,3 +251,25 @@ impl PathMapping<'_> {
 fn link_target(entry: &Entry<'_, impl Read>) -> Result<Vec<u8>, EntryError> {
     entry.link_name_bytes().map(Cow::into_owned).ok_or(EntryError::Rule("is a link without a target"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The offsets are from sections 2.1.1, 3.1 and 5.3.1 of the .xz file format.
+    #[test]
+    fn xz_file_cannot_ask_for_gigabytes_of_memory() {
+        let read = |xz: &[u8]| io::read_to_string(decompress(xz)?);
+        let mut xz = liblzma::encode_all(b"text".as_slice(), 0).unwrap();
+        assert_eq!(read(&xz).unwrap(), "text");
+
+        let block_header = &mut xz[12..24];
+        assert_eq!(block_header[..4], [2, 0, 0x21, 1], "one LZMA2 filter, whose property follows");
+        block_header[4] = 40; // A dictionary of 4 GiB.
+        let mut checksum = flate2::Crc::new();
+        checksum.update(&block_header[..8]);
+        block_header[8..].copy_from_slice(&checksum.sum().to_le_bytes());
+        let error = read(&xz).unwrap_err();
+        assert!(error.to_string().contains("memory limit"), "{error}");
+    }
+}

@@ -506,6 +506,19 @@ mod tests {
     }
 
     #[test]
+    fn small_archive_cannot_expand_beyond_the_size_limit() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let gzip = flate2::write::GzEncoder::new(file.as_file(), flate2::Compression::fast());
+        let mut builder = tar::Builder::new(gzip);
+        let mut header = tar::Header::new_gnu();
+        header.set_size(MAX_CHART_BYTES);
+        builder.append_data(&mut header, "a/zeros", io::repeat(0).take(MAX_CHART_BYTES)).unwrap();
+        builder.into_inner().unwrap().finish().unwrap();
+
+        assert_eq!(read_archive(file.path()).unwrap_err().to_string(), "it is larger than 100 MiB");
+    }
+
+    #[test]
     fn archive_entries_cannot_leave_the_chart() {
         let inner = |path| below_top_directory(Path::new(path));
         assert_eq!(inner("a/templates/b.yaml").as_deref(), Some("templates/b.yaml"));
