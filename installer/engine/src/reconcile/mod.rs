@@ -450,14 +450,17 @@ impl<'e> Run<'e> {
             updates = engine.fleet.next_events() => self.apply_updates(updates, observed, desired),
             () = sleep => {}
         }
-        let window = (desired.nodes.len() as u64 * DEBOUNCE_MS_PER_NODE).min(MAX_DEBOUNCE_MS);
-        let window_end = engine.clock.now().plus(window);
-        engine.clock.sleep_until(engine.clock.now().plus(DEBOUNCE_MS)).await;
-        // Steps make progress only while they are polled.
-        while engine.clock.now() < window_end && !engine.cancel.is_set() {
+        let nodes = if engine.cancel.is_set() { 0 } else { desired.nodes.len() as u64 };
+        let window_end =
+            engine.clock.now().plus((nodes * DEBOUNCE_MS_PER_NODE).clamp(DEBOUNCE_MS, MAX_DEBOUNCE_MS));
+        // Steps make progress only while they are polled, so a plain sleep would pause every upload.
+        loop {
             tokio::select! {
                 biased;
-                () = engine.cancel.wait() => engine.events.emit(EventKind::Interrupted),
+                () = engine.cancel.wait(), if !engine.cancel.is_set() => {
+                    engine.events.emit(EventKind::Interrupted);
+                    break;
+                }
                 Some(results) = self.jobs.next(), if !self.jobs.is_empty() => {
                     effects.extend(self.record_results(results, observed));
                 }
