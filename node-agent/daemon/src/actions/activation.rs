@@ -21,8 +21,8 @@ use castrum_model::secrets::SECRETS_DIR;
 use super::ActionError;
 use crate::host::accounts::OwnerIds;
 use crate::host::files::{
-    FileError, make_dir, parent, remove, rename_synced, safe_relative_path, set_mode, set_owner, swap_link,
-    sync_dir, temporary_sibling, write_atomic, write_synced,
+    FileError, commit_tree, make_dir, parent, remove, safe_relative_path, set_mode, set_owner, swap_link,
+    temporary_sibling, write_atomic, write_file,
 };
 use crate::host::systemd::unit_name;
 use crate::paths::Paths;
@@ -45,16 +45,13 @@ pub(crate) fn configure(
     for (path, content) in &component.config {
         let destination = join_inside(&files, path, "the path escapes the config tree")?;
         make_dir(parent(&destination))?;
-        write_synced(&destination, content.as_bytes(), 0o644)?;
+        write_file(&destination, content.as_bytes(), 0o644)?;
     }
     if let Some(unit) = &component.unit {
-        write_synced(&temporary.join(component.unit_name()), unit.as_bytes(), 0o644)?;
+        write_file(&temporary.join(component.unit_name()), unit.as_bytes(), 0o644)?;
     }
     add_secrets(&temporary)?;
-    sync_dir(&files)?;
-    sync_dir(&temporary)?;
-    remove(&target)?;
-    Ok(rename_synced(&temporary, &target)?)
+    Ok(commit_tree(&temporary, &target)?)
 }
 
 /// Rewrites, before every start, the files that only a first start uses, such as the initial member list.
@@ -82,7 +79,7 @@ pub(crate) fn activate(paths: &Paths, manifest: &Manifest, release: &str) -> Res
     for component in &manifest.components {
         let link = unit_link(paths, &component.name);
         if let Some(tree) = config_name(component).filter(|_| component.unit.is_some()) {
-            // Not part of `create_release`, because the releases of older node agents lack this link.
+            // The releases of older node agents lack this link.
             let name = component.unit_name();
             let config = Path::new("../../../config").join(tree);
             swap_link(&target.join(component.name.as_str()).join(&name), &config.join(&name))?;
@@ -113,14 +110,15 @@ fn create_release(target: &Path, manifest: &Manifest) -> Result<(), FileError> {
         if let Some(tree) = config_name(component) {
             let tree = up.join("config").join(tree);
             link("config", tree.join(FILES))?;
+            if component.unit.is_some() {
+                link(&component.unit_name(), tree.join(component.unit_name()))?;
+            }
             if component.secrets.is_some() {
                 link(SECRETS_DIR, tree.join(SECRETS_DIR))?;
             }
         }
-        sync_dir(&dir)?;
     }
-    sync_dir(&temporary)?;
-    rename_synced(&temporary, target)
+    commit_tree(&temporary, target)
 }
 
 /// Creates a data directory and sets its owner and mode. Existing contents are not changed.

@@ -13,7 +13,7 @@ use castrum_model::manifest::BUNDLE_RUNTIME_DIR;
 use tar::{Entry, EntryType};
 
 use crate::host::files::{
-    FileError, digest_of, list_dir, make_dir, parent, remove, rename_synced, safe_relative_path, set_mode,
+    FileError, commit_tree, digest_of, list_dir, make_dir, parent, remove, safe_relative_path, set_mode,
     temporary_sibling,
 };
 use crate::sync::lock;
@@ -42,7 +42,7 @@ pub fn unpack(bundle: &Path, target: &Path, runtimes: &Path) -> Result<(), Unpac
     remove(&temporary)?;
     let result = unpack_into(bundle, &temporary).and_then(|()| {
         link_runtimes(&temporary, runtimes)?;
-        Ok(commit(&temporary, target)?)
+        Ok(commit_tree(&temporary, target)?)
     });
     if result.is_err() {
         remove(&temporary)?;
@@ -107,14 +107,6 @@ pub fn remove_unused_runtimes(store: &Path, runtimes: &Path) -> Result<(), FileE
         }
     }
     Ok(())
-}
-
-fn commit(temporary: &Path, target: &Path) -> Result<(), FileError> {
-    let dir = File::open(temporary).map_err(FileError::context("open", temporary))?;
-    // One `syncfs` covers all files. A bundle has hundreds, and syncing each one would be slow.
-    rustix::fs::syncfs(&dir).map_err(|error| FileError::context("sync", temporary)(error.into()))?;
-    remove(target)?;
-    rename_synced(temporary, target)
 }
 
 fn unpack_into(bundle: &Path, dir: &Path) -> Result<(), UnpackError> {

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 use super::ActionError;
 use super::activation::join_inside;
 use crate::host::accounts::{self, OwnerIds};
-use crate::host::files::{FileError, set_owner, sync_dir, write_synced};
+use crate::host::files::{FileError, set_owner, write_file};
 use crate::identity::{Identity, IdentityError, REENROLLED_FILE};
 
 /// File contents by path in the config tree.
@@ -83,14 +83,13 @@ fn write(files: &Files, tree: &Path, owner: Option<OwnerIds>) -> Result<(), File
     let hand_over = |path: &Path| owner.map_or(Ok(()), |owner| set_owner(path, owner));
     for (path, content) in files {
         let destination = join_inside(tree, path, "the path escapes the config tree")?;
-        write_synced(&destination, content.as_bytes(), 0o400)?;
+        write_file(&destination, content.as_bytes(), 0o400)?;
         if destination.starts_with(&dir) {
             hand_over(&destination)?;
         }
     }
     // The directory changes its owner last, so that the account cannot redirect a write with a symlink.
-    hand_over(&dir)?;
-    sync_dir(&dir)
+    hand_over(&dir)
 }
 
 #[cfg(test)]

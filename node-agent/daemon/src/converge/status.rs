@@ -99,12 +99,18 @@ impl StatusPublisher {
         self.publish(|status| {
             for (name, progress) in &round.decision.phases {
                 if let Some(previous) = status.components.get(name).filter(|c| c.phase != progress.phase) {
-                    tracing::info!(component = %name, from = %previous.phase, to = %progress.phase, note = progress.note, "component phase changed");
+                    tracing::info!(
+                        component = %name,
+                        from = %previous.phase,
+                        to = %progress.phase,
+                        note = progress.note,
+                        "component phase changed"
+                    );
                 }
             }
             machine.write_status(round, status, wall_clock());
-status.reboot_required = is_reboot_required(&self.paths);
-});
+            status.reboot_required = is_reboot_required(&self.paths);
+        });
     }
 
     fn publish(&self, change: impl FnOnce(&mut NodeStatus)) {

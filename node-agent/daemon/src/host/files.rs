@@ -4,11 +4,16 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown, symlink};
 use std::path::{Component, Path, PathBuf};
+use std::thread;
 
 use castrum_model::names::Digest;
 use ring::digest::{Context, SHA256};
+use rustix::fs::{Mode, OFlags};
 
 use super::accounts::OwnerIds;
+
+/// How many files of a tree are flushed at once.
+const SYNC_THREADS: usize = 16;
 
 /// A failed file operation, with its path.
 #[derive(Debug, thiserror::Error)]
@@ -50,15 +55,59 @@ pub(crate) fn write_unsynced(path: &Path, content: &[u8]) -> Result<(), FileErro
     fs::rename(&temporary, path).map_err(FileError::context("replace", path))
 }
 
-/// Writes a file in place and flushes it to the disk.
-pub(crate) fn write_synced(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
+/// Writes a file in place, without waiting for the disk.
+pub(crate) fn write_file(path: &Path, content: &[u8], mode: u32) -> Result<File, FileError> {
     let created = File::options().write(true).create(true).truncate(true).mode(mode).open(path);
     let mut file = created.map_err(FileError::context("create", path))?;
-    let written = file
-        .set_permissions(Permissions::from_mode(mode))
-        .and_then(|()| file.write_all(content))
-        .and_then(|()| file.sync_all());
-    written.map_err(FileError::context("write", path))
+    let written = file.set_permissions(Permissions::from_mode(mode)).and_then(|()| file.write_all(content));
+    written.map_err(FileError::context("write", path))?;
+    Ok(file)
+}
+
+/// Writes a file in place and flushes it to the disk.
+pub(crate) fn write_synced(path: &Path, content: &[u8], mode: u32) -> Result<(), FileError> {
+    write_file(path, content, mode)?.sync_all().map_err(FileError::context("write", path))
+}
+
+/// Flushes the directory `temporary` with all its contents, and then renames it to `target`, which it replaces.
+pub(crate) fn commit_tree(temporary: &Path, target: &Path) -> Result<(), FileError> {
+    sync_concurrently(&files_and_directories(temporary)?)?;
+    remove(target)?;
+    rename_synced(temporary, target)
+}
+
+/// Lists `root` and everything below it, except symlinks.
+fn files_and_directories(root: &Path) -> Result<Vec<PathBuf>, FileError> {
+    let mut found = Vec::new();
+    let mut pending = vec![root.to_owned()];
+    while let Some(path) = pending.pop() {
+        let metadata = fs::symlink_metadata(&path).map_err(FileError::context("inspect", &path))?;
+        if metadata.is_dir() {
+            pending.extend(list_dir(&path)?);
+        }
+        if !metadata.is_symlink() {
+            found.push(path);
+        }
+    }
+    Ok(found)
+}
+
+/// The kernel merges concurrent flushes. One `syncfs` would also wait for the data of every other process.
+fn sync_concurrently(paths: &[PathBuf]) -> Result<(), FileError> {
+    let sync = |path: &PathBuf| {
+        // A component's account owns its directory of secrets, and could put a link or a pipe there.
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let synced = rustix::fs::open(path, flags, Mode::empty()).and_then(rustix::fs::fsync);
+        synced.map_err(io::Error::from).map_err(FileError::context("sync", path))
+    };
+    thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for share in paths.chunks(paths.len().div_ceil(SYNC_THREADS).max(1)) {
+            let spawned = thread::Builder::new().spawn_scoped(scope, move || share.iter().try_for_each(sync));
+            threads.push(spawned.map_err(FileError::context("start a thread to sync", &share[0]))?);
+        }
+        threads.into_iter().try_for_each(|thread| thread.join().expect("flushing does not panic"))
+    })
 }
 
 /// Renames a file, link or directory, and flushes the new name to the disk.
@@ -207,6 +256,25 @@ mod tests {
         remove_atomic(&component_dir).unwrap();
         remove_atomic(&component_dir).unwrap();
         assert_eq!(fs::read_dir(dir.path().join("store")).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn committing_a_tree_covers_nested_files_and_follows_no_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let tree = dir.path().join("new");
+        write_atomic(&tree.join("bin/tool"), b"new", 0o755).unwrap();
+        symlink("..", tree.join("loop")).unwrap();
+        symlink("missing", tree.join("dangling")).unwrap();
+        assert_eq!(
+            files_and_directories(&tree).unwrap(),
+            ["", "bin", "bin/tool"].map(|path| tree.join(path))
+        );
+        assert!(sync_concurrently(&[tree.clone(), tree.join("loop")]).is_err());
+
+        let target = dir.path().join("target");
+        write_atomic(&target.join("old"), b"old", 0o644).unwrap();
+        commit_tree(&tree, &target).unwrap();
+        assert!(target.join("bin/tool").exists() && !target.join("old").exists() && !tree.exists());
     }
 
     #[test]
