@@ -13,7 +13,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, NameError};
@@ -101,6 +101,11 @@ impl ArtifactStore {
         entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
     }
 
+    /// Whether any process began, finished or removed a blob within the last `period`.
+    pub(crate) fn changed_within(&self, period: Duration) -> bool {
+        age(&self.dir).is_some_and(|age| age < period)
+    }
+
     /// Reads a blob from `from`, verifies it, and stores it atomically.
     pub fn put(&self, digest: &Digest, from: &mut impl Read) -> Result<PathBuf, ArtifactStoreError> {
         let mut writer = BlobWriter::begin(&self.dir, digest, None)?;
@@ -171,9 +176,7 @@ impl ArtifactStore {
     ) -> Result<(), ArtifactStoreError> {
         for digest in self.digests().difference(keep) {
             let path = self.path(digest);
-            let modified = fs::metadata(&path).and_then(|meta| meta.modified());
-            let age = modified.ok().and_then(|modified| SystemTime::now().duration_since(modified).ok());
-            if age.is_some_and(|age| age >= older_than) {
+            if age(&path).is_some_and(|age| age >= older_than) {
                 remove(&path)?;
             }
         }
@@ -197,6 +200,11 @@ impl ArtifactStore {
         }
         Ok(())
     }
+}
+
+/// The time since the last modification. `None` if it is unknown, or if the clock was set back.
+fn age(path: &Path) -> Option<Duration> {
+    fs::metadata(path).ok()?.modified().ok()?.elapsed().ok()
 }
 
 /// Implements `artifact put DIGEST`: stores the blob read from `input`.

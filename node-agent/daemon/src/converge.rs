@@ -46,9 +46,11 @@ pub use status::first_status;
 
 /// The longest wait for the next round after a failed one, in milliseconds.
 const RETRY_ROUND_MS: u64 = 5_000;
-/// How often a master without a manifest looks for uploaded blobs, in milliseconds. The first components then start
+/// How often a master that expects uploads looks for them, in milliseconds. The first components then start
 /// while the other bundles are being uploaded.
-const UPLOAD_POLL_MS: u64 = 200;
+const UPLOAD_POLL_MS: u64 = 150;
+/// How long a master expects further uploads after its artifact store has changed.
+const UPLOAD_GAP: Duration = Duration::from_secs(3);
 /// How often a master deletes unused blobs, in milliseconds. It also does so after each new manifest.
 const COLLECT_EVERY_MS: u64 = 3_600_000;
 /// How long a backup snapshot is kept after the last manifest stops referencing it. Another node may be about
@@ -222,10 +224,9 @@ impl Converger {
         if let Some(signed) = self.machine.take_unsaved(now.monotonic) {
             self.accept(signed);
         }
+        let upload = self.expects_upload().then(|| now.monotonic.plus(UPLOAD_POLL_MS));
         let Some(manifest) = self.machine.manifest().cloned() else {
             self.status.report_blobs(self.executor.context.artifact_store.digests());
-            let is_master = self.executor.context.identity.role == Role::Master;
-            let upload = is_master.then(|| now.monotonic.plus(UPLOAD_POLL_MS));
             return upload.into_iter().chain(self.machine.retry_unsaved_at()).min();
         };
         let result = self.converge(manifest, now).map_err(|error| chain(&error));
@@ -234,7 +235,14 @@ impl Converger {
             Some(now.monotonic.plus(RETRY_ROUND_MS))
         });
         self.status.round_ended(result.err());
-        wake_at.into_iter().chain(self.machine.retry_unsaved_at()).min()
+        [wake_at, upload, self.machine.retry_unsaved_at()].into_iter().flatten().min()
+    }
+
+    /// Another process stores the uploads, so no event announces them.
+    fn expects_upload(&self) -> bool {
+        let context = &self.executor.context;
+        context.identity.role == Role::Master
+            && (self.machine.manifest().is_none() || context.artifact_store.changed_within(UPLOAD_GAP))
     }
 
     fn converge(&mut self, manifest: Arc<Manifest>, now: Now) -> Result<Option<Timestamp>, RoundError> {
