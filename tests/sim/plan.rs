@@ -558,7 +558,7 @@ fn missing_blobs_are_uploaded_only_to_the_master_that_already_has_some() {
 }
 
 #[test]
-fn bundles_on_the_longest_chain_of_dependencies_are_uploaded_first() {
+fn bundles_with_the_most_dependents_are_uploaded_first() {
     let mut fixture = PlanFixture::converged(&small(1));
     for master in ["masters-1", "masters-2", "masters-3"] {
         fixture.edit_status(master, |status| status.blobs.clear());

@@ -36,12 +36,12 @@ pub(crate) fn plan(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) -> Uploa
 }
 
 /// The blobs to upload: the agent binary, which new nodes need first, then the bundles, then the snapshots to restore.
-/// Bundles on the longest chain of dependencies come first, so that the chain starts while the others are uploaded.
+/// The components with the most dependents come first, so that they start while the others are uploaded.
 fn required_blobs(draft: &Draft<'_>) -> Vec<Blob> {
     let renderer = &draft.desired.renderer;
-    let chain_lengths = dependent_chain_lengths(renderer);
+    let dependents = transitive_dependents(renderer);
     let mut names: Vec<_> = renderer.names().collect();
-    names.sort_by_key(|name| (Reverse(chain_lengths[name]), renderer.wave(name), *name));
+    names.sort_by_key(|name| (Reverse(dependents[name].len()), renderer.wave(name), *name));
     let mut blobs = Vec::new();
     let snapshots = draft.desired.state.restores().values().map(|restore| &restore.snapshot);
     let bundles = names.into_iter().flat_map(|name| renderer.bundles(name));
@@ -53,18 +53,18 @@ fn required_blobs(draft: &Draft<'_>) -> Vec<Blob> {
     blobs
 }
 
-/// For each component, the number of components on the longest chain that waits for it.
-fn dependent_chain_lengths(renderer: &Renderer) -> BTreeMap<&ComponentName, u32> {
-    let mut dependents_first: Vec<_> = renderer.names().collect();
-    dependents_first.sort_by_key(|name| Reverse(renderer.wave(name)));
+/// For each component, the components that wait for it, directly or through others.
+fn transitive_dependents(renderer: &Renderer) -> BTreeMap<&ComponentName, BTreeSet<&ComponentName>> {
+    let mut last_wave_first: Vec<_> = renderer.names().collect();
+    last_wave_first.sort_by_key(|name| Reverse(renderer.wave(name)));
 
-    let mut lengths = BTreeMap::new();
-    for name in dependents_first {
-        let own = *lengths.entry(name).or_insert(0);
+    let mut dependents: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for name in last_wave_first {
+        let mut waiting = dependents.entry(name).or_default().clone();
+        waiting.insert(name);
         for required in renderer.requires(name) {
-            let length = lengths.entry(required).or_insert(0);
-            *length = (own + 1).max(*length);
+            dependents.entry(required).or_default().extend(waiting.iter().copied());
         }
     }
-    lengths
+    dependents
 }
