@@ -33,11 +33,14 @@ find_conflicts "$@"
 find /opt/castrum /var/lib/castrum /var/log/castrum /etc/systemd/system/castrum-* ! -type d -printf 'file %p\n' -quit 2>/dev/null
 # VPNs such as Tailscale and WireGuard keep their routes in tables of their own.
 ip -4 -oneline route show table all 2>/dev/null | sed 's/^/route /'
-for port; do
-    case $port in tcp:*) listens=0A ;; udp:*) listens=07 ;; *) continue ;; esac
-    hex=$(printf ':%04X' "${port#*:}")
-    cat "/proc/net/${port%:*}" "/proc/net/${port%:*}6" 2>/dev/null |
-        awk -v port="$hex\$" -v listens="$listens" '$2 ~ port && $4 == listens { found = 1 } END { exit !found }' &&
-        echo "port ${port#*:}/${port%:*}"
+# Each socket table is read once, because the kernel scans all its buckets. The state is 0A for a TCP listener, 07 for UDP.
+for protocol in tcp udp; do
+    cat "/proc/net/$protocol" "/proc/net/${protocol}6" 2>/dev/null | awk -v protocol="$protocol" -v arguments="$*" '
+        $4 == (protocol == "tcp" ? "0A" : "07") { sub(".*:", "", $2); bound[$2] = 1 }
+        END {
+            count = split(arguments, words, " ")
+            for (i = 1; i <= count; i++)
+                if (sub("^" protocol ":", "", words[i]) && sprintf("%04X", words[i] + 0) in bound) print "port " words[i] "/" protocol
+        }'
 done
 exit 0
