@@ -44,7 +44,7 @@ DEBIAN_MIRROR ?= $(shell { apt-get indextargets --format '$$(SITE)' 'Origin: Deb
 	grep -qx ID=debian /etc/os-release && apt-get indextargets --no-release-info --format '$$(SITE)' 'Component: main'; \
 	grep -o 'http://[a-z.]*/debian' /usr/bin/mmdebstrap; } 2>/dev/null | \
 	grep -m1 '^http[^@]*/debian$$')
-build build-quick build-quick-vm cli bench: export CASTRUM_DEFAULT_DEBIAN_MIRROR = $(DEBIAN_MIRROR)
+build build-quick build-quick-vm cli: export CASTRUM_DEFAULT_DEBIAN_MIRROR = $(DEBIAN_MIRROR)
 ifeq ($(shell grep -sx ID=debian /etc/os-release),)
 test-%: export CASTRUM_DEBIAN_MIRROR ?= $(DEBIAN_MIRROR)
 endif
@@ -156,9 +156,10 @@ docs:
 	docs/site/build.py $(TARGET)/docs
 	docs/site/check_links.py $(TARGET)/docs
 
-# ONLY=kubernetes selects benchmarks by name.
+# ONLY=kubernetes selects benchmarks by name. Only the programs that `bench` measures need an optimized build.
 bench: setup-vm build $(if $(ONLY),,bench-clouds)
-	cargo run --release --package castrum-tests --bin bench -- $(ONLY)
+	$(CARGO) build --bin bench --test clouds
+	$(TARGET)/debug/bench $(ONLY)
 
 # Counts API calls, so it needs no optimized build. OpenStack is included while its testbed is up.
 BENCH_CLOUDS ?= $(EMULATED) $(if $(wildcard $(TARGET)/openstack/run/ready),openstack)
