@@ -377,7 +377,7 @@ impl NodeContext<'_> {
     fn publish(&mut self, round: Option<&Round>, problem: Option<String>) {
         let now = self.node.clock(self.now);
         let Node { core, files, failed_agent_update, run, .. } = &mut *self.node;
-        let Some(status) = &mut run.status else { return };
+        let Some(status) = &mut *run.status else { return };
         let changed = update_status(status, problem, now, |status| {
             status.failed_agent_update.clone_from(failed_agent_update);
             match round {

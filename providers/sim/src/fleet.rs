@@ -124,7 +124,10 @@ fn append_updates(state: &WorldState, after: u64, attached_at: u64, updates: &mu
 impl Node {
     /// The node's last reported status, with its age.
     fn last_status(&self, now: Timestamp) -> Option<FleetEvent> {
-        let mut status = self.run.status.as_ref().filter(|_| self.run.reported_version > 0)?.clone();
+        if self.run.reported_version == 0 {
+            return None;
+        }
+        let mut status = self.run.status.to_value()?;
         let reported_at = if self.is_reporting() { now } else { self.last_heartbeat };
         status.at = self.clock(reported_at);
         Some(FleetEvent::Status(Box::new(status), now.since(reported_at)))

@@ -28,7 +28,7 @@ pub(crate) trait FromLine: Sized {
     fn from_line(line: &str) -> serde_json::Result<Self>;
 }
 
-/// A value, or the line that it is parsed from on first use. The default is a placeholder that must be replaced.
+/// A value, or the line that it is parsed from on first use.
 #[derive(Debug, Clone)]
 pub(crate) struct Lazy<T> {
     line: Option<Line>,
@@ -40,15 +40,47 @@ impl<T> Lazy<T> {
         Self { line: Some(line), value: OnceLock::new() }
     }
 
+    /// Has no value, and must be replaced before use.
+    pub(crate) fn placeholder() -> Self {
+        Self { line: None, value: OnceLock::new() }
+    }
+
     /// The line that the value comes from; `None` if the value may have changed since.
-    pub(crate) fn line(&self) -> Option<&Line> {
+    fn line(&self) -> Option<&Line> {
         self.line.as_ref()
     }
 }
 
-impl<T> Default for Lazy<T> {
+impl<T: FromLine> Lazy<T> {
+    /// Returns a copy of the value. An unparsed value stays unparsed, so that it is in memory only once.
+    pub(crate) fn to_value(&self) -> T
+    where
+        T: Clone,
+    {
+        self.value.get().cloned().unwrap_or_else(|| self.parse())
+    }
+
+    fn parse(&self) -> T {
+        // The masters' lines are parsed on loading, so a file in another format has been refused already.
+        let value = self.line().and_then(|line| T::from_line(&line.read().ok()?).ok());
+        value.expect("the simulator's state file is intact")
+    }
+
+    /// The value's line: the saved one if the value is unchanged, or else the result of `serialize`.
+    pub(crate) fn to_line(
+        &self,
+        serialize: impl FnOnce(&T) -> serde_json::Result<String>,
+    ) -> io::Result<String> {
+        match self.line() {
+            Some(line) => line.read(),
+            None => Ok(serialize(self)?),
+        }
+    }
+}
+
+impl<T: Default> Default for Lazy<T> {
     fn default() -> Self {
-        Self { line: None, value: OnceLock::new() }
+        T::default().into()
     }
 }
 
@@ -62,9 +94,7 @@ impl<T: FromLine> Deref for Lazy<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        // The masters' lines are parsed on loading, so a file in another format has been refused already.
-        let parse = || T::from_line(&self.line()?.read().ok()?).ok();
-        self.value.get_or_init(|| parse().expect("the simulator's state file is intact"))
+        self.value.get_or_init(|| self.parse())
     }
 }
 

@@ -63,14 +63,16 @@ pub(crate) struct Node {
     pub(crate) paused: bool,
     /// Whether the machine hangs. The provider still reports it as running.
     pub(crate) hung: bool,
-    /// The node agent's state machine. It has its own line in the world's file.
-    #[serde(skip)]
+    /// The node agent's state machine. Like each lazy field, it has its own line in the world's file.
+    #[serde(skip, default = "Lazy::placeholder")]
     pub(crate) core: Lazy<NodeMachine<Identity>>,
     /// The node's files, blobs and accounts. The other fields of `NodeFacts` are unused.
-    pub(crate) files: NodeFacts,
+    #[serde(skip)]
+    pub(crate) files: Lazy<NodeFacts>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) state_copy: Option<StateCopy>,
-    pub(crate) units: BTreeMap<ComponentName, Unit>,
+    #[serde(skip)]
+    pub(crate) units: Lazy<BTreeMap<ComponentName, Unit>>,
     /// For each component that is draining this node, the workloads that still run.
     pub(crate) tasks: BTreeMap<ComponentName, RemainingWorkloads>,
     /// The digest of the running node agent binary.
@@ -134,7 +136,7 @@ impl Backend for Identity {
     }
 }
 
-/// A node's line in the world's file is its identity and its state.
+/// The line of a state machine is its identity and its state.
 impl FromLine for NodeMachine<Identity> {
     fn from_line(line: &str) -> serde_json::Result<Self> {
         let (identity, state) = serde_json::from_str(line)?;
@@ -142,7 +144,7 @@ impl FromLine for NodeMachine<Identity> {
     }
 }
 
-/// The accepted manifest in a node's line.
+/// The accepted manifest in the line of a state machine.
 impl FromLine for Arc<Manifest> {
     fn from_line(line: &str) -> serde_json::Result<Self> {
         #[derive(Deserialize)]
@@ -150,6 +152,24 @@ impl FromLine for Arc<Manifest> {
             manifest: Arc<Manifest>,
         }
         serde_json::from_str(line).map(|(_, state): (Identity, Accepted)| state.manifest)
+    }
+}
+
+impl FromLine for NodeFacts {
+    fn from_line(line: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(line)
+    }
+}
+
+impl FromLine for BTreeMap<ComponentName, Unit> {
+    fn from_line(line: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(line)
+    }
+}
+
+impl FromLine for Option<NodeStatus> {
+    fn from_line(line: &str) -> serde_json::Result<Self> {
+        serde_json::from_str(line)
     }
 }
 
@@ -209,7 +229,7 @@ pub(crate) struct VolatileState {
     /// Events that came due while the node was frozen.
     pub(crate) deferred: Vec<NodeEvent>,
     /// The node agent's current status. The masters see it once it has been reported.
-    pub(crate) status: Option<NodeStatus>,
+    pub(crate) status: Lazy<Option<NodeStatus>>,
     pub(crate) report_scheduled: bool,
     /// The value of `Peers::version` when the node's last status reached the masters; 0 if none has.
     pub(crate) reported_version: u64,
@@ -239,9 +259,9 @@ impl Node {
             paused: false,
             hung: false,
             core: NodeMachine::new(Identity { name, incarnation }, NodeState::default()).into(),
-            files: NodeFacts::default(),
+            files: Lazy::default(),
             state_copy: None,
-            units: BTreeMap::new(),
+            units: Lazy::default(),
             tasks: BTreeMap::new(),
             agent_binary: None,
             failed_agent_update: None,
@@ -274,7 +294,8 @@ impl Node {
     /// Cuts the power: processes and memory are lost, and disks are kept.
     pub(crate) fn lose_power(&mut self) {
         self.system = OsState::Off;
-        (self.paused, self.hung) = (false, false);
+        self.paused = false;
+        self.hung = false;
         for unit in self.units.values_mut() {
             (unit.state, unit.started_since_boot) = (UnitState::Inactive, false);
         }
@@ -290,7 +311,9 @@ impl Node {
     pub(crate) fn start_agent(&mut self, cluster: &ClusterId, now: Timestamp) {
         self.run.jobs.retain(|_, job| job.action.starts());
         self.run.checks.clear();
-        (self.run.wake_at, self.run.pending_agent, self.run.settled) = (None, None, None);
+        self.run.wake_at = None;
+        self.run.pending_agent = None;
+        self.run.settled = None;
 
         // Start later than the previous process, even in the same instant: start times order the statuses.
         let last = self.run.status.take();
@@ -337,7 +360,7 @@ impl Node {
             (name, observed)
         };
         let components = self.core.watched_components().into_iter().map(observe).collect();
-        Observation { manifest, files: self.files.clone(), components, reading_logs: false }
+        Observation { manifest, files: NodeFacts::clone(&self.files), components, reading_logs: false }
     }
 }
 

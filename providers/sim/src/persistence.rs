@@ -3,9 +3,9 @@
 //! The file is replaced atomically. Resources, node state and the time are kept. Running actions are lost, as if every agent had
 //! been restarted.
 //!
-//! The first line is a [`SavedWorld`] in JSON. One line for each node follows, in the order of their names, with the
-//! state of its node agent after its length in bytes. Those lines hold most of the data, and that of a [`Settled`] node is
-//! read only on use.
+//! The first line is a [`SavedWorld`] in JSON. Four lines for each node follow, in the order of the nodes' names: the
+//! state of its node agent, its files, its units and its status. Each starts with its length in bytes. Those lines hold most
+//! of the data, and those of a [`Settled`] node are read only on use.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,13 +16,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use castrum_agent_core::NodeMachine;
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ClusterId, ComponentName, NodeName, Role, SiteName, Timestamp};
-use castrum_model::status::NodeStatus;
 use serde::{Deserialize, Serialize};
 
-use crate::lazy::{FromLine as _, Lazy, Line};
+use crate::lazy::{FromLine, Lazy, Line};
 use crate::node::{AgentState, Node, OsState};
 use crate::quorum::Quorum;
 use crate::resources::ResourceStore;
@@ -52,7 +50,7 @@ struct SavedWorld<'a> {
     resources: Cow<'a, ResourceStore>,
     nodes: Cow<'a, BTreeMap<NodeName, Node>>,
     /// The settled nodes that have accepted the manifest that the masters store.
-    settled: BTreeMap<NodeName, (Settled, Cow<'a, NodeStatus>)>,
+    settled: BTreeMap<NodeName, Settled>,
     /// The manifests that the masters store for all other nodes.
     manifests: BTreeMap<NodeName, Arc<Manifest>>,
     #[serde(default)]
@@ -102,6 +100,12 @@ impl WorldFile {
         let mut first_line = String::new();
         io::BufReader::with_capacity(BUFFER_BYTES, &*file).read_line(&mut first_line).map_err(read_error)?;
         let mut offset = first_line.len() as u64;
+        let mut next_line = || {
+            let line = line_at(&file, offset).map_err(read_error)?;
+            offset = line.offset + u64::from(line.length) + 1;
+            Ok::<_, WorldError>(line)
+        };
+
         let mut saved: SavedWorld<'_> = serde_json::from_str(&first_line).map_err(parse_error)?;
         if saved.cluster != state.cluster {
             return Err(WorldError::OtherCluster { path: self.path.clone(), cluster: saved.cluster });
@@ -110,18 +114,25 @@ impl WorldFile {
         state.stored = manifests.map(|(name, manifest)| (name, StoredManifest::new(manifest, 0))).collect();
         state.nodes = saved.nodes.into_owned();
         for (name, node) in &mut state.nodes {
-            let line = line_at(&file, offset).map_err(read_error)?;
-            offset = line.offset + u64::from(line.length) + 1;
-            let Some((settled, status)) = saved.settled.remove(name) else {
-                node.core =
-                    NodeMachine::from_line(&line.read().map_err(read_error)?).map_err(parse_error)?.into();
+            let core = next_line()?;
+            let files = next_line()?;
+            let units = next_line()?;
+            let status = next_line()?;
+            let Some(settled) = saved.settled.remove(name) else {
+                node.core = self.parse(&core)?;
+                node.files = self.parse(&files)?;
+                node.units = self.parse(&units)?;
                 continue;
             };
-            let manifest = Lazy::unparsed(line.clone());
+
+            let manifest = Lazy::unparsed(core.clone());
             let id = settled.manifest.clone();
             state.stored.insert(name.clone(), StoredManifest { manifest, id, role: node.role, version: 0 });
-            node.core = Lazy::unparsed(line);
-            (node.run.settled, node.run.status) = (Some(settled), Some(status.into_owned()));
+            node.core = Lazy::unparsed(core);
+            node.files = Lazy::unparsed(files);
+            node.units = Lazy::unparsed(units);
+            node.run.status = Lazy::unparsed(status);
+            node.run.settled = Some(settled);
         }
         for (name, stored) in &mut state.stored {
             stored.version = state.peers.record_update(name, 0);
@@ -132,6 +143,13 @@ impl WorldFile {
         // The file is up to date, so loading counts as a save.
         (self.save_duration, self.saved_at) = (start.elapsed(), Some(Instant::now()));
         Ok(true)
+    }
+
+    fn parse<T: FromLine>(&self, line: &Line) -> Result<Lazy<T>, WorldError> {
+        let text = line.read().map_err(|source| WorldError::Read { path: self.path.clone(), source })?;
+        T::from_line(&text)
+            .map(Lazy::from)
+            .map_err(|source| WorldError::Parse { path: self.path.clone(), source })
     }
 
     pub(crate) fn check_same_path(&self, path: &Path) -> Result<(), WorldError> {
@@ -164,15 +182,14 @@ impl WorldFile {
         let mut settled = BTreeMap::new();
         let mut manifests = BTreeMap::new();
         for (name, stored) in &state.stored {
-            let node = state.nodes.get(name);
-            let found = node.and_then(|node| node.settled().zip(node.run.status.as_ref().map(Cow::Borrowed)));
-            match found.filter(|(found, _)| found.manifest == stored.id) {
+            let found = state.nodes.get(name).and_then(Node::settled);
+            match found.filter(|found| found.manifest == stored.id) {
                 Some(found) => drop(settled.insert(name.clone(), found)),
                 None => drop(manifests.insert(name.clone(), Arc::clone(&stored.manifest))),
             }
         }
         let saved = SavedWorld {
-            format_version: 3,
+            format_version: 4,
             cluster: state.cluster.clone(),
             time: state.time,
             resources: Cow::Borrowed(&state.resources),
@@ -187,12 +204,16 @@ impl WorldFile {
         }
         let mut file = io::BufWriter::with_capacity(BUFFER_BYTES, fs::File::create(&temp_path)?);
         serde_json::to_writer(&mut file, &saved)?;
-        for Node { core, .. } in state.nodes.values() {
-            let line = match core.line() {
-                Some(line) => line.read()?,
-                None => serde_json::to_string(&(core.backend(), core.state()))?,
-            };
-            write!(file, "\n{:0LENGTH_DIGITS$}{line}", line.len())?;
+        for node in state.nodes.values() {
+            let lines = [
+                node.core.to_line(|core| serde_json::to_string(&(core.backend(), core.state())))?,
+                node.files.to_line(serde_json::to_string)?,
+                node.units.to_line(serde_json::to_string)?,
+                node.run.status.to_line(serde_json::to_string)?,
+            ];
+            for line in lines {
+                write!(file, "\n{:0LENGTH_DIGITS$}{line}", line.len())?;
+            }
         }
         file.into_inner()?;
         fs::rename(&temp_path, &self.path)

@@ -59,7 +59,7 @@ impl Node {
         if self.run.settled.take().is_none() {
             return;
         }
-        let (Some(manifest), Some(status)) = (self.core.manifest(), &self.run.status) else { return };
+        let (Some(manifest), Some(status)) = (self.core.manifest(), &*self.run.status) else { return };
         for component in &manifest.components {
             let Some(reported) = status.components.get(&component.name) else { continue };
             let checks = component.checks.iter();
@@ -77,7 +77,7 @@ impl WorldState {
         let Some(node) = self.nodes.get_mut(name) else { return false };
         let breaks_checks = self.sites[&node.machine.site].settings.breaks_checks();
         let Some(settled) = node.run.settled.take().filter(|_| node.is_running() && !breaks_checks) else {
-            node.run.status = None;
+            node.run.status = None.into();
             return false;
         };
         node.run.boot_count = settled.boot_count;
