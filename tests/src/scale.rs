@@ -82,6 +82,13 @@ impl Project {
         command.env("CASTRUM_LOG", "castrum_provider_sim=debug,warn");
         process::measure(&mut command, LIMITS)
     }
+
+    /// Measures a command that changes nothing five times, and returns the run with the median CPU time.
+    pub fn measure_median(&self, args: &[&str]) -> Outcome<Usage> {
+        let mut runs = (0..5).map(|_| self.measure(args)).collect::<Outcome<Vec<_>>>()?;
+        runs.sort_by(|left, right| left.cpu.total_cmp(&right.cpu));
+        Ok(runs.swap_remove(runs.len() / 2))
+    }
 }
 
 /// The CPU-seconds that the simulator logged as its own; `None` if it logged nothing, as in a killed process.

@@ -297,10 +297,14 @@ fn report_scale(table: &mut Table) -> Result<(), Error> {
     }
     if thousand.exceeded.is_none() {
         // With this flag, a plan that has changes fails the benchmark.
-        let unchanged = cluster.measure(&["plan", "--detailed-exitcode"])?;
+        let unchanged = cluster.measure_median(&["plan", "--detailed-exitcode"])?;
         table.print_usage("plan of 1,000 nodes, no changes", &unchanged, 0.3, no_goal);
         if let Some(terraform) = &terraform {
-            table.print_comparison(&terraform.measure(&["plan", "-detailed-exitcode"])?, &unchanged, 10.0);
+            table.print_comparison(
+                &terraform.measure_median(&["plan", "-detailed-exitcode"])?,
+                &unchanged,
+                10.0,
+            );
         }
     }
 
