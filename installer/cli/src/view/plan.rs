@@ -342,6 +342,10 @@ fn describe(step: &Step, tracker: &mut Tracker<'_>) -> (char, LineKind, String) 
             (sign, LineKind::Decommission(*stage), node.to_string())
         }
         Action::Publish { manifest, .. } => {
+            // The same manifest may also start a component, and its line then names only that.
+            if matches!(step.reason, StepReason::ComponentsChanged | StepReason::KeysChangedWithRestart) {
+                tracker.totals.reconfigured.insert(manifest.node.clone());
+            }
             let (sign, kind) = tracker.publish(manifest);
             (sign, kind, manifest.node.to_string())
         }
