@@ -72,7 +72,7 @@ pub(crate) fn plan_digest(context: &Context, plan: &PlanReport) -> Result<Digest
     let record = project.read_record()?;
     let rounds = plan.forecast.rounds.iter();
     let steps: Vec<Vec<_>> =
-        rounds.map(|round| round.steps.iter().map(|step| &step.action).collect()).collect();
+        rounds.map(|round| round.steps.iter().map(|step| Digest::of_json(&step.action)).collect()).collect();
     // The diffs of objects are left out, because a template may render random values.
     let software = (&plan.software.changes, plan.software.delete_volumes, &plan.software.unobserved);
     // Sizes change all the time, and with them the targets of moves and the causes of losses.
