@@ -174,6 +174,20 @@ fn to_replace(cluster: &Cluster, nodes: &[&str]) -> PlanFixture {
 }
 
 #[test]
+fn forecast_follows_a_replacement_of_one_node_at_a_time_to_its_end() {
+    let mut fixture = PlanFixture::converged(&cluster(80, 1));
+    let nodes: Vec<_> = fixture.desired.nodes.keys().cloned().collect();
+    fixture.desired.state.mark_for_replacement(nodes.clone());
+
+    let forecast = forecast(&fixture.desired, &fixture.observed, fixture.now).expect("manifests render");
+
+    assert_eq!(forecast.progress, Progress::Converged);
+    assert!(forecast.rounds.len() > 500, "{} rounds", forecast.rounds.len());
+    let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
+    assert_eq!(steps.filter(|step| matches!(step.action, Action::Remove { .. })).count(), nodes.len());
+}
+
+#[test]
 fn replaced_master_is_removed_as_a_member_before_its_machine_is_deleted() {
     let mut fixture = to_replace(&small(1), &["masters-2"]);
     let waits = fixture.condition("remove here/machine/masters-2");

@@ -19,12 +19,16 @@ use castrum_model::wire::ManifestVersion;
 
 use crate::desired::{Desired, DesiredNode};
 use crate::observed::{DecommissionStage, Observed};
-use crate::plan::{Action, Blocked, Condition, Forecast};
+use crate::plan::{Action, Blocked, Condition, Forecast, Step, StepReason};
 use crate::planner::Planner;
 pub(crate) use classes::NewAgents;
 
-/// An upper bound on rounds. A real cluster needs a few rounds per level of component dependencies.
-const MAX_ROUNDS: usize = 400;
+/// The rounds that a forecast may take for work that does not grow with the cluster, such as changing the masters.
+const BASE_ROUNDS: usize = 400;
+/// The further rounds for each node. Replacing a node of the `kubernetes` stack takes ten.
+const ROUNDS_PER_NODE: usize = 30;
+/// Limits the product of rounds and nodes, because each round visits every node. This many take up to a CPU-minute.
+const MAX_NODE_VISITS: usize = 1_500_000;
 
 /// A forecast and the state that it ends in.
 #[derive(Debug, Clone)]
@@ -36,7 +40,7 @@ pub struct ForecastOutcome {
     pub observed: Observed,
 }
 
-/// Forecasts rounds until no step is left, even after waiting, or until `MAX_ROUNDS` is reached.
+/// Forecasts rounds until no step is left, even after waiting, or until the forecast [is truncated](Forecast::is_truncated).
 pub fn forecast(desired: &Desired, observed: &Observed, now: Timestamp) -> Result<Forecast, RenderError> {
     preview(&mut Planner::for_preview(desired, observed), desired, observed, now)
 }
@@ -85,6 +89,7 @@ fn run(
     observed: &Observed,
     now: Timestamp,
 ) -> Result<ForecastOutcome, RenderError> {
+    let max_rounds = max_rounds(desired.nodes.len().max(observed.nodes.len()));
     let indices = desired.nodes.keys().cloned().zip(1..).collect();
     let desired = desired.clone();
     let observed = observed.clone();
@@ -97,12 +102,15 @@ fn run(
         let idle = next.steps.is_empty()
             && !cluster.simulate_first_heartbeats()
             && !(cluster.before_first_wait && next.blocked.iter().any(ends_with_time));
-        let last = idle || rounds.len() >= MAX_ROUNDS;
+        let last = idle || rounds.len() >= max_rounds;
         if !rounds.is_empty() && !last {
             next.blocked = Vec::new();
         }
-        for step in &next.steps {
+        for step in &mut next.steps {
             cluster.assume(&step.action);
+            if !rounds.is_empty() {
+                drop_live_config(step);
+            }
         }
         if !next.steps.is_empty() || last {
             next.steps.shrink_to_fit();
@@ -121,6 +129,25 @@ fn run(
             classes.extend(new_agents.fold(&mut cluster.desired, &mut cluster.observed));
         }
         cluster.let_time_pass();
+    }
+}
+
+fn max_rounds(nodes: usize) -> usize {
+    (MAX_NODE_VISITS / nodes.max(1)).clamp(BASE_ROUNDS, BASE_ROUNDS + nodes * ROUNDS_PER_NODE)
+}
+
+/// Drops a master's live config from a step that changes nothing else. Those files list all nodes and change with every batch of
+/// replacements, so they would take memory that grows with the square of the nodes. The step's `content` still covers them.
+fn drop_live_config(step: &mut Step) {
+    if step.reason == StepReason::LiveConfigChanged
+        && let Action::Publish { manifest, .. } = &mut step.action
+        && manifest.role == Role::Master
+    {
+        for component in &mut Arc::make_mut(manifest).components {
+            if !component.live_config.is_empty() {
+                Arc::make_mut(component).live_config.clear();
+            }
+        }
     }
 }
 

@@ -77,8 +77,9 @@ pub enum Progress {
 /// A preview of the remaining rounds of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Forecast {
-    /// The plan of each round. The last has no steps, unless the forecast hit its round limit. Only the first and
-    /// the last list their waits: in between, most components of every node wait for a later round.
+    /// The plan of each round. The last has no steps, unless the forecast is truncated. Only the first and
+    /// the last list their waits: in between, most components of every node wait for a later round. After the first round, a step
+    /// that changes only a master's live config has the digest of its manifest, but not those files.
     pub rounds: Vec<Plan>,
     /// New agent nodes that get the same manifests in the same rounds. `rounds` has the `Publish` steps of each key, which
     /// stand for those of the nodes in its value too. Such steps only start components. All other steps are listed for every node.
@@ -89,6 +90,11 @@ pub struct Forecast {
 }
 
 impl Forecast {
+    /// Whether the run has more rounds than a forecast follows in a cluster of this size.
+    pub fn is_truncated(&self) -> bool {
+        self.progress == Progress::Pending && self.rounds.last().is_some_and(|round| !round.steps.is_empty())
+    }
+
     /// Returns the forecast with the `Publish` steps of every node, and without `classes`.
     #[must_use]
     pub fn expanded(mut self) -> Self {

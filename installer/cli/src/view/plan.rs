@@ -475,6 +475,14 @@ impl Totals {
         if is_refused {
             return format!("Plan: {}. This plan cannot be applied.", parts.join("; "));
         }
+        if forecast.is_truncated() {
+            return format!(
+                "Incomplete plan: {}. These numbers and the disruption warnings cover only the first {}, and `apply` \
+                 continues after them. For a complete plan, change fewer groups at once, or raise `rollout.maxUnavailable`.",
+                parts.join("; "),
+                counted(rounds, "round")
+            );
+        }
         format!("Plan: {}. Afterwards {end}.", parts.join("; "))
     }
 }

@@ -10,7 +10,9 @@ use castrum_model::preflight::{self, PreflightFailure, PreflightReport};
 use castrum_planner::event::EventKind;
 use castrum_planner::forecast::forecast;
 use castrum_planner::lock::StateChange;
-use castrum_planner::plan::{Action, FailureArea, FailureReason, Plan, PlanFailure, Step, StepReason};
+use castrum_planner::plan::{
+    Action, FailureArea, FailureReason, Plan, PlanFailure, Progress, Step, StepReason,
+};
 use clap::ValueEnum as _;
 use insta::assert_snapshot;
 
@@ -40,6 +42,16 @@ fn first_plan_lists_every_round() {
     let json = plan_json(&forecast, no_changes(), &case.observed);
     assert_eq!(json["summary"]["create"], 8);
     assert_snapshot!("a_first_plan_in_numbers", json_text(&json["summary"]));
+}
+
+#[test]
+fn truncated_plan_is_called_incomplete() {
+    let case = blank(GROUPS);
+    let mut forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
+    forecast.rounds.truncate(2);
+    forecast.progress = Progress::Pending;
+    let text = plan_text(&forecast, no_changes(), &case.observed, &opts(400));
+    assert!(text.contains("Incomplete plan: ") && !text.contains("Afterwards"), "{text}");
 }
 
 #[test]
