@@ -6,7 +6,7 @@ use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath};
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::{FailureArea, Progress};
 use castrum_provider::{PowerControl as _, PowerState};
-use castrum_provider_sim::{ComponentBehavior, Faults, Range, RateLimit, Settings};
+use castrum_provider_sim::{ComponentBehavior, Faults, Range, RateLimit, Settings, SimEventKind};
 use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::{site, small};
 use castrum_tests::fixture::PlanFixture;
@@ -513,6 +513,30 @@ fn simulated_world_persists_in_its_state_file() {
         0,
         "`destroy` should delete the state file"
     );
+}
+
+#[test]
+fn unit_that_was_starting_when_the_world_was_saved_becomes_active() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let state = Some(dir.path().join("world.json").display().to_string());
+    let slow = ComponentBehavior { start: Range::exactly(150_000), ..ComponentBehavior::default() };
+    let settings =
+        Settings { state, components: [(component("runtime"), slow)].into(), ..Settings::default() };
+    let mut cluster = small(3);
+    on_sim(async {
+        let harness = Harness::new(small(3), settings.clone());
+        harness.world.record();
+        harness.apply_stopped_after(140_000).await;
+        let has_happened = |kind| harness.world.events().iter().any(|event| event.kind == kind);
+        assert!(has_happened(SimEventKind::Starting(component("runtime"))));
+        assert!(!has_happened(SimEventKind::Started(component("runtime"))));
+        cluster.record = harness.project.cluster_record();
+    });
+    on_sim(async {
+        let harness = Harness::new(cluster, settings);
+        let (outcome, _) = harness.apply().await.expect("manifests render");
+        assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
+    });
 }
 
 #[test]

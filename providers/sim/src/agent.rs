@@ -57,6 +57,20 @@ impl NodeContext<'_> {
         self.converge();
     }
 
+    /// Continues the work that does not depend on the node agent, after the world was loaded: systemd finishes starting
+    /// units, and the tasks of a drained node go on ending.
+    pub(crate) fn resume_host(&mut self) {
+        for component in self.node.activating_units() {
+            self.node.set_unit(&component, UnitState::Active, self.now);
+            self.update_quorum(&component, Quorum::record_start);
+        }
+
+        let draining: Vec<_> = self.node.tasks.keys().cloned().collect();
+        for component in &draining {
+            self.schedule_task_end(component);
+        }
+    }
+
     fn schedule(&mut self, millis: u64, event: NodeEvent) {
         self.queue.add(self.now.plus(millis), self.name, self.node.run.boot_count, event);
     }

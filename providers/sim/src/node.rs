@@ -338,6 +338,11 @@ impl Node {
         self.core.start(self.run.status.insert(resume_status(initial, last)), now);
     }
 
+    pub(crate) fn activating_units(&self) -> Vec<ComponentName> {
+        let activating = self.units.iter().filter(|(_, unit)| unit.state == UnitState::Activating);
+        activating.map(|(name, _)| name.clone()).collect()
+    }
+
     pub(crate) fn set_unit(&mut self, name: &ComponentName, state: UnitState, now: Timestamp) -> &mut Unit {
         let since = self.clock(now);
         let unit = self.units.entry(name.clone()).or_default();

@@ -238,6 +238,9 @@ pub(crate) fn resume(state: &mut WorldState, site: &SiteName) {
             (OsState::Up, AgentState::Running) => {
                 // Start the node agent even on a frozen node, which needs it once it thaws.
                 node.start_agent(&state.cluster, state.time);
+                if let Some(mut context) = state.node_context(&name) {
+                    context.resume_host();
+                }
                 state.reconnect(&name);
             }
         }
