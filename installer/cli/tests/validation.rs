@@ -237,6 +237,18 @@ fn external_provider_validates_its_settings_or_the_user_is_warned() {
 }
 
 #[test]
+fn plan_prints_the_warnings_of_validate() {
+    let project_dir = project(
+        "apiVersion: castrum/v1\nname: small\nsites: { here: { provider: sim } }\n\
+         groups: { masters: { role: master }, agents: { role: agent, count: 4 } }\n\
+         stack: { name: kubernetes, settings: { pod-network: { podCidr: 172.24.0.0/22 } } }\n",
+    );
+    for command in ["validate", "plan"] {
+        assert_exit(&castrum(project_dir.path(), &[command]), 0, &["only 4 of the 5 nodes get a /24"]);
+    }
+}
+
+#[test]
 fn arguments_that_would_be_ignored_are_rejected() {
     let project_dir = project(&blueprint("sim", "", ""));
     for (line, part) in [

@@ -127,13 +127,15 @@ impl Context {
         let (mut problems, answers) = validation::check(&blueprint, &stack);
         let mut software_problems = Vec::new();
         let charts = software_validation::check(&blueprint, &stack, &base_dir, &mut software_problems);
-        let warnings = checked.warnings.render() + &document.findings_with(&software_problems).render();
         problems.extend(software_problems);
         complete_node_ranges(&mut blueprint, &answers);
         // An invalid setting can be the reason why a site's addresses are unknown.
         if problems.iter().all(|problem| problem.code.is_warning()) {
             problems.extend(check_node_ranges(&blueprint, &answers));
         }
+        let shown: Vec<_> =
+            problems.iter().filter(|problem| !validation::is_unchecked_site(problem)).cloned().collect();
+        let warnings = checked.warnings.render() + &document.findings_with(&shown).render();
         let mut findings = document.findings_with(&problems);
         findings.list.extend(checked.warnings.list);
         findings.hide_secrets();

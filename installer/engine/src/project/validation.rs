@@ -69,6 +69,13 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     (problems, answers)
 }
 
+/// Whether `problem` is the warning that a site's provider could not validate its settings. Only `validate` prints it: the
+/// other commands start the provider, which then reports its own errors.
+pub(crate) fn is_unchecked_site(problem: &Problem) -> bool {
+    problem.code == Code::Advice
+        && matches!(problem.keys.as_slice(), [section, _, key] if section == "sites" && key == "provider")
+}
+
 /// Rejects invalid `--setting` arguments of `provider check`.
 pub(crate) fn check_arguments(
     provider: &str,
