@@ -201,6 +201,21 @@ fn simulated_cluster_is_created_reapplied_and_destroyed() {
 }
 
 #[test]
+fn output_file_replaces_only_an_earlier_output() {
+    let dir = new_project(SMALL);
+    assert_eq!(code(&castrum(dir.path(), &["apply", "--yes"])), 0);
+    for (command, output) in
+        [(&["plan", "--out"][..], "saved.plan"), (&["run", "timeline", "--svg"], "run.svg")]
+    {
+        for (path, expected) in [(output, 0), (output, 0), ("cluster.yaml", 24), ("castrum.lock", 24)] {
+            let ran = castrum(dir.path(), &[command, &[path]].concat());
+            assert_eq!(code(&ran), expected, "{command:?} {path}\n{}", text(&ran.stderr));
+        }
+    }
+    assert_eq!(std::fs::read_to_string(dir.path().join("cluster.yaml")).expect("the blueprint"), SMALL);
+}
+
+#[test]
 fn masters_can_be_added_removed_and_all_replaced() {
     let dir = new_project(SMALL);
     let blueprint = dir.path().join("cluster.yaml");

@@ -73,6 +73,13 @@ fn wrong_mirror_is_reported_by_bundle_create_and_by_upgrade_without_a_cluster() 
 }
 
 #[test]
+fn bundle_does_not_replace_its_signing_key() {
+    let operator = Operator::new("file:///nowhere/debian");
+    let error = operator.run(&["bundle", "create", "--key", "key", "--out", "key"], 24);
+    assert!(error.contains("`key` exists and is not an offline bundle"), "{error}");
+}
+
+#[test]
 #[ignore = "make test-sources"]
 fn stack_is_bundled_from_the_real_mirror_without_apt() {
     let mut apt = Command::new("apt-get");

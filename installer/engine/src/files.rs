@@ -1,9 +1,12 @@
 //! Reads and writes the user's files, with errors that name the path.
 
+use std::fs::File;
+use std::io::Read as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use castrum_artifacts::atomic;
+use castrum_state::store::is_stream;
 
 use crate::error::{Error, ErrorClass};
 
@@ -29,6 +32,25 @@ pub fn write_blueprint(path: &Path, text: &str) -> Result<(), Error> {
 /// Writes a file atomically with the permissions `mode`.
 pub fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Error> {
     atomic::write(path, bytes, mode).map_err(|error| cannot_write(path, &error))
+}
+
+/// Refuses to replace a file with a command's output, unless the file is empty or an earlier output. `is_earlier_output` gets
+/// the file's first 1,024 bytes as text. `expected` names the output in the error, such as "a saved plan".
+pub fn check_replaceable(
+    path: &Path,
+    expected: &str,
+    is_earlier_output: impl Fn(&str) -> bool,
+) -> Result<(), Error> {
+    if !is_stream(path) {
+        let mut start = Vec::new();
+        match File::open(path).and_then(|file| file.take(1024).read_to_end(&mut start)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            Ok(length) if length == 0 || is_earlier_output(&String::from_utf8_lossy(&start)) => return Ok(()),
+            _ => {}
+        }
+    }
+    let text = format!("`{}` exists and is not {expected}", path.display());
+    Err(Error::refused(text).hint("choose another path, or remove the file"))
 }
 
 pub(crate) fn cannot_write(path: &Path, error: &std::io::Error) -> Error {

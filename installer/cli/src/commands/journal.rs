@@ -82,6 +82,7 @@ pub fn show_timeline(args: &args::Timeline, global: &Global) -> Result<u8, Error
             .hint("`castrum run list` lists the runs")
     })?;
     if let Some(path) = &args.svg {
+        ops::check_replaceable(path, "an SVG image", |start| start.starts_with("<svg"))?;
         ops::write_file(path, timeline_svg(&timeline).as_bytes(), 0o644)?;
     }
     match global.output {

@@ -17,7 +17,6 @@ use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_software::kubernetes::api::Api;
 use castrum_state::keyring::trust::unix_seconds;
-use castrum_state::store::is_stream;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ring::rand::SystemRandom;
@@ -31,7 +30,7 @@ use zeroize::Zeroizing;
 use super::admin_cert::{expiry, issuing_keyring};
 use super::environment::cache;
 use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::write_file;
+use crate::files::{check_replaceable, write_file};
 use crate::notifier::{Notifier, fetch_events};
 use crate::pin::{PinError, bundle_missing};
 use crate::project::context::Context;
@@ -158,15 +157,8 @@ pub fn save_kubeconfig(
 ) -> Result<PathBuf, Error> {
     let path = if let Some(out) = out {
         let header = header(&context.existing_record()?);
-        let is_ours = |bytes: Vec<u8>| bytes.is_empty() || bytes.starts_with(header.as_bytes());
-        if is_stream(out) || (out.exists() && !fs::read(out).is_ok_and(is_ours)) {
-            let text = format!(
-                "`{}` exists and is not a kubeconfig that Castrum wrote for this cluster",
-                out.display()
-            );
-            return Err(Error::refused(text)
-                .hint("remove the file, or give `--out` another path, or `-` to print it"));
-        }
+        let expected = "a kubeconfig that Castrum wrote for this cluster";
+        check_replaceable(out, expected, |start| start.starts_with(&header))?;
         out.to_owned()
     } else {
         context.project.create_work_dir()?;

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::report::PlanReport;
 use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::{read_blueprint, write_file};
+use crate::files::{check_replaceable, read_blueprint, write_file};
 use crate::project::context::Context;
 
 const KIND: &str = "castrum-plan";
@@ -34,9 +34,11 @@ pub struct SavedPlan {
 }
 
 impl SavedPlan {
-    /// Saves the digest of `plan`, not its steps, to `path`. Refuses a plan that fails `PlanReport::check`.
+    /// Saves the digest of `plan`, not its steps, to `path`. Refuses a plan that fails `PlanReport::check`, and replaces no
+    /// file other than a saved plan.
     pub fn write(context: &Context, plan: &PlanReport, retry: bool, path: &Path) -> Result<(), Error> {
         plan.check()?;
+        check_replaceable(path, "a saved plan", |start| start.contains(&format!(r#""kind": "{KIND}""#)))?;
         let blueprint = context.project.blueprint_path();
         let saved = Self {
             format_version: 1,

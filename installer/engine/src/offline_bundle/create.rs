@@ -16,7 +16,7 @@ use super::file::{self, BundleIndex, ForeignImage, NodeImage};
 use super::{BundleInfo, CASTRUM_VERSION, check_signer, images, node_image_recipe, sites_without_image};
 use crate::access::environment::{cache, pin_artifacts};
 use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::files::cannot_write;
+use crate::files::{cannot_write, check_replaceable};
 use crate::notifier::{Notifier, fetch_events};
 use crate::project::context::Context;
 use crate::software::Software;
@@ -32,6 +32,7 @@ pub async fn create_bundle(
     out: &Path,
 ) -> Result<BundleInfo, Error> {
     context.require_machines("download nothing, so they have no bundle")?;
+    check_replaceable(out, "an offline bundle", file::is_start_of_bundle)?;
     let key = read_key(key)?;
     check_signer(context, key.public_key())?;
     let dir = atomic::directory_of(out);

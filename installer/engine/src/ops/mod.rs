@@ -72,7 +72,7 @@ pub use crate::change::report::PlanReport;
 pub use crate::change::safeguards::warn_about_state;
 pub use crate::change::saved_plan::SavedPlan;
 pub use crate::error::{Error, ErrorClass};
-pub use crate::files::{read_blueprint, write_blueprint, write_file};
+pub use crate::files::{check_replaceable, read_blueprint, write_blueprint, write_file};
 pub use crate::notifier::{Activity, Notifier};
 pub use crate::offline_bundle::{BundleContent, BundleIndex, BundleInfo, create_bundle, inspect_bundle};
 pub use crate::project::blueprint_edit::BlueprintEdit;
