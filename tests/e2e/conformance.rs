@@ -15,12 +15,21 @@ const SKIPS: &str = include_str!("../conformance/skips.tsv");
 const REGISTRIES: [&str; 4] = ["dockerLibraryRegistry", "e2eRegistry", "gcRegistry", "promoterE2eRegistry"];
 /// This test updates a pod's status while the kubelet does, and fails on the conflict. It is the only one that is retried.
 const RACY: &str = "lifecycle of Pods and PodStatus";
+/// These tests keep the API server rebuilding and sending its `OpenAPI` document. On a slow machine, the kubectl of a concurrent
+/// test then times out while it downloads that document.
+const OPENAPI: &str = "CustomResourcePublishOpenAPI";
 
 /// The counts keep a test from being skipped unnoticed.
 const STEPS: &[Step] = &[
     ("policies", |world| assert_eq!(ginkgo(world, "policies", "NetworkPolicy", &[], "-nodes=10"), 30)),
     ("parallel", |world| {
-        assert_eq!(ginkgo(world, "parallel", r"\[Conformance\]", &["Serial", RACY], "-nodes=10"), 287);
+        assert_eq!(
+            ginkgo(world, "parallel", r"\[Conformance\]", &["Serial", RACY, OPENAPI], "-nodes=10"),
+            278
+        );
+    }),
+    ("openapi", |world| {
+        assert_eq!(ginkgo(world, "openapi", &format!(r"{OPENAPI}.*\[Conformance\]"), &[], "-nodes=1"), 9);
     }),
     ("racy", |world| assert_eq!(ginkgo(world, "racy", RACY, &[], "-flakeAttempts=3"), 1)),
     ("serial", |world| assert_eq!(ginkgo(world, "serial", r"Serial.*\[Conformance\]", &[], "-nodes=1"), 19)),
