@@ -22,6 +22,10 @@ mod daemon {
     }
 }
 
+mod artifact_store {
+    pub const FORWARDING_TIME: std::time::Duration = std::time::Duration::from_mins(1);
+}
+
 mod identity {
     use castrum_model::manifest::{ManifestHeader, SignedManifest};
 

@@ -34,6 +34,8 @@ mod artifacts {
 
 #[path = "../../../node-agent/daemon/src"]
 mod daemon {
+    pub mod sync;
+
     pub mod actions {
         pub mod bundle;
     }
@@ -58,7 +60,7 @@ use artifacts::tree::{Filter, Node, Tree};
 use artifacts::{Archive, elf, pack, relocate, unpack};
 use castrum_fuzz::write_seeds;
 use castrum_model::os::Architecture;
-use daemon::host;
+use daemon::{host, sync};
 use tar::{Builder, EntryType, Header};
 
 const LISTING: &str =
