@@ -288,6 +288,18 @@ fn batch_larger_than_max_unavailable_is_refused() {
 }
 
 #[test]
+fn refusal_names_the_unhealthy_agents_that_exceed_max_unavailable() {
+    let cluster = test_cluster(3, 3, 0).limits(|limits| limits.max_unavailable = 1);
+    let mut fixture = all_change(&cluster);
+    for agent in 0..3 {
+        inject(&mut fixture, &NodeProblem::Unhealthy(agent, 0));
+    }
+    let refusal = violation_texts(&check_forecast(&fixture, &merge_all_rounds(&preview(&fixture)))).concat();
+    assert!(refusal.contains("are already down") && refusal.contains("repair agents-"), "{refusal}");
+    assert!(!refusal.contains("as well"), "{refusal}");
+}
+
+#[test]
 fn restarting_all_masters_at_once_is_refused() {
     let fixture = store_changes(3);
     let refused = check_forecast(&fixture, &merge_all_rounds(&preview(&fixture)));

@@ -91,6 +91,9 @@ impl fmt::Display for Violation {
             let reason = self.down_reason.as_ref().map_or_else(String::new, |reason| format!(" ({reason})"));
             write!(f, "{} {verb} already down{reason}; ", NodeList::new(&self.already_down))?;
         }
+        if self.taken_down.is_subset(&self.already_down) {
+            return f.write_str(&self.consequence);
+        }
         write!(f, "with {} taken down", NodeList::new(&self.taken_down))?;
         match (self.already_down.is_empty(), self.taken_down.len() > 1) {
             (false, _) => f.write_str(" as well")?,

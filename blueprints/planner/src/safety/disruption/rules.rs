@@ -308,9 +308,9 @@ impl<'a> RuleChecker<'a> {
         if self.violations.contains_key(&key) {
             return;
         }
-        let already_down = point.capacity.nodes.iter().filter(|(_, entry)| match scope {
+        let already_down = point.capacity.nodes.iter().filter(|(node, entry)| match scope {
             Scope::Replicas(name) => entry.role == Role::Master && !entry.serves_component(name),
-            Scope::Batch => false,
+            Scope::Batch => taken_down.contains(**node) && !entry.serves(),
             Scope::Role(role) => entry.role == role && entry.group.is_some() && !entry.serves(),
             Scope::Group(group) => entry.group == Some(group) && !entry.serves(),
             Scope::Zone(zone) => entry.group_zone() == Some(zone) && !entry.serves(),
@@ -423,7 +423,12 @@ fn hint_for(rule: AvailabilityRule, already_down: &BTreeSet<NodeName>, removes: 
             "apply the change first with the old nodes still in the blueprint, then remove them".to_owned()
         }
         (AvailabilityRule::Half, ..) => "change fewer nodes at once".to_owned(),
-        (AvailabilityRule::Batch, ..) => {
+        (AvailabilityRule::Batch, _, false) => format!(
+            "unhealthy agents get a change together; repair {} first, or raise `rollout.maxUnavailable` if this change \
+             is the repair",
+            NodeList::new(already_down)
+        ),
+        (AvailabilityRule::Batch, _, true) => {
             "change fewer nodes at once, or raise `rollout.maxUnavailable`".to_owned()
         }
         (_, _, true) => "change the nodes one at a time".to_owned(),
