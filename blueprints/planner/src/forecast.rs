@@ -27,7 +27,7 @@ pub(crate) use classes::NewAgents;
 const BASE_ROUNDS: usize = 400;
 /// The further rounds for each node. Replacing a node of the `kubernetes` stack takes ten.
 const ROUNDS_PER_NODE: usize = 30;
-/// Limits the product of rounds and nodes, because each round visits every node. This many take up to a CPU-minute.
+/// Limits the product of rounds and nodes, because each round visits every node. This many cost about a CPU-minute.
 const MAX_NODE_VISITS: usize = 1_500_000;
 
 /// A forecast and the state that it ends in.

@@ -504,6 +504,7 @@ pub fn plan_json(forecast: &Forecast, changes: Changes<'_>, observed: &Observed)
     let totals = tracker.totals;
     let fields = json::Plan {
         progress: forecast.progress,
+        complete: !forecast.is_truncated(),
         rounds,
         volume_moves: changes.volume_moves,
         data_loss: changes.data_loss,

@@ -106,6 +106,8 @@ pub struct PlanSummary {
 #[derive(Serialize, JsonSchema)]
 pub struct Plan<'a> {
     pub progress: Progress,
+    /// `false` if the rollout is too long to preview. `rounds` and `summary` then cover only its beginning.
+    pub complete: bool,
     pub rounds: Vec<Round<'a>>,
     pub volume_moves: &'a [PlannedMove],
     pub data_loss: &'a DataLossPlan,

@@ -40,6 +40,7 @@ fn first_plan_lists_every_round() {
     let forecast = forecast(&case.desired, &case.observed, NOW).unwrap();
     assert_snapshot!(plan_text(&forecast, no_changes(), &case.observed, &opts(100)));
     let json = plan_json(&forecast, no_changes(), &case.observed);
+    assert_eq!(json["complete"], true);
     assert_eq!(json["summary"]["create"], 8);
     assert_snapshot!("a_first_plan_in_numbers", json_text(&json["summary"]));
 }
@@ -52,6 +53,7 @@ fn truncated_plan_is_called_incomplete() {
     forecast.progress = Progress::Pending;
     let text = plan_text(&forecast, no_changes(), &case.observed, &opts(400));
     assert!(text.contains("Incomplete plan: ") && !text.contains("Afterwards"), "{text}");
+    assert_eq!(plan_json(&forecast, no_changes(), &case.observed)["complete"], false);
 }
 
 #[test]
