@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use castrum_software::post_render;
 
 /// Planning a large cluster makes millions of small allocations, on which glibc's allocator spends a quarter of the time.
+#[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
