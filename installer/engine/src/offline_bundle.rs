@@ -75,6 +75,7 @@ impl BundleIndex {
                 .filter_map(|part| Some(part.bundle.as_ref()?.digest.clone()))
                 .collect()
         };
+
         let mut all = vec![("program", "castrum-agent".to_owned(), vec![self.agent.digest.clone()])];
         all.extend(self.agent_variants.iter().map(|(architecture, agent)| {
             ("program", format!("castrum-agent-{architecture}"), vec![agent.digest.clone()])
@@ -102,6 +103,7 @@ impl BundleIndex {
         all.extend(
             self.images.iter().map(|(name, image)| ("image", name.clone(), vec![image.archive.clone()])),
         );
+
         let content = |(kind, name, blobs): (_, _, Vec<Digest>)| BundleContent {
             kind,
             name,
@@ -222,6 +224,7 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
         ))
         .hint("create and apply a bundle with the same `castrum` binary"));
     }
+
     let mut pins = context.record_or_new()?.pins;
     pins.stack = Some(index.stack.clone());
     let version = context.stack_version(&pins)?;
@@ -229,6 +232,7 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
         return Err(not_covered(&format!("version {version} of the stack `{}`", context.stack.name)));
     }
     index.stack.digest = context.stack.digest.clone();
+
     let sources = context.bundle_sources(&pins)?;
     index.components.retain(|name, _| sources.contains_key(name));
     for (name, spec) in &sources {
@@ -243,6 +247,7 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
             return Err(not_covered(&format!("the component `{name}` for {architecture}")));
         }
     }
+
     let bundled_recipe = index.node_image.as_ref().map(|image| &image.recipe);
     if node_image_recipe(context)?.is_some_and(|recipe| bundled_recipe != Some(&recipe.digest())) {
         return Err(not_covered("the node image of the provider `local`"));
@@ -250,6 +255,7 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
     if let Some(error) = sites_without_image(context).next() {
         return Err(error);
     }
+
     let mut bundled = std::mem::take(&mut index.software.charts);
     for (name, release) in &context.blueprint.software {
         let Location::Remote { url, name: chart } =

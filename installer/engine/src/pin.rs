@@ -133,6 +133,7 @@ pub(crate) async fn resolve_step(
     };
     let count: usize = resolved.values().map(Vec::len).sum();
     events.emit(EventKind::StepDone { id, outcome: format!("{count} packages") });
+
     let components = sources.into_iter().map(|(name, spec)| {
         let packages = resolved.remove(&name).unwrap_or_default();
         (
@@ -285,12 +286,14 @@ pub(crate) async fn bundle_missing(
     if missing.is_empty() {
         return Ok(());
     }
+
     let id = StepId::BuildBundles;
     let reason = StepReason::MissingBundles { count: missing.len() };
     events.emit(EventKind::StepStarted { id: id.clone(), reason });
     let bundles = build_bundles(&missing, &pins.components, mirror, cache, events).await?;
     let bytes: u64 = bundles.values().map(|bundle| bundle.size).sum();
     events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
+
     for (component, bundle) in bundles {
         let Some(locked) = pins.components.get_mut(&component) else { continue };
         if let Some(pinned) = locked.bundle.as_ref().filter(|pinned| pinned.digest != bundle.digest) {

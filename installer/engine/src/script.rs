@@ -79,6 +79,7 @@ impl ScriptOutput<'_> {
         if let Some(bytes) = self.unread.take() {
             return Ok(Some(bytes));
         }
+
         let ScriptRunner { node, component, .. } = *self.runner;
         let timed_out = |_| ScriptError::IdleTimeout { node: node.clone(), seconds: IDLE_TIMEOUT.as_secs() };
         loop {

@@ -66,6 +66,7 @@ impl Software {
                 pins.charts.insert(name.clone(), pin);
             }
         }
+
         let remote = charts.iter().filter(|(name, _)| !context.charts.contains_key(*name));
         let problems: Vec<_> = remote
             .flat_map(|(name, chart)| {
@@ -117,6 +118,7 @@ impl Software {
                 };
                 release.values.values_mut().try_for_each(|value| substitute(value, &variables))?;
             }
+
             let mut values = release.values.clone();
             let mut secrets = Vec::new();
             for (path, source) in secret_sources(name, &release, chart) {
@@ -127,12 +129,14 @@ impl Software {
                 set_value(&mut values, &path, secret.as_str().into());
                 secrets.push(secret);
             }
+
             for recipe in recipes_of(&release, chart)? {
                 let reference = images::for_cluster(recipe, context)?
                     .reference(&self.pins.images)
                     .unwrap_or_else(|| PLACEHOLDER.to_owned());
                 set_value(&mut values, &recipe.value, reference.into());
             }
+
             let is_known =
                 |path: &&String| value_at(&values, path).and_then(Value::as_str) != Some(PLACEHOLDER);
             let desired = DesiredRelease {
@@ -149,6 +153,7 @@ impl Software {
             };
             Ok((name.clone(), Deployment { release, chart: Arc::clone(chart), desired, values, secrets }))
         };
+
         let mut deployments = self.charts.iter().map(deployment).collect::<Result<_, Error>>()?;
         add_secrets_digests(&mut deployments);
         Ok(deployments)
@@ -164,6 +169,7 @@ impl Software {
         if self.pins.charts.is_empty() {
             return Ok(SoftwarePlan::default());
         }
+
         let has_machines = !preview.observed.resources.is_empty() || !preview.observed.unobserved.is_empty();
         let record = context.record()?.filter(|_| has_machines);
         let keyring = match &record {
@@ -171,6 +177,7 @@ impl Software {
             _ => None,
         };
         let deployments = self.deployments(context, &preview.sites, keyring.as_ref())?;
+
         if record.is_none() {
             return Ok(SoftwarePlan { delete_volumes, ..plan_for_new_cluster(context, &deployments).await? });
         }

@@ -63,9 +63,11 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
         return Err(Error::refused("the admin router still uses the CA from before `castrum state recover`")
             .hint("run `castrum keys rotate`, then repeat this command"));
     }
+
     let routers = routers(context, &record).await?;
     let issued = keyring.issue_admin(options.user, options.ttl, unix_seconds(), &SystemRandom::new());
     let issued = issued.with_class(ErrorClass::Other)?;
+
     let save = |name: &str, content: &str, mode: u32| {
         let path = options.directory.join(name);
         write_file(&path, content.as_bytes(), mode)
@@ -75,6 +77,7 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
     let key = save("admin.key", &issued.private_key_pem(), 0o600)?;
     let certificate = save("admin.crt", &issued.certificate.pem, 0o644)?;
     let ca = save("ca.crt", &keys.authorities.concat(), 0o644)?;
+
     let expires = expiry(&issued.certificate)?;
     let user = options.user.to_owned();
     let serial = issued.certificate.serial.clone();

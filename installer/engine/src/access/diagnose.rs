@@ -97,6 +97,7 @@ pub async fn diagnose_nodes(
         let is_reporting = !health.nodes[name].is_down();
         let is_failing = !is_reporting || health.nodes[name].has_failing_component();
         let has_joined = observed.heartbeat(name).is_some() || member_address(record, name).is_some();
+
         let mut add = |cause, message: &str, hint| found.push(Diagnosis::new(name, cause, message, hint));
         match observed.machine(&node.machine).map(|machine| machine.power) {
             None if has_joined && is_gone(node, observed) => {
@@ -131,14 +132,17 @@ pub async fn diagnose_nodes(
     if suspects.is_empty() {
         return found;
     }
+
     // The caller has already reported a missing or locked keyring.
     let Ok(trust) = context.trust(&record.pins.cluster_id) else { return found };
     let (Ok(fleet), Ok(keys)) = (real_fleet(context, record, &trust), trust.keys()) else { return found };
     fleet.remember(&endpoints(desired, observed));
+
     // Silent masters come first, because the other nodes report through them.
     suspects.sort_by_key(|suspect| (suspect.is_reporting, suspect.endpoint.role != Role::Master));
     let (probed, skipped) = suspects.split_at(suspects.len().min(MAX_PROBED_NODES));
     let outputs = join_all(probed.iter().map(|suspect| probe(&fleet, &suspect.endpoint))).await;
+
     for (suspect, output) in probed.iter().zip(outputs) {
         let is_expired =
             keys.nodes.get(&suspect.endpoint.peer.name).is_some_and(|certificate| certificate.expires <= now);
@@ -147,6 +151,7 @@ pub async fn diagnose_nodes(
             Err(failure) => found.push(suspect.ssh_failure(context, failure)),
         }
     }
+
     found.extend(skipped.iter().filter(|suspect| !suspect.is_reporting).map(|suspect| {
         let name = &suspect.endpoint.peer.name;
         let message = format!("not examined, because at most {MAX_PROBED_NODES} nodes are examined at once");
@@ -230,9 +235,11 @@ impl Suspect {
             facts.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('=')).unwrap_or("").trim()
         };
         let number = |key: &str| fact(key).parse::<u64>().ok();
+
         let mut found = Vec::new();
         let mut add =
             |cause, message: &str, hint: &str| found.push(Diagnosis::new(name, cause, message, hint));
+
         let addresses = fact("Addresses");
         if !addresses.is_empty() && !addresses.split(' ').any(|own| own.parse() == Ok(address)) {
             let edit = if self.endpoint.existing.is_some() {
@@ -247,10 +254,12 @@ impl Suspect {
                 &format!("give it {address} again, or {edit}run `castrum node replace {name}`"),
             );
         }
+
         if number("FreeKiB").is_some_and(|free| free < MIN_FREE_KIB) || number("FreeInodes") == Some(0) {
             let hint = format!("free some space or inodes; log in with `castrum node ssh {name}`");
             add(Cause::DiskFull, "the file system of `/var/lib/castrum` is full", &hint);
         }
+
         if let Some(skew) = number("Time")
             .map(|time| time.abs_diff(now.0 / 1000))
             .filter(|skew| *skew > MAX_CLOCK_SKEW_SECONDS)
@@ -262,12 +271,14 @@ impl Suspect {
                 "check `timedatectl` on both; certificates are rejected outside their validity period",
             );
         }
+
         if self.is_reporting {
             return found;
         }
         if is_expired {
             add(Cause::CertificateExpired, "its certificate has expired", "run `castrum apply` to renew it");
         }
+
         let last_error = match fact("LastError") {
             "" => String::new(),
             line => format!("; its last error: {line}"),
@@ -287,6 +298,7 @@ impl Suspect {
             }
             _ => {}
         }
+
         if found.is_empty() {
             let message = format!(
                 "SSH works, but no reachable master has a recent status from `castrum-agent`{last_error}"

@@ -269,6 +269,7 @@ async fn find_server(
     {
         return Ok((address, true));
     }
+
     let with_port = |host: &String| match host.parse::<IpAddr>() {
         Ok(address) => SocketAddr::new(address, spec.port).to_string(),
         Err(_) => format!("{host}:{}", spec.port),
@@ -278,9 +279,11 @@ async fn find_server(
         return Err(Error::new(ErrorClass::Infrastructure, "found no master with an address")
             .hint("check the cluster with `castrum status`, or give the API's URL with `--server`"));
     };
+
     // The addresses of simulated machines may belong to real hosts, so they are never contacted.
     let reachable = if context.environment().has_machines() { probe.best(&addresses).await } else { None };
     let Some(address) = reachable else { return Ok((first.clone(), false)) };
+
     if let Err(error) = write_file(&last_server, address.as_bytes(), 0o644) {
         tracing::debug!(%error, "failed to remember the address of the API");
     }
@@ -298,6 +301,7 @@ async fn api_hosts(
     if let Some(address) = stable.as_ref().and_then(Value::as_str).filter(|address| !address.is_empty()) {
         return Ok(vec![address.to_owned()]);
     }
+
     let (sites, desired) = context.resolve(Some(record.clone())).await?;
     let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
     let balancers = desired.resources.iter().filter_map(|(path, resource)| {
@@ -310,6 +314,7 @@ async fn api_hosts(
     if !balancers.is_empty() {
         return Ok(balancers);
     }
+
     let masters = desired.masters().filter_map(|(name, node)| reach(name, node, &desired, &observed));
     Ok(masters.map(|master| master.address.to_string()).collect())
 }

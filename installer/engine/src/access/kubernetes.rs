@@ -78,6 +78,7 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
     let options = KubeconfigOptions { user: None, ttl: CERTIFICATE_TTL, server: None, reuse_server: true };
     let mut issued = issue_kubeconfig(context, options).await?;
     let spec = context.stack.kubeconfig.as_ref().expect("a kubeconfig was issued");
+
     let mut tunnel = JoinSet::new();
     if master.is_none() && issued.unreachable.is_some() {
         master = Some(NodeAccess::observe(context).await?.master_session().await?);
@@ -92,14 +93,17 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
             let message = format!("the Kubernetes API does not answer at {}, and {error}", issued.server);
             return Err(Error::new(ErrorClass::Platform, message).with_hints(error.hint()));
         }
+
         tunnel.spawn(forward(listener, session, spec.port));
         issued = issue_kubeconfig(context, KubeconfigOptions { server: Some(&server), ..options }).await?;
     }
+
     let host = issued.server.trim_start_matches("https://");
     let address: Option<SocketAddr> = lookup_host(host).await.ok().and_then(|mut found| found.next());
     let address = address.ok_or_else(|| {
         Error::new(ErrorClass::Platform, format!("cannot resolve the API's address {host}"))
     })?;
+
     Ok(Kubernetes {
         api: Api::new(&issued.ca, &issued.identity, &spec.server_name, address)?,
         kubeconfig: helm::inheritable_file(issued.text.as_bytes()).map_err(helm::cannot_run)?,

@@ -88,12 +88,14 @@ pub(crate) async fn find_moved_hosts(
         if former.is_empty() || added.is_empty() {
             continue;
         }
+
         // Leave out the former addresses, which would only time out.
         let mut declared_only = record_with_placeholders(context, Some(record.clone()));
         if let Some(pinned) = declared_only.pins.sites.get_mut(site) {
             pinned.hosts.retain(|node, _| !former.contains_key(&ResourcePath::machine(site, node)));
         }
         let observation = context.sites(&declared_only).await?.observe_site(site).await;
+
         let found = former
             .iter()
             .filter_map(|(path, host)| moved_host(record, host, observation.resources.get(path)?, &added));
@@ -140,10 +142,12 @@ fn moved_host(
     if candidates.next().is_some() || group(path) != group(&resource.path) {
         return None;
     }
+
     let node = resource.path.node()?;
     let machine = resource.machine.as_ref()?;
     let to = machine.address?;
     let recorded = recorded_address(record, &path.site, &node);
+
     // Without a record, a host name or an address behind NAT does not reveal the former cluster address. A reinstallation
     // deletes data, so an unknown address counts as unchanged.
     let is_behind_nat = host.private_address.is_none() && machine.public_address.is_some();
@@ -152,6 +156,7 @@ fn moved_host(
     let was_forwarded = |listed: IpAddr| listed.is_loopback() || (is_private(to) && !is_private(listed));
     let listed = former.address.parse().ok().filter(|listed| !is_behind_nat && !was_forwarded(*listed));
     let from = member_address(record, &node).or(former.private_address).or(recorded).or(listed).unwrap_or(to);
+
     Some(MovedHost {
         site: path.site.clone(),
         host: host.clone(),
@@ -174,6 +179,7 @@ pub(crate) async fn follow_moved_hosts(
     for warning in &warnings {
         notifier.note(warning);
     }
+
     for host in &moved {
         let MovedHost { node, from, to, .. } = host;
         if from != to {

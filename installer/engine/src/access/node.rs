@@ -151,13 +151,16 @@ impl<'a> NodeAccess<'a> {
             return Err(Error::new(ErrorClass::Infrastructure, text)
                 .hint("run `castrum status` to see the cluster's machines"));
         };
+
         context.require_machines("do not accept SSH logins")?;
         if let Some(failure) = bastion_failure(context.bastions(record), &reach.site).await {
             return Err(failure.into());
         }
+
         let trust = context.trust(&record.pins.cluster_id)?;
         let fleet = real_fleet(context, record, &trust)?;
         fleet.remember(&endpoints(desired, observed));
+
         let may_be_private = reach.role == Role::Agent && reach.existing.is_none();
         let session = fleet.session(&reach).await.map_err(|failure| match failure.class {
             FailureClass::NotReady | FailureClass::Transient if may_be_private => failure.with_hint(

@@ -64,17 +64,20 @@ pub(crate) async fn preview_with(
         let changed = changed_archives(&context.bundle_sources(pins).unwrap_or_default(), pins);
         pins.components.extend(changed);
     }
+
     let mut record = record_with_placeholders(context, record);
     let sites = context.sites(&record).await?;
     let capabilities = sites.capabilities();
     let machine_drift =
         MachineDiff::new(&record, machine_configs(&context.blueprint, &capabilities), &capabilities);
+
     let trust =
         (exists && context.has_keyring()?).then(|| context.trust(&record.pins.cluster_id)).transpose()?;
     let mut desired = context
         .desired(&record, &sites)?
         .with_keys(trust.as_deref().map(Trust::keys).transpose()?.unwrap_or_default());
     let component_configs = context.component_configs(&record);
+
     let clock = clock(&sites);
     let bastions = context.bastions(&record).clone();
     let mut newer_state = None;
@@ -95,6 +98,7 @@ pub(crate) async fn preview_with(
         // Skip the observation: the cluster was never created, so it has no resources.
         Observed { taken_at: clock.now(), ..Observed::default() }
     };
+
     machine_drift.record(&mut record.state, &desired, &observed);
     let machines = machine_drift.changes(&record.state);
     desired.state = record.state;

@@ -47,6 +47,7 @@ pub(crate) fn refuse_changed_network(
     let Some(pinned) = record.pins.sites.get(name).filter(|pinned| is_cloud && is_in_use(pinned)) else {
         return Ok(());
     };
+
     for (setting, default) in [("network", Value::Null), ("private", Value::Bool(false))] {
         let value = |settings: &Settings| settings.get(setting).unwrap_or(&default).clone();
         let declared = value(&site.settings);

@@ -198,6 +198,7 @@ async fn check(
         let (Some(release), Some(images)) = (unpinned.map(str::to_owned), provider.images()) else {
             continue;
         };
+
         let key = ImageKey { site: site.clone(), release, architecture: machine.architecture };
         let id = match found.remove(&key) {
             Some(id) => id,
@@ -206,6 +207,7 @@ async fn check(
         machine.image = id.as_ref().ok().cloned();
         found.insert(key, id);
     }
+
     let mut failures = provider.preflight(&machines).await;
     let mut images = NewImages::new();
     // A failed lookup usually has a cause that the provider has just reported, such as missing credentials.

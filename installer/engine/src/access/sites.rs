@@ -87,6 +87,7 @@ impl Context {
             let state_file = self.project.work_dir().join("world.json").display().to_string();
             settings.entry("state".to_owned()).or_insert_with(|| state_file.into());
         }
+
         let pinned_hosts = record.pins.sites.get(name).into_iter().flat_map(|pinned| pinned.hosts.keys());
         let addresses = record.pins.sites.get(name).into_iter().flat_map(|pinned| &pinned.node_addresses);
         let former = undeclared_hosts(&self.blueprint, &record.pins.sites, name).into_iter();
@@ -104,6 +105,7 @@ impl Context {
             firewall_rules: host_firewall_rules(&self.blueprint, &self.stack, &record.pins, name),
             ignored: self.blueprint.preflight.ignored.clone(),
         };
+
         let hello = Hello {
             hosts: inventory(&self.blueprint, &record.pins.sites, name),
             base_dir: Some(self.base_dir.clone()),
@@ -114,6 +116,7 @@ impl Context {
                 .collect(),
             ..Hello::new(record.pins.cluster_id.clone(), name.clone(), settings)
         };
+
         let bastion = self.bastions(record).get(name).cloned();
         Ok(providers::open(&site.provider, hello, hosts, bastion, world).await?.provider)
     }
@@ -151,16 +154,19 @@ impl Context {
             );
             return Err(moved_site_error(text, name));
         }
+
         // Accept the new settings if they may still reach the cluster's resources.
         if may_have_resources(name, Arc::clone(provider)).await {
             return Ok(());
         }
+
         let world = self.world(record);
         let former = self.open(name, &pinned.to_site(), record, &world).await;
         let former = former.map_err(|error| error.into_error(&format!("site `{name}`: ")))?;
         if !may_have_resources(name, former).await {
             return Ok(());
         }
+
         let text = format!(
             "the new settings of the site `{name}` reach none of the cluster's resources, but resources \
              may still exist under the previous settings"
@@ -172,6 +178,7 @@ impl Context {
     pub(crate) fn refuse_renamed(&self, record: Option<&ClusterRecord>) -> Result<(), Error> {
         let Some(record) = record else { return Ok(()) };
         let mut new = self.blueprint.sites.iter().filter(|(name, _)| !record.pins.sites.contains_key(*name));
+
         // Also compare the hosts, because nothing else distinguishes two sites of listed hosts.
         let shares_hosts = |name: &SiteName, pinned: &LockedSite| {
             let groups = self.blueprint.groups.values().filter(|group| group.site == *name);
@@ -186,6 +193,7 @@ impl Context {
         let Some((new, former)) = new.find_map(|(name, site)| Some((name, former(name, site)?.0))) else {
             return Ok(());
         };
+
         let text = format!(
             "the site `{new}` looks like `{former}` under a new name; renaming a site would re-create all \
              its resources"

@@ -58,10 +58,12 @@ impl ReleaseHooks<'_> {
         let (_, no_input) = mpsc::channel(1);
         self.run("take", &self.take, no_input, write).await?;
         writer.finish()?;
+
         (backup.size, backup.sha256) = checksum.finish();
         if backup.size == 0 {
             return Err(self.failed("take", "it wrote no data"));
         }
+
         let spooled = |backup: &Backup| {
             let file = File::open(path).map_err(BackupFileError::file(path))?;
             BackupReader::new(slice::from_ref(keyring.unlock()), path, file)
@@ -70,6 +72,7 @@ impl ReleaseHooks<'_> {
         if backup.verified {
             backup.content = self.summarize(spooled(&backup)?, &backup).await?;
         }
+
         let draft = store.create_temp_file()?;
         let mut writer = BackupWriter::new(keyring, &backup, draft.path(), draft.as_file())?;
         let (mut chunks, decryption) = spooled(&backup)?.stream(&backup)?;
@@ -78,6 +81,7 @@ impl ReleaseHooks<'_> {
         }
         decryption.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
         writer.finish()?;
+
         store.commit(draft, &backup)?;
         Ok(backup)
     }
@@ -138,6 +142,7 @@ impl ReleaseHooks<'_> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().map_err(broken)?;
         let (mut stdin, mut stdout) = child.stdin.take().zip(child.stdout.take()).expect("both are pipes");
+
         let send = async move {
             // If the hook stops reading, its exit status tells why.
             while let Some(chunk) = input.recv().await
@@ -154,6 +159,7 @@ impl ReleaseHooks<'_> {
         };
         let ((), is_complete, ended) =
             tokio::try_join!(send, receive, async { child.wait_with_output().await.map_err(broken) })?;
+
         if !ended.status.success() {
             let stderr = String::from_utf8_lossy(&ended.stderr);
             let reason = stderr

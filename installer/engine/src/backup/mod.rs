@@ -64,6 +64,7 @@ impl BackupContext<'_> {
     ) -> Result<Backup, BackupError> {
         let master = self.connect_to_master(component).await?;
         (self.progress)(format!("{component}: taking a snapshot on {}", master.node));
+
         let draft = self.store.create_temp_file()?;
         let path = draft.path();
         let describe = |header: SnapshotHeader| Backup {
@@ -90,6 +91,7 @@ impl BackupContext<'_> {
             files: None,
         };
         let metadata = self.receive(&master, path, draft.as_file(), describe).await?;
+
         if verify {
             let file = File::open(path).map_err(BackupFileError::file(path))?;
             self.test_restore(&metadata, &master, slice::from_ref(self.keyring.unlock()), path, file).await?;

@@ -148,6 +148,7 @@ impl<'a> Releases<'a> {
         refuse_during_rebuild(&self.context.existing_record()?)?;
         let RunningRelease { observed, node, hooks } = self.running(name, chart).await?;
         self.notifier.note(&format!("{name}: taking a backup on {node}\n"));
+
         let pins = self.context.existing_record()?.pins;
         let now = SystemClock.now();
         let keyring = self.context.keyring(&pins.cluster_id)?;
@@ -170,6 +171,7 @@ impl<'a> Releases<'a> {
             seed: None,
             files: None,
         };
+
         Ok(hooks.create(backup, &keyring, store).await?)
     }
 
@@ -219,6 +221,7 @@ impl<'a> Releases<'a> {
                 "declare `software.{release}` with that chart, and run `castrum apply` first"
             )));
         };
+
         let format = self.installed(release).and_then(|installed| installed.data_format.as_ref());
         if let Some(format) = format.filter(|format| is_newer(version, format)) {
             let text = format!(
@@ -245,6 +248,7 @@ impl<'a> Releases<'a> {
                 "revert `software.{name}.chart`, and declare the other chart under a new name"
             )));
         };
+
         let script = |path: &String| {
             let text = chart.files.get(path).map(|text| String::from_utf8_lossy(text).into_owned());
             text.ok_or_else(|| {
@@ -256,6 +260,7 @@ impl<'a> Releases<'a> {
         let take = script(&hooks.take)?;
         let verify = script(&hooks.verify)?;
         let restore = script(&hooks.restore)?;
+
         let path = format!("/api/v1/namespaces/{}/pods", observed.namespace);
         let selector = format!("app.kubernetes.io/instance={name}");
         let pods = self.cluster.api.list(&path, &[("labelSelector", &selector)]).await?;
@@ -269,6 +274,7 @@ impl<'a> Releases<'a> {
         };
         let node = node_of(&self.cluster.api, string(pod, "/spec/nodeName")).await?;
         let pod = string(pod, "/metadata/name").to_owned();
+
         let kubectl = &self.kubectl;
         let kubeconfig = helm::inherited_path(&self.cluster.kubeconfig);
         let exec = Box::new(move || -> Command {
@@ -286,6 +292,7 @@ impl<'a> Releases<'a> {
             ]);
             command
         });
+
         Ok(RunningRelease {
             observed,
             node,

@@ -102,11 +102,13 @@ impl<'a> Operation<'a> {
         if frontend.is_dry_run() {
             return Ok(Self { context, frontend, verb, run_id, recorder: Recorder::default(), lock: None });
         }
+
         project.create_work_dir()?;
         let holder = LockHolder { run: run_id.clone(), pid: std::process::id(), verb: verb.to_owned() };
         let guard = CommandLock::take(&project.work_dir(), &holder)?;
         let operation =
             Self { context, frontend, verb, run_id, recorder: Recorder::default(), lock: Some(guard) };
+
         if let Some(remote) = project.remote() {
             let wait = |lease: &Lease| {
                 frontend.note(&format!(

@@ -226,6 +226,7 @@ impl Run<'_> {
         for change in uninstalls.into_iter().filter(|_| !self.engine.cancel.is_set()) {
             failures.extend(self.step(change).await.err());
         }
+
         let mut unfinished: BTreeSet<&ReleaseName> = waiting.iter().map(|change| &change.name).collect();
         let mut running = FuturesUnordered::new();
         loop {
@@ -239,6 +240,7 @@ impl Run<'_> {
                 None => break,
             }
         }
+
         for change in waiting.into_iter().filter(|_| !self.engine.cancel.is_set()) {
             let needed =
                 change.needs.iter().filter(|name| unfinished.contains(name)).map(|name| format!("`{name}`"));
@@ -260,6 +262,7 @@ impl Run<'_> {
             id: id.clone(),
             reason: StepReason::Chart { name: change.chart.clone(), version },
         });
+
         let report =
             |message| events.emit(EventKind::StepActivity { id: id.clone(), message, is_update: false });
         let result = async {
@@ -271,6 +274,7 @@ impl Run<'_> {
                 let text = format!("skipped `{}`, because its images could not be pushed", change.name);
                 return Err(Error::new(ErrorClass::Software, text));
             }
+
             if change.backup {
                 report("taking a backup, because the data format changes".to_owned());
                 back_up_before_upgrade(
@@ -281,6 +285,7 @@ impl Run<'_> {
                 )
                 .await?;
             }
+
             self.installer.deploy(change, deployment, self.approved_losses, &report).await?;
             let notes = self.installer.notes(change, deployment).await.unwrap_or_default();
             let lines: Vec<_> = notes.trim().lines().map(clean).collect();
@@ -289,6 +294,7 @@ impl Run<'_> {
             }
             Ok(if deployment.release.wait { "ready" } else { "applied, without waiting" })
         };
+
         let mut work = Box::pin(result);
         let result = tokio::select! {
             biased;
@@ -302,6 +308,7 @@ impl Run<'_> {
                 work.await
             }
         };
+
         let outcome = result.map_err(|error| redact(self.deployments, error)).inspect_err(|error| {
             let message = error.message.clone();
             let hint = error.hints.first().cloned();

@@ -98,16 +98,19 @@ impl Preview {
         let changes = context.changes(record, &self.component_configs, &deployed_versions);
         let disruption =
             check_disruption(&self.desired, &self.observed, &forecast, &changes, self.clock.now());
+
         let mut blocked_removals = self.removals();
         for path in removed_paths(&forecast) {
             blocked_removals.remove(path);
         }
+
         let report = self.report(forecast);
         let mut infrastructure = Vec::new();
         if report.has_steps() {
             infrastructure.extend(changed_values(context, &self.desired));
             infrastructure.extend(changed_addresses(&self.desired, &self.observed));
         }
+
         Ok(PlanReport {
             changes,
             machines: self.machines.clone(),

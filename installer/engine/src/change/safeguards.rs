@@ -40,6 +40,7 @@ impl Context {
             return Err(Error::refused(text)
                 .hint("restore the size in `disks`, or declare a new group with the smaller disk and move the data there"));
         }
+
         for (name, site) in &self.blueprint.sites {
             let Some(pinned) = record.pins.sites.get(name) else { continue };
             let cidr_changed = CommonSettings::read(&pinned.settings).cidr != site.common_settings().cidr;
@@ -52,6 +53,7 @@ impl Context {
                 return Err(Error::refused(text)
                     .hint("revert the setting, or declare a second site with the new range and move the groups there"));
             }
+
             let pins_image = preview.sites.0.get(name).is_some_and(|provider| provider.images().is_some());
             if pinned.settings.get(IMAGE) != site.settings.get(IMAGE)
                 && pins_image

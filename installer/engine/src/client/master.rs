@@ -220,6 +220,7 @@ impl MasterClient {
                 session.map_err(|source| MasterApiError::from_handshake(&self.node, source))
             }
         };
+
         let deadline = Instant::now() + self.connect_timeout;
         let stream = timeout_at(deadline, self.dial.dial()).await.map_err(timed_out)?;
         let stream = stream.map_err(|source| MasterApiError::Unreachable { node: node(), source })?;
@@ -231,6 +232,7 @@ impl MasterClient {
                 Box::pin(handshake(stream.ok_or(error)?, deadline)).await?
             }
         };
+
         let (sender, connection) = http1::handshake(TokioIo::new(session))
             .await
             .map_err(|source| MasterApiError::from_connection(&self.node, source))?;
@@ -252,6 +254,7 @@ impl MasterClient {
         }
         let request = request.body(Full::new(call.body.clone().unwrap_or_default()));
         let request = request.map_err(|source| self.invalid_request(source))?;
+
         let connection_error = |source| MasterApiError::from_connection(&self.node, source);
         let (head, mut incoming) = sender.send_request(request).await.map_err(connection_error)?.into_parts();
         let mut body = BytesMut::new();
@@ -263,10 +266,12 @@ impl MasterClient {
             }
             body.extend_from_slice(data);
         }
+
         let mut pool = self.pool();
         if pool.len() < POOL_SIZE {
             pool.push(sender);
         }
+
         if head.status.is_success() {
             return Ok(body.freeze());
         }

@@ -87,6 +87,7 @@ async fn watch_loop(handle: MasterHandle, attempted: watch::Sender<bool>, retry_
                 Err(error) => break error,
             };
             backoff = INITIAL_BACKOFF;
+
             if after == 0 {
                 match handle.has_newer_state().await {
                     Ok(false) => handle.catch_up(&response).await,
@@ -98,20 +99,24 @@ async fn watch_loop(handle: MasterHandle, attempted: watch::Sender<bool>, retry_
                 after = 0;
                 continue;
             }
+
             handle.up.store(true, Ordering::Relaxed);
             if after == 0 {
                 // The master counts as reachable by now, so it misses no later state either.
                 handle.send_state().await;
             }
+
             after = response.cursor;
             if let Err(error) = handle.handle_watch_response(response).await {
                 break error;
             }
             attempted.send_replace(true);
         };
+
         tracing::debug!(master = %handle.client.node(), error = chain(&error), "watch failed");
         handle.up.store(false, Ordering::Relaxed);
         attempted.send_replace(true);
+
         // A node agent that was just enrolled needs a moment before it listens.
         let was_enrolled = timeout(backoff, retry_now.notified()).await.is_ok();
         backoff = if was_enrolled { INITIAL_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
@@ -163,12 +168,14 @@ impl MasterHandle {
                 .record_applied(&heartbeat.status.node, heartbeat.status.generation);
             notify(FleetEvent::Status(Box::new(heartbeat.status), heartbeat.age_ms));
         }
+
         if !response.joins.is_empty() {
             let decisions = admit::decide(&self.shared, response.joins).await;
             if let Err(error) = self.client.decide_joins(&decisions).await {
                 tracing::warn!(master = %self.client.node(), error = chain(&error), "failed to send join decisions");
             }
         }
+
         if own_manifest_changed {
             match self.client.manifest(self.client.node()).await {
                 Ok(signed) => {
@@ -204,6 +211,7 @@ pub(super) async fn publish(
         }
         sent
     });
+
     let mut refused = BTreeMap::new();
     let mut accepted = false;
     let mut failure = None;
@@ -216,11 +224,13 @@ pub(super) async fn publish(
             Err(error) => failure = Some(error),
         }
     }
+
     if !accepted {
         let reason = failure.unwrap_or_else(|| "no master is reachable yet".to_owned());
         let message = format!("failed to publish manifests to any master: {reason}");
         return Err(Failure::new(FailureClass::Transient, message));
     }
+
     let mut latest = lock(&shared.latest);
     for signed in manifests.iter().filter(|signed| !refused.contains_key(&signed.node)) {
         latest.insert(signed.node.clone(), signed.clone());

@@ -128,6 +128,7 @@ impl<'a> EnrollSession<'a> {
         let endpoint = &self.enrollment.endpoint;
         let node = &endpoint.peer.name;
         let trust = &self.shared.trust;
+
         if installed.certificate.is_none() && !installed.has_token {
             if endpoint.existing.is_none() {
                 let message =
@@ -141,6 +142,7 @@ impl<'a> EnrollSession<'a> {
                 self.write_file(TOKEN_FILE, 600, token.expose().as_str()).await?;
             }
         }
+
         let record = trust.enrollment(node).map_err(|error| denied(&error))?;
         let record = record.ok_or_else(|| {
             Failure::new(FailureClass::Denied, format!("the keyring has no entry for {node}"))

@@ -26,6 +26,7 @@ status=$?; tail -n 3 "$log" | cut -c1-300; rm "$log"
 if [ $status = 124 ]; then echo "no result within {seconds} s"; else echo "exit status $status"; fi
 exit $status"#
     );
+
     let session = shared.session(endpoint).await?;
     let failed = |error| classify(&error, false);
     let command = session.as_root(&command).map_err(failed)?;
@@ -34,6 +35,7 @@ exit $status"#
     if output.status.is_success() {
         return Ok(());
     }
+
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text).lines().collect::<Vec<_>>().join("; ");
     let message = format!("the `{}` hook failed on {node}: {}", run.stage, clean(&text));

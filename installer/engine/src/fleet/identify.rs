@@ -174,6 +174,7 @@ impl IdentifyResults {
                 ));
             }
         };
+
         let stored =
             serde_json::from_str::<StoredNodeState>(node_state).ok().and_then(|state| state.manifest);
         let manifest = stored.filter(|stored| is_authentic_manifest(stored, &boot, endpoint, options));
@@ -187,6 +188,7 @@ impl IdentifyResults {
                 .map(|status| unhealthy_components(&status))
                 .unwrap_or_default(),
         };
+
         for pem in boot.former_cas.iter().chain([&boot.ca]) {
             self.authorities.extend(fingerprint(pem).map(|digest| (digest, pem.clone())));
         }
@@ -194,6 +196,7 @@ impl IdentifyResults {
             self.state_copies.extend(serde_json::from_str::<StateCopy>(state_copy).ok());
             self.seeds.extend(lines.filter_map(Seeds::parse));
         }
+
         let name = &endpoint.peer.name;
         self.node_states.insert(name.clone(), RecoveredNode { incarnation: boot.incarnation, manifest });
         self.sessions.insert(name.clone(), session);

@@ -74,6 +74,7 @@ pub(super) async fn sync_manifests(
         ManifestSyncScope::Node(only) => stuck.retain(|(node, ..)| node == only),
         ManifestSyncScope::All => {}
     }
+
     let fetches = stream::iter(stuck).map(|(node, generation, holder)| {
         let handle = handles[holder].clone();
         async move {
@@ -93,6 +94,7 @@ pub(super) async fn sync_manifests(
     if manifests.is_empty() {
         return;
     }
+
     match connection::publish(shared, handles, &manifests).await {
         Ok(refused) if refused.is_empty() => {
             tracing::info!(count = manifests.len(), "synced manifests between masters");

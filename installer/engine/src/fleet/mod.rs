@@ -106,6 +106,7 @@ impl RealFleet {
             manifest_sync_scope,
             compare_state,
         } = options;
+
         let shared = FleetShared {
             cluster,
             trust,
@@ -124,6 +125,7 @@ impl RealFleet {
             recovered: Mutex::default(),
             updates_sender,
         };
+
         Self {
             shared: Arc::new(shared),
             manifest_sync_scope,

@@ -53,6 +53,7 @@ impl Reference {
         let (registry, rest) = host.unwrap_or((DOCKER_HUB, rest));
         let registry = if registry == "index.docker.io" { DOCKER_HUB } else { registry };
         let (path, tag) = rest.split_once(':').unwrap_or((rest, "latest"));
+
         let is_word = |word: &str| {
             word.starts_with(|c: char| c.is_ascii_alphanumeric())
                 && word.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
@@ -60,6 +61,7 @@ impl Reference {
         if !registry.split(':').chain(path.split('/')).chain([tag]).all(is_word) {
             return None;
         }
+
         let repository = if registry == DOCKER_HUB && !path.contains('/') {
             format!("library/{path}")
         } else {
@@ -109,6 +111,7 @@ pub(super) async fn required(
         for recipe in software.recipes_of_chosen(context, &[name.clone()].into())? {
             set_value(&mut values, &recipe.value, format!("{}/{}", OWN_REGISTRIES[0], recipe.name).into());
         }
+
         let mut command = helm::command(&helm::program(&cache()?, &context.blueprint.stack).await?);
         command.args(helm::template_args(name.as_str(), stack_version));
         command.args(["--namespace", &release.namespace]);
@@ -117,12 +120,14 @@ pub(super) async fn required(
             .run(command, &values)
             .await
             .map_err(|error| Error { message: message.clone(), ..error.into() })?;
+
         for document in documents(&rendered) {
             let object =
                 parse_document(document).map_err(|cause| Error::other(format!("{message}: {cause}")))?;
             collect_images(&object, &mut names);
         }
     }
+
     let mut references = BTreeSet::new();
     for name in &names {
         let invalid =
@@ -133,6 +138,7 @@ pub(super) async fn required(
             references.insert(reference);
         }
     }
+
     check_registries(context, &references)?;
     Ok(references)
 }
@@ -165,6 +171,7 @@ fn check_registries(context: &Context, references: &BTreeSet<Reference>) -> Resu
             "use the stack `kubernetes`, and leave `stack.settings.{missing}.enabled` at `true`"
         )));
     }
+
     let setting = context
         .blueprint
         .stack
@@ -176,6 +183,7 @@ fn check_registries(context: &Context, references: &BTreeSet<Reference>) -> Resu
     else {
         return Ok(());
     };
+
     listed.extend(references.iter().map(|reference| reference.registry.as_str()));
     Err(Error::refused(format!("the nodes would not look for the image `{unlisted}` on the masters")).hint(
         format!(
@@ -221,6 +229,7 @@ pub(super) async fn pull(
     if matches!(reference.version, Version::Tag(_)) && blueprint.other_architectures().is_empty() {
         command.arg(format!("--platform=linux/{}", blueprint.master_architecture()));
     }
+
     let output = command.arg(reference.to_string()).arg(&layout).output().await;
     let output = output.map_err(|error| Error::other(format!("cannot run crane: {error}")))?;
     if !output.status.success() {
@@ -229,6 +238,7 @@ pub(super) async fn pull(
         return Err(Error { causes, ..Error::other(format!("failed to download the image `{reference}`")) }
             .hint("check its name; for a private registry, run `docker login` first"));
     }
+
     let pack = || {
         let mut builder = tar::Builder::new(File::create(archive)?);
         builder.mode(tar::HeaderMode::Deterministic);

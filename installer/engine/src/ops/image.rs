@@ -71,6 +71,7 @@ pub async fn push_image(
         return Err(Error::usage(format!("`{}` {problem}", archive.display()))
             .hint("create an archive with `docker save --output FILE IMAGE`"));
     }
+
     let masters = Masters::connect(context, frontend, CommandKind::PushImage).await?;
     approve(
         frontend,

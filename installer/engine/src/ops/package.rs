@@ -54,6 +54,7 @@ impl NewRelease<'_> {
         let chart = reference.to_string();
         let chart_name =
             chart.trim_end_matches('/').rsplit('/').next().unwrap_or_default().trim_end_matches(".tgz");
+
         let mut values = self.values_file.map(read_values).transpose()?.unwrap_or_default();
         for pair in self.values {
             let (path, value) = split_pair(pair, "--set", "PATH=VALUE")?;
@@ -61,11 +62,13 @@ impl NewRelease<'_> {
                 path.split('.').try_fold(Schema::new(&schema), |map, key| Some(map.child(key)?.schema));
             set_value(&mut values, path, parse_value(value, field.and_then(Schema::accepts_string)));
         }
+
         let mut secrets = Map::new();
         for pair in self.secrets {
             let (path, reference) = split_pair(pair, "--secret", "PATH=REFERENCE")?;
             secrets.insert(path.to_owned(), reference.into());
         }
+
         let fields = [
             ("chart", Some(json!(chart))),
             ("version", self.version.map(Value::from)),

@@ -72,6 +72,7 @@ pub async fn list_providers() -> Result<Vec<ProviderInfo>, Error> {
         let version = Some(env!("CARGO_PKG_VERSION").to_owned());
         listed.push(ProviderInfo { name: name.to_owned(), path: None, version, capabilities });
     }
+
     let found = Executable::all(&search_dirs());
     let usable = found.into_values().filter(|found| {
         // Skip executables that a blueprint cannot select: those with a built-in or an invalid name.
@@ -165,6 +166,7 @@ impl ProviderUnderTest {
             return Err(Error::usage(format!("the provider of the site `{site}` is `{provider}`"))
                 .hint(format!("check the provider `{provider}` instead")));
         }
+
         let pinned = context.record()?.map(|record| record.pins.sites).unwrap_or_default();
         let groups = || blueprint.groups.values().filter(|group| group.site == *name);
         for (path, host) in declared_hosts(blueprint, &pinned, name).into_iter().take(NODES.len()) {
@@ -178,6 +180,7 @@ impl ProviderUnderTest {
             self.group_settings =
                 self.nodes().into_iter().map(|(node, _)| (node, group.settings.clone())).collect();
         }
+
         self.bastion = context.bastions(&record_with_placeholders(context, None)).get(name).cloned();
         self.zones = blueprint.zones(name);
         self.image.clone_from(&declared.image);
@@ -284,6 +287,7 @@ pub async fn check_provider(
         };
         crate::project::validation::check_arguments(&candidate.name, &candidate.site, &request)?;
     }
+
     let mut config = SuiteConfig {
         site: candidate.site.clone(),
         clusters: [ClusterId::from_bytes(random_bytes()?), ClusterId::from_bytes(random_bytes()?)],
@@ -295,6 +299,7 @@ pub async fn check_provider(
         image_source: candidate.image.clone(),
         timeout: CHECK_TIMEOUT,
     };
+
     // Fail on a missing provider before asking for confirmation.
     let opened = candidate.opened(&config.clusters[0], &candidate.settings).await;
     let opened = opened.map_err(|error| error.into_error(""))?;
@@ -306,10 +311,12 @@ pub async fn check_provider(
         config.image = Some(images.find(RELEASE, Architecture::Amd64).await?);
     }
     drop(opened);
+
     for host in config.hosts.values() {
         frontend.note(&format!("warning: the checks overwrite the root disk of host `{}`\n", host.name));
     }
     approve(frontend, Confirmation::CheckProvider(&candidate.name))?;
+
     let suite = Suite::new(&candidate, &config).only(&checks);
     let mut report = |outcome: &CheckReport| frontend.report(Report::ProviderCheck(outcome));
     let cancel = frontend.cancellation();
@@ -317,6 +324,7 @@ pub async fn check_provider(
         outcomes = suite.run(&mut report) => Some(outcomes),
         () = cancel.wait() => None,
     };
+
     let cleanup = unless_forced(&cancel, suite.cleanup()).await?.map_err(|text| {
         Error::new(ErrorClass::Partial, text)
             .hint("delete the remaining resources manually; they have the label `castrum-cluster`")

@@ -108,11 +108,13 @@ impl Context {
         let document = composed_document(path, bytes, inputs);
         let checked = check::check(&document).map_err(Error::invalid)?;
         let mut blueprint = checked.blueprint;
+
         let base_dir = std::path::absolute(project.dir().join(".")).with_class(ErrorClass::Other)?;
         resolve_image_paths(&mut blueprint, &base_dir);
         read_host_files(&document, &mut blueprint, &base_dir)?;
         merge_values_files(&document, &mut blueprint, &base_dir)?;
         let add_ons = add_ons::expand(&document, &mut blueprint, &base_dir)?;
+
         let mut files = stack_files(&document, &blueprint, &project)?;
         let stack = Stack::read(&files).map(|stack| stack.without_disabled(&blueprint.stack));
         let stack = stack.and_then(|stack| {
@@ -124,6 +126,7 @@ impl Context {
         let stack = stack.and_then(|stack| stack.with_checks(&blueprint.checks));
         let stack = stack.with_class(ErrorClass::InvalidBlueprint)?;
         files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
+
         let (mut problems, answers) = validation::check(&blueprint, &stack);
         let mut software_problems = Vec::new();
         let charts = software_validation::check(&blueprint, &stack, &base_dir, &mut software_problems);
@@ -133,6 +136,7 @@ impl Context {
         if problems.iter().all(|problem| problem.code.is_warning()) {
             problems.extend(check_node_ranges(&blueprint, &answers));
         }
+
         let shown: Vec<_> =
             problems.iter().filter(|problem| !validation::is_unchecked_site(problem)).cloned().collect();
         let warnings = checked.warnings.render() + &document.findings_with(&shown).render();
@@ -143,6 +147,7 @@ impl Context {
         if problems.iter().any(|problem| !problem.code.is_warning()) {
             return Err(Error::invalid(findings));
         }
+
         let context = Self {
             project: Arc::new(project),
             blueprint,
@@ -170,6 +175,7 @@ impl Context {
         let choice = &self.blueprint.stack;
         let version =
             self.stack.current_version(choice.version.as_deref(), None).unwrap_or(&self.stack.version);
+
         for (name, group) in
             self.blueprint.groups.iter().filter(|(_, group)| !group.architecture.is_default())
         {
@@ -223,9 +229,11 @@ impl Context {
                 ))
                 .hint("only if you have destroyed that cluster, delete the file"));
         }
+
         if record.is_some() || !self.has_keyring()? {
             return Ok(record);
         }
+
         // A first `apply` may have written both files meanwhile.
         let record = self.project.read_record()?;
         self.refuse_other_keyring(record.as_ref())?;

@@ -77,6 +77,7 @@ pub(crate) async fn open(
                     dirs.join(", ")
                 )));
             };
+
             let mut timeouts = CallTimeouts::default();
             if !hello.hosts.is_empty() {
                 timeouts.mutation = HOST_DEADLINE;

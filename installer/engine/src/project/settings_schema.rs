@@ -245,6 +245,7 @@ impl<'a> SchemaChecker<'a> {
         let keys: Vec<String> = error.instance_path().iter().map(|step| step.to_string()).collect();
         let below = |key: &str| [keys.as_slice(), &[key.to_owned()]].concat();
         let value = settings.pointer(error.instance_path().as_str()).unwrap_or(&Value::Null);
+
         if let Some(text) = self.rule_message(error).filter(|_| *value != UNKNOWN_STRING) {
             let (message, hint) = text
                 .split_once(": ")
@@ -253,6 +254,7 @@ impl<'a> SchemaChecker<'a> {
             let code = if is_secret { Code::BadSecret } else { Code::Conflict };
             return vec![Problem { keys, code, message: message.to_owned(), hint }];
         }
+
         match error.kind() {
             Kind::AdditionalProperties { unexpected } | Kind::UnevaluatedProperties { unexpected } => {
                 unexpected.iter().map(|key| self.unknown(below(key))).collect()

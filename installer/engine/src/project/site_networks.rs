@@ -93,6 +93,7 @@ fn conflict(one: &AddressSpan<'_>, other: &AddressSpan<'_>) -> Problem {
     if other.usage < one.usage {
         return conflict(other, one);
     }
+
     let site = one.site;
     let setting = one.keys.join(".");
     let hint = match one.usage {
@@ -108,6 +109,7 @@ fn conflict(one: &AddressSpan<'_>, other: &AddressSpan<'_>) -> Problem {
             )
         }
     };
+
     Problem {
         keys: one.keys.clone(),
         code: Code::Conflict,
@@ -176,6 +178,7 @@ fn spans<'a>(blueprint: &Blueprint, site: &'a SiteName, answer: &Validation) -> 
             keys: site_keys(path),
         })
     };
+
     let usage = if answer.creates_network { Usage::CreatedNetwork } else { Usage::ExistingNetwork };
     let cidr = ["settings", "cidr"];
     let mut spans: Vec<_> = answer.ranges.iter().filter_map(|text| network(usage, text, &cidr)).collect();
@@ -185,6 +188,7 @@ fn spans<'a>(blueprint: &Blueprint, site: &'a SiteName, answer: &Validation) -> 
     if spans.is_empty() {
         spans.extend(answer.default_pool.as_ref().and_then(|text| network(Usage::DefaultPool, text, &cidr)));
     }
+
     let mut host_settings = BTreeMap::new();
     for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.site == *site) {
         for (index, host) in group.machines.iter().enumerate() {
@@ -199,6 +203,7 @@ fn spans<'a>(blueprint: &Blueprint, site: &'a SiteName, answer: &Validation) -> 
             }));
         }
     }
+
     for assigned in &answer.addresses {
         let of_host = assigned.host.as_ref().and_then(|host| host_settings.get(host).cloned());
         let mut keys = of_host.unwrap_or_else(|| site_keys(&["settings"]));

@@ -36,6 +36,7 @@ pub(crate) fn check(
                 .push((name, release)),
         }
     }
+
     let mut charts = Charts::new();
     let mut catalog = BTreeMap::new();
     for (location, releases) in by_location {
@@ -48,6 +49,7 @@ pub(crate) fn check(
                 continue;
             }
         };
+
         problems.extend(check_chart(&chart, &releases));
         for (name, release) in releases {
             problems.extend(check_version(name, release, &chart));
@@ -60,6 +62,7 @@ pub(crate) fn check(
             charts.insert(name.clone(), Arc::clone(&chart));
         }
     }
+
     problems.extend(check_duplicate_hosts(&catalog));
     problems.extend(check_secret_namespaces(&catalog));
     problems.extend(check_shared_passwords(blueprint, &charts));
@@ -196,6 +199,7 @@ pub(crate) fn plaintext_secrets(name: &ReleaseName, release: &Release, chart: &C
     // `check_chart` reports a schema that cannot be read.
     let root = chart.schema().ok().flatten().unwrap_or_default();
     let values = Value::Object(release.values.clone());
+
     let mut queue = vec![(vec!["values"], &values, Some(Schema::new(&root)), false)];
     let mut problems = Vec::new();
     while let Some((keys, value, schema, is_in_secret)) = queue.pop() {
@@ -203,6 +207,7 @@ pub(crate) fn plaintext_secrets(name: &ReleaseName, release: &Release, chart: &C
         let is_secret = is_in_secret
             || chart.package.secrets.contains(&path)
             || schema.is_some_and(|schema| schema.get("writeOnly") == Some(&Value::Bool(true)));
+
         if let Value::Object(map) = value {
             queue.extend(map.iter().map(|(key, value)| {
                 let schema = schema.and_then(|schema| schema.child(key)).map(|child| child.schema);
@@ -321,6 +326,7 @@ fn schema_problems(
     if chart.files.keys().any(|path| path.starts_with("charts/")) {
         problems.retain(|problem| problem.code != Code::MissingKey);
     }
+
     for problem in &mut problems {
         let path = problem.keys.join(".");
         let is_below = |secret: &&String| **secret == path || secret.starts_with(&format!("{path}."));
@@ -330,6 +336,7 @@ fn schema_problems(
             Some(secret) => problem.keys = vec!["secrets".to_owned(), secret.clone()],
             None => problem.keys.insert(0, "values".to_owned()),
         }
+
         if let Some(file) = release.value_origins.get(&path) {
             problem.message = format!("in the values file `{file}`: {}", problem.message);
             problem.keys = vec!["valuesFiles".to_owned()];

@@ -21,6 +21,7 @@ pub(crate) fn pin_secrets(context: &Context, pins: &mut Pins) -> Result<(), Erro
             .secret_references(&context.stack.settings(name.as_str(), &context.blueprint.stack))
             .into_values()
     });
+
     let mut keyring = None;
     for reference in references {
         let source = SecretRef::try_from(reference.clone())
@@ -28,6 +29,7 @@ pub(crate) fn pin_secrets(context: &Context, pins: &mut Pins) -> Result<(), Erro
         let secret = source
             .resolve(&context.base_dir)
             .map_err(|failure| Error { class: ErrorClass::Preflight, ..failure.into() })?;
+
         if keyring.is_none() && context.has_keyring()? {
             keyring = Some(context.keyring(&pins.cluster_id)?.open()?);
         }

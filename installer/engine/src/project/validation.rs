@@ -30,6 +30,7 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     let mut problems = check_stack(&blueprint.stack, stack);
     problems.extend(stack_settings::check_schemas(&blueprint.stack, stack));
     problems.extend(check_scheduling(blueprint, stack));
+
     let mut default_pools = BTreeMap::new();
     let mut answers = BTreeMap::new();
     for (name, site) in &blueprint.sites {
@@ -39,6 +40,7 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
         problems.extend(
             groups.filter_map(|(name, group)| check_machines(&site.provider, has_inventory, name, group)),
         );
+
         let checked = answer
             .and_then(|validation| Ok((check_settings(blueprint, name, site, &validation)?, validation)));
         let (validation, skipped) = match checked {
@@ -59,11 +61,13 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
             message: format!("the settings of site `{name}` were not fully validated: {reason}"),
             hint: Some(unusable_provider_hint(&reason).to_owned()),
         }));
+
         if let Some(pool) = validation.default_pool.as_deref().and_then(parse_cidr) {
             default_pools.insert(name.clone(), pool);
         }
         answers.insert(name.clone(), validation);
     }
+
     problems.extend(overlaps(blueprint, stack, &default_pools));
     problems.extend(site_networks::check(blueprint, &answers));
     (problems, answers)
@@ -127,6 +131,7 @@ fn check_settings(
     let schemas = &validation.schema;
     let mut problems =
         below(&["sites", name.as_str(), "settings"], site_problems(provider, &site.settings, validation)?);
+
     let images = groups_of(blueprint, name).map(|(name, group)| ("groups", name.as_str(), &group.image));
     let images = images.chain([("sites", name.as_str(), &site.image)]);
     for (section, name, _) in images.filter(|(.., image)| image.is_some() && !validation.image_sources) {
@@ -139,6 +144,7 @@ fn check_settings(
             ),
         });
     }
+
     let systems = groups_of(blueprint, name).map(|(name, group)| ("groups", name.as_str(), &group.os));
     let systems = systems.chain([("sites", name.as_str(), &site.os)]);
     for (section, name, _) in systems.filter(|(.., os)| os.is_some() && validation.fixed_os) {
@@ -149,6 +155,7 @@ fn check_settings(
             hint: Some("remove `os`".to_owned()),
         });
     }
+
     let none = no_settings();
     let group_checker = SchemaChecker::new(
         format!("provider `{provider}`"),
@@ -160,6 +167,7 @@ fn check_settings(
         .as_ref()
         .map(|schema| SchemaChecker::new(format!("provider `{provider}`"), "host setting", schema))
         .transpose()?;
+
     for (name, group) in groups_of(blueprint, name) {
         problems.extend(below(&["groups", name.as_str(), "settings"], group_checker.check(&group.settings)));
         for (index, host) in group.machines.iter().enumerate() {
@@ -245,6 +253,7 @@ fn check_machines(
             "remove `machines`, or use a site with `provider: ssh`",
         ),
     };
+
     let keys = ["groups", name.as_str(), "machines"].map(str::to_owned).into();
     Some(Problem { keys, code, message, hint: Some(hint.to_owned()) })
 }

@@ -36,12 +36,14 @@ pub(super) fn merge_values_files(
                 )),
             }
         }
+
         for path in paths(&release.values) {
             release.value_origins.remove(&path);
         }
         merge(&mut merged, std::mem::take(&mut release.values));
         release.values = merged;
     }
+
     if problems.is_empty() { Ok(()) } else { Err(Error::invalid(document.findings_with(&problems))) }
 }
 

@@ -46,6 +46,7 @@ impl Engine {
         let mut observed = self.observe_resources().await;
         let mut removed = Removed::new();
         let mut run = Run::new(self);
+
         loop {
             let plan = plan_destroy(&observed, self.clock.now());
             run.report(&plan);
@@ -54,11 +55,13 @@ impl Engine {
                     run.jobs.push(execute::removal(self, &run.rate_limiter, step));
                 }
             }
+
             if run.jobs.is_empty() {
                 let ended = self.cancel.is_set() || plan.progress() != Progress::Pending;
                 if ended {
                     self.sleep_until(consistent_at).await;
                 }
+
                 // Refresh while waiting for a retry, because an unobserved resource may be blocking the
                 // deletion.
                 let refresh_due =
@@ -67,6 +70,7 @@ impl Engine {
                     self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
                     self.fail_lingering_resources(&mut observed, &removed);
                 }
+
                 let next_plan = plan_destroy(&observed, self.clock.now());
                 if ended && (self.cancel.is_set() || next_plan.progress() != Progress::Pending) {
                     let progress = (!self.cancel.is_set()).then(|| next_plan.progress());
@@ -76,6 +80,7 @@ impl Engine {
                     continue;
                 }
             }
+
             run.wait_for_removals(&plan, &mut observed, &mut removed).await;
         }
     }

@@ -197,6 +197,7 @@ pub(super) fn jobs<'e>(
         };
         jobs.push(job(id, work));
     }
+
     if !publications.is_empty() {
         jobs.push(publish(engine, publications).boxed());
     }
@@ -394,6 +395,7 @@ async fn decommission(
         if replaced && !begin_replacement(engine, &node).await? {
             return Ok(Effect::Decommissioned(node, DecommissionStage::Removed));
         }
+
         let remaining = engine.fleet.decommission(&node, step).await?;
         if step == DecommissionStep::Cordon {
             return Ok(Effect::Decommissioned(node, DecommissionStage::Cordoned));
@@ -401,6 +403,7 @@ async fn decommission(
         if remaining.members == 0 {
             return Ok(Effect::Decommissioned(node, DecommissionStage::Removed));
         }
+
         let now = engine.clock.now();
         let timed_out = now.since(started_at) >= timeout_ms;
         if let Some(blocker) = remaining.blocker.filter(|_| timeout_ms > 0) {
@@ -412,12 +415,14 @@ async fn decommission(
             }
             Progress::current().report(&blocker);
         }
+
         if timed_out {
             return Ok(Effect::Decommissioned(node, DecommissionStage::DrainTimedOut(remaining.workload)));
         } else if engine.cancel.is_set() {
             let message = format!("interrupted with {} workloads still running", remaining.workload);
             return Err(Failure::new(FailureClass::NotReady, message));
         }
+
         engine.sleep_until(now.plus(DECOMMISSION_POLL_MS)).await;
     }
 }

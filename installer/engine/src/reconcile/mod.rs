@@ -149,6 +149,7 @@ impl Engine {
         let mut run = Run::new(self);
         let reporting = observed.nodes.iter().filter(|(_, node)| node.heartbeat.is_some());
         run.reporting.extend(reporting.map(|(name, _)| name.clone()));
+
         let mut planner = Planner::default();
         let mut confirmed = false;
         let mut last = self.clock.now();
@@ -159,6 +160,7 @@ impl Engine {
             let slept = u128::from(now.since(last)) > awake.elapsed().as_millis() + SUSPEND_THRESHOLD_MS;
             observed.listening_since = observed.listening_since.map(|since| if slept { now } else { since });
             (last, awake) = (now, Instant::now());
+
             forget_former_keys(&mut desired, &std::mem::take(&mut observed.admitted));
             let current = desired.adjusted_to(&observed);
             observed.await_agents(current.nodes.iter().map(|(name, node)| (name, &node.machine)), now);
@@ -166,6 +168,7 @@ impl Engine {
                 self.fleet.set_endpoints(endpoints(&current, &observed));
             }
             observed.publishing = run.publishing().collect();
+
             let mut plan = planner.plan(&current, &observed, now)?;
             run.waiting.track(&mut plan);
             run.report(&plan);
@@ -173,6 +176,7 @@ impl Engine {
                 run.start(&plan, &current, &desired.state, &observed).await;
                 run.mark_retries(&mut observed);
             }
+
             if run.jobs.is_empty() {
                 let ended = plan.progress() != Progress::Pending;
                 if self.cancel.is_set() || (ended && confirmed) {
@@ -188,6 +192,7 @@ impl Engine {
                     return Ok(Outcome { progress: Some(Progress::Partial), plan, observed });
                 }
             }
+
             confirmed = false;
             run.wait(&plan, &mut observed, &mut desired).await;
             run.refresh_on_contention(&mut observed, &desired).await;
@@ -241,12 +246,14 @@ impl Engine {
                             });
                         }
                     }
+
                     if desired.is_some_and(|desired| is_removed_member(desired, &status)) {
                         phase_changes.clear();
                     }
                     if !observed.record_status(*status, age_ms, now) {
                         continue;
                     }
+
                     if reporting.insert(node.clone()) {
                         progressed = true;
                         events.push(EventKind::NodeReachable { node: node.clone() });
@@ -263,6 +270,7 @@ impl Engine {
                 FleetEvent::Refused(node, reason) => events.push(EventKind::NodeRefused { node, reason }),
             }
         }
+
         self.events.emit_all(events);
         progressed
     }
@@ -450,6 +458,7 @@ impl<'e> Run<'e> {
             updates = engine.fleet.next_events() => self.apply_updates(updates, observed, desired),
             () = sleep => {}
         }
+
         let nodes = if engine.cancel.is_set() { 0 } else { desired.nodes.len() as u64 };
         let window_end =
             engine.clock.now().plus((nodes * DEBOUNCE_MS_PER_NODE).clamp(DEBOUNCE_MS, MAX_DEBOUNCE_MS));
@@ -467,6 +476,7 @@ impl<'e> Run<'e> {
                 () = engine.clock.sleep_until(window_end) => break,
             }
         }
+
         self.collect_finished(&mut effects, observed);
         for effect in effects {
             apply(effect, observed, desired, engine.clock.now());
@@ -544,6 +554,7 @@ fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Ti
                 if change != Change::Unchanged && !observed.resources.get(&resource.path).is_some_and(is_on) {
                     observed.record_power_on(&node, now);
                 }
+
                 // A node's boot timeout starts when the providers have finished its machine and that of the first master.
                 let was_ready = observed.resources.get(&resource.path).is_some_and(|known| known.ready);
                 let is_first_master = desired.nodes.get(&node).is_some_and(|node| node.role == Role::Master)

@@ -62,8 +62,10 @@ impl ProjectPort for TrustedProject {
         if creates.is_empty() {
             return Ok(UserDataByNode::new());
         }
+
         let names: Vec<NodeName> = creates.keys().cloned().collect();
         let offered = self.trust.offer(&names).map_err(|error| denied(&error))?;
+
         let masters = master_peers(desired, observed);
         let of_masters = agent(desired, observed);
         let user_data = offered.iter().map(|(node, (token, enrollment))| {

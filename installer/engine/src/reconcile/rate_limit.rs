@@ -84,12 +84,14 @@ impl RateLimiter {
             let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
             Arc::clone(lanes.entry(key).or_insert_with(|| Arc::new(Lane::new(clock.now()))))
         };
+
         let mut tries = 0;
         loop {
             let Some(permit) = lane.acquire(clock, cancel).await else {
                 let text = "the request was not sent because the run was cancelled";
                 return Err(Failure::new(FailureClass::NotReady, text));
             };
+
             tries += 1;
             match call().await {
                 Err(failure) if failure.class == FailureClass::Throttled => {
@@ -149,9 +151,11 @@ impl LaneState {
             self.accepted = 0;
             return Ok(Permit { epoch: self.epoch, probe });
         }
+
         if self.next > now {
             return Err(self.next);
         }
+
         if self.spacing > 0 {
             // A late call does not delay the next one, because the provider's token bucket has refilled. The
             // credit is capped at one interval.

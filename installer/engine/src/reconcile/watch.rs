@@ -31,11 +31,13 @@ impl Engine {
             observed = self.observe(desired) => observed,
             () = self.clock.sleep_until(first) => return false,
         };
+
         for (node, stopped_at) in stop_times {
             if observed.heartbeat(node).is_none_or(|heartbeat| heartbeat.at <= *stopped_at) {
                 observed.record_power_on(node, stopped_at.plus(1));
             }
         }
+
         let mut refresh_at = self.clock.now().plus(REFRESH_MS);
         loop {
             let now = self.clock.now();
@@ -45,10 +47,12 @@ impl Engine {
             if now >= deadline {
                 return false;
             }
+
             if now < refresh_at {
                 self.receive_updates(&mut observed, deadline.min(refresh_at).min(now.plus(REFRESH_MS))).await;
                 continue;
             }
+
             // Race the refresh against the deadline, so that a hung provider cannot delay the caller.
             let all_masters_found = tokio::select! {
                 biased;

@@ -128,6 +128,7 @@ impl<'a> ImageBuilder<'a> {
         let name = &recipe.name;
         let mut layers = pin.layers.clone();
         let failed = |error| failure(format!("failed to build the image `{name}`"), &error);
+
         // A new pin names no bundles yet, but the cache may have them from another cluster.
         for (layer, declared) in layers.iter_mut().zip(&recipe.layers) {
             for &architecture in &recipe.architectures {
@@ -140,6 +141,7 @@ impl<'a> ImageBuilder<'a> {
                 }
             }
         }
+
         if !layers.iter().flat_map(LockedComponent::builds).all(|layer| is_cached(layer, cache)) {
             let id = StepId::BuildImage { name: name.clone() };
             events.emit(EventKind::StepStarted { id: id.clone(), reason: StepReason::UncachedImage });
@@ -149,6 +151,7 @@ impl<'a> ImageBuilder<'a> {
             let bytes: u64 = layers.iter().flat_map(|layer| &layer.bundle).map(|bundle| bundle.size).sum();
             events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
         }
+
         // The first use of a layer decompresses and hashes it.
         let cache = cache.clone();
         let architectures = recipe.architectures.clone();
@@ -158,6 +161,7 @@ impl<'a> ImageBuilder<'a> {
         let cancelled = |_| ArtifactError::Cancelled { artifact: name.clone() };
         let (built, layers) =
             task.await.map_err(cancelled).and_then(|assembled| assembled).map_err(failed)?;
+
         if let Some(pinned) = pin.digest.as_ref().filter(|pinned| **pinned != built) {
             let message =
                 format!("the image `{name}` has the digest {built}, but the lock file pins {pinned}");
@@ -165,6 +169,7 @@ impl<'a> ImageBuilder<'a> {
                 "the pinned image was built by another version of Castrum; to rebuild it, remove `{name}` from the lock file"
             )));
         }
+
         (pin.layers, pin.digest) = (layers, Some(built));
         Ok(())
     }

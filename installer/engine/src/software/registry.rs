@@ -78,9 +78,11 @@ pub(crate) async fn push_missing(
     if images.is_empty() {
         return Ok(());
     }
+
     let masters = Masters::connect(context, notifier, CommandKind::MissingImages).await?;
     let list: String = images.iter().map(|image| image.reference() + "\n").collect();
     let missing = masters.run(CommandKind::MissingImages, |_| true, &[], || Ok(list.as_str().into())).await?;
+
     for image in images {
         let reference = image.reference();
         let lacks_image = |node: &NodeName| {
@@ -89,6 +91,7 @@ pub(crate) async fn push_missing(
         if !missing.keys().any(lacks_image) {
             continue;
         }
+
         let id = StepId::PushImage { name: format!("{}:{}", image.name, image.tag) };
         events.emit(EventKind::StepStarted { id: id.clone(), reason: StepReason::ImageNotInRegistry });
         let archive = image.archive.await?;
@@ -97,6 +100,7 @@ pub(crate) async fn push_missing(
             return Err(Error::other(format!("the registry stored `{reference}` as `{}`", pushed.reference))
                 .hint("check that the stack's `pushImage` command stores the manifest unchanged"));
         }
+
         let names: Vec<_> = pushed.masters.iter().map(NodeName::as_str).collect();
         events.emit(EventKind::StepDone { id, outcome: format!("stored on {}", names.join(", ")) });
     }

@@ -27,6 +27,7 @@ pub(crate) async fn upgrade_software(
     let mut unpinned = pins.software.clone();
     unpinned.charts.retain(|name, _| !is_chosen(name));
     let mut software = Software::load(context, unpinned).await?;
+
     let recipes = software.recipes_of_chosen(context, chosen)?;
     if !recipes.is_empty()
         && let Some(cache) = context.environment().artifact_cache()?
@@ -35,6 +36,7 @@ pub(crate) async fn upgrade_software(
             .resolve_newest(&recipes, &mut software.pins.images)
             .await?;
     }
+
     let previous = pins.software.replace(software.pins);
     if !previous.is_empty() {
         pins.previous_software = previous;
@@ -60,6 +62,7 @@ pub(crate) async fn roll_back_software(
             .extract_if(.., |name, _| recipes.iter().any(|recipe| recipe.name == *name))
             .collect(),
     };
+
     if restored.is_empty() {
         let hint =
             "to undo a change of `version` or `values`, revert it in version control and run `castrum apply`";
@@ -67,8 +70,10 @@ pub(crate) async fn roll_back_software(
             Err(Error::usage(format!("the last upgrade did not change `{name}`")).hint(hint))
         });
     }
+
     pins.software.charts.extend(restored.charts.clone());
     pins.software.images.extend(restored.images);
+
     let loaded = Software::load(context, pins.software.clone()).await?.pins.charts;
     if let Some((name, chart)) = restored.charts.iter().find(|(name, chart)| loaded.get(*name) != Some(chart))
     {

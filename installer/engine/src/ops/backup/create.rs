@@ -62,6 +62,7 @@ pub async fn verify_backups(
         let text = format!("there is no backup of this cluster in `{}`", store.name());
         return Err(Error::other(text).hint("create one with `castrum backup create`"));
     }
+
     let cluster = backup_context(context, frontend, record, &store).await?;
     let mut verified = Vec::new();
     for name in names {

@@ -338,6 +338,7 @@ fn plan_restores<'a>(
     let backups: Vec<&Backup> = new.iter().map(|found| &found.backup).collect();
     let masters: BTreeSet<_> = desired.masters().map(|(name, _)| name.clone()).collect();
     let mut changes = Vec::new();
+
     // A restore in progress may have re-created only some masters, so look for lost masters only at the start.
     let lost = if !record.state.restores().is_empty() || new.is_empty() {
         BTreeSet::new()
@@ -347,6 +348,7 @@ fn plan_restores<'a>(
     } else {
         lost_members(&backups.iter().map(|backup| backup.component.clone()).collect(), desired, observed)?
     };
+
     for backup in &backups {
         let snapshot = Blob { digest: backup.sha256.clone(), size: backup.size };
         changes.push(StateChange::BeginRestore {

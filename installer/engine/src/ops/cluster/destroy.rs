@@ -148,10 +148,12 @@ fn clear_node_state(
     if let Err(error) = remove_kubeconfigs(context, &record) {
         frontend.note(&format!("warning: failed to remove the cluster's kubeconfig: {error}\n"));
     }
+
     record.reset();
     record.serial += 1;
     context.project.replace_state(&record)?;
     let _ = std::fs::remove_file(context.project.work_dir().join(SIMULATED_RELEASES_FILE));
+
     if context.has_keyring()? {
         let file = context.keyring(&record.pins.cluster_id)?;
         if let Err(error) = file.open() {
@@ -162,6 +164,7 @@ fn clear_node_state(
             ));
             return Ok(());
         }
+
         file.update(|keyring: &mut Keyring| {
             let nodes: Vec<_> = keyring.enrollments().map(|(node, _)| node.clone()).collect();
             for node in nodes {

@@ -81,8 +81,10 @@ impl PinChanges {
                 .chain(images.iter().map(|(name, image)| (name.clone(), package_versions(&image.layers))))
                 .collect()
         };
+
         let packages = changed(&components(before), components(after));
         let software = changed(&software(before), software(after));
+
         let images = after.pins.images.iter().filter_map(|(key, image)| {
             let known = before.pins.images.get(key).filter(|known| known.id != image.id)?;
             Some((key.clone(), (known.id.clone(), image.id.clone())))
@@ -159,9 +161,11 @@ pub async fn upgrade(
             return Ok(None);
         }
     }
+
     let operation = Operation::begin(context, frontend, "upgrade")?;
     refuse_unapplied_pins(context)?;
     let record = context.existing_record()?;
+
     let events = fetch_events(frontend);
     let mut next = pin_newest(context, frontend, &record, target, &events).await?;
     if PinChanges::between(&record, &next).is_empty() && next.pins.sites == record.pins.sites {
@@ -175,6 +179,7 @@ pub async fn upgrade(
         frontend.note("Some nodes or releases do not run them yet:\n");
         return converge(&operation, Intent::default()).await.map(Some);
     }
+
     refuse_forbidden_version(context, frontend, &record, &next).await?;
     pin_artifacts(context, &mut next, &pinned_bundles(&record.pins), &events).await?;
     converge(&operation, Intent { next: Some(next), ..Intent::default() }).await.map(Some)
@@ -264,6 +269,7 @@ async fn pin_newest(
             if names.is_empty() || !chosen.is_empty() {
                 pin_newest_components(context, record, &mut next, &chosen, events).await?;
             }
+
             // A rollback undoes only the last upgrade, whichever layer that changed.
             let changes = PinChanges::between(record, &next);
             if changes.software.is_empty() && !changes.packages.is_empty() {

@@ -172,6 +172,7 @@ impl Watch {
             Err(error) if matches!(error.class, ErrorClass::Locked | ErrorClass::Interrupted) => return pass,
             Err(error) => drop(pass.alerts.insert(WatchAlert::CheckFailed, error.summary())),
         }
+
         let cancel = frontend.cancellation();
         let backup = tokio::select! {
             biased;
@@ -273,6 +274,7 @@ impl Watch {
                 let earlier = down_since.get(&node.name).filter(|(seen, _)| *seen == machine.incarnation);
                 let since = earlier.map_or_else(Instant::now, |(_, since)| *since);
                 self.down_since.insert(node.name.clone(), (machine.incarnation.clone(), since));
+
                 let is_waiting = pass.alerts.contains_key(&WatchAlert::Waiting);
                 let obstacle = policy::replacement_obstacle(node, nodes, self.options.allow_data_loss)
                     .or_else(|| is_waiting.then(|| "repairs wait for `castrum apply`".to_owned()));
@@ -282,6 +284,7 @@ impl Watch {
                     None => {}
                 }
             }
+
             pass.alerts.insert(WatchAlert::NodeDown(node.name.clone()), message);
         }
         due
@@ -344,6 +347,7 @@ impl Watch {
         if !self.backups.take_turn() {
             return Ok(Vec::new());
         }
+
         let store = BackupStore::for_project(&context.project, None);
         let backups = newest(context, &context.existing_record()?, &store)?;
         // The last backup of a component that was since removed must not keep a backup due forever.
@@ -356,6 +360,7 @@ impl Watch {
         if is_recent && self.backups.failure.is_none() {
             return Ok(Vec::new());
         }
+
         // A retry repeats only what has failed. Otherwise it would stop pods again, and its copies would displace older backups.
         let skip_younger_than = self.backups.failure.is_some().then_some(every);
         let options =

@@ -24,6 +24,7 @@ pub fn explain_settings(provider: &str, path: &str) -> Result<Explanation, Error
     let no_settings =
         || Error::usage(format!("{} is not a provider-specific setting", quote(path))).hint(PATHS_HINT);
     let settings_at = steps.iter().position(|step| *step == "settings").ok_or_else(no_settings)?;
+
     let validation = ask_provider(provider, &site, &ValidationRequest::default()).map_err(|reason| {
         Error::other(reason).hint("`castrum provider list` shows the installed providers")
     })?;
@@ -36,6 +37,7 @@ pub fn explain_settings(provider: &str, path: &str) -> Result<Explanation, Error
         _ => return Err(no_settings()),
     };
     let root = root.ok_or_else(|| Error::usage(format!("provider `{provider}` has no {scope} settings")))?;
+
     let mut schema = Schema::new(&root);
     let mut path = path.to_owned();
     let mut required = false;
@@ -53,6 +55,7 @@ pub fn explain_settings(provider: &str, path: &str) -> Result<Explanation, Error
         };
         (schema, path, required) = (child.schema, join(&path, &child.key), child.required);
     }
+
     let key = steps.last().copied().unwrap_or_default();
     Ok(Explanation {
         path,
@@ -77,6 +80,7 @@ pub fn explain_stack_setting(path: &str) -> Option<Explanation> {
     let mut candidates = stacks::NAMES
         .into_iter()
         .filter_map(|stack| Stack::read(&stacks::files(stack)?).ok()?.components.remove(component));
+
     if name.is_empty() {
         let found = candidates.next()?;
         let settings = found
@@ -94,6 +98,7 @@ pub fn explain_stack_setting(path: &str) -> Option<Explanation> {
             ..Explanation::default()
         });
     }
+
     let setting = candidates.find_map(|mut found| found.settings.remove(name))?;
     let schema = setting.schema.as_ref().map(Schema::new);
     Some(Explanation {

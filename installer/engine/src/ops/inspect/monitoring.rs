@@ -133,12 +133,14 @@ impl AdminRouter {
                 "this needs `{missing}`, which is disabled or not part of the stack `{stack}`"
             )));
         }
+
         let record = context.existing_record()?;
         let endpoints = router_endpoints(context, &record).await?;
         if endpoints.is_empty() {
             return Err(Error::new(ErrorClass::Platform, "no master runs the admin router")
                 .hint("enable it in `stack.settings` if it is disabled, and run `castrum apply`"));
         }
+
         let keyring = issuing_keyring(context, &record)?;
         let authorities = keyring.keys().with_class(ErrorClass::Other)?.authorities.concat();
         let issued =
@@ -146,6 +148,7 @@ impl AdminRouter {
         let issued = issued.with_class(ErrorClass::Other)?;
         let identity =
             Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));
+
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut builder = Client::builder()
             .no_proxy()
@@ -155,6 +158,7 @@ impl AdminRouter {
                 Certificate::from_pem_bundle(authorities.as_bytes()).with_class(ErrorClass::Other)?,
             )
             .identity(Identity::from_pem(identity.as_bytes()).with_class(ErrorClass::Other)?);
+
         let mut urls = Vec::new();
         for (master, port) in endpoints {
             let host = node_dns(&master.peer.name);

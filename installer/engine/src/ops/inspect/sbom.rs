@@ -75,6 +75,7 @@ impl Entry {
         let mut entry = Self::new("library", package.sha256.as_str(), &package.name, Some(&package.sha256));
         let mut version = package.version.clone();
         let named = |r#type: &str, name: &str| GenericPurlBuilder::new(r#type.to_owned(), name);
+
         // `pool/COMPONENT/PREFIX/SOURCE/FILE`. Debian's advisories name source packages.
         let debian_source =
             package.path.as_deref().and_then(|path| path.strip_prefix("pool/")?.rsplit('/').nth(1));
@@ -101,6 +102,7 @@ impl Entry {
             (None, Origin::Conda) => Ok(named("conda", &package.name)),
             (None, Origin::Unknown) => Ok(named("generic", &package.name)),
         };
+
         let purl =
             url.and_then(|url| url.with_version(version.as_str()).build()).ok().map(|url| url.to_string());
         Self { version: Some(version), purl, ..entry }

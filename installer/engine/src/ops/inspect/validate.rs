@@ -15,6 +15,7 @@ impl Context {
         if self.charts.len() == self.blueprint.software.len() {
             return Ok(());
         }
+
         let pins = self.record()?.map(|record| record.pins.software).unwrap_or_default();
         match Software::load(self, pins).await {
             Err(error) if error.class == ErrorClass::Other => {

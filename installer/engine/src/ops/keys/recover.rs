@@ -62,6 +62,7 @@ pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     let to_readmit = old_ca_nodes(desired, observed, &discovery.responses);
     let is_ambiguous = is_refused(desired, &findings);
     let is_intact = discovery.trust.is_some() && to_readmit.reachable.is_empty();
+
     frontend.report(Report::Recovery {
         findings: &findings,
         has_keyring: discovery.trust.is_some(),
@@ -71,6 +72,7 @@ pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Optio
     if is_ambiguous {
         return Err(ambiguity_error(&findings));
     }
+
     let has_machines = observed.resources.values().any(|entry| entry.machine.is_some());
     if is_intact {
         if !discovery.recover_state(frontend)? {
@@ -85,6 +87,7 @@ pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Optio
             .note("the cluster has no machines; `castrum apply` creates them together with a new keyring\n");
         return Ok(None);
     }
+
     discovery.check_access(&to_readmit)?;
     // A dry run ends at its first approval, and the new keyring is the larger change.
     if frontend.is_dry_run() {
@@ -165,6 +168,7 @@ impl<'a> Discovery<'a> {
         masters.retain(|_, endpoint| endpoint.role == Role::Master);
         machines
             .retain(|path, _| !matches!(self.responses.answers.get(path), Some(ProbeResult::Identified(_))));
+
         let trust = self.trust.as_deref();
         let bastions = self.context.bastions(&self.record);
         let options = IdentifyOptions {
@@ -176,6 +180,7 @@ impl<'a> Discovery<'a> {
             accepted,
         };
         let identified = identify_all(&options, &machines).await;
+
         self.responses.answers.extend(identified.answers.clone());
         self.identified.sessions.extend(identified.sessions);
         self.identified.node_states.extend(identified.node_states);
@@ -257,6 +262,7 @@ impl<'a> Discovery<'a> {
     async fn readmit(mut self, frontend: &dyn Frontend, to_readmit: &OldCaNodes) -> Result<RunResult, Error> {
         let operation = Operation::begin(self.context, frontend, "recover")?;
         let seeds = Seeds::most_recent(std::mem::take(&mut self.identified.seeds));
+
         let Preview { desired, observed, clock, .. } = &self.preview;
         let plan = self.preview.report(forecast_recover(desired, observed, to_readmit, clock.now()));
         frontend.report(Report::Plan { plan: &plan, for_approval: true });
@@ -264,8 +270,10 @@ impl<'a> Discovery<'a> {
             frontend.note("warning: the masters of this stack keep no copy of the keyring's seeds, so every `generated:` password changes\n");
         }
         let approval = approve(frontend, Confirmation::Recover)?;
+
         let trust = self.new_keyring(seeds)?;
         let events = operation.start_run(&self.record.pins.cluster_id, clock)?;
+
         // Use the local node agent binary, because the installed ones may be too old to switch keyrings.
         let Self { context, mut record, preview, identified, .. } = self;
         if let Some(cache) = context.environment().artifact_cache()? {
@@ -273,6 +281,7 @@ impl<'a> Discovery<'a> {
         }
         let record = record_with_placeholders(context, Some(record));
         let desired = context.desired(&record, &preview.sites)?;
+
         let fleet: Arc<dyn Fleet> = if let Some(fleet) = simulated_fleet(&preview.sites) {
             fleet
         } else {
@@ -280,6 +289,7 @@ impl<'a> Discovery<'a> {
             fleet.adopt_sessions(identified.sessions, identified.node_states).await;
             Arc::new(fleet)
         };
+
         let engine = operation.engine(&approval, preview.sites, fleet, Some(trust), events);
         let outcome = operation.run(&engine, engine.recover(desired, to_readmit)).await?;
         let failure = classify_progress(&outcome);

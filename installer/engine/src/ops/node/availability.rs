@@ -89,17 +89,20 @@ pub async fn set_availability(
         Availability::Drained => "node drain",
     };
     let operation = Operation::begin(context, frontend, verb)?;
+
     let mut record = context.existing_record()?;
     let mut current = preview(context, frontend, Some(record.clone())).await?;
     current.refuse_outdated_state(context)?;
     options.check(&current)?;
     refuse_without_keyring(context, &current.observed)?;
+
     options.record(&mut record, current.clock.now());
     let pinned = context.desired(&as_pinned(context, &record), &current.sites)?;
     let keys = (*current.desired.keys).clone();
     current.desired = pinned.with_keys(keys).only(node.clone());
     let (forecast, deployed) = current.forecast_and_compare()?;
     let mut plan = current.report(forecast);
+
     // Refuse if the node has other pending changes, because its next manifest would include them.
     if let Some(component) = deployed.differing_on(node).next() {
         let text = format!(
@@ -107,12 +110,14 @@ pub async fn set_availability(
         );
         return Err(Error::refused(text).hint("run `castrum apply` first, or revert the change"));
     }
+
     if plan.has_steps() {
         if options.want == Availability::Drained {
             plan.data_loss = Box::pin(plan_drain_losses(context, frontend, &current.desired, node)).await?;
         }
         frontend.report(Report::Plan { plan: &plan, for_approval: false });
     }
+
     if !plan.data_loss.losses.is_empty() {
         frontend.confirm(Confirmation::DataLoss(&plan.data_loss.losses))?;
     }
@@ -121,8 +126,10 @@ pub async fn set_availability(
     } else {
         approve(frontend, Confirmation::Implied(&format!("This marks {node} as {}.", options.want)))?
     };
+
     Box::pin(back_up_before_loss(context, frontend, &plan.data_loss)).await?;
     context.project.update_state(|stored| stored.state = record.state.clone())?;
+
     let trust = context.trust(&record.pins.cluster_id)?;
     let fleet = run_fleet(
         context,
@@ -135,6 +142,7 @@ pub async fn set_availability(
     let events = operation.start_run(&record.pins.cluster_id, &current.clock)?;
     let engine = operation.engine(&approval, current.sites, fleet, Some(trust), events);
     let outcome = operation.run(&engine, engine.converge(current.desired.clone())).await??;
+
     // Check the node's availability itself: a run also converges if the node is powered off.
     let is_pending = !options.is_reached(&outcome) && !options.force;
     let failure = classify(&outcome, &current.desired).or(is_pending.then_some(ErrorClass::Partial));

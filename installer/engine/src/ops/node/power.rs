@@ -98,12 +98,14 @@ fn check_quorum(current: &Preview, frontend: &dyn Frontend, options: &PowerOptio
         if left >= needed || !members.contains(&node) {
             continue;
         }
+
         // A healthy member implies a quorum, which may include `node` even if its agent does not report.
         let has_quorum = left + 1 == needed && (left > 0 || is_serving(current, node, store));
         if !has_quorum {
             frontend.note(&format!("warning: `{store}` has no quorum, or its members cannot be reached\n"));
             continue;
         }
+
         let text = format!(
             "without {node}, `{store}` loses its quorum: {left} of {total} members remain, and it needs {needed}"
         );

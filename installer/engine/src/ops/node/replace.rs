@@ -41,6 +41,7 @@ pub async fn cancel_replacement(
     require_declared(context, &record, node)?;
     let current = preview(context, frontend, Some(record.clone())).await?;
     current.refuse_outdated_state(context)?;
+
     let Preview { desired, observed, .. } = current;
     let machine = &desired.nodes[node].machine;
     if let Some(unobserved) = observed.unobserved.iter().find(|unobserved| unobserved.site == machine.site) {
@@ -52,6 +53,7 @@ pub async fn cancel_replacement(
         let text = format!("the machine of {node} was already deleted, or its replacement is being created");
         return Err(Error::refused(text).hint(finish_hint));
     }
+
     let is_pending = record.state.is_replaced(node);
     let has_started = matches!(record.state.lifecycles().get(node), Some(NodeLifecycle::Replacing { .. }));
     if has_started || (is_pending && is_leaving_membership(&record, desired.nodes[node].role, node)) {
@@ -63,6 +65,7 @@ pub async fn cancel_replacement(
             Error::refused(text).hint("revert the blueprint change, or run `castrum rollback --images`")
         );
     }
+
     if is_pending {
         approve(frontend, Confirmation::Implied(&format!("This cancels the replacement of {node}.")))?;
         let change = StateChange::CancelReplacement { node: node.clone(), at: observed.taken_at };

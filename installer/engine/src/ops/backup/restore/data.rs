@@ -201,12 +201,14 @@ fn target_of(
                     "declare `software.{name}` with the same chart, and run `castrum apply` first"
                 )));
             };
+
             let chart = backup.volume().and_then(|volume| volume.chart.as_deref()).unwrap_or_default();
             if release.chart != chart {
                 let text =
                     format!("`{origin}` ran the chart `{chart}`, but `{name}` runs `{}`", release.chart);
                 return Err(Error::refused(text).hint("name a release of the same chart"));
             }
+
             corresponding_claim(&claim, count, origin, name, &release.volumes)
                 .map(BackupSubject::Claim)
                 .ok_or_else(|| {

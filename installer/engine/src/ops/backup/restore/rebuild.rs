@@ -248,6 +248,7 @@ impl Data<'_> {
         if !can_move_volumes(context) {
             return Ok(Vec::new());
         }
+
         let deadline = self.deadline();
         let storage = loop {
             let storage =
@@ -266,6 +267,7 @@ impl Data<'_> {
                 Some(_) => sleep(API_POLL_INTERVAL).await,
             }
         };
+
         reassign_misplaced(context, frontend, &storage).await?;
         Ok(lost_claims(&storage))
     }
