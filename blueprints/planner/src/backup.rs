@@ -214,9 +214,11 @@ pub fn running_version(
     let mut before = pins.clone();
     before.components.extend(pins.previous_components.clone());
     let former = engine_version(desired, &before, component);
+
     let status = observed.heartbeat(node).map(|heartbeat| &heartbeat.status);
     let manifest = observed.nodes.get(node).and_then(|observation| observation.manifest.as_ref());
     let Some((status, manifest)) = status.zip(manifest).filter(|_| former != pinned) else { return pinned };
+
     let engine = desired.renderer.backup(component).and_then(|scripts| scripts.engine.as_deref());
     let installs_engine = |(_, locked): &(&ComponentName, &LockedComponent)| {
         locked.packages.iter().any(|package| Some(package.name.as_str()) == engine)
@@ -229,6 +231,7 @@ pub fn running_version(
         published
             .is_none_or(|published| current == Some(&published.digest) && published.bundle.as_ref() == bundle)
     };
+
     if pins.previous_components.iter().filter(installs_engine).all(is_upgraded) { pinned } else { former }
 }
 

@@ -19,18 +19,21 @@ pub fn check_clock_skew(observed: &Observed, ignored: bool) -> Vec<PreflightFail
     };
     let ahead: BTreeMap<&NodeName, i64> = observed.nodes.keys().filter_map(ahead_ms).collect();
     let local = local_skew(&ahead);
+
     let mut skews = Vec::new();
     if local != 0 {
         let message =
             format!("the clock of this machine is {} the clocks of most nodes", describe_skew(-local));
         skews.push((None, local.unsigned_abs(), message));
     }
+
     let reference = if local == 0 { "that of this machine" } else { "those of most nodes" };
     for (name, ahead) in ahead {
         let skew = ahead.saturating_sub(local);
         let message = format!("its clock is {} {reference}", describe_skew(skew));
         skews.push((Some(name.clone()), skew.unsigned_abs(), message));
     }
+
     skews.sort_by_key(|(peer, skew_ms, _)| (peer.is_some(), std::cmp::Reverse(*skew_ms)));
     let failures = skews.into_iter().filter_map(|(peer, skew_ms, message)| {
         let severity =

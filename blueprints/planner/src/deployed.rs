@@ -40,6 +40,7 @@ fn compare(
     pending: &BTreeMap<NodeName, Arc<RenderedNode>>,
 ) -> DeployedVersions {
     let status_of = |name: &NodeName| Some(&observed.heartbeat(name)?.status);
+
     let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
     let mut published: BTreeMap<&NodeName, &Manifest> = steps
         .filter_map(|step| match &step.action {
@@ -50,10 +51,12 @@ fn compare(
     published.retain(|name, manifest| {
         status_of(name).is_some_and(|status| changes_running_component(manifest, status))
     });
+
     let has_unobserved_site = !observed.unobserved.is_empty();
     let others =
         ComponentDeployment { unknown: usize::from(has_unobserved_site), ..ComponentDeployment::default() };
     let mut deployed = DeployedVersions { components: BTreeMap::new(), others };
+
     let is_before_bootstrap = is_before_bootstrap(desired, observed);
     for (name, node) in desired.nodes.iter() {
         let target = published.get(name).map(|manifest| Target::published(manifest));
@@ -70,6 +73,7 @@ fn compare(
             (None, _) => {}
         }
     }
+
     for status in
         observed.nodes.keys().filter(|name| !desired.nodes.contains_key(*name)).filter_map(status_of)
     {

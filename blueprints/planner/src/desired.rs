@@ -108,10 +108,12 @@ impl Desired {
         let needed = masters::still_needed(self, observed);
         let removed = masters::removed_members(self, observed);
         let is_moving = self.site_moves.is_in_progress(observed);
+
         let as_declared = moved.is_empty() && needed.is_empty() && removed.is_empty() && !is_moving;
         if as_declared && self.state.previous_roles().next().is_none() {
             return Cow::Borrowed(self);
         }
+
         let mut adjusted = self.clone();
         for node in removed.into_iter().chain(moved.iter().map(|&(name, _)| name.clone())) {
             adjusted.state.apply(StateChange::MarkForReplacement { node, requested: false });
@@ -119,6 +121,7 @@ impl Desired {
         if !needed.is_empty() {
             Arc::make_mut(&mut adjusted.nodes).extend(needed);
         }
+
         for (name, path) in moved {
             let Some(node) = Arc::make_mut(&mut adjusted.nodes).get_mut(name) else { continue };
             let declared = std::mem::replace(&mut node.machine, path.clone());
@@ -127,6 +130,7 @@ impl Desired {
                 resources.insert(path.clone(), spec);
             }
         }
+
         if is_moving {
             self.site_moves.adjust(Arc::make_mut(&mut adjusted.resources), observed);
         }

@@ -196,6 +196,7 @@ impl SimulatedCluster {
         if let Some(change) = action.state_change() {
             self.desired.state.apply(change);
         }
+
         match action {
             Action::Ensure(step) => {
                 let observation = self.simulated_resource(&step.path, &step.spec);
@@ -306,12 +307,14 @@ impl SimulatedCluster {
         if manifest.is_placeholder() {
             return;
         }
+
         // The manifest replaces every component, so `next_status` need not copy them.
         if let Some(heartbeat) =
             self.observed.nodes.get_mut(&manifest.node).and_then(|node| node.heartbeat.as_mut())
         {
             Arc::make_mut(&mut heartbeat.status).components.clear();
         }
+
         let components = manifest.components.iter().map(|c| (c.name.clone(), healthy(c, manifest, now)));
         let status = NodeStatus {
             generation: manifest.generation,

@@ -186,6 +186,7 @@ impl Observed {
         if entry.powered_on_at.is_some_and(|on| at < on) {
             return false;
         }
+
         let order = |s: &NodeStatus| (s.started_at, s.sequence);
         if let Some(stored) = &mut entry.heartbeat {
             // Accept an earlier `started_at` after a long gap: the agent restarted with its clock set back.
@@ -203,6 +204,7 @@ impl Observed {
                 return false;
             }
         }
+
         // Discard the stored state if the machine was re-created outside this run: it describes the old one.
         if entry.heartbeat.as_ref().is_some_and(|stored| stored.status.incarnation != status.incarnation) {
             entry.reset_for_new_machine();
@@ -211,6 +213,7 @@ impl Observed {
         if entry.is_recreated && entry.heartbeat.is_none() {
             entry.published_at = entry.published_at.map(|_| now);
         }
+
         for (name, component) in &status.components {
             let since = entry.since.entry(name.clone()).or_insert((component.phase, now));
             if since.0 != component.phase {
@@ -227,10 +230,12 @@ impl Observed {
         }
         entry.since.retain(|name, _| status.components.contains_key(name));
         entry.furthest_phase.retain(|name, _| status.components.contains_key(name));
+
         if entry.heartbeat.is_none() {
             let failing = status.components.iter().filter(|(_, component)| component.failure_onset.is_some());
             entry.initial_failures = failing.map(|(name, _)| name.clone()).collect();
         }
+
         let is_healthy = status.failed_agent_update.is_none()
             && status.components.values().all(|component| {
                 component.phase == Phase::Healthy
@@ -243,6 +248,7 @@ impl Observed {
             let since = if is_first { Timestamp(at.0.saturating_sub(steady_for(&status))) } else { now };
             ongoing.unwrap_or(HealthyPeriod { content, since })
         });
+
         entry.uploaded.retain(|blob| !status.blobs.contains(blob));
         entry.problem_since = status.problem.as_ref().map(|_| entry.problem_since.unwrap_or(now));
         entry.awaited_since = None;

@@ -203,6 +203,7 @@ fn assess_existing(
         let hint = "remove the label from the wrong resource, or delete that resource";
         return (Confidence::Ambiguous, format!("two resources have this label: {note}"), Some(hint));
     }
+
     let label_only = |reason: &str, hint| (Confidence::Likely, format!("its label; {reason}"), hint);
     match probes.answers.get(path) {
         _ if path.kind != ResourceKind::Machine => label_only("it has no agent to confirm it", None),
@@ -234,10 +235,12 @@ fn assess_identity(
             format!("it has this cluster's label, but its agent belongs to cluster {}", identity.cluster);
         return (Confidence::Ambiguous, message, Some(hint));
     }
+
     if identity.node.as_str() != path.name {
         let message = format!("its label says {}, but its agent says {}", path.name, identity.node);
         return (Confidence::Ambiguous, message, Some(hint));
     }
+
     if let Some(authority) = identity.authority.as_ref().filter(|authority| !accepted_cas.contains(authority))
     {
         let message =
@@ -245,6 +248,7 @@ fn assess_identity(
         let hint = "compare `/var/lib/castrum/boot.json` with that of other nodes";
         return (Confidence::Ambiguous, message, Some(hint));
     }
+
     (Confidence::Certain, format!("its label and its agent, at generation {}", identity.generation), None)
 }
 

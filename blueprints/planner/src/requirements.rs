@@ -29,15 +29,18 @@ pub fn for_role(
     let ignored = blueprint.preflight.ignored.clone();
     let platform = Some(platform(role, architecture, stack, pins));
     let mut requirements = Requirements { ignored, platform, ..Requirements::default() };
+
     let sites: BTreeSet<_> = blueprint.groups.values().map(|group| &group.site).collect();
     if sites.len() > 1 {
         requirements.sites =
             blueprint.groups.iter().map(|(name, group)| (name.clone(), group.site.clone())).collect();
     }
+
     for (name, component) in &stack.components {
         let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
         let size = bundle.map_or(0, |bundle| bundle.size.div_ceil(MIB));
         let runs = component.roles.contains(&role);
+
         // Masters also store the bundles of components that they do not run, to serve them to other nodes.
         if runs || role == Role::Master {
             add_disk_space(&mut requirements, STATE_DIR, size);

@@ -36,16 +36,19 @@ pub(crate) fn plan(
             node_states.iter().filter(|(node, node_state)| must_participate(draft, node, node_state, name));
         let (done, missing): (Vec<_>, Vec<_>) =
             participants.map(|(node, node_state)| (*node, node_state)).partition(|(_, state)| is_done(state));
+
         // If no machine exists yet, `missing` is empty although nothing is restored.
         if missing.is_empty() && !done.is_empty() {
             let action = Action::EndRestore { component: name.clone(), id: restore.id.clone() };
             draft.step(action, StepReason::RestoreComplete);
             continue;
         }
+
         let can_finish = |(node, node_state): &(&NodeName, &NodeState<'_>)| {
             !node_state.failed && !outlook.is_component_stalled(name, node) && !outlook.is_stuck(node)
         };
         let can_progress = missing.iter().any(can_finish);
+
         let component = name.clone();
         let (waits_for, progress) = if restore_progress.get(name).is_some() {
             let nodes = NodeList::new(missing.iter().map(|(node, _)| *node));

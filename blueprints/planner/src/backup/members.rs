@@ -33,6 +33,7 @@ pub fn lost_members(
     if let (false, Some((node, _))) = (has_all_member_lists(desired), missing.next()) {
         return Err(RestoreRefusal::NoMemberList { node: node.clone() });
     }
+
     let mut lost = BTreeSet::new();
     for (component, list) in desired.state.members() {
         let restored = components.contains(component);
@@ -42,6 +43,7 @@ pub fn lost_members(
         if restored && let Some(node) = list.members.keys().find(|node| !is_master(node)) {
             return Err(RestoreRefusal::UndeclaredMember { component, node: node.clone() });
         }
+
         let lost_here: Vec<_> = members_without_machine(list, observed).cloned().collect();
         let remaining = list.members.len() - lost_here.len();
         let total = list.members.len();

@@ -89,17 +89,20 @@ impl ComponentComparison<'_> {
 
     fn compare(&self, before: &AppliedConfig, deployment: &ComponentDeployment) -> Vec<Difference> {
         let mut all = Vec::from_iter(self.roles(before));
+
         let versions = self.versions(before, self.can_downgrade(deployment));
         if versions.is_empty() && before.bundle != self.desired.bundle {
             let reason = "the files that the process reads change";
             all.push(Difference::new(Attribute::Files, self.process_impact(), reason));
         }
         all.extend(versions);
+
         all.extend(self.account(before));
         if before.credentials != self.desired.credentials {
             let reason = "the process must restart to read its new credentials";
             all.push(Difference::new(Attribute::Credentials, self.process_impact(), reason));
         }
+
         if before.os_update != self.desired.os_update {
             let reason = if before.os_update < self.desired.os_update {
                 "the node installs its distribution's updates, and reboots if they need it"
@@ -108,11 +111,13 @@ impl ComponentComparison<'_> {
             };
             all.push(Difference::new(Attribute::OperatingSystem, self.process_impact(), reason));
         }
+
         all.extend(self.directories(before));
         let settings = changed_values(&before.settings, &self.desired.settings);
         all.extend(settings.map(|(name, from, to)| self.setting(name, from, to)));
         let inputs = changed_values(&before.inputs, &self.desired.inputs);
         all.extend(inputs.map(|(key, from, to)| self.input(key, from, to)));
+
         all.extend(self.config_files_and_unit(before));
         if before.live_config != self.desired.live_config {
             all.push(Difference::new(Attribute::LiveConfig, ChangeClass::Live, LIVE_FILE));

@@ -23,6 +23,7 @@ pub fn to_back_up(
     if !state.restores().is_empty() {
         return IrreversibleChanges::new();
     }
+
     let irreversible = changes.iter().filter(|change| {
         change.reversibility == Reversibility::Irreversible
             && affects_backed_up_data(stack, &change.component)
@@ -32,6 +33,7 @@ pub fn to_back_up(
             change.differences.iter().filter(|d| d.reversibility == Reversibility::Irreversible);
         (change.component.clone(), differences.map(record).collect::<BTreeSet<_>>())
     });
+
     let is_new = |(name, recorded): &(ComponentName, BTreeSet<IrreversibleChange>)| {
         let has_begun = deployed.of_component(name).up_to_date > 0;
         !has_begun

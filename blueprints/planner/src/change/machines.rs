@@ -51,6 +51,7 @@ impl MachineDiff {
         let mut diff = Self { desired, ..Self::default() };
         for (group, to) in &diff.desired {
             let Some(from) = record.state.applied_machines().get(group) else { continue };
+
             let last = highest_ordinal(&record.pins.sites, group);
             // Listed hosts have their own ordinals.
             let offset = if from.is_for_existing_hosts() {
@@ -64,10 +65,12 @@ impl MachineDiff {
             };
             let from = &numbered(from);
             let to = &numbered(to);
+
             let comparison = Comparison { group, offset, from, to, site: capabilities.get(&to.site) };
             let mut differences = comparison.differences();
             differences.sort_by_key(|difference| std::cmp::Reverse(difference.class));
             let Some(class) = differences.iter().map(|difference| difference.class).max() else { continue };
+
             let role = comparison.former_role();
             let name = |n| NodeName::of(group, n);
             if from.site == to.site {
@@ -80,6 +83,7 @@ impl MachineDiff {
                 };
                 diff.differing.extend(comparison.ordinals().filter(differs).map(name));
             }
+
             let nodes: BTreeSet<NodeName> = comparison.ordinals().map(name).collect();
             diff.former_roles.extend(nodes.iter().filter_map(|node| Some((node.clone(), role?))));
             diff.changes.push(MachineChange { group: group.clone(), nodes, class, differences });
@@ -302,12 +306,14 @@ impl Comparison<'_> {
         let from = self.from;
         let to = self.to;
         let mut all = Vec::new();
+
         if let Some((former, role)) = self.former_role().zip(to.role) {
             let reason = format!("a machine cannot change its role after joining: {REPLACED}");
             let former = former.to_string();
             let role = role.to_string();
             all.push(difference("role", ChangeClass::Recreate, reason).with_values(former, role));
         }
+
         if from.site != to.site {
             let reason = format!(
                 "group {} moves to another site: new nodes join there before the old ones leave",
@@ -318,7 +324,9 @@ impl Comparison<'_> {
             all.push(difference("site", ChangeClass::Recreate, reason).with_values(from, to));
             return all;
         }
+
         all.extend(self.creation_differences());
+
         let values = |property| match property {
             MachineProperty::Cpus => (from.cpus.to_string(), to.cpus.to_string()),
             MachineProperty::Memory => (format!("{} MiB", from.memory_mib), format!("{} MiB", to.memory_mib)),

@@ -137,6 +137,7 @@ pub fn changes(
 ) -> Vec<Change> {
     let names: BTreeSet<&ComponentName> = desired.keys().chain(applied.keys()).collect();
     let is_running = applied.keys().any(|name| deployed.of_component(name).may_be_deployed());
+
     let change = |name: &ComponentName| {
         let previous = applied.get(name).map_or(&[][..], Vec::as_slice);
         let deployment = deployed.of_component(name);
@@ -147,6 +148,7 @@ pub fn changes(
         if !is_added && !deployment.may_be_deployed() {
             return None;
         }
+
         let differences = match stack.components.get(name).zip(desired.get(name)) {
             Some(_) if is_added => vec![differences::addition()],
             Some((component, desired)) => {
@@ -162,11 +164,13 @@ pub fn changes(
                     .collect()
             }
         };
+
         let differences = differences
             .into_iter()
             .map(|difference| differences::with_enabling_rule(difference, name, stack));
         let mut differences: Vec<_> = differences.collect();
         differences.sort_by_key(|difference| Reverse((difference.class, difference.reversibility)));
+
         Some(Change {
             component: name.clone(),
             nodes: deployment.differing.clone(),
@@ -175,6 +179,7 @@ pub fn changes(
             differences,
         })
     };
+
     names.into_iter().filter_map(change).collect()
 }
 

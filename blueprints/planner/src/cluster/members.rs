@@ -157,6 +157,7 @@ pub(crate) fn health(
     let healthy = is_healthy(heartbeat, component);
     let has_other_address =
         |machine: &ObservedMachine| machine.address.is_some_and(|address| address != member.address);
+
     MemberHealth::Unhealthy(match machine(draft.desired, draft.observed, node).map(has_other_address) {
         // Not listed, but not known to be dead: the provider's listing may be stale or incomplete.
         None if heartbeat.is_some() || has_unobserved_site(draft.observed) => {
@@ -243,6 +244,7 @@ pub(crate) fn unmet_upgrade_gate(
         let Some(heartbeat) = node_state.heartbeat else { continue };
         let phase_change = node_state.observed.and_then(|observed| observed.since.get(name));
         let after = phase_change.map(|(_, at)| *at).unwrap_or_default();
+
         for (check, description) in draft.desired.renderer.upgrade_gates(name) {
             let result = component_status(Some(heartbeat), name).and_then(|status| status.checks.get(check));
             let Some((since, detail)) =
@@ -250,6 +252,7 @@ pub(crate) fn unmet_upgrade_gate(
             else {
                 continue;
             };
+
             let gate = Box::new(UpgradeGate {
                 node: node.clone(),
                 component: name.clone(),

@@ -49,17 +49,20 @@ impl<'a> ClusterReadiness<'a> {
                 if is_master && list().is_some_and(|list| !list.members.contains_key(*node)) {
                     continue;
                 }
+
                 let counts = components.get_mut(name).expect("every component of a role is in the stack");
                 let healthy = members::is_healthy(node_state.heartbeat, name);
                 let count = if is_master { &mut counts.masters } else { &mut counts.others };
                 count.0 += 1;
                 count.1 += usize::from(node_state.failed);
                 count.2 += usize::from(healthy && !node_state.failed);
+
                 if let Some((_, since)) = node_state.observed.and_then(|node| node.since.get(name)) {
                     counts.since = counts.since.max(*since);
                 }
             }
         }
+
         let addresses_missing = node_states.values().filter(|s| s.address.is_none() && !s.failed).count();
         let blobs = nodes::stored_blobs(node_states);
         let uploads_stalled = uploads == UploadOutlook::Stalled;
@@ -120,9 +123,11 @@ pub(crate) fn dependency_wait_reason(
     {
         return Some(WaitReason::Bundle { component: name.clone() });
     }
+
     if renderer.needs_nodes(name) && readiness.addresses_missing > 0 {
         return Some(WaitReason::NodeAddresses { missing: readiness.addresses_missing });
     }
+
     for required in renderer.requires(name) {
         let here = renderer.roles(required).contains(&live.node_state.node.role);
         if here && !members::is_healthy(Some(live.heartbeat), required) {
@@ -131,6 +136,7 @@ pub(crate) fn dependency_wait_reason(
                 node: live.name.clone(),
             });
         }
+
         // Also wait for the instances on other nodes if the dependency is a quorum store or does not run on
         // this node.
         if (!here || renderer.is_quorum(required))

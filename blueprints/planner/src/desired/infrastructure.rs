@@ -198,6 +198,7 @@ impl<'a> Infrastructure<'a> {
         };
         let nodes: Vec<_> = self.remote_nodes().chain([TrafficSource::Nodes]).collect();
         let masters = self.master_sources();
+
         allow(SSH.into(), &[TrafficSource::Admin]);
         allow(AGENT.into(), &nodes);
         match to {
@@ -206,6 +207,7 @@ impl<'a> Infrastructure<'a> {
             Role::Agent => allow(SSH.into(), &masters),
             Role::PublicAgent => {}
         }
+
         for port in self.stack.ports(to) {
             match port.from {
                 PortScope::Node => {}
@@ -217,6 +219,7 @@ impl<'a> Infrastructure<'a> {
                 PortScope::Outside => allow(port.range(), &[TrafficSource::Admin]),
             }
         }
+
         for open in groups.iter().filter(|group| group.role == to).flat_map(|group| &group.open_ports) {
             let ports = open.port.into();
             match &open.from {
@@ -227,6 +230,7 @@ impl<'a> Infrastructure<'a> {
                 PortSource::Cidr(range) => allow(ports, &[TrafficSource::Cidr(range.clone())]),
             }
         }
+
         if let Some(balancer) = self.balancer_spec(to) {
             for &port in &balancer.ports {
                 let health = Port { number: balancer.health_check(port).port, protocol: Protocol::Tcp };
@@ -293,12 +297,14 @@ impl<'a> Infrastructure<'a> {
         let own_image =
             self.supports(ResourceKind::Image).then(|| resource_name(&self.blueprint.image_of(group)));
         let attached = self.attachments(group, &node, zone.as_deref());
+
         let mut specs: Vec<_> =
             attached.address.iter().map(|name| (name.clone(), ResourceSpec::Address)).collect();
         for (name, disk) in attached.volumes.iter().zip(&group.disks) {
             let volume = VolumeSpec { zone: zone.clone().unwrap_or_default(), size_gib: disk.size_gib };
             specs.push((name.clone(), ResourceSpec::Volume(volume)));
         }
+
         // A load balancer forwards the ports of the whole role, so a change in any of its groups updates this machine.
         let open_ports = &self.open_ports(group) | &self.balanced_ports(group.role);
         let spec = MachineSpec {

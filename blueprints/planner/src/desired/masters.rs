@@ -18,6 +18,7 @@ pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeN
     if members().all(|name| desired.nodes.contains_key(name)) {
         return Vec::new();
     }
+
     let machines: BTreeMap<&str, &ResourcePath> =
         observed.machine_paths().map(|path| (path.name.as_str(), path)).collect();
     let has_vote = |name: &&NodeName| {
@@ -25,11 +26,13 @@ pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeN
             && lists().all(|list| list.members.get(*name).is_some_and(|member| !member.is_learner))
     };
     let voters: BTreeSet<&NodeName> = members().filter(has_vote).collect();
+
     let declared_voters = desired.masters().filter(|(name, _)| voters.contains(name)).count();
     let can_leave = declared_voters * 2 >= voters.len() || declared_voters == desired.masters().count();
     if can_leave && !serve_departing_agents(desired, observed, &voters) {
         return Vec::new();
     }
+
     // Borrow the other fields from a declared master: if the group was only renamed, they match the old ones.
     let declared = desired.masters().next().map(|(_, node)| node);
     let former = voters.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(|name| {
@@ -46,6 +49,7 @@ pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeN
             user_data: true,
             ..declared?.clone()
         };
+
         if node.machine.site != declared?.machine.site {
             // The old master must not restart for, or wait for, something that only the new site has.
             let mut in_site = observed.resources.keys().filter(|path| path.site == node.machine.site);
@@ -93,12 +97,14 @@ pub(super) fn removed_members(desired: &Desired, observed: &Observed) -> Vec<Nod
     if member_lists.is_empty() || !desired.state.restores().is_empty() {
         return Vec::new();
     }
+
     let removed = desired.masters().filter(|(name, node)| {
         let machine = observed.machine(&node.machine);
         // Ignore a heartbeat from the node's previous machine.
         let heartbeat = observed
             .heartbeat(name)
             .filter(|heartbeat| machine.is_some_and(|machine| heartbeat.at >= machine.created_at));
+
         let is_listed = |list: &MemberList| list.members.contains_key(*name);
         let is_member = member_lists.iter().any(|(_, list)| is_listed(list));
         let was_member = |(component, list): &(&ComponentName, &MemberList)| {

@@ -102,6 +102,7 @@ pub(super) fn only_adds(forecast: &Forecast) -> bool {
         | Action::EndReplacement { .. }
         | Action::Decommission { .. } => false,
     };
+
     forecast.progress == Progress::Converged
         && forecast.rounds.iter().all(|round| {
             round.failures.is_empty()

@@ -20,12 +20,14 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
     let desired = draft.desired;
     let observed = draft.observed;
     let stores: Vec<_> = desired.renderer.names().filter(|name| desired.renderer.is_quorum(name)).collect();
+
     let mut node_states = NodeStates::new();
     for (name, node) in desired.nodes.iter() {
         let machine = observed.machine(&node.machine);
         let observation = observed.nodes.get(name);
         let mut heartbeat = observed.heartbeat(name);
         let mut refused = false;
+
         if let Some(reason) = machine.and_then(|machine| address_conflict(draft, name, machine)) {
             draft.fail_node(name, reason, observed.taken_at, FailureArea::Preflight);
             (heartbeat, refused) = (None, true);
@@ -36,12 +38,14 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
             heartbeat = heartbeat
                 .filter(|heartbeat| !draft.overdue(heartbeat.at, draft.desired.limits.heartbeat_seconds));
         }
+
         if let Some(reason) = heartbeat.and_then(|heartbeat| role_conflict(draft, &stores, node, heartbeat)) {
             let wait = agent_wait(name, WaitReason::DeclaredRole, &reason.to_string(), observed.taken_at);
             draft.fail_node(name, reason, observed.taken_at, FailureArea::Safety);
             draft.stall(Wait { subject: Subject::Change { node: name.clone() }, ..wait });
             (heartbeat, refused) = (None, true);
         }
+
         let failed = draft.is_node_failed(name);
         let publishing = observed.publishing.contains(name);
         // Hide the address after an address or role conflict, so that no node looks for a master there.
@@ -52,6 +56,7 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
             NodeState { node, address, instance, heartbeat, observed: observation, publishing, failed },
         );
     }
+
     preflight::evaluate(draft, &node_states);
     for (name, node_state) in &mut node_states {
         node_state.failed = draft.is_node_failed(name);
@@ -105,6 +110,7 @@ fn plan_node<'a>(
         fail_node(draft, name, WaitReason::PausedAgent, FailureReason::MachinePaused, since);
         return None;
     }
+
     // The last status of a rebooting node shows no healthy component, so the rollout waits for the node.
     if heartbeat.is_some_and(|heartbeat| may_be_rebooting(draft, heartbeat)) {
         return heartbeat;
@@ -112,10 +118,12 @@ fn plan_node<'a>(
     if machine.power == PowerState::Off {
         return None;
     }
+
     let timeout = draft.desired.limits.heartbeat_seconds;
     if heartbeat.is_some_and(|heartbeat| !draft.overdue(heartbeat.at, timeout)) {
         return heartbeat;
     }
+
     // Ignore a heartbeat from a previous machine with this name, or from before this machine was powered on.
     let is_booting = observation.is_some_and(|observation| observation.awaited_since.is_some());
     let Some(heartbeat) = heartbeat.filter(|heartbeat| heartbeat.at >= machine.created_at && !is_booting)
@@ -123,6 +131,7 @@ fn plan_node<'a>(
         plan_unreachable_node(draft, name, node, machine, observation);
         return None;
     };
+
     let generation = heartbeat.status.generation;
     let observed = draft.observed;
     let masters: Vec<_> = draft.masters().filter_map(|(master, _)| observed.heartbeat(master)).collect();
@@ -161,12 +170,14 @@ fn plan_unreachable_node(
     if awaits_first_master(draft) {
         return;
     }
+
     let since = observation.and_then(|observation| observation.awaited_since).unwrap_or(draft.now);
     if draft.overdue(since, draft.desired.limits.boot_seconds) {
         let failure = draft.observed.failures.get(&StepId::Enroll { node: name.clone() });
         let reason = FailureReason::BootTimeout { message: failure.map(|failure| failure.message.clone()) };
         return fail_node(draft, name, WaitReason::Agent { reconnect: false }, reason, since);
     }
+
     let enrolled_at =
         observation.and_then(|observation| observation.enrolled_at).filter(|at| *at >= machine.created_at);
     // A node agent with an expired certificate cannot connect, so only SSH can deliver a new one.
@@ -178,6 +189,7 @@ fn plan_unreachable_node(
     let enroll = (node.is_enrolled_over_ssh() || predates_all_masters(draft, machine) || expired)
         && !nodes::has_expired_certificate(draft, name)
         && enrolled_at.is_none_or(|at| can_report && draft.overdue(at, ENROLL_AGAIN_SECONDS));
+
     if !enroll {
         let last_seen = match enrolled_at {
             _ if nodes::has_expired_certificate(draft, name) => CERTIFICATE_EXPIRED,
@@ -186,6 +198,7 @@ fn plan_unreachable_node(
         };
         return draft.wait(agent_wait(name, WaitReason::Agent { reconnect: false }, last_seen, since));
     }
+
     match machine.public_address.or(machine.address) {
         Some(address) => {
             let action = Action::Enroll { node: name.clone(), address };

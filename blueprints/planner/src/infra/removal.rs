@@ -19,6 +19,7 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> Vec<&'a ResourcePath> {
     let desired = draft.desired;
     let observed = draft.observed;
     let users = users(draft);
+
     let mut to_decommission = Vec::new();
     for path in observed.resources.keys().filter(|path| !desired.resources.contains_key(*path)) {
         if let Some(name) = member(draft, path) {
@@ -49,6 +50,7 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> Vec<&'a ResourcePath> {
             to_decommission.push(path);
         }
     }
+
     let is_former = |site: &SiteName| !desired.resources.keys().any(|path| path.site == *site);
     let unobserved: BTreeMap<_, _> =
         observed.unobserved.iter().map(|entry| (&entry.site, &entry.reason)).collect();

@@ -70,6 +70,7 @@ impl<'a> Prerequisites<'a> {
         let masters_known = are_masters_known(draft);
         let all_exist = desired.masters().all(|(_, node)| observed.resources.contains_key(&node.machine));
         let refused = if all_exist { None } else { refusal(draft) };
+
         let mut missing: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
         for (path, spec) in desired.resources.iter().filter(|(path, _)| path.kind != ResourceKind::Machine) {
             let observation = observed.resources.get(path);
@@ -90,6 +91,7 @@ impl<'a> Prerequisites<'a> {
                 missing.entry(&path.site).or_default().insert((path.kind, path.name.as_str()), awaited);
             }
         }
+
         for missing in missing.values_mut() {
             propagate_stalls(desired, missing);
         }
@@ -167,6 +169,7 @@ fn plan_machine(
         let last_seen = "the previous node still occupies the host";
         return draft.wait(resource_wait(draft, path, waits_for, last_seen));
     }
+
     let missing_master =
         node.filter(|(_, node)| node.role == Role::Master && !exists && !is_listing_stale(draft, path));
     if let Some((name, _)) = missing_master {
@@ -178,6 +181,7 @@ fn plan_machine(
             return await_dead_member_removal(draft, path, name);
         }
     }
+
     if !exists && let Some(site) = may_be_elsewhere(draft, path) {
         // Do not risk a duplicate. Give up for now: the site is only listed again once the run is idle.
         let waits_for = WaitReason::OtherSite { site };
@@ -188,6 +192,7 @@ fn plan_machine(
             "the node has joined before, so its machine may still exist",
         ));
     }
+
     if let (Some(reason), Some((name, _))) = (&prerequisites.refused, missing_master) {
         // Refuse to create the machine: it would start empty and bootstrap a second quorum store. The checks
         // of both stores would pass, so the split would go unnoticed.
@@ -195,6 +200,7 @@ fn plan_machine(
         let wait = resource_wait(draft, path, WaitReason::LostMachine, &reason.to_string());
         return draft.stall(Wait { subject: ensure_id(path).into(), ..wait });
     }
+
     let joins = node.is_some_and(|(_, node)| !node.is_enrolled_over_ssh());
     let is_ready = draft.observed.resources.get(path).is_some_and(|observation| observation.ready);
     if joins && !is_ready && !prerequisites.masters_known {
@@ -203,6 +209,7 @@ fn plan_machine(
         let lost = members::has_all_member_lists(draft.desired) && is_majority_gone(draft);
         return draft.wait_or_stall(wait, prerequisites.refused.is_none() && !lost);
     }
+
     if !exists && let Some(leftover) = pending_leftover(draft, path) {
         let waits_for = WaitReason::ResourceRemoval { path: leftover };
         return draft.wait(resource_wait(
@@ -212,6 +219,7 @@ fn plan_machine(
             "objects of an earlier machine still exist",
         ));
     }
+
     ensure(draft, path, spec, joins);
 }
 
@@ -295,6 +303,7 @@ fn refusal(draft: &Draft<'_>) -> Option<FailureReason> {
     if members::has_all_member_lists(desired) && members::count_present_members(desired, observed).0 > 0 {
         return None;
     }
+
     let stores: Vec<&ComponentName> =
         desired.renderer.names().filter(|name| desired.renderer.is_quorum(name)).collect();
     for node in observed.nodes.keys() {
@@ -304,6 +313,7 @@ fn refusal(draft: &Draft<'_>) -> Option<FailureReason> {
             return Some(FailureReason::StoreRunsElsewhere { store: store.clone(), node: node.clone() });
         }
     }
+
     if !desired.is_bootstrapped() {
         return None;
     }

@@ -184,6 +184,7 @@ fn component_config(
     let digests = |files: &BTreeMap<String, String>| -> BTreeMap<String, Digest> {
         files.iter().map(|(path, template)| (path.clone(), digest(template))).collect()
     };
+
     let kernel_setup = component.kernel_setup();
     let availability = component
         .availability
@@ -196,6 +197,7 @@ fn component_config(
         let owner = directory.owner.as_deref().or(component.account.as_deref()).unwrap_or("root");
         (directory.path.clone(), format!("{owner} {}", directory.mode))
     };
+
     AppliedConfig {
         roles: component.roles.clone(),
         quorum: component.quorum,
@@ -227,6 +229,7 @@ fn inputs(
     let component = &stack.components[name];
     let read = stack.variables(component);
     let mut inputs = BTreeMap::new();
+
     for (other, _) in stack.declared_components().filter(|(other, _)| *other != name) {
         let enabled = (format!("components.{other}.enabled"), json!(stack.components.contains_key(other)));
         let settings = stack.settings(other.as_str(), stack_config).into_iter();
@@ -234,6 +237,7 @@ fn inputs(
             settings.map(|(setting, value)| (format!("components.{other}.settings.{setting}"), value));
         inputs.extend(settings.chain([enabled]).filter(|(variable, _)| read.contains(variable)));
     }
+
     let is_visible = |role: Role| {
         component.roles.contains(&role)
             || read.contains("nodes")
@@ -250,6 +254,7 @@ fn inputs(
         let fields = fields.into_iter().filter(|(field, _)| read.contains_node_field(field));
         inputs.extend(fields.map(|(field, value)| (format!("groups.{group_name}.{field}"), value)));
     }
+
     if read.contains("node.host") {
         for (group, field, value) in castrum_config::host_variables::recorded_variables(groups) {
             if read.contains(&format!("node.host.{field}")) {

@@ -79,6 +79,7 @@ pub fn machine_configs(
         };
         if group.machines.is_empty() { config } else { config.for_existing_hosts() }
     };
+
     blueprint.groups.iter().map(|(name, group)| (name.clone(), config_of(group))).collect()
 }
 

@@ -27,6 +27,7 @@ pub fn upgrade_pins(
     let mut before = BTreeMap::new();
     for (name, new) in resolved {
         let Some(current) = pins.components.get_mut(&name) else { continue };
+
         // A file that has moved within the archive is still the same package.
         let identity = |package: &LockedPackage| LockedPackage { path: None, size: 0, ..package.clone() };
         if current.packages.iter().map(identity).eq(new.packages.iter().map(identity)) {
@@ -37,8 +38,10 @@ pub fn upgrade_pins(
             (current.source, current.release) = (new.source, new.release);
             continue;
         }
+
         before.insert(name, std::mem::replace(current, new));
     }
+
     let upgraded: BTreeSet<ComponentName> = before.keys().cloned().collect();
     if !upgraded.is_empty() {
         pins.previous_components = before;
@@ -60,6 +63,7 @@ pub fn roll_back_pins(
     if let Some(component) = missing {
         return Err(PinRollbackError::NotUpgraded { component: component.clone() });
     }
+
     let is_chosen = |name: &ComponentName| chosen.is_empty() || chosen.contains(name);
     let changed_source = pins
         .previous_components
@@ -68,6 +72,7 @@ pub fn roll_back_pins(
     if let Some((component, _)) = changed_source {
         return Err(PinRollbackError::SourceChanged { component: component.clone() });
     }
+
     let (restored, remaining): (BTreeMap<_, _>, _) =
         std::mem::take(&mut pins.previous_components).into_iter().partition(|(name, _)| is_chosen(name));
     pins.previous_components = remaining;

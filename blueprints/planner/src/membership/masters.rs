@@ -70,6 +70,7 @@ pub fn masters_to_pin(
     if let Some(node) = irreplaceable_master(desired, observed) {
         return Err(MasterChangeError::OnlyMember { node });
     }
+
     if pinned.is_empty() || *pinned == declared {
         return Ok(declared);
     }
@@ -77,6 +78,7 @@ pub fn masters_to_pin(
     if observed.unobserved.is_empty() && !observed.machine_paths().any(|path| is_pinned(&path.name)) {
         return Ok(declared);
     }
+
     if !members::has_all_member_lists(desired) {
         return Err(MasterChangeError::NoMemberList { pinned: pinned.clone(), declared });
     }
@@ -84,6 +86,7 @@ pub fn masters_to_pin(
     if present <= all / 2 {
         return Err(MasterChangeError::NoMajority { present, all });
     }
+
     match declared.iter().find_map(|node| Some((node, member_on(desired, observed, node)?))) {
         Some((node, member)) => Err(MasterChangeError::HostRenamed { node: node.clone(), member }),
         None => Ok(declared),

@@ -35,14 +35,17 @@ pub(crate) fn plan(
 ) -> bool {
     let desired = draft.desired;
     let names = desired.renderer.components_with_member_list();
+
     let unrecorded = || names.iter().filter(|name| members::member_list(desired, name).is_none());
     if unrecorded().next().is_some() {
         unrecorded().for_each(|name| record_initial_members(draft, node_states, name));
         return false;
     }
+
     if names.is_empty() || !desired.state.restores().is_empty() {
         return members::is_changing(desired);
     }
+
     let in_progress = names.iter().find_map(|name| {
         let member_list = members::member_list(desired, name)?;
         Some((*name, member_list, member_list.change.as_ref()?))
@@ -51,6 +54,7 @@ pub(crate) fn plan(
         continue_change(draft, node_states, name, member_list, pending);
         return true;
     }
+
     begin(draft, node_states, progress, readiness, updates)
 }
 
@@ -66,6 +70,7 @@ fn begin(
     let is_unchanging =
         |name: &&ComponentName| members::member_list(desired, name).is_some_and(|list| list.change.is_none());
     let names = desired.renderer.components_with_member_list().into_iter().filter(is_unchanging).collect();
+
     match (ChangeSelector { draft, node_states, progress, readiness, updates, names }).next() {
         None => {}
         Some(Selection::Begin { component, member_list, reason }) => {
@@ -117,6 +122,7 @@ fn continue_change(
         let reason = StepReason::MemberChangeDone { executor: executor.clone() };
         return record(draft, name, member_list.complete_change(), reason);
     }
+
     if let Some(next) = substitute(draft, node_states, name, member_list, pending) {
         let reason = StepReason::MemberChangeSubstituted {
             executor: executor.clone(),
@@ -126,6 +132,7 @@ fn continue_change(
         };
         return record(draft, name, member_list.begin_change(next), reason);
     }
+
     let dead = |entry| members::health(draft, node_states, name, executor, entry) == MemberHealth::Dead;
     let lost = node_state.is_none_or(|node_state| node_state.failed || node_state.address.is_none())
         || member_list.members.get(executor).is_some_and(dead);
@@ -137,6 +144,7 @@ fn continue_change(
         let reassigned = PendingMemberChange { executor: other, ..pending.clone() };
         return record(draft, name, member_list.begin_change(reassigned), reason);
     }
+
     let note = status.and_then(|status| status.note.clone());
     let since =
         members::operation_requested_at(draft, node_states.get_key_value(executor), name, member_list);
@@ -152,6 +160,7 @@ fn continue_change(
         since,
         node: Some(executor.clone()),
     };
+
     if draft.overdue(since, draft.desired.limits.ready_seconds) {
         let health = |(node, entry)| members::health(draft, node_states, name, node, entry);
         let unhealthy = member_list.voters().map(health).find_map(unhealthy_reason);
@@ -215,6 +224,7 @@ fn substitute(
         // The executor itself is missing, so the operation must first be reassigned to another member.
         return None;
     }
+
     let target =
         member_list.members.get_key_value(&pending.node).map(|entry| (entry.1.is_learner, health(entry)));
     let same_node = (pending.node.clone(), pending.address);
@@ -237,6 +247,7 @@ fn substitute(
         }
         _ => return None,
     };
+
     let may_still_act = |member: &(&NodeName, &Member)| {
         let observation = draft.observed.nodes.get(member.0);
         *member.0 != pending.executor

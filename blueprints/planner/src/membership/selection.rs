@@ -181,12 +181,14 @@ impl<'a> ChangeSelector<'_, 'a> {
         // about to be re-created.
         let replaced = missing().filter(|(_, node)| desired.is_replaced(&node.machine));
         let begun = replaced.min_by_key(|(name, _)| !members::is_non_member(desired, name));
+
         // Ignore masters that are being replaced, since they cannot rejoin until they have left every
         // component.
         let complete = !missing().any(|(_, node)| !desired.is_replaced(&node.machine));
         if !(complete || only_lost) {
             return None;
         }
+
         let is_leaving = |name: &NodeName| match desired.nodes.get(name) {
             _ if only_lost => self.is_due_for_removal(name),
             Some(node) if node.role == Role::Master => {
@@ -194,6 +196,7 @@ impl<'a> ChangeSelector<'_, 'a> {
             }
             _ => true,
         };
+
         // Remove the node from dependent components before removing it from their dependencies.
         self.names.iter().rev().find_map(|component| {
             let member_list = members::member_list(desired, component)?;
@@ -207,6 +210,7 @@ impl<'a> ChangeSelector<'_, 'a> {
                 .iter()
                 .filter(|member| is_leaving(member.0) && (!only_lost || lost(member)));
             let (node, entry) = candidates.clone().find(is_unhealthy).or_else(|| candidates.next_back())?;
+
             let operation = MemberChange::Remove;
             let node = node.clone();
             let entry = entry.clone();
@@ -221,6 +225,7 @@ impl<'a> ChangeSelector<'_, 'a> {
         {
             return Some(Selection::Wait(wait, can_progress));
         }
+
         // Lost members that are all due for removal must not block each other.
         let lost = self.removes_unhealthy_member(change) && self.is_lost(&change.node);
         let is_leaving = |node: &NodeName| {
@@ -233,6 +238,7 @@ impl<'a> ChangeSelector<'_, 'a> {
             let is_joining = change.operation == MemberChange::Add && *node == change.node;
             is_joining && renderer.requires(member).contains(change.component)
         };
+
         let mut others = self
             .all_members()
             .filter(|(member, node, _)| !is_leaving(node) && !is_expected_unhealthy(member, node));
@@ -244,6 +250,7 @@ impl<'a> ChangeSelector<'_, 'a> {
             let wait = self.wait(change, MemberCondition::OtherMembers, reason);
             return Some(Selection::Wait(wait, can_progress));
         }
+
         if let Some((node, _)) = masters(self.node_states).find(|(_, state)| is_updating(state)) {
             let detail = format!("{node} has not applied its latest manifest");
             return Some(Selection::Wait(self.wait(change, MemberCondition::MasterRollout, detail), true));

@@ -21,6 +21,7 @@ pub(super) fn await_availability(draft: &mut Draft<'_>, live: &ReachableNode<'_>
     if reported.reached || live.node_state.pending_manifest().is_some() {
         return;
     }
+
     let pinned = draft.desired.state.cordons().get(live.name);
     let node = live.name;
     let want = reported.desired;
@@ -33,6 +34,7 @@ pub(super) fn await_availability(draft: &mut Draft<'_>, live: &ReachableNode<'_>
     let waits_for = WaitReason::Availability { node: node.clone(), want, workload };
     let since = wait_start(draft, live, pinned);
     let wait = Wait::new(Subject::Workload { node: node.clone() }, waits_for, last_seen.clone(), since);
+
     let timeout = pinned.and_then(|pinned| pinned.timeout_seconds);
     if !draft.overdue(since, timeout.unwrap_or(draft.desired.limits.drain_seconds)) {
         return draft.wait(wait);
@@ -40,6 +42,7 @@ pub(super) fn await_availability(draft: &mut Draft<'_>, live: &ReachableNode<'_>
     if pinned.is_some_and(|pinned| pinned.force) {
         return;
     }
+
     let reason = FailureReason::AvailabilityTimeout { node: node.clone(), want, last_seen };
     draft.fail(wait, reason, FailureArea::Platform);
 }
@@ -67,6 +70,7 @@ pub(crate) fn restrict_to_node(mut plan: Plan, node: &NodeName, agent: &Blob) ->
         }
         _ => false,
     });
+
     plan.blocked.retain(|blocked| blocked.node.as_ref() == Some(node));
     plan.blocked.retain(|blocked| {
         matches!(
@@ -82,6 +86,7 @@ pub(crate) fn restrict_to_node(mut plan: Plan, node: &NodeName, agent: &Blob) ->
                 | Condition::OperatorAction
         )
     });
+
     plan.failures.retain(|failure| {
         matches!(failure.subject, Subject::Node { .. } | Subject::Agent { .. } | Subject::Workload { .. })
             && failure.subject.node().as_ref() == Some(node)

@@ -31,6 +31,7 @@ pub(super) fn enabled_components<'a>(
             enabled.push(name);
             continue;
         };
+
         let phase_changes = desired.renderer.requires(name).iter().map(|required| readiness.since(required));
         let since = phase_changes.fold(live.heartbeat.status.started_at, Ord::max);
         let subject = Subject::Component { component: name.clone(), node: live.name.clone() };

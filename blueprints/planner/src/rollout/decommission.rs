@@ -41,9 +41,11 @@ pub(super) fn plan<'a>(
     if machines.is_empty() {
         return;
     }
+
     let new_nodes = NewNodes::new(draft, node_states, progress);
     let departures = departing_nodes(draft, machines);
     let mut awaited = required_new_nodes(&new_nodes, &departures);
+
     let mut unblocked = Vec::new();
     for departing in &departures {
         let mut pending = departing.serves.and_then(|role| awaited.get_mut(&role));
@@ -56,11 +58,13 @@ pub(super) fn plan<'a>(
             }
             continue;
         }
+
         if let Some(pending) = &mut pending {
             pending.extend(departing.next_occupant);
         }
         unblocked.push(departing);
     }
+
     decommission_all(draft, &unblocked);
 }
 
@@ -72,6 +76,7 @@ fn departing_nodes<'a>(draft: &mut Draft<'a>, machines: &[&'a ResourcePath]) -> 
     };
     let next_occupants: BTreeMap<&ResourcePath, &NodeName> =
         desired.nodes.iter().filter_map(next_occupant).collect();
+
     let departing = |&path: &&'a ResourcePath| {
         let node: NodeName = path.name.parse().ok()?;
         let machine = observed.machine(path);
@@ -87,6 +92,7 @@ fn departing_nodes<'a>(draft: &mut Draft<'a>, machines: &[&'a ResourcePath]) -> 
             node,
         })
     };
+
     machines.iter().filter_map(departing).collect()
 }
 

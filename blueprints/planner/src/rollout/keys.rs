@@ -125,6 +125,7 @@ fn lag_reason(
     if node_state.address.is_none() && node_state.observed.is_none() && certificate.is_none() {
         return None;
     }
+
     let Some(heartbeat) = node_state.heartbeat else {
         return Some("its agent is unreachable".to_owned());
     };
@@ -133,6 +134,7 @@ fn lag_reason(
     {
         return Some("it still has a certificate from the old CA".to_owned());
     }
+
     let caught_up = update.is_some_and(|update| update.published && !update.is_behind());
     let applied = update.is_some_and(|update| heartbeat.status.content.as_ref() == Some(&update.content));
     if !has_desired_credentials(desired, name, &heartbeat.status) {

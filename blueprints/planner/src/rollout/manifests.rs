@@ -162,6 +162,7 @@ impl RenderCache {
             let sampling = Arc::clone(&self.sampling);
             *self = Self { is_disabled: self.is_disabled, sampling, cache_key, masters, ..Self::default() };
         }
+
         let mut stale = BTreeSet::new();
         let machines: Vec<_> = nodes.iter().map(MachineFacts::of).collect();
         if self.machines != machines {
@@ -178,6 +179,7 @@ impl RenderCache {
             stale.extend(desired.renderer.names().filter(changed).cloned());
             self.restores.clone_from(restores);
         }
+
         let is_stale = |rendered: &Rendered| stale.contains(&rendered.outline().name);
         for cached in self.nodes.values_mut().filter(|_| !stale.is_empty()) {
             if let Some(content) = cached.content.take_if(|content| content.components.iter().any(is_stale)) {
@@ -211,11 +213,13 @@ impl RenderCache {
         let mut uncached = CachedNode::default();
         let cached =
             if self.is_disabled { &mut uncached } else { self.nodes.entry(node.name.clone()).or_default() };
+
         let has_other_keys = |content: &Arc<RenderedNode>| content.outline.credentials != credentials;
         let machine = Some(MachineFacts::of(node));
         if cached.machine != machine || cached.content.as_ref().is_some_and(has_other_keys) {
             *cached = CachedNode { machine, ..CachedNode::default() };
         }
+
         if let Some(content) = &cached.content
             && content.outline.availability == desired_availability(desired, node.name)
             && content.components.iter().map(|rendered| &rendered.outline().name).eq(enabled.iter().copied())
@@ -225,6 +229,7 @@ impl RenderCache {
         {
             return Ok(Arc::clone(content));
         }
+
         let mut reusable = cached.content.take().map_or_else(Vec::new, |content| content.components.clone());
         reusable.append(&mut cached.reusable);
         let is_sampled = self.sampling.sampled.contains(node.name);
@@ -243,6 +248,7 @@ impl RenderCache {
             Ok(with_held_version(rendered, held))
         };
         let rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
+
         let content = Arc::new(RenderedNode::new(desired, masters, node, rendered, node_fields, credentials));
         cached.content = Some(Arc::clone(&content));
         Ok(content)
@@ -261,11 +267,13 @@ impl RenderedNode {
         if let Some(digest) = credentials.as_ref().map(|credentials| credentials.component_digest()) {
             components = components.into_iter().map(|rendered| with_credentials(rendered, &digest)).collect();
         }
+
         let agent = &desired.agents[&node.architecture];
         let other_agents = match node.role {
             Role::Master => desired.agents.values().filter(|other| *other != agent).cloned().collect(),
             Role::Agent | Role::PublicAgent => Vec::new(),
         };
+
         let manifest = Manifest {
             format_version: MANIFEST_FORMAT,
             cluster: desired.cluster.clone(),
@@ -290,6 +298,7 @@ impl RenderedNode {
             prefetch: BTreeMap::new(),
             components: components.iter().map(|rendered| Arc::clone(rendered.outline())).collect(),
         };
+
         let digests: Vec<_> = components.iter().map(|rendered| &rendered.digest).collect();
         Self { outline: manifest.with_component_digests(&digests), components }
     }
@@ -378,14 +387,17 @@ pub(crate) fn desired_manifests(
 ) -> Result<BTreeMap<NodeName, Arc<RenderedNode>>, RenderError> {
     let desired = &*desired.adjusted_to(observed);
     let node_states = enrollment::plan(&mut Draft::new(desired, observed, observed.taken_at));
+
     let contexts = cache.listed_nodes(desired, &node_states);
     cache.update_inputs(desired, &contexts, &RestoreProgress::default());
     let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
     let mut session = desired.renderer.session(&cluster);
+
     let mut manifests = BTreeMap::new();
     for (name, node_state) in &node_states {
         let Some(node) = context(desired, name, node_state) else { continue };
         let Some(last) = node_state.last_heartbeat() else { continue };
+
         let components = desired.role_components[&node_state.node.role].iter();
         let reported: Vec<&ComponentName> =
             components.filter(|name| last.status.components.contains_key(*name)).collect();

@@ -46,6 +46,7 @@ pub(crate) fn plan<'a>(
     if masters < expected && !members::has_all_member_lists(desired) {
         return Ok(());
     }
+
     let Some(order) = UpgradeOrder::observe(draft, node_states) else { return Ok(()) };
     let readiness = ClusterReadiness::new(draft, node_states, uploads);
     cache.update_inputs(desired, &contexts, &readiness.restores);
@@ -53,6 +54,7 @@ pub(crate) fn plan<'a>(
     let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
     let mut session = desired.renderer.session(&cluster);
     let progress = ProgressAnalysis::new(draft, node_states, &readiness);
+
     let mut reachable_nodes = Vec::new();
     let mut updates = NodeUpdates::new();
     for (name, node_state) in
@@ -61,16 +63,19 @@ pub(crate) fn plan<'a>(
         let Some(node) = context(desired, name, node_state).filter(|_| node_state.address.is_some()) else {
             continue;
         };
+
         if has_stale_disruptive_manifest(desired, node_state) {
             let content = cache.content(desired, &mut session, &node, &[], NodeFields::default())?;
             revoke_manifest(draft, node_state, &content.outline);
             continue;
         }
+
         let live = node_state.heartbeat.map(|heartbeat| ReachableNode { name, node_state, heartbeat });
         let enabled = live.as_ref().map(|live| enabled_components(draft, &readiness, &progress, live));
         let Some(enabled) = enabled.or_else(|| nodes::last_enabled_components(draft, node_state)) else {
             continue;
         };
+
         let fields = NodeFields {
             excused: preflight::excused_peers(draft, node_state),
             incarnation: node_state.last_heartbeat().map(|heartbeat| heartbeat.status.incarnation.clone()),
@@ -80,13 +85,16 @@ pub(crate) fn plan<'a>(
         updates.insert(name, node_update(desired, &readiness, name, node_state, &enabled, &content));
         reachable_nodes.extend(live.map(|live| (live, enabled, content)));
     }
+
     restore::plan(draft, node_states, &progress, &readiness.restores);
     let members_change = membership::plan(draft, node_states, &progress, &readiness, &updates);
     replacement::plan(draft, node_states, &progress, &updates);
     decommission::plan(draft, node_states, &progress, to_decommission);
     decommission::cancel_decommissions(draft, node_states);
+
     let mut schedule = schedule_updates(draft, node_states, &progress, &updates, members_change);
     order.hold_agents(node_states, &progress, &updates, &mut schedule);
+
     for (live, enabled, content) in &reachable_nodes {
         let update = &updates[live.name];
         publish(draft, live, content, update, &schedule, &readiness);
@@ -97,6 +105,7 @@ pub(crate) fn plan<'a>(
             keys::await_new_keys(draft, live);
         }
     }
+
     keys::advance_rotation(draft, node_states, &progress, &updates);
     Ok(())
 }
@@ -118,19 +127,23 @@ fn node_update<'a>(
         }
         changes_live_config |= reported.live_config != rendered.outline().live_config_digest();
     }
+
     let rollback = nodes::active_rollback(desired, name, node_state);
     let is_desired = |(name, digest): (&ComponentName, &Digest)| {
         content.components.iter().any(|target| target.outline().name == *name && target.digest == *digest)
     };
     let failed = rollback.filter(|rolled_back| rolled_back.at_fault().any(is_desired));
+
     let is_retry = rollback.is_none() && nodes::is_retry_pending(desired, name, node_state);
     let published = nodes::latest_content(node_state) == Some(&content.outline.content) && !is_retry;
     let complete = enabled.len() == desired.role_components[&node_state.node.role].len();
+
     let agent = match node_state.heartbeat.filter(|heartbeat| nodes::runs_other_agent(desired, heartbeat)) {
         None => AgentChange::None,
         Some(_) if readiness.blobs.contains(&desired.agent(name).digest) => AgentChange::Due,
         Some(_) => AgentChange::NotUploaded,
     };
+
     let content = content.outline.content.clone();
     NodeUpdate { content, differing, changes_live_config, agent, published, complete, failed }
 }

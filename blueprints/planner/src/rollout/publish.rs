@@ -39,6 +39,7 @@ pub(super) fn publish(
     if let Some(rollback) = update.failed {
         return report_rollback(draft, live, rollback);
     }
+
     if let Some(batch_rollback) = schedule.batch_rollbacks.get(live.name) {
         if let Some(hold) = hold {
             return await_turn(draft, live, hold, update);
@@ -47,12 +48,14 @@ pub(super) fn publish(
         let reason = StepReason::BatchRollback { cause: batch_rollback.cause.clone() };
         return add_publish_step(draft, live.node_state, manifest.with_digest(), reason);
     }
+
     let reported = &live.heartbeat.status.components;
     let mut restored = content.outline.components.iter().filter(|component| component.restore.is_some());
     let restore_due = restored.any(|component| restore::is_due(component, reported.get(&component.name)));
     if update.published || has_nothing_to_start {
         return;
     }
+
     if update.agent == AgentChange::NotUploaded {
         return await_upload(draft, live, WaitReason::AgentBinary, readiness);
     }
@@ -64,6 +67,7 @@ pub(super) fn publish(
     if let Some(component) = update.differing.iter().find(is_missing) {
         return await_upload(draft, live, WaitReason::Bundle { component: (**component).clone() }, readiness);
     }
+
     let expired = keys::interrupts_nothing(draft.desired, live, &update.differing);
     if let Some(hold) = hold.filter(|_| !restore_due && !expired) {
         return match non_disruptive_update(live, content) {
@@ -71,6 +75,7 @@ pub(super) fn publish(
             None => await_turn(draft, live, hold, update),
         };
     }
+
     let mut manifest =
         with_irreversible_components(draft.observed, draft.desired, live.name, content.manifest());
     if let Some(policy) = manifest.bake.as_mut().filter(|_| live.node_state.node.role != Role::Master) {
@@ -83,6 +88,7 @@ pub(super) fn publish(
         policy.batch =
             if update.differing.is_empty() { current_batch } else { schedule.batch.as_ref() }.cloned();
     }
+
     manifest.prefetch = upcoming_bundles(draft.desired, live, &manifest, readiness);
     let reason = if restore_due { StepReason::Restore } else { reason(draft, live, &manifest, update) };
     add_publish_step(draft, live.node_state, manifest, reason);
@@ -119,12 +125,14 @@ fn reason(
     let keys_change = !nodes::has_desired_credentials(draft.desired, live.name, status);
     let starts_components =
         || manifest.components.iter().any(|component| !status.components.contains_key(&component.name));
+
     let changes = (update.agent != AgentChange::None, update.differing.is_empty(), availability);
     if changes == (false, true, None)
         && let Some(operation) = manifest.member_operations.values().next()
     {
         return operation_reason(operation);
     }
+
     match changes {
         (true, true, _) => StepReason::AgentChanged,
         (true, false, _) => StepReason::AgentAndComponentsChanged,
@@ -216,10 +224,12 @@ fn non_disruptive_update(live: &ReachableNode<'_>, content: &RenderedNode) -> Op
         let status = live.heartbeat.status.components.get(name);
         status.is_some_and(|status| status.last_member_operation == Some(operation.serial))
     };
+
     let added = independent_new_components(current, target);
     let mut manifest = (**current).clone().with_live_config_of(target);
     // Publishing a manifest that the node has rolled back would retry its change out of turn.
     let changes_live_config = manifest != **current && live.heartbeat.status.rolled_back.is_none();
+
     let reason = match target.member_operations.values().next() {
         Some(operation) if current.member_operations != target.member_operations => {
             operation_reason(operation)
@@ -229,6 +239,7 @@ fn non_disruptive_update(live: &ReachableNode<'_>, content: &RenderedNode) -> Op
         _ if changes_live_config => StepReason::LiveConfigChanged,
         _ => return None,
     };
+
     manifest.member_operations.clone_from(&target.member_operations);
     manifest.components.extend(added);
     manifest.components.sort_by_key(|component| component.wave);

@@ -71,16 +71,19 @@ pub(super) fn plan<'n, 'a: 'n>(
     if due.is_empty() {
         return;
     }
+
     let replaced = Replacements::new(desired, observed, due);
     let holds =
         schedule_replacements(&ScheduleContext::new(draft, node_states, progress, updates), &replaced);
     let new_nodes = NewNodes::new(draft, node_states, progress);
     let blocked = replaced.begun.iter().any(|name| is_replacement_stalled(draft, name));
+
     for name in &replaced.due {
         let node = &desired.nodes[*name];
         if node.role == Role::Master && hold_back_master(draft, name, node) {
             continue;
         }
+
         let from = node.role;
         let to = node.next_role;
         let reason = if from == to { StepReason::Replaced } else { StepReason::RoleChanged { from, to } };

@@ -123,6 +123,7 @@ impl<'a> ScheduleContext<'a> {
         let stalled_replacements = replaced.filter(|name| is_replacement_stalled(draft, name)).collect();
         let listening = draft.observed.listening_since();
         let masters = nodes::masters(node_states).collect();
+
         Self {
             desired,
             node_states,

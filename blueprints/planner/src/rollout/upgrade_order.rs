@@ -41,6 +41,7 @@ impl<'a> UpgradeOrder<'a> {
     pub(super) fn observe(draft: &mut Draft<'a>, node_states: &NodeStates<'a>) -> Option<Self> {
         let desired = draft.desired;
         let masters = || nodes::masters(node_states);
+
         let mut holds = Vec::new();
         for component in desired.renderer.names() {
             let mut listed = desired.renderer.upgrade_after(component);
@@ -55,6 +56,7 @@ impl<'a> UpgradeOrder<'a> {
                 after: after.clone(),
                 nodes: NodeList::new(behind.iter().copied()),
             };
+
             let versions: Vec<_> = masters()
                 .filter_map(|(_, state)| ComponentVersion::of(manifest(state)?.component(component)?))
                 .collect();
@@ -140,6 +142,7 @@ fn masters_behind<'a>(
     }) {
         return Vec::new();
     }
+
     let is_upgraded = |state: &NodeState<'_>| {
         let published = manifest(state).and_then(|manifest| manifest.component(name));
         let running = published.zip(nodes::component_status(state.heartbeat, name));

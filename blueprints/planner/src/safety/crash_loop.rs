@@ -24,6 +24,7 @@ pub(crate) fn crashing_since(
     if node_state.publishing || node_state.pending_manifest().is_some() {
         return None;
     }
+
     let status =
         node_state.heartbeat?.status.components.get(name).filter(|status| status.phase != Phase::Healthy)?;
     let renderer = &draft.desired.renderer;
@@ -32,6 +33,7 @@ pub(crate) fn crashing_since(
     if inherited.is_some() || !status.crash_loop {
         return inherited;
     }
+
     let mut since = waiting_since(node_state, name, draft.now);
     for required in requires {
         let is_local = renderer.roles(required).contains(&node_state.node.role);
@@ -41,6 +43,7 @@ pub(crate) fn crashing_since(
             on_most_masters(draft, |observation| healthy_since(observation, required))?
         });
     }
+
     if renderer.is_quorum(name) {
         since = since.max(on_most_masters(draft, |observation| started_since(observation, name))?);
     }

@@ -121,6 +121,7 @@ pub fn check_disruption(
 ) -> DisruptionReport {
     let declared = desired;
     let desired = &*desired.adjusted_to(observed);
+
     // Removing the last host setting stops no process. Components that restart for it have their own changes.
     let removes_host_settings = |change: &Change| {
         change.component.as_str() == castrum_config::host::COMPONENT
@@ -131,6 +132,7 @@ pub fn check_disruption(
     // Changing a component that has no process restarts nothing.
     let without_process = desired.renderer.names().filter(|name| !desired.renderer.has_process(name));
     let without_restart = live_changes.map(|change| &change.component).chain(without_process).collect();
+
     let mut capacity = ClusterCapacity::new(declared, desired, observed, now);
     let mut rules = RuleChecker::new(desired, &capacity);
     let impact = ChangeImpact::new(desired, without_restart);
@@ -138,11 +140,13 @@ pub fn check_disruption(
         rules.check(&capacity, &impact.round_disruption(&capacity, round), Some(index + 1));
         capacity.complete_round(round);
     }
+
     for deferred in forecast.rounds.last().into_iter().flat_map(|round| &round.deferred) {
         let mut disruption = Disruption::default();
         disruption.interrupt(&deferred.node, impact.interrupted(&deferred.differing));
         rules.check(&capacity, &disruption, None);
     }
+
     rules.finish()
 }
 

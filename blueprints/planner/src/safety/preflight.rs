@@ -29,11 +29,13 @@ pub(crate) fn evaluate(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
         .collect();
     let mut conclusive = blocked.clone();
     conclusive.retain(|name, report| is_conclusive(draft, &node_states[*name], report));
+
     for (name, report) in &conclusive {
         if let Some(failure) = report.errors().find(|failure| failure.peer.is_none()) {
             fail_node(draft, node_states, name, reason(report, failure));
         }
     }
+
     // Blame no node until every report is final, or the first to report would seem the most at fault.
     let still_checking =
         blocked.keys().any(|name| !conclusive.contains_key(name) && !draft.is_node_failed(name));
@@ -49,6 +51,7 @@ pub(crate) fn evaluate(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
             .unwrap_or_else(|| FailureReason::Preflight { failure: Box::new(failure.clone()), others: 0 });
         fail_node(draft, node_states, name, reason);
     }
+
     for (name, report) in blocked {
         let excused = excused_peers(draft, &node_states[name]);
         let Some(failure) = report.errors_excluding(&excused).next() else { continue };
@@ -107,11 +110,13 @@ fn likeliest_culprit<'a>(
             if draft.is_node_failed(name) || draft.is_node_failed(peer) {
                 continue;
             }
+
             for (one, other) in [(*name, *peer), (*peer, *name)] {
                 failed_links.entry(one).or_insert_with(|| (BTreeSet::new(), failure)).0.insert(other);
             }
         }
     }
+
     let candidates = failed_links.into_iter().filter(|(name, _)| blocked.contains_key(name));
     let worst = candidates
         .max_by_key(|(name, (others, _))| (others.len(), node_states[name].node.role != Role::Master, *name));

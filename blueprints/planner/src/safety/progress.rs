@@ -56,6 +56,7 @@ impl<'a> ProgressAnalysis<'a> {
             stuck.then_some(*name)
         };
         let mut analysis = Self { stuck: node_states.iter().filter_map(stuck).collect(), ..Self::default() };
+
         analysis.members_stuck = is_membership_stuck(draft, node_states, &analysis.stuck);
         if analysis.members_stuck {
             let is_gone = |(_, node_state): &(&&NodeName, &NodeState<'_>)| {
@@ -66,6 +67,7 @@ impl<'a> ProgressAnalysis<'a> {
                 node_states.iter().filter(|(name, _)| members::find_member(draft.desired, name).is_some());
             analysis.stuck.extend(members.filter(is_gone).map(|(name, _)| *name));
         }
+
         if analysis.stuck.is_empty()
             && !analysis.members_stuck
             && !readiness.uploads_stalled
@@ -73,6 +75,7 @@ impl<'a> ProgressAnalysis<'a> {
         {
             return analysis;
         }
+
         let renderer = &draft.desired.renderer;
         let mut names: Vec<&'a ComponentName> = renderer.names().collect();
         names.sort_by_key(|name| (renderer.wave(name), *name));
@@ -119,6 +122,7 @@ impl<'a> ProgressAnalysis<'a> {
         if self.members_stuck && members::awaits_membership(draft.desired, node, node_state.node, name) {
             return true;
         }
+
         let renderer = &draft.desired.renderer;
         let lacks_bundle = || {
             renderer
@@ -128,6 +132,7 @@ impl<'a> ProgressAnalysis<'a> {
         if readiness.uploads_stalled && lacks_bundle() {
             return true;
         }
+
         renderer.requires(name).iter().any(|required| {
             let is_local = renderer.roles(required).contains(&node_state.node.role);
             let quorum = renderer.is_quorum(required);
@@ -201,6 +206,7 @@ fn is_membership_stuck(draft: &Draft<'_>, node_states: &NodeStates<'_>, stuck: &
         let has_failed = |name: &ComponentName| step_failed(name, members::first_serial(desired, name));
         return desired.renderer.components_with_member_list().into_iter().any(has_failed);
     }
+
     let (present, all) = members::count_present_members(desired, draft.observed);
     let is_late = |since| has_elapsed(draft, since, desired.limits.ready_seconds);
     let has_timed_out = |name: &ComponentName, member_list: &MemberList| {
@@ -217,6 +223,7 @@ fn is_membership_stuck(draft: &Draft<'_>, node_states: &NodeStates<'_>, stuck: &
     let is_stalled = |(name, member_list): (&ComponentName, &MemberList)| {
         has_timed_out(name, member_list) || step_failed(name, member_list.serial + 1)
     };
+
     present <= all / 2
         || stuck.iter().any(|node| members::find_member(desired, node).is_some())
         || desired.renderer.components_with_member_list().into_iter().any(gate_timed_out)

@@ -126,10 +126,12 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
         let serving = context.agent_names(|name, state| {
             serves(context, name, state) && !is_starting_components(context, name)
         });
+
         let can_update = |node: &NodeName| {
             holds.get(node).map_or_else(|| !context.progress.is_stuck(node), |hold| hold.can_progress)
         };
         let behind = context.updates(|role| role == Role::Master).filter(|(_, update)| update.is_behind());
+
         Self {
             trying: busy.iter().copied().filter(|name| is_trying(context, name)).collect(),
             taken_down: busy.iter().copied().filter(|name| is_taken_down(context, name)).collect(),
@@ -175,8 +177,10 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
             capacities: BTreeMap::new(),
             masters: Vec::new(),
         };
+
         for (name, _) in context.agents() {
             agents.advance_canary(name, canary_state(name));
+
             let serves = agents.serving.contains(name);
             let returns = !serves && context.can_return(name);
             for scope in agents.scopes_of(name) {
@@ -337,6 +341,7 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
             if capacity.serving > minimum || capacity.returning.iter().all(|other| *other == node) {
                 continue;
             }
+
             let waits_for = match scope {
                 (group, Some(zone)) => {
                     WaitReason::ZoneCapacity { group: group.clone(), zone: zone.to_owned() }
@@ -437,6 +442,7 @@ fn canary_state_of<'a>(context: &ScheduleContext<'a>, name: &'a NodeName) -> Can
     let Some(update) = update.filter(|update| update.is_fully_published()) else {
         return CanaryState::Untried;
     };
+
     let healthy_period = node_state.observed.and_then(|observation| observation.healthy_period.as_ref());
     let passes_at = healthy_period
         .filter(|period| period.content == update.content)
@@ -444,6 +450,7 @@ fn canary_state_of<'a>(context: &ScheduleContext<'a>, name: &'a NodeName) -> Can
     // For an unreachable node, only the time until its last heartbeat counts.
     let last_seen = node_state.last_heartbeat().map(|heartbeat| heartbeat.at).unwrap_or_default();
     let until = if node_state.heartbeat.is_some() { context.now } else { last_seen };
+
     match passes_at {
         // A known failure may hide one that the change caused, so the next node is a canary too.
         Some(at) if at <= until && has_failure(node_state, FailureOnset::BeforeChange) => {

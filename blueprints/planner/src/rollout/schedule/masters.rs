@@ -212,11 +212,13 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
         let healthy_since =
             context.masters().filter_map(|(_, state)| Some(state.observed?.healthy_period.as_ref()?.since));
         let last_change = healthy_since.max().unwrap_or_default();
+
         for name in context.interrupted(differing) {
             for (check, description) in context.desired.renderer.upgrade_gates(name) {
                 if differing.contains(&name) && changes_repair_setting(context.desired, name, check) {
                     continue;
                 }
+
                 let unmet = context.masters().filter(|(_, state)| is_healthy(state, name)).find_map(
                     |(node, state)| {
                         let result = state.heartbeat?.status.components.get(name)?.checks.get(check);
@@ -224,6 +226,7 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
                     },
                 );
                 let Some((node, (since, detail))) = unmet else { continue };
+
                 let gate = Box::new(UpgradeGate {
                     node: node.clone(),
                     component: name.clone(),

@@ -99,12 +99,14 @@ impl<'a> ClusterCapacity<'a> {
             let components = component_states(observed.heartbeat(name));
             capacity.put(name, NodeCapacity { role: node.role, group, zone, down, components });
         }
+
         for path in observed.machine_paths() {
             let Some((name, _)) = observed.nodes.get_key_value(path.name.as_str()) else { continue };
             let Some(heartbeat) = observed.heartbeat(name).filter(|_| !desired.nodes.contains_key(name))
             else {
                 continue;
             };
+
             let down = down_reason(desired, observed, path, Some(heartbeat), now);
             let role = infer_role(desired, heartbeat);
             let components = component_states(Some(heartbeat));
@@ -295,6 +297,7 @@ fn down_reason(
         Some(PowerState::Paused) => return Some(DownReason::Paused),
         Some(PowerState::On | PowerState::Unknown) | None => {}
     }
+
     let timeout_ms = u64::from(desired.limits.heartbeat_seconds) * 1000;
     let has_recent_heartbeat = heartbeat.is_some_and(|heartbeat| heartbeat.at.plus(timeout_ms) > now);
     // A heartbeat from a deleted machine means nothing, but a machine in an unobserved site may exist.

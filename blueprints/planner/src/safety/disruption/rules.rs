@@ -64,15 +64,18 @@ impl<'a> RuleChecker<'a> {
         let replicated = replicated
             .filter(|name| renderer.is_quorum(name) || renderer.upgrade_gates(name).next().is_some());
         let masters = desired.masters().map(|(name, _)| name).collect();
+
         let count_next_role =
             |role: Role| desired.nodes.values().filter(|node| node.next_role == role).count();
         let public = count_next_role(Role::PublicAgent);
         let private = count_next_role(Role::Agent);
+
         let mut groups: BTreeMap<_, BTreeMap<_, usize>> = BTreeMap::new();
         let agents = capacity.nodes.values().filter(|entry| entry.role != Role::Master);
         for (group, zone) in agents.filter_map(NodeCapacity::group_zone) {
             *groups.entry(group).or_default().entry(zone).or_default() += 1;
         }
+
         Self {
             desired,
             replicated: replicated.collect(),
@@ -125,10 +128,12 @@ impl<'a> RuleChecker<'a> {
                 QuorumOutcome::Violated(rule) => breaks.entry((rule, taken_down)).or_default().push(name),
             }
         }
+
         for ((rule, taken_down), names) in breaks {
             let (serving, _) = self.masters_with(point, names[0]);
             let all = self.masters.len();
             let left = serving - taken_down.len();
+
             let listed = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
             let (have, tolerate) = if names.len() > 1 { ("have", "tolerate") } else { ("has", "tolerates") };
             let effect = match rule {
@@ -257,6 +262,7 @@ impl<'a> RuleChecker<'a> {
         let serving: usize = zones.keys().map(|zone| point.capacity.serving_in((group, zone))).sum();
         let together: BTreeSet<&NodeName> = taken_down.values().flatten().copied().collect();
         let left = serving - together.len();
+
         if left == 0 {
             let in_zones = if spread { " in any of its zones" } else { "" };
             let consequence = format!("no node of group {group} would be available{in_zones}");
@@ -268,6 +274,7 @@ impl<'a> RuleChecker<'a> {
                 consequence,
             );
         }
+
         // This minimum does not apply to one node at a time, or a degraded group could never be changed.
         let minimum = min_serving_in_group(all);
         let margin = point.margin(&together);
@@ -278,6 +285,7 @@ impl<'a> RuleChecker<'a> {
             );
             self.add_violation(AvailabilityRule::Half, Scope::Group(group), point, together, consequence);
         }
+
         for (zone, taken_down) in taken_down.iter().filter(|(_, taken_down)| taken_down.len() > 1) {
             if taken_down.len() == point.capacity.serving_in((group, zone)) {
                 let consequence = format!("no node of group {group} would be available in zone {zone}");
@@ -308,6 +316,7 @@ impl<'a> RuleChecker<'a> {
         if self.violations.contains_key(&key) {
             return;
         }
+
         let already_down = point.capacity.nodes.iter().filter(|(node, entry)| match scope {
             Scope::Replicas(name) => entry.role == Role::Master && !entry.serves_component(name),
             Scope::Batch => taken_down.contains(**node) && !entry.serves(),
@@ -318,6 +327,7 @@ impl<'a> RuleChecker<'a> {
         let component = if let Scope::Replicas(name) = scope { Some(name) } else { None };
         let down_reason = already_down.clone().find_map(|(_, entry)| entry.not_serving_reason(component));
         let already_down: BTreeSet<NodeName> = already_down.map(|(name, _)| (*name).clone()).collect();
+
         let taken_down = taken_down.into_iter().cloned().collect();
         let hint = hint_for(rule, &already_down, !point.disruption.removed.is_empty());
         let round = point.round;
@@ -378,12 +388,14 @@ impl WarningKind {
         let names = subjects.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         let is = if many { "are" } else { "is" };
         let (tolerate, they) = if many { ("tolerate", "they") } else { ("tolerates", "it") };
+
         let rule = match self {
             Self::SingleMaster | Self::TwoMasters | Self::Restore => AvailabilityRule::Quorum,
             Self::FewMasters => AvailabilityRule::OneMoreFailure,
             Self::SinglePublic => AvailabilityRule::MinAvailable,
             Self::SingleNodeGroup => AvailabilityRule::Group,
         };
+
         let text = match self {
             Self::SingleMaster => format!("there is only one master, so changing it interrupts {names}"),
             Self::TwoMasters => {
