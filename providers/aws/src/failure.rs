@@ -167,6 +167,7 @@ pub(crate) fn service_failure(
         message.unwrap_or_default().split("Encoded authorization failure").next().unwrap_or_default();
     let code = code.unwrap_or_default();
     let mut failure = ErrorResponse { operation, status, code, message }.classify(ERROR_CLASSES);
+
     if message.contains("explicit deny") || message.contains("service control policy") {
         failure.hint = Some(POLICY_HINT.to_owned());
     } else if message.contains("Free Tier") {
@@ -178,6 +179,7 @@ pub(crate) fn service_failure(
         failure.hint =
             Some(format!("grant the IAM permission `ec2:{operation}`, or ask the account's administrator"));
     }
+
     if failure.class == Throttled {
         failure.retry_after_ms =
             TOKEN_REFILL_MS.iter().find(|(pattern, _)| matches(pattern, operation)).map(|(_, wait)| *wait);

@@ -34,6 +34,7 @@ async fn check_existing_network(aws: &Aws, demand: &Demand<'_>) -> Result<(), Fa
     let Some(network) = &settings.network else { return Ok(()) };
     let tables = aws.describe_route_tables(vec![filter("vpc-id", &network.id)]).await?;
     let main = tables.iter().find(|table| table.associations().iter().any(|link| link.main() == Some(true)));
+
     // The number of new machines by zone and whether they are public. Load balancers are in every zone.
     let mut needed = BTreeMap::new();
     for zone in &settings.zones {
@@ -44,6 +45,7 @@ async fn check_existing_network(aws: &Aws, demand: &Demand<'_>) -> Result<(), Fa
         needed.entry((zone, !settings.private)).or_default();
         *needed.entry((zone, machine.options.is_public)).or_default() += i32::from(!machine.is_replacement);
     }
+
     for ((zone, is_public), machines) in needed {
         let subnet = aws.existing_subnet(zone, is_public).await?;
         let id = subnet.subnet_id().unwrap_or_default();
@@ -55,6 +57,7 @@ async fn check_existing_network(aws: &Aws, demand: &Demand<'_>) -> Result<(), Fa
             ))
             .with_hint("list a larger subnet in `network`"));
         }
+
         let table = tables.iter().find(|table| is_associated(table, id)).or(main);
         let has_gateway = table.and_then(default_route).is_some_and(|(target, _)| target.starts_with("igw-"));
         if is_public && !has_gateway {

@@ -220,6 +220,7 @@ impl Arm {
         let operation = operation_name(&method, &url);
         let may_be_missing = matches!(method, Method::GET | Method::DELETE);
         let is_action = method == Method::POST;
+
         let mut request = self.http.request(method, url);
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -230,11 +231,13 @@ impl Arm {
             // Azure answers a POST without this header with status 411.
             request = request.header("content-length", "0");
         }
+
         let response = self.send(&operation, request).await?;
         if may_be_missing && response.is_not_found() {
             return Ok(Value::Null);
         }
         let response = response.check(&operation)?;
+
         self.wait(&operation, &response).await?;
         Ok(response.body)
     }
@@ -244,6 +247,7 @@ impl Arm {
         let status_link = first.header("azure-asyncoperation");
         let location = first.header("location").filter(|_| first.status == StatusCode::ACCEPTED);
         let Some(link) = status_link.or(location) else { return Ok(()) };
+
         let started = Instant::now();
         let mut delay = first.retry_after();
         while started.elapsed() < MAX_OPERATION_TIME {
@@ -255,6 +259,7 @@ impl Arm {
                 Err(_) if status_link.is_none() => String::new(),
                 Err(failure) => return Err(failure),
             };
+
             match status.as_str() {
                 "Succeeded" => return Ok(()),
                 "Failed" => return Err(classify(operation, StatusCode::BAD_REQUEST, &poll.error())),
@@ -265,6 +270,7 @@ impl Arm {
                 _ => delay = poll.retry_after(),
             }
         }
+
         Err(not_ready(format!("{operation} is still in progress")))
     }
 

@@ -112,10 +112,12 @@ impl Credentials {
             let token = source.get_token(&[&self.scope], None).await?;
             Ok::<_, azure_core::Error>((source, token))
         };
+
         // If the environment selects a source, falling back to another one would act as the wrong principal.
         if let Some(source) = self.configured_source()? {
             return try_source(source).await.map_err(classify);
         }
+
         let subscription = self.subscription.clone();
         let az =
             AzureCliCredential::new(Some(AzureCliCredentialOptions { subscription, ..Default::default() }));
@@ -132,6 +134,7 @@ impl Credentials {
             }
             cause.get_or_insert_with(|| summary(&error));
         }
+
         let cause = cause.unwrap_or_default();
         match tokio::time::timeout(METADATA_TIMEOUT, try_source(self.managed_identity())).await {
             Ok(Ok(session)) => Ok(session),

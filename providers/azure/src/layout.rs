@@ -220,6 +220,7 @@ impl Layout<'_> {
         } else {
             json!({ "publicIPAddress": self.public_ip().await? })
         };
+
         let id = self.azure.id(Type::LoadBalancer, &self.name);
         let rule = |port: &Port| {
             let properties = json!({
@@ -236,6 +237,7 @@ impl Layout<'_> {
             });
             json!({ "name": format!("{}-{}", port.protocol.as_str(), port.number), "properties": properties })
         };
+
         let properties = json!({
             "frontendIPConfigurations": [{ "name": CHILD, "properties": frontend }],
             "backendAddressPools": [{ "name": CHILD }],
@@ -285,16 +287,19 @@ impl Layout<'_> {
         let firewall = attached.firewall.as_deref().ok_or_else(no_firewall)?;
         let security_group = self.dependency(ResourceKind::Firewall, firewall, Type::SecurityGroup).await?;
         let subnet = self.subnet(attached.network.as_deref()).await?;
+
         let mut pools = Vec::new();
         if let Some(name) = &attached.balancer {
             let balancer = self.dependency(ResourceKind::LoadBalancer, name, Type::LoadBalancer).await?;
             pools.push(reference(&format!("{balancer}/backendAddressPools/{CHILD}")));
         }
+
         let public_ip = match &attached.address {
             Some(name) => reference(&self.dependency(ResourceKind::Address, name, Type::PublicIp).await?),
             None if site.options(spec).is_public => self.public_ip().await?,
             None => Value::Null,
         };
+
         let ip = json!({
             "subnet": subnet,
             "publicIPAddress": public_ip,
@@ -318,6 +323,7 @@ impl Layout<'_> {
             .ok_or_else(|| invalid(format!("the spec of `{}` names no image", self.path)))?;
         let key =
             json!({ "path": format!("/home/{ADMINISTRATOR}/.ssh/authorized_keys"), "keyData": UNUSABLE_KEY });
+
         let mut body = json!({ "properties": {
             "diagnosticsProfile": { "bootDiagnostics": { "enabled": true } },
             "hardwareProfile": { "vmSize": site.machine_type(self.azure, spec).await?.name },
@@ -340,6 +346,7 @@ impl Layout<'_> {
                 "linuxConfiguration": { "disablePasswordAuthentication": true, "ssh": { "publicKeys": [key] } },
             },
         } });
+
         let options = site.options(spec);
         if options.spot {
             // A price limit of -1 means that the machine is evicted only for capacity.

@@ -99,10 +99,12 @@ impl Cloud for Azure {
     fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem> {
         let mut problems = Vec::new();
         let mut report = |name, text: String, hint| problems.push(SettingProblem::new(name, text, hint));
+
         for zone in zones.iter().filter(|zone| zone.parse::<u8>().is_err()) {
             let hint = r#"use zone numbers in quotes, as in `zones: ["1", "2"]`"#;
             report("zones", format!("`{zone}` is not an Azure availability zone"), hint);
         }
+
         // https://learn.microsoft.com/azure/azure-resource-manager/management/tag-resources#limitations
         for (key, value) in &settings.tags {
             let has_valid_length = (1..=512).contains(&key.chars().count()) && value.chars().count() <= 256;
@@ -111,6 +113,7 @@ impl Cloud for Azure {
                 report("tags", format!("Azure does not accept the tag `{key}`"), hint);
             }
         }
+
         let distinct: BTreeSet<_> = settings.tags.keys().map(|key| key.to_lowercase()).collect();
         if distinct.len() < settings.tags.len() {
             report(

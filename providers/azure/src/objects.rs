@@ -121,6 +121,7 @@ impl Azure {
                 wanted.push((address.key(), interface));
             }
         }
+
         let addresses: Vec<NetworkObject<PublicIp>> = match wanted.first() {
             None => return Ok(()),
             Some((id, _)) if is_single => self.arm.get(id, NETWORK_API).await?.into_iter().collect(),
@@ -128,6 +129,7 @@ impl Azure {
         };
         let addresses: BTreeMap<_, _> =
             addresses.iter().map(|address| (address.id.to_lowercase(), address)).collect();
+
         for (id, interface) in wanted {
             if let Some(address) = addresses.get(&id) {
                 let public_address = address.properties.ip_address.clone();
@@ -153,6 +155,7 @@ impl Azure {
         if self.site.owner(&name, &labels).is_none() {
             return Err(name_conflict(object.object_type, &name));
         }
+
         if object.object_type == Type::Interface {
             let mut pools = interface_ip(&patch)?.pools;
             pools.extend(interface_ip(&body)?.pools.into_iter().filter(|pool| !is_own_pool(&pool.key())));
@@ -167,6 +170,7 @@ impl Azure {
             }
             merge(&mut patch, &json!({ "properties": { "securityRules": rules } }));
         }
+
         let current: NetworkObject = parse(&body)?;
         merge(&mut body, &patch);
         let condition = [("if-match", current.etag.as_str())];
@@ -281,6 +285,7 @@ impl ObjectApi for Azure {
                         disks.push(disk);
                     }
                 }
+
                 let patch = json!({ "properties": { "storageProfile": { "dataDisks": disks } } });
                 self.patch_compute(object_type, name, patch).await?;
             }
@@ -300,6 +305,7 @@ impl ObjectApi for Azure {
                 self.modify(existing, patch).await?;
             }
         }
+
         self.get_existing(object_type, name).await
     }
 
@@ -403,10 +409,12 @@ fn machine(
     else {
         return Ok(None);
     };
+
     let interface: Option<Body<Interface>> = parse_first(objects, Type::Interface)?;
     let resolved: Option<ResolvedInterface> = parse_first(objects, Type::Interface)?;
     let created = parse_rfc3339(&machine.time_created).ok();
     let created_ms = created.and_then(|time| (time.unix_timestamp_nanos() / 1_000_000).try_into().ok());
+
     Ok(Some(ObservedMachine {
         address: interface
             .and_then(|interface| own_ip(interface.properties.ip_configurations).private_address),

@@ -37,6 +37,7 @@ pub async fn check(azure: &Azure, demand: &Demand<'_>) -> Vec<Failure> {
 /// Checks that each machine's image exists, and that its size supports the image, the disks and spot pricing.
 async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let mut failures = Vec::new();
+
     let mut generations = BTreeMap::new();
     for id in demand.images() {
         let image = match azure.image(id).await {
@@ -52,6 +53,7 @@ async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
         if image.plan.is_some() {
             failures.push(unusable("needs a purchase plan, which Castrum does not support"));
         }
+
         let architecture = match image.architecture.as_deref() {
             Some("Arm64") => Some(Architecture::Arm64),
             Some("x64") => Some(Architecture::Amd64),
@@ -65,8 +67,10 @@ async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
         if let Some(spec) = specs.find(|spec| architecture.is_some_and(|own| own != spec.architecture)) {
             failures.push(unusable(&format!("is not for {}", spec.architecture)));
         }
+
         generations.insert(id, image.hyper_v_generation);
     }
+
     let sizes = azure.sizes().await?;
     for NewMachine { spec, options, machine_type, .. } in &demand.machines {
         let Some(size) = sizes.iter().find(|size| size.name == machine_type.name) else { continue };
@@ -74,6 +78,7 @@ async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
             |name, value: &str| !size.capability(name).is_empty() && !size.capability(name).contains(value);
         let generation = spec.image.as_deref().and_then(|id| generations.get(id)).map_or("", String::as_str);
         let max_disks = size.capability("MaxDataDiskCount").parse().unwrap_or(usize::MAX);
+
         let problems = [
             (lacks("PremiumIO", "True"), "premium disks"),
             (lacks("HyperVGenerations", generation), "the image's Hyper-V generation"),
@@ -108,6 +113,7 @@ async fn existing_network(azure: &Azure, demand: &Demand<'_>) -> Findings {
         invalid(format!("the virtual network `{id}` {problem}"))
             .with_hint("correct the site's `network` setting")
     };
+
     let network: NetworkObject<Network> =
         azure.arm.get(id, NETWORK_API).await?.ok_or_else(|| wrong("does not exist"))?;
     let is_in_subscription = id.to_lowercase().starts_with(&azure.subscription_id().to_lowercase());
@@ -116,9 +122,11 @@ async fn existing_network(azure: &Azure, demand: &Demand<'_>) -> Findings {
     }
     let subnet =
         named(&network.properties.subnets, name).ok_or_else(|| wrong(&format!("has no subnet `{name}`")))?;
+
     let mut failures = Vec::new();
     failures
         .extend(subnet.ranges().into_iter().filter_map(|range| azure.site.check_subnet(name, range).err()));
+
     let has_egress = subnet.default_outbound_access != Some(false)
         || subnet.nat_gateway.is_some()
         || subnet.route_table.is_some();
@@ -126,6 +134,7 @@ async fn existing_network(azure: &Azure, demand: &Demand<'_>) -> Findings {
         let text = format!("the subnet `{name}` gives machines without a public address no outbound access");
         failures.push(invalid(text).with_hint("attach a NAT gateway or a route table to the subnet"));
     }
+
     let size = |range: &String| 1u64.checked_shl(32u32.checked_sub(range.split_once('/')?.1.parse().ok()?)?);
     let sizes = subnet.ranges().into_iter().filter_map(size);
     let addresses = Quota {
@@ -143,6 +152,7 @@ async fn permissions(azure: &Azure, demand: &Demand<'_>) -> Findings {
     if demand.machines.is_empty() {
         return Ok(Vec::new());
     }
+
     let path = format!("{}/providers/Microsoft.Authorization/permissions", azure.group_id());
     let granted: Vec<Permission> = azure.arm.list(&path, AUTHORIZATION_API).await?;
     let covers = |patterns: &[String], action: &str| {
@@ -151,6 +161,7 @@ async fn permissions(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let is_granted = |action: &str| {
         granted.iter().any(|role| covers(&role.actions, action) && !covers(&role.not_actions, action))
     };
+
     // Existing networks, identities and images may be in other resource groups.
     let is_needed = |action: &str| match action.split('/').nth(1) {
         Some("virtualNetworks" | "natGateways") => azure.site.settings.network.is_none(),
@@ -163,6 +174,7 @@ async fn permissions(azure: &Azure, demand: &Demand<'_>) -> Findings {
     if missing.is_empty() {
         return Ok(Vec::new());
     }
+
     let group = &azure.settings.resource_group;
     let missing = missing.join(", ");
     let text = format!("the credentials lack these permissions on the resource group `{group}`: {missing}");
@@ -172,6 +184,7 @@ async fn permissions(azure: &Azure, demand: &Demand<'_>) -> Findings {
 async fn quotas(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let mut needed: BTreeMap<String, u64> = BTreeMap::new();
     let mut add = |quota: &str, amount: u64| *needed.entry(quota.to_lowercase()).or_default() += amount;
+
     for NewMachine { options, machine_type, .. } in demand.additional() {
         add("virtualMachines", 1);
         if options.spot {
@@ -181,6 +194,7 @@ async fn quotas(azure: &Azure, demand: &Demand<'_>) -> Findings {
             add(&machine_type.reference, machine_type.cpus.into());
         }
     }
+
     let networks = demand.missing(ResourceKind::Network);
     let balancers = demand.missing(ResourceKind::LoadBalancer);
     let has_gateway = demand.machines.iter().any(|machine| !machine.options.is_public);
@@ -193,10 +207,12 @@ async fn quotas(azure: &Azure, demand: &Demand<'_>) -> Findings {
     add("IPv4StandardSkuPublicIpAddresses", addresses);
     add("VirtualNetworks", networks.len() as u64);
     add("StandardSkuLoadBalancers", balancers.len() as u64);
+
     needed.retain(|_, amount| *amount > 0);
     if needed.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut failures = Vec::new();
     for (namespace, version) in [("Microsoft.Compute", COMPUTE_API), ("Microsoft.Network", NETWORK_API)] {
         match azure.quotas(namespace, version).await {

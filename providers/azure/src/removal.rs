@@ -32,6 +32,7 @@ impl Azure {
         for object in objects {
             ids.remove(&object.id.to_lowercase());
         }
+
         let mut owned = BTreeSet::new();
         for object_type in USER_TYPES {
             let collection = self.collection_path(object_type).to_lowercase() + "/";
@@ -47,6 +48,7 @@ impl Azure {
                 owned.extend(listed.iter().map(|object| object.id.to_lowercase()));
             }
         }
+
         let dependent = |(key, id)| Dependent { description: id, is_owned: owned.contains(&key) };
         require_unused(path, ids.into_iter().map(dependent))
     }
@@ -124,6 +126,7 @@ fn dependents(object: &Object<Type>) -> Result<Vec<String>, Failure> {
         Type::Interface => properties::<Interface>(body)?.virtual_machine.into_iter().collect(),
         Type::RoleGroup | Type::Disk | Type::Machine => Vec::new(),
     };
+
     ids.extend(users.iter().map(|user| top_level_id(&user.id)));
     ids.extend(object.parse::<Resource>()?.managed_by.as_deref().map(top_level_id));
     Ok(ids)

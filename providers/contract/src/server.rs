@@ -114,6 +114,7 @@ where
 {
     let Some(first) = next_line(&mut reader, &mut Vec::new(), LINE_LIMIT).await? else { return Ok(()) };
     let (hello, to_validate) = read_hello(&first)?;
+
     let built = if hello.contract != CONTRACT_VERSION {
         Err(version_mismatch(info, hello.contract))
     } else if let Some(request) = to_validate {
@@ -130,12 +131,14 @@ where
             return Err(ServeError::Refused(failure));
         }
     };
+
     let _ = outbox.send(encode(&ServerMessage::Hello(Box::new(HelloResponse {
         contract: CONTRACT_VERSION,
         provider: info.name.to_owned(),
         version: info.version.to_owned(),
         capabilities: WireCapabilities::from_capabilities(&provider.capabilities()),
     }))));
+
     let mut dispatcher =
         Dispatcher { provider: Arc::new(provider), outbox, running: JoinSet::new(), calls: BTreeMap::new() };
     let mut line = Vec::new();
@@ -148,6 +151,7 @@ where
             Some(done) = dispatcher.running.join_next() => dispatcher.finish_call(done),
         }
     };
+
     // Running calls share the provider, so it is only dropped with the dispatcher if they have ended.
     let _ = timeout(CANCEL_TIMEOUT, dispatcher.running.shutdown()).await;
     Ok(ended?)
@@ -221,6 +225,7 @@ impl<P: Provider + 'static> Dispatcher<P> {
             // Omit the serde error, which may quote user data.
             Err(_) => return self.respond(id, &Err(invalid("failed to parse the call".to_owned()))),
         };
+
         let provider = Arc::clone(&self.provider);
         // The sender is weak, so that a reporter that outlives its call does not delay the exit.
         let outbox = self.outbox.downgrade();
@@ -229,6 +234,7 @@ impl<P: Provider + 'static> Dispatcher<P> {
                 let _ = outbox.send(encode(&ServerMessage::Progress { id, update: &update }));
             }
         };
+
         let work = async move {
             let done = timeout(deadline, Progress::scope(report, perform(&*provider, method))).await;
             let late = || Failure::new(FailureClass::Transient, "the call exceeded its deadline");
@@ -278,6 +284,7 @@ async fn perform(provider: &impl Provider, method: Method) -> Result<Value, Fail
     let images =
         || provider.images().ok_or_else(|| unsupported("this provider does not support image lookup"));
     let console = || provider.console().ok_or_else(|| unsupported("this provider cannot read a console"));
+
     match method {
         Method::Observe => value(provider.observe().await),
         Method::Ensure { request } => {

@@ -156,6 +156,7 @@ impl Api {
                     .map_err(|error| invalid(format!("cannot create the Compute Engine client: {error}")))?
             };
         }
+
         Ok(Self {
             addresses: connect!(Addresses, TIMEOUT),
             backend_services: connect!(RegionBackendServices, TIMEOUT),
@@ -231,6 +232,7 @@ impl Api {
         if !object_type.is_zonal() {
             return Ok(all_items(&method, page).await?);
         }
+
         let mut objects = Vec::new();
         for page in pages::<ByZone>(&method, page).await? {
             // An aggregated list succeeds even if it lacks zones. Their objects must not count as deleted.
@@ -290,6 +292,7 @@ impl Api {
         let object: Labeled = parse(object)?;
         let link = object.self_link.as_str();
         let body = json!({ "labels": labels, "labelFingerprint": object.label_fingerprint });
+
         macro_rules! set_labels {
             ($client:ident, $model:ident, $($setters:ident),+) => {
                 call(at!(self.$client.set_labels(), link, $($setters),+).set_body(to_model::<sdk::$model>(body)?).send())
@@ -304,6 +307,7 @@ impl Api {
             Type::Instance => set_labels!(instances, InstancesSetLabelsRequest, set_instance, set_zone),
             _ => return Err(invalid(format!("the {object_type} `{link}` cannot have labels")).into()),
         };
+
         self.change(&format!("{}.setLabels", object_type.collection()), start).await
     }
 
@@ -322,6 +326,7 @@ impl Api {
                 at!(self.instances.$method(), link, set_instance, set_zone)
             };
         }
+
         let (method, start) = match change {
             InstanceChange::SetTags(tags) => ("setTags", call(request!(set_tags).set_body(tags).send())),
             InstanceChange::AttachDisk(disk) => {
@@ -345,6 +350,7 @@ impl Api {
             }
             InstanceChange::Resume => ("resume", call(request!(resume).send())),
         };
+
         self.change(&format!("instances.{method}"), start).await
     }
 
@@ -439,6 +445,7 @@ impl Api {
         else {
             return Err(bad_credentials("the credentials have no token").into());
         };
+
         let origin = self.endpoint.clone().unwrap_or_else(|| format!("https://{service}.googleapis.com"));
         let url = format!("{}/{path}", origin.trim_end_matches('/'));
         let lost = |error: reqwest::Error| no_response(method, &error);
@@ -448,6 +455,7 @@ impl Api {
             Some(body) => client.post(url).header("content-type", "application/json").body(body.to_string()),
             None => client.get(url),
         };
+
         let response = request.send().await.map_err(lost)?;
         let status = response.status();
         let body = response.bytes().await.map_err(lost)?;
@@ -458,6 +466,7 @@ impl Api {
                 Status::try_from(&body).ok().as_ref(),
             ));
         }
+
         let body = serde_json::from_slice(&body).map_err(|error| no_response(method, &error))?;
         Ok(parse_response(method, &body)?)
     }

@@ -162,6 +162,7 @@ impl Cloud for Gcp {
 
     fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem> {
         let mut problems = Vec::new();
+
         if let Some(region) = &settings.region {
             let hint = format!("list zones of the region, as in `zones: [{region}-b, {region}-c]`");
             if zones.is_empty() {
@@ -174,6 +175,7 @@ impl Cloud for Gcp {
                 problems.push(SettingProblem::new("zones", message, &hint));
             }
         }
+
         for (key, _) in settings.tags.iter().filter(|(key, value)| !is_valid_label(key, value)) {
             let hint =
                 "use at most 63 lowercase letters, digits, `_` and `-`, and begin the key with a letter";

@@ -59,12 +59,15 @@ impl Gcp {
         builder: &Builder<'_, Self>,
     ) -> Result<(), Failure> {
         let name = self.site.object_name(name);
+
         // Container networks assume an MTU of 1500, and the default is 1460.
         let network = json!({ "autoCreateSubnetworks": false, "mtu": 1500 });
         let network = builder.ensure(Type::Network, &name, network).await?.id;
+
         let range = cidr::of_network(&self.site.cluster, spec);
         let subnet = json!({ "network": network, "ipCidrRange": range, "privateIpGoogleAccess": true });
         builder.ensure(Type::Subnet, &name, subnet).await?;
+
         let nat = (spec.egress || self.site.settings.private).then(|| {
             json!({
                 "name": name,

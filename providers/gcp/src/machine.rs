@@ -111,11 +111,13 @@ impl Gcp {
             });
             instance = overlay(instance, &json!({ "scheduling": scheduling }));
         }
+
         if self.settings.secure_boot {
             let shielded =
                 json!({ "enableSecureBoot": true, "enableVtpm": true, "enableIntegrityMonitoring": true });
             instance = overlay(instance, &json!({ "shieldedInstanceConfig": shielded }));
         }
+
         // Unlike `gcloud`, the API attaches no service account by default. The account's roles alone limit its access.
         let account = options.identity.map(
             |email| json!({ "email": email, "scopes": ["https://www.googleapis.com/auth/cloud-platform"] }),
@@ -127,6 +129,7 @@ impl Gcp {
             ("block-project-ssh-keys", "TRUE"),
             ("enable-oslogin", "FALSE"),
         ];
+
         let fields = json!({
             "machineType": self.site.machine_type(self, spec).await?.reference,
             // The guest environment sets the host name from DHCP, which would otherwise give the instance's name.
@@ -213,6 +216,7 @@ impl Gcp {
         if only.is_some() && instances.is_empty() {
             return Ok(Vec::new());
         }
+
         let mut groups = Vec::new();
         for group in self.list_site(Type::InstanceGroup, None).await? {
             let is_owned = self.site.owner(&group.name, &group.labels).is_some();
@@ -220,6 +224,7 @@ impl Gcp {
                 groups.push(group);
             }
         }
+
         let api = self.api().await?;
         let mut memberships = Vec::new();
         let listings =
@@ -315,6 +320,7 @@ impl Instance {
 pub fn describe(object: &Object<Type>) -> Result<ObservedMachine, Failure> {
     let instance: Instance = object.parse()?;
     let state: InstanceState = object.parse()?;
+
     Ok(ObservedMachine {
         address: instance.network_interfaces.first().and_then(|interface| interface.address),
         public_address: instance.access_config().and_then(|config| config.address.as_ref()?.parse().ok()),

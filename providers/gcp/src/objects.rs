@@ -191,6 +191,7 @@ impl ObjectApi for Gcp {
         use Type::{
             Address, BackendService, Firewall, ForwardingRule, Instance, InstanceGroup, Router, Subnet,
         };
+
         let candidates: &[Type] = match path.kind {
             ResourceKind::Network => {
                 &[Instance, ForwardingRule, Address, InstanceGroup, Firewall, Router, Subnet]
@@ -201,6 +202,7 @@ impl ObjectApi for Gcp {
         };
         let candidates =
             try_join_all(candidates.iter().map(|of| self.list_matching(*of, None))).await?.concat();
+
         let is_part = |link: &str| objects.iter().any(|object| object.id == link);
         let mut dependents = Vec::new();
         for other in candidates.iter().filter(|other| !is_part(&other.id)) {
@@ -212,6 +214,7 @@ impl ObjectApi for Gcp {
                 });
             }
         }
+
         // Addresses and disks name their users.
         for object in objects.iter().filter(|object| matches!(object.object_type, Address | Type::Disk)) {
             let users = object.parse::<Resource>()?.users.into_iter();
@@ -220,6 +223,7 @@ impl ObjectApi for Gcp {
                 description: user.into(),
             }));
         }
+
         require_unused(path, dependents)
     }
 

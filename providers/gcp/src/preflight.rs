@@ -161,8 +161,10 @@ async fn quotas(gcp: &Gcp, demand: &Demand<'_>) -> Result<Vec<Failure>, Failure>
     if demand.machines.is_empty() {
         return Ok(Vec::new());
     }
+
     let regional = read_quotas(gcp.region().await?.quotas);
     let global = read_quotas(gcp.api().await?.project(&gcp.settings.project).await?.quotas);
+
     // Spot machines use the standard quotas until the project is granted one for them.
     let has_spot_quota = regional.iter().any(|quota| quota.name == "PREEMPTIBLE_CPUS" && quota.limit > 0);
     let disk_metric = match gcp.settings.disk_type.as_str() {
@@ -170,6 +172,7 @@ async fn quotas(gcp: &Gcp, demand: &Demand<'_>) -> Result<Vec<Failure>, Failure>
         "hyperdisk-balanced" => "HDB_TOTAL_GB",
         _ => "SSD_TOTAL_GB",
     };
+
     let mut needed = BTreeMap::<String, u64>::new();
     let mut need = |metric: &str, amount: u64| *needed.entry(metric.to_owned()).or_default() += amount;
     for machine in demand.additional() {
@@ -184,6 +187,7 @@ async fn quotas(gcp: &Gcp, demand: &Demand<'_>) -> Result<Vec<Failure>, Failure>
         need(disk_metric, root_gib(machine.spec));
     }
     need(disk_metric, demand.volume_gib());
+
     let missing = |kind| demand.missing(kind).len() as u64;
     let public_balancers = if gcp.site.settings.private { 0 } else { missing(ResourceKind::LoadBalancer) };
     need("STATIC_ADDRESSES", missing(ResourceKind::Address) + public_balancers);
@@ -191,6 +195,7 @@ async fn quotas(gcp: &Gcp, demand: &Demand<'_>) -> Result<Vec<Failure>, Failure>
     for metric in ["NETWORKS", "SUBNETWORKS", "ROUTERS"] {
         need(metric, missing(ResourceKind::Network));
     }
+
     // The project's address quotas have the same names as the region's, but count global addresses.
     let applicable = regional.iter().chain(global.iter().filter(|quota| !quota.name.ends_with("_ADDRESSES")));
     Ok(applicable.filter_map(|quota| quota.check(*needed.get(&quota.name)?, QUOTA_HINT)).collect())

@@ -94,6 +94,7 @@ impl Type {
             fields.remove("metadata");
         }
         let resource: Resource = parse(&body)?;
+
         let mut labels = Labels::new();
         if self.has_described_labels() {
             labels = serde_json::from_str(&resource.description).unwrap_or_default();
@@ -104,6 +105,7 @@ impl Type {
             // The user's tags do not apply to the type, so none is missing.
             labels.extend(site.settings.tags.clone());
         }
+
         let name = resource.name;
         // Most types have no status. While they are busy, calls that involve them fail with `resourceNotReady`.
         let phase = match resource.status.as_deref().unwrap_or_default() {
@@ -114,6 +116,7 @@ impl Type {
             }
             _ => Phase::Ready,
         };
+
         Ok(Object { object_type: self, id: resource.self_link.into(), name, labels, phase, body })
     }
 }
@@ -216,6 +219,7 @@ impl ObjectType for Type {
             Self::Instance => parse::<Instance>(body)?.config(),
             Self::Membership => [("group", json!(parse::<Membership>(body)?.group))].into(),
         };
+
         Ok(config.into_iter().map(|(name, value)| (name, normalize(value))).collect())
     }
 }

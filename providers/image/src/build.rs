@@ -70,6 +70,7 @@ impl Recipe {
                 .with_hint("use `debian-11`, `debian-12`, `debian-13` or `host`"));
             }
         };
+
         let setup = include_str!("scripts/setup.sh");
         let bootable = include_str!("scripts/bootable.sh");
         let (packages, mut scripts) = match (target, architecture) {
@@ -96,6 +97,7 @@ impl Recipe {
                 .with_hint("install the server yourself, and add it with the provider `ssh`"));
             }
         };
+
         let mut packages: BTreeSet<_> =
             packages.into_iter().flat_map(str::split_whitespace).map(str::to_owned).collect();
         if suite == "bullseye" {
@@ -203,6 +205,7 @@ pub(crate) fn build(recipe: &Recipe, dir: &Path, report: Reporter<'_>) -> Result
         return Err(Failure::new(FailureClass::Denied, "building the node image needs root")
             .with_hint("run as root, or set the site's `image` to a file from `sudo castrum image build`"));
     }
+
     let architecture = recipe.architecture;
     let emulator = Path::new("/proc/sys/fs/binfmt_misc").join(format!("qemu-{}", architecture.machine()));
     if architecture != Architecture::HOST && !emulator.exists() {
@@ -214,13 +217,16 @@ pub(crate) fn build(recipe: &Recipe, dir: &Path, report: Reporter<'_>) -> Result
             "install the package `qemu-user-static`, or set the group's `image` to a vendor's image",
         ));
     }
+
     let image = BuiltImage { dir: dir.to_owned() };
     report(&format!("building the Debian {} node image, which takes a few minutes", recipe.suite));
     bootstrap(recipe, dir, &image.rootfs())?;
+
     let mut query = Command::new("dpkg-query");
     query.arg("--admindir").arg(image.rootfs().join("var/lib/dpkg"));
     let packages = run(query.args(["--show", "--showformat=${Package} ${Version}\n"]), "")?;
     fs::write(image.package_list(), packages).map_err(file_error("write to", dir))?;
+
     if bootable {
         report("creating the bootable disk");
         disk::write(&image, recipe)?;
@@ -233,6 +239,7 @@ pub(crate) fn build(recipe: &Recipe, dir: &Path, report: Reporter<'_>) -> Result
 /// mounts.
 fn bootstrap(recipe: &Recipe, dir: &Path, root: &Path) -> Result<(), Failure> {
     let sources = apt::host_sources(&recipe.suite, recipe.extra_components())?;
+
     let inputs = dir.join("inputs");
     fs::create_dir(&inputs).map_err(file_error("create", &inputs))?;
     // Private, because the apt options may contain a proxy password.
@@ -243,6 +250,7 @@ fn bootstrap(recipe: &Recipe, dir: &Path, root: &Path) -> Result<(), Failure> {
         Ok::<_, Failure>(path.clone())
     };
     write_input("sources.list", &sources.for_image)?;
+
     let mut command = Command::new("setpriv");
     command.args([
         "--pdeathsig",
@@ -254,6 +262,7 @@ fn bootstrap(recipe: &Recipe, dir: &Path, root: &Path) -> Result<(), Failure> {
         "--kill-child=KILL",
         "--mount-proc",
     ]);
+
     // With `--quiet`, a failure would omit apt's errors.
     command.args(["mmdebstrap", "--variant=minbase", "--mode=root", "--format=directory"]);
     if recipe.architecture == Architecture::Arm64 {
@@ -262,11 +271,13 @@ fn bootstrap(recipe: &Recipe, dir: &Path, root: &Path) -> Result<(), Failure> {
     }
     // The new `/proc` hides the registered emulators from mmdebstrap.
     command.arg(format!("--architectures={}", recipe.architecture)).arg("--skip=check/qemu");
+
     command.args(recipe.packages.iter().map(|package| format!("--include={package}")));
     command.args(["--aptopt=APT::Install-Recommends \"false\"", "--aptopt=Acquire::Languages \"none\""]);
     command.arg("--aptopt").arg(write_input("apt.conf", &sources.options)?);
     command.args(EXCLUDED_PATHS.map(|path| format!("--dpkgopt=path-exclude={path}")));
     command.arg("--dpkgopt=force-unsafe-io");
+
     // The package scripts would create the initramfs several times. `bootable.sh` creates it once.
     command.env("INITRD", "No").env("CASTRUM_INPUTS", &inputs).env_remove("APT_CONFIG");
     let target = format!("{:?}", recipe.target).to_lowercase();
@@ -274,6 +285,7 @@ fn bootstrap(recipe: &Recipe, dir: &Path, root: &Path) -> Result<(), Failure> {
         write_input(&format!("{number}.sh"), script)?;
         command.arg(format!(r#"--customize-hook=sh "$CASTRUM_INPUTS/{number}.sh" "$1" {target}"#));
     }
+
     run(command.arg(&recipe.suite).arg(root).arg("-"), &sources.lines).map_err(|failure| Failure {
         message: failure.message.replace("`setpriv`", "`mmdebstrap`"),
         ..failure

@@ -190,10 +190,12 @@ impl ImageCache {
         if complete.is_dir() {
             return Ok(complete);
         }
+
         fs::create_dir_all(&self.dir).map_err(file_error("create", &self.dir))?;
         let lock_path = self.dir.join(format!(".{name}.lock"));
         let lock = File::create(&lock_path).map_err(file_error("create", &lock_path))?;
         lock.lock().map_err(file_error("lock", &lock_path))?;
+
         if !complete.is_dir() {
             let work = self.dir.join(format!(".{name}.new"));
             if work.exists() {
@@ -207,6 +209,7 @@ impl ImageCache {
             rustix::fs::sync();
             fs::rename(&work, &complete).map_err(file_error("rename", &work))?;
         }
+
         // Safe to remove only now: any process that locks a new file finds the complete entry.
         let _ = fs::remove_file(&lock_path);
         Ok(complete)
@@ -227,6 +230,7 @@ fn convert(input: &Path, output: &Path, format: DiskFormat) -> Result<u64, Failu
     if info.refers_to_another_file() {
         return Err(unusable(input, "depends on a backing file or an external data file"));
     }
+
     let qemu_convert = |to: &str, path: &Path| {
         run(Command::new("qemu-img").args(["convert", "-f", input_format, "-O", to]).args([input, path]), "")
     };

@@ -50,12 +50,15 @@ async fn append_rest(source: &ImageSource, partial: &Path, report: Reporter<'_>)
         failure(FailureClass::Transient, &causes.last().map(ToString::to_string).unwrap_or_default())
     };
     let write_error = file_error("write", partial);
+
     let mut file = OpenOptions::new().create(true).append(true).open(partial).map_err(&write_error)?;
     let mut length = file.metadata().map_err(&write_error)?.len();
+
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = reqwest::Client::builder().read_timeout(IDLE_TIMEOUT).build().map_err(network_error)?;
     let request = client.get(&source.location).header(RANGE, format!("bytes={length}-"));
     let mut response = request.send().await.map_err(network_error)?;
+
     match response.status() {
         StatusCode::PARTIAL_CONTENT => {}
         // The file was already complete.
@@ -73,6 +76,7 @@ async fn append_rest(source: &ImageSource, partial: &Path, report: Reporter<'_>)
             );
         }
     }
+
     let total =
         response.content_length().map_or_else(String::new, |rest| format!(" of {}", (length + rest) >> 20));
     let mut next_report = Instant::now();

@@ -21,12 +21,14 @@ pub struct VendorImage {
 /// The official image of `release`, such as `debian-12`.
 pub fn vendor_image(release: &str, architecture: Architecture) -> Result<VendorImage, Failure> {
     use Architecture::{Amd64, Arm64};
+
     let image = |(aws_owner, gcp_project), aws_name, gcp_family, azure| {
         Ok(VendorImage { aws_owner, aws_name, gcp_project, gcp_family, azure })
     };
     let debian = ("136693071363", "debian-cloud");
     let ubuntu = ("099720109477", "ubuntu-os-cloud");
     let rocky = ("792107900819", "rocky-linux-cloud");
+
     match (release, architecture) {
         ("debian-11", Amd64) => {
             image(debian, "debian-11-amd64-*", "debian-11", Some("Debian:debian-11:11-gen2"))

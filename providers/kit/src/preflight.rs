@@ -118,6 +118,7 @@ async fn failures<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure>
         Ok((_, offered)) => offered,
         Err(failure) => return vec![failure],
     };
+
     let zones = site.settings.zones.iter().chain(machines.iter().filter_map(|machine| machine.zone.as_ref()));
     let hint = if offered.is_empty() {
         "remove `zones`, because the region has none".to_owned()
@@ -128,6 +129,7 @@ async fn failures<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure>
     let mut failures: Vec<_> = unknown
         .map(|zone| invalid(format!("zone `{zone}` does not exist in the region")).with_hint(&hint))
         .collect();
+
     let mut demand = Demand { machines: Vec::new(), site, existing: BTreeSet::new() };
     if !machines.is_empty() {
         for (_, listing) in cloud.observe().await {
@@ -137,6 +139,7 @@ async fn failures<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure>
             }
         }
     }
+
     for spec in machines.iter().filter(|spec| spec.zone.as_ref().is_none_or(|zone| offered.contains(zone))) {
         let is_replacement = demand.exists(ResourceKind::Machine, spec.node.as_str());
         match site.machine_type(cloud, spec).await {
@@ -151,6 +154,7 @@ async fn failures<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure>
             Err(failure) => failures.push(failure),
         }
     }
+
     failures.extend(check_admin_route::<C>(&demand));
     failures.extend(check_addresses::<C>(&demand));
     failures.extend(machines.iter().filter_map(check_disk_sizes::<C>));

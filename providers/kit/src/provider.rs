@@ -118,6 +118,7 @@ impl<C: Cloud> Provider for CloudProvider<C> {
     fn capabilities(&self) -> Capabilities {
         use MachineProperty::{Cpus, Disks, Memory, Zone};
         use ResourceKind::{Address, Firewall, LoadBalancer, Machine, Network, Volume};
+
         let settings = &self.cloud.site().settings;
         let mut kinds = vec![Network, Address, Firewall, Volume, LoadBalancer, Machine];
         kinds.retain(|kind| match kind {
@@ -126,8 +127,10 @@ impl<C: Cloud> Provider for CloudProvider<C> {
             LoadBalancer => settings.load_balancers != Some(false),
             _ => true,
         });
+
         let mut variables = self.cloud.variables();
         variables.push(("clusterName", self.cloud.site().cluster_name()));
+
         let mut capabilities = Capabilities {
             provider: C::NAME.to_owned(),
             architectures: Architecture::ALL.into(),
@@ -155,6 +158,7 @@ impl<C: Cloud> Provider for CloudProvider<C> {
             Ok(identity) => Some(identity),
             Err(failure) => return Observation::failed(site, with_hint(failure), taken_at),
         };
+
         let listings = self.cloud.observe().await;
         let has_failed = listings.iter().all(|(_, listing)| listing.is_err());
         let mut observation = Observation { identity, taken_at, ..Observation::default() };

@@ -109,9 +109,11 @@ pub(crate) fn validate<C: Cloud>(request: &ValidationRequest) -> Validation {
         .filter_map(|text| admin_range(text).err())
         .map(|text| SettingProblem::new("admin", text, hint))
         .collect();
+
     let cidr = settings.get("cidr");
     // AWS allows a network of at most /16 and a subnet of at least /28. A /24 has room for sixteen subnets.
     problems.extend(cidr.and_then(|cidr| check_prefix("cidr", cidr, 16..=24)));
+
     let creates_network = !settings.contains_key("network");
     for name in C::NETWORK_SETTINGS.iter().chain(&["cidr"]) {
         if !creates_network && settings.contains_key(*name) {
@@ -119,6 +121,7 @@ pub(crate) fn validate<C: Cloud>(request: &ValidationRequest) -> Validation {
             problems.push(SettingProblem::new(name, text, format!("remove `{name}`")));
         }
     }
+
     // The schema reports the settings that cannot be parsed.
     if let Ok(parsed) = parse::<CloudSettings>(C::NAME, &settings) {
         let reserved = parsed.tags.keys().filter(|key| key.to_ascii_lowercase().starts_with("castrum-"));
@@ -126,6 +129,7 @@ pub(crate) fn validate<C: Cloud>(request: &ValidationRequest) -> Validation {
         problems.extend(reserved.map(|key| SettingProblem::new("tags", problem(key), "rename the tag")));
         problems.extend(C::validate(&parsed, &request.zones));
     }
+
     Validation {
         schema: schema(C::SCHEMA),
         problems,

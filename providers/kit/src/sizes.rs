@@ -31,6 +31,7 @@ pub(crate) fn select<'a>(
         machine.zone.as_ref().map_or_else(|| "the region".to_owned(), |zone| format!("the zone `{zone}`"));
     let architecture = machine.architecture;
     let runs_image = |known: &MachineType| known.architecture.is_none_or(|own| own == architecture);
+
     let Some(name) = named else {
         let cpus = machine.size.cpus;
         let memory = machine.size.memory_mib;
@@ -45,6 +46,7 @@ pub(crate) fn select<'a>(
                 .with_hint("reduce the group's `size`, or set `instanceType`")
             });
     };
+
     let hint = "change `instanceType` or `zones` in the blueprint";
     match offered.iter().find(|known| known.name == name) {
         Some(known) if runs_image(known) => Ok(known),

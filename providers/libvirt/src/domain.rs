@@ -90,6 +90,7 @@ pub(crate) fn domain_type(
         xml.descendants().filter(|node| node.attribute("name") == Some(architecture.machine()));
     let offered: Vec<_> =
         architectures.flat_map(|node| node.children()).filter_map(|node| node.attribute("type")).collect();
+
     let (wanted, hint): (&[&'static str], _) = match accelerator {
         Accelerator::Auto => (&["kvm", "qemu"], "install QEMU for that architecture on the hypervisor"),
         Accelerator::Emulation => (&["qemu"], "install QEMU for that architecture on the hypervisor"),
@@ -149,6 +150,7 @@ impl Definition<'_> {
         let owner = host.owner;
         let path = &self.record.path;
         let file = |path: &_, content| escape(host.file(&owner.volume_name(path, &content))).into_owned();
+
         // Disks are given as files, because the AppArmor helper of libvirt cannot resolve `<disk type='volume'>`.
         let disk = |file: String, format: &str, letter: char, extra: &str| {
             format!(
@@ -163,11 +165,13 @@ impl Definition<'_> {
             let serial = format!("<serial>{}</serial>", owner.serial(&volume));
             disks += &disk(file(&volume, Content::Data), "qcow2", letter, &serial);
         }
+
         let domain_type = domain_type(host, settings.accelerator, self.spec.architecture)?;
         let (firmware, video) = match self.spec.architecture {
             Architecture::Amd64 => (AMD64_FIRMWARE, "vga"),
             Architecture::Arm64 => (ARM64_FIRMWARE, "none"),
         };
+
         Ok(format!(
             "<domain type='{domain_type}'>
                <name>{name}</name>{uuid}{metadata}

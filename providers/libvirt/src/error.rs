@@ -24,6 +24,7 @@ pub(crate) fn from_libvirt(host: &str, action: &str, error: &Error) -> Failure {
 fn classify(code: Option<ErrorNumber>, is_transport: bool, cause: &str) -> (FailureClass, &'static str) {
     use ErrorNumber as Code;
     let is_denied = matches!(code, Some(Code::AuthFailed | Code::AuthUnavailable | Code::AccessDenied));
+
     // A call of a killed run may still be in progress in libvirtd.
     let is_conflict = matches!(
         code,
@@ -37,6 +38,7 @@ fn classify(code: Option<ErrorNumber>, is_transport: bool, cause: &str) -> (Fail
                 | Code::StorageVolExist
         )
     );
+
     if cause.contains("No space left on device") || cause.contains("Disk quota exceeded") {
         (FailureClass::Exhausted, FREE_SPACE_HINT)
     } else if cause.contains("Cannot allocate memory") {

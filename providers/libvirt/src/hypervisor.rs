@@ -56,12 +56,14 @@ impl Connector {
         };
         let connection =
             self.connect().map_err(|error| from_libvirt(&label, "connect to libvirtd", &error))?;
+
         let failed = |error| from_libvirt(&label, &format!("open the storage pool `{pool_name}`"), &error);
         let pool = connection.lookup_storage_pool_by_name(pool_name).map_err(failed)?;
         if !pool.is_active().map_err(failed)? {
             let message = format!("the storage pool `{pool_name}` on {label} is not active");
             return Err(invalid(message, format!("run `virsh pool-start {pool_name}`")));
         }
+
         let xml = pool.xml_desc(0).map_err(failed)?;
         let xml = parse(&xml)?;
         let has_files = matches!(xml.root_element().attribute("type"), Some("dir" | "fs" | "netfs"));
@@ -70,6 +72,7 @@ impl Connector {
             invalid(message, "set `pool` to a pool of type `dir`, `fs` or `netfs`")
         })?;
         let directory = directory.to_owned();
+
         let pool_uuid = pool.uuid_string().map_err(failed)?;
         Ok(Hypervisor { owner, endpoint: &self.endpoint, label, connection, pool, pool_uuid, directory })
     }
@@ -183,10 +186,12 @@ impl Hypervisor<'_> {
         let interrupted = |cause: &str| {
             Failure::new(FailureClass::Transient, format!("failed to {action} on {}: {cause}", self.label))
         };
+
         let volume = self.create_empty_file(name)?;
         let mut transfer = || {
             let stream = Stream::new(&self.connection, 0).map_err(failed)?;
             volume.upload(&stream, 0, 0, 0).map_err(failed)?;
+
             let mut chunk = vec![0; CHUNK_BYTES];
             let mut total = 0;
             let copied = loop {
@@ -206,6 +211,7 @@ impl Hypervisor<'_> {
                 return copied;
             }
             stream.finish().map_err(failed)?;
+
             let stored = volume.info_flags(sys::VIR_STORAGE_VOL_GET_PHYSICAL).map_err(failed)?.allocation;
             if stored == total {
                 Ok(())
@@ -213,6 +219,7 @@ impl Hypervisor<'_> {
                 Err(interrupted(&format!("{stored} of {total} bytes arrived")))
             }
         };
+
         transfer().inspect_err(|_| drop(self.delete_volume(name)))
     }
 

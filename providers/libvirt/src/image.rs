@@ -101,28 +101,33 @@ pub(crate) fn ensure(
 ) -> Result<EnsureResponse> {
     let existed = observe(site)?.iter().any(|image| image.path == *path);
     let mut change = Change::Unchanged;
+
     for host in &site.hosts {
         if current(host, path)?.as_ref() == Some(digest) {
             continue;
         }
         change = if existed { Change::Changed } else { Change::Created };
+
         let name = |content| site.owner.volume_name(path, &content);
         let base = name(Content::Base(digest.clone()));
         let marker = name(Content::Marker(digest.clone()));
         host.delete_volume(&marker)?;
         delete_unused(host)?;
+
         // A base that still exists has root disks on it, so it is complete and must not be overwritten.
         if host.volume(&base)?.is_none() {
             let report = |message: &str| progress.report(message);
             let disk = ImageCache::default().disk(spec, Target::Vm, DiskFormat::Qcow2, &report)?;
             upload(host, &base, &disk, progress)?;
         }
+
         host.create_empty_file(&marker)?;
         for previous in markers(host, path)?.into_iter().filter(|other| other != digest) {
             host.delete_volume(&name(Content::Marker(previous)))?;
         }
         delete_unused(host)?;
     }
+
     Ok(EnsureResponse { change, resource: status(site, path)? })
 }
 

@@ -52,6 +52,7 @@ impl<'a> Machine<'a> {
         };
         let xml = parse(&xml)?;
         let Some(record) = Record::read_owned(&xml, host.owner) else { return Ok(None) };
+
         let power = match state.known() {
             Some(DomainState::Running | DomainState::Blocked | DomainState::Shutdown) => PowerState::On,
             Some(DomainState::Paused) => PowerState::Paused,
@@ -82,6 +83,7 @@ impl<'a> Machine<'a> {
         } else {
             (!complete).then_some("its creation or removal is incomplete")
         };
+
         ObservedResource {
             path,
             id: self.uuid.clone(),
@@ -249,6 +251,7 @@ pub(crate) fn ensure(
             return Ok(EnsureResponse { change: Change::Created, resource: machine.status() });
         }
     };
+
     let before = machine.status();
     let digest = request.spec.digest();
     if machine.record.spec != digest {
@@ -257,10 +260,12 @@ pub(crate) fn ensure(
         let definition = Definition { spec, record: &machine.record, link: &link, uuid: Some(&machine.uuid) };
         define(site, machine.host, &definition)?;
     }
+
     machine.power_on()?;
     if !machine.record.complete {
         machine.mark_complete()?;
     }
+
     let resource = machine.status();
     Ok(EnsureResponse {
         change: if resource == before { Change::Unchanged } else { Change::Changed },

@@ -91,6 +91,7 @@ pub(crate) fn list(host: &Hypervisor<'_>) -> Result<Vec<NatNetwork>> {
         let Some(is_started) = optional(is_started).map_err(host.failed("inspect the network"))? else {
             continue;
         };
+
         let generated =
             ["uuid", "bridge", "mac"].map(|name| element(&xml, &[name]).map(|node| &source[node.range()]));
         owned.push(NatNetwork {
@@ -166,6 +167,7 @@ pub(crate) fn ensure(
     let host = &site.hosts[0];
     let _allocation = Lock::acquire("ranges")?;
     let existing = find(host, path)?;
+
     let requested = spec.cidr.as_deref().and_then(parse_cidr);
     let range = match &existing {
         Some(network) => network.range,
@@ -179,6 +181,7 @@ pub(crate) fn ensure(
         let message = format!("the range {range} of `{path}` is too small for {} nodes", spec.nodes);
         return Err(invalid(message, "declare fewer nodes, or create the site with a larger `cidr`"));
     }
+
     let change = match &existing {
         Some(network) if network.is_started && network.record.spec == digest => {
             return Ok(EnsureResponse { change: Change::Unchanged, resource: network.status() });
@@ -186,6 +189,7 @@ pub(crate) fn ensure(
         Some(_) => Change::Changed,
         None => Change::Created,
     };
+
     let xml = format!(
         "<network><name>{}</name>{}{}<forward mode='nat'/><ip address='{}' prefix='{}'/></network>",
         escape(site.owner.object_name(path)),
@@ -195,6 +199,7 @@ pub(crate) fn ensure(
         range.prefix_len(),
     );
     let network = host.connection.define_network_xml(&xml).map_err(host.failed("define the network"))?;
+
     let failed = host.failed("start the network");
     if !network.is_active().map_err(failed)? {
         // A network that has never started must not pin its range.
@@ -205,6 +210,7 @@ pub(crate) fn ensure(
         })?;
     }
     network.set_autostart(true).map_err(failed)?;
+
     let vanished =
         || Failure::new(FailureClass::Transient, format!("`{path}` was deleted while it was being created"));
     Ok(EnsureResponse { change, resource: find(host, path)?.ok_or_else(vanished)?.status() })

@@ -168,6 +168,7 @@ impl Provider for LibvirtProvider {
                 }
             }
         });
+
         ensured.await.map_err(|failure| match node {
             Some(node) => {
                 let message = format!("machine `{node}` failed at stage `{}`: {failure}", BootStage::Power);

@@ -153,6 +153,7 @@ impl RawSettings {
                 .extend(self.cidr.as_deref().and_then(|cidr| check_prefix("cidr", &cidr.into(), 16..=27)));
             return None;
         };
+
         let (Some(range), Some(addresses)) = (self.cidr.as_deref().and_then(parse_cidr), &self.addresses)
         else {
             let hint =
@@ -164,12 +165,14 @@ impl RawSettings {
             ));
             return None;
         };
+
         let is_host = |address: &Ipv4Addr| range.network() < *address && *address < range.broadcast();
         let gateway = self.gateway.as_ref().and_then(|gateway| address("gateway", gateway, problems));
         if let Some(gateway) = gateway.filter(|gateway| !is_host(gateway)) {
             let expected = format!("an address in {range}");
             problems.push(SettingProblem::malformed("gateway", &gateway.to_string().into(), &expected));
         }
+
         let parsed = addresses
             .split_once('-')
             .and_then(|(first, last)| Some(first.trim().parse().ok()?..=last.trim().parse().ok()?))
@@ -179,6 +182,7 @@ impl RawSettings {
             let expected = format!("`FIRST-LAST`, a span of addresses in {range} without the gateway");
             problems.push(SettingProblem::malformed("addresses", &addresses.as_str().into(), &expected));
         }
+
         Some(Bridge { name, addressing: Addressing { range, addresses: parsed?, gateway } })
     }
 }
@@ -213,6 +217,7 @@ pub(crate) fn validate(request: &ValidationRequest) -> Validation {
         image_sources: true,
         ..Validation::default()
     };
+
     let Ok(raw) = RawSettings::deserialize(json!(request.settings)) else { return validation };
     let settings = raw.resolve(&request.settings, &mut validation.problems);
     let zones = settings.zones();
@@ -220,6 +225,7 @@ pub(crate) fn validate(request: &ValidationRequest) -> Validation {
         let message = format!("a group uses the zone `{zone}`, but the site has no hypervisor of that name");
         validation.problems.push(SettingProblem::new("hypervisors", message, "add it to `hypervisors`"));
     }
+
     validation.ranges.extend(raw.cidr.as_deref().and_then(parse_cidr).map(|range| range.to_string()));
     if let Some(bridge) = settings.bridge {
         let (first, last) = bridge.addressing.addresses.into_inner();
@@ -230,6 +236,7 @@ pub(crate) fn validate(request: &ValidationRequest) -> Validation {
             path: vec!["addresses".to_owned()],
         });
     }
+
     if raw.bridge.is_none() {
         validation.default_pool = Some("10.0.0.0/8".to_owned());
         validation.creates_network = true;

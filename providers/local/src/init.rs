@@ -85,6 +85,7 @@ fn outer() -> Result<(), String> {
     let mut lines = io::stdin().lock().lines();
     let text = lines.next().ok_or("no spec was given")?.map_err(|error| error.to_string())?;
     let spec: NodeSpec = step("read the spec", serde_json::from_str(&text))?;
+
     step("leave the session", setsid())?;
     step("join the cgroup", fs::write(spec.cgroup.join("cgroup.procs"), "0"))?;
     let namespaces = UnshareFlags::NEWPID
@@ -94,11 +95,13 @@ fn outer() -> Result<(), String> {
         | UnshareFlags::NEWCGROUP;
     step("create namespaces", sys::unshare(namespaces))?;
     disable_ipv6();
+
     let pid = i32::try_from(std::process::id()).map_err(|error| error.to_string())?;
     step("report", send_report(&mut io::stdout(), &InitReport::Ready { pid }))?;
     if !matches!(lines.next(), Some(Ok(line)) if line == "go") {
         return Err("the launch was cancelled".to_owned());
     }
+
     let mut child = Command::new("/proc/self/exe")
         .args([INIT_ARGUMENT, "inner"])
         .stdin(Stdio::piped())
@@ -109,6 +112,7 @@ fn outer() -> Result<(), String> {
     if let Some(mut stdin) = child.stdin.take() {
         step("hand over the spec", stdin.write_all(text.as_bytes()))?;
     }
+
     let json = serde_json::to_vec(&init).map_err(|error| error.to_string())?;
     step("record the pid", write_atomically(&spec.pid_file, &json).map_err(|failure| failure.message))?;
     step("report", send_report(&mut io::stdout(), &InitReport::Started { init }))
@@ -136,26 +140,32 @@ fn inner() -> Result<(), String> {
 
 fn become_node(spec: &NodeSpec) -> Result<std::convert::Infallible, String> {
     step("set the host name", rustix::system::sethostname(spec.hostname.as_bytes()))?;
+
     // Use a mount namespace separate from the outer stage's: `pivot_root` affects every process in it.
     step("create a mount namespace", sys::unshare(UnshareFlags::NEWNS))?;
     let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
     step("make mounts private", mount_change("/", private))?;
+
     mount_root(spec)?;
     mount_kernel(&spec.root)?;
     make_devices(&spec.root)?;
     mount_tmpfs(&spec.root.join("run"), c"mode=755")?;
     protect_host(&spec.root)?;
+
     let mounts = open_bind_sources(spec)?;
     enter(&spec.root)?;
     attach_bind_mounts(mounts)?;
+
     for capability in DROPPED_CAPABILITIES {
         step("drop a capability", remove_capability_from_bounding_set(capability))?;
     }
+
     let null = step("open /dev/null", File::options().read(true).write(true).open("/dev/null"))?;
     let null = OwnedFd::from(null);
     step("redirect stdin", rustix::stdio::dup2_stdin(&null))?;
     step("redirect stdout", rustix::stdio::dup2_stdout(&null))?;
     step("redirect stderr", rustix::stdio::dup2_stderr(&null))?;
+
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     let error = Command::new("/sbin/init")
         .env_clear()
@@ -190,6 +200,7 @@ fn mount_tmpfs(target: &Path, options: &CStr) -> Result<(), String> {
 fn make_devices(root: &Path) -> Result<(), String> {
     let dev = root.join("dev");
     step("mount /dev", mount("tmpfs", &dev, "tmpfs", MountFlags::NOSUID, c"mode=755"))?;
+
     for name in DEVICES {
         let source = Path::new("/dev").join(name);
         let mount_point = dev.join(name);
@@ -200,6 +211,7 @@ fn make_devices(root: &Path) -> Result<(), String> {
         step("create a device", File::create(&mount_point))?;
         step("mount a device", mount_bind(&source, &mount_point))?;
     }
+
     for dir in ["pts", "shm"] {
         step("create a directory in /dev", fs::create_dir(dev.join(dir)))?;
     }
@@ -207,6 +219,7 @@ fn make_devices(root: &Path) -> Result<(), String> {
     let flags = MountFlags::NOSUID | MountFlags::NOEXEC;
     step("mount /dev/pts", mount("devpts", dev.join("pts"), "devpts", flags, options))?;
     mount_tmpfs(&dev.join("shm"), c"mode=1777")?;
+
     for (name, link_target) in [
         ("ptmx", "pts/ptmx"),
         // The kubelet exits without `/dev/kmsg`, but a node must not read or write the host's kernel log.

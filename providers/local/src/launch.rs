@@ -84,12 +84,14 @@ fn run_handshake(
         return Err(launch_failure("the launcher has no pipes"));
     };
     let mut stdout = BufReader::new(stdout);
+
     let text = serde_json::to_string(spec).expect("a node spec is plain data");
     send_line(&mut stdin, &text)?;
     match read_report(&mut stdout)? {
         Some(InitReport::Ready { pid }) => connect(pid)?,
         other => return Err(unexpected(other)),
     }
+
     send_line(&mut stdin, "go")?;
     let mut init = None;
     while let Some(report) = read_report(&mut stdout)? {

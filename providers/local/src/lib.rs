@@ -61,6 +61,7 @@ pub fn validate(request: &ValidationRequest) -> Validation {
             },
         },
     });
+
     let cidr = request.settings.get("cidr");
     Validation {
         schema: SettingsSchema { site: Some(site), ..SettingsSchema::default() },

@@ -71,6 +71,7 @@ pub(crate) fn start(store: &Store, record: &Record) -> Result<()> {
     if power::init(&cgroup, &dir).is_some() {
         return Ok(());
     }
+
     preflight::raise_inotify_limit()?;
     cgroup.kill()?;
     // Start from a new cgroup. The old one still has the cgroups of the last boot's pods, and no process can join it
@@ -78,6 +79,7 @@ pub(crate) fn start(store: &Store, record: &Record) -> Result<()> {
     cgroup.remove()?;
     cgroup.create()?;
     ip::delete(&details.veth)?;
+
     let spec = node_spec(store, record, details, &cgroup)?;
     let watched = WatchedMachine {
         state_root: store.options.state_root.clone(),
@@ -138,6 +140,7 @@ fn reject_unrecorded_content(dir: &Path) -> Result<()> {
 fn write_initial_record(store: &Store, request: &EnsureRequest, spec: &MachineSpec) -> Result<Record> {
     // Lock the site, so that two machines cannot take the same address.
     let _address_lock = DirLock::acquire(&store.site_dir())?;
+
     let image = image_of(store, spec)?;
     let network = store.records(ResourceKind::Network)?.into_iter().next().map(|record| record.details);
     let Some(ResourceDetails::Network { bridge, range, .. }) = network else {
@@ -147,6 +150,7 @@ fn write_initial_record(store: &Store, request: &EnsureRequest, spec: &MachineSp
         Some(address) => *address,
         None => free_address(store, &request.path, range)?,
     };
+
     let created_at = now();
     let seed = format!("{}\0{}\0{}", store.cluster, request.path, created_at.0);
     let record = Record {
@@ -211,8 +215,10 @@ fn create_disk(
         let message = format!("cannot create machine `{}` without user data", record.path);
         return Err(error::invalid(message, "plan again"));
     };
+
     tear_down(store, &record.path)?;
     store.clear(&record.path)?;
+
     let dir = store.dir(&record.path)?;
     let disks = disk_dirs(&dir, spec)?;
     let seed_dir = Path::new("upper/var/lib/cloud/seed/nocloud");
@@ -223,6 +229,7 @@ fn create_disk(
     for (source, _) in disks {
         create_dirs(&dir, source.strip_prefix(&dir).unwrap_or(&source))?;
     }
+
     seed::write(&dir.join("upper"), spec.node.as_str(), details, user_data)?;
     record.complete = true;
     store.write(&record)?;

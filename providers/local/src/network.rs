@@ -128,6 +128,7 @@ fn choose_range(
     });
     let bridge = link_name("cb-", &store.cluster, &request.path);
     let routed = ip::routed_ranges(&bridge)?;
+
     if let Some(range) = recorded.or_else(|| found.and_then(Link::range)) {
         return validate_range(range, spec, &request.path, &routed);
     }
@@ -137,6 +138,7 @@ fn choose_range(
         let range = cidr::parse(text).ok_or_else(|| error::invalid(message, hint))?;
         return validate_range(range, spec, &request.path, &routed);
     }
+
     let seed = format!("{}\0{}", store.cluster, request.path);
     (0..ATTEMPTS)
         .map(|attempt| cidr::candidate(&seed, spec.nodes, attempt))

@@ -34,6 +34,7 @@ pub(crate) fn observe(store: &Store) -> Observation {
         taken_at: castrum_provider::now(),
         ..Observation::default()
     };
+
     let links = match ip::links() {
         Ok(links) => links,
         Err(error) => {
@@ -41,6 +42,7 @@ pub(crate) fn observe(store: &Store) -> Observation {
             return observation;
         }
     };
+
     for kind in KINDS {
         let paths = match paths_of(store, kind, &links) {
             Ok(paths) => paths,
@@ -81,6 +83,7 @@ pub(crate) fn status_of(store: &Store, record: &Record, links: &[Link]) -> Resul
             (details.incarnation.clone(), true, Some(machine))
         }
     };
+
     let ready = intact && record.complete;
     Ok(ObservedResource {
         path: record.path.clone(),
@@ -101,6 +104,7 @@ pub fn leftovers(cluster: &ClusterId, options: &LocalOptions) -> Vec<String> {
     if state.exists() {
         left.push(format!("directory `{}`", state.display()));
     }
+
     match ip::links() {
         Ok(links) => {
             let labelled = links.iter().filter(|link| link.resource_of(cluster).is_some());
@@ -108,6 +112,7 @@ pub fn leftovers(cluster: &ClusterId, options: &LocalOptions) -> Vec<String> {
         }
         Err(failure) => left.push(format!("links could not be listed ({})", failure.message)),
     }
+
     match cgroup::cluster_dir(cluster) {
         Ok(dir) if dir.exists() => {
             left.push(format!("cgroup `{}`", dir.display()));
@@ -117,6 +122,7 @@ pub fn leftovers(cluster: &ClusterId, options: &LocalOptions) -> Vec<String> {
         Ok(_) => {}
         Err(failure) => left.push(format!("cgroups could not be listed ({})", failure.message)),
     }
+
     left.extend(mounts_below(&state).into_iter().map(|mount_point| format!("mount `{mount_point}`")));
     left
 }
@@ -144,12 +150,14 @@ fn observe_resource(store: &Store, path: &ResourcePath, links: &[Link]) -> Resul
     if let Some(record) = store.read(path)? {
         return status_of(store, &record, links).map(Some);
     }
+
     let has_link = links.iter().any(|link| link.belongs_to(&store.cluster, path));
     let has_cgroup = path.kind == ResourceKind::Machine && Cgroup::of(&store.cluster, path)?.dir().exists();
     if !has_link && !has_cgroup {
         // The resource was just removed, or its creation was interrupted before anything existed.
         return Ok(None);
     }
+
     let machine = (path.kind == ResourceKind::Machine).then(|| ObservedMachine {
         address: None,
         public_address: None,

@@ -109,6 +109,7 @@ fn check_dir(dir: &Path) -> Result<()> {
         let message = format!("`{text}` cannot store node disks, because its path contains `,`, `:` or `\\`");
         return Err(error::unsuitable_host(message, "choose another directory"));
     }
+
     let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/"));
     let stat_error = |errno: rustix::io::Errno| error::file("stat", existing)(errno.into());
     let kind = rustix::fs::statfs(existing).map_err(stat_error)?.f_type;
@@ -118,6 +119,7 @@ fn check_dir(dir: &Path) -> Result<()> {
             format!("mount a real file system or a tmpfs at `{text}`"),
         ));
     }
+
     let space = rustix::fs::statvfs(existing).map_err(stat_error)?;
     let free = space.f_bavail.saturating_mul(space.f_frsize) >> 30;
     if free < FREE_GIB {

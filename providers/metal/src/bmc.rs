@@ -279,9 +279,11 @@ impl Bmc {
         if self.power_state().await? == desired {
             return Ok(true);
         }
+
         let driver = self.driver.lock().await;
         self.call(operation, self.timeout, driver.power(command)).await?;
         drop(driver);
+
         let deadline = Instant::now() + limit;
         loop {
             // A BMC that shares the host's network port loses its link for a while when the power changes.

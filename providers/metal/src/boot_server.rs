@@ -149,6 +149,7 @@ impl Session {
         let (sender, signals) = mpsc::unbounded_channel();
         let session = Self { server, token: random_hex::<16>(), signals };
         let server = &session.server;
+
         let network = &host.network;
         let pxe = host.boot == BootMethod::Pxe;
         let address = network.address.map(|address| address.0);
@@ -162,6 +163,7 @@ impl Session {
             return Err(Failure::new(FailureClass::Invalid, message)
                 .with_hint("correct `network.address`, or use `dhcp: proxy` or `boot: virtual-media`"));
         }
+
         let arguments = KernelArguments {
             base_url: session.base_url(),
             boot_mac: host.boot_mac.to_string(),
@@ -179,6 +181,7 @@ impl Session {
             blocking(move || media::write_iso(&imager, &initramfs, &arguments, &iso)).await?;
             [(ISO_PATH, session.iso())].into()
         };
+
         let client =
             Client { mac: host.boot_mac.clone(), pxe, lease, script, files, seed: None, signals: sender };
         server.registry.lock().by_token.insert(session.token.clone(), client);

@@ -61,6 +61,7 @@ pub fn root_disk<'a>(
         };
         return Err(invalid(message, "select one disk with `rootDisk`, for example by its `serial`"));
     };
+
     let name = describe(disk);
     let required = required_disk_bytes(image_bytes);
     if disk.size_bytes < required {
@@ -73,6 +74,7 @@ pub fn root_disk<'a>(
             "select another disk with `rootDisk`, or set `overwriteDisk: true` on the host to destroy the data",
         ));
     }
+
     // The firmware might boot the other disk, and cloud-init might read its seed.
     let is_other_node =
         |other: &&Disk| other.name != disk.name && matches!(other.contents, Contents::Node { .. });

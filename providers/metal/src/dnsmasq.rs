@@ -104,6 +104,7 @@ fn arguments(site: &Site, address: Ipv4Net, script_url: &str) -> Vec<String> {
         enable-tftp";
     let mut options: Vec<String> = common.split_whitespace().map(str::to_owned).collect();
     options.extend([format!("interface={}", site.interface), format!("tftp-root={IPXE_DIR}")]);
+
     let network = address.network();
     let netmask = address.netmask();
     // The client architectures of RFC 4578. Firmware for x86-64 UEFI sends either 7 or 9.
@@ -125,6 +126,7 @@ fn arguments(site: &Site, address: Ipv4Net, script_url: &str) -> Vec<String> {
             }
         }
     }
+
     options.iter().map(|option| format!("--{option}")).collect()
 }
 

@@ -127,6 +127,7 @@ pub async fn serve(listener: TcpListener, registry: Registry) {
 async fn respond(registry: &Registry, request: Request<Body>) -> Result<Response, StatusCode> {
     let (request, body) = request.into_parts();
     let path = request.uri.path();
+
     if path == SCRIPT_PATH {
         let authority = request.headers.get(HOST).and_then(|value| value.to_str().ok());
         return Ok(chain_script(authority.ok_or(StatusCode::BAD_REQUEST)?).into_response());
@@ -134,6 +135,7 @@ async fn respond(registry: &Registry, request: Request<Body>) -> Result<Response
     if let Some(mac) = path.strip_prefix("/boot/") {
         return Ok(registry.script(mac).into_response());
     }
+
     let path = path.trim_start_matches('/');
     let (token, path) = path.split_at(path.find('/').ok_or(StatusCode::NOT_FOUND)?);
     let (signals, file, seed) = {
@@ -142,6 +144,7 @@ async fn respond(registry: &Registry, request: Request<Body>) -> Result<Response
         (client.signals.clone(), client.files.get(path).cloned(), client.seed.clone())
     };
     let signal = |signal| signals.send(signal).map_err(|_| StatusCode::GONE);
+
     match (request.method, path) {
         (Method::POST, HARDWARE_PATH) => {
             let (reply, instruction) = oneshot::channel();
@@ -182,6 +185,7 @@ async fn read_json<T: DeserializeOwned>(body: Body) -> Result<T, StatusCode> {
 async fn send_file(path: &Path, headers: &HeaderMap) -> io::Result<Response> {
     let mut file = tokio::fs::File::open(path).await?;
     let size = file.metadata().await?.len();
+
     let mut response = Response::builder().header(ACCEPT_RANGES, "bytes");
     let range = match headers.get(RANGE).and_then(|value| parse_range(value.to_str().ok()?, size)) {
         None => 0..size,
@@ -195,6 +199,7 @@ async fn send_file(path: &Path, headers: &HeaderMap) -> io::Result<Response> {
             range
         }
     };
+
     let length = range.end - range.start;
     file.seek(SeekFrom::Start(range.start)).await?;
     let chunks = futures_util::stream::try_unfold(file.take(length), |mut file| async move {
@@ -202,6 +207,7 @@ async fn send_file(path: &Path, headers: &HeaderMap) -> io::Result<Response> {
         let read = file.read_buf(&mut chunk).await?;
         io::Result::Ok((read > 0).then_some((chunk, file)))
     });
+
     let response = response.header(CONTENT_TYPE, "application/octet-stream").header(CONTENT_LENGTH, length);
     response.body(Body::from_stream(chunks)).map_err(io::Error::other)
 }

@@ -170,10 +170,12 @@ impl Attempt<'_> {
         let mut deadline = Instant::now() + limit;
         let mut written = 0;
         let mut is_instructed = false;
+
         loop {
             let Ok(Some(signal)) = timeout_at(deadline, session.signals.recv()).await else {
                 return Err(self.timed_out(session));
             };
+
             let mut has_advanced = false;
             match signal {
                 Signal::Reached(stage) => has_advanced = self.reach(stage, "booting the imager")?,
@@ -190,6 +192,7 @@ impl Attempt<'_> {
                             disk.contents
                         ));
                     }
+
                     let instruction = self.instruct(&hardware, task, session);
                     let abort = |failure: Failure| Instruction::Abort { reason: failure.message };
                     let _ = reply.send(instruction.clone().unwrap_or_else(abort));
@@ -229,6 +232,7 @@ impl Attempt<'_> {
                     return self.reach(BootStage::ImageWritten, "restarting from the disk").map(drop);
                 }
             }
+
             if has_advanced {
                 deadline = Instant::now() + limit;
             }
@@ -245,6 +249,7 @@ impl Attempt<'_> {
         let record = &mut *self.record;
         let unfinished = record.phase == Phase::Writing;
         let ownership = Ownership { cluster: &record.cluster, disk: record.disk.as_ref(), unfinished };
+
         let (disk, instruction) = match task {
             Task::Erase => {
                 let disk = disks::disk_to_erase(&hardware.disks, ownership)?;
@@ -259,6 +264,7 @@ impl Attempt<'_> {
                         Failure::new(FailureClass::Invalid, message).with_hint("correct `network.bond.macs`")
                     );
                 }
+
                 let disk = disks::root_disk(&record.host, &hardware.disks, image.disk_bytes, ownership)?;
                 let seed = Seed {
                     instance_id: &record.incarnation,
@@ -269,6 +275,7 @@ impl Attempt<'_> {
                 session.offer_image(image.path.clone(), seed.to_volume()?);
                 record.user_data = user_data_digest(user_data);
                 record.address = Some(hardware.address);
+
                 let install = Install {
                     disk: disk.name.clone(),
                     image_sha256: image.sha256.to_string(),
@@ -279,6 +286,7 @@ impl Attempt<'_> {
                 (disk, Instruction::Install(install))
             }
         };
+
         record.add_line(&format!("root disk: {}", disks::describe(disk)));
         (record.disk, record.phase) = (Some(disk.clone()), Phase::Writing);
         self.save().map(|()| instruction)
@@ -336,6 +344,7 @@ impl Attempt<'_> {
         let site = &self.rack.site;
         let mac = &self.record.host.boot_mac;
         let endpoint = session.endpoint();
+
         let (missing, hint) = match self.next_stage() {
             BootStage::Dhcp => {
                 let unlisted_macs = session.unlisted_macs().join(", ");
@@ -374,6 +383,7 @@ impl Attempt<'_> {
             ),
             _ => ("the imager made no progress".to_owned(), "check the host's disk and network link".to_owned()),
         };
+
         Failure::new(FailureClass::Invalid, format!("{missing} within {}", site.stage_timeout))
             .with_hint(hint)
     }

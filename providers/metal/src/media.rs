@@ -67,6 +67,7 @@ pub fn write_iso(
     let config = path.with_extension("cfg");
     fs::write(&config, format!("linux /vmlinuz {arguments}\ninitrd /initrd.img\nboot\n"))
         .map_err(file_error("write", &config))?;
+
     let mut xorriso = Command::new("xorriso");
     xorriso.args(["-as", "mkisofs", "-quiet", "-r", "-V", "CASTRUM", "-graft-points", "-o"]).arg(path);
     xorriso.args([
@@ -90,6 +91,7 @@ pub fn write_iso(
     ] {
         xorriso.arg(format!("/{name}={}", source.display()));
     }
+
     let written = run(&mut xorriso, "");
     let _ = fs::remove_file(&config);
     written.map(drop).map_err(|failure| Failure { class: FailureClass::Invalid, ..failure })

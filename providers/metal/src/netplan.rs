@@ -10,11 +10,13 @@ pub fn network_config(host: &Host) -> Value {
     // Not `eth0`: the kernel may have given that name to another port.
     let port_name = |index: usize| format!("net{index}");
     let macs = host.macs();
+
     let mut config = json!({ "version": 2 });
     for (index, mac) in macs.iter().enumerate() {
         let name = port_name(index);
         config["ethernets"][&name] = json!({ "match": { "macaddress": mac }, "set-name": name });
     }
+
     let mut section = "ethernets";
     let mut device = port_name(0);
     if let Some(bond) = &network.bond {
@@ -31,6 +33,7 @@ pub fn network_config(host: &Host) -> Value {
         section = "vlans";
         config[section][&device] = json!({ "id": id, "link": link });
     }
+
     let top = &mut config[section][&device];
     if let Some(address) = network.address {
         top["addresses"] = json!([address]);

@@ -72,6 +72,7 @@ impl MetalProvider {
         let pxe = any(|host| host.boot == BootMethod::Pxe);
         let ipmi = any(|host| host.bmc.is_ipmi());
         let virtual_media = any(|host| host.boot == BootMethod::VirtualMedia);
+
         let search_path = std::env::var_os("PATH").unwrap_or_default();
         let has_program = |name| std::env::split_paths(&search_path).any(|dir| dir.join(name).is_file());
         let has_ipxe = [BIOS_LOADER, UEFI_LOADER].iter().all(|name| Path::new(IPXE_DIR).join(name).is_file());
@@ -89,6 +90,7 @@ impl MetalProvider {
             .with_hint(format!("install the Debian package `{package}`"))
         });
         let mut failures: Vec<Failure> = missing.collect();
+
         if pxe && !rustix::process::geteuid().is_root() {
             let failure = Failure::new(FailureClass::Denied, "serving DHCP and TFTP needs root");
             failures.push(failure.with_hint("run as root, or use `boot: virtual-media`"));

@@ -142,10 +142,12 @@ impl Store {
     pub async fn claim(&self, node: &NodeName, host: &Host, spec: Digest) -> Result<Record, Failure> {
         let _claims = self.lock("claims", "").await?;
         self.check_owner(node, host)?;
+
         let mut former = self.all_records()?;
         former.retain(|record| self.is_about(record, host));
         let own = former.iter().find(|record| record.cluster == self.cluster);
         let was_writing = own.is_some_and(|record| record.phase == Phase::Writing);
+
         let record = Record {
             cluster: self.cluster.clone(),
             site: self.site.clone(),
@@ -163,6 +165,7 @@ impl Store {
             log: BootLog::default(),
         };
         self.save(&record)?;
+
         for other in former.iter().filter(|other| self.record_path(other) != self.record_path(&record)) {
             delete(&self.record_path(other))?;
         }

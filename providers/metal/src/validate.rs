@@ -14,6 +14,7 @@ pub fn validate(request: &ValidationRequest) -> Validation {
     let schema = SettingsSchema { site: Some(site_schema()), group: None, host: Some(host_schema()) };
     let mut validation = Validation { schema, image_sources: true, ..Validation::default() };
     let dhcp = Site::parse(&request.settings).unwrap_or_default().dhcp;
+
     let mut earlier: Vec<Host> = Vec::new();
     for entry in &request.hosts {
         let mut problems = address_problems(entry);
@@ -26,6 +27,7 @@ pub fn validate(request: &ValidationRequest) -> Validation {
                 let hint = "set `network.dns`, so that the node can resolve names outside the cluster";
                 validation.host_warnings.insert(entry.name.clone(), vec![problem("network", message, hint)]);
             }
+
             validation.addresses.extend(host.network.address.map(|address| AssignedAddresses {
                 first: address.0.addr(),
                 last: address.0.addr(),
@@ -39,6 +41,7 @@ pub fn validate(request: &ValidationRequest) -> Validation {
             validation.host_problems.insert(entry.name.clone(), problems);
         }
     }
+
     // The network of a host that uses DHCP is unknown.
     let ranges: Option<BTreeSet<_>> =
         earlier.iter().map(|host| Some(host.network.address?.0.trunc())).collect();
@@ -76,12 +79,14 @@ fn address_problems(host: &InventoryHost) -> Vec<SettingProblem> {
 fn host_problems(host: &Host, dhcp: DhcpMode) -> Vec<SettingProblem> {
     let network = &host.network;
     let mut problems = Vec::new();
+
     if let Err(message) = host.bmc.check() {
         problems.push(SettingProblem { path: vec!["bmc".to_owned()], message, hint: None });
     }
     if host.boot == BootMethod::VirtualMedia && host.bmc.is_ipmi() {
         problems.push(problem("boot", "IPMI has no virtual media", "use `boot: pxe`, or a Redfish URL"));
     }
+
     if dhcp == DhcpMode::Server && network.address.is_none() {
         let message =
             "the host needs a static address, because `dhcp: server` answers only during an installation";
@@ -91,6 +96,7 @@ fn host_problems(host: &Host, dhcp: DhcpMode) -> Vec<SettingProblem> {
             "set `network.address`, or use `dhcp: proxy` with a DHCP server",
         ));
     }
+
     if let Some(mac) = host.macs().iter().find(|mac| mac.is_multicast()) {
         let path = if *mac == host.boot_mac { "bootMac" } else { "network.bond.macs" };
         problems.push(problem(
@@ -99,6 +105,7 @@ fn host_problems(host: &Host, dhcp: DhcpMode) -> Vec<SettingProblem> {
             "use the address of a network port",
         ));
     }
+
     if let Some(gateway) = network.gateway
         && !network.address.is_some_and(|address| address.0.contains(&gateway) && address.0.addr() != gateway)
     {
@@ -106,6 +113,7 @@ fn host_problems(host: &Host, dhcp: DhcpMode) -> Vec<SettingProblem> {
             format!("the gateway {gateway} is not another address in the range of `network.address`");
         problems.push(problem("network.gateway", message, "set an address in the gateway's network"));
     }
+
     if network.bond.as_ref().is_some_and(|bond| !bond.macs.contains(&host.boot_mac)) {
         problems.push(problem(
             "network.bond.macs",
@@ -160,6 +168,7 @@ fn site_schema() -> Value {
         let default = DEFAULT_TIMEOUT.to_string();
         json!({ "type": "string", "pattern": "^[1-9][0-9]{0,3}[sm]$", "default": default, "description": description })
     };
+
     let properties = json!({
         "interface": {
             "type": "string",
@@ -196,6 +205,7 @@ fn site_schema() -> Value {
 fn host_schema() -> Value {
     let mac = |description: &str| json!({ "type": "string", "pattern": "^([0-9A-Fa-f]{2}:){5}[0-9A-Fa-f]{2}$", "description": description });
     let flag = |description: &str| json!({ "type": "boolean", "default": false, "description": description });
+
     let root_disk = json!({
         "serial": text("The serial number."),
         "wwn": text("The World Wide Name, as `lsblk` prints it."),
@@ -204,6 +214,7 @@ fn host_schema() -> Value {
         "minSizeGiB": { "type": "integer", "minimum": 1, "description": "The minimum size." },
         "rotational": { "type": "boolean", "description": "True for a hard disk, false for an SSD." },
     });
+
     let bond = json!({
         "macs": {
             "type": "array",
@@ -218,6 +229,7 @@ fn host_schema() -> Value {
             "description": "The Linux bonding mode.",
         },
     });
+
     let network = json!({
         "address": text("A static IPv4 address with its prefix length, such as `10.0.0.11/24`. By default, DHCP."),
         "gateway": text("The default gateway for a static address."),
@@ -225,6 +237,7 @@ fn host_schema() -> Value {
         "vlan": { "type": "integer", "minimum": 1, "maximum": 4094, "description": "The VLAN ID for tagged traffic." },
         "bond": object("Combines several ports.", &["macs", "mode"], &bond),
     });
+
     let properties = json!({
         "bmc": BmcSettings::schema(),
         "bootMac": mac("The MAC address of the port that the host boots from and uses as a node."),

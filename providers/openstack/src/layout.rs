@@ -118,6 +118,7 @@ impl OpenStack {
                 builder.ensure(Type::SecurityGroup, &self.group_name(role), json!({})).await?.id,
             );
         }
+
         let mut by_role: BTreeMap<Role, BTreeMap<String, Value>> = BTreeMap::new();
         for rule in &spec.rules {
             let range = |range: &str| ("remote_ip_prefix", range.to_owned());
@@ -132,6 +133,7 @@ impl OpenStack {
                 TrafficSource::Anywhere => vec![range(ANYWHERE)],
                 TrafficSource::Cidr(cidr) => vec![range(cidr)],
             };
+
             let PortRange { protocol, first, last } = rule.ports;
             for (field, source) in sources {
                 let body = json!({
@@ -146,6 +148,7 @@ impl OpenStack {
                 by_role.entry(rule.to).or_default().insert(rule_name(&parse(&body)?), body);
             }
         }
+
         // Concurrent changes of one group conflict in Neutron's database.
         let ensure_rules = by_role.into_values().map(|rules| async move {
             for (name, body) in rules {
@@ -170,6 +173,7 @@ impl OpenStack {
         let (subnet, [_, group]) =
             try_join(self.subnet(spec.network.as_deref()), self.groups(spec.role)).await?;
         let object_name = self.site.object_name(name);
+
         let mut balancer = json!({ "vip_subnet_id": subnet.id });
         if builder.existing(Type::LoadBalancer).next().is_none()
             && let Some(provider) = self.octavia_provider().await?
@@ -177,11 +181,13 @@ impl OpenStack {
             balancer = overlay(balancer, &json!({ "provider": provider }));
         }
         let balancer = builder.ensure(Type::LoadBalancer, &object_name, balancer).await?;
+
         for &port in &spec.ports {
             let check = spec.health_check(port);
             let monitor_name = self.port_name(&format!("{name}-{}", health::name(&check)), port);
             let name = self.port_name(name, port);
             let protocol = port.protocol.as_str().to_uppercase();
+
             let pool = json!({
                 "loadbalancer_id": balancer.id,
                 "protocol": protocol,
@@ -190,6 +196,7 @@ impl OpenStack {
             });
             let pool = builder.ensure(Type::Pool, &name, pool).await?;
             self.ensure_monitor(&monitor_name, &pool, &check, builder).await?;
+
             let listener = json!({
                 "loadbalancer_id": balancer.id,
                 "protocol": protocol,
@@ -201,6 +208,7 @@ impl OpenStack {
             });
             builder.ensure(Type::Listener, &name, listener).await?;
         }
+
         if !self.site.settings.private {
             let port = balancer.parse::<LoadBalancerState>()?.vip_port_id;
             let port = port.ok_or_else(|| not_ready(format!("waiting for the port of `{object_name}`")))?;
@@ -272,6 +280,7 @@ impl OpenStack {
         let attached = &spec.attached;
         let existing = builder.existing(Type::Server).next();
         let mut server = if existing.is_some() { json!({}) } else { self.new_server(request, spec).await? };
+
         let (subnet, groups) =
             try_join(self.subnet(attached.network.as_deref()), self.groups(spec.role)).await?;
         let port = json!({
@@ -286,6 +295,7 @@ impl OpenStack {
                 .with_hint("run `castrum node replace` to create a new machine with the same name"));
         }
         server = overlay(server, &json!({ "networks": [{ "port": port.id }] }));
+
         // The address comes first, so that the machine never opens a connection from another one.
         if let Some(address) = &attached.address {
             let address = find(self, &self.site.path(ResourceKind::Address, address), Type::Address).await?;
@@ -295,6 +305,7 @@ impl OpenStack {
         } else if self.site.options(spec).is_public {
             self.ensure_floating_ip(&name, &port.id, builder).await?;
         }
+
         let root = match self.ensure_root_volume(spec, builder).await? {
             Some(volume) => json!({ "block_device_mapping_v2": [{
                 "uuid": volume.id,
@@ -306,6 +317,7 @@ impl OpenStack {
             None => json!({ "imageRef": spec.image }),
         };
         let server = builder.ensure(Type::Server, &name, overlay(server, &root)).await?;
+
         for volume in &attached.volumes {
             let volume = find(self, &self.site.path(ResourceKind::Volume, volume), Type::Volume).await?;
             builder
@@ -365,10 +377,12 @@ impl OpenStack {
             invalid(format!("the port of {} has no address", spec.node))
                 .with_hint("run `castrum node replace` to create a new machine with the same name")
         })?;
+
         for &port in &spec.open_ports {
             let name = self.port_name(balancer, port);
             let waiting = || not_ready(format!("waiting for the pool `{name}`"));
             let pool = pools.iter().find(|pool| pool.name == name).ok_or_else(waiting)?;
+
             let member = json!({
                 "pool_id": pool.id,
                 "address": address.ip_address,

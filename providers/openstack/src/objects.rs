@@ -220,6 +220,7 @@ impl ObjectApi for OpenStack {
             phase: Phase::Ready,
             body,
         };
+
         match object_type {
             Type::RouterInterface => {
                 let path =
@@ -240,6 +241,7 @@ impl ObjectApi for OpenStack {
                     fields.remove("pool_id");
                 }
                 let created = self.write(object_type, Method::POST, &collection, body).await?;
+
                 // An operator can define inbound rules that every new security group gets.
                 if object_type == Type::SecurityGroup {
                     for rule in inbound_rules(&created)? {
@@ -339,6 +341,7 @@ impl ObjectApi for OpenStack {
         });
         let floating: Option<FloatingIpState> = floating.map(Object::parse).transpose()?;
         let public = floating.map(|floating| floating.floating_ip_address);
+
         if let Some(server) = parse_first::<_, ServerState>(objects, Type::Server)? {
             let port: Option<PortState> = parse_first(objects, Type::Port)?;
             status.machine = Some(ObservedMachine {
@@ -363,6 +366,7 @@ impl ObjectApi for OpenStack {
             let internal = balancer.and_then(|balancer| balancer.vip_address);
             status.address = public.or(internal).map(|address| address.to_string());
         }
+
         // The network's spec does not cover this setting.
         let subnet: Option<Subnet> = parse_first(objects, Type::Subnet)?;
         if status.ready && subnet.is_some_and(|subnet| subnet.dns_nameservers != self.settings.dns_servers) {

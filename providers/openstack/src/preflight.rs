@@ -74,6 +74,7 @@ impl OpenStack {
         for new in &demand.machines {
             failures.extend(self.require_root_disk(new.spec, &new.machine_type).await.err());
         }
+
         for id in demand.images() {
             let image: Option<Image> = match self.session.get(Service::Glance, &format!("images/{id}")).await
             {
@@ -88,6 +89,7 @@ impl OpenStack {
                 failures.push(failure.with_hint("run `castrum upgrade --images` to select a current image"));
                 continue;
             };
+
             let needed = image.virtual_size.unwrap_or_default().div_ceil(1 << 30).max(image.min_disk);
             let mut users = demand.machines.iter().filter(|new| new.spec.image.as_deref() == Some(id));
             if users.any(|new| new.spec.size.disk_gib < needed) {
@@ -125,6 +127,7 @@ impl OpenStack {
         let Some(QuotaDetails { quota }) = self.session.get(Service::Neutron, &path).await? else {
             return Ok(Vec::new());
         };
+
         let [networks, firewalls, balancers] =
             [ResourceKind::Network, ResourceKind::Firewall, ResourceKind::LoadBalancer]
                 .map(|kind| demand.missing(kind).len());
@@ -140,6 +143,7 @@ impl OpenStack {
                 demand.machine_addresses() + if self.site.settings.private { 0 } else { balancers },
             ),
         ];
+
         let failures = needs.into_iter().filter_map(|(name, usage, needed)| {
             let Usage { limit, used } = usage?;
             exceeds(name, limit, used, needed as u64)

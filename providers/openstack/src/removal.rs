@@ -29,16 +29,19 @@ impl OpenStack {
         if path.kind == ResourceKind::Machine {
             return Ok(());
         }
+
         let is_part = |id: &str| objects.iter().any(|part| part.id == id);
         // Octavia's ports have no labels. Any that remain after the cluster's load balancers have another owner.
         let has_balancers = path.kind == ResourceKind::Network
             && !self.list_objects(Type::LoadBalancer, None).await?.is_empty();
+
         let mut dependents = Vec::new();
         for part in objects {
             for user in self.users(part).await? {
                 if is_part(&user.id) {
                     continue;
                 }
+
                 let mut device = String::new();
                 if user.object_type == Type::Port {
                     let port: PortState = user.parse()?;
@@ -50,12 +53,14 @@ impl OpenStack {
                         device = format!(" of {} {}", port.device_owner, port.device_id);
                     }
                 }
+
                 let name = if user.name.is_empty() { String::new() } else { format!(" `{}`", user.name) };
                 let description = format!("{}{name} ({}){device}", user.object_type, user.id);
                 let is_owned =
                     self.owner(&user).is_some() || has_balancers && user.name.starts_with("octavia-lb-");
                 dependents.push(Dependent { description, is_owned });
             }
+
             if part.object_type == Type::Volume {
                 let snapshots: Vec<Resource> =
                     self.session.list(Service::Cinder, "snapshots", &[("volume_id", &part.id)]).await?;
@@ -65,6 +70,7 @@ impl OpenStack {
                 }));
             }
         }
+
         require_unused(path, dependents)
     }
 

@@ -129,14 +129,17 @@ impl Login {
             return Err(error::login_failed("the single sign-on session has expired, or there is none")
                 .with_hint("run `osc auth login`, or use an application credential"));
         }
+
         // The SDK's own renewal of a token discards the discovered endpoints, so `Session::send` logs in again instead.
         let builder = AsyncOpenStack::builder(config).max_auth_retries(0).disable_auth_cache(!is_interactive);
         let connecting = Box::pin(builder.http_timeout(REQUEST_TIMEOUT).connect());
         let client =
             connecting.await.map_err(|error| error::of_login(config.auth_type.as_deref(), &error))?;
+
         let token = client.get_auth_info().unwrap_or_default().token;
         let project = token.project.and_then(|project| project.id);
         let project = project.ok_or_else(|| error::login_failed("the credentials select no project"))?;
+
         let mut services = BTreeMap::new();
         let mut region = None;
         for service in Service::ALL {
@@ -145,6 +148,7 @@ impl Login {
                 services.insert(service, OnceCell::new());
             }
         }
+
         let roles = token.roles.into_iter().flatten().map(|role| role.name).collect();
         Ok(Self { client, services, project, region, roles })
     }
@@ -166,6 +170,7 @@ impl Login {
         })?;
         let discovery = discovered.get_or_try_init(|| self.client.discover_service_endpoint(&service_type));
         Box::pin(discovery).await.map_err(|error| error::of_session(&error))?;
+
         let response = raw(request).skip_error_check(true).query_async(&self.client).await;
         let response = response.map_err(|error| error::of_request(&operation, &error))?;
         let status = response.status();
@@ -173,6 +178,7 @@ impl Login {
         if status.is_success() {
             return Ok((status, Ok(body)));
         }
+
         let seconds =
             response.headers().get("retry-after").and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
         let retry_after_ms = seconds.map(|seconds| seconds.saturating_mul(1000));

@@ -84,6 +84,7 @@ impl NodeContext<'_> {
         if !self.node.is_running() {
             return;
         }
+
         self.node.wake();
         for _ in 0..MAX_ROUNDS {
             let Some(manifest) = self.node.core.manifest().cloned() else { return self.publish(None, None) };
@@ -94,6 +95,7 @@ impl NodeContext<'_> {
                 let log = self.node.units.get(name).and_then(|unit| unit.log.clone());
                 self.node.core.set_log(name, log.into_iter().collect());
             }
+
             let instant: Vec<u64> =
                 round.decision.actions.iter().filter_map(|action| self.begin(&round, action)).collect();
             let checked = self.sync_checks(&round);
@@ -103,6 +105,7 @@ impl NodeContext<'_> {
                 }
                 continue;
             }
+
             let mut checks = self.node.run.checks.values();
             let pending = checks.any(|checks| checks.next.is_some() && checks.results.is_empty());
             let warm_up_until = self.node.core.warming_up(&round, pending, self.now);
@@ -114,6 +117,7 @@ impl NodeContext<'_> {
             }
             return self.publish(warm_up_until.is_none().then_some(&round), None);
         }
+
         let problem = "the agent keeps repeating an action that succeeds but changes nothing";
         self.publish(None, Some(problem.to_owned()));
     }
@@ -277,6 +281,7 @@ impl NodeContext<'_> {
     pub(crate) fn decommission(&mut self, step: DecommissionStep) -> DecommissionProgress {
         let manifest = self.node.core.manifest().cloned();
         let components = manifest.iter().flat_map(|manifest| &manifest.components);
+
         let mut progress = DecommissionProgress::default();
         for declared in components.filter(|component| component.availability.is_some()) {
             let component = declared.name.clone();
@@ -285,6 +290,7 @@ impl NodeContext<'_> {
                 progress.members += u32::from(is_member);
                 continue;
             }
+
             if step == DecommissionStep::Drain && self.node.is_reporting() {
                 self.set_availability(&component, Availability::Drained);
             }
@@ -326,6 +332,7 @@ impl NodeContext<'_> {
             if !self.node.core.runs_checks(round, component) {
                 continue;
             }
+
             let name = &component.name;
             let checks =
                 self.node.run.checks.entry(name.clone()).or_insert(previous.remove(name).unwrap_or_default());
@@ -336,6 +343,7 @@ impl NodeContext<'_> {
             {
                 continue;
             }
+
             let duration = self
                 .settings
                 .rng()
@@ -345,6 +353,7 @@ impl NodeContext<'_> {
                 Some(_) if healthy => HEALTHY_CHECK_INTERVAL_MS,
                 Some(_) => duration.max(FAILING_CHECK_INTERVAL_MS),
             };
+
             if millis == 0 {
                 self.check(name);
                 checked = true;
@@ -360,15 +369,18 @@ impl NodeContext<'_> {
         let at = self.node.clock(self.now);
         let component = self.node.core.manifest().and_then(|manifest| manifest.component(name));
         let (Some(component), Some(checks)) = (component, self.node.run.checks.get_mut(name)) else { return };
+
         let behavior = self.settings.behavior(name);
         let is_configured =
             |text: &String| component.config.values().chain(&component.unit).any(|file| file.contains(text));
         let broken = behavior.broken_on.contains(self.name) || behavior.breaks_with.iter().any(is_configured);
         let alarmed = behavior.alarmed_on.contains(self.name);
+
         let previous = checks.results_of(component);
         let was_healthy = component
             .health_checks()
             .all(|check| previous.get(&check.name).is_some_and(|result| result.verdict == Verdict::Ok));
+
         let results = component.checks.iter().map(|check| {
             let (verdict, output) = match check.upgrade_gate {
                 true if alarmed => (Verdict::Critical, "simulated: an alarm"),
@@ -382,6 +394,7 @@ impl NodeContext<'_> {
             (check.clone(), CheckResult { verdict, since, at, output: output.to_owned(), is_leader: false })
         });
         (checks.next, checks.results) = (None, results.collect());
+
         if !broken && !was_healthy {
             self.log_event(|| SimEventKind::Healthy(name.clone()));
         }

@@ -319,12 +319,14 @@ fn store_manifest(state: &mut WorldState, manifest: &Arc<Manifest>) -> Result<()
             Offer::Newer => before = stored.version,
         }
     }
+
     let version = state.peers.record_update(name, before);
     let stored = StoredManifest::new(Arc::clone(manifest), version);
     if let Some(replaced) = state.stored.insert(name.clone(), stored) {
         delete_unused_snapshots(state, &replaced.manifest);
         state.replaced.insert(name.clone(), replaced);
     }
+
     let machine = state.nodes.get(name).map(|node| &node.core.backend().incarnation);
     let is_for_another = machine.zip(manifest.incarnation.as_ref()).is_some_and(|(own, named)| own != named);
     let components = || manifest.components.iter().map(|component| component.name.clone()).collect();
@@ -334,6 +336,7 @@ fn store_manifest(state: &mut WorldState, manifest: &Arc<Manifest>) -> Result<()
         }
         SimEventKind::Published(manifest.generation, components())
     });
+
     let Some(node) = state.nodes.get(name) else { return Ok(()) };
     let Some(SiteState { settings, .. }) = state.sites.get(&node.machine.site) else { return Ok(()) };
     let millis = settings.rng().within(settings.latency.deliver, ("deliver", name, manifest.generation));

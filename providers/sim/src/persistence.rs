@@ -179,6 +179,7 @@ impl WorldFile {
                 _ => Ok(()),
             };
         }
+
         let mut settled = BTreeMap::new();
         let mut manifests = BTreeMap::new();
         for (name, stored) in &state.stored {
@@ -198,6 +199,7 @@ impl WorldFile {
             manifests,
             quorums: state.peers.quorums.clone(),
         };
+
         let temp_path = self.path.with_extension(format!("{}.new", std::process::id()));
         if let Some(dir) = self.path.parent() {
             fs::create_dir_all(dir)?;
@@ -226,10 +228,12 @@ pub(crate) fn resume(state: &mut WorldState, site: &SiteName) {
         state.nodes.iter().filter(|(_, node)| node.machine.site == *site && node.run.boot_count == 0);
     let mut names: Vec<(NodeName, Role)> = loaded.map(|(name, node)| (name.clone(), node.role)).collect();
     names.sort_by_key(|(_, role)| *role);
+
     for (name, _) in names {
         if state.resume_settled(&name) {
             continue;
         }
+
         let Some(node) = state.nodes.get_mut(&name) else { continue };
         node.run.boot_count = 1;
         match (node.system, node.agent) {

@@ -55,6 +55,7 @@ impl Quorum {
         let is_voter = self.voters.contains(&member);
         let is_learner = self.learners.contains(&member);
         let is_reachable = connected.contains(&member.0);
+
         if reachable <= all / 2 {
             return Some("no leader");
         }

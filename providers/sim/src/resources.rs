@@ -90,6 +90,7 @@ impl ResourceStore {
         if self.by_path.get(path).into_iter().flatten().any(|resource| resource.key == key) {
             return None;
         }
+
         self.created += 1;
         let id = format!("{}-{:08x}", path.kind, self.created);
         let machine = (path.kind == ResourceKind::Machine).then(|| {
@@ -100,6 +101,7 @@ impl ResourceStore {
             allocator.next_host = (allocator.next_host + 1) % HOSTS;
             Machine { address, power: PowerState::On, created_at: now }
         });
+
         let spec = request.spec.digest();
         let dependencies = dependencies_of(request);
         self.add_references(&dependencies);

@@ -285,6 +285,7 @@ fn read_all(top: Reader<'_>) -> Settings {
     let class_bucket = |(class, key)| Some((class, read_bucket(top.nested("buckets").nested(key))?));
     let latency =
         |key, default| top.range("latency").or_else(|| top.nested("latency").range(key)).unwrap_or(default);
+
     Settings {
         components: top.named("components", |reader| Some(read_component(reader, &component))),
         component,

@@ -25,6 +25,7 @@ impl Node {
     pub(crate) fn settled(&self) -> Option<Settled> {
         let run = &self.run;
         let status = self.run.status.as_ref()?;
+
         let is_idle = run.jobs.is_empty()
             && run.wake_at.is_none()
             && run.pending_agent.is_none()
@@ -38,6 +39,7 @@ impl Node {
         if self.role == Role::Master || !is_idle || !is_healthy {
             return None;
         }
+
         run.settled.clone().or_else(|| {
             let state = self.core.state();
             let is_baking = state.last_good.is_some();

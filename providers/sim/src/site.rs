@@ -74,6 +74,7 @@ impl Sim {
     ) -> Result<R, Failure> {
         let verb = class.verb();
         let name = path.map_or("", |path| path.name.as_str());
+
         let (nth, taken) = self.world.with_state(|state| {
             let nth = state.count_call(format!("{}/{verb}/{name}", self.site));
             let now = state.time;
@@ -84,12 +85,14 @@ impl Sim {
             return Err(Failure { retry_after_ms: Some(wait), ..failure });
         }
         self.inject_resource_faults(verb, if name.is_empty() { verb } else { name }).await?;
+
         let faults = &self.settings.faults;
         let latency = self.settings.rng().within(self.settings.latency(class), (verb, name, nth));
         self.world.clock.sleep(latency / 2).await;
         if self.settings.rng().with_probability(faults.before, ("before", verb, name, nth)) {
             return Err(Failure::new(FailureClass::Transient, "simulated: the request failed"));
         }
+
         let remembered = path.filter(|_| faults.stale > 0);
         let result = self.world.change(|state| {
             if let Some(path) = remembered {
@@ -101,6 +104,7 @@ impl Sim {
             }
             result
         });
+
         self.world.clock.sleep(latency - latency / 2).await;
         if self.settings.rng().with_probability(faults.after, ("after", verb, name, nth)) {
             return Err(Failure::new(FailureClass::Transient, "simulated: the response was lost"));
@@ -166,12 +170,14 @@ impl Sim {
     ) -> Result<Change, Failure> {
         let path = &request.path;
         let now = state.time;
+
         let is_ready =
             |path: &ResourcePath| state.resources.find(path).is_some_and(|found| found.ready_at <= now);
         if let Some(missing) = dependencies_of(request).into_iter().find(|dependency| !is_ready(dependency)) {
             let text = format!("simulated: the dependency `{missing}` is missing or not ready");
             return Err(Failure::new(FailureClass::NotReady, text));
         }
+
         if let Some(resource) = state.resources.find(path) {
             let off = resource.machine.as_ref().is_some_and(|machine| machine.power == PowerState::Off);
             if off {
@@ -180,6 +186,7 @@ impl Sim {
             let changed = state.resources.update(request) || off;
             return Ok(if changed { Change::Changed } else { Change::Unchanged });
         }
+
         if path.kind == ResourceKind::Machine && request.user_data.is_none() {
             // The caller observed a machine that has since been deleted. A new one without user data could
             // never join.
@@ -193,6 +200,7 @@ impl Sim {
         if path.kind == ResourceKind::Machine && self.settings.machines.is_some_and(is_full) {
             return Err(Failure::new(FailureClass::Exhausted, "simulated: the machine quota is exhausted"));
         }
+
         let created = state.resources.create(request, idempotency_key(&state.cluster, path), now, delay_ms);
         if let (Some(id), ResourceSpec::Machine(machine)) = (created, &request.spec) {
             let name = &machine.node;
@@ -275,6 +283,7 @@ impl Provider for Sim {
             let text = format!("this simulated site does not support {kind} resources");
             return Err(Failure::new(FailureClass::Unsupported, text));
         }
+
         let class = match kind {
             ResourceKind::Image => CallClass::Image,
             ResourceKind::Machine => CallClass::Machine,
@@ -287,6 +296,7 @@ impl Provider for Sim {
         if self.settings.console && kind == ResourceKind::Machine && change == Change::Created {
             Progress::current().reached(BootStage::Power, "simulated: the machine was started");
         }
+
         let ready_at = world.with_state(|state| Some(state.resources.find(path)?.ready_at));
         world.clock.sleep(ready_at.unwrap_or_default().since(world.now())).await;
         let observed = world.with_state(|state| Some(state.resources.find(path)?.observe(path, state.time)));

@@ -190,11 +190,13 @@ impl Provider for SshProvider {
             return Err(Failure::new(FailureClass::Unsupported, message)
                 .with_hint("list the machines of the group with their addresses"));
         };
+
         let path = request.path.to_string();
         let spec = request.spec.digest();
         let now = now().0.to_string();
         let arguments = [self.cluster.as_str(), &path, spec.as_str(), &now];
         let output = run_script(&self.options, machine, CLAIM, &arguments).await?;
+
         let (outcome, owner_file) = output.text.split_once('\n').unwrap_or((&output.text, ""));
         let change = match outcome {
             "created" => Change::Created,
@@ -219,11 +221,13 @@ impl Provider for SshProvider {
         if matches!(former, Ok(RemoveOutcome::Removed)) {
             return former;
         }
+
         if let Some(machine) = self.hosts.machines.get(path)
             && self.release(path, machine).await? == RemoveOutcome::Removed
         {
             return Ok(RemoveOutcome::Removed);
         }
+
         // The blueprint may have reordered the hosts, so look for another one claimed under this path.
         for (other, machine, output) in self.read_owners().await {
             if other != path && self.own_claim(&output?).is_some_and(|owner| owner.resource == *path) {

@@ -199,6 +199,7 @@ impl<H: Handler> Login<'_, H> {
                 Err(reason) => self.tried.push(format!("{}: {reason}", path.display())),
             }
         }
+
         let mut certificates = Vec::new();
         let beside_keys = auth.files.iter().map(|path| with_suffix(path, "-cert.pub"));
         for path in auth.certificates.iter().cloned().chain(beside_keys.filter(|path| path.exists())) {
@@ -214,6 +215,7 @@ impl<H: Handler> Login<'_, H> {
                 .cloned()
                 .collect()
         };
+
         let mut agent = None;
         if let Some(socket) = &auth.agent {
             match self.open_agent(socket).await {
@@ -221,6 +223,7 @@ impl<H: Handler> Login<'_, H> {
                 Err(error) => self.tried.push(format!("agent on {}: {error}", socket.display())),
             }
         }
+
         let file_position = |id: &AgentIdentity| {
             files.iter().position(|(_, file)| file.public().key_data() == id.public_key().key_data())
         };
@@ -240,6 +243,7 @@ impl<H: Handler> Login<'_, H> {
                 }
             }
         }
+
         let in_agent = |key: &PublicKey| {
             agent.iter().flat_map(|(_, ids)| ids).any(|id| id.public_key().key_data() == key.key_data())
         };

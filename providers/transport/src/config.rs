@@ -111,6 +111,7 @@ impl ClientConfig {
         } else {
             &self.lines
         };
+
         let mut resolver = HostResolver { name, ..HostResolver::default() };
         resolver.settings.user = user.map(str::to_owned);
         resolver.settings.port = port;
@@ -127,6 +128,7 @@ impl ClientConfig {
                 }
             }
         }
+
         if resolver.settings.proxy_command.is_some() {
             check_shell_safe(name, user)?;
         }
@@ -151,6 +153,7 @@ impl ClientConfig {
         // The zone of an IPv6 address is an interface name, in which case matters.
         let host_name = if host_name.contains(':') { host_name.to_owned() } else { host_name.to_lowercase() };
         let mut settings = resolver.settings;
+
         let port = settings.port.unwrap_or(22).to_string();
         let home = self.home.to_string_lossy();
         let tokens = [
@@ -165,12 +168,14 @@ impl ClientConfig {
         let expand = |path: &Path| {
             expand_home(&expand_variables(&expand_tokens(&path.to_string_lossy(), &tokens)), &self.home)
         };
+
         let user_files = resolver.user_known_hosts.unwrap_or_else(|| {
             ["known_hosts", "known_hosts2"].map(|name| self.home.join(".ssh").join(name)).into()
         });
         let global_files =
             resolver.global_known_hosts.unwrap_or_else(|| vec!["/etc/ssh/ssh_known_hosts".into()]);
         settings.known_hosts = user_files.iter().chain(&global_files).map(|path| expand(path)).collect();
+
         for path in settings.identity_files.iter_mut().chain(&mut settings.certificate_files) {
             *path = expand(path);
         }

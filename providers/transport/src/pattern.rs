@@ -4,6 +4,7 @@
 pub(crate) fn matches(pattern: &str, text: &str) -> bool {
     let pattern = pattern.as_bytes();
     let text = text.as_bytes();
+
     let mut p = 0;
     let mut t = 0;
     // The backtracking point after the last `*`. Iterating instead of recursing avoids exponential time.
@@ -28,6 +29,7 @@ pub(crate) fn matches(pattern: &str, text: &str) -> bool {
             },
         }
     }
+
     pattern[p..].iter().all(|&c| c == b'*')
 }
 

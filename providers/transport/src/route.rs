@@ -106,10 +106,12 @@ impl ClientConfig {
             location: format!("host `{}`", request.name),
             reason: reason.into(),
         };
+
         let depth = depth + settings.proxy_jump.len();
         if depth > MAX_HOPS {
             return Err(refuse("`ProxyJump` forms a cycle, or has too many hosts"));
         }
+
         let mut proxy_command = settings.proxy_command.clone();
         let mut jumps = Vec::new();
         for jump in &settings.proxy_jump {
@@ -124,6 +126,7 @@ impl ClientConfig {
                 jumps.push(self.hop(&jump, &self.host(&jump.name, jump.user.as_deref(), jump.port)?));
             }
         }
+
         Ok(Route { bastion: None, proxy_command, jumps, last: self.hop(request, &settings) })
     }
 

@@ -80,6 +80,7 @@ pub(crate) fn status_of(aws: &Aws, groups: &[OwnedObject<SecurityGroup>]) -> Opt
     if main.label.spec().is_none() {
         return Some(aws.status(main).build());
     }
+
     let mut status = aws.status(main);
     let mut has_current_admin = true;
     for members in [MAIN].into_iter().chain(OTHERS) {
@@ -92,6 +93,7 @@ pub(crate) fn status_of(aws: &Aws, groups: &[OwnedObject<SecurityGroup>]) -> Opt
         if members != MAIN {
             aws.check_tags(&group.label, &mut status);
         }
+
         let recorded = group.label.state().unwrap_or_default();
         let existing = ingress(&group.inner);
         if recorded.starts_with(&rules::digest(&existing)) {
@@ -108,6 +110,7 @@ pub(crate) fn status_of(aws: &Aws, groups: &[OwnedObject<SecurityGroup>]) -> Opt
             &format!("its {part} no longer allows all outbound traffic"),
         );
     }
+
     status.require(has_current_admin, "its source ranges differ from the site's `admin` setting");
     Some(status.build())
 }
@@ -131,6 +134,7 @@ fn desired_rules(aws: &Aws, spec: &FirewallSpec, members: Members, groups: &Grou
             rule.to == role && rule.from != TrafficSource::LoadBalancer && is_balanced(rule)
         }
     };
+
     let group = |members: Members| groups.get(&members).map(|group| Source::Group(group.id.clone()));
     let mut rules = Rules::new();
     for rule in spec.rules.iter().filter(applies) {
@@ -159,10 +163,12 @@ pub(crate) async fn ensure(
     let vpc = aws.vpc_id(spec.network.as_deref()).await?;
     let mut before = aws.groups_without_controller_rules(Scope::One(path)).await?;
     before.retain(|group| group.inner.vpc_id() == Some(&vpc));
+
     let groups = join_all(
         [MAIN].into_iter().chain(OTHERS).map(|members| ensure_group(aws, path, members, &vpc, &before)),
     );
     let groups: Groups = all_ok(groups.await)?.into_iter().collect();
+
     let update = |members: Members, tags| {
         let group = &groups[&members];
         let rules = desired_rules(aws, spec, members, &groups);
@@ -187,12 +193,14 @@ async fn ensure_group(
     if let Some(group) = members.find(before) {
         return Ok((members, group.clone()));
     }
+
     let part = members.part();
     let name = group_name(aws, path, &part);
     let list = || async {
         let groups = aws.groups(Scope::Part(path, &part)).await?.into_iter();
         Ok(groups.filter(|group| group.inner.vpc_id() == Some(vpc)).collect::<Vec<_>>())
     };
+
     let call = create_call(aws, path, &part).vpc_id(vpc);
     let create = Box::pin(async {
         let is_taken =

@@ -136,6 +136,7 @@ pub(crate) async fn ensure(
     for zone in &spec.zones {
         subnets.insert(aws.subnet_id(network, zone, !aws.site.settings.private).await?);
     }
+
     let before = Box::pin(list(aws, Scope::One(path))).await?;
     let balancer = match before.balancers.first() {
         Some(balancer) => balancer.clone(),
@@ -150,12 +151,15 @@ pub(crate) async fn ensure(
         ))
         .with_hint("delete the load balancer, so that Castrum creates it again"));
     }
+
     let mut has_changed = ensure_networking(aws, &balancer, subnets, group).await?;
     has_changed |= ensure_cross_zone(aws, &balancer.id).await?;
+
     let forwardings = forwardings(spec);
     let ports = join_all(forwardings.iter().map(|port| ensure_port(aws, &balancer, &before, &vpc, port)));
     let ports: BTreeMap<_, _> = all_ok(ports.await)?.into_iter().collect();
     has_changed |= ports.values().any(|has_changed| *has_changed);
+
     for listener in &balancer.inner.listeners {
         if forwardings.iter().all(|port| listener.port() != Some(port.number)) {
             delete_listener(aws, listener).await?;
@@ -168,6 +172,7 @@ pub(crate) async fn ensure(
             has_changed = true;
         }
     }
+
     let suffixes = forwardings.iter().map(|port| port_suffix(Some(&port.protocol), Some(port.number)));
     let checks = forwardings.iter().map(|port| (port.number, port.check.clone()));
     let state = format!("{} {}", ports_digest(suffixes), checks_digest(checks));
@@ -306,6 +311,7 @@ pub(crate) async fn remove(aws: &Aws, path: &ResourcePath) -> Result<bool, Failu
     if all.balancers.is_empty() && all.targets.is_empty() {
         return Ok(false);
     }
+
     let own_name = format!("/{}/", name(&aws.site.cluster, path));
     let users = all.targets.iter().flat_map(|group| group.inner.inner.load_balancer_arns());
     let foreign = users.filter(|arn| !arn.contains(&own_name));
@@ -313,6 +319,7 @@ pub(crate) async fn remove(aws: &Aws, path: &ResourcePath) -> Result<bool, Failu
         path,
         foreign.map(|arn| Dependent { description: format!("load balancer {arn}"), is_owned: false }),
     )?;
+
     for balancer in &all.balancers {
         for listener in &balancer.inner.listeners {
             delete_listener(aws, listener).await?;
@@ -323,6 +330,7 @@ pub(crate) async fn remove(aws: &Aws, path: &ResourcePath) -> Result<bool, Failu
     for targets in &all.targets {
         delete_targets(aws, &targets.id).await?;
     }
+
     let mut backoff = Backoff::new();
     while !Box::pin(list(aws, Scope::One(path))).await?.balancers.is_empty() {
         backoff.wait(|| format!("`{path}` is still being deleted")).await?;

@@ -63,12 +63,14 @@ pub(crate) fn status_of(
     let live = live(instances);
     let (instance, others) = live.split_first()?;
     let inner = &instance.inner;
+
     let mut status = aws.status(instance);
     for other in others {
         note_stateful_duplicate(&mut status, other);
     }
     status.require(state(inner) != Some(&InstanceStateName::Pending), "it is being created");
     attachments::check(instance, related, &mut status);
+
     let address = |text: Option<&str>| text?.parse().ok();
     let zone = inner.placement().and_then(|placement| placement.availability_zone()).unwrap_or_default();
     let machine = ObservedMachine {
@@ -100,6 +102,7 @@ pub(crate) async fn ensure(
     let attached = attachments::resolve(aws, path, spec).await?;
     let before = aws.instances(Scope::One(path)).await?;
     let existing = live(&before);
+
     let mut has_changed = existing.len() > 1;
     let id = if let Some((instance, others)) = existing.split_first() {
         has_changed |= Box::pin(update(aws, request, spec, instance, &attached)).await?;
@@ -120,6 +123,7 @@ pub(crate) async fn ensure(
         }
         Box::pin(launch(aws, request, spec, &attached, &before)).await?
     };
+
     // AWS refuses attachments to an instance that is not running.
     let instance = Box::pin(set_power(aws, path, &id, PowerAction::Start)).await?;
     has_changed |= Box::pin(attachments::ensure(aws, &instance, &attached)).await?;
@@ -146,6 +150,7 @@ async fn update(
         ))
         .with_hint("run `castrum node replace` to create a new machine with the same name"));
     }
+
     let Some(root) = root_volume(inner) else { return Ok(false) };
     // The tags of the root volume and the interface are not listed, so they follow those of the instance.
     if instance.label.lacks(&aws.site.settings.tags).is_some() {
@@ -162,6 +167,7 @@ async fn update(
             .await
             .classify("CreateTags")?;
     }
+
     if instance.label.spec() == Some(request.spec.digest()) {
         return Ok(false);
     }
@@ -181,6 +187,7 @@ pub(crate) async fn set_power(
     action: PowerAction,
 ) -> Result<OwnedObject<Instance>, Failure> {
     use InstanceStateName::{Running, Stopped, Stopping};
+
     let mut backoff = Backoff::new();
     let mut is_requested = false;
     loop {
@@ -194,6 +201,7 @@ pub(crate) async fn set_power(
             return Err(launch_failure(&instance)
                 .unwrap_or_else(|| not_ready(format!("`{path}` ({id}) was terminated"))));
         }
+
         match (action, state(&instance.inner)) {
             (PowerAction::Start, Some(Running))
             | (PowerAction::Stop | PowerAction::ForceStop, Some(Stopped)) => {
@@ -212,6 +220,7 @@ pub(crate) async fn set_power(
             }
             _ => {}
         }
+
         backoff.wait(|| format!("`{path}` has not reached the requested power state")).await?;
     }
 }

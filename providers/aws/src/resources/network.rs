@@ -285,16 +285,19 @@ impl<'a> Inspection<'a> {
             });
         };
         aws.cache_id(path, VPC, &vpc.id);
+
         let mut this = Self { aws, status: aws.status(vpc), needed: [vpc.id.as_str()].into() };
         this.status.require(vpc.inner.state() != Some(&VpcState::Pending), "it is being created");
         this.status.require(vpc.label.state().is_some(), "its `castrum-state` tag is missing");
         let layout = Layout::new(vpc.label.state().unwrap_or_default(), aws.settings.gateways, parts);
         let incomplete = vpc.label.spec().is_none().then(|| aws.status(vpc));
+
         let vpc = vpc.id.as_str();
         let gateway = this.need(GATEWAY, parts.gateway(vpc));
         let is_attached = gateway.is_none_or(|gateway| attached_vpc(&gateway.inner) == Some(vpc));
         this.status.require(is_attached, "its internet gateway is detached");
         let table = this.need(PUBLIC_TABLE, parts.table(PUBLIC_TABLE, vpc));
+
         let mut nats = BTreeMap::new();
         for zone in &layout.public {
             let [part, nat_part, address] =
@@ -309,11 +312,13 @@ impl<'a> Inspection<'a> {
                 nats.extend(nat.map(|nat| (zone, nat.id.as_str())));
             }
         }
+
         for (zone, nat_zone) in &layout.private {
             let [part, table] = [PRIVATE_SUBNET, PRIVATE_TABLE].map(|prefix| format!("{prefix}{zone}"));
             let table = this.need(&table, parts.table(&table, vpc));
             this.subnet(&part, parts.subnet(&part, vpc), table, nats.get(nat_zone).copied());
         }
+
         // A list of all that an interrupted creation lacks would only be noise.
         this.status = incomplete.unwrap_or(this.status);
         Some(this)

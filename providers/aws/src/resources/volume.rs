@@ -59,6 +59,7 @@ pub(crate) fn create_call(aws: &Aws, path: &ResourcePath, spec: &VolumeSpec) -> 
 pub(crate) async fn ensure(aws: &Aws, request: &EnsureRequest, spec: &VolumeSpec) -> Result<Change, Failure> {
     let path = &request.path;
     let before = aws.volumes(Scope::One(path)).await?;
+
     let create = |token: String| {
         let call = create_call(aws, path, spec).client_token(token);
         Box::pin(async { Ok(call.send().await.tolerate("CreateVolume", TOKEN_MISMATCH)?.is_some()) })
@@ -67,12 +68,14 @@ pub(crate) async fn ensure(aws: &Aws, request: &EnsureRequest, spec: &VolumeSpec
         Some(volume) => volume.clone(),
         None => aws.create_with_token(path, VOLUME, create, || aws.volumes(Scope::One(path))).await?,
     };
+
     for other in &before {
         if other.id != volume.id {
             require_disposable(other)?;
             delete(aws, &other.id).await?;
         }
     }
+
     let size = volume.inner.size().unwrap_or_default();
     let zone = volume.inner.availability_zone().unwrap_or_default();
     if volume.inner.state() == Some(&VolumeState::Error) {
@@ -88,6 +91,7 @@ pub(crate) async fn ensure(aws: &Aws, request: &EnsureRequest, spec: &VolumeSpec
         return Err(invalid(format!("`{path}` has {size} GiB and cannot shrink"))
             .with_hint("restore its size in the blueprint"));
     }
+
     let has_grown = grow(aws, &volume.id, size, spec.size_gib).await?;
     let is_retagged = aws.retag(&volume, aws.final_tags(request, VOLUME)).await?;
     Ok(change_of(before.is_empty(), has_grown || is_retagged || before.len() > 1))

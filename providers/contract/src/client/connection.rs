@@ -173,6 +173,7 @@ async fn read_lines(
             end => break end.err(),
         }
     };
+
     let failure = match violation {
         Some(text) => {
             handle.kill();
@@ -180,6 +181,7 @@ async fn read_lines(
         }
         None => shared.context.transient(&handle.wait_for_exit().await),
     };
+
     let pending = {
         let mut state = shared.state();
         state.close_reason = Some(failure.clone());
@@ -189,6 +191,7 @@ async fn read_lines(
     for caller in pending.into_values() {
         let _ = caller.result.send(Err(failure.clone()));
     }
+
     // Reap the process, including one that was killed for a protocol violation.
     handle.wait_for_exit().await;
 }
@@ -248,6 +251,7 @@ impl Connection {
     ) -> Result<(Arc<Self>, HelloResponse), Failure> {
         let ProcessPipes { reader, mut writer, mut handle } = launcher.launch(context).await?;
         let mut reader = BufReader::new(reader);
+
         let exchange = async {
             // Ignore write errors: reading the output shows whether the process has exited.
             let _ = writer.write_all(encode(&ClientMessage::Hello(hello)).as_bytes()).await;
@@ -265,6 +269,7 @@ impl Connection {
             let exit = handle.wait_for_exit().await;
             return Err(context.transient(&format!("did not complete the handshake; it {exit}")));
         };
+
         if response.contract != CONTRACT_VERSION {
             let text = format!(
                 "{} implements contract version {}, but this Castrum implements version {CONTRACT_VERSION}",
@@ -272,6 +277,7 @@ impl Connection {
             );
             return Err(context.failure(FailureClass::Unsupported, &text).with_hint(VERSION_HINT));
         }
+
         let state = State { pending: BTreeMap::new(), close_reason: None, last_message_at: Instant::now() };
         let shared = Arc::new(Shared { context: context.clone(), state: state.into(), kill: Notify::new() });
         let (outbox, lines) = unbounded_channel();
@@ -313,6 +319,7 @@ impl Connection {
         if line.len() > LINE_LIMIT {
             return Err(context.invalid("cannot be sent this request, which exceeds the message size limit"));
         }
+
         let (sender, mut receiver) = oneshot::channel();
         let sent = {
             let mut state = self.shared.state();
@@ -324,6 +331,7 @@ impl Connection {
         };
         let _pending_call = PendingCall { connection: self, id };
         let _ = self.outbox.send(line);
+
         match timeout(deadline + GRACE, &mut receiver).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(context.transient("closed the connection before responding")),

@@ -157,6 +157,7 @@ async fn forward_log(stderr: ChildStderr, last_lines: watch::Sender<VecDeque<Str
             // Log the part that fits. The remainder is read as further lines.
             Err(LineError::TooLong(_)) => std::mem::take(&mut line),
         };
+
         let text = context.redactor.redact(&String::from_utf8_lossy(&read));
         if !text.is_empty() {
             if let Some(warning) = text.strip_prefix("warning: ") {
@@ -164,6 +165,7 @@ async fn forward_log(stderr: ChildStderr, last_lines: watch::Sender<VecDeque<Str
             } else {
                 tracing::info!(provider = &*context.name, "{text}");
             }
+
             last_lines.send_modify(|lines| {
                 if lines.len() == LAST_LINES {
                     lines.pop_front();

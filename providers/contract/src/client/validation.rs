@@ -22,6 +22,7 @@ pub async fn validate(
 ) -> Result<Validation, Failure> {
     let context = LogContext::new(launcher);
     let mut pipes = launcher.launch(&context).await?;
+
     let hello = Hello::new(ClusterId::from_bytes([0; 6]), site.clone(), request.settings.clone());
     let message = ClientMessage::Validate { hello: &hello, validate: WireValidationRequest::new(request) };
     let exchange = async {
@@ -39,11 +40,13 @@ pub async fn validate(
         }
     };
     let response = timeout(CallTimeouts::default().handshake, exchange).await.ok().flatten();
+
     drop(pipes.writer);
     let exit = pipes.handle.wait_for_exit().await;
     let Some(response) = response else {
         return Err(context.transient(&format!("sent no valid response and {exit}")));
     };
+
     let mut validation = match serde_json::from_value(response.clone()) {
         Ok(HelloRejection { failure }) if failure.class == FailureClass::Invalid => {
             let problem = SettingProblem { path: Vec::new(), message: failure.message, hint: failure.hint };
@@ -55,6 +58,7 @@ pub async fn validate(
         Err(_) => serde_json::from_value(response)
             .map_err(|_| context.failure(FailureClass::Unsupported, "does not implement validation"))?,
     };
+
     let site_problems = validation.problems.iter_mut().chain(&mut validation.isolated);
     let host_problems = validation.host_problems.values_mut().chain(validation.host_warnings.values_mut());
     for problem in site_problems.chain(host_problems.flatten()) {

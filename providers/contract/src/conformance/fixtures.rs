@@ -25,15 +25,18 @@ pub(super) fn one_of_each(
 ) -> Vec<(&'static str, ResourceSpec)> {
     let Attachments { network, firewall, .. } = attachments(kinds, false);
     let zones: Vec<String> = zone.iter().filter(|_| firewall.is_some()).cloned().collect();
+
     let rule = |from, port: Port| FirewallRule { to: Role::PublicAgent, from, ports: port.into() };
     let rules = vec![
         rule(TrafficSource::Nodes, PORT),
         rule(TrafficSource::LoadBalancer, PORT),
         rule(TrafficSource::Admin, Port { number: 22, ..PORT }),
     ];
+
     let layout = NetworkSpec { nodes: 8, cidr: None, zones: zones.clone(), egress: firewall.is_some() };
     let role = Role::PublicAgent;
     let ports = vec![PORT];
+
     vec![
         (RELEASE, ResourceSpec::Image(ImageSpec { source, ..ImageSpec::of_release(RELEASE) })),
         (NETWORK, ResourceSpec::Network(layout)),
@@ -79,6 +82,7 @@ impl TestedProvider<'_> {
         let Some((node, existing)) = self.suite.config.nodes.get(number) else {
             return Err(skipped(format!("the check needs {} machines", number + 1)));
         };
+
         let attached = attachments(&capabilities.kinds, number == 0);
         let own_image = capabilities.kinds.contains(&ResourceKind::Image).then(|| RELEASE.to_owned());
         let grows = updated && !capabilities.immutable.contains(&MachineProperty::Memory);
@@ -98,6 +102,7 @@ impl TestedProvider<'_> {
             group_settings: self.suite.config.group_settings.get(node).cloned().unwrap_or_default(),
             host: self.suite.config.hosts.get(node).cloned(),
         };
+
         let user_data = capabilities.user_data.then(|| self.suite.user_data("first"));
         let request = self.suite.request(node.as_str(), ResourceSpec::Machine(Box::new(spec)));
         Ok(EnsureRequest { user_data, ..request })

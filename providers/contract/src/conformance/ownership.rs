@@ -121,6 +121,7 @@ impl Suite<'_> {
     pub(super) async fn failure_classes(&self) -> CheckResult {
         let instance = self.open().await?;
         let mut checked = 0;
+
         if let Some(power) = instance.provider.power() {
             let missing = self.path(ResourceKind::Machine, "never-made");
             let results = [
@@ -134,6 +135,7 @@ impl Suite<'_> {
                 checked += 1;
             }
         }
+
         if let Ok(offline) = self.unreachable().await {
             let request = offline.machine(0, false)?;
             let result = offline.record(offline.provider.ensure(&request).await);
@@ -142,6 +144,7 @@ impl Suite<'_> {
             require(classified, format!("the backend is unreachable, but `ensure` returned {result:?}"))?;
             checked += 1;
         }
+
         if checked > 0 { Ok(()) } else { Err(skipped("no failure can be provoked with this provider")) }
     }
 }

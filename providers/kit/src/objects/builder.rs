@@ -81,12 +81,14 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
                 return Err(failure);
             }
         };
+
         if let Phase::Failed(failure) = &created.phase {
             return Err(discard(self.api, self.path, &created, failure).await);
         }
         if desired.object_type.is_unique() {
             return Ok(created);
         }
+
         // A concurrent call may have created the object too. A call that sees both deletes its own unless that sorts first.
         // A call that saw only its own keeps it, so the first one must give way too if the other does not disappear.
         let mut backoff = Backoff::new();
@@ -113,6 +115,7 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
         self.progress().has_changed = true;
         let path = self.path;
         let updated = self.api.update(existing, desired).await?;
+
         let hint = match path.kind {
             ResourceKind::Machine => "run `castrum node replace` to create a new machine with the same name",
             _ => {
@@ -221,26 +224,31 @@ pub(super) async fn ensure<A: ObjectApi + Cloud>(
     let existing = settled_objects(api, path).await?;
     require_unambiguous(path, &existing)?;
     let is_new = !existing.iter().any(|object| object.object_type == main_type);
+
     // An instance or volume that failed before its record was written has never held data.
     for object in existing.iter().filter(|object| may_hold_data(path.kind, object)) {
         if let (Phase::Failed(failure), None) = (&object.phase, Record::read(&object.labels)) {
             return Err(discard(api, path, object, failure).await);
         }
     }
+
     let progress = Mutex::new(Progress { ensured: Vec::new(), has_changed: false });
     let builder = Builder { api, path, existing, progress };
     api.build(request, &builder).await?;
     let ensured = std::mem::take(&mut builder.progress().ensured);
+
     let is_needed = |object: &Object<A::Type>| {
         ensured.iter().any(|needed| (needed.object_type, &needed.id) == (object.object_type, &object.id))
     };
     let surplus: Vec<_> = builder.existing.iter().filter(|object| !is_needed(object)).cloned().collect();
     delete_all(api, &surplus).await?;
+
     let main = ensured.iter().find(|object| object.object_type == main_type);
     let main = main.ok_or_else(|| invalid(format!("the provider built no {main_type} for `{path}`")))?;
     let others = ensured.iter().filter(|object| !std::ptr::eq(*object, main));
     let mut has_changed =
         try_join_all(others.map(|object| builder.relabel(object, None))).await?.contains(&true);
+
     // Write the record last: it marks the whole resource as up to date.
     let record = Record { spec: request.spec.digest(), state: state(api.site(), path.kind, &ensured)? };
     has_changed |= builder.relabel(main, Some(&record)).await?;

@@ -66,9 +66,11 @@ fn status<A: ObjectApi + Cloud>(
             .first()
             .map(|first| StatusBuilder::remnant(&path, &first.id, first.object_type).build()));
     };
+
     let site = api.site();
     let record = Record::read(&main.labels);
     let mut status = StatusBuilder::new(path, &main.id, record.as_ref().map(|record| record.spec.clone()));
+
     let mut seen = BTreeSet::new();
     for Object { object_type, id, name, labels, phase, .. } in objects {
         let is_duplicate = !seen.insert((object_type, name));
@@ -82,11 +84,13 @@ fn status<A: ObjectApi + Cloud>(
             Phase::Failed(failure) => status.add_problem(format!("its {object_type} has failed: {failure}")),
         }
     }
+
     let lacks_tags = |object: &Object<A::Type>| {
         object.object_type.has_mutable_labels()
             && site.settings.tags.iter().any(|(key, value)| object.labels.get(key) != Some(value))
     };
     status.require(!objects.iter().any(lacks_tags), "its tags differ from the site's `tags` setting");
+
     match record {
         None => status.add_problem("its creation is not complete"),
         Some(record) => {
@@ -102,6 +106,7 @@ fn status<A: ObjectApi + Cloud>(
             }
         }
     }
+
     let mut status = status.build();
     api.describe(&mut status, objects)?;
     Ok(Some(status))

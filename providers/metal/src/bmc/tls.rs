@@ -60,6 +60,7 @@ impl ServerCertVerifier for Verifier {
                 }
             },
         };
+
         let message = format!("the certificate {problem}; its SHA-256 fingerprint is {fingerprint}");
         let hint = "compare the fingerprint with the one that the BMC shows, then set `bmc.certificateSha256` to it; \
             for a private CA, set `SSL_CERT_FILE` instead";

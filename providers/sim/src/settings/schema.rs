@@ -19,6 +19,7 @@ pub(super) fn site() -> Value {
             ("refusal", text("The reason with which `plan` refuses to update it.")),
         ],
     );
+
     object(
         "The timing, limits and faults of a simulated site.",
         [
@@ -93,6 +94,7 @@ fn faults() -> Value {
     let mut freeze =
         object("When the node hangs.", [("after", count("Milliseconds after the machine's creation."))]);
     freeze["required"] = json!(["after"]);
+
     object(
         "The faults to inject.",
         [

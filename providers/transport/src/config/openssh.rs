@@ -32,10 +32,12 @@ impl OpenSsh {
         arguments.extend(user.map(|user| format!("-l{user}")));
         arguments.extend(port.map(|port| format!("-p{port}")));
         arguments.extend(["--".to_owned(), name.to_owned()]);
+
         let outputs = || self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(text) = outputs().get(&arguments) {
             return Ok(parse_output(text));
         }
+
         let mut command = Command::new("ssh");
         if let Some(file) = &self.file {
             command.arg("-F").arg(file);
@@ -47,6 +49,7 @@ impl OpenSsh {
         if !output.status.success() {
             return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
         }
+
         let text = String::from_utf8_lossy(&output.stdout);
         outputs().insert(arguments, text.to_string());
         Ok(parse_output(&text))

@@ -32,6 +32,7 @@ impl ClientConfig {
             let location = || format!("{}:{}", path.display(), number + 1);
             let invalid = |reason: String| SshError::Config { location: location(), reason };
             let Some((keyword, arguments)) = split_line(line).map_err(invalid)? else { continue };
+
             match keyword.as_str() {
                 "host" => {
                     let host = Condition { criterion: "alias".to_owned(), patterns: arguments };
@@ -140,6 +141,7 @@ fn split_arguments(text: &str) -> Result<Vec<String>, String> {
     let mut argument: Option<String> = None;
     let mut quote = None;
     let mut chars = text.chars().peekable();
+
     while let Some(c) = chars.next() {
         let quoted = quote.is_some();
         match c {
@@ -157,6 +159,7 @@ fn split_arguments(text: &str) -> Result<Vec<String>, String> {
             c => argument.get_or_insert_default().push(c),
         }
     }
+
     if quote.is_some() {
         return Err("a quotation mark is not closed".to_owned());
     }

@@ -208,6 +208,7 @@ impl Session {
         // After the time limit, the login starts without a permit, so that its own error is reported.
         let is_indirect = !route.jumps.is_empty() || route.proxy_command.is_some();
         let permit = if is_indirect { timeout(time_limit, JUMP_LOGINS.acquire()).await.ok() } else { None };
+
         let (mut stream, proxy_log): (Option<Box<dyn ByteStream>>, _) = match (tunnel, &route.proxy_command) {
             (Some(tunnel), _) => (Some(Box::new(tunnel)), None),
             (None, Some(command)) => {
@@ -217,6 +218,7 @@ impl Session {
             }
             (None, None) => (None, None),
         };
+
         let phase = watch::Sender::new(Phase::Connecting(route.last.target.to_string()));
         let deadline = Instant::now() + time_limit;
         let work = async {
@@ -228,6 +230,7 @@ impl Session {
                 };
                 via = Some(prove_host_key(jump, &hop.policy).await?);
             }
+
             // The logins to jump hosts are done, except for one that a `ProxyCommand` may make by itself.
             let _permit = permit.filter(|_| route.jumps.is_empty());
             match (stream, last_hop) {
@@ -235,6 +238,7 @@ impl Session {
                 (stream, _) => open_hop(&route.last, stream, via, &phase).await,
             }
         };
+
         // Box the large handshake future so that it does not bloat every caller's future.
         let mut work = work.boxed();
         let mut after = time_limit;
@@ -245,6 +249,7 @@ impl Session {
             result = timeout(3 * time_limit, &mut work).await;
         }
         drop(work);
+
         let result = result
             .unwrap_or_else(|_| Err(SshError::TimedOut { operation: phase.borrow().describe(), after }));
         match (result, proxy_log) {

@@ -110,6 +110,7 @@ impl Session {
 
     async fn run(&self, command: &str, stdin: Stdin, limits: &Limits) -> Result<Output, SshError> {
         let (mut reader, writer) = self.launch(command).await?;
+
         let mut stdout = Vec::new();
         let mut stderr = Vec::new();
         let mut status = None;
@@ -119,6 +120,7 @@ impl Session {
             buffer.extend_from_slice(&data[..kept]);
             truncated |= kept < data.len();
         };
+
         let mut feeding = pin!(writer.feed(stdin));
         let mut fed = false;
         loop {
@@ -135,6 +137,7 @@ impl Session {
                 }
             }
         }
+
         let status = status.ok_or_else(|| self.lost())?;
         Ok(Output { status, stdout: stdout.into(), stderr: stderr.into(), truncated })
     }

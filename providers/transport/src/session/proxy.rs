@@ -29,6 +29,7 @@ pub(super) struct ProxyLog {
 pub(super) fn spawn(command: &str, target: &Target) -> Result<(Box<dyn ByteStream>, ProxyLog), SshError> {
     let address = target.to_string();
     let failed = |reason| SshError::ProxyCommand { address: address.clone(), reason };
+
     let shell = std::env::var("SHELL").ok().filter(|shell| !shell.is_empty());
     let shell = shell.as_deref().unwrap_or("/bin/sh");
     let mut child = Command::new(shell)
@@ -44,6 +45,7 @@ pub(super) fn spawn(command: &str, target: &Target) -> Result<(Box<dyn ByteStrea
     else {
         return Err(failed("its pipes are not open".to_owned()));
     };
+
     let (sender, receiver) = watch::channel(Vec::new());
     // Read for the whole session, because a full pipe would block the command.
     tokio::spawn(async move {
@@ -55,6 +57,7 @@ pub(super) fn spawn(command: &str, target: &Target) -> Result<(Box<dyn ByteStrea
             });
         }
     });
+
     let stream = tokio::io::join(ProxyOutput { stdout, _child: child }, stdin);
     Ok((Box::new(stream), ProxyLog { address, stderr: receiver }))
 }

@@ -63,6 +63,7 @@ pub(crate) fn present(permissions: &[IpPermission]) -> Vec<(Rule, bool)> {
             let ours = description.is_some_and(|text| text.starts_with(RULE_DESCRIPTION));
             rules.extend(source.map(|source| (Rule { protocol, from, to, source }, ours)));
         };
+
         for range in permission.ip_ranges() {
             add(range.cidr_ip.clone().map(Source::V4), range.description());
         }

@@ -91,9 +91,11 @@ pub(crate) async fn list(aws: &Aws, scope: Scope<'_>) -> Result<Balancers, Failu
             pages.try_collect().await.classify("DescribeTargetGroups")
         },
     )?;
+
     let has_prefix = |name: Option<&str>| name.is_some_and(|name| name.starts_with(&prefix));
     balancers.retain(|balancer| has_prefix(balancer.load_balancer_name()));
     targets.retain(|group| has_prefix(group.target_group_name()));
+
     let arns = balancers.iter().filter_map(LoadBalancer::load_balancer_arn);
     let arns: Vec<String> =
         arns.chain(targets.iter().filter_map(TargetGroup::target_group_arn)).map(str::to_owned).collect();
@@ -105,6 +107,7 @@ pub(crate) async fn list(aws: &Aws, scope: Scope<'_>) -> Result<Balancers, Failu
         let label = labels.get(&id)?;
         (found?.strip_suffix(suffix)? == name(&aws.site.cluster, &label.path)).then(|| (label.clone(), id))
     };
+
     let balancers = balancers.into_iter().filter_map(|inner| {
         Some((ours(inner.load_balancer_arn.clone(), inner.load_balancer_name(), "")?, inner))
     });
@@ -112,6 +115,7 @@ pub(crate) async fn list(aws: &Aws, scope: Scope<'_>) -> Result<Balancers, Failu
         let listeners = listeners(aws, &id).await?;
         Ok::<_, Failure>(OwnedObject { label, id, inner: Balancer { inner, listeners } })
     });
+
     let targets = targets.into_iter().filter_map(|inner| {
         let suffix = format!("-{}", port_suffix(inner.protocol(), inner.port()));
         Some((ours(inner.target_group_arn.clone(), inner.target_group_name(), &suffix)?, inner))
@@ -120,6 +124,7 @@ pub(crate) async fn list(aws: &Aws, scope: Scope<'_>) -> Result<Balancers, Failu
         let machines = members(aws, &id).await?;
         Ok::<_, Failure>(OwnedObject { label, id, inner: Targets { inner, machines } })
     });
+
     let (balancers, targets) = tokio::try_join!(try_join_all(balancers), try_join_all(targets))?;
     Ok(Balancers { balancers, targets })
 }

@@ -85,8 +85,10 @@ pub(super) fn check(
     if instance.label.is_pending() {
         return;
     }
+
     let mut require = |digest: String, problem| status.require(is_recorded(instance, &digest), problem);
     require(digest("group", groups_of(&instance.inner)), "its security groups differ from the declared one");
+
     if let Some(addresses) = related.addresses {
         let held = addresses.iter().filter(|address| address.inner.instance_id() == Some(&instance.id));
         require(
@@ -94,12 +96,14 @@ pub(super) fn check(
             "its public address differs from the declared one",
         );
     }
+
     if let Some(volumes) = related.volumes {
         let own = volumes_of(&instance.inner)
             .into_iter()
             .filter(|id| volumes.iter().any(|volume| volume.id == *id));
         require(digest("volumes", own), "its volumes differ from the declared ones");
     }
+
     if let Some(balancers) = related.balancers {
         let groups = balancers.targets.iter();
         let joined =
@@ -123,6 +127,7 @@ pub(super) async fn resolve(
             invalid(format!("`{path}` needs a zone and a firewall")).with_hint("set the site's `zones`")
         );
     };
+
     let mut ids = AttachmentIds {
         subnet: aws.subnet_id(attached.network.as_deref(), zone, aws.site.options(spec).is_public).await?,
         group: aws.resolve(ResourceKind::Firewall, firewall, &Members::Machines(spec.role).part()).await?,

@@ -36,16 +36,19 @@ pub(crate) async fn create_call(
     let options = aws.site.options(spec);
     let instance_type = aws.site.machine_type(aws, spec).await?;
     let image = images::of_machine(aws, spec).await?;
+
     let root = images::root_volume_of(aws, &image).await?;
     let disk =
         EbsBlockDevice::builder().volume_type(VolumeType::Gp3).encrypted(true).delete_on_termination(true);
     let disk = disk.volume_size(gib(spec.size.disk_gib).max(root.gib)).build();
+
     let interface = InstanceNetworkInterfaceSpecification::builder()
         .device_index(0)
         .set_subnet_id(subnet)
         .set_groups(group.map(|id| vec![id]))
         .associate_public_ip_address(options.is_public)
         .delete_on_termination(true);
+
     // With a hop limit of 1, a container behind a bridge gets no session token, and so no instance credentials.
     let metadata = InstanceMetadataOptionsRequest::builder()
         .http_endpoint(InstanceMetadataEndpointState::Enabled)
@@ -54,6 +57,7 @@ pub(crate) async fn create_call(
     let profile = options.identity.map(|name| IamInstanceProfileSpecification::builder().name(name).build());
     let market =
         options.spot.then(|| InstanceMarketOptionsRequest::builder().market_type(MarketType::Spot).build());
+
     let mut tags = vec![
         pending(ResourceType::Instance, aws.tags(path, INSTANCE)),
         tagged(ResourceType::Volume, &aws.tags(path, "root-disk")),
@@ -62,6 +66,7 @@ pub(crate) async fn create_call(
     tags.extend(
         options.spot.then(|| tagged(ResourceType::SpotInstancesRequest, &aws.tags(path, "spot-request"))),
     );
+
     Ok(aws
         .ec2
         .run_instances()
@@ -137,6 +142,7 @@ async fn try_token(
     if launched.as_ref().is_some_and(|instance| !is_alive(instance)) {
         return Ok(None);
     }
+
     let has_token = |instance: &OwnedObject<Instance>| instance.inner.client_token() == Some(token);
     let is_missing = |all: &Vec<OwnedObject<Instance>>| live(all).is_empty() && !all.iter().any(has_token);
     let listed = aws.relist_while(is_missing, || aws.instances(Scope::One(path))).await?;
@@ -147,6 +153,7 @@ async fn try_token(
             return Err(not_listed(INSTANCE, path));
         }
     }
+
     match listed.iter().filter(|instance| launched.is_some() && has_token(instance)).find_map(launch_failure)
     {
         Some(failure) => Err(failure),

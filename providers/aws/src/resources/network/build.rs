@@ -178,6 +178,7 @@ impl Builder<'_> {
         let subnets =
             self.aws.owned(Scope::One(self.path), all, |subnet| (subnet.tags(), subnet.subnet_id()));
         let parts = Parts { subnets, ..self.before.clone() };
+
         let network = self.vpc.inner.cidr_block().and_then(parse_cidr);
         let mut steps = Vec::new();
         for (prefix, zones) in [
@@ -194,6 +195,7 @@ impl Builder<'_> {
                 steps.push(self.subnet(part, zone, existing, range.map(|range| range.to_string())));
             }
         }
+
         all_ok(join_all(steps).await).map(drop)
     }
 
@@ -210,10 +212,12 @@ impl Builder<'_> {
         if let Some(subnet) = existing {
             return self.keep(&part, subnet).await;
         }
+
         let range = range.ok_or_else(|| {
             invalid(format!("`{path}` has no free address range for its {part}"))
                 .with_hint("list fewer `zones`")
         })?;
+
         let call = aws.ec2.create_subnet().vpc_id(&self.vpc.id).availability_zone(zone).cidr_block(range);
         let call = call.tag_specifications(pending(ResourceType::Subnet, aws.tags(path, &part)));
         let create = Box::pin(async { Ok(call.send().await.classify("CreateSubnet").map(drop)?) });
@@ -229,6 +233,7 @@ impl Builder<'_> {
         let aws = self.aws;
         let path = self.path;
         let vpc = self.vpc.id.as_str();
+
         let create = |token: String| {
             let tags = pending(ResourceType::RouteTable, aws.tags(path, &part));
             let call = aws.ec2.create_route_table().vpc_id(vpc).tag_specifications(tags).client_token(token);
@@ -238,11 +243,13 @@ impl Builder<'_> {
             let tables = aws.route_tables(Scope::Part(path, &part)).await?.into_iter();
             Ok(tables.filter(|table| table.inner.vpc_id() == Some(vpc)).collect())
         };
+
         let table = match self.before.table(&part, vpc) {
             Some(table) => table.clone(),
             None => aws.create_with_token(path, &part, create, list).await?,
         };
         self.keep(&part, &table).await?;
+
         self.default_route(&table, &target).await?;
         for subnet in &subnets {
             if !is_associated(&table.inner, subnet) {
@@ -303,15 +310,18 @@ impl Builder<'_> {
         let subnet = self.id(PUBLIC_SUBNET, zone);
         let [part, address_part] = [NAT, NAT_ADDRESS].map(|prefix| format!("{prefix}{zone}"));
         let existing = self.before.nat(&subnet);
+
         let address = match self.before.address(&address_part, existing) {
             Some(address) => address.clone(),
             None => address::allocate(aws, path, &address_part).await?,
         };
         self.keep(&address_part, &address).await?;
+
         let nat = match existing {
             Some(nat) => nat.clone(),
             None => Box::pin(self.create_nat(&part, &subnet, &address.id)).await?,
         };
+
         let mut current = Some(nat.inner.clone());
         let mut backoff = Backoff::new();
         loop {
@@ -343,15 +353,18 @@ impl Builder<'_> {
         };
         let dead: BTreeSet<_> =
             list().await?.into_iter().filter(|nat| !is_live(&nat.inner)).map(|nat| nat.id).collect();
+
         for attempt in 0..MAX_TOKEN_ATTEMPTS {
             let call = aws.ec2.create_nat_gateway().subnet_id(subnet).allocation_id(address);
             let call = call.tag_specifications(pending(ResourceType::Natgateway, aws.tags(path, part)));
             let call = call.client_token(format!("{}{attempt}", aws.token_prefix(path, part)));
             let response = call.send().await.tolerate("CreateNatGateway", TOKEN_MISMATCH)?;
+
             let id = response.and_then(|response| response.nat_gateway?.nat_gateway_id);
             let Some(id) = id.filter(|id| !dead.contains(id) && !aws.cache().deleted_ids.contains(id)) else {
                 continue;
             };
+
             let is_missing = |nats: &Vec<OwnedObject<NatGateway>>| nats.iter().all(|nat| nat.id != id);
             let nat = aws.relist_while(is_missing, list).await?.into_iter().find(|nat| nat.id == id);
             if let Some(nat) =
@@ -360,6 +373,7 @@ impl Builder<'_> {
                 return Ok(nat);
             }
         }
+
         Err(not_listed(part, path))
     }
 }

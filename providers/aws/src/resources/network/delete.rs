@@ -44,6 +44,7 @@ async fn dependents(aws: &Aws, path: &ResourcePath, vpc: &str) -> Result<Depende
         aws.describe_route_tables(vec![in_vpc()]),
         aws.tagged_nat_gateways(Scope::One(path)),
     )?;
+
     // The interface of a NAT gateway has no tags, but its description ends with the gateway's ID.
     let mut own_ids: Vec<_> = nats.into_iter().map(|nat| nat.id).collect();
     own_ids.extend(aws.cache().deleted_ids.clone());
@@ -52,6 +53,7 @@ async fn dependents(aws: &Aws, path: &ResourcePath, vpc: &str) -> Result<Depende
     });
     groups.retain(|group| group.group_name() != Some("default"));
     tables.retain(|table| table.associations().iter().all(|link| link.main() != Some(true)));
+
     let subnets = subnets.iter().map(|subnet| aws.dependent("subnet", subnet.subnet_id(), subnet.tags()));
     let tables =
         tables.iter().map(|table| aws.dependent("route table", table.route_table_id(), table.tags()));

@@ -115,6 +115,7 @@ impl Client {
         let (StatusCode::ACCEPTED, Some(monitor)) = (reply.status, reply.header(&LOCATION)) else {
             return Ok(());
         };
+
         loop {
             let progress = self.read(monitor).await?;
             // A BMC may delete the monitor of a finished task.
@@ -122,6 +123,7 @@ impl Client {
                 return Ok(());
             }
             progress.check()?;
+
             let task: Task = serde_json::from_str(&progress.body).unwrap_or_default();
             match (task.state.as_deref(), task.health.as_deref()) {
                 (Some("Exception" | "Killed" | "Cancelled"), _) | (Some("Completed"), Some("Critical")) => {

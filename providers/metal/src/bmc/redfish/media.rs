@@ -50,11 +50,13 @@ async fn request_insertion(client: &Client, drive: &Drive, image_url: &str) -> R
         change.inserted = Some(true);
         change.write_protected = Some(true);
     }
+
     loop {
         let reply = match &drive.body.actions.insert {
             Some(action) => client.post(&action.target, &change).await?,
             None => client.patch(drive, &change).await?,
         };
+
         let names = |parameter| reply.is_refusal() && reply.complains_about(parameter);
         if change.transfer_protocol_type.is_none() && names("TransferProtocolType") {
             change.transfer_protocol_type = Some("HTTP");
