@@ -55,11 +55,13 @@ pub async fn bundle(
     if let Some(blob) = cache.cached_bundle(&key) {
         return Ok(blob);
     }
+
     let start = Progress { artifact: component.to_string(), stage: Stage::Unpack, done: 0, total: 0 };
     let (progress_tx, mut progress_rx) = watch::channel(start);
     let work =
         BundleJob { cache: cache.clone(), spec: spec.clone(), packages: packages.to_vec(), progress_tx };
     let mut task = tokio::task::spawn_blocking(move || work.build(&key));
+
     loop {
         tokio::select! {
             result = &mut task => {
@@ -109,6 +111,7 @@ fn cache_key(spec: &ArtifactSpec, packages: &[LockedPackage]) -> Digest {
         is_layer: bool,
         packages: Vec<&'a Digest>,
     }
+
     let inputs = BundleInputs {
         format: FORMAT,
         zstd: zstd::zstd_safe::version_number(),
@@ -136,22 +139,26 @@ impl BundleJob {
         let staging = self.cache.staging()?;
         let spool_error = |source| ArtifactError::Spool { source };
         let new_spool = || tempfile::tempfile_in(staging.path()).map_err(spool_error);
+
         let mut tree = self.build_tree(new_spool()?)?;
         let glibc = self.provide_libraries(&mut tree)?;
         let (mut nodes, mut spool) = tree.finish();
         if nodes.is_empty() {
             return Err(ArtifactError::Empty { component: self.name() });
         }
+
         if let Some(image) = &self.spec.image {
             let archive = oci::archive(image, self.spec.architecture, &nodes, &spool).map_err(spool_error)?;
             (nodes, spool) =
                 single_file_tree(&image.name, oci::FILE_NAME, 0o644, &archive, new_spool()?)?.finish();
         }
+
         let total = pack::total_bytes(&nodes);
         let staged = staging.file()?;
         let mut on_progress = |done| self.report_progress(Stage::Pack, done, total).map_err(io::Error::other);
         let written = pack::write(&nodes, &spool, HashingWriter::new(staged.as_file()), &mut on_progress);
         let written = written.map_err(|source| self.write_error(source, staged.path()))?;
+
         let (digest, size) = written.finish();
         let blob = self.cache.store(staged, digest, size)?;
         self.cache.record_result(&glibc_key(&blob.digest), &glibc)?;

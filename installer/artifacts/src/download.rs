@@ -69,6 +69,7 @@ impl Downloader {
                 AttemptError::Transient(detail)
             }
         };
+
         let build = || {
             let _ = rustls::crypto::ring::default_provider().install_default();
             let builder = Client::builder().user_agent(concat!("castrum/", env!("CARGO_PKG_VERSION")));
@@ -79,6 +80,7 @@ impl Downloader {
             request = request.basic_auth(user, Some(password));
         }
         let mut response = request.send().await.map_err(network_error)?;
+
         let status = response.status();
         let detail = format!("the server answered {status}");
         match status {
@@ -96,6 +98,7 @@ impl Downloader {
             _ if status.is_server_error() => return Err(AttemptError::Transient(detail)),
             _ => return Err(AttemptError::Permanent(failed(url, detail))),
         }
+
         let write_error = |source| AttemptError::Permanent(ArtifactError::file("write", to)(source));
         let mut file = File::create(to).map_err(write_error)?;
         while let Some(chunk) = response.chunk().await.map_err(network_error)? {

@@ -119,6 +119,7 @@ impl ContainerImage {
     fn write<W: Write>(&self, name: &str, out: W) -> io::Result<W> {
         let mut tar = Builder::new(out);
         let (media_type, root) = self.root_manifest();
+
         let mut written = BTreeSet::new();
         for image in self.platforms.values() {
             for layer in image.lower_layers.iter().filter(|layer| written.insert(layer.blob.digest.clone())) {
@@ -131,6 +132,7 @@ impl ContainerImage {
                 }
             }
         }
+
         let mut manifest = descriptor(media_type, &blob_of(&root));
         manifest["annotations"] = json!({ "io.containerd.image.name": name });
         add_file(

@@ -48,6 +48,7 @@ pub(crate) fn write_tar<W: Write>(
                     builder.append_link(&mut header, path, first)?;
                     continue;
                 }
+
                 let mut header = header(EntryType::Regular, *mode, content.size)?;
                 let counted =
                     ProgressReader { inner: spool.reader(*content), done, on_progress: &mut *on_progress };

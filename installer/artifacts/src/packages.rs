@@ -69,16 +69,19 @@ pub(crate) fn closure<'a>(
 ) -> Result<BTreeMap<&'a str, &'a Paragraph>, String> {
     let virtual_names = provided.iter().filter_map(|name| chosen.get(name)).flat_map(|found| &found.provides);
     let satisfied: BTreeSet<&String> = provided.iter().chain(virtual_names).collect();
+
     let mut found = BTreeMap::new();
     let mut waiting: Vec<&str> = Vec::new();
     for root in roots {
         waiting.push(provider(chosen, root).ok_or_else(|| root.clone())?);
     }
+
     while let Some(name) = waiting.pop() {
         let Some(paragraph) = chosen.get(name) else { continue };
         if found.insert(name, paragraph).is_some() {
             continue;
         }
+
         for group in &paragraph.depends {
             if group.iter().any(|name| satisfied.contains(name)) {
                 continue;

@@ -44,10 +44,12 @@ pub(crate) fn relocate(tree: &mut Tree, architecture: Architecture) -> Result<()
     if libraries.is_empty() {
         return Ok(());
     }
+
     let spool_error = |source| ArtifactError::Spool { source };
     let digests = libraries.iter().map(|(name, content)| Ok((name, digest_of(&mut tree.read(*content))?.0)));
     let id = Digest::of_json(&digests.collect::<io::Result<Vec<_>>>().map_err(spool_error)?);
     let directory = format!("{RUNTIME_DIR}/{}", id.short());
+
     let programs = tree.files().filter(|(_, content, _)| is_dynamic_program(tree.read(*content)));
     let programs: Vec<_> = programs
         .map(|(path, content, package)| (content.id, (path.to_owned(), content, package.to_owned())))
@@ -61,6 +63,7 @@ pub(crate) fn relocate(tree: &mut Tree, architecture: Architecture) -> Result<()
         tree.replace_content(content, &patch(bytes, &directory, architecture).map_err(failed)?)
             .map_err(spool_error)?;
     }
+
     for (name, content) in libraries {
         tree.add_library(format!("{BUNDLE_RUNTIME_DIR}/{}/{name}", id.short()), content);
     }

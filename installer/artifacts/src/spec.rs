@@ -191,12 +191,14 @@ pub fn artifact_specs(
                 ResolvedSource::File(file.clone(), files.get(&file.path).ok_or_else(missing)?.clone())
             }
         };
+
         let mut provided = stack.provided.clone();
         let mut release = None;
         if let Source::Deb(deb) = declared {
             provided.extend(deb.without.iter().cloned());
             release = choice.release_of(name.as_str(), deb.release.as_deref()).map(str::to_owned);
         }
+
         let mut extra = Vec::new();
         if matches!(source, ResolvedSource::Deb(_)) {
             for (package, files) in &component.conda_files {
@@ -206,6 +208,7 @@ pub fn artifact_specs(
                 });
             }
         }
+
         let image = component.image.clone();
         specs.insert(
             name.clone(),

@@ -75,6 +75,7 @@ impl Tool {
             path,
             ..UpstreamFile::default()
         };
+
         let (url, checksums, file) = match self {
             Self::Crane => {
                 let cpu = match architecture {
@@ -103,6 +104,7 @@ impl Tool {
                 )
             }
         };
+
         UpstreamSource {
             file,
             architecture,

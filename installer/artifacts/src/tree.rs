@@ -138,6 +138,7 @@ impl Tree {
         if paths::matches_prefix(BUNDLE_RUNTIME_DIR, &path) {
             return Err(EntryError::Rule("is in the directory that Castrum reserves for libraries"));
         }
+
         self.parents.insert(paths::parent(&path).to_owned());
         if let Some((dir, name)) = path.rsplit_once('/')
             && Architecture::ALL
@@ -150,6 +151,7 @@ impl Tree {
         if self.parents.len().max(self.current.len()).max(self.libraries.len()) > MAX_NODES {
             return Err(EntryError::Rule(TOO_LARGE));
         }
+
         if !self.filter.includes(&path) {
             return Ok(());
         }
@@ -161,6 +163,7 @@ impl Tree {
             }
             *mode &= !SETUID_OR_SETGID;
         }
+
         let origin = self.packages.len().saturating_sub(1);
         let Some((existing, first)) = self.nodes.get(&path) else {
             self.nodes.insert(path, (node, origin));

@@ -127,20 +127,24 @@ fn add_entries(
         |error: io::Error| ArtifactError::Corrupt { package: package.to_owned(), detail: error.to_string() };
     let limit = Cell::new(MAX_HEADER_BYTES);
     let mut archive = tar::Archive::new(LimitedReader { inner: reader, position: 0, limit: &limit });
+
     let mut members = 0_u64;
     for entry in archive.entries().map_err(corrupt)? {
         let mut entry = entry.map_err(corrupt)?;
         members += 1;
+
         // The `size` of a sparse file includes its holes.
         let is_sparse = entry.header().entry_type().is_gnu_sparse();
         let stored = if is_sparse { entry.header().entry_size().map_err(corrupt)? } else { entry.size() };
         limit.set(entry.raw_file_position().saturating_add(stored).saturating_add(MAX_HEADER_BYTES));
+
         if entry.header().entry_type() == EntryType::XGlobalHeader {
             continue;
         }
         let shown = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         add_entry(tree, &mut entry, mapping).map_err(|error| entry_error(package, shown, error))?;
     }
+
     if members == 0 {
         return Err(corrupt(io::Error::other("the file contains no tar entries")));
     }
@@ -189,6 +193,7 @@ fn add_entry(
     if !is_debian && !tree.includes(&path) {
         return Ok(());
     }
+
     let mode = entry.header().mode().map_err(EntryError::Read)?;
     match entry.header().entry_type() {
         // Skips top-level symlinks such as `bin -> usr/bin`, which every node already has.

@@ -169,6 +169,7 @@ impl Frontend for Terminal<'_> {
         if CANCEL.get().is_some_and(Cancel::is_set) {
             return Err(Error::new(ErrorClass::Interrupted, "interrupted"));
         }
+
         let opts = note_opts(self.global, SystemClock.now());
         match request {
             Confirmation::Implied(sentence) => {

@@ -108,6 +108,7 @@ impl PackageIndex {
         let mut choices: VecDeque<&[String]> = VecDeque::new();
         let mut selected = BTreeMap::new();
         let mut satisfied = BTreeSet::new();
+
         loop {
             while let Some(paragraph) = required.pop_front() {
                 if selected.contains_key(&paragraph.name) {
@@ -123,6 +124,7 @@ impl PackageIndex {
                     }
                 }
             }
+
             let Some(group) = choices.pop_front() else { return Ok(selected) };
             if !group.iter().any(|name| satisfied.contains(name)) {
                 required.extend(group.iter().find_map(|name| self.newest(name)));

@@ -15,6 +15,7 @@ use super::{Bundle, BundleCreate, Cli, Command, Format, Node, Plan, Provider, Pr
 pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
     let given = |matches: &ArgMatches, id| matches.value_source(id) == Some(ValueSource::CommandLine);
     let reject = |text: &str, hint: &str| Err(Error::new(ErrorClass::Usage, text).hint(hint));
+
     // Clap lets the values after a subcommand replace those before it.
     let is_variable = |word: &OsString| {
         word.to_str().is_some_and(|word| matches!(word.split('=').next(), Some("--var" | "--var-file")))
@@ -27,6 +28,7 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
             "put all of them after the command",
         );
     }
+
     match &cli.command {
         Command::Init(_)
         | Command::Fmt(_)

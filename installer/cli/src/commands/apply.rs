@@ -79,9 +79,11 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
     let context = load(global)?;
     let terminal = Terminal::approving_plan(global, args.approval);
     let target = target(args.images, &args.components);
+
     if args.os {
         return Ok(summarize(&context, &ops::update_os(&context, &terminal).await?, global));
     }
+
     if !args.preview.check {
         if let Some(result) = ops::upgrade(&context, &terminal, target).await? {
             return Ok(summarize(&context, &result, global));
@@ -95,12 +97,14 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
         }
         return Ok(exit::SUCCESS);
     }
+
     let (pins, plan) = ops::check_upgrade(&context, &terminal, target).await?;
     let changes = Changes::of(&plan);
     match global.output {
         Format::Table => print(&upgrade_text(&pins, changes, &opts(global, plan.now))),
         format => print_json(&upgrade_json(&pins, changes), format),
     }
+
     plan.check()?;
     Ok(if args.preview.detailed_exitcode && !pins.is_empty() { exit::DIFFERENCES } else { exit::SUCCESS })
 }

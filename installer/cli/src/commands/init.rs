@@ -46,6 +46,7 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
     if provider.parse::<SiteName>().is_err() {
         return Err(Error::new(ErrorClass::Usage, format!("`{provider}` is not a valid provider name")));
     }
+
     let groups = match provider {
         "ssh" => EXISTING_HOST_GROUPS,
         "metal" => PHYSICAL_HOST_GROUPS,
@@ -62,6 +63,7 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
     };
     // Nodes of `local` share this machine, so they have no size.
     let groups = if provider == "local" { groups.replace(SIZE, "") } else { groups.to_owned() };
+
     let cloud = |settings: &[&str]| {
         TEMPLATE
             .replace(SITE, CLOUD_SITE)
@@ -93,6 +95,7 @@ fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
         "metal" => TEMPLATE.replace(SITE, METAL_SITE),
         _ => TEMPLATE.to_owned(),
     };
+
     Ok(template
         .replace("@groups@", &groups)
         .replace("@about@", site)

@@ -32,9 +32,11 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     // A slow API must not make the heartbeats look old.
     let now = inspection.preview.clock.now();
     inspection.observe_api(&context).await;
+
     let cluster = view(&context, &inspection);
     note(&context.version_notes(cluster.record));
     note(&inspection.backup_warnings(&context).await);
+
     let only: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     // During a run, nodes are expected to boot and restart.
     let diagnoses = if inspection.is_running {
@@ -43,6 +45,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
         ops::diagnose_nodes(&context, cluster.record, cluster.desired, cluster.observed, now, only.as_ref())
             .await
     };
+
     match (only, global.output) {
         (None, format) => {
             if format == Format::Table {
@@ -194,9 +197,11 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
     let context = load_quietly(global)?;
     let watcher =
         Watcher::open(&context, &Terminal::new(global), Duration::from_secs(args.timeout.into())).await?;
+
     let desired = &watcher.desired;
     let releases: Vec<_> = context.blueprint.software.keys().collect();
     condition.check(desired, &releases).map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
+
     let mut last_message = String::new();
     let mut awaited = "the first observation of the cluster".to_owned();
     let is_met = |health: &ClusterHealth| {
@@ -212,6 +217,7 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
         let text = format!("condition `{condition}` was not met within {} s", args.timeout);
         return Err(Error::new(ErrorClass::TimedOut, text).hint(format!("still waiting for {awaited}")));
     }
+
     if global.output != Format::Table {
         print_json(
             &Document::WaitFor(json::MetCondition { condition: &args.condition, met: true }).to_value(),

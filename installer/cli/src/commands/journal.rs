@@ -31,6 +31,7 @@ pub fn list(global: &Global) -> Result<u8, Error> {
 pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
     let terminal = Terminal::new(global);
     let project = ops::journal_project(&global.file, &global.inputs, &terminal)?;
+
     let node: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     let mut filter = EventFilter { node, ..EventFilter::default() };
     let mut events = ops::read_events(&project, &terminal)?;
@@ -41,6 +42,7 @@ pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
     if !args.follow {
         return Ok(exit::SUCCESS);
     }
+
     // Also follow runs that start later.
     filter.run = None;
     let changed = JournalWatch::new(&project)?;
@@ -50,6 +52,7 @@ pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
         let new_events = newer.get(events.len()..).unwrap_or_default();
         let started = newer.iter().rfind(|event| matches!(event.kind, EventKind::RunStarted { .. }));
         let started = started.map_or(Timestamp(0), |event| event.at);
+
         match global.output {
             Format::Table => {
                 let shown = new_events.iter().filter(|event| filter.matches(event));
@@ -59,6 +62,7 @@ pub async fn events(args: &args::Events, global: &Global) -> Result<u8, Error> {
             }
             format => print_lines(&events_ndjson(new_events, &filter), format),
         }
+
         if output::write_error().is_some() {
             return Ok(exit::SUCCESS);
         }

@@ -31,8 +31,10 @@ pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
         }),
         allow_quorum_loss: stop.allow_quorum_loss,
     };
+
     let context = load_quietly(global)?;
     let change = ops::set_power(&context, &Terminal::approving(global, stop.approval), &options).await?;
+
     if global.output == Format::Table {
         note(&power_text(&options, &change));
     } else {

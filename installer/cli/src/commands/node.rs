@@ -27,6 +27,7 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
         let reason = reason.clone();
         parse(node).map(|node| AvailabilityOptions { node, want, reason, timeout: None, force: false })
     };
+
     match args {
         Node::List(filter) => super::inspect::get(ListKind::Nodes, filter, global).await,
         Node::Ssh { node, command, .. } => ssh(&load_quietly(global)?, node, command).await,
@@ -149,6 +150,7 @@ fn availability_text(file: &Path, options: &AvailabilityOptions, outcome: &Outco
     let availability = options.want;
     let file = file.display();
     let undo = format!("hint: run `castrum node uncordon {node} -f {file}` to undo this\n");
+
     let reached = options.is_reached(outcome);
     if reached && availability.is_active() {
         return format!("{node} accepts workloads again\n");
@@ -156,6 +158,7 @@ fn availability_text(file: &Path, options: &AvailabilityOptions, outcome: &Outco
     if reached {
         return format!("{node} is {availability}\n{undo}");
     }
+
     let blocker = outcome.plan.blocked.iter().find(|blocked| blocked.node.as_ref() == Some(node));
     let reason = match (blocker, outcome.progress) {
         (Some(blocked), _) => {
@@ -166,6 +169,7 @@ fn availability_text(file: &Path, options: &AvailabilityOptions, outcome: &Outco
         }
         (None, _) => "its agent is unreachable".to_owned(),
     };
+
     let resume = format!(
         "hint: the request is saved in the state; run the same command or `castrum apply {file}` to continue\n"
     );

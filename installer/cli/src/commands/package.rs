@@ -106,11 +106,13 @@ async fn apply_edit(
     let terminal = Terminal::approving_plan(global, approval);
     let diff = edit.diff();
     let file = &global.file;
+
     if !terminal.dry_run {
         note(&edit_text(file, &diff, &note_opts(global, SystemClock.now())));
         let result = edit.apply(&terminal, verb, options).await?;
         return Ok(summarize(&edit.context, &result, global));
     }
+
     let plan = ops::plan(&edit.context, &terminal, options).await?;
     let changes = Changes { blueprint_diff: Some(&diff), ..Changes::of(&plan) };
     let opts = opts(global, plan.now);
@@ -120,6 +122,7 @@ async fn apply_edit(
         ),
         format => print_json(&plan_json(&plan.forecast, changes, &plan.observed), format),
     }
+
     plan.check()?;
     Err(Error::end_of_dry_run())
 }

@@ -36,10 +36,12 @@ pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Er
     let stopping = "\nstopping: deleting the test resources; press Ctrl-C again to exit immediately\n";
     let terminal = Terminal { interrupt_message: stopping, ..Terminal::approving(global, args.approval) };
     let ProviderCheckResult { outcomes, cleanup } = ops::check_provider(&terminal, options).await?;
+
     let Some(outcomes) = outcomes else {
         note("\nstopped; cleaning up the test resources\n");
         return cleanup.map(|()| ErrorClass::Interrupted.code());
     };
+
     if global.output != Format::Table {
         let cleanup_error = cleanup.as_ref().err().map(|error| &error.message);
         let document = Document::ProviderCheck(json::ProviderCheck {
@@ -51,6 +53,7 @@ pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Er
         print_json(&document, global.output);
     }
     note(&verdict_text(&args.name, &outcomes));
+
     cleanup?;
     let failed = outcomes.iter().any(|outcome| matches!(outcome.verdict, Verdict::Failed(_)));
     Ok(if failed { ErrorClass::Other.code() } else { exit::SUCCESS })

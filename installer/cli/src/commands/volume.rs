@@ -34,6 +34,7 @@ pub async fn run(args: &Volume, global: &Global) -> Result<u8, Error> {
             ops::repair_volumes(&context, &Terminal::approving(global, *approval)).await?
         }
     };
+
     print_result(changed, global);
     Ok(exit::SUCCESS)
 }

@@ -33,6 +33,7 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
     let runtime = ops::runtime_for_provider(None)?;
     let frontend =
         Unattended { global, allow_data_loss, cancel: runtime.block_on(async { interruptible(STOPPING) }) };
+
     let options = WatchOptions {
         backup_every: args.backup_every,
         keep: args.keep,
@@ -44,6 +45,7 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
         let context = load(global)?;
         Ok((Watch::new(&context, options)?, context.blueprint.name.to_string()))
     })?;
+
     let mut reporter = Reporter { args, global, cluster, firing: BTreeMap::new() };
     while !frontend.cancel.is_set() {
         let pass = ops::reread_variables(&global.inputs).and_then(|inputs| {
@@ -54,6 +56,7 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
             alerts: [(WatchAlert::CheckFailed, error.summary())].into(),
             ..WatchPass::default()
         });
+
         runtime.block_on(async {
             reporter.report(pass).await;
             let _ = tokio::time::timeout(args.interval, frontend.cancel.wait()).await;
@@ -92,6 +95,7 @@ impl Reporter<'_> {
         for action in &pass.actions {
             self.print("", action, json::WatchEvent::Action);
         }
+
         // A pass that is paused or waiting attempts no repair.
         let is_held = [WatchAlert::Paused, WatchAlert::Waiting].iter().any(|it| pass.alerts.contains_key(it));
         let is_resolved = |alert: &WatchAlert, _: &mut String| {
@@ -112,6 +116,7 @@ impl Reporter<'_> {
                 && !pass.alerts.contains_key(alert)
                 && !pass.problems.contains(alert)
         };
+
         let resolved: Vec<_> = self.firing.extract_if(.., is_resolved).collect();
         for (alert, message) in resolved {
             self.alert(&alert, "resolved", &message).await;

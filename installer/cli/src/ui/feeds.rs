@@ -121,6 +121,7 @@ impl Feeds {
                     feed.latest.send_replace(None);
                 }
             }
+
             let started = Instant::now();
             let modified = self.modification_times();
             let feeds = Arc::clone(&self);
@@ -129,10 +130,12 @@ impl Feeds {
                 .run(async move |context, viewer| feeds.observe(topic, context, viewer).await)
                 .await;
             outcome["topic"] = json!(topic);
+
             let line = Some(Bytes::from(format!("{outcome}\n")));
             if *feed.latest.borrow() != line {
                 feed.latest.send_replace(line);
             }
+
             // A slow observation is repeated less often, which spares a busy cluster and a provider's rate limit.
             let finished = Instant::now();
             let pause = shortest.max(started.elapsed() * 2).min(MAX_PAUSE);

@@ -14,6 +14,7 @@ pub fn backups_text(listed: &[BackupEntry], store: &str, opts: &Opts) -> String 
     if listed.is_empty() {
         return format!("there is no backup in `{}`\n", clean(store));
     }
+
     let mut table = Table::new(&["NAME", "TAKEN", "CONTENTS", "SIZE", "VERIFIED", "NODE", "VERSION"])
         .optional_columns(&["VERSION", "NODE", "TAKEN"]);
     for BackupEntry { name, metadata } in listed {

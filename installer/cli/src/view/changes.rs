@@ -95,12 +95,14 @@ fn change_lines(text: &mut Text, components: &[Change], machines: &[MachineChang
     if components.is_empty() && machines.is_empty() {
         return;
     }
+
     text.heading("Changes and their impact");
     for change in machines {
         let subject = format!("machines of {}", change.group);
         impact_line(text, &subject, &change.nodes, change.class, Reversibility::Reversible);
         difference_lines(text, &change.differences);
     }
+
     // An OS update changes every component in the same way.
     let (os_updates, components): (Vec<_>, Vec<_>) = components.iter().partition(|change| {
         change.differences.iter().all(|difference| difference.attribute == Attribute::OperatingSystem)
@@ -111,6 +113,7 @@ fn change_lines(text: &mut Text, components: &[Change], machines: &[MachineChang
         impact_line(text, "every component", nodes, worst.class, worst.reversibility);
         difference_lines(text, &worst.differences);
     }
+
     for change in components {
         let subject = change.component.as_str();
         let nodes = change.nodes.values().flatten();
@@ -145,6 +148,7 @@ pub fn upgrade_text(pin_changes: &PinChanges, changes: Changes<'_>, opts: &Opts)
     if pin_changes.is_empty() {
         return "All pinned versions are up to date.\n".to_owned();
     }
+
     let mut text = Text::new(opts);
     text.heading("Available upgrades");
     let components = pin_changes.packages.iter().map(|(name, packages)| (name.to_string(), packages));
@@ -157,6 +161,7 @@ pub fn upgrade_text(pin_changes: &PinChanges, changes: Changes<'_>, opts: &Opts)
             text.wrapped(4, &line);
         }
     }
+
     for (site, (from, to)) in &pin_changes.images {
         text.wrapped(4, &format!("  image of the site {site}: {} -> {}", clean(from), clean(to)));
     }
@@ -165,6 +170,7 @@ pub fn upgrade_text(pin_changes: &PinChanges, changes: Changes<'_>, opts: &Opts)
         let line = format!("  machines to replace for this, masters first and one at a time: {nodes}");
         text.wrapped(4, &line);
     }
+
     changes.write(&mut text);
     text.out
 }
@@ -192,6 +198,7 @@ pub fn upgrade_json(pin_changes: &PinChanges, changes: Changes<'_>) -> Value {
         from,
         to,
     });
+
     let fields = json::Upgrade {
         packages: packages.collect(),
         software_packages: software.collect(),

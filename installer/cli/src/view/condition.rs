@@ -153,6 +153,7 @@ impl WaitCondition {
             Self::Quorum => quorum(desired, health),
             Self::Release(name) => releases(health, Some(name)),
         };
+
         match &health.api_error {
             Some(error) if result.met && self.needs_api() => WaitOutcome {
                 met: false,

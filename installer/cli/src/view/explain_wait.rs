@@ -66,6 +66,7 @@ fn matching_waits<'a>(
 pub fn waits_text(cluster: &ClusterView<'_>, query: WaitQuery<'_>, opts: &Opts) -> String {
     let waits = matching_waits(cluster, query);
     let steps = query.steps(cluster);
+
     let mut text = Text::new(opts);
     if !waits.is_empty() {
         text.line(&format!("{} of cluster {}", counted(waits.len(), "wait"), cluster.desired.name));
@@ -73,6 +74,7 @@ pub fn waits_text(cluster: &ClusterView<'_>, query: WaitQuery<'_>, opts: &Opts) 
         let scope = query.about.map_or_else(String::new, |about| format!(" for `{}`", clean(about)));
         text.line(&format!("No waits{scope}."));
     }
+
     for (blocked, explanation) in waits.iter().take(opts.limit(MAX_SHOWN)) {
         wait_details(&mut text, blocked, explanation, query);
     }
@@ -81,6 +83,7 @@ pub fn waits_text(cluster: &ClusterView<'_>, query: WaitQuery<'_>, opts: &Opts) 
         text.line(&format!("\nand {rest}; `castrum run waits NODE` shows those of one node"));
     }
     log_sections(&mut text, cluster, waits.iter().map(|(blocked, _)| *blocked));
+
     if steps > 0 && !query.run {
         let steps = counted(steps, "step");
         let blueprint = clean(query.blueprint);
@@ -152,6 +155,7 @@ pub fn waits_json(cluster: &ClusterView<'_>, query: WaitQuery<'_>, now: Timestam
         command: explanation.command,
         log: log_of(cluster, blocked),
     });
+
     let fields = json::Waits {
         cluster: json::Cluster { id: &cluster.desired.cluster, name: &cluster.desired.name },
         now,

@@ -79,6 +79,7 @@ impl Graph {
             let detail = format!("{} in {}", path.kind, path.site);
             graph.vertex(&path.to_string(), "resource", clean(&path.name), detail, 0);
         }
+
         let mut groups: BTreeMap<&GroupName, Members<'_>> = BTreeMap::new();
         for (name, node) in desired.nodes.iter() {
             let role = node.role;
@@ -90,6 +91,7 @@ impl Graph {
         for (group, members) in &groups {
             graph.group(group, members, desired);
         }
+
         // A node's user data contains the addresses of all masters, so its machine depends on theirs.
         for (group, _) in
             groups.iter().filter(|(_, members)| members.role != Role::Master && members.user_data)
@@ -98,6 +100,7 @@ impl Graph {
                 graph.edge(&format!("machines/{group}"), &format!("machines/{masters}"));
             }
         }
+
         graph.components(stack, &groups);
         graph
     }
@@ -175,6 +178,7 @@ fn dot(graph: &Graph, desired: &Desired) -> String {
         "digraph {} {{\n  rankdir=BT;\n  node [shape=box, fontname=\"sans-serif\"];\n",
         quoted(desired.name.as_str())
     );
+
     for (layer, indexes) in graph.layers() {
         let _ = writeln!(out, "  subgraph layer_{layer} {{\n    rank=same;");
         for vertex in indexes.into_iter().map(|at| &graph.vertices[at]) {
@@ -189,6 +193,7 @@ fn dot(graph: &Graph, desired: &Desired) -> String {
         }
         out.push_str("  }\n");
     }
+
     for (from, to) in &graph.edges {
         let from = &graph.vertices[*from].id;
         let to = &graph.vertices[*to].id;

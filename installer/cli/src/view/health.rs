@@ -172,9 +172,11 @@ fn summarize<'a>(
     let heartbeat_at = heartbeat.map(|heartbeat| heartbeat.at);
     let published = observed.and_then(|observed| observed.published.as_ref());
     let status = heartbeat.map(|heartbeat| &*heartbeat.status);
+
     let components = cluster.desired.role_components.get(&node.role).map_or(&[][..], Vec::as_slice);
     let phase = |name: &ComponentName| status.and_then(|s| s.components.get(name)).map(|c| c.phase);
     let healthy = components.iter().filter(|name| phase(name) == Some(Phase::Healthy)).count();
+
     let machine = cluster.observed.machine(&node.machine);
     let mut summary = NodeSummary {
         name,

@@ -41,6 +41,7 @@ pub fn keys_text(view: &KeysView<'_>, opts: &Opts) -> String {
             cell(view.signed_count(&info.authority).to_string()),
         ]);
     }
+
     let mut nodes = Table::new(&["NODE", "CA", "SIGNED", "UNTIL", "VALIDITY", "RENEWAL", "IN USE"])
         .optional_columns(&["SIGNED", "UNTIL"]);
     for (name, node_keys) in &view.keys.nodes {
@@ -56,6 +57,7 @@ pub fn keys_text(view: &KeysView<'_>, opts: &Opts) -> String {
             toned(tone, credentials_state),
         ]);
     }
+
     let activity = match view.keys.stage {
         RotationStage::Steady => None,
         RotationStage::Overlap => Some("adding the new CA to their trust"),
@@ -64,6 +66,7 @@ pub fn keys_text(view: &KeysView<'_>, opts: &Opts) -> String {
     let stage = activity.map_or(String::new(), |activity| {
         format!("\nA rotation is in progress: nodes are {activity}. Run `castrum apply` to continue.\n")
     });
+
     let nodes = if view.keys.nodes.is_empty() { String::new() } else { format!("\n{}", nodes.render(opts)) };
     format!("{}{nodes}{stage}", table.render(opts))
 }
@@ -112,6 +115,7 @@ pub fn keys_json(view: &KeysView<'_>, now: Timestamp) -> Value {
         login: info.login.as_deref(),
         certificates: view.signed_count(&info.authority),
     });
+
     let nodes = view.keys.nodes.iter().map(|(name, node_keys)| json::IssuedCertificate {
         node: name,
         authority: view.authority(name),
@@ -121,6 +125,7 @@ pub fn keys_json(view: &KeysView<'_>, now: Timestamp) -> Value {
         expired: node_keys.expires <= now,
         in_use: view.credentials_state(name, node_keys).0,
     });
+
     let fields = json::Keys {
         stage: view.keys.stage,
         rotation_started_at: view.keyring.rotation_started_at().map(|seconds| Timestamp(seconds * 1000)),

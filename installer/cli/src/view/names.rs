@@ -18,6 +18,7 @@ pub(crate) fn ranges<'a>(
     let mut sorted: Vec<&str> = names.into_iter().map(Borrow::borrow).collect();
     sorted.sort_by_cached_key(|name| natural(name));
     sorted.dedup();
+
     let mut runs: Vec<(&str, &str, usize)> = Vec::new();
     for name in sorted {
         let (group, number) = natural(name);
@@ -29,6 +30,7 @@ pub(crate) fn ranges<'a>(
             _ => runs.push((name, name, 1)),
         }
     }
+
     let parts = runs.iter().take(max_ranges).map(|(first, last, count)| match count {
         1 => (*first).to_owned(),
         2 => format!("{first}, {last}"),

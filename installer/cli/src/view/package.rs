@@ -32,6 +32,7 @@ pub fn details_text(details: &PackageDetails, opts: &Opts) -> String {
     let info = &details.info;
     text.heading(&clean(&format!("{} {}", info.chart, info.version)));
     text.wrapped(2, &clean(&format!("  {}", info.description)));
+
     for (label, detail) in [
         ("App version", info.app_version.clone()),
         ("Category", info.category.clone().unwrap_or_default()),
@@ -46,6 +47,7 @@ pub fn details_text(details: &PackageDetails, opts: &Opts) -> String {
     for sentence in &details.add_on {
         text.wrapped(2, &format!("  {}", clean(sentence)));
     }
+
     let values = details.values();
     if !values.is_empty() {
         text.heading("Values");

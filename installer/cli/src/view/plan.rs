@@ -38,16 +38,19 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
     } else {
         layer_sections(&mut text, forecast, &mut tracker);
     }
+
     move_lines(&mut text, changes.volume_moves);
     changes.write(&mut text);
     unobserved_lines(&mut text, observed);
     clock_lines(&mut text, &check_clock_skew(observed, false), MAX_SHOWN);
+
     if let Some(last) = forecast.rounds.last() {
         failure_section(&mut text, &last.failures, MAX_SHOWN, |_| None);
         if last.steps.is_empty() {
             wait_section(&mut text, "Still waiting after that", &last.blocked, MAX_SHOWN);
         }
     }
+
     text.separate();
     let software = super::software::plan_summary(changes.software);
     let is_converged = forecast.progress == Progress::Converged
@@ -279,6 +282,7 @@ fn lines<'a>(steps: impl IntoIterator<Item = &'a Step>, tracker: &mut Tracker<'_
             LineKind::Agent(_) if step.reason == StepReason::AgentChanged => String::new(),
             _ => clean(&step.reason.describe()),
         };
+
         let at = *indexes.entry((sign, kind.clone(), reason.clone(), &step.warning)).or_insert_with(|| {
             order.push(Line {
                 sign,
@@ -394,6 +398,7 @@ impl Line {
         let count = subjects.len();
         let names = ranges(subjects, opts.limit(6));
         let nodes = if count > 1 { format!("{names} ({count} nodes)") } else { names.clone() };
+
         match &self.kind {
             LineKind::Resource(location) if count == 1 => format!("{location}: {names}"),
             LineKind::Resource(location) => format!("{count} x {location}: {names}"),
@@ -450,6 +455,7 @@ impl Totals {
             Progress::Pending if rounds == 0 => "some work is waiting",
             Progress::Pending => "some work is still waiting",
         };
+
         if rounds == 0 {
             let converged = forecast.progress == Progress::Converged;
             return format!(
@@ -457,6 +463,7 @@ impl Totals {
                 if converged { "Nothing to do" } else { "No step is possible now" }
             );
         }
+
         let created = counted(self.created, "resource");
         let mut parts =
             vec![format!("{created} to create, {} to change, {} to remove", self.changed, self.removed)];
@@ -472,6 +479,7 @@ impl Totals {
         if opts.verbose {
             parts.push(counted(rounds, "round"));
         }
+
         if is_refused {
             return format!("Plan: {}. This plan cannot be applied.", parts.join("; "));
         }
@@ -501,6 +509,7 @@ pub fn plan_json(forecast: &Forecast, changes: Changes<'_>, observed: &Observed)
             failures: &round.failures,
         })
         .collect();
+
     let totals = tracker.totals;
     let fields = json::Plan {
         progress: forecast.progress,
@@ -536,6 +545,7 @@ fn step_json<'a>(step: &'a Step, tracker: &mut Tracker<'_>) -> json::Step<'a> {
         '-' => "remove",
         _ => "change",
     };
+
     let detail = match &step.action {
         Action::Ensure(EnsureStep { path, spec, .. }) => json::StepDetail::Ensure { resource: path, spec },
         Action::Remove { path } => json::StepDetail::Remove { resource: path },
@@ -557,6 +567,7 @@ fn step_json<'a>(step: &'a Step, tracker: &mut Tracker<'_>) -> json::Step<'a> {
             agent: before.map(|before| json::AgentChange { before, after: &manifest.agent.digest }),
         },
     };
+
     json::Step {
         id: WithText::new(&step.id),
         change,

@@ -70,6 +70,7 @@ fn unmeasured(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> Option<(Stri
     if !exists || report(cluster, node).is_some() || node.healthy > 0 {
         return None;
     }
+
     let site = &node.desired.machine.site;
     let is_remote = || cluster.desired.masters().all(|(_, master)| master.machine.site != *site);
     let why = match (node.health.machine, node.health.agent) {

@@ -100,9 +100,11 @@ impl Listener for HumanScreen {
         let mut inner = self.inner();
         let is_hidden = !inner.verbose && inner.is_routine(&event.kind);
         inner.state.record(event);
+
         // Do not wrap lines if the output is not a live terminal.
         let width = if inner.bar.is_hidden() { 0 } else { (inner.width)() };
         let opts = Opts { width, color: inner.color, verbose: inner.verbose, now: event.at };
+
         let mut lines = String::new();
         let transfer = inner.transfer_activity(event);
         if let Some(shown) =
@@ -113,6 +115,7 @@ impl Listener for HumanScreen {
             lines.push_str(&line);
             lines.push('\n');
         }
+
         if let EventKind::Waiting { .. } = event.kind
             && inner.bar.is_hidden()
             && (inner.verbose || event.at.since(inner.printed_at) >= HEARTBEAT_QUIET_MS)
@@ -120,6 +123,7 @@ impl Listener for HumanScreen {
             inner.printed_at = event.at;
             lines.push_str(&inner.state.heartbeat(&opts));
         }
+
         // A redraw visits every wait and step, so in a large cluster the next tick shows an event that prints nothing.
         if !lines.is_empty() || inner.state.nodes <= VERBOSE_NODE_LIMIT {
             inner.show(&lines);

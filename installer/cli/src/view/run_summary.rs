@@ -42,6 +42,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     let all = nodes(cluster, opts.now);
     let mut text = Text::new(opts);
     verdict(&mut text, finish);
+
     let is_healthy = all.iter().all(NodeSummary::is_healthy);
     if opts.verbose || !is_healthy {
         text.heading("Nodes");
@@ -51,6 +52,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         text.heading("Components");
         text.out.push_str(&components_table(cluster, &all, opts));
     }
+
     if opts.verbose
         && let Some(timeline) = timeline(finish.events, Some(cluster.stack))
     {
@@ -60,10 +62,12 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         text.line("");
         text.out.push_str(&critical_lines(&timeline, opts));
     }
+
     text.out.push_str(&super::software::releases_section(finish.cluster.api.releases(), opts));
     notes_sections(&mut text, finish.events);
     endpoint_section(&mut text, cluster);
     warning_section(&mut text, cluster, &all);
+
     let hint = |failure: &PlanFailure| {
         provider_hint(failure, finish.events).or_else(|| Some(hint(failure, Some(finish.blueprint))))
     };
@@ -74,6 +78,7 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     log_sections(&mut text, cluster, &cluster.plan.blocked);
     failed_boot_sections(&mut text, finish.events, MAX_BOOTS_SHOWN);
     text.out.push_str(&super::software::failures_text(finish.errors, opts));
+
     let next = next_commands(finish, &all);
     text.heading("Next steps");
     let longest = next.iter().map(|(command, _)| command.len()).max().unwrap_or(0);
@@ -146,12 +151,14 @@ fn hint(failure: &PlanFailure, blueprint: Option<&str>) -> String {
         };
         return format!("fix {fix}, then run the same command again");
     };
+
     if blueprint.is_none() {
         return format!("fix the provider error for {node}, then run `destroy` again");
     }
     if failure.reason == FailureReason::MachinePaused {
         return format!("resume the machine of {node}, then apply again");
     }
+
     match failure.area {
         FailureArea::Safety => format!("fix {node} at the provider or in the blueprint, then apply again"),
         FailureArea::Preflight => {
@@ -197,6 +204,7 @@ fn next_commands(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(Strin
                 (format!("castrum node logs {}{option}", node.name), "show its logs")
             });
         }
+
         let mut failures = finish.cluster.plan.failures.iter();
         next.push(if failures.any(|failure| matches!(failure.reason, FailureReason::RolledBack { .. })) {
             (format!("castrum apply{option} --retry"), "retry the rolled-back change after fixing the cause")
@@ -204,6 +212,7 @@ fn next_commands(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(Strin
             (format!("castrum apply{option}"), "resume; completed steps are not repeated")
         });
     }
+
     if finish.code == 0 && finish.cluster.stack.kubeconfig.is_some() {
         next.push((format!("castrum kubeconfig{option}"), "write a kubeconfig file for kubectl"));
     }

@@ -42,12 +42,14 @@ impl<'a> SitePaths<'a> {
         if self.measured.is_empty() && self.unmeasured.is_empty() {
             return;
         }
+
         let mut worst_last = self.measured.clone();
         worst_last.sort_by_key(|(_, path)| {
             (path.rtt_us().is_none(), path.mtu().map(|mtu| Reverse(mtu.path)), path.rtt_us())
         });
         let worst: BTreeMap<_, _> =
             worst_last.into_iter().map(|(node, path)| ((&path.from, &path.to), (node, path))).collect();
+
         let mut table = Table::new(&["FROM", "TO", "STATE", "MTU", "RTT", "NODE", "PEER"]);
         for (node, path) in worst.into_values() {
             let (tone, state) = state(path);
@@ -65,6 +67,7 @@ impl<'a> SitePaths<'a> {
         for (from, to) in &self.unmeasured {
             table.row([from.as_str(), to.as_str(), NOT_MEASURED, "", "", "", ""].map(cell));
         }
+
         text.heading("Paths between sites");
         let table = table.render(&text.opts);
         text.out.push_str(&table);

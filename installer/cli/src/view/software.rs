@@ -49,6 +49,7 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, deleted: &[DeletedClaim
     versions.dedup();
     let chart = clean(format!("{} {}", change.chart, versions.join(" -> ")).trim_end());
     text.styled(tone, 4, &format!("  {sign} {} {} ({chart})", change.action.as_str(), change.name));
+
     let status = match change.status.filter(|_| change.action != ReleaseAction::Uninstall) {
         Some(ReleaseStatus::Failed) => "failed",
         Some(ReleaseStatus::Pending) => "did not finish",
@@ -60,6 +61,7 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, deleted: &[DeletedClaim
         .map(|deleted| &deleted.claim)
         .collect();
     let kept = change.volumes.iter().filter(|volume| !deleted.contains(volume));
+
     for (label, detail) in [
         ("after", comma_list(&change.needs)),
         ("changed values", comma_list(&change.values)),

@@ -40,6 +40,7 @@ pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
     let health = cluster.health(opts.now);
     text.line(&headline(cluster, &health, opts));
     health_section(&mut text, &health.report());
+
     text.heading("Nodes");
     text.out.push_str(&nodes_table(&all, opts));
     text.heading("Components");
@@ -47,6 +48,7 @@ pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
     endpoint_section(&mut text, cluster);
     warning_section(&mut text, cluster, &all);
     certificates(&mut text, &all);
+
     if !cluster.observed.unobserved.is_empty() {
         text.heading("Not observed");
         for unobserved in cluster.observed.unobserved.iter().take(text.opts.limit(MAX_SHOWN)) {
@@ -55,6 +57,7 @@ pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
             text.wrapped(4, &format!("  ? site {}{scope}: {reason}", unobserved.site));
         }
     }
+
     failure_section(&mut text, &cluster.plan.failures, MAX_SHOWN, |_| None);
     wait_section(&mut text, "Waiting", &cluster.plan.blocked, MAX_SHOWN);
     log_sections(&mut text, cluster, &cluster.plan.blocked);
@@ -66,6 +69,7 @@ fn headline(cluster: &ClusterView<'_>, health: &ClusterHealth, opts: &Opts) -> S
     let known = cluster.api.releases();
     let healthy_releases = health.releases.values().filter(|problems| problems.is_empty()).count();
     let healthy = health.nodes.values().filter(|node| node.problems.is_empty()).count();
+
     let is_absent = cluster.observed.resources.is_empty() && cluster.observed.unobserved.is_empty();
     let (tone, progress) = match cluster.plan.progress() {
         Progress::Converged if !report.healthy => (Tone::Bad, "not healthy"),
@@ -83,6 +87,7 @@ fn headline(cluster: &ClusterView<'_>, health: &ClusterHealth, opts: &Opts) -> S
         }
         Progress::Pending => (Tone::Warn, "changes pending"),
     };
+
     let nodes = format!("{healthy} of {} healthy", counted(health.nodes.len(), "node"));
     let platform =
         if report.platform.state == HealthState::Unhealthy { "; platform not healthy" } else { "" };
@@ -96,6 +101,7 @@ fn headline(cluster: &ClusterView<'_>, health: &ClusterHealth, opts: &Opts) -> S
         0 => String::new(),
         count => format!("; {} pending", counted(count, "step")),
     };
+
     let progress = paint(opts.color, tone, progress);
     let name = &cluster.desired.name;
     let id = &cluster.desired.cluster;
@@ -112,6 +118,7 @@ pub(super) fn nodes_table(all: &[NodeSummary<'_>], opts: &Opts) -> String {
         }
         return table.render_or("  none is declared", opts);
     }
+
     let (healthy, unhealthy): (Vec<_>, Vec<_>) =
         all.iter().partition(|node| node.is_healthy() && node.availability_text().is_none());
     for group in healthy.chunk_by(|a, b| a.desired.group == b.desired.group) {
@@ -120,6 +127,7 @@ pub(super) fn nodes_table(all: &[NodeSummary<'_>], opts: &Opts) -> String {
     for node in unhealthy.iter().take(MAX_NODE_ROWS) {
         table.row(row(node, opts));
     }
+
     let mut text = table.render(opts);
     if unhealthy.len() > MAX_NODE_ROWS {
         let rest = unhealthy.len() - MAX_NODE_ROWS;
@@ -196,6 +204,7 @@ fn certificates(text: &mut Text, all: &[NodeSummary<'_>]) {
     if soon.is_empty() {
         return;
     }
+
     text.heading("Certificates");
     for &(node, usage, validity) in soon.iter().take(opts.limit(MAX_SHOWN)) {
         let how = match validity.expiry(opts.now) {
@@ -208,6 +217,7 @@ fn certificates(text: &mut Text, all: &[NodeSummary<'_>]) {
     if soon.len() > opts.limit(MAX_SHOWN) {
         text.line(&format!("  ! and on {}", counted(soon.len() - MAX_SHOWN, "more node")));
     }
+
     // After a keyring recovery, components keep using certificates from the lost keyring.
     let until = |node: &NodeSummary<'_>, usage| node.certificates.get(&usage).map(|validity| validity.until);
     let uses_lost_keyring = |node: &NodeSummary<'_>| {
@@ -293,6 +303,7 @@ pub fn status_json(cluster: &ClusterView<'_>, diagnoses: &[Diagnosis], now: Time
         count: wait.count,
         stalled: wait.stalled,
     });
+
     let health = cluster.health(now);
     let fields = json::Status {
         cluster: json::Cluster { id: &cluster.desired.cluster, name: &cluster.desired.name },

@@ -75,6 +75,7 @@ pub(crate) fn wrap(text: &str, width: usize, indent: usize) -> String {
     if width == 0 || text.width() <= width {
         return text.to_owned();
     }
+
     let trimmed = text.trim_start();
     let lead = text.len() - trimmed.len();
     let mut out = " ".repeat(lead);

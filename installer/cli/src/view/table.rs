@@ -61,6 +61,7 @@ impl Table {
         let rows = || std::iter::once(&header).chain(&self.rows);
         let mut table = comfy_table::Table::new();
         table.load_style(presets::NOTHING).add_rows(rows().map(|row| row.iter().map(|cell| &cell.text)));
+
         let widths = table.column_max_content_widths();
         let mut shown: Vec<usize> = (0..self.heads.len()).collect();
         for head in &self.optional_columns {
@@ -74,6 +75,7 @@ impl Table {
                 column.set_constraint(ColumnConstraint::Hidden);
             }
         }
+
         let mut out = String::new();
         for (line, row) in table.lines().zip(rows()) {
             // Copy the line cell by cell to colour each one. This drops the padding after the last cell.

@@ -215,6 +215,7 @@ pub fn timeline_json<'a>(timeline: &'a Timeline) -> Value {
             phases: phases.collect(),
         }
     };
+
     let lane = |lane: &'a Lane| {
         let name = if lane.name.is_empty() { None } else { Some(&lane.name) };
         json::Lane { node: name, spans: lane.spans.iter().map(span).collect() }
@@ -230,6 +231,7 @@ pub fn timeline_json<'a>(timeline: &'a Timeline) -> Value {
             duration_ms: span.length(),
         }
     };
+
     let fields = json::Timeline {
         run: &timeline.run,
         command: &timeline.verb,

@@ -150,6 +150,7 @@ impl BackupStore {
         if !is_backup_name(name) {
             return Err(missing());
         }
+
         match self {
             Self::Directory(dir) => {
                 let path = dir.join(format!("{name}{EXTENSION}"));
@@ -167,6 +168,7 @@ impl BackupStore {
                     .create(dir)
                     .map_err(BackupFileError::file(dir))?;
                 let mut file = tempfile::tempfile_in(dir).map_err(BackupFileError::file(dir))?;
+
                 for number in 0..parts {
                     let bytes = remote.read_object(&part_key(name, number))?.ok_or_else(missing)?;
                     file.write_all(&bytes).map_err(BackupFileError::file(dir))?;

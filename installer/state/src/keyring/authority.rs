@@ -70,6 +70,7 @@ impl Authority {
         if now >= self.not_after {
             return Err(IssueError::AuthorityExpired(self.not_after));
         }
+
         let mut params = leaf_params(&request.common_name);
         let name = |name: &String| name.parse().map(SanType::IpAddress).or_else(|_| dns(name));
         params.subject_alt_names = request.names.iter().map(name).collect::<Result<_, _>>()?;
@@ -80,6 +81,7 @@ impl Authority {
         params.extended_key_usages = usages.collect();
         let not_after = not_after.min(self.not_after);
         let serial = set_validity_and_serial(&mut params, now, not_after, rng)?;
+
         let key = generate_p256(rng)?;
         let pair = p256(&key).map_err(IssueError::Sign)?;
         let signed = params.signed_by(&*pair, &Issuer::from_params(&self.params, &self.key));
@@ -88,6 +90,7 @@ impl Authority {
             let extended = self.add_organizations(&der, &request.organizations);
             der = extended.map_err(|error| IssueError::Encode(error.into()))?;
         }
+
         let certificate = IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial, not_after };
         Ok(ClientIdentity { certificate, key })
     }

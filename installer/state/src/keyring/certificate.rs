@@ -129,12 +129,14 @@ impl Keyring {
         let addresses: BTreeSet<IpAddr> =
             identity.addresses.iter().copied().chain([IpAddr::V4(Ipv4Addr::LOCALHOST)]).collect();
         params.subject_alt_names.extend(addresses.into_iter().map(SanType::IpAddress));
+
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         // Only masters get the `clientAuth` usage, because components accept any client certificate from the
         // cluster CA. Other nodes can still call the agent API, which accepts `serverAuth` from clients too.
         if identity.role == Role::Master {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         }
+
         self.issue(params, &key.0, IssuerName::Cluster, NODE_LIFETIME, now, rng)
     }
 
@@ -151,9 +153,11 @@ impl Keyring {
         if now >= self.contents.ca_not_after {
             return Err(IssueError::AuthorityExpired(self.contents.ca_not_after));
         }
+
         // Cap the expiry at that of the CA, because some verifiers reject a certificate that outlives it.
         let not_after = (now + lifetime).min(self.contents.ca_not_after);
         let serial = set_validity_and_serial(&mut params, now, not_after, rng)?;
+
         let ca_key = p256(&self.contents.ca_key).map_err(IssueError::Authority)?;
         let issuer = match issuer {
             IssuerName::Cluster => {
@@ -165,6 +169,7 @@ impl Keyring {
                 Issuer::new(name, &*ca_key)
             }
         };
+
         let certificate = params.signed_by(key, &issuer).map_err(IssueError::Sign)?;
         let der = certificate.der().to_vec();
         Ok(IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial, not_after })

@@ -37,6 +37,7 @@ impl Keyring {
             let current = record.incarnation;
             return Err(EnrollError::OtherIncarnation { node: node.clone(), requested, current });
         }
+
         let keep = record.is_some_and(|record| {
             record.incarnation == incarnation && (record.key.is_some() || record.token_expires > now)
         });
@@ -48,6 +49,7 @@ impl Keyring {
             self.contents.enrollments.insert(node.clone(), fresh);
             self.contents.tokens.remove(node);
         }
+
         self.token(node)
     }
 
@@ -86,17 +88,20 @@ impl Keyring {
         if statement.node != *node {
             return Err(EnrollError::OtherNode { requested: statement.node.clone(), from: node.clone() });
         }
+
         let record = self.enrollment(node).ok_or_else(|| EnrollError::Unknown(node.clone()))?;
         if record.incarnation != statement.incarnation {
             let requested = statement.incarnation;
             let current = record.incarnation;
             return Err(EnrollError::OtherIncarnation { node: node.clone(), requested, current });
         }
+
         request
             .verify(&self.token(node)?)
             .map_err(|source| EnrollError::Proof { node: node.clone(), source })?;
         let key = NodeKey::from_der(&statement.csr)
             .map_err(|source| EnrollError::Issue { node: node.clone(), source })?;
+
         match &record.key {
             Some(joined) if joined.spki_sha256 != key.fingerprint() => {
                 return Err(EnrollError::TokenAlreadyUsed(node.clone()));
@@ -106,6 +111,7 @@ impl Keyring {
             }
             Some(_) | None => {}
         }
+
         let issued = self.issue_and_record(&key, identity, now, rng)?;
         if let Some(joined) = self.contents.enrollments.get_mut(node).and_then(|record| record.key.as_mut()) {
             joined.host_keys.clone_from(&statement.host_keys);
@@ -166,6 +172,7 @@ impl Keyring {
         let node = &identity.node;
         let issued = self.issue_leaf(key, identity, now, rng);
         let issued = issued.map_err(|source| EnrollError::Issue { node: node.clone(), source })?;
+
         let authority = Some(Digest::of(&self.contents.ca_certificate));
         if let Some(record) = self.contents.enrollments.get_mut(node) {
             let previous = record.key.take();

@@ -85,6 +85,7 @@ impl Keyring {
         if from != self.stage() {
             return Ok(());
         }
+
         match self.contents.rotation.take() {
             None => {}
             Some(Rotation::Overlap { begun, next, next_ssh }) => {
@@ -107,6 +108,7 @@ impl Keyring {
                     self.contents.rotation = Some(reissue);
                     return Err(IssueError::NotReissued(node.clone()));
                 }
+
                 self.contents.rotations += 1;
                 self.contents.former_cas.clear();
                 self.contents.seeds.retire_older();

@@ -71,18 +71,21 @@ impl<'a> Sealer<'a> {
         let seeds = self.keyring.seeds();
         let mut files = Files::new();
         let mut add = |name: String, text: String| files.insert(format!("{SECRETS_DIR}/{name}"), text.into());
+
         for name in &wanted.trust {
             if !self.trust_bundles.contains_key(name) {
                 self.trust_bundles.insert(name.clone(), self.keyring.trust_bundle(name)?);
             }
             add(format!("{name}-ca.crt"), self.trust_bundles[name].clone());
         }
+
         for name in &wanted.signers {
             let authority = Authority::derive(seeds.active(), name);
             let key = authority.private_key().to_pkcs8_der().map_err(encode_error)?;
             add(format!("{name}.signer.key"), pem("PRIVATE KEY", key.as_bytes()));
             add(format!("{name}.signer.crt"), authority.certificate()?);
         }
+
         for (name, request) in &wanted.certificates {
             let authority = self.authorities.entry(request.authority.clone());
             let authority =
@@ -93,6 +96,7 @@ impl<'a> Sealer<'a> {
             add(format!("{name}.pem"), [issued.certificate.pem.as_str(), key.as_str()].concat());
             add(format!("{name}.crt"), issued.certificate.pem);
         }
+
         for (name, kind) in &wanted.secrets {
             match kind {
                 SecretType::SigningKey => {
@@ -115,6 +119,7 @@ impl<'a> Sealer<'a> {
                 }
             }
         }
+
         for (name, provided) in &wanted.provided {
             let source = SecretRef::try_from(provided.reference.clone())
                 .map_err(|error| IssueError::ProvidedSecret(error.to_string()))?;
@@ -123,6 +128,7 @@ impl<'a> Sealer<'a> {
                 .map_err(|failure| IssueError::ProvidedSecret(failure.message))?;
             add(format!("{name}.secret"), secret.expose().to_owned());
         }
+
         if role == Role::Master {
             files.insert(SEEDS_FILE.to_owned(), serde_json::to_string(seeds).map_err(encode_error)?.into());
         }

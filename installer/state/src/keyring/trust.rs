@@ -261,6 +261,7 @@ impl Trust {
         let mut authorities = keys.authorities.clone();
         let mut verify_keys = keys.verify_keys.clone();
         let take = |all: &mut Vec<String>| if all.is_empty() { String::new() } else { all.remove(0) };
+
         BootConfig {
             format_version: BootConfig::FORMAT,
             cluster: cluster.clone(),

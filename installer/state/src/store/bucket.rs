@@ -214,12 +214,14 @@ fn build(
         .with_allow_http(is_http)
         .with_connect_timeout(REQUEST_TIMEOUT)
         .with_timeout(timeout);
+
     let backoff = BackoffConfig {
         init_backoff: Duration::from_millis(100),
         max_backoff: Duration::from_secs(1),
         base: 2.,
     };
     let retry = RetryConfig { backoff, max_retries, retry_timeout: timeout };
+
     Ok(match state.store {
         ObjectStoreKind::S3 => {
             let mut s3 = AmazonS3Builder::from_env().with_bucket_name(&state.bucket);
@@ -276,6 +278,7 @@ fn describe_error(error: &Error) -> &'static str {
         }
         _ => {}
     }
+
     let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
     if let Some(http) = causes.find_map(|cause| cause.downcast_ref::<HttpError>()) {
         return match http.kind() {
@@ -288,6 +291,7 @@ fn describe_error(error: &Error) -> &'static str {
             _ => "unexpected response",
         };
     }
+
     // This text may contain secrets, so it is only matched and never printed.
     let text = chain(error);
     let known = [

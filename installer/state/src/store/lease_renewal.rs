@@ -142,6 +142,7 @@ pub async fn acquire(
     wait: &(dyn Fn(&Lease) + Sync),
 ) -> Result<LeaseRenewer, AcquireLeaseError> {
     probe(&*backend).await?;
+
     let mut watch = LeaseWatcher::default();
     let mut notified = false;
     loop {
@@ -161,6 +162,7 @@ pub async fn acquire(
             }
             _ => {}
         }
+
         let next = record.taken(&lease);
         let sent = monotonic_now();
         match write(&*backend, &next, version.as_ref()).await {

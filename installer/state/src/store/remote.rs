@@ -101,6 +101,7 @@ impl RemoteState {
             }
         };
         let renewer = self.block(lease_renewal::acquire(Arc::clone(&self.backend), lease, wait))?;
+
         let lease_guard = Arc::clone(&renewer.guard);
         let record = renewer.record.clone();
         let (requests, request_receiver) = mpsc::channel(1);
@@ -110,6 +111,7 @@ impl RemoteState {
             remote_journal::write(Arc::clone(&self.backend), Arc::clone(&lease_guard), name, written);
         self.runtime().spawn(renewer.run(request_receiver));
         self.runtime().spawn(journal_writer);
+
         *lock(&self.active_lease) = Some(ActiveLease { lease_guard, requests, entries, record });
         Ok(())
     }
@@ -193,6 +195,7 @@ impl RemoteState {
         if before.as_ref() == Some(&digest) {
             return Ok(());
         }
+
         self.require_lease()?;
         let bytes = Bytes::copy_from_slice(bytes);
         let put = self.block(self.put(file, &digest, bytes, &lease_guard, &requests));
@@ -201,9 +204,11 @@ impl RemoteState {
             self.require_lease()?;
         }
         put?;
+
         if let Some(active) = &mut *lock(&self.active_lease) {
             active.record = active.record.clone().pinning(file, digest);
         }
+
         if let (StateFile::Keyring, Some(before)) = (file, before) {
             // Old state files are kept as history. Old keyrings are deleted, because they contain secrets.
             let name = file.object(&before);
@@ -236,6 +241,7 @@ impl RemoteState {
             }
         }
         lock(&self.cache).insert(name, bytes);
+
         let (answer, answered) = oneshot::channel();
         let _ = requests.send(RenewerRequest::Pin(file, digest.clone(), answer)).await;
         Ok(answered.await.map_err(|_| StateError::NoLease { backend: self.name() })??)

@@ -52,11 +52,13 @@ pub async fn write(
     let mut chunk = Vec::new();
     let mut number = 1_u32;
     let mut warned = false;
+
     loop {
         let flow = gather(&mut entries, &mut lines).await;
         if chunk.is_empty() {
             std::mem::swap(&mut chunk, &mut lines);
         }
+
         while !chunk.is_empty() && lease_guard.is_held() {
             let object = format!("journal/{name}/{number:06}.jsonl");
             match backend.write(&object, Bytes::from(chunk.clone()), WriteCondition::Absent).await {
@@ -73,6 +75,7 @@ pub async fn write(
                 }
             }
         }
+
         if let ControlFlow::Break(answer) = flow {
             let Some(answer) = answer else { return };
             if !chunk.is_empty() {

@@ -79,6 +79,7 @@ fn resource<'a>(cluster: &ClusterView<'a>, path: &'a ResourcePath) -> json::Reso
         }
         _ => "up to date",
     };
+
     let machine = observed.and_then(|observed| observed.machine.as_ref());
     let address = machine.and_then(|machine| machine.public_address.or(machine.address));
     json::Resource {

@@ -62,6 +62,7 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
     let login = |role| {
         if role == Role::Agent { BTreeSet::from(["admin", "masters"]) } else { BTreeSet::from(["admin"]) }
     };
+
     let mut all = vec![
         ListeningPort {
             port: 22,
@@ -80,6 +81,7 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
             zones: everywhere(&agent),
         },
     ];
+
     for (name, component) in &cluster.stack.components {
         for port in &component.ports {
             let zones = component.roles.iter().map(|role| (*role, BTreeSet::from([zone(port.from, *role)])));
@@ -93,6 +95,7 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
             });
         }
     }
+
     all.sort();
     all
 }
@@ -126,11 +129,13 @@ pub(super) fn firewall<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<js
             component,
             purpose,
         };
+
         for one in &served {
             for zone in one.zones.get(&role).into_iter().flatten().filter(|zone| **zone != "node") {
                 items.push(rule(numbers(one.port, one.last), one.protocol, zone, one.component, one.purpose));
             }
         }
+
         for OpenPort { port, from } in extra {
             let mut same_port =
                 served.iter().filter(|one| (one.port, one.protocol) == (port.number, port.protocol));

@@ -97,11 +97,13 @@ fn layout(graph: &Graph) -> (Vec<BoxPosition>, u64, u64) {
     };
     let title = 12 * MARGIN;
     let width = layers.values().map(|row| row_width(row)).max().unwrap_or(0).max(title) + 2 * MARGIN;
+
     let mut positions = vec![BoxPosition::default(); graph.vertices.len()];
     let mut needs: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     for (from, to) in &graph.edges {
         needs.entry(*from).or_default().push(*to);
     }
+
     for (at, row) in layers.values().enumerate() {
         let mut row = row.clone();
         row.sort_by_key(|at| {
@@ -109,6 +111,7 @@ fn layout(graph: &Graph) -> (Vec<BoxPosition>, u64, u64) {
             let sum: u64 = under.iter().map(|to| positions[*to].x + positions[*to].width / 2).sum();
             (sum / (under.len() as u64).max(1), *at)
         });
+
         let mut x = (width - row_width(&row)) / 2;
         for vertex in row {
             let width = box_width(&graph.vertices[vertex]);
@@ -116,5 +119,6 @@ fn layout(graph: &Graph) -> (Vec<BoxPosition>, u64, u64) {
             x += width + GAP;
         }
     }
+
     (positions, width, TOP + ROW * layers.len() as u64)
 }

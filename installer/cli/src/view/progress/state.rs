@@ -87,6 +87,7 @@ impl State {
             self.started = event.at;
         }
         self.advance_to(event.at);
+
         match &event.kind {
             EventKind::RunStarted { command: verb, .. } => {
                 (self.verb, self.started, self.running) = (clean(verb), event.at, true);

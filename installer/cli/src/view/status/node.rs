@@ -63,6 +63,7 @@ fn properties(node: &NodeSummary<'_>, opts: &Opts) -> Vec<(&'static str, String)
     let certificate = |(usage, validity): (&CertificateUse, &Validity)| {
         format!("{} {}", usage.as_str(), remaining_validity(*validity, opts.now))
     };
+
     vec![
         ("role", format!("{} of group {}", node.desired.role, node.desired.group)),
         ("address", node.address().map_or(String::new(), |address| address.to_string())),

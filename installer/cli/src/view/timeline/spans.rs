@@ -126,6 +126,7 @@ impl Reader {
                 self.push(&node, Kind::Boot, "boot".to_owned(), boot_started);
             }
         }
+
         let mut lanes: Vec<Lane> = self.lanes.into_iter().map(|(name, spans)| Lane { name, spans }).collect();
         for span in lanes.iter_mut().flat_map(|lane| &mut lane.spans) {
             if span.outcome == SpanOutcome::Open {
@@ -134,6 +135,7 @@ impl Reader {
                 span.outcome = if failing { SpanOutcome::Failed } else { SpanOutcome::Open };
             }
         }
+
         let mut group_starts: BTreeMap<String, Timestamp> = BTreeMap::new();
         for lane in &lanes {
             let first = lane.spans.iter().map(|span| span.start).min().unwrap_or(last);
@@ -145,6 +147,7 @@ impl Reader {
             let key = |lane: &Lane| (!lane.name.is_empty(), group_starts.get(natural(&lane.name).0).copied());
             (key(a), natural(&a.name)).cmp(&(key(b), natural(&b.name)))
         });
+
         for lane in &mut lanes {
             lane.spans.sort_by_key(|span| (span.start, span.kind, span.end));
         }

@@ -181,6 +181,7 @@ fn draw(out: &mut String, timeline: &Timeline, row: &Row, y: u64) {
         String::new()
     };
     let _ = writeln!(out, "<text{class}{squeeze} x=\"{at}\" y=\"{}\">{}</text>", y + 12, xml(&row.label));
+
     for bar in &row.bars {
         let from = x(timeline, bar.from);
         let to = x(timeline, bar.to);
@@ -190,6 +191,7 @@ fn draw(out: &mut String, timeline: &Timeline, row: &Row, y: u64) {
         let top = y + top;
         let width = (to - from).max(2);
         let geometry = format!("x=\"{from}\" y=\"{top}\" width=\"{width}\" height=\"{height}\"");
+
         let class = bar.class;
         let title = xml(&bar.title);
         let _ = writeln!(out, "<rect class=\"{class}{open}\" {geometry}><title>{title}</title></rect>");

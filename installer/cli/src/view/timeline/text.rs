@@ -70,6 +70,7 @@ pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
     let width = if opts.width == 0 { 120 } else { opts.width.max(40) };
     let name_width = if timeline.nodes().count() > MAX_NODE_ROWS { 24 } else { 18 }.min(width / 3);
     let scale = Scale { timeline, cells: width.saturating_sub(name_width + 12).max(10) };
+
     let mut lines = Vec::new();
     if timeline.nodes().count() > MAX_NODE_ROWS {
         lines.extend(timeline.groups().iter().map(|(name, lanes)| scale.group(name, lanes)));
@@ -87,11 +88,13 @@ pub(crate) fn bars(timeline: &Timeline, detail: Detail, opts: &Opts) -> String {
     if lines.is_empty() {
         return String::new();
     }
+
     let legends = [
         (LEGEND, node_rows > 0),
         (PHASES, node_rows > 0 && detail == Detail::Components),
         (RELEASES, lines.len() > node_rows),
     ];
+
     let names = lines.iter().map(|line| line.name.width()).fold(name_width, usize::max);
     let mut text = Text::new(opts);
     text.line(&scale.axis(names));
