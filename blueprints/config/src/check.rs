@@ -46,6 +46,7 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
     let sites = raw.sites.iter().map(|site| (site.name.as_str(), site)).collect();
     let groups = raw.groups.iter().map(|group| (group.name.as_str(), group)).collect();
     let mut validator = Validator { document, raw, sites, groups, diagnostics: document.diagnostics.clone() };
+
     if document.is_yaml() {
         validator.unused_sites();
         validator.masters();
@@ -58,6 +59,7 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
         validator.state();
         validator.mirrors();
         validator.software();
+
         for site in &raw.sites {
             validator.host_settings("sites", &site.name, &site.host);
             validator.unsupported_bastion(site);
@@ -66,11 +68,13 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
             validator.group(group);
             validator.host_settings("groups", &group.name, &group.host);
         }
+
         validator.images();
         validator.architectures();
         validator.ssh_defaults();
         validator.check_unique_machines();
     }
+
     let findings = std::mem::take(&mut validator.diagnostics).into_findings(document.file());
     if findings.has_errors() {
         return Err(findings);
@@ -179,6 +183,7 @@ impl<'a> Validator<'a> {
             return;
         }
         let Some(masters) = self.total(|role| role == Role::Master) else { return };
+
         let groups: Vec<_> =
             self.raw.groups.iter().filter(|group| group.role == Some(Role::Master)).collect();
         let path: &[Step<'_>] = match groups.as_slice() {
@@ -186,6 +191,7 @@ impl<'a> Validator<'a> {
             [only] => steps!["groups", only.name.as_str()],
             _ => steps!["groups"],
         };
+
         match masters {
             0 => {
                 let hint = "add a group with `role: master` and `count: 3`";
@@ -205,6 +211,7 @@ impl<'a> Validator<'a> {
                 self.error(Code::Quorum, path, &message, &hint);
             }
         }
+
         let masters_run_workloads = groups.iter().any(|group| group.schedulable == Some(true));
         if self.total(|role| role != Role::Master) == Some(0) && !masters_run_workloads {
             let hint =
@@ -326,6 +333,7 @@ impl<'a> Validator<'a> {
             .software
             .iter()
             .map(|(name, release)| Some((name.parse().ok()?, software::build_release(release)?)));
+
         Some(Blueprint {
             default_os: castrum_model::os::RELEASE.to_owned(),
             name: raw.name.as_ref()?.parse().ok()?,

@@ -175,6 +175,7 @@ fn decode_source(file: &str, bytes: &[u8], diagnostics: &mut DiagnosticCollector
         diagnostics.add(&Source::new(file, ""), || SpanDiagnostic::new(Code::TooLarge, Span::at(0), message));
         return None;
     }
+
     // The first chunk is the longest valid prefix and the invalid bytes that follow it, if there are any.
     let chunk = bytes.utf8_chunks().next();
     let source = Source::new(file, chunk.as_ref().map_or("", |chunk| chunk.valid()));
@@ -184,6 +185,7 @@ fn decode_source(file: &str, bytes: &[u8], diagnostics: &mut DiagnosticCollector
         diagnostics.add(&source, || diagnostic.hint("save the file as UTF-8"));
         return None;
     }
+
     let refused = |c: char| is_unprintable(c) && !matches!(c, '\n' | '\r' | '\t');
     if let Some((at, c)) = source.text.char_indices().find(|(_, c)| refused(*c)) {
         let message = format!("the invisible character U+{:04X} is not allowed in a blueprint", u32::from(c));
@@ -192,6 +194,7 @@ fn decode_source(file: &str, bytes: &[u8], diagnostics: &mut DiagnosticCollector
         diagnostics.add(&source, || diagnostic.hint("remove it, or write it as an escape in double quotes"));
         return None;
     }
+
     Some(source)
 }
 

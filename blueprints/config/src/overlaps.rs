@@ -33,6 +33,7 @@ pub fn overlaps(
             let hint = "change one of the two settings; container ranges must not overlap".to_owned();
             problems.push(conflict(one.keys(), format!("{one} overlaps {other}"), hint));
         }
+
         for (name, site) in &blueprint.sites {
             let keys = ["sites", name.as_str(), "settings", "cidr"].map(str::to_owned);
             let path = keys.join(".");
@@ -49,6 +50,7 @@ pub fn overlaps(
             }
         }
     }
+
     problems.extend(listed_machines(blueprint, &ranges));
     problems.extend(virtual_addresses(blueprint, stack, &ranges));
     problems

@@ -217,6 +217,7 @@ impl Renderer {
         templates.set_strict_mode(true);
         templates.register_escape_fn(handlebars::no_escape);
         helpers::register(&mut templates);
+
         // An inline template is registered under its own text.
         let inline = stack.components.values().flat_map(Component::inline_templates);
         let inline = inline.map(|text| (text.clone(), text));
@@ -224,6 +225,7 @@ impl Renderer {
             let registered = templates.register_template_string(&path, text);
             registered.map_err(|error| RenderError::Template { path, message: error.to_string() })?;
         }
+
         let components = stack.components.iter().map(|(name, component)| {
             let read = stack.variables(component);
             let settings = stack.settings(name.as_str(), &blueprint.stack);
@@ -232,12 +234,14 @@ impl Renderer {
             let provided_secrets = references.map(|(name, reference)| {
                 (name, ProvidedSecret { fingerprint: inputs.secrets.get(&reference).cloned(), reference })
             });
+
             let is_shared =
                 |path: &&String| !Variables::in_text(&stack.template_text(path)).differ_within_role();
             let reads_nodes = |text: &str| Variables::in_text(text).contains("nodes");
             let files = component.template_paths().filter(|path| reads_nodes(&stack.template_text(path)));
             let inline = component.inline_templates().into_iter().filter(|text| reads_nodes(text));
             let texts = component.template_paths().map(|path| stack.template_text(path));
+
             let mut prepared = PreparedComponent {
                 is_per_class: texts
                     .chain(component.inline_templates())
@@ -265,6 +269,7 @@ impl Renderer {
             }
             (name.clone(), prepared)
         });
+
         let hosts = crate::host_variables::variables(&blueprint.groups);
         Ok(Self {
             components: components.collect(),
@@ -409,6 +414,7 @@ impl Renderer {
         for (name, group) in &blueprint.groups {
             samples.extend((1..=group.count.min(7)).map(|number| (NodeName::of(name, number), name, group)));
         }
+
         let address = SAMPLE_ADDRESS;
         let nodes = samples.iter().map(|(name, group_name, group)| NodeContext {
             name,
@@ -426,6 +432,7 @@ impl Renderer {
             is_load_balanced: true,
         });
         let nodes: Vec<_> = nodes.collect();
+
         let cluster = ClusterContext::new(&nodes);
         let mut session = self.session(&cluster);
         let first_master = nodes.iter().find(|node| node.role == Role::Master);

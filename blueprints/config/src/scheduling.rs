@@ -10,6 +10,7 @@ use crate::stack::{Stack, container_ranges};
 pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
     let variables: Vec<_> = stack.components.values().map(|component| stack.variables(component)).collect();
     let is_read = |field: &str| variables.iter().any(|read| read.contains_node_field(field));
+
     let mut problems = Vec::new();
     for (name, group) in &blueprint.groups {
         let fields = [("taints", !group.taints.is_empty()), ("schedulable", group.schedulable.is_some())];
@@ -24,6 +25,7 @@ pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
             hint: Some(format!("remove `{field}`")),
         }));
     }
+
     let populated = || blueprint.groups.values().filter(|group| group.count > 0);
     // `check` already warns about a cluster that has only masters.
     let has_agents = populated().any(|group| group.role != Role::Master);
@@ -35,6 +37,7 @@ pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
             hint: Some("add a group with `role: agent`, or set `schedulable: true` on a group".to_owned()),
         });
     }
+
     problems.extend(small_ranges(blueprint, stack));
     problems
 }

@@ -29,6 +29,7 @@ pub fn check_site(settings: &Settings) -> Vec<SettingProblem> {
 /// Checks the blueprint's `stack` section against the stack.
 pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
     let mut problems = check_sources(choice, stack);
+
     let packaged =
         stack.declared_components().filter(|(_, known)| matches!(known.source, Some(Source::Deb(_))));
     let packaged: Vec<&str> = packaged.map(|(name, _)| name.as_str()).collect();
@@ -37,6 +38,7 @@ pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
         let problem = SettingProblem::new(name, message, suggestion(name, &packaged));
         problems.push(locate(problem, &["stack", "componentReleases"]));
     }
+
     for (name, values) in &choice.settings {
         let Some(component) = stack.declared_component(name) else {
             let known: Vec<&str> = stack.declared_components().map(|(name, _)| name.as_str()).collect();
@@ -45,6 +47,7 @@ pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
             problems.push(locate(problem, &["stack", "settings"]));
             continue;
         };
+
         let known: Vec<&str> = component.settings.keys().map(String::as_str).collect();
         let unknown = SettingProblem::unknown(&format!("component `{name}`"), values, &known);
         let malformed =
@@ -62,6 +65,7 @@ fn check_sources(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
         let keys = parent.iter().copied().chain([key]).map(str::to_owned).collect();
         problems.push(Problem { keys, code: Code::BadValue, message, hint });
     };
+
     if let Some(version) = &choice.version
         && stack.newest_version(Some(version), None).is_none()
     {
@@ -77,10 +81,12 @@ fn check_sources(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
             Some(hint),
         );
     }
+
     if choice.channel.is_some() && stack.packages.is_empty() && stack.versions.is_empty() {
         let message = format!("the stack `{}` has no conda packages", stack.name);
         report(&["stack"], "channel", message, Some("remove `stack.channel`".to_owned()));
     }
+
     for (name, source) in &choice.sources {
         match stack.components.get(name.as_str()).filter(|component| component.source.is_some()) {
             None => {

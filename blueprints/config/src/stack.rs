@@ -421,6 +421,7 @@ impl Stack {
             Some(path) => format!("{path}: {text}"),
             None => format!("components.{name}: {text}"),
         };
+
         let mut sources = files.clone();
         sources.insert(units::TASK_UNIT_PATH.to_owned(), units::TASK_UNIT.to_owned());
         let mut findings = Vec::new();
@@ -430,6 +431,7 @@ impl Stack {
             units::expand_task(component, &mut report);
             templates::collect(component, &sources, &mut templates, &mut report);
         }
+
         for (name, component) in &document.components {
             let mut report = |text: &str| findings.push(locate(name, text));
             optional::check(name, &document.components, &mut report);
@@ -443,6 +445,7 @@ impl Stack {
         source::check_versions(&document, &mut findings);
         upstream::check(&document.upstream, &mut findings);
         let waves = waves(&document.components, &mut findings);
+
         let stack = Self {
             name: document.name,
             version: document.version,
@@ -531,6 +534,7 @@ fn check_component(
     if component.unit.is_none() && component.source.is_none() && !has_health_check {
         report("does nothing: add a `unit`, a `task`, a `source` or a health check");
     }
+
     if component.backup.is_some() && !component.roles.contains(&Role::Master) {
         report("has a `backup`, but does not run on masters");
     }
@@ -548,10 +552,12 @@ fn check_component(
             report(&format!("`availability.uncordonAfter`: `{name}` is not a component of this stack"));
         }
     }
+
     let cpus = component.requirements.cpus;
     if !(0.0..=1024.0).contains(&cpus) {
         report(&format!("`requirements.cpus` is {cpus}, but must be from 0 to 1024"));
     }
+
     let mut seen = BTreeSet::new();
     for CheckTemplate { name, every, timeout, roles, assert, upgrade_gate, repaired_by, .. } in
         &component.checks
@@ -579,12 +585,14 @@ fn check_component(
             report(&format!("check `{name}`: {problem}"));
         }
     }
+
     for error in component.settings.iter().flat_map(|(name, setting)| setting.declaration_errors(name)) {
         report(&error);
     }
     for setting in component.changes.settings.keys().filter(|name| !component.settings.contains_key(*name)) {
         report(&format!("`changes` refers to the undeclared setting `{setting}`"));
     }
+
     for port in component.ports.iter().filter(|port| port.last.is_some_and(|last| last <= port.number)) {
         report(&format!("port {}: `last` must be greater than `number`", port.number));
     }
@@ -593,6 +601,7 @@ fn check_component(
             report(&format!("port {}: `healthCheck` needs a single port with `from: outside`", port.number));
         }
     }
+
     let is_plain = |path: &&String| path.split('/').all(|part| !["", ".", ".."].contains(&part));
     for path in component.live_config.keys().filter(|path| !is_plain(path)) {
         report(&format!("`liveConfig` names `{path}`; use a relative path without `.` or `..`"));
@@ -650,6 +659,7 @@ fn waves(
             break;
         }
     }
+
     let stuck: Vec<_> =
         components.keys().filter(|name| !waves.contains_key(*name)).map(ComponentName::as_str).collect();
     if !stuck.is_empty() {

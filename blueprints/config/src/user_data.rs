@@ -99,23 +99,27 @@ pub fn user_data(input: &UserDataInputs<'_>) -> String {
         file(HOST_KEYS_SCRIPT_FILE, "0600", HOST_KEY_PROOF_SCRIPT),
     ];
     let mut commands = vec![json!(["python3", HOST_KEYS_SCRIPT_FILE, TOKEN_FILE])];
+
     if !input.disks.is_empty() {
         files.push(file(DISKS_SCRIPT_FILE, "0600", DISKS_SCRIPT));
         files.push(file(DISKS_FILE, "0600", &json!(input.disks).to_string()));
         commands.push(json!(["python3", DISKS_SCRIPT_FILE, DISKS_FILE]));
     }
+
     let mounts = input.disks.iter().map(|disk| disk.mount.as_str());
     let service: Vec<_> = std::iter::once(GROW_SERVICE.trim_end()).chain(mounts).collect();
     files.push(file(GROW_SCRIPT_FILE, "0600", GROW_SCRIPT));
     files.push(file("/etc/systemd/system/grow-disks.service", "0644", &(service.join(" ") + "\n")));
     files.push(file("/etc/systemd/system/grow-disks.timer", "0644", GROW_TIMER));
     commands.push(json!(["systemctl", "enable", "--now", "--no-block", "--no-reload", "grow-disks.timer"]));
+
     if let Some(boot) = input.boot_config {
         files.push(file(BOOT_FILE, "0600", &boot.to_text()));
         files.push(file(AGENT_UNIT_FILE, "0644", AGENT_UNIT));
         files.push(file(FETCH_AGENT_FILE, "0600", FETCH_AGENT));
         commands.push(json!(["python3", FETCH_AGENT_FILE, BOOT_FILE]));
     }
+
     let mut document = json!({
         "hostname": input.node,
         "preserve_hostname": false,
@@ -135,12 +139,14 @@ pub fn user_data(input: &UserDataInputs<'_>) -> String {
         "write_files": files,
         "runcmd": commands,
     });
+
     for (key, value) in input.extra.into_iter().flatten() {
         match (document[key].as_array_mut(), value.as_array()) {
             (Some(own), Some(added)) => own.extend_from_slice(added),
             _ => document[key] = value.clone(),
         }
     }
+
     format!("#cloud-config\n{document}\n")
 }
 

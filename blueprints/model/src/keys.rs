@@ -86,10 +86,12 @@ impl PublicKeys {
         if self.authorities.is_empty() || (certificate.is_none() && !keys_changed) {
             return None;
         }
+
         let mut authorities = self.authorities.clone();
         let mut verify_keys = self.verify_keys.clone();
         // Until the first rotation, the SSH login key comes from the user data.
         let mut login_keys = if keys_changed { self.login_keys.clone() } else { Vec::new() };
+
         // Keep the old CA and keys first in the lists until the node has a certificate from the new CA. Its
         // credentials then change only once, so it restarts only once.
         if self.stage == RotationStage::Reissue
@@ -99,6 +101,7 @@ impl PublicKeys {
             verify_keys.reverse();
             login_keys.reverse();
         }
+
         let former_cas = self.former_cas.clone();
         let digest = Digest::of(b"");
         let credentials =

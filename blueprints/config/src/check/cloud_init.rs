@@ -12,6 +12,7 @@ impl Validator<'_> {
         let name = group.name.as_str();
         let extra = &group.cloud_init;
         let path = steps!["groups", name, "cloudInit"];
+
         if !extra.is_empty() && self.provider(group) == Some("ssh") {
             let message = "provider `ssh` does not support `cloudInit`: its hosts have already booted";
             return self.key_error(Code::Conflict, path, message, "use `host` or `hooks` instead");
@@ -20,6 +21,7 @@ impl Validator<'_> {
             let message = format!("`cloudInit` exceeds {EXTRA_LIMIT} bytes, because clouds limit user data");
             self.key_error(Code::BadValue, path, &message, "move large files to `host.files`");
         }
+
         for (key, value) in extra {
             let path = steps!["groups", name, "cloudInit", key.as_str()];
             if RESERVED_KEYS.contains(&key.as_str()) {
@@ -30,6 +32,7 @@ impl Validator<'_> {
                 self.error(Code::BadValue, path, &message, "write its entries as a list");
             }
         }
+
         let files = extra.get("write_files").and_then(|files| files.as_array()).into_iter().flatten();
         for file in files.filter_map(|file| file["path"].as_str()) {
             if CASTRUM_PATHS.iter().any(|prefix| file.starts_with(prefix)) {

@@ -158,6 +158,7 @@ impl Validator<'_> {
             FieldValue::Absent => Vec::new(),
             FieldValue::Invalid => return None,
         };
+
         Some(Group {
             role: group.role?,
             site: self.site(group)?.name.parse().ok()?,

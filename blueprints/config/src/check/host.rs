@@ -21,6 +21,7 @@ impl Validator<'_> {
             path.extend(steps);
             self.error(Code::BadValue, &path, message, hint);
         };
+
         if host
             .proxy
             .as_ref()
@@ -29,6 +30,7 @@ impl Validator<'_> {
             let hint = "add `http` or `https`; a group's `proxy` replaces the site's as a whole";
             error(&["proxy".into()], "`noProxy` has no effect without a proxy", hint);
         }
+
         if host.dns.as_ref().is_some_and(|dns| !(1..=MAX_DNS_SERVERS).contains(&dns.servers.len())) {
             let message = format!("`dns` needs 1 to {MAX_DNS_SERVERS} servers");
             error(&["dns".into()], &message, "list their addresses under `servers`");
@@ -42,6 +44,7 @@ impl Validator<'_> {
                 error(&["dns".into(), "servers".into(), index.into()], &message, hint);
             }
         }
+
         let mut paths = BTreeSet::new();
         for (index, file) in host.files.iter().enumerate() {
             let at = ["files".into(), index.into()];
@@ -55,6 +58,7 @@ impl Validator<'_> {
                 error(&at, &format!("the path `{}` is reserved for Castrum", file.path), "use another path");
             }
         }
+
         let is_line = |text: &str| !text.trim().is_empty() && !text.contains(char::is_control);
         for (key, value) in &host.sysctls {
             if !key.contains('.') {

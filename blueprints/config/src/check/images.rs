@@ -33,6 +33,7 @@ impl Validator<'_> {
             let has_image = site.image.is_some() || site.settings.contains_key("image");
             (has_image && group.os.is_none() && group.image.is_none()).then(|| site.name.clone())
         };
+
         for group in groups.iter().filter(|group| !group.architecture.is_default()) {
             let site = shared_image_site(self, group);
             let mut others = groups.iter().filter(|other| other.architecture != group.architecture);
@@ -72,6 +73,7 @@ impl Validator<'_> {
             }
             _ => {}
         }
+
         let (Some(os), Some(site)) = (os, site) else { return };
         let provider = site.provider.as_deref().unwrap_or_default();
         let (message, hint) = if provider == "ssh" {

@@ -21,6 +21,7 @@ impl Validator<'_> {
     pub(super) fn machines(&mut self, group: &RawGroup) {
         let FieldValue::Valid(machines) = &group.machines else { return };
         let name = group.name.as_str();
+
         match group.count {
             FieldValue::Valid(count) if usize::try_from(count) != Ok(machines.len()) => {
                 let message = format!("`count` is {count}, but {} machines are listed", machines.len());
@@ -33,6 +34,7 @@ impl Validator<'_> {
             }
             _ => {}
         }
+
         let first = machines.iter().find_map(FieldValue::valid);
         for (index, entry) in machines.iter().enumerate() {
             let path = steps!["groups", name, "machines", index];
@@ -78,12 +80,14 @@ impl Validator<'_> {
         let mut endpoints = BTreeMap::new();
         let mut private_addresses = BTreeMap::new();
         let mut names = BTreeMap::new();
+
         for group in &self.raw.groups {
             let FieldValue::Valid(machines) = &group.machines else { continue };
             for (index, entry) in machines.iter().enumerate() {
                 let Some(host) = entry.valid() else { continue };
                 let node = format!("{}-{}", group.name, index + 1);
                 let path = |key: &'static str| *steps!["groups", group.name.as_str(), "machines", index, key];
+
                 let (key, value, first) = match host {
                     ListedHost::Ssh(machine) => (
                         "address",
@@ -98,6 +102,7 @@ impl Validator<'_> {
                     let message = format!("{} is already used by `{first}`", quote(value));
                     self.report(Code::DuplicateValue, &path(key), &message, None);
                 }
+
                 let Some(address) = host.ssh().and_then(|machine| machine.private_address) else { continue };
                 let first = private_addresses.entry(address).or_insert_with(|| node.clone());
                 if *first != node {

@@ -28,6 +28,7 @@ impl Validator<'_> {
             let message = format!("`{CATALOG}` is the name of the built-in catalog");
             self.key_error(Code::Reserved, steps!["repositories", CATALOG], &message, "use another name");
         }
+
         for (name, credentials) in &raw.repository_credentials {
             if !raw.repositories.get(name).is_some_and(|url| url.contains("://")) {
                 let message = format!("the blueprint has no remote repository {}", quote(name));
@@ -48,12 +49,14 @@ impl Validator<'_> {
                 );
             }
         }
+
         for (name, release) in &raw.software {
             self.release_source(name, release);
             self.release_needs(name, release);
             self.release_secrets(name, release);
         }
         self.needs_cycle();
+
         let images = raw.bundle_images.iter().map(Some);
         self.check_unique(steps!["bundle", "images"], images, |image| (*image).clone());
     }
@@ -62,6 +65,7 @@ impl Validator<'_> {
         let document = self.document;
         let has = |key: &str| document.contains(steps!["software", name, key]);
         let given: Vec<&str> = SOURCES.into_iter().filter(|key| has(key)).collect();
+
         match *given.as_slice() {
             [] if release.is_map => {
                 let message = format!("{} needs a `chart` or `manifests`", quote(name));
@@ -83,6 +87,7 @@ impl Validator<'_> {
                 self.key_error(Code::Conflict, steps!["software", name, second], &message, hint);
             }
         }
+
         if let Some(ReleaseSource::Chart(ChartRef::Repository { repository, .. })) = &release.source
             && repository != CATALOG
             && !document.contains(steps!["repositories", repository.as_str()])
@@ -117,6 +122,7 @@ impl Validator<'_> {
         let mut visited: BTreeMap<&String, bool> = BTreeMap::new();
         let mut roots = software.keys();
         let mut path: Vec<(&String, std::slice::Iter<'_, String>)> = Vec::new();
+
         loop {
             let next = path.last_mut().map_or_else(|| roots.next(), |(_, needs)| needs.next());
             let Some(next) = next else {
@@ -124,6 +130,7 @@ impl Validator<'_> {
                 visited.insert(finished, false);
                 continue;
             };
+
             match (visited.get(next), software.get(next)) {
                 (None, Some(release)) => {
                     visited.insert(next, true);

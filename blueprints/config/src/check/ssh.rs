@@ -30,6 +30,7 @@ impl Validator<'_> {
     fn check_ssh_block(&mut self, section: &str, name: &str, groups: &[&RawGroup]) {
         let document = self.document;
         let path = steps![section, name, "ssh"];
+
         // The group name and list index of each SSH host.
         let mut hosts = Vec::new();
         for group in groups {
@@ -43,12 +44,14 @@ impl Validator<'_> {
                 hosts.extend(machine.ssh().map(|_| (group.name.as_str(), index)));
             }
         }
+
         if hosts.is_empty() {
             let message = format!("`{section}.{name}.ssh` has no effect, because it covers no SSH host");
             let hint = "remove `ssh`; it applies only to `machines` that have an `address`";
             self.key_error(Code::Conflict, path, &message, hint);
             return;
         }
+
         let is_inherited = |key: &str| {
             hosts.iter().any(|&(group, index)| {
                 let set_by_group =
@@ -58,6 +61,7 @@ impl Validator<'_> {
         };
         let keys = KEYS.into_iter().filter(|&key| document.contains(steps![section, name, "ssh", key]));
         let (inherited, overridden): (Vec<_>, Vec<_>) = keys.partition(|key| is_inherited(key));
+
         for key in overridden {
             let path = steps![section, name, "ssh", key];
             let message = format!("`ssh.{key}` has no effect, because it is overridden for every host");

@@ -44,6 +44,7 @@ impl Validator<'_> {
                 self.key_error(Code::Conflict, path, &message, &format!("remove `{field}`"));
             }
         }
+
         self.overridden_size(group);
         if group.role == Some(Role::Master) && group.settings.get("spot") == Some(&Value::Bool(true)) {
             self.error(
@@ -53,6 +54,7 @@ impl Validator<'_> {
                 "remove `spot`",
             );
         }
+
         let has_firewall = !lists_hosts && provider != "local";
         if has_firewall
             && group.role == Some(Role::Agent)

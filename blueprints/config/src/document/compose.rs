@@ -79,6 +79,7 @@ impl Composer {
     ) -> Option<Node> {
         let extends_at = root.entry(EXTENDS).map(|entry| entry.key_span);
         let sets_name = root.entry("name").is_some();
+
         let mut path = path.to_owned();
         let mut base = root;
         let mut overlays = Vec::new();
@@ -92,9 +93,11 @@ impl Composer {
             let next = self.append(&path.display().to_string(), &bytes.ok()?, tree::build)?;
             overlays.push(std::mem::replace(&mut base, next));
         }
+
         for overlay in overlays.into_iter().rev() {
             merge(&mut base, overlay);
         }
+
         // The name in the lock file is the only thing that tells one environment's state from another's.
         let inherits_name = base.entry("name").is_some_and(|name| !variables::has_reference(&name.value));
         if let Some(span) = extends_at.filter(|_| inherits_name && !sets_name) {

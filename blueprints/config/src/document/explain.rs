@@ -109,6 +109,7 @@ impl Position {
             required: field.presence == Presence::Required,
             description: field.description.to_owned(),
         });
+
         let Some(field) = self.field else {
             return Explanation {
                 kind: "map".to_owned(),
@@ -119,6 +120,7 @@ impl Position {
                 ..Explanation::default()
             };
         };
+
         let (default, if_omitted) = match field.presence {
             Presence::Required => (None, None),
             Presence::Default(value) => (Some(value.to_owned()), None),
@@ -157,6 +159,7 @@ impl Explanation {
             let _ = writeln!(out, "{}: {}{required}\n", self.path, self.kind);
         }
         let _ = writeln!(out, "{}\n", wrapped(&self.description, 0));
+
         if !self.path.is_empty() {
             let lines = [
                 ("provider", &self.provider),
@@ -172,9 +175,11 @@ impl Explanation {
                 let _ = writeln!(out, "  example:     {}", self.example);
             }
         }
+
         if !self.fields.is_empty() {
             self.render_fields(&mut out);
         }
+
         if !self.settings.is_empty() {
             let _ = writeln!(out, "\nsettings of the stack `{}`:", stacks::NAMES[0]);
         }

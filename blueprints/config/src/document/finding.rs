@@ -216,6 +216,7 @@ impl DiagnosticCollector {
             }
             self.list.pop();
         }
+
         let SpanDiagnostic { code, path, span, message, hint } = diagnostic();
         let severity = if code.is_warning() { Severity::Warning } else { Severity::Error };
         let (source_file, _) = source.file_at(span.start);

@@ -216,6 +216,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
     let stack = view.record("stack");
     let sources = stack.named("sources").into_iter();
     let ignored = view.record("preflight").list("ignore").filter_map(|node| preflight_category(node.text()?));
+
     let blueprint = RawBlueprint {
         name: view.owned("name"),
         sites: sites.collect(),
@@ -339,6 +340,7 @@ fn read_group(name: String, group: View<'_>) -> RawGroup {
         Some(_) => FieldValue::Invalid,
     };
     let disks = group.views("disks", group.list("disks")).into_iter();
+
     RawGroup {
         name,
         role: group.read("role", |text| text.parse().ok()),

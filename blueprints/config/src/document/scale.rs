@@ -28,6 +28,7 @@ pub fn scaled(document: &Document, counts: &BTreeMap<String, u32>) -> Result<Str
     let is_reference = |entry: Option<&Entry>| entry.is_some_and(|entry| entry.value.text().is_some());
     let are_groups_a_reference = is_reference(groups);
     let groups = groups.map(|entry| entry.value.entries()).unwrap_or_default();
+
     let mut edits = BTreeMap::new();
     for (name, count) in counts {
         let group = groups.iter().find(|entry| *entry.key == **name);
@@ -47,8 +48,10 @@ pub fn scaled(document: &Document, counts: &BTreeMap<String, u32>) -> Result<Str
         if group.value.entry("machines").is_some() {
             return Err(ScaleError::Listed { group: name.clone() });
         }
+
         edits.extend(edit(document, &group.value, *count));
     }
+
     let mut text = document.source.text.clone();
     // Apply the edits back to front, so that earlier offsets stay valid.
     for ((start, end), new) in edits.into_iter().rev() {

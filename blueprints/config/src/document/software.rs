@@ -17,6 +17,7 @@ const SOFTWARE: &str = "software";
 pub fn with_release(document: &Document, name: &str, release: &Value) -> Option<String> {
     let source = &document.source;
     let root = document.root.as_ref()?;
+
     let mut text = source.text.clone();
     match root.entry(SOFTWARE) {
         None if is_flow(root) => insert_in_flow(&mut text, root, SOFTWARE, &json!({ name: release })),
@@ -40,6 +41,7 @@ pub fn with_release(document: &Document, name: &str, release: &Value) -> Option<
             insert_lines(&mut text, lines_of(source, software).end, &block_entry(name, release, indent)?);
         }
     }
+
     let mut expected = document.data()?;
     expected[SOFTWARE][name] = release.clone();
     has_data(&text, &expected).then_some(text)
@@ -51,9 +53,11 @@ pub fn without_release(document: &Document, name: &str) -> Option<String> {
     let software = document.root.as_ref()?.entry(SOFTWARE)?;
     let entries = software.value.entries();
     let index = entries.iter().position(|entry| &*entry.key == name)?;
+
     let mut text = source.text.clone();
     let mut expected = document.data()?;
     expected[SOFTWARE].as_object_mut()?.remove(name);
+
     if is_flow(&software.value) {
         let Entry { key_span, value, .. } = &entries[index];
         let range = match (entries[..index].last(), entries.get(index + 1)) {
@@ -72,6 +76,7 @@ pub fn without_release(document: &Document, name: &str) -> Option<String> {
             expected.as_object_mut()?.remove(SOFTWARE);
         }
     }
+
     has_data(&text, &expected).then_some(text)
 }
 

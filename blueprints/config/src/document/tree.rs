@@ -147,10 +147,12 @@ impl Builder<'_> {
         if self.diagnostics.is_full() {
             return false;
         }
+
         let span = span_of(range);
         if let Some(tag) = range.tag_span() {
             self.reject(span_of(&tag), "YAML tags", "remove the tag: the type follows from the field");
         }
+
         match event {
             Event::DocumentStart(..) => return self.begin_document(span),
             Event::Anchor(..) => {

@@ -117,6 +117,7 @@ impl<'a> Walker<'a> {
         if is_text && format.accepts(text) {
             return;
         }
+
         let login_hint = match format {
             StringFormat::Proxy => {
                 Some("allow the nodes' addresses on the proxy, or use a relay that adds the login")
@@ -135,6 +136,7 @@ impl<'a> Walker<'a> {
                 SpanDiagnostic::new(Code::BadSecret, at, message).hint(hint)
             });
         }
+
         let code = match format {
             _ if !is_text => Code::WrongType,
             StringFormat::Name => Code::BadName,

@@ -132,6 +132,7 @@ impl Class {
             disks,
             is_load_balanced,
         } = *node;
+
         self.role == role
             && self.architecture == architecture
             && self.site == site

@@ -45,12 +45,14 @@ impl TemplateExpander<'_> {
         for entry in &template.names {
             names.extend(self.text(&location, entry)?.split_whitespace().map(str::to_owned));
         }
+
         let is_valid = |name: &str| is_host(name) || (self.has_placeholders && is_host_placeholder(name));
         if let Some(name) = names.iter().find(|name| !is_valid(name)) {
             let message = format!("`{name}` is neither an IP address nor a DNS name");
             let location = format!("`{location}`");
             return Err(RenderError::Render { component: self.component.clone(), location, message });
         }
+
         let organizations = template.organizations.iter().map(|text| self.text(&location, text));
         Ok(CertificateRequest {
             authority: template.authority.clone(),

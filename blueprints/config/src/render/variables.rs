@@ -25,6 +25,7 @@ pub(super) fn constants(
     let store = |name: &ComponentName| format!("{ACTIVE_DIR}/{name}/store");
     let live_config = |name: &ComponentName| format!("{LIVE_CONFIG_DIR}/{name}");
     let bundle = |name: &ComponentName| inputs.components.get(name)?.bundles.get(&architecture);
+
     let mut components = Map::new();
     for (other, _) in stack.declared_components() {
         if read.contains(&format!("components.{other}")) {
@@ -38,6 +39,7 @@ pub(super) fn constants(
             components.insert(other.to_string(), variables);
         }
     }
+
     json!({
         "cluster": { "id": inputs.cluster, "name": inputs.name },
         "component": name,

@@ -157,6 +157,7 @@ impl Stack {
         else {
             return;
         };
+
         if let Some(name) = from_setting.as_ref().filter(|name| !component.settings.contains_key(*name)) {
             report(&format!("`{name}` is not one of the component's `settings`"));
         }
@@ -169,6 +170,7 @@ impl Stack {
         for secret in secrets.iter().filter(|name| !self.secrets.contains_key(*name)) {
             report(&format!("`{secret}` is not in the stack's `secrets`"));
         }
+
         for (name, certificate) in certificates {
             if let Some(error) = name_error(name) {
                 report(&error);

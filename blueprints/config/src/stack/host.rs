@@ -40,6 +40,7 @@ impl Stack {
         if !uses(|host| !host.is_empty()) {
             return Ok(self);
         }
+
         let mut findings = Vec::new();
         if self.declared_component(NAME).is_some() {
             findings.push(format!(
@@ -50,6 +51,7 @@ impl Stack {
             let conflicts = [group.host.file_conflicts(), self.sysctl_conflicts(&group.host, group.role)];
             findings.extend(conflicts.concat().iter().map(|conflict| format!("group `{name}`: {conflict}")));
         }
+
         let host: ComponentName = NAME.parse().expect("a valid name");
         let proxy = proxy_environment(blueprint, &self);
         let mtu = lowest_mtu(&blueprint.groups);
@@ -58,6 +60,7 @@ impl Stack {
                 && component.unit.as_deref() != Some(TASK_UNIT_PATH);
             let reads_resolvers =
                 component.config.values().any(|path| self.template_text(path).contains("/etc/resolv.conf"));
+
             let follows_mtu = self.variables(&component).contains_node_field("overlayMtu");
             if let Some(mtu) = mtu.filter(|mtu| *mtu < component.requirements.mtu) {
                 if follows_mtu {
@@ -69,6 +72,7 @@ impl Stack {
                     ));
                 }
             }
+
             let additions = [
                 (is_runtime && uses(|host| host.proxy.is_some()), proxy.as_str()),
                 (is_runtime && uses(|host| !host.ca_certificates.is_empty()), CA_COMMENT),
@@ -81,11 +85,13 @@ impl Stack {
                 let text = format!("{}\n{added}", self.templates[unit.as_str()].trim_end());
                 *unit = self.add_template(&format!("{name}/unit"), text);
             }
+
             if component.requires.is_empty() {
                 component.requires.insert(host.clone());
             }
             self.components.insert(name, component);
         }
+
         let component = self.host_component();
         // The other components keep their waves, because a component's digest covers its wave.
         self.waves.insert(host.clone(), 0);
@@ -121,10 +127,12 @@ impl Stack {
     fn host_component(&mut self) -> Component {
         let config = [("host.sh", SCRIPT), ("settings", SETTINGS)]
             .map(|(name, text)| (name.to_owned(), self.add_template(name, text.to_owned())));
+
         // The order at boot. Disabled components are listed too, so that enabling one does not change this unit.
         let units: BTreeSet<_> =
             self.declared_components().map(|(name, _)| format!("castrum-{name}.service")).collect();
         let unit = format!("[Unit]\nBefore={}\n{UNIT}", Vec::from_iter(units).join(" "));
+
         Component {
             description: "Applies the blueprint's host settings.".to_owned(),
             roles: Role::ALL.into(),
@@ -176,12 +184,14 @@ fn proxy_environment(blueprint: &Blueprint, stack: &Stack) -> String {
         let address = machine.private_address.map_or_else(|| machine.address.clone(), |ip| ip.to_string());
         direct.extend(address.parse::<Ipv4Addr>().is_ok().then_some(address));
     }
+
     // `DIRECT` covers the private ranges. Listing them too would restart every runtime when a site or host is added.
     let is_private = |range: &str| {
         range.split('/').next().and_then(|ip| ip.parse().ok()).is_some_and(|ip: Ipv4Addr| ip.is_private())
     };
     direct.retain(|range| !is_private(range));
     direct.extend(container_ranges(blueprint, stack).iter().map(|range| range.range.trunc().to_string()));
+
     let direct: Vec<&str> = [DIRECT].into_iter().chain(direct.iter().map(String::as_str)).collect();
     [
         "{{#if (or node.host.httpProxy node.host.httpsProxy)}}[Service]\n",

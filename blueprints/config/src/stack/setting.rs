@@ -104,10 +104,12 @@ impl Setting {
             |valid: bool, expected: &str| (!valid).then(|| SettingProblem::malformed(name, value, expected));
         let within =
             |range: RangeInclusive<i64>| value.as_i64().is_some_and(|number| range.contains(&number));
+
         let Some(kind) = self.kind else {
             let same_type = std::mem::discriminant(value) == std::mem::discriminant(&self.default);
             return require(same_type || self.schema.is_some(), &format!("a value like `{}`", self.default));
         };
+
         match kind {
             SettingType::Integer => {
                 let bounds = match (self.min, self.max) {

@@ -286,6 +286,7 @@ pub(super) fn check(component: &Component, document: &StackDocument, report: &mu
         }
         Some(Source::File(_) | Source::Program(_)) | None => {}
     }
+
     for (package, files) in &component.conda_files {
         listed.push(package);
         let is_kept =
@@ -297,6 +298,7 @@ pub(super) fn check(component: &Component, document: &StackDocument, report: &mu
         }
     }
     super::upstream::check_files(component, &listed, document, report);
+
     let mut patches = component.changes.versions.iter().flat_map(|rule| &rule.upgrade_from);
     if let Some(version) = patches.find(|version| version_numbers(version).is_none()) {
         report(&format!("`upgradeFrom` has `{version}`, which is not `MAJOR.MINOR.PATCH`"));

@@ -16,6 +16,7 @@ pub(super) fn check(
     if !component.upgrade_after.is_empty() && !component.roles.contains(&Role::Master) {
         report("has `upgradeAfter`, but does not run on masters");
     }
+
     for listed in &component.upgrade_after {
         match all.get(listed) {
             None => {
@@ -27,6 +28,7 @@ pub(super) fn check(
             Some(_) => {}
         }
     }
+
     let mut earlier = BTreeSet::new();
     let mut pending: Vec<_> = component.upgrade_after.iter().collect();
     while let Some(next) = pending.pop() {

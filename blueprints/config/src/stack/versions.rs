@@ -77,9 +77,11 @@ impl VersionRule {
             hint: Some(hint),
         };
         let stay = format!("stay at `{}` {from}", self.package);
+
         let Some((gap, is_upgrade)) = distance(from, to) else {
             return forbidden(format!("`{from}` and `{to}` cannot be compared"), stay);
         };
+
         if is_upgrade && gap > self.forward {
             let package = &self.package;
             let hint = format!(
@@ -99,6 +101,7 @@ impl VersionRule {
         if !is_upgrade && gap > self.back && !not_migrated {
             return forbidden(format!("this downgrade is not supported. {}", self.reason), stay);
         }
+
         let (reversibility, reason) = if is_upgrade && gap > self.back {
             (Reversibility::Irreversible, self.reason.clone())
         } else {

@@ -39,6 +39,7 @@ pub fn evaluate_requirements(
     for path in &measurements.paths {
         evaluator.path(path);
     }
+
     if measurements.is_fresh {
         evaluator.conflicts(measurements.conflicts.as_deref());
         evaluator.disks(&measurements.disks);
@@ -48,6 +49,7 @@ pub fn evaluate_requirements(
             if measurements.paths.iter().any(|path| path.peer == *peer && path.rtt_us().is_none()) {
                 continue;
             }
+
             let first_new = evaluator.failures.len();
             evaluator.peer(peer, measured);
             for failure in &mut evaluator.failures[first_new..] {
@@ -153,6 +155,7 @@ impl Evaluator<'_> {
             dirs.push(dir);
             *total += required;
         }
+
         for (disk, dirs, required) in systems.into_values() {
             let dirs = format!("`{}`", dirs.join("`, `"));
             if disk.free_mib < required {
@@ -224,6 +227,7 @@ impl Evaluator<'_> {
                 return;
             }
         };
+
         if let Some(PathMtu { path, interface, is_black_hole }) = mtu
             && path < interface
         {
@@ -236,6 +240,7 @@ impl Evaluator<'_> {
             }
             self.warning(PreflightCategory::Mtu, message, hint, Some(peer));
         }
+
         if *between_masters && rtt_ms > MASTER_RTT_WARNING_MS {
             let message = format!("the round-trip time between masters {route} is {rtt_ms} ms");
             let hint = format!(
@@ -251,6 +256,7 @@ impl Evaluator<'_> {
             self.error(PreflightCategory::Reach, message, FIREWALL_HINT);
             return;
         }
+
         if let Some(ports) = blocked(&measured.outbound) {
             let message = format!("{peer} cannot be reached at {ports}");
             self.error(PreflightCategory::Reach, message, FIREWALL_HINT);
@@ -259,6 +265,7 @@ impl Evaluator<'_> {
             let message = format!("{peer} cannot reach this node at {ports}");
             self.error(PreflightCategory::Reach, message, FIREWALL_HINT);
         }
+
         let mtu = self.requirements.mtu;
         for (passes, direction) in [(measured.mtu_outbound, "to"), (measured.mtu_inbound, "from")] {
             if passes == Some(false) {
@@ -268,6 +275,7 @@ impl Evaluator<'_> {
                 self.error(PreflightCategory::Mtu, message, &hint);
             }
         }
+
         let skew_ms = measured.ahead_ms.unsigned_abs();
         let Some(severity) = clock_severity(skew_ms) else { return };
         let direction = if measured.ahead_ms > 0 { "behind" } else { "ahead of" };

@@ -31,6 +31,7 @@ impl Platform {
             lines.filter(move |(name, _)| *name == key).map(|(_, value)| value)
         };
         let mut unmet = Vec::new();
+
         let architecture = self.architecture;
         if let Some(machine) = values("machine").find(|machine| *machine != architecture.machine()) {
             unmet.push((
@@ -40,12 +41,14 @@ impl Platform {
                 "list the machine in a group with its `architecture`: `amd64` or `arm64`".to_owned(),
             ));
         }
+
         // A machine without systemd is refused elsewhere.
         let systemd = values("systemd").find_map(|text| numbers(text).next());
         if let Some(version) = systemd.filter(|version| *version < MIN_SYSTEMD) {
             let message = format!("systemd has version {version}, but at least {MIN_SYSTEMD} is required");
             unmet.push((message, NEWER_OS_HINT.to_owned()));
         }
+
         let glibc = values("glibc").find_map(|text| numbers(text).next().zip(numbers(text).nth(1)));
         if let Some((major, minor)) = self.glibc.filter(|required| glibc < Some(*required)) {
             let found = glibc.map_or_else(
@@ -55,6 +58,7 @@ impl Platform {
             let message = format!("{found}, but the components need at least glibc {major}.{minor}");
             unmet.push((message, NEWER_OS_HINT.to_owned()));
         }
+
         unmet.extend(values("missing").map(|program| {
             let package = match program {
                 "ip" | "ss" | "bridge" => "`iproute2` (`iproute` on Rocky Linux)".to_owned(),

@@ -45,6 +45,7 @@ pub(super) fn expand(
 ) -> BTreeMap<String, Variable> {
     let declared = root.entry(VARIABLES).map_or(&[][..], |entry| entry.value.entries());
     let mut given = read_inputs(composer, declared, inputs);
+
     let mut variables = BTreeMap::new();
     let mut values = BTreeMap::new();
     let mut declared_at = Vec::new();
@@ -56,6 +57,7 @@ pub(super) fn expand(
         let variable =
             Variable { default: default.and_then(raw::value), input: input.as_ref().and_then(raw::value) };
         variables.insert(name.to_owned(), variable);
+
         let value = input.or_else(|| default.cloned());
         match &value {
             None => {
@@ -82,6 +84,7 @@ pub(super) fn expand(
         }
         values.insert(name.to_owned(), value.unwrap_or(Node { span: entry.key_span, kind: Kind::Rejected }));
     }
+
     let mut expander =
         Expander { composer, values: &values, used: BTreeSet::new(), budget: Some(BYTES_LIMIT) };
     if let Kind::Map(entries, _) = &mut root.kind {
@@ -89,6 +92,7 @@ pub(super) fn expand(
             expander.node(&mut entry.value);
         }
     }
+
     let used = expander.used;
     report_unused(composer, &declared_at, &used, inputs);
     variables.retain(|name, _| used.contains(name));
@@ -106,6 +110,7 @@ fn report_unused(
     if composer.has_errors() {
         return;
     }
+
     for (name, span) in declared.iter().filter(|(name, _)| !used.contains(name)) {
         if !composer.mentions(&format!("{OPENING}{name}}}")) {
             let hint = did_you_mean(name, used.iter().map(String::as_str))
@@ -156,6 +161,7 @@ fn read_inputs(
     inputs: &VariableInputs,
 ) -> BTreeMap<String, Node> {
     let find = |name: &str| declared.iter().find(|entry| &*entry.key == name);
+
     let mut given = Vec::new();
     for (name, text) in inputs.environment.iter().filter(|(name, _)| find(name).is_some()) {
         given.push(read_text(composer, &format!("{ENV_PREFIX}{name}"), name, text, find(name)));
@@ -173,6 +179,7 @@ fn read_inputs(
     for (name, text) in &inputs.arguments {
         given.push(read_text(composer, &format!("--var {name}"), name, text, find(name)));
     }
+
     let mut values = BTreeMap::new();
     for Entry { key, key_span, value } in given.into_iter().flatten() {
         if find(&key).is_none() {
@@ -260,6 +267,7 @@ impl<'a> Expander<'a> {
         if let Some((name, "")) = text.strip_prefix(OPENING).and_then(|rest| rest.split_once('}')) {
             return self.value(name, span).cloned();
         }
+
         let mut expanded = String::new();
         let mut rest = text;
         while let Some((before, after)) = rest.split_once(OPENING) {
@@ -268,6 +276,7 @@ impl<'a> Expander<'a> {
                 rest = after;
                 continue;
             }
+
             let Some((name, after)) = after.split_once('}') else {
                 let message = "a reference to a variable lacks its closing `}`".to_owned();
                 self.composer.error(
@@ -278,6 +287,7 @@ impl<'a> Expander<'a> {
                 );
                 return None;
             };
+
             let value = self.value(name, span)?;
             match &value.kind {
                 Kind::Scalar(text, _) if value.scalar_value() != Some(ScalarValue::Null) => {
@@ -295,6 +305,7 @@ impl<'a> Expander<'a> {
             }
             rest = after;
         }
+
         expanded.push_str(rest);
         Some(Node { span, kind: Kind::Scalar(expanded.into(), ScalarStyle::DoubleQuoted) })
     }

@@ -147,6 +147,7 @@ impl<'a> Emitter<'a> {
         let item = self.item(id);
         let mut below = indent + 2;
         let column = self.out.len() - self.out.rfind('\n').map_or(0, |at| at + 1);
+
         if self.uses_block_style(id, column + 1) {
             self.write_block(id, shape, indent);
         } else {
@@ -167,6 +168,7 @@ impl<'a> Emitter<'a> {
                 below = indent;
             }
         }
+
         if id != 0 {
             for line in &item.below {
                 self.comment(line, below, false);
