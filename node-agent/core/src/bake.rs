@@ -176,6 +176,7 @@ impl Bake {
         now: Timestamp,
     ) -> BakeOutcome {
         let Some(policy) = &next.bake else { return BakeOutcome::Passed };
+
         if let Some(run) = facts.hooks.next() {
             let action = Action::RunHook { run: run.clone() };
             if let Some(error) = facts.attempt(&action).and_then(|attempt| attempt.error.clone()) {
@@ -185,6 +186,7 @@ impl Bake {
                 return self.restart_timers(now);
             }
         }
+
         if facts.os_update_pending
             && let Some(error) = facts.attempt(&Action::UpdateOs).and_then(|attempt| attempt.error.clone())
         {
@@ -193,9 +195,11 @@ impl Bake {
         if decision.actions.contains(&Action::UpdateOs) {
             return self.restart_timers(now);
         }
+
         if awaits_drain(next, facts) {
             return self.await_drain(policy.drain_timeout, decision, now);
         }
+
         let existed = |component: &&ComponentManifest| before.component(&component.name).is_some();
         let watched = || next.components.iter().map(AsRef::as_ref).filter(existed);
         let changed = changed_components(before, next);
@@ -206,11 +210,13 @@ impl Bake {
             !decision.is_healthy(&component.name)
                 && (is_worse || !has_known_failure(next, decision, component))
         };
+
         let Some(first) = watched().find(unhealthy) else {
             let since = *self.healthy_since.get_or_insert(now);
             let end = since.plus(u64::from(policy.min_healthy) * 1000);
             return if end <= now { BakeOutcome::Passed } else { BakeOutcome::Pending(end) };
         };
+
         if self.healthy_since.take().is_some() {
             self.relapsed = Some(now);
         }
@@ -219,6 +225,7 @@ impl Bake {
         {
             return failed(broken, decision);
         }
+
         let end = self.deadline(policy);
         // Blame a component that is not merely waiting for another, because its note has the cause.
         let waits = |component: &&ComponentManifest| decision.phase(&component.name) == Some(Phase::Waiting);

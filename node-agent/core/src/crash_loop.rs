@@ -55,6 +55,7 @@ impl Crashes {
             if decision.is_healthy(name) || started_with != Some(&component.process_digest()) {
                 continue;
             }
+
             let mut history = previous.remove(name).unwrap_or_default();
             let crashed = units.get(name).is_some_and(|unit| history.observe(unit, now));
             let is_slow = units.get(name).is_some_and(|unit| history.is_slow_start(unit, now));

@@ -65,12 +65,14 @@ pub struct ComponentProgress {
 pub fn decide(manifest: &Manifest, facts: &NodeFacts, now: Timestamp) -> Decision {
     let draining = drain::awaits_drain(manifest, facts);
     let mut decider = Decider { manifest, facts, now, draining, decision: Decision::default() };
+
     if facts.authorized_keys.as_ref().is_some_and(|keys| *keys != manifest.authorized_keys) {
         decider.schedule(Action::AuthorizeKeys);
     }
     if decider.check_preflight() {
         return decider.decision;
     }
+
     let unprepared: BTreeSet<&ComponentName> =
         manifest.components.iter().filter(|c| !decider.prepare(c)).map(|c| &c.name).collect();
     let may_begin = unprepared.is_empty() && facts.hooks.before.is_none();
@@ -82,18 +84,21 @@ pub fn decide(manifest: &Manifest, facts: &NodeFacts, now: Timestamp) -> Decisio
         && !draining
         && decider.update_os()
         && decider.activate();
+
     for component in &manifest.components {
         if !unprepared.contains(&component.name) {
             decider.run(component, switched, &unprepared);
         }
         decider.apply_live_config(component);
     }
+
     decider.reconcile_availability(decider.effective_availability(may_begin));
     decider.run_member_operations();
     decider.run_hook(unprepared.is_empty(), switched);
     if switched {
         decider.prefetch();
     }
+
     let is_up_to_date =
         |component: &Arc<ComponentManifest>| component.unit.is_none() || facts.is_running_current(component);
     if switched && decider.decision.actions.is_empty() && manifest.components.iter().all(is_up_to_date) {
@@ -140,6 +145,7 @@ impl Decider<'_> {
         let mut due = Vec::new();
         let mut phase = Phase::Preparing;
         let name = component.name.clone();
+
         if let Some(action) = component.bundle.as_ref().and_then(|blob| self.bundle_action(&name, blob)) {
             phase = Phase::Fetching;
             due.push(action);
@@ -148,6 +154,7 @@ impl Decider<'_> {
             phase = Phase::Fetching;
             due.push(Action::Fetch { component: name.clone(), blob: blob.clone() });
         }
+
         let missing_account = component.account.as_ref().filter(|name| !self.facts.accounts.contains(*name));
         // The account owns the secret files, so it must exist before they are written.
         if let Some(tree) = config_name(component)
@@ -174,6 +181,7 @@ impl Decider<'_> {
                 }
             }
         }
+
         if due.is_empty() {
             return true;
         }
@@ -282,6 +290,7 @@ impl Decider<'_> {
         if is_running_current(component, state) {
             return self.evaluate_running(component, state);
         }
+
         let name = &component.name;
         // Like a running process, an unchanged component without one is not affected by the changes of others.
         let is_unaffected =
@@ -300,9 +309,11 @@ impl Decider<'_> {
             let note = switch_attempts.find_map(|attempt| attempt.error.clone()).unwrap_or(note);
             return self.set_phase(name, Phase::Waiting, Some(note));
         }
+
         if component.unit.is_none() {
             return self.run_without_unit(component, state);
         }
+
         let process = component.process_digest();
         let has_current_inputs = state.unit.started_with.as_ref() == Some(&process);
         match state.unit.state {

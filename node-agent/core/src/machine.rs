@@ -272,6 +272,7 @@ impl<B: Backend> NodeMachine<B> {
             };
             components.insert(name.clone(), facts);
         }
+
         NodeFacts {
             units_loaded: self.state.units_loaded.clone(),
             components,

@@ -125,6 +125,7 @@ impl ActionExecutor {
         let find = |name: &ComponentName| {
             manifest.component(name).ok_or_else(|| ActionError::Outdated(name.to_string()))
         };
+
         match action {
             // These return a value, so `measure` and `set_availability` handle them.
             Action::Preflight { .. } | Action::SetAvailability { .. } => {}

@@ -176,6 +176,7 @@ impl Context {
             relay: (identity.role == Role::Master).then(open_relay).transpose().map_err(ApiError::Relay)?,
         });
         let artifact_store = ArtifactStore::with_cluster(&identity.root, Arc::clone(&cluster));
+
         Ok(Arc::new(Self {
             artifact_store: Arc::new(artifact_store.map_err(ApiError::ArtifactStore)?),
             agents: AgentBinaries::open(identity.paths().state().join("agents")),

@@ -118,6 +118,7 @@ impl Converger {
         let (finished_sender, finished) = mpsc::unbounded_channel();
         let history = CheckHistory::open(executor.paths.history());
         machine.start(&status.borrow(), monotonic());
+
         let converger = Self {
             checks: CheckRunner::new(Arc::clone(&executor.tls.components), history),
             workloads: BTreeMap::new(),
@@ -150,6 +151,7 @@ impl Converger {
             if wake <= Instant::now() {
                 wake = instant(self.round());
             }
+
             let mut delay = EVENT_DELAY;
             tokio::select! {
                 () = &mut stop => return,
@@ -180,6 +182,7 @@ impl Converger {
                 }
                 () = tokio::time::sleep_until(wake.into()) => {}
             }
+
             wake = wake.min(Instant::now() + delay);
             if self.credentials_changed {
                 info!("restarting to use new credentials");
@@ -332,6 +335,7 @@ impl Converger {
         if matches!(action, Action::Activate { .. }) {
             self.announce_manifest();
         }
+
         info!(component = action.component().map(field::display), "{}", action.as_str());
         let executor = Arc::clone(&self.executor);
         let manifest = Arc::clone(manifest);

@@ -134,14 +134,17 @@ impl Identity {
         if boot.format_version != BootConfig::FORMAT {
             return Err(bad("format_version", "this agent supports only version 1"));
         }
+
         let verify_key = |key: &String| STANDARD.decode(key).ok().and_then(|key| key.try_into().ok());
         let keys = std::iter::once(&boot.verify_key).chain(&boot.verify_keys).map(verify_key);
         let verify_keys = keys.collect::<Option<Vec<_>>>();
         let verify_keys = verify_keys.ok_or_else(|| bad("verify_key", "not 32 bytes in base64"))?;
+
         let authorities: Vec<String> = std::iter::once(boot.ca).chain(boot.authorities).collect();
         let trusted = certificates("cluster's CA certificate", &authorities)?;
         let others = boot.former_cas;
         let former = certificates("CA certificate of an earlier keyring", &others)?;
+
         Ok(Self {
             root: root.to_owned(),
             cluster: boot.cluster,
@@ -220,6 +223,7 @@ impl Identity {
             .map_err(|source| IdentityError::Pem { kind: "node's certificate", source })?;
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|source| IdentityError::Pem { kind: "node's key", source })?;
+
         let client = |roots| {
             let client = client_builder(roots)?.with_client_auth_cert(chain.clone(), key.clone_key());
             let mut client = client.map_err(IdentityError::Tls)?;
@@ -232,6 +236,7 @@ impl Identity {
         }
         let components = client(component_roots)?;
         let client = client(self.roots()?)?;
+
         let verifier = Arc::new(verifier::CallerVerifier::new(self.roots()?)?);
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
@@ -240,6 +245,7 @@ impl Identity {
             .with_single_cert(chain, key)
             .map_err(IdentityError::Tls)?;
         server.send_tls13_tickets = 1;
+
         Ok(Tls { client, server: Arc::new(server), components })
     }
 

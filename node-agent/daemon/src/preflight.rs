@@ -51,10 +51,12 @@ pub fn measure(
         peers: BTreeMap::new(),
         paths: Vec::new(),
     };
+
     if is_fresh {
         measurements.conflicts = find_conflicts(&requirements.conflicts);
         let disk = |dir: &String| Some((dir.clone(), disk(&paths.at(dir))?));
         measurements.disks = requirements.disk_mib.keys().filter_map(disk).collect();
+
         let ports = requirements.ports.iter().map(|served| served.port);
         let (own, others): (Vec<Port>, Vec<Port>) = ports.partition(|port| probe_ports.contains(port));
         measurements.ports = ports::find_port_holders(paths, others.into_iter());

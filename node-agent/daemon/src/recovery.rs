@@ -55,6 +55,7 @@ pub fn reenroll_command(root: &Path, input: &mut impl Read) -> Result<(), Reenro
     let mut text = Vec::new();
     input.take(MAX_INPUT_BYTES).read_to_end(&mut text).map_err(ReenrollError::Read)?;
     let handover: ResignedManifests = serde_json::from_slice(&text).map_err(ReenrollError::Handover)?;
+
     let paths = Paths::new(root);
     let stage = paths.at(REENROLL_DIR);
     let own = Identity::load(root)?;
@@ -63,12 +64,14 @@ pub fn reenroll_command(root: &Path, input: &mut impl Read) -> Result<(), Reenro
     if (&own.cluster, &own.node) != (&new.cluster, &new.node) {
         return Err(ReenrollError::OtherNode { prepared: name(&new), own: name(&own) });
     }
+
     let pair = validated_key_pair(&new)?;
     let mut machine = StateFile::open(&paths.state_file(), &new)?;
     for signed in &handover.relayed {
         let verified = new.verify_signature(signed);
         verified.map_err(|source| ReenrollError::Relayed { node: signed.node.to_string(), source })?;
     }
+
     match handover.current {
         Some(signed) => machine.replace_signature(signed).map_err(ReenrollError::OwnManifest)?,
         None if machine.state().manifest.is_some() => return Err(ReenrollError::MissingManifest),
@@ -78,6 +81,7 @@ pub fn reenroll_command(root: &Path, input: &mut impl Read) -> Result<(), Reenro
         let text = serde_json::to_vec(signed).map_err(ReenrollError::Handover)?;
         write_atomic(&paths.manifests().join(format!("{}.json", signed.node)), &text, 0o644)?;
     }
+
     trust_store::write_keeping_order(&paths.pki(), &new)?;
     write_atomic(&paths.pki().join(REENROLLED_FILE), &pair, 0o600)?;
     let boot_config = fs::read(Paths::new(&stage).boot()).map_err(ReenrollError::Read)?;

@@ -265,6 +265,7 @@ impl State {
                 ChangeKey::Join(node, csr) => joins.extend(self.joins.pending(node, csr)),
             }
         }
+
         let mut out = format!("{{\"cursor\":{},\"statuses\":[", self.changes.newest()).into_bytes();
         out.append(&mut statuses);
         out.extend_from_slice(b"],\"joins\":");

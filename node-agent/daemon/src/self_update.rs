@@ -115,6 +115,7 @@ async fn run_check(paths: &Paths) -> Result<(), SelfUpdateError> {
         .kill_on_drop(true)
         .spawn()
         .map_err(SelfUpdateError::Run)?;
+
     let pipe = child.stderr.take();
     let finished = async {
         let mut stderr = Vec::new();
@@ -126,6 +127,7 @@ async fn run_check(paths: &Paths) -> Result<(), SelfUpdateError> {
     };
     let finished = tokio::time::timeout(CHECK_TIMEOUT, finished).await;
     let (status, stderr) = finished.map_err(|_| SelfUpdateError::TimedOut)?.map_err(SelfUpdateError::Run)?;
+
     match status.signal() {
         Some(signal) if EXTERNAL_SIGNALS.contains(&signal) => Err(SelfUpdateError::Killed(status)),
         _ if status.success() => Ok(()),

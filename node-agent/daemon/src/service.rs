@@ -71,16 +71,19 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     let mut stop = std::pin::pin!(stop);
     let identity = Identity::load(paths.root())?;
     tracing::info!(node = %identity.node, cluster = %identity.cluster, "starting the node agent");
+
     facts::clean_up(paths)?;
     let self_update = SelfUpdateState::open(paths).map_err(ServiceError::SelfUpdate)?;
     if !self_update.is_on_trial() {
         notify_ready();
     }
     tokio::spawn(sysctls::enforce(paths.clone()));
+
     let tls = tokio::select! {
         tls = wait_for_certificate(&identity) => tls?,
         () = &mut stop => return Ok(()),
     };
+
     let machine = StateFile::open(&paths.state_file(), &identity)?;
     let (status_sender, status) = watch::channel(first_status(&identity, paths, &self_update));
     // Request the newest manifest at every start, even if it is stored, because it determines which agent
@@ -92,6 +95,7 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     let port = identity.api_port;
     let listener =
         bind_any(port, TcpListener::bind).await.map_err(|source| ServiceError::Listen { port, source })?;
+
     let systemd = Systemd::default();
     let executor =
         ActionExecutor { paths: paths.clone(), context: Arc::clone(&context), tls, systemd: systemd.clone() };
@@ -100,6 +104,7 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     let trial = self_update.is_on_trial().then(|| paths.clone());
     tokio::spawn(pass_trial_and_follow(Arc::clone(&context), trial, offer));
     tokio::spawn(api::report(context));
+
     Converger::new(Arc::new(executor), machine, self_update, status_sender, accept).run(offered, stop).await;
     tracing::info!("the agent stopped; components keep running");
     Ok(())

@@ -151,9 +151,11 @@ fn commit(device: &Device, Head { data, mut table }: Head) -> Result<(), Error> 
     let action = format!("write the partition table of disk {}", device.name);
     let sector = device.sector_bytes;
     let primary = table::primary(sector);
+
     device.write(primary.start as u64, &data[primary.clone()])?;
     device.sync()?;
     device.write(primary.end as u64, &data[primary.end..])?;
+
     if sector != SECTOR
         && let Some((_, entry)) = table::efi_partition(&table)
     {
@@ -163,9 +165,11 @@ fn commit(device: &Device, Head { data, mut table }: Head) -> Result<(), Error> 
             .context("convert the EFI system partition to the disk's sector size")?;
         device.write(start, &volume)?;
     }
+
     device.write(0, &data[..MBR_ENTRIES])?;
     table.write_into(&mut &device.file).context(&action)?;
     device.sync()?;
+
     if data[MBR_ENTRIES] == MBR_ACTIVE {
         GPT::write_bootable_protective_mbr_into(&mut &device.file, sector).context(&action)?;
     } else {

@@ -86,6 +86,7 @@ fn follow_instruction(host: Host<'_>, client: &Client) -> Result<(), Error> {
         print(&format!("disk {} ({} MiB) holds {}", disk.name, disk.size_bytes >> 20, disk.contents));
     }
     print(&format!("contacting the provider from {}", hardware.address));
+
     let find = |name: &str| {
         let disk = hardware.disks.iter().find(|disk| disk.name == name);
         disk.ok_or_else(|| Error::UnknownDisk(name.to_owned()))
@@ -101,6 +102,7 @@ fn follow_instruction(host: Host<'_>, client: &Client) -> Result<(), Error> {
             if is_physical && !hardware.uefi && disk.sector_bytes != table::SECTOR {
                 return Err(Error::NeedsSmallSectors("the host booted with BIOS instead of UEFI"));
             }
+
             let efi_partition =
                 install::install(client, &Device::open_writable(host.disk_dir(), &disk.name)?, &install)?;
             if is_physical
@@ -121,6 +123,7 @@ fn follow_instruction(host: Host<'_>, client: &Client) -> Result<(), Error> {
             let device = Device::open_writable(host.disk_dir(), &find(&disk)?.name)?;
             client.log(format!("erasing disk {disk}"));
             client.with_progress(device.size, |erased| device.erase(erased))?;
+
             if is_physical
                 && hardware.uefi
                 && let Err(error) = boot_entry::remove()

@@ -35,11 +35,13 @@ pub fn configure(arguments: &KernelArguments) -> Result<(), Error> {
         let found = if found.is_empty() { "none".to_owned() } else { found.join(", ") };
         return Err(Error::NoInterface { mac: mac.clone(), found });
     };
+
     print(&format!("configuring the network interface {name} ({mac})"));
     ip(&["link", "set", &name, "up"])?;
     let dir = Path::new(INTERFACES).join(&name);
     wait_for(TIMEOUT, || attribute(&dir, "carrier").filter(|carrier| carrier == "1"))
         .ok_or_else(|| Error::NoLink(name.clone()))?;
+
     if let Some(id) = arguments.vlan {
         let vlan = format!("vlan{id}");
         run("modprobe", &["8021q"])?;
@@ -47,6 +49,7 @@ pub fn configure(arguments: &KernelArguments) -> Result<(), Error> {
         ip(&["link", "set", &vlan, "up"])?;
         name = vlan;
     }
+
     let Some(StaticAddress { address, gateway }) = arguments.address else { return lease_address(name) };
     ip(&["address", "add", &address.to_string(), "dev", &name])?;
     gateway.map_or(Ok(()), |gateway| ip(&["route", "add", "default", "via", &gateway.to_string()]))

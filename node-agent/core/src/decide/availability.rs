@@ -39,11 +39,13 @@ impl Decider<'_> {
             }
             return;
         };
+
         let drained = desired == Availability::Drained;
         if drained {
             status.workload =
                 status.workload.into_iter().chain(state.workload).reduce(|total, count| total + count);
         }
+
         let is_confirmed = state.availability_request.confirms(desired);
         // A drained node counts again from time to time: an operator may have reactivated it outside Castrum.
         if !is_confirmed || (drained && (state.workload != Some(0) || state.recount_workload)) {
@@ -52,6 +54,7 @@ impl Decider<'_> {
             status.note = status.note.take().or_else(|| self.error_of(&action)).or(blocker);
             self.schedule(action);
         }
+
         status.reached &= is_confirmed && (!drained || state.workload == Some(0));
     }
 }

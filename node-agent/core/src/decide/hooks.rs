@@ -20,12 +20,14 @@ impl Decider<'_> {
         if !is_due {
             return;
         }
+
         let action = Action::RunHook { run: run.clone() };
         let note = match self.error_of(&action) {
             Some(error) => format!("the `{}` hook failed: {error}", run.stage),
             None => format!("waits for the `{}` hook", run.stage),
         };
         self.schedule(action);
+
         let phases = self.decision.phases.values_mut();
         let mut waiting = phases.filter(|progress| progress.phase == Phase::Waiting).peekable();
         if waiting.peek().is_some() {

@@ -40,6 +40,7 @@ impl Decider<'_> {
     ) {
         let name = &component.name;
         let action = Action::Restore { component: name.clone(), id: restore.id.clone() };
+
         let (phase, note) = if !switched {
             (Phase::Waiting, "waits for its release to be activated before the restore".to_owned())
         } else if self.stop_dependents(name) {

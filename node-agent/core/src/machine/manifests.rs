@@ -55,6 +55,7 @@ impl<B: Backend> NodeMachine<B> {
         if let Some(incarnation) = other_machine {
             return Err(Rejection::OtherMachine(incarnation));
         }
+
         let offered = envelope.version();
         // Compare with the stored manifest even if it cannot be parsed, but not if it is no longer trusted.
         let current = self.state.manifest.as_ref().filter(|current| self.backend.is_trusted(current));
@@ -66,6 +67,7 @@ impl<B: Backend> NodeMachine<B> {
             }
             Some(Offer::OtherContent) => return Err(Rejection::OtherContent(self.generation())),
         };
+
         if is_new {
             if let Err(error) = self.store(envelope.clone(), manifest) {
                 self.unsaved = Some((envelope, now.plus(RETRY_SAVE_MS)));
@@ -74,6 +76,7 @@ impl<B: Backend> NodeMachine<B> {
             self.attempts.clear();
             self.restart_bake(now);
         }
+
         self.unsaved.take_if(|(unsaved, _)| unsaved.version().generation <= offered.generation);
         Ok(is_new)
     }

@@ -81,6 +81,7 @@ impl<B: Backend> NodeMachine<B> {
         let component = round.manifest.component(name);
         let state = self.state.components.get(name);
         let unit = round.units.get(name);
+
         let checked = component.is_some_and(|component| self.runs_checks(round, component));
         let installed = round.facts.components.get(name).filter(|_| checked);
         let mut checks = installed.map(|installed| installed.checks.clone()).unwrap_or_default();
@@ -89,6 +90,7 @@ impl<B: Backend> NodeMachine<B> {
         {
             checks.insert(UNIT_CHECK.to_owned(), unit_check(unit, now));
         }
+
         let last_applied =
             || state.and_then(|state| state.applied.clone()).unwrap_or_else(|| Digest::of(b""));
         ComponentStatus {

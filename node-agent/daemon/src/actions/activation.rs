@@ -96,6 +96,7 @@ fn create_release(target: &Path, manifest: &Manifest) -> Result<(), FileError> {
     let temporary = temporary_sibling(target);
     remove(&temporary)?;
     make_dir(&temporary)?;
+
     let up = Path::new("../../..");
     for component in &manifest.components {
         let dir = temporary.join(component.name.as_str());
@@ -104,6 +105,7 @@ fn create_release(target: &Path, manifest: &Manifest) -> Result<(), FileError> {
             let destination = dir.join(name);
             symlink(to, &destination).map_err(FileError::context("link", &destination))
         };
+
         if let Some(blob) = &component.bundle {
             link("store", up.join("store").join(store_name(&component.name, blob)))?;
         }
@@ -118,6 +120,7 @@ fn create_release(target: &Path, manifest: &Manifest) -> Result<(), FileError> {
             }
         }
     }
+
     commit_tree(&temporary, target)
 }
 

@@ -71,6 +71,7 @@ pub(crate) async fn decommission(
             });
         }
     }
+
     run_availability_script(&scripts.remove, &[node.as_str()]).await?;
     Ok(DecommissionProgress::default())
 }

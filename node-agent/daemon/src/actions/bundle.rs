@@ -56,6 +56,7 @@ fn link_runtimes(dir: &Path, runtimes: &Path) -> Result<(), UnpackError> {
     static LINKING: Mutex<()> = Mutex::new(());
     // Bundles that are unpacked at the same time must see each other's libraries.
     let _linking = lock(&LINKING);
+
     let installed = list_dir(runtimes)?;
     for runtime in list_dir(&dir.join(BUNDLE_RUNTIME_DIR))? {
         let shared = runtimes.join(runtime.file_name().unwrap_or_default());
@@ -63,11 +64,13 @@ fn link_runtimes(dir: &Path, runtimes: &Path) -> Result<(), UnpackError> {
         // Components run under their own accounts.
         set_mode(runtimes, 0o755)?;
         set_mode(&shared, 0o755)?;
+
         for library in list_dir(&runtime)? {
             if library.is_symlink() {
                 let entry = library.strip_prefix(dir).unwrap_or(&library).to_owned();
                 return Err(UnpackError::Refused { entry, reason: "is a symlink in a runtime" });
             }
+
             let name = library.file_name().unwrap_or_default();
             share_library(&library, installed.iter().map(|other| other.join(name)))?;
             let link = shared.join(name);
@@ -112,10 +115,12 @@ pub fn remove_unused_runtimes(store: &Path, runtimes: &Path) -> Result<(), FileE
 fn unpack_into(bundle: &Path, dir: &Path) -> Result<(), UnpackError> {
     let unreadable = |source| UnpackError::Archive { path: bundle.to_owned(), source };
     fs::create_dir(dir).map_err(FileError::context("create the directory", dir))?;
+
     let file = File::open(bundle).map_err(FileError::context("open", bundle))?;
     let mut decoder = zstd::Decoder::new(file).map_err(unreadable)?;
     decoder.window_log_max(LARGEST_WINDOW_LOG).map_err(unreadable)?;
     let mut archive = tar::Archive::new(decoder);
+
     let mut dirs = Vec::new();
     for entry in archive.entries().map_err(unreadable)? {
         let mut entry = entry.map_err(unreadable)?;
@@ -125,6 +130,7 @@ fn unpack_into(bundle: &Path, dir: &Path) -> Result<(), UnpackError> {
         let mode = entry.header().mode().map_err(unreadable)? & 0o777;
         let destination = dir.join(&clean);
         create_real_parents(dir, &clean).map_err(refuse)?;
+
         match entry.header().entry_type() {
             EntryType::Directory => {
                 make_dir(&destination)?;
@@ -159,6 +165,7 @@ fn unpack_into(bundle: &Path, dir: &Path) -> Result<(), UnpackError> {
             _ => return Err(refuse("is not a file, a directory or a link")),
         }
     }
+
     // Directory modes are set last, because a directory may be read-only.
     for (subdir, mode) in dirs.into_iter().rev() {
         set_mode(&subdir, mode)?;

@@ -32,11 +32,13 @@ pub fn probe(paths: &Paths, manifest: &Manifest) -> Result<NodeFacts, FileError>
     let releases = names(&paths.releases())?;
     let active = fs::read_link(paths.active()).ok();
     let active = active.and_then(|target| file_name(&target));
+
     let components = manifest.components.iter().map(|c| &c.name);
     let mut live_configs = BTreeMap::new();
     for name in components.clone() {
         live_configs.extend(live_config::digest(paths, name)?.map(|digest| (name.clone(), digest)));
     }
+
     Ok(NodeFacts {
         live_configs,
         stores: names(&paths.store())?,

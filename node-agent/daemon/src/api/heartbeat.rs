@@ -72,6 +72,7 @@ async fn send_status(ctx: &Context, connection: &mut Connection, status: &mut wa
         }
         return;
     }
+
     let mut backoff = Backoff::default();
     let mut untried = ctx.cluster.masters.all().len();
     loop {
@@ -84,6 +85,7 @@ async fn send_status(ctx: &Context, connection: &mut Connection, status: &mut wa
             ctx.acknowledged.send_replace(current.sequence);
             return;
         };
+
         warn!(master = %master.name, error = chain(&error), "failed to send this node's status to a master");
         ctx.cluster.masters.mark_failed(&master);
         untried = untried.saturating_sub(1);

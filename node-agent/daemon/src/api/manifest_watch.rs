@@ -70,6 +70,7 @@ async fn poll_other_masters(ctx: &Context, relay: &Relay, tx: &watch::Sender<Opt
     let mut unstored: Option<SignedManifest> = None;
     loop {
         unstored = unstored.filter(|signed| matches!(relay.publish(signed), Err(PublishError::Store(_))));
+
         for master in ctx.cluster.masters.all() {
             match poll_manifest(ctx, &mut connection, &master, current_generation(tx), Duration::ZERO).await {
                 Ok(Some(signed)) => match relay.publish(&signed) {
@@ -91,6 +92,7 @@ async fn poll_other_masters(ctx: &Context, relay: &Relay, tx: &watch::Sender<Opt
                 }
             }
         }
+
         connection = Connection::default();
         tokio::time::sleep(PEER_POLL_INTERVAL).await;
     }
@@ -107,6 +109,7 @@ async fn follow_masters(ctx: &Context, tx: &watch::Sender<Option<SignedManifest>
             // Poll the newly selected master instead, for example after a heartbeat to this one failed.
             () = ctx.cluster.masters.wait_for_failover(&master) => continue,
         };
+
         match result {
             Ok(Some(signed)) => {
                 empty_polls = 0;

@@ -52,6 +52,7 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route_layer(map_request(async |Extension(caller): CallerExt, request: Request| {
             caller.require(caller.is_installer(), "the Castrum CLI").map(|()| request)
         }));
+
     let members = Router::new()
         .route("/v1/status", put(status))
         .route("/v1/nodes", get(nodes))
@@ -60,6 +61,7 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route_layer(map_request(async |Extension(caller): CallerExt, request: Request| {
             caller.require(caller.is_member(), MEMBER).map(|()| request)
         }));
+
     // Access depends on the node or blob in the path, so these handlers authorize the caller themselves.
     let per_resource = Router::new()
         .route("/v1/blob/{digest}", get(blob))
@@ -67,6 +69,7 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route("/v1/manifest/{node}", get(manifest))
         .route("/v1/availability/{component}/{node}", put(availability));
     let anonymous = Router::new().route("/v1/join", post(join));
+
     let unknown = async || ErrorResponse::not_found("unknown API endpoint");
     let all = installer.merge(members).merge(per_resource).merge(anonymous);
     all.fallback(unknown).method_not_allowed_fallback(unknown).with_state(ctx)
@@ -204,9 +207,11 @@ async fn blob(
         let allowed = privileged || readers.iter().any(|node| caller.is_node(node));
         caller.require(allowed, "a master or a node that restores this snapshot")?;
     }
+
     let slots = if caller.is_member() { &ctx.blobs } else { &ctx.anonymous_blobs };
     let permit = Arc::clone(slots).try_acquire_owned();
     let permit = permit.map_err(|_| ErrorResponse::unavailable("too many concurrent blob downloads"))?;
+
     if let Some(download) = ctx.artifact_store.download(&digest).filter(|_| query.follow) {
         return Ok(body::forward(download, permit));
     }

@@ -40,6 +40,7 @@ pub async fn serve(ctx: Arc<Context>, listener: TcpListener) {
     let anonymous =
         Arc::new(AnonymousConnections::new(anonymous_connections, anonymous_connections_per_address));
     let router = routes::router(Arc::clone(&ctx));
+
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -54,6 +55,7 @@ pub async fn serve(ctx: Arc<Context>, listener: TcpListener) {
                 continue;
             }
         };
+
         // Convert IPv4-mapped IPv6 addresses, which a dual-stack socket reports, to plain IPv4.
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
         let Some(slot) = AnonymousConnections::try_acquire(&anonymous, from.ip()) else {
@@ -77,6 +79,7 @@ async fn serve_one(
     // Disconnect clients that stop reading, to free their slot.
     let stall_millis = u32::try_from(ctx.limits.stall_timeout.as_millis()).unwrap_or(u32::MAX);
     let _ = rustix::net::sockopt::set_tcp_user_timeout(&stream, stall_millis);
+
     let limited = |session: &mut rustls::ServerConnection| session.set_buffer_limit(Some(BUFFER));
     let handshake = TlsAcceptor::from(Arc::clone(&ctx.tls.server)).accept_with(stream, limited);
     let stream = match tokio::time::timeout(ctx.limits.handshake, handshake).await {
@@ -84,6 +87,7 @@ async fn serve_one(
         Ok(Err(error)) => return debug!(%from, error = chain(&error), "the TLS handshake failed"),
         Err(_) => return debug!(%from, "the TLS handshake timed out"),
     };
+
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let caller =
         Caller { from: from.ip(), certificate: certificates.first().map(|der| der.clone().into_owned()) };
@@ -95,6 +99,7 @@ async fn serve_one(
     } else {
         None
     };
+
     let service = service_fn(|mut request: Request<Incoming>| {
         let span = debug_span!("request", %from, method = %request.method(), path = request.uri().path());
         request.extensions_mut().insert(caller.clone());

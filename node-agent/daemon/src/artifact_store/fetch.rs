@@ -91,6 +91,7 @@ pub(super) async fn fetch(
     let (Ok(_permit), Some(cluster)) = (store.fetch_permits.acquire().await, &store.cluster) else {
         return Err(FetchError::Stopped { digest });
     };
+
     let mut backoff = Backoff::default();
     let mut errors = Vec::new();
     for round in 0..ROUNDS {
@@ -119,11 +120,13 @@ pub(super) async fn fetch(
                 }
             }
         }
+
         if !any_busy {
             break;
         }
         tokio::time::sleep(backoff.next()).await;
     }
+
     let tried = if errors.is_empty() { "no known sources".to_owned() } else { errors.join("; ") };
     Err(FetchError::NoSource { digest, tried })
 }
@@ -144,6 +147,7 @@ async fn fetch_from(
     let path = format!("/v1/blob/{}{query}", blob.digest);
     let response =
         with_timeout(READ_TIMEOUT, &endpoint.name, connection.send(Method::GET, &path, None)).await?;
+
     match response.status().as_u16() {
         200 => {}
         503 => return Err(AttemptError::Busy),
@@ -154,6 +158,7 @@ async fn fetch_from(
     if body.size_hint().exact().is_some_and(|size| size != blob.size) {
         return Err(source_error("the blob has the wrong size"));
     }
+
     let mut writer = BlobWriter::begin(&store.dir, &blob.digest, Some(blob.size))?;
     let file = Arc::new(writer.reader()?);
     let start = Instant::now();
@@ -168,6 +173,7 @@ async fn fetch_from(
             return Err(source_error("the transfer is too slow"));
         }
     }
+
     // Finish on another thread, because syncing a large file would block the async runtime.
     Ok(run_blocking(move || writer.finish()).await.ok_or(AttemptError::Stopped)??)
 }

@@ -211,6 +211,7 @@ async fn check_exec(command: &[String], time_limit: Duration) -> (Verdict, Strin
     let Some((program, arguments)) = command.split_first() else {
         return (Verdict::Unknown, "the command is empty".to_owned());
     };
+
     let spawned = Command::new(program)
         .args(arguments)
         .env_clear()
@@ -225,6 +226,7 @@ async fn check_exec(command: &[String], time_limit: Duration) -> (Verdict, Strin
         Err(error) => return (Verdict::Unknown, format!("failed to run `{program}`: {error}")),
     };
     let _group = ProcessGroupGuard(process_group(&child));
+
     match timeout(time_limit, wait_for_exit(&mut child)).await {
         Ok(Ok((status, output))) => {
             let observed = if output.trim().is_empty() { status.to_string() } else { output };

@@ -379,16 +379,19 @@ impl Systemd {
         let path = unit_path(component);
         let mut all: HashMap<String, OwnedVariant> =
             self.call("return a unit's state", &path, PROPERTIES, "GetAll", &(UNIT,)).await?;
+
         let mut text =
             |name: &str| all.remove(name).and_then(|value| String::try_from(value).ok()).unwrap_or_default();
         let active = text("ActiveState");
         let sub = text("SubState");
+
         let mut time = |name: &str| {
             let micros = all.remove(name).and_then(|value| u64::try_from(value).ok());
             Timestamp(micros.unwrap_or_default() / 1000)
         };
         let since = time("StateChangeTimestamp");
         let since_boot = time("StateChangeTimestampMonotonic");
+
         let invocation = all.remove("InvocationID").and_then(|value| Vec::<u8>::try_from(value).ok());
         let restarts = self.property(&path, SERVICE, "NRestarts").await?;
         Ok(UnitSnapshot {

@@ -129,6 +129,7 @@ async fn try_join(identity: &Identity, masters: &MasterSelector, backoff: &mut B
             return REJECTION_DELAY;
         }
     };
+
     let Some(master) = masters.current() else { return backoff.next() };
     match send_join_request(identity, &master, &request).await {
         Ok(JoinResponse::Approved { certificate }) => match accept(identity, &certificate) {
@@ -150,6 +151,7 @@ async fn try_join(identity: &Identity, masters: &MasterSelector, backoff: &mut B
         }
         Err(error) => warn!(master = %master.name, error = chain(&error), "failed to send the join request"),
     }
+
     masters.mark_failed(&master);
     backoff.next()
 }

@@ -37,10 +37,12 @@ pub fn install_credentials(root: &Path, credentials: &Credentials) -> Result<(),
     let own = Identity::load(root)?;
     let config = next_boot(&read_boot(root)?, credentials);
     let next = Identity::from_boot_config(root, config.clone())?;
+
     let current = AgentKeyPair::load(&own)?;
     let certificate = credentials.certificate.as_deref().unwrap_or(current.certificate.as_str());
     verify_certificate(&next, certificate)?;
     next.tls_from(certificate.as_bytes(), &current.key)?;
+
     if let Some(certificate) = &credentials.certificate {
         if current.reenrolled {
             write_atomic(&paths.pki().join("node.key"), &current.key, 0o600)?;
@@ -52,6 +54,7 @@ pub fn install_credentials(root: &Path, credentials: &Credentials) -> Result<(),
     }
     write_atomic(&paths.boot(), config.to_text().as_bytes(), 0o600)?;
     set_login_keys(&paths, &config.cluster, &credentials.login_keys)?;
+
     if credentials.certificate.is_some() && current.reenrolled {
         remove(&paths.pki().join(REENROLLED_FILE))?;
     }

@@ -104,6 +104,7 @@ async fn probe_ports(
             reached => (*port, reached),
         }
     });
+
     let echoes = ports.iter().find(|(port, listens)| *listens && port.protocol == Protocol::Udp);
     let mtu_ok = async {
         match echoes {
@@ -111,6 +112,7 @@ async fn probe_ports(
             _ => None,
         }
     };
+
     let (tried, mtu_ok) = join(join_all(probes), mtu_ok).await;
     let tried: BTreeMap<Port, Reachability> = tried.into_iter().collect();
     // Report no MTU result if the port is blocked, because then no packet of any size arrives.

@@ -60,16 +60,19 @@ async fn echoes(address: IpAddr, port: u16, length: usize) -> io::Result<bool> {
         IpAddr::V6(_) => set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?,
     }
     socket.connect((address, port)).await?;
+
     let mut datagram = vec![0; length];
     SystemRandom::new()
         .fill(&mut datagram[..NONCE_BYTES])
         .map_err(|_| io::Error::other("failed to generate random bytes"))?;
+
     for _ in 0..TRIES {
         match socket.send(&datagram).await {
             // Give up if the datagram already exceeds the MTU of the local interface.
             Err(error) if Errno::from_io_error(&error) == Some(Errno::MSGSIZE) => return Ok(false),
             sent => _ = sent?,
         }
+
         let mut back = [0; 2 * NONCE_BYTES];
         match timeout(ECHO, socket.recv(&mut back)).await {
             Ok(Ok(NONCE_BYTES)) if back[..NONCE_BYTES] == datagram[..NONCE_BYTES] => return Ok(true),

@@ -76,11 +76,13 @@ impl Joins {
             }
             return Ok(JoinRequestState::Decided(answer));
         }
+
         if let Some(existing) = self.pending.get_mut(&key) {
             existing.request = request;
             existing.polled_at = now;
             return Ok(JoinRequestState::Wait(existing.answer.subscribe()));
         }
+
         let same_node = || self.pending.iter().filter(|((other, _), _)| *other == node);
         let same_address = same_node().filter(|(_, pending)| pending.from == from).count();
         if same_node().count() >= self.max_per_node || same_address >= MAX_PER_ADDRESS {
@@ -89,6 +91,7 @@ impl Joins {
         if self.pending.len() >= self.max_pending {
             return Err(JoinQueueError::Full);
         }
+
         let (answer, wait) = watch::channel(None);
         self.pending.insert(key, Pending { request, from, polled_at: now, answer });
         Ok(JoinRequestState::Wait(wait))

@@ -59,6 +59,7 @@ impl Statuses {
                 return Ok(false);
             }
         }
+
         let latest = StoredStatus {
             json,
             incarnation: reported,

@@ -50,6 +50,7 @@ impl SelfUpdateState {
                 false
             }
         };
+
         let failed_update = read(&failed_path)?.map(|(agent, rest)| {
             let start_failure = format!(
                 "the new agent failed to come up after {rest} starts; see `journalctl -u castrum-agent` on the node"
