@@ -8,7 +8,7 @@ TRIPLE_arm64 := aarch64-unknown-linux-gnu
 # The binaries for users: the CLI, and the node agent and provider executables beside it.
 DIST := $(TARGET)/dist
 # Cargo runs as the user. Only commands that install packages or create nodes run as root, and so do the test programs.
-AS_ROOT := $(CURDIR)/tests/as-root.sh
+AS_ROOT := $(CURDIR)/tests/scripts/as-root.sh
 # It would replace the wrapper that links the agent statically (.cargo/config.toml).
 unexport RUSTC_WRAPPER
 # `make demo DEMO=blueprints/examples/custom-stack.yaml` runs the example stack instead of Kubernetes.
@@ -59,22 +59,22 @@ test-%: export CASTRUM_LOCAL_OUTBOUND := 0
 
 demo: setup build-quick
 	$(AS_ROOT) $(DIST)/castrum apply $(DEMO) --yes
-	@$(AS_ROOT) tests/workload.sh $(DIST)/castrum $(DEMO)
-	@$(AS_ROOT) tests/dashboard.sh start $(DIST)/castrum $(DEMO)
+	@$(AS_ROOT) tests/scripts/workload.sh $(DIST)/castrum $(DEMO)
+	@$(AS_ROOT) tests/scripts/dashboard.sh start $(DIST)/castrum $(DEMO)
 
 clean-demo:
-	@$(AS_ROOT) tests/dashboard.sh stop $(DIST)/castrum $(DEMO)
+	@$(AS_ROOT) tests/scripts/dashboard.sh stop $(DIST)/castrum $(DEMO)
 	$(AS_ROOT) $(DIST)/castrum destroy $(DEMO) --yes
 
 # Each has its own testbed of virtual machines. They are emulated, unless you add KVM=1.
 demo-libvirt demo-metal: demo-%: setup-vm build-quick-vm
-	$(AS_ROOT) tests/vm/demo.sh $(DIST)/castrum $* $(if $(KVM),--kvm)
+	$(AS_ROOT) tests/scripts/demo-vm.sh $(DIST)/castrum $* $(if $(KVM),--kvm)
 
 clean-demo-libvirt clean-demo-metal: clean-%:
-	$(AS_ROOT) tests/vm/testbed.sh down $*
+	$(AS_ROOT) tests/emulators/vm/testbed.sh down $*
 
 setup:
-	@tests/packages.sh build demo
+	@tests/scripts/packages.sh build demo
 
 # Hardly optimized, and the binaries share their compiled dependencies.
 build-quick:
@@ -100,7 +100,7 @@ agent kube:
 # The same two programs for nodes of one architecture, whatever this machine is.
 nodes-amd64 nodes-arm64: nodes-%:
 	for program in castrum-agent castrum-kube; do \
-		installer/cross.sh $(TRIPLE_$*) cargo build --package $$program --profile agent && \
+		installer/packaging/cross.sh $(TRIPLE_$*) cargo build --package $$program --profile agent && \
 		install -D $(TARGET)/$(TRIPLE_$*)/agent/$$program $(DIST)/$$program-$* || exit; \
 	done
 
@@ -125,18 +125,18 @@ $(CLOUDS:%=build-quick-%): build-quick-%:
 # Installs the binaries of the last build. It builds nothing, so that `sudo make install` does not run Cargo as root.
 PREFIX ?= /usr/local
 install:
-	DESTDIR="$(DESTDIR)" PREFIX="$(PREFIX)" installer/package.sh install $(DIST)
+	DESTDIR="$(DESTDIR)" PREFIX="$(PREFIX)" installer/packaging/package.sh install $(DIST)
 
 uninstall:
-	DESTDIR="$(DESTDIR)" PREFIX="$(PREFIX)" installer/package.sh uninstall
+	DESTDIR="$(DESTDIR)" PREFIX="$(PREFIX)" installer/packaging/package.sh uninstall
 
 # A tarball and a .deb with all providers, and their checksums.
 dist: build $(CLOUDS:%=build-%)
-	installer/package.sh dist $(DIST) $(TARGET)/packages
+	installer/packaging/package.sh dist $(DIST) $(TARGET)/packages
 
 # $(DIST) must have the files of `make nodes-amd64 nodes-arm64` from a Linux machine.
 dist-macos: cli $(CLOUDS:%=build-%)
-	installer/package-macos.sh $(DIST) $(TARGET)/packages
+	installer/packaging/package-macos.sh $(DIST) $(TARGET)/packages
 
 debian-mirror:
 	@echo $(DEBIAN_MIRROR)
@@ -144,7 +144,7 @@ debian-mirror:
 # The crates in the programs, as CycloneDX. It compiles nothing.
 sbom:
 	mkdir -p $(TARGET)/packages
-	installer/sbom.py castrum $(addprefix castrum-,agent imager kube) $(LINUX_PROVIDERS) $(CLOUDS:%=castrum-provider-%) >$(TARGET)/packages/castrum.cdx.json
+	installer/packaging/sbom.py castrum $(addprefix castrum-,agent imager kube) $(LINUX_PROVIDERS) $(CLOUDS:%=castrum-provider-%) >$(TARGET)/packages/castrum.cdx.json
 
 # The documentation as a site with search, in $(TARGET)/docs. An mdBook on PATH takes precedence over the pinned one.
 MDBOOK_VERSION := 0.5.2
@@ -169,7 +169,7 @@ bench-clouds: setup-test lint $(BENCH_CLOUDS:%=lint-%)
 
 ## Test suites. Each one runs its steps in sequence and prints their durations.
 
-SUITE = @MAKE="$(MAKE)" tests/suite.sh $@ $(TARGET)/test-logs
+SUITE = @MAKE="$(MAKE)" tests/scripts/suite.sh $@ $(TARGET)/test-logs
 
 test:
 	$(SUITE) setup-test lint-scripts lint test-unit test-sim test-smoke
@@ -220,7 +220,7 @@ CARGO_FUZZ_VERSION := 0.13.2
 CARGO_FUZZ_ROOT := $(abspath $(TARGET)/cargo-fuzz-$(CARGO_FUZZ_VERSION))
 test-fuzz: export PATH := $(CARGO_FUZZ_ROOT)/bin:$(PATH)
 test-fuzz:
-	@tests/packages.sh fuzz
+	@tests/scripts/packages.sh fuzz
 	@test -x $(CARGO_FUZZ_ROOT)/bin/cargo-fuzz || cargo install cargo-fuzz --version $(CARGO_FUZZ_VERSION) --locked --debug --root $(CARGO_FUZZ_ROOT)
 	tests/fuzz/run.sh $(TARGET) $(FUZZ_SECONDS) $(ONLY)
 
@@ -230,14 +230,14 @@ test-all:
 # Uses a real account, so it is part of no suite. Its project is outside $(TARGET), because `cargo clean` must not lose a cluster.
 test-live:
 	$(if $(and $(filter $(CLOUDS),$(PROVIDER)),$(wildcard $(SETTINGS))),,$(error set PROVIDER to one of $(CLOUDS), and SETTINGS to a YAML file; see docs/testing.md))
-	@tests/packages.sh build
+	@tests/scripts/packages.sh build
 	$(MAKE) build-quick build-quick-$(PROVIDER)
-	tests/live.py --castrum $(DIST)/castrum --provider $(PROVIDER) --settings "$(SETTINGS)" --dir .live/$(PROVIDER) \
+	tests/suites/live/run.py --castrum $(DIST)/castrum --provider $(PROVIDER) --settings "$(SETTINGS)" --dir .live/$(PROVIDER) \
 		$(if $(VERSIONS),--versions $(VERSIONS)) $(if $(filter 1,$(YES)),--yes)
 
 # Needs the internet, so it is part of no suite. CHECK=conformance or CHECK=cilium selects a check, and KUBERNETES=1.36 a version.
 test-upstream: setup build-quick
-	$(AS_ROOT) tests/upstream/run.sh $(DIST)/castrum $(or $(CHECK),workload) $(TARGET)/test-logs/upstream $(KUBERNETES)
+	$(AS_ROOT) tests/suites/upstream/run.sh $(DIST)/castrum $(or $(CHECK),workload) $(TARGET)/test-logs/upstream $(KUBERNETES)
 
 list-providers:
 	@echo $(PROVIDERS)
@@ -245,8 +245,8 @@ list-providers:
 ## Steps of the suites. Each one also runs alone.
 
 setup-test:
-	@tests/packages.sh build demo test
-	@tests/venv.sh $(TARGET)/moto-venv tests/aws/requirements.txt >/dev/null
+	@tests/scripts/packages.sh build demo test
+	@tests/scripts/venv.sh $(TARGET)/moto-venv tests/emulators/aws/requirements.txt >/dev/null
 
 setup-oidc:
 	@test -e $(CASTRUM_OIDC_PREFIX)/package-lock.json || \
@@ -259,23 +259,23 @@ setup-promtool:
 		dpkg-deb --fsys-tarfile *.deb | tar -x --strip-components 3 ./usr/bin/promtool && rm *.deb; }
 
 setup-browser:
-	@tests/packages.sh browser
+	@tests/scripts/packages.sh browser
 
 setup-clouds:
-	@tests/packages.sh clouds
+	@tests/scripts/packages.sh clouds
 
 setup-conformance:
-	@tests/packages.sh build demo
-	@DEBIAN_MIRROR="$(DEBIAN_MIRROR)" tests/conformance/build.sh $(CASTRUM_CONFORMANCE)
-	@DEBIAN_MIRROR="$(DEBIAN_MIRROR)" tests/conformance/images.sh $(CASTRUM_CONFORMANCE)
+	@tests/scripts/packages.sh build demo
+	@DEBIAN_MIRROR="$(DEBIAN_MIRROR)" tests/suites/conformance/build.sh $(CASTRUM_CONFORMANCE)
+	@DEBIAN_MIRROR="$(DEBIAN_MIRROR)" tests/suites/conformance/images.sh $(CASTRUM_CONFORMANCE)
 
 setup-vm:
-	@tests/packages.sh build demo vm
-	@tests/venv.sh $(CASTRUM_BMC_VENV) tests/vm/requirements.txt >/dev/null
+	@tests/scripts/packages.sh build demo vm
+	@tests/scripts/venv.sh $(CASTRUM_BMC_VENV) tests/emulators/vm/requirements.txt >/dev/null
 
 setup-cross:
-	@tests/packages.sh build cross
-	@tests/venv.sh $(TARGET)/zig-venv tests/platforms/requirements.txt >/dev/null
+	@tests/scripts/packages.sh build cross
+	@tests/scripts/venv.sh $(TARGET)/zig-venv tests/suites/platforms/requirements.txt >/dev/null
 
 # Not part of `make test`. It needs `cargo install cargo-deny`. A cloud provider may bring any dependency that its SDK needs.
 deny:
@@ -300,10 +300,10 @@ format:
 
 SCRIPT_DIRS := .cargo .ci blueprints docs installer node-agent providers tests
 lint-scripts:
-	@tests/packages.sh lint
-	@tests/venv.sh $(TARGET)/lint-venv tests/lint/requirements.txt >/dev/null
+	@tests/scripts/packages.sh lint
+	@tests/scripts/venv.sh $(TARGET)/lint-venv tests/scripts/lint/requirements.txt >/dev/null
 	$(TARGET)/lint-venv/bin/ruff check --no-cache $(SCRIPT_DIRS)
-	tests/lint/shell.sh $(SCRIPT_DIRS)
+	tests/scripts/lint/shell.sh $(SCRIPT_DIRS)
 
 # Clippy compiles our crates here, because `cargo clippy` would process all dependencies a second time.
 SEPARATOR := __CLIPPY_HACKERY__
@@ -338,9 +338,8 @@ test-unit: lint
 test-sim: lint
 	$(CARGO_TEST) --test sim
 
-SMOKE := kubernetes::smoke::
 test-smoke: lint
-	$(CARGO_TEST) --test e2e -- $(SMOKE)
+	$(CARGO_TEST) --test e2e -- smoke::
 
 test-provider-local: lint
 	$(CARGO_TEST) --test nodes
@@ -351,14 +350,14 @@ test-provider-libvirt test-provider-metal: test-provider-%: lint
 $(CLOUDS:%=test-unit-%): test-unit-%: lint-%
 	$(CARGO_TEST) --package castrum-provider-$*
 
-test-provider-openstack test-boot-openstack: WITH_TESTBED := tests/openstack/testbed.sh run
+test-provider-openstack test-boot-openstack: WITH_TESTBED := tests/emulators/openstack/testbed.sh run
 
 $(CLOUDS:%=test-provider-%): test-provider-%: lint test-unit-%
 	$(WITH_TESTBED) $(CARGO_TEST) --test clouds -- $*:: --test-threads 3
 
 # ONLY=example selects a test by the rest of its name.
 $(CLOUDS:%=test-boot-%): test-boot-%: setup-clouds lint lint-%
-	$(WITH_TESTBED) $(CARGO_TEST) --test e2e -- --ignored --test-threads 1 ::$*_$(ONLY)
+	$(WITH_TESTBED) $(CARGO_TEST) --test e2e -- --test-threads 1 ::$*_$(ONLY)
 
 # The tests that only `aws` has, such as those for stale reads and client tokens.
 test-aws-faults: lint lint-aws
@@ -367,16 +366,16 @@ test-aws-faults: lint lint-aws
 # With the release agent, whose size and memory use these tests check. ONLY=backup:: selects tests by name.
 test-scenarios: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum{,-kube,-provider-local} $(DIST)/castrum-agent
-	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- $(patsubst %,--skip %::,distributions kubernetes resilience software ssh volumes) $(ONLY)
+	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- e2e::$(ONLY)
 
 # One cluster at a time, because each needs all CPUs. ONLY=upgrade selects a test by name.
 test-scenarios-kubernetes: lint agent
 	install -D -t $(TESTED)/release $(TESTED)/castrum{,-kube,-provider-local} $(DIST)/castrum-agent
-	DEBIAN_MIRROR="$(DEBIAN_MIRROR)" CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --test-threads 1 --skip $(SMOKE) kubernetes::$(ONLY)
+	DEBIAN_MIRROR="$(DEBIAN_MIRROR)" CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --test-threads 1 kubernetes::$(ONLY)
 
 # ONLY='DNS.*Conformance' selects upstream tests by a regular expression.
 test-scenarios-conformance: lint
-	CASTRUM_FOCUS='$(ONLY)' $(CARGO_TEST) --test e2e -- --ignored conformance::
+	CASTRUM_FOCUS='$(ONLY)' $(CARGO_TEST) --test e2e -- conformance::
 
 # ONLY=bastion selects tests by name.
 test-scenarios-resilience test-scenarios-ssh test-scenarios-distributions test-scenarios-volumes: test-scenarios-%: lint
@@ -384,47 +383,47 @@ test-scenarios-resilience test-scenarios-ssh test-scenarios-distributions test-s
 
 # ONLY=bundle selects a test by name.
 test-scenarios-software: lint
-	$(CARGO_TEST) --test e2e -- --test-threads 1 --skip software::catalog:: software::$(ONLY)
+	$(CARGO_TEST) --test e2e -- --test-threads 1 software::$(ONLY)
 
 # CASTRUM_PACKAGES=gitea,nats selects packages.
 test-scenarios-catalog: lint
-	$(CARGO_TEST) --test e2e -- software::catalog::
+	$(CARGO_TEST) --test e2e -- catalog::
 
 test-mirror: lint
 	$(CARGO_TEST) --lib --test without_apt -- --ignored real_mirror
 
 # ONLY=upstream selects a test by name.
 test-scenarios-sources: lint
-	DEBIAN_MIRROR="$(DEBIAN_MIRROR)" $(CARGO_TEST) --test e2e -- --ignored --test-threads 1 sources::$(ONLY)
+	DEBIAN_MIRROR="$(DEBIAN_MIRROR)" $(CARGO_TEST) --test e2e -- --test-threads 1 sources::$(ONLY)
 
 # Emulated machines need the optimized agent and imager, and all CPUs. ONLY=mixed selects a test by name.
 test-scenarios-vm: lint agent kube imager
 	install -D -t $(TESTED)/release $(addprefix $(TESTED)/,castrum $(LINUX_PROVIDERS)) $(addprefix $(DIST)/castrum-,agent kube imager)
-	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --ignored --nocapture --test-threads 1 vm::$(ONLY)
+	CASTRUM_BIN=$(TESTED)/release/castrum $(CARGO_TEST) --test e2e -- --nocapture --test-threads 1 vm::$(ONLY)
 
 ARM64 := $(TARGET)/$(TRIPLE_arm64)/quick
 build-arm64:
-	installer/cross.sh $(TRIPLE_arm64) cargo build --profile quick $(DEMO_PROGRAMS:%=--package %)
+	installer/packaging/cross.sh $(TRIPLE_arm64) cargo build --profile quick $(DEMO_PROGRAMS:%=--package %)
 
 test-cli-arm64: build-arm64
-	tests/platforms/cli.sh qemu-aarch64-static -cpu cortex-a57 -L /usr/aarch64-linux-gnu $(abspath $(ARM64))/castrum
+	tests/suites/platforms/cli.sh qemu-aarch64-static -cpu cortex-a57 -L /usr/aarch64-linux-gnu $(abspath $(ARM64))/castrum
 
 # Zig compiles the C code. Linking would need Apple's SDK.
 test-macos:
-	PATH="$(abspath $(TARGET))/zig-venv/bin:$$PATH" installer/cross.sh aarch64-apple-darwin cargo-zigbuild check --profile quick --package castrum
+	PATH="$(abspath $(TARGET))/zig-venv/bin:$$PATH" installer/packaging/cross.sh aarch64-apple-darwin cargo-zigbuild check --profile quick --package castrum
 
 test-scenarios-arm64: lint build-arm64
 	for program in castrum-agent castrum-kube; do aarch64-linux-gnu-strip -o $(TESTED)/$$program-arm64 $(ARM64)/$$program || exit; done
-	$(CARGO_TEST) --test e2e -- --ignored --nocapture arm64::
+	$(CARGO_TEST) --test e2e -- --nocapture arm64::
 
 test-outbound: lint
-	$(CARGO_TEST) --test e2e -- --ignored outbound::
+	$(CARGO_TEST) --test e2e -- outbound::
 
 test-soak-sim: lint
 	$(CARGO_TEST) --test sim --test approval -- --ignored
 
 test-soak-mutants:
-	tests/mutants/run.sh $(TARGET)/mutants
+	tests/suites/soak/mutants/run.sh $(TARGET)/mutants
 
 test-soak-aws: lint lint-aws
 	CASTRUM_ALL_POINTS=1 $(CARGO_TEST) --test aws -- --include-ignored --test-threads 3

@@ -44,7 +44,7 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
       - uses: ./.github/actions/setup
-      - run: tests/packages.sh build
+      - run: tests/scripts/packages.sh build
       - run: make lint-docs
 
   # No other build compiles the fuzz targets.

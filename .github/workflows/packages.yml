@@ -28,7 +28,7 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
       - uses: ./.github/actions/setup
-      - run: tests/packages.sh build
+      - run: tests/scripts/packages.sh build
       - id: mirror
         name: Find the default Debian mirror for macOS
         run: |
@@ -60,7 +60,7 @@ jobs:
         with: { pattern: nodes-*, merge-multiple: true, path: target/dist }
       # package.sh reads the time of the last commit, and the checkout belongs to another user.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: tests/packages.sh build
+      - run: tests/scripts/packages.sh build
       - run: make dist
         env:
           MAINTAINER: ${{ vars.MAINTAINER }}
@@ -68,7 +68,7 @@ jobs:
         run: |
           apt-get install --yes ./target/packages/*.deb
           castrum provider list
-          tests/platforms/cli.sh /usr/bin/castrum
+          tests/suites/platforms/cli.sh /usr/bin/castrum
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
           name: package-${{ matrix.runner }}
@@ -94,7 +94,7 @@ jobs:
         run: |
           tar -xzf target/packages/*.tar.gz -C "$RUNNER_TEMP" --strip-components 1
           "$RUNNER_TEMP/castrum" provider list
-          tests/platforms/cli.sh "$RUNNER_TEMP/castrum"
+          tests/suites/platforms/cli.sh "$RUNNER_TEMP/castrum"
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
           name: package-macos

@@ -15,7 +15,7 @@ jobs:
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
-      - run: installer/release-notes.sh "$GITHUB_REF_NAME" >notes.md
+      - run: installer/packaging/release-notes.sh "$GITHUB_REF_NAME" >notes.md
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with: { name: notes, path: notes.md }
 

@@ -20,8 +20,8 @@ jobs:
         suite: [catalog, conformance, distributions, e2e, fuzz, kubernetes, platforms, resilience, soak, software, sources, ssh, vm, volumes]
         include:
           # The OpenStack testbed needs root.
-          - { suite: clouds-boot, wrapper: tests/as-root.sh }
-          - { suite: openstack, wrapper: tests/as-root.sh }
+          - { suite: clouds-boot, wrapper: tests/scripts/as-root.sh }
+          - { suite: openstack, wrapper: tests/scripts/as-root.sh }
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }

@@ -26,4 +26,4 @@ runs:
     - name: Delete unused SDKs
       if: runner.os == 'Linux' && runner.environment == 'github-hosted'
       shell: bash
-      run: tests/as-root.sh rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /usr/share/swift
+      run: tests/scripts/as-root.sh rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /usr/share/swift

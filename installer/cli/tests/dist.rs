@@ -1,4 +1,4 @@
-//! Tests `installer/package.sh`, which `make install`, `make uninstall` and `make dist` run.
+//! Tests `installer/packaging/package.sh`, which `make install`, `make uninstall` and `make dist` run.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -16,7 +16,7 @@ fn shell(dir: &Path, script: &str) -> Command {
     command.args(["-euc", script]).current_dir(dir).env_clear();
     command.env("PATH", "/usr/bin:/bin").env("HOME", dir).env("SOURCE_DATE_EPOCH", "1700000000");
     command.env("CLI", env!("CARGO_BIN_EXE_castrum"));
-    command.env("PACKAGE", concat!(env!("CARGO_MANIFEST_DIR"), "/../package.sh"));
+    command.env("PACKAGE", concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/package.sh"));
     command
 }
 

@@ -3,5 +3,5 @@
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 tests=$here/../../../../tests
-python=$("$tests/venv.sh" "$1" "$tests/aws/requirements.txt")
+python=$("$tests/scripts/venv.sh" "$1" "$tests/emulators/aws/requirements.txt")
 exec "$python" "$here/peer.py"

@@ -1,4 +1,4 @@
-//! BMC behavior that the emulators in `tests/testbed/` do not have.
+//! BMC behavior that the emulators in `tests/suites/providers/testbed/` do not have.
 
 mod emulator;
 mod proxy;

@@ -1,0 +1,98 @@
+//! Tests every package of the catalog with its engine's real client, on one cluster.
+//!
+//! `CASTRUM_PACKAGES=valkey,nats` selects steps by name.
+
+mod app;
+mod buildbot;
+mod flink;
+mod gitea;
+mod job;
+mod nats;
+mod postgresql;
+mod registry;
+mod rsyslog;
+mod seaweedfs;
+mod valkey;
+mod victoria_metrics;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+
+use crate::kubernetes::{Step, run_steps};
+use crate::software::install;
+use crate::world::{APPLY_TIMEOUT, RunOutput, TestCluster};
+
+const GROUPS: &[(&str, &str, u32)] =
+    &[("masters", "master", 1), ("agents", "agent", 2), ("public", "public-agent", 1)];
+
+const STEPS: &[Step] = &[
+    ("app", app::app),
+    ("job", job::job),
+    ("postgresql", postgresql::postgresql),
+    ("valkey", valkey::valkey),
+    ("nats", nats::nats),
+    ("registry", registry::registry),
+    ("rsyslog", rsyslog::rsyslog),
+    ("gitea", gitea::gitea),
+    ("buildbot", buildbot::buildbot),
+    ("flink", flink::flink),
+    ("victoria-metrics", victoria_metrics::victoria_metrics),
+    // This step turns a node off.
+    ("seaweedfs", seaweedfs::seaweedfs),
+];
+
+#[test]
+fn every_package_works() {
+    let mut steps = STEPS.to_vec();
+    if let Ok(names) = std::env::var("CASTRUM_PACKAGES") {
+        let find =
+            |name| STEPS.iter().find(|step| step.0 == name).unwrap_or_else(|| panic!("no step `{name}`"));
+        steps = names.split(',').map(find).copied().collect();
+    }
+    let world = TestCluster::kubernetes("catalog", GROUPS);
+    world.apply_ok();
+    run_steps("catalog", &world, &steps);
+    world.destroy_ok();
+}
+
+/// Like `install`, for entries that must fail.
+#[track_caller]
+fn fail_to_install(world: &TestCluster, entries: serde_json::Value) -> RunOutput {
+    world.set("software", entries);
+    let ran = world.start(&["apply", "--yes", "--delete-volumes", "--allow-data-loss"]).wait(APPLY_TIMEOUT);
+    assert_ne!(ran.code, 0, "the apply succeeded\n{}", ran.tail());
+    ran
+}
+
+/// Runs a shell script in a pod, or in one pod of a workload such as `deployment/shop`.
+fn shell(world: &TestCluster, pod: &str, script: &str) -> Result<String, String> {
+    world.try_kubectl(&["exec", pod, "--", "sh", "-ec", script]).map(|output| output.trim().to_owned())
+}
+
+/// Deletes the pod of a `StatefulSet` with the shortest grace period, and waits until its successor is ready.
+fn kill_pod(world: &TestCluster, pod: &str) {
+    world.kubectl(&["delete", "pod", pod, "--grace-period=1"]);
+    world.await_field(&format!("pod/{pod}"), "{.status.containerStatuses[0].ready}", "true");
+}
+
+fn secret_value(world: &TestCluster, secret: &str, key: &str) -> String {
+    let encoded = world.kubectl(&["get", "secret", secret, &format!("--output=jsonpath={{.data.{key}}}")]);
+    String::from_utf8(BASE64.decode(encoded).expect("Base64")).expect("text")
+}
+
+fn cluster_ip(world: &TestCluster, service: &str) -> String {
+    world.kubectl(&["get", "service", service, "--output=jsonpath={.spec.clusterIP}"])
+}
+
+/// The entries of `castrum backup list` for one release.
+fn backups(world: &TestCluster, release: &str) -> Vec<serde_json::Value> {
+    let printed = world.run_ok(&["backup", "list", "-o", "json"]).stdout;
+    let list: serde_json::Value = serde_json::from_str(&printed).expect("JSON");
+    list["items"]
+        .as_array()
+        .expect("a list")
+        .iter()
+        .filter(|backup| backup["component"] == release)
+        .cloned()
+        .collect()
+}

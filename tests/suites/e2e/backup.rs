@@ -1,0 +1,271 @@
+//! Tests backups of etcd: downloading them, rejecting tampered ones, and restoring them on all
+//! masters.
+
+use std::fs::File;
+use std::process::Command;
+use std::time::Duration;
+
+use castrum_model::names::Digest;
+use castrum_planner::backup::Backup;
+use castrum_provider::PowerState;
+use castrum_state::backup::BackupWriter;
+use serde_json::Value;
+
+use super::full::assert_workload_runs;
+use crate::world::{APPLY_TIMEOUT, LARGE, RunOutput, TestCluster, is_step_event, ok_if, poll_until};
+
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(2);
+const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
+
+#[test]
+fn etcd_is_backed_up_and_restored() {
+    let world = TestCluster::new("backup", LARGE, "timeouts: { heartbeat: 10s }\n");
+    world.apply_ok();
+    assert_workload_runs(&world);
+    put(&world, "legion", "tenth");
+    let backups = take_backup(&world, &[]);
+    let item = backup_for(&backups, "etcd");
+    let name = item["name"].as_str().expect("the name is a string").to_owned();
+    let path = world.dir().join(format!(".castrum/backups/{name}.castrum-backup"));
+    let encrypted = std::fs::read(&path).expect("the backup");
+    assert!(!encrypted.windows(6).any(|window| window == b"legion"), "the backup is not encrypted");
+    let key = world.dir().join("config/castrum/keys").join(world.id().as_str());
+    let snapshot = Command::new("age").args(["-d", "-i"]).args([&key, &path]).output().expect("`age` runs");
+    assert_eq!(
+        item["sha256"],
+        Digest::of(&snapshot.stdout).as_str(),
+        "`age` should decrypt the backup to the original snapshot"
+    );
+    assert_no_scratch_left(&world);
+
+    put(&world, "legion", "ninth");
+    let verified = run(&world, &["backup", "verify"]);
+    assert_eq!(verified.code, 0, "{}", verified.tail());
+    let mut tampered = encrypted.clone();
+    let middle = tampered.len() / 2;
+    tampered[middle] ^= 1;
+    std::fs::write(&path, &tampered).expect("the file is written");
+    let refused = run(&world, &["backup", "verify", &name]);
+    assert_eq!(refused.code, 1, "{}", refused.tail());
+    assert!(refused.stderr.contains("modified or truncated"), "{}", refused.tail());
+    std::fs::write(&path, &encrypted).expect("the file is written");
+    assert_no_scratch_left(&world);
+
+    let elsewhere = world.dir().join("elsewhere");
+    let elsewhere = elsewhere.to_str().expect("a path");
+    for _ in 0..2 {
+        self::take_backup(&world, &["--to", elsewhere, "--keep", "1", "--no-verify"]);
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    let listed = json(&run(&world, &["backup", "list", "--from", elsewhere, "-o", "json"]));
+    let items = listed["items"].as_array().expect("a list");
+    assert!(items.len() == 1 && items[0]["verified"] == false, "{listed}");
+    let revision = |value: &Value| value["content"]["revision"].as_u64().expect("a revision");
+    assert!(revision(backup_for(&listed, "etcd")) > revision(item), "{listed}");
+    assert_etcd_restore(&world, &name);
+    assert_apply_completes_killed_restore(&world, &name);
+    assert_restore_after_losing_all_masters(&world, &name);
+    std::fs::remove_file(world.dir().join(".castrum/state.json")).expect("the state");
+    assert_restore_after_losing_all_masters(&world, &name);
+    world.destroy_ok();
+}
+
+#[test]
+fn restore_supersedes_a_failed_one_and_needs_only_one_master() {
+    let world = TestCluster::new("restore", LARGE, "timeouts: { heartbeat: 10s }\n");
+    world.apply_ok();
+    put(&world, "legion", "tenth");
+    let backups = take_backup(&world, &[]);
+    let backup = backup_for(&backups, "etcd");
+    let name = backup["name"].as_str().expect("the name is a string");
+    put(&world, "cohort", "first");
+
+    start_and_kill_invalid_restore(&world, backup);
+    // The restore must power on the master that took the backup.
+    world.set_power(&["masters-1"], PowerState::Off);
+    world.run_ok(&["backup", "restore", name, "--yes"]);
+    assert_etcd_matches_backup(&world);
+    world.assert_converged();
+
+    assert_restore_with_one_surviving_master(&world, name);
+    world.destroy_ok();
+}
+
+/// Deletes a cluster and its project state, then restores its backups into a new cluster with
+/// `--from-cluster`.
+#[test]
+fn backup_restores_into_a_new_cluster() {
+    let world = TestCluster::new("new-cluster", &[("masters", "master", 1), ("agents", "agent", 1)], "");
+    world.apply_ok();
+    put(&world, "legion", "tenth");
+    let backup_dir = world.dir().join("kept");
+    let backups = take_backup(&world, &["--to", backup_dir.to_str().expect("a path")]);
+    let name = backup_for(&backups, "etcd")["name"].as_str().expect("the name is a string");
+    let store = format!("{}/{name}.castrum-backup", backup_dir.display());
+    let old_cluster_id = world.id().to_string();
+    world.destroy_ok();
+    std::fs::remove_file(world.dir().join("castrum.lock")).expect("the lock file");
+    std::fs::remove_dir_all(world.dir().join(".castrum")).expect("the state directory");
+    world.apply_ok();
+    assert_ne!(world.id().as_str(), old_cluster_id);
+    let refused = run(&world, &["backup", "restore", &store, "--yes"]);
+    assert_eq!(refused.code, 24, "{}", refused.tail());
+    assert!(refused.stderr.contains(&format!("--from-cluster {old_cluster_id}")), "{}", refused.tail());
+    assert_eq!(get(&world, "masters-1", "legion"), "");
+    let restoring = world.start(&["backup", "restore", &store, "--from-cluster", &old_cluster_id, "--yes"]);
+    let restored = restoring.wait(APPLY_TIMEOUT);
+    assert_eq!(restored.code, 0, "{}", restored.tail());
+    assert_eq!(get(&world, "masters-1", "legion"), "tenth");
+    world.assert_converged();
+    world.destroy_ok();
+}
+
+/// Restores a validly encrypted backup that contains no etcd data, and kills the CLI once a master
+/// has failed on it.
+fn start_and_kill_invalid_restore(world: &TestCluster, template: &Value) {
+    let bytes = b"not a snapshot";
+    let metadata: Backup = serde_json::from_value(template.clone()).expect("backup metadata");
+    let name = "etcd-20200101T000000Z".to_owned();
+    let size = bytes.len() as u64;
+    let metadata = Backup { name, size, sha256: Digest::of(bytes), ..metadata };
+    let path = world.dir().join(format!(".castrum/backups/{}.castrum-backup", metadata.name));
+    let out = File::create_new(&path).expect("a file");
+    let mut writer = BackupWriter::new(&world.keyring(), &metadata, &path, out).expect("a writer");
+    writer.write(bytes).expect("encrypted");
+    writer.finish().expect("complete");
+    let restore = world.start(&["backup", "restore", &metadata.name, "--yes"]);
+    poll_until(APPLY_TIMEOUT, "a master to fail", || {
+        let statuses = world.statuses();
+        let mut notes = statuses.values().filter_map(|it| it.status.components.get("etcd")?.note.as_ref());
+        ok_if(notes.any(|note| note.contains("the script failed")))
+    });
+    restore.kill();
+}
+
+/// Deletes two of three masters. The third restores the backups and adds the new masters.
+fn assert_restore_with_one_surviving_master(world: &TestCluster, name: &str) {
+    world.delete_machines(&["masters-1", "masters-3"]);
+    let restored = world.start(&["backup", "restore", name, "--yes"]).wait(APPLY_TIMEOUT);
+    assert_eq!(restored.code, 0, "{}", restored.tail());
+    eprintln!("re-created two of three masters in {:?}", restored.took);
+    assert_eq!(get(world, "masters-3", "legion"), "tenth");
+    assert_workload_runs(world);
+    world.assert_no_duplicates();
+    world.assert_converged();
+}
+
+/// Returns the only backup of `component` in the list.
+pub(crate) fn backup_for<'a>(listed: &'a Value, component: &str) -> &'a Value {
+    let items = listed["items"].as_array().expect("a list").iter();
+    let mut own = items.filter(|item| item["component"] == component);
+    own.next()
+        .filter(|_| own.next().is_none())
+        .unwrap_or_else(|| panic!("expected exactly one backup of {component}: {listed:#}"))
+}
+
+/// Restores etcd on every master. Only etcd and the masters' web server, which requires it, may restart.
+fn assert_etcd_restore(world: &TestCluster, name: &str) {
+    put(world, "cohort", "first");
+    let before = world.units();
+    let refused = run(world, &["backup", "restore", name]);
+    assert_eq!(refused.code, 64, "`restore` should require confirmation\n{}", refused.tail());
+    assert_eq!(get(world, "masters-2", "legion"), "ninth");
+    // Passes the backup by path, like one stored outside the project.
+    let elsewhere = world.dir().join("elsewhere.castrum-backup");
+    std::fs::copy(world.dir().join(format!(".castrum/backups/{name}.castrum-backup")), &elsewhere)
+        .expect("copied");
+    let restored = run(world, &["backup", "restore", elsewhere.to_str().expect("a path"), "--yes"]);
+    assert_eq!(restored.code, 0, "{}", restored.tail());
+    eprintln!("a restore took {:?}", restored.took);
+    assert_etcd_matches_backup(world);
+    for (unit, start) in &world.units() {
+        let same = before.get(unit) == Some(start);
+        let restarts = unit.0.starts_with("masters-") && unit.1 != "castrum-agent.service";
+        assert_eq!(same, !restarts, "{unit:?}");
+    }
+    put(world, "cohort", "second");
+    assert_eq!(get(world, "masters-3", "cohort"), "second", "etcd should accept writes");
+}
+
+fn assert_apply_completes_killed_restore(world: &TestCluster, name: &str) {
+    let mut restore = world.follow(&["backup", "restore", name, "--yes"]);
+    restore.wait_for_event("a master's manifest to be published", |event| {
+        is_step_event(event, "step-started", "publish masters-1")
+    });
+    restore.run.kill();
+    world.apply_ok();
+    assert_etcd_matches_backup(world);
+}
+
+/// Deletes all master machines and their data. The restore creates new masters, and the other nodes rejoin
+/// them.
+fn assert_restore_after_losing_all_masters(world: &TestCluster, name: &str) {
+    world.delete_machines(&MASTERS);
+    let refused = world.apply();
+    assert_eq!(refused.code, 24, "`apply` should refuse to bootstrap an empty cluster\n{}", refused.tail());
+    let restored = world.start(&["backup", "restore", name, "--yes"]).wait(APPLY_TIMEOUT);
+    assert_eq!(restored.code, 0, "{}", restored.tail());
+    eprintln!("re-created all masters in {:?}", restored.took);
+    for master in MASTERS {
+        assert_eq!(get(world, master, "legion"), "tenth", "{master}");
+    }
+    let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
+    world.await_healthy(COMMAND_TIMEOUT, &nodes, |_| true);
+    world.assert_no_duplicates();
+    assert_workload_runs(world);
+    world.assert_converged();
+}
+
+/// Asserts that the masters have the backup's data, keep their previous data directory, and have no
+/// unencrypted snapshot left.
+fn assert_etcd_matches_backup(world: &TestCluster) {
+    for master in MASTERS {
+        assert_eq!(get(world, master, "legion"), "tenth", "{master}");
+        assert_eq!(get(world, master, "cohort"), "", "{master}: a write after the backup survived");
+        let old_data = world.ssh(master, "sudo sh -c 'ls -d /var/lib/castrum/etcd/replaced-*/member'");
+        assert!(!old_data.trim().is_empty(), "{master} did not keep its previous data");
+        poll_until(COMMAND_TIMEOUT, "the snapshot to be gone", || {
+            let plaintext_files = world
+                .ssh(master, "sudo sh -c 'grep -l legion /var/lib/castrum/artifacts/* 2>/dev/null; true'");
+            if plaintext_files.trim().is_empty() {
+                Ok(())
+            } else {
+                Err(format!("{master} has {plaintext_files}"))
+            }
+        });
+    }
+    let lock = std::fs::read_to_string(world.dir().join(".castrum/state.json")).expect("a lock file");
+    assert!(!lock.contains("restores"), "{lock}");
+}
+
+pub(crate) fn get(world: &TestCluster, master: &str, key: &str) -> String {
+    world.etcdctl(master, &format!("get --print-value-only {key}"))
+}
+
+fn run(world: &TestCluster, args: &[&str]) -> RunOutput {
+    world.start(args).wait(APPLY_TIMEOUT)
+}
+
+fn json(ran: &RunOutput) -> Value {
+    assert_eq!(ran.code, 0, "{}", ran.tail());
+    serde_json::from_str(&ran.stdout).expect("JSON")
+}
+
+pub(crate) fn take_backup(world: &TestCluster, more: &[&str]) -> Value {
+    let ran = run(world, &[&["backup", "create", "-o", "json"], more].concat());
+    eprintln!("a backup took {:?}", ran.took);
+    json(&ran)
+}
+
+pub(crate) fn put(world: &TestCluster, key: &str, value: &str) {
+    world.etcdctl("masters-1", &format!("put {key} {value}"));
+}
+
+/// Asserts that backup verification left no scratch directory or scratch etcd process on the master.
+pub(crate) fn assert_no_scratch_left(world: &TestCluster) {
+    let left = world.ssh(
+        "masters-1",
+        "sudo sh -c 'ls -d /var/lib/castrum/script.scratch-* 2>/dev/null; pgrep -f \"name scratc[h]\"; true'",
+    );
+    assert_eq!(left.trim(), "", "backup verification left files or processes on the master");
+}

@@ -1,0 +1,114 @@
+//! One cluster with three masters goes through every main operation once.
+//!
+//! The other modules examine each operation in depth, on clusters of their own.
+
+use std::time::{Duration, Instant};
+
+use castrum_tests::print_uncaptured;
+
+use super::backup::{backup_for, get, put, take_backup};
+use super::full::assert_workload_runs;
+use super::killed::kill_when;
+use super::members::{machine_id, members};
+use super::rollback::assert_first_node_rolls_back;
+use super::{access, user_data};
+use crate::world::{APPLY_TIMEOUT, LARGE, TestCluster, is_component_phase, is_step_event};
+
+const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
+/// Blueprint timeouts that are long enough for a busy machine. No stage waits for a timeout to expire.
+const LIMITS: &str = "timeouts: { boot: 10m, ready: 8m, heartbeat: 2m }\n";
+
+/// A named part of the test. Each stage starts from the cluster that the previous one left.
+type Stage = (&'static str, fn(&TestCluster));
+
+const STAGES: &[Stage] = &[
+    ("install", install_survives_kill_9),
+    ("user data", user_data::assert_user_data_is_valid),
+    ("workload", assert_workload_runs),
+    ("agent key", access::assert_agent_key_opens_only_its_own_api),
+    ("authorized keys", super::recover::assert_authorized_keys_reach_existing_nodes),
+    ("failed change", failed_change_rolls_back),
+    ("change", change_survives_kill_9_and_restarts_only_its_component),
+    ("replace", replaced_master_rejoins),
+    ("backup and restore", restore_returns_to_the_backup),
+    ("destroy", TestCluster::destroy_ok),
+];
+
+#[test]
+fn cluster_with_three_masters_survives_its_whole_life_cycle() {
+    let world = TestCluster::new("lifecycle", LARGE, LIMITS);
+    for (name, stage) in STAGES {
+        let started = Instant::now();
+        stage(&world);
+        print_uncaptured(format!("lifecycle: {name} took {:.0?}", started.elapsed()));
+    }
+}
+
+fn install_survives_kill_9(world: &TestCluster) {
+    kill_when(world, "a machine is being created", |event| {
+        is_step_event(event, "step-started", "ensure here/machine/masters-1")
+    });
+    let cluster = world.id();
+    kill_when(world, "etcd is starting", |event| is_component_phase(event, "etcd", "starting"));
+    world.apply_ok();
+    assert_eq!(world.id(), cluster);
+    assert_converged(world);
+}
+
+fn failed_change_rolls_back(world: &TestCluster) {
+    world.configure_stack("settings: { web: { directives: broken; } }");
+    assert_first_node_rolls_back(world, "unknown directive");
+}
+
+fn change_survives_kill_9_and_restarts_only_its_component(world: &TestCluster) {
+    let before = world.units();
+    world.edit("directives: broken;", "greeting: welcome");
+    kill_when(world, "the first master has the change", |event| {
+        is_step_event(event, "step-done", "publish masters-")
+    });
+    world.apply_ok();
+    let after = world.units();
+    let restarted = after.iter().filter(|(unit, start)| before.get(*unit) != Some(start));
+    let restarted: Vec<_> = restarted.map(|((node, unit), _)| (node.as_str(), unit.as_str())).collect();
+    assert_eq!(restarted.len(), world.nodes().len(), "{restarted:?}");
+    for (node, unit) in restarted {
+        assert_eq!(unit, "castrum-web.service", "{node}");
+        assert_eq!(world.page(node), format!("welcome from {node}"));
+    }
+}
+
+fn replaced_master_rejoins(world: &TestCluster) {
+    put(world, "written", "before-replace");
+    let before = machine_id(world, "masters-3");
+    succeed(world, &["node", "replace", "masters-3", "--yes"]);
+    assert_ne!(machine_id(world, "masters-3"), before, "masters-3 is still the same machine");
+    assert_eq!(members(world), MASTERS);
+    assert_eq!(get(world, "masters-3", "written"), "before-replace");
+    assert_converged(world);
+}
+
+fn restore_returns_to_the_backup(world: &TestCluster) {
+    put(world, "written", "before-backup");
+    let backups = take_backup(world, &[]);
+    let etcd = backup_for(&backups, "etcd")["name"].as_str().expect("the name is a string");
+    put(world, "written", "after-backup");
+
+    succeed(world, &["backup", "restore", etcd, "--yes"]);
+    for master in MASTERS {
+        assert_eq!(get(world, master, "written"), "before-backup", "{master}");
+    }
+    assert_converged(world);
+}
+
+fn succeed(world: &TestCluster, arguments: &[&str]) {
+    let ran = world.start(arguments).wait(APPLY_TIMEOUT);
+    assert_eq!(ran.code, 0, "castrum {arguments:?} failed\n{}", ran.tail());
+}
+
+/// Asserts that all nodes are healthy, no resource exists twice, and another `apply` has nothing to do.
+fn assert_converged(world: &TestCluster) {
+    let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
+    world.await_healthy(Duration::from_mins(2), &nodes, |_| true);
+    world.assert_no_duplicates();
+    world.assert_converged();
+}

@@ -1,0 +1,67 @@
+//! Runs the example systemd unit for `watch`.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use crate::world::{ExistingHosts, RunningProcess, TestCluster, castrum_binary, poll_until};
+
+/// Follows "Run under systemd" in `docs/guides/unattended.md`, with a keyring passphrase and a relative path to the SSH key.
+#[test]
+fn example_unit_takes_a_backup_and_stops_cleanly() {
+    const MASTER: usize = 1;
+    const OPERATOR: usize = 2;
+    let mut world = TestCluster::with_blueprint("unit", "");
+    let hosts = ExistingHosts::create(world.dir(), 2);
+    let dir = world.dir().display().to_string();
+    let blueprint = format!(
+        "apiVersion: castrum/v1\nname: e2e-unit\nsites: {{ here: {{ provider: ssh }} }}\nstack: {{ name: ./stack }}\n\
+         groups: {{ masters: {{ role: master, machines: [{}] }} }}\n",
+        hosts.blueprint_entries(MASTER..=MASTER)
+    );
+    fs::write(world.blueprint(), blueprint).expect("a blueprint");
+    world.edit(&format!("key: {dir}/"), "key: ");
+    // The operator's host reaches no mirror, so this machine fills a cache for it.
+    world.environment.insert("XDG_CACHE_HOME".to_owned(), format!("{dir}/.cache"));
+    world.environment.insert("CASTRUM_KEYRING_PASSPHRASE".to_owned(), "correct horse battery".to_owned());
+    world.apply_ok();
+
+    let copy = r#"set -eo pipefail
+        copy() { tar -c -C "$1" . | tar -x -C "$root/$2" --no-same-owner; }
+        root=$1 && mkdir "$root/srv/castrum" && copy "$2" srv/castrum
+        for program in "$3" "$3-agent"; do install -t "$root/usr/local/bin" "$program"; done"#;
+    let mut command = Command::new("bash");
+    command.args(["-c", copy, "bash"]).arg(hosts.root(OPERATOR)).arg(&dir).arg(castrum_binary());
+    assert!(command.status().expect("`bash` starts").success());
+    let unit = include_str!("../../../blueprints/examples/castrum-watch.service");
+    hosts.exec(
+        OPERATOR,
+        &format!(
+            "set -e
+            useradd --system --create-home --home-dir /var/lib/castrum-watch castrum
+            mv /srv/castrum/.cache /var/lib/castrum-watch
+            chown -R castrum: /srv/castrum /var/lib/castrum-watch
+            (umask 077 && echo correct horse battery >/etc/castrum-watch.passphrase)
+            cd /
+            CASTRUM_KEYRING_PASSPHRASE='correct horse battery' runuser -u castrum -- \
+                /usr/local/bin/castrum apply /srv/castrum/cluster.yaml --yes
+            sed -E 's/^#(LoadCredential|Environment)=/\\1=/' >/etc/systemd/system/castrum-watch.service <<'UNIT'\n{unit}UNIT
+            systemctl enable --now castrum-watch"
+        ),
+    );
+    poll_until(Duration::from_mins(4), "the unit to take a backup", || {
+        let log = hosts.exec(OPERATOR, "journalctl --unit castrum-watch");
+        if log.contains("created backup") { Ok(()) } else { Err(log) }
+    });
+    let stop =
+        "systemctl stop castrum-watch && ! systemctl is-failed castrum-watch && journalctl -u castrum-watch";
+    let log = hosts.exec(OPERATOR, stop);
+    assert!(!log.contains("alert") && !log.contains("Failed with result"), "{log}");
+}
+
+pub(crate) fn await_output(watch: &RunningProcess, expected: &str) {
+    poll_until(Duration::from_mins(10), expected, || {
+        let output = watch.output(0);
+        if output.stderr.contains(expected) { Ok(()) } else { Err(output.tail()) }
+    });
+}

@@ -1,0 +1,21 @@
+//! Tests the `aws` provider executable against the moto emulator, through the provider protocol, the engine
+//! and the CLI. `proxy.py` documents which behaviours of a real account are emulated. The tests that all clouds share
+//! are in `tests/suites/providers/clouds`.
+//!
+//! Emulated instances do not boot. Tests that need a whole cluster therefore simulate its nodes
+//! (`castrum_tests::cloud::HybridProvider`), and keep all other resources in the emulator.
+
+#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod access;
+mod api_faults;
+mod commands;
+mod guards;
+mod machines;
+mod network;
+mod partial_states;
+mod preflight;
+mod proxy;
+mod replacement;
+mod secrets;
+mod support;

@@ -1,0 +1,70 @@
+//! `watch`, expired certificates and the loss of the only master, on one cluster.
+
+use std::process::Command;
+
+use crate::e2e::access::assert_admin_certificate_opens_the_router;
+use crate::e2e::backup::assert_no_scratch_left;
+use crate::e2e::keys::{assert_expired_certificates_are_renewed, backdate_certificate};
+use crate::e2e::watch::await_output;
+use crate::kubernetes::{Step, apply, run_steps, workloads};
+use crate::world::{APPLY_TIMEOUT, TestCluster};
+
+const STEPS: &[Step] = &[
+    ("apply", apply),
+    ("deploy app", workloads::deploy_app),
+    ("admin certificate", assert_admin_certificate_opens_the_router),
+    ("expired certificates", assert_expired_certificates_are_renewed),
+    ("second apply", TestCluster::assert_converged),
+    ("watch", watch_repairs_the_cluster_and_leaves_an_edit_alone),
+    ("backup cleanup", assert_no_scratch_left),
+    ("Job, DNS and Service", |world| workloads::assert_service_answers(world, "client")),
+    ("deleted master", deleted_only_master_is_diagnosed),
+    ("destroy", TestCluster::destroy_ok),
+];
+
+#[test]
+fn neglected_cluster_is_repaired() {
+    let world = TestCluster::new("unattended", &[("masters", "master", 1), ("agents", "agent", 1)], "");
+    world.use_kubernetes();
+    world.edit("heartbeat: 2m", "heartbeat: 30s, drain: 15s");
+    run_steps("unattended", &world, STEPS);
+}
+
+fn watch_repairs_the_cluster_and_leaves_an_edit_alone(world: &TestCluster) {
+    backdate_certificate(world, "agents-1", 300);
+    world.exec("agents-1", "systemctl restart castrum-agent");
+    assert!(!certificate_lasts_100_days(world));
+    let options = "watch --interval 1s --backup-every 1h --replace-after 1s";
+    let watch = world.start(&options.split(' ').collect::<Vec<_>>());
+    await_output(&watch, "created backup");
+    await_output(&watch, "repaired the cluster");
+    assert!(certificate_lasts_100_days(world));
+
+    // The machine keeps running, so only a replacement brings the node back. The mask survives a new enrollment.
+    world.exec(
+        "agents-1",
+        "touch /root/old; ln -sf /dev/null /etc/systemd/system/castrum-agent.service; \
+         systemctl daemon-reload; systemctl stop castrum-agent",
+    );
+    await_output(&watch, "replaced agents-1");
+    world.exec("agents-1", "test ! -e /root/old");
+
+    world.edit("role: agent, count: 1", "role: agent, count: 2");
+    await_output(&watch, "waiting for `castrum apply`");
+    assert_eq!(world.machines().len(), 2);
+    watch.kill();
+}
+
+fn certificate_lasts_100_days(world: &TestCluster) -> bool {
+    let certificate = world.root("agents-1").join("var/lib/castrum/pki/node.crt");
+    let output =
+        Command::new("openssl").args(["x509", "-checkend", "8640000", "-in"]).arg(certificate).output();
+    output.expect("`openssl` starts").status.success()
+}
+
+fn deleted_only_master_is_diagnosed(world: &TestCluster) {
+    world.delete_machines(&["masters-1"]);
+    let status = world.start(&["status"]).wait(APPLY_TIMEOUT);
+    assert!(status.stdout.contains("no longer lists its machine"), "{}", status.tail());
+    assert!(status.stdout.contains("run `castrum backup restore`"), "{}", status.tail());
+}

@@ -1,0 +1,132 @@
+//! Clusters whose programs come from upstream's releases, or whose packages Debian has removed. `make test-sources` runs these tests.
+
+use std::fs;
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::kubernetes::{Step, apply, await_ready_nodes, printed, run_steps, workloads};
+use crate::world::{APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, TestCluster, poll_until};
+
+const PROJECTS: [&str; 8] =
+    ["cni-plugins", "containerd", "coredns", "crane", "etcd", "kubernetes", "runc", "traefik"];
+
+#[test]
+fn upstream_releases_upgrade_a_packaged_cluster_and_create_a_new_one() {
+    const STEPS: &[Step] = &[
+        ("apply", apply),
+        ("deploy app", workloads::deploy_app),
+        ("deploy StatefulSet", workloads::deploy_store),
+        ("write to volume", workloads::write_to_volume),
+        ("fill mirror", fill_mirror),
+        ("wrong checksum", damaged_download_changes_nothing),
+        ("upgrade Kubernetes", upgrade_kubernetes),
+        ("commit", commit_upgrades_the_nodes_and_then_etcd),
+        ("workloads", assert_workloads_run_on_containerd_2),
+        ("volume", workloads::assert_volume_has_data),
+        ("destroy", TestCluster::destroy_ok),
+        ("new cluster", apply),
+        ("deploy app", workloads::deploy_app),
+        ("workloads", assert_workloads_run_on_containerd_2),
+        ("destroy", TestCluster::destroy_ok),
+    ];
+    let world =
+        TestCluster::kubernetes("upstream", &[("masters", "master", 1), ("public", "public-agent", 1)]);
+    world.set("groups.masters.schedulable", json!(true));
+    world.set("sites.here.os", json!("debian-13"));
+    let _server = serve_mirror(&world);
+    run_steps("upstream", &world, STEPS);
+}
+
+fn serve_mirror(world: &TestCluster) -> RunningProcess {
+    let address =
+        TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|free| free.local_addr()).expect("a port");
+    let mut command = Command::new("python3");
+    command.args(["-m", "http.server", "--bind=127.0.0.1", &address.port().to_string(), "--directory"]);
+    command.arg(world.dir().join("mirror"));
+    let server = RunningProcess::start(command, world.dir());
+    poll_until(SETTLE_TIMEOUT, "the mirror", || {
+        TcpStream::connect(address).map_err(|error| error.to_string())
+    });
+
+    for project in PROJECTS {
+        world.set(&format!("stack.mirrors.{project}"), json!(format!("http://{address}/{project}")));
+    }
+    server
+}
+
+fn fill_mirror(world: &TestCluster) {
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/suites/sources/mirror.sh"));
+    command.current_dir(world.dir());
+    command.args(world.nodes().iter().map(|node| world.root(node).join("opt/castrum/store")));
+    let ran = RunningProcess::start(command, world.dir()).wait(SETTLE_TIMEOUT);
+    assert_eq!(ran.code, 0, "{}", ran.tail());
+}
+
+fn damaged_download_changes_nothing(world: &TestCluster) {
+    let state = || (world.units(), fs::read(world.dir().join("castrum.lock")).expect("a lock file"));
+    let before = state();
+    let path = world.dir().join("mirror/kubernetes/v1.35.2/bin/linux/amd64/kube-apiserver.sha256");
+    let checksum = fs::read(&path).expect("a checksum");
+    fs::write(&path, "0".repeat(64)).expect("the file is written");
+
+    world.set("stack.version", json!("1.35"));
+    let ran = world.apply();
+    assert!(ran.code != 0 && printed(&ran, "checksum mismatch for `kube-apiserver`"), "{}", ran.tail());
+    assert!(state() == before, "the run changed a unit or the lock file");
+    fs::write(path, checksum).expect("the file is written");
+}
+
+fn upgrade_kubernetes(world: &TestCluster) {
+    apply(world);
+    assert_has_package(world, "pkg:golang/k8s.io/kubernetes@v1.35.2");
+}
+
+fn commit_upgrades_the_nodes_and_then_etcd(world: &TestCluster) {
+    let ran = world.run_ok(&["apply", "--commit", "--yes"]);
+    assert!(printed(&ran, "created backup") && printed(&ran, "3.5.32 -> 3.6.14"), "{}", ran.tail());
+    assert_has_package(world, "pkg:golang/go.etcd.io/etcd/v3@v3.6.14");
+}
+
+fn assert_workloads_run_on_containerd_2(world: &TestCluster) {
+    world.await_kubectl(&["get", "nodes", "--output=wide"], |table| {
+        table.matches("containerd://2.").count() == 2
+    });
+    workloads::assert_service_answers(world, "client");
+    workloads::await_ingress(world);
+}
+
+#[track_caller]
+fn assert_has_package(world: &TestCluster, part_of_url: &str) {
+    let sbom: Value = serde_json::from_str(&world.run_ok(&["sbom"]).stdout).expect("JSON");
+    let entries = sbom["components"].as_array().expect("a list");
+    let urls: Vec<_> = entries.iter().filter_map(|entry| entry["purl"].as_str()).collect();
+    assert!(urls.iter().any(|url| url.contains(part_of_url)), "{part_of_url} is not in {urls:?}");
+}
+
+#[test]
+fn lock_file_works_with_an_empty_cache_and_an_empty_mirror() {
+    let world = TestCluster::kubernetes("stale", &[("masters", "master", 1), ("agents", "agent", 1)]);
+    world.set("software.db.chart", json!("castrum/postgresql"));
+    apply(&world);
+    assert_has_package(&world, "?arch=amd64&distro=debian-13&upstream=postgresql-17");
+    assert_has_package(&world, "pkg:golang/github.com/opencontainers/runc@v1.4.");
+
+    world.set("stack.debianMirror", json!("file:///nowhere/debian"));
+    let run_on_another_machine = |args: &[&str]| {
+        let mut command = world.castrum_in(world.dir());
+        command.env("XDG_CACHE_HOME", world.dir().join("cache")).args(args);
+        let ran = RunningProcess::start(command, world.dir()).wait(APPLY_TIMEOUT);
+        assert_eq!(ran.code, 0, "{args:?}: {}", ran.tail());
+    };
+    run_on_another_machine(&["apply", "--yes"]);
+    assert_eq!(world.journal().last_steps(), Vec::<String>::new());
+    run_on_another_machine(&["kubectl", "--", "get", "nodes"]);
+
+    world.set("groups.agents.count", json!(2));
+    world.set("groups.masters.count", json!(3));
+    run_on_another_machine(&["apply", "--yes"]);
+    await_ready_nodes(&world, 5);
+    world.destroy_ok();
+}

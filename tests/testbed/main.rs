@@ -1,8 +1,0 @@
-//! Tests the providers `libvirt` and `metal` against a real libvirtd, sushy-tools and virtualbmc.
-//!
-//! Each test has its own testbed. No guest boots: `tests/vm/firmware.py` stands in for the servers, and `tests/e2e/vm.rs`
-//! covers real boots.
-
-mod libvirt;
-mod metal;
-mod site;
