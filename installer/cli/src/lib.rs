@@ -50,11 +50,14 @@ fn init_logging(global: &args::Global) {
     let level = ["warn", "warn", "castrum=debug,info", "trace"][usize::from(global.verbose.min(3))];
     let filter = EnvFilter::try_from_env("CASTRUM_LOG");
     let shows_only_warnings = filter.is_err() && level == "warn";
+    // `kube` logs the failures that its callers handle, and whole responses, which may be Secrets.
+    let mute_kube = "kube_client::client=off".parse().expect("a valid directive");
+
     // By default a failed write is reported with `eprintln!`, which panics when standard error is a closed pipe.
     let logger = tracing_subscriber::fmt()
         .log_internal_errors(false)
         .with_ansi(output::color(global, io::stderr().is_terminal()))
-        .with_env_filter(filter.unwrap_or_else(|_| EnvFilter::new(level)))
+        .with_env_filter(filter.unwrap_or_else(|_| EnvFilter::new(level)).add_directive(mute_kube))
         .with_writer(io::stderr);
     if shows_only_warnings {
         let _ = logger.without_time().with_target(false).try_init();

@@ -12,8 +12,8 @@ use castrum_planner::desired::Desired;
 use castrum_planner::lock::{ClusterRecord, declared_nodes};
 use castrum_planner::observed::Observed;
 use castrum_planner::software::{ObservedRelease, ReleaseInfo};
-use castrum_software::kubernetes::Kubernetes;
 use castrum_software::kubernetes::api::Api;
+use castrum_software::kubernetes::{Kubernetes, connection};
 use castrum_software::simulated::SimulatedInstaller;
 use castrum_software::{Installer, helm};
 use castrum_transport::{Session, SshError};
@@ -106,6 +106,7 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
 
     Ok(Kubernetes {
         api: Api::new(&issued.ca, &issued.identity, &spec.server_name, address)?,
+        client: connection::client(&issued.ca, &issued.identity, &spec.server_name, address)?,
         kubeconfig: helm::inheritable_file(issued.text.as_bytes()).map_err(helm::cannot_run)?,
         tunnel,
         origin: origin(context),

@@ -4,9 +4,12 @@ pub mod api;
 pub mod claim_access;
 mod claims;
 pub mod cloud;
+pub mod connection;
 mod crds;
 mod diagnosis;
 mod diff;
+pub mod discovery;
+pub mod ext;
 pub mod health;
 pub mod inventory;
 mod objects;
@@ -57,6 +60,7 @@ const MIN_ROLLBACK_SECONDS: u32 = 300;
 /// An administrator's connection to the Kubernetes API.
 pub struct Kubernetes {
     pub api: Api,
+    pub client: kube::Client,
     /// An inheritable file with the kubeconfig.
     pub kubeconfig: File,
     /// The tasks that forward the connection through SSH, if this machine cannot reach the API.

@@ -1,0 +1,228 @@
+//! Additions to `kube`: paged lists, calls for which a missing object is no error, and tolerant decoding.
+//!
+//! Use [`ApiExt`] for every object that a tenant or a kubelet can write. The methods of [`Api`] fail on a date that the
+//! API server accepts but `jiff` does not, and any user can put such a date into `managedFields`.
+
+use castrum_state::text::clean;
+use jiff::Timestamp;
+use k8s_openapi::NamespaceResourceScope;
+use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams};
+use kube::core::{Request, request};
+use kube::{Api, Client, Resource};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::{Error, ErrorKind};
+
+/// Only the metadata of an object. An `Api<Meta<K>>` transfers nothing else.
+pub type Meta<K> = kube::api::PartialObjectMeta<K>;
+
+const PAGE_SIZE: u32 = 500;
+
+pub trait ClientExt {
+    /// A cluster-scoped kind, or a kind in all namespaces.
+    fn all<K: Resource<DynamicType = ()>>(&self) -> Api<K>;
+
+    fn within<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(
+        &self,
+        namespace: &str,
+    ) -> Api<K>;
+}
+
+impl ClientExt for Client {
+    fn all<K: Resource<DynamicType = ()>>(&self) -> Api<K> {
+        Api::all(self.clone())
+    }
+
+    fn within<K: Resource<DynamicType = (), Scope = NamespaceResourceScope>>(
+        &self,
+        namespace: &str,
+    ) -> Api<K> {
+        Api::namespaced(self.clone(), namespace)
+    }
+}
+
+/// Borrows from an object's metadata.
+pub trait ObjectExt: Resource {
+    fn name(&self) -> &str {
+        self.meta().name.as_deref().unwrap_or_default()
+    }
+
+    /// Empty for a cluster-scoped object.
+    fn namespace_name(&self) -> &str {
+        self.meta().namespace.as_deref().unwrap_or_default()
+    }
+
+    fn label(&self, key: &str) -> Option<&str> {
+        self.meta().labels.as_ref()?.get(key).map(String::as_str)
+    }
+
+    fn annotation(&self, key: &str) -> Option<&str> {
+        self.meta().annotations.as_ref()?.get(key).map(String::as_str)
+    }
+
+    fn is_terminating(&self) -> bool {
+        self.meta().deletion_timestamp.is_some()
+    }
+}
+
+impl<K: Resource> ObjectExt for K {}
+
+#[expect(async_fn_in_trait, reason = "there is one implementation, and no caller is generic over the trait")]
+pub trait ApiExt<K> {
+    /// Reads all pages. Empty if the API does not serve the kind. Skips a namespaced object that cannot be decoded.
+    async fn list_with(&self, params: ListParams) -> Result<Vec<K>, Error>;
+
+    async fn list_all(&self) -> Result<Vec<K>, Error> {
+        self.list_with(ListParams::default()).await
+    }
+
+    async fn list_labeled(&self, selector: &str) -> Result<Vec<K>, Error> {
+        self.list_with(ListParams::default().labels(selector)).await
+    }
+
+    async fn find(&self, name: &str) -> Result<Option<K>, Error>;
+
+    /// Returns the patched object, or `None` if it does not exist.
+    async fn patch_opt(
+        &self,
+        name: &str,
+        params: &PatchParams,
+        patch: Patch<&Value>,
+    ) -> Result<Option<K>, Error>;
+
+    /// Sends a JSON merge patch (RFC 7386). Succeeds if the object does not exist.
+    async fn merge(&self, name: &str, patch: &Value) -> Result<(), Error> {
+        self.patch_opt(name, &PatchParams::default(), Patch::Merge(patch)).await.map(drop)
+    }
+
+    /// Server-side apply, which takes over conflicting fields. Returns `None` if the namespace does not exist.
+    async fn apply(&self, name: &str, manager: &str, object: &Value) -> Result<Option<K>, Error> {
+        self.patch_opt(name, &PatchParams::apply(manager).force(), Patch::Apply(object)).await
+    }
+
+    /// Succeeds if the object does not exist. Does not wait for its dependents, even if an earlier deletion asked for that.
+    async fn remove(&self, name: &str) -> Result<(), Error>;
+}
+
+impl<K: Resource + Clone + DeserializeOwned> ApiExt<K> for Api<K> {
+    async fn list_with(&self, params: ListParams) -> Result<Vec<K>, Error> {
+        let (client, collection) = parts(self);
+
+        let mut objects = Vec::new();
+        for item in read_pages(&client, &collection, params, K::metadata_api()).await? {
+            let is_namespaced = item["metadata"]["namespace"].is_string();
+            match decode(item) {
+                Ok(object) => objects.push(object),
+                Err(error) if is_namespaced => tracing::warn!("{error}, and is ignored"),
+                // A volume or a Node must never seem to be gone.
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(objects)
+    }
+
+    async fn find(&self, name: &str) -> Result<Option<K>, Error> {
+        let (client, collection) = parts(self);
+        let get = if K::metadata_api() { Request::get_metadata } else { Request::get };
+        send(&client, get(&collection, &escape(name), &GetParams::default())).await?.map(decode).transpose()
+    }
+
+    async fn patch_opt(
+        &self,
+        name: &str,
+        params: &PatchParams,
+        patch: Patch<&Value>,
+    ) -> Result<Option<K>, Error> {
+        let (client, collection) = parts(self);
+        send(&client, collection.patch(&escape(name), params, &patch)).await?.map(decode).transpose()
+    }
+
+    async fn remove(&self, name: &str) -> Result<(), Error> {
+        let (client, collection) = parts(self);
+        send(&client, collection.delete(&escape(name), &DeleteParams::background())).await.map(drop)
+    }
+}
+
+/// Erases the kind, so that the code that sends requests is compiled only once.
+fn parts<K: Resource + Clone>(api: &Api<K>) -> (Client, Request) {
+    (api.clone().into_client(), Request::new(api.resource_url()))
+}
+
+/// `kube` puts names into the path as they are, but that of a Role may contain a space or a `?`.
+pub(super) fn escape(name: &str) -> String {
+    form_urlencoded::byte_serialize(name.as_bytes()).collect::<String>().replace('+', "%20")
+}
+
+async fn read_pages(
+    client: &Client,
+    collection: &Request,
+    mut params: ListParams,
+    only_metadata: bool,
+) -> Result<Vec<Value>, Error> {
+    let list = if only_metadata { Request::list_metadata } else { Request::list };
+    params.limit = Some(PAGE_SIZE);
+
+    let mut items = Vec::new();
+    while let Some(mut page) = send(client, list(collection, &params)).await? {
+        if let Some(Value::Array(more)) = page.get_mut("items") {
+            items.append(more);
+        }
+        match page["metadata"]["continue"].as_str() {
+            None | Some("") => break,
+            Some(token) => params.continue_token = Some(token.to_owned()),
+        }
+    }
+    Ok(items)
+}
+
+async fn send(
+    client: &Client,
+    request: Result<http::Request<Vec<u8>>, request::Error>,
+) -> Result<Option<Value>, Error> {
+    let request = request.map_err(kube::Error::BuildRequest)?;
+    optional(Box::pin(client.request::<Value>(request)).await)
+}
+
+/// Turns the status 404 into `None`. Unlike [`Api::get_opt`], this also covers a kind that the API does not serve.
+pub fn optional<T>(result: kube::Result<T>) -> Result<Option<T>, Error> {
+    match result {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(None),
+        other => Ok(Some(other?)),
+    }
+}
+
+/// Converts an object from the API to its type. The error quotes no value, because the object may be a Secret.
+pub fn decode<K: DeserializeOwned>(mut object: Value) -> Result<K, Error> {
+    if let Ok(decoded) = K::deserialize(&object) {
+        return Ok(decoded);
+    }
+
+    clamp_dates(&mut object);
+    K::deserialize(&object).map_err(|_| undecodable(&object["metadata"]))
+}
+
+fn undecodable(metadata: &Value) -> Error {
+    let name: Vec<&str> = ["namespace", "name"].iter().filter_map(|key| metadata[*key].as_str()).collect();
+    Error::new(
+        ErrorKind::Api,
+        format!("the Kubernetes object {} has an unexpected form", clean(&name.join("/"))),
+    )
+}
+
+/// Replaces the dates that `jiff` cannot represent, such as `9999-12-31T23:59:59Z`.
+fn clamp_dates(value: &mut Value) {
+    let looks_like_date = |text: &str| {
+        text.ends_with('Z')
+            && text.contains(':')
+            && text.chars().all(|c| c.is_ascii_digit() || "-T:.Z".contains(c))
+    };
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(clamp_dates),
+        Value::Object(fields) => fields.values_mut().for_each(clamp_dates),
+        Value::String(text) if looks_like_date(text.as_str()) && text.parse::<Timestamp>().is_err() => {
+            "9999-01-01T00:00:00Z".clone_into(text);
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,35 @@
+//! The names, labels and annotations that both programs use.
+
+pub const SYSTEM_NAMESPACE: &str = "castrum-system";
+
+/// The label with Castrum's name for a node, which may differ from the name of its Node. The kubelet sets the label when
+/// it registers, and an admission policy verifies it. On a volume, it names the node that has the data.
+pub const NODE_LABEL: &str = "castrum.internal/node";
+/// A local volume's pods can run only on the Node that has this label, followed by the volume's name. A kubelet cannot
+/// set such a label.
+pub const VOLUME_LABEL_PREFIX: &str = "node-restriction.kubernetes.io/castrum-volume-";
+
+/// On a local volume: [`STAGE_NEW`] until the node has found or created the directory, and [`STAGE_READY`] afterwards.
+pub const STAGE_ANNOTATION: &str = "castrum.internal/stage";
+pub const STAGE_NEW: &str = "new";
+pub const STAGE_READY: &str = "ready";
+/// On a local volume: the kind of disk that the node chose, `root` or `data`. Data disks can outlive their machine.
+pub const DISK_ANNOTATION: &str = "castrum.internal/disk";
+/// On a local volume: no new pod may get the volume until this time, in Unix seconds.
+pub const HELD_UNTIL_ANNOTATION: &str = "castrum.internal/held-until";
+/// On a volume: the provisioner that created it. No other provisioner deletes it.
+pub const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
+/// On a claim: the Node that the scheduler chose for the first pod that mounts it.
+pub const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
+
+/// On [`SYSTEM_NAMESPACE`]: the end of the last complete backup, in Unix seconds.
+pub const LAST_BACKUP_ANNOTATION: &str = "castrum.internal/last-backup";
+
+/// The id of a probe request, on the Lease that asks and on the Events that answer.
+pub const PROBE_REQUEST_LABEL: &str = "castrum.internal/probe-request";
+
+/// The key of the label that marks the objects of the component `owner`, and of the annotation with the digest of their
+/// definition.
+pub fn owner_key(owner: &str) -> String {
+    format!("castrum.internal/applied-by-{owner}")
+}

@@ -1,0 +1,6 @@
+//! The contract between the CLI and `castrum-kube`. This crate does no I/O.
+//!
+//! The two programs run in different versions during an upgrade, so keys and serialized forms must stay compatible.
+
+pub mod keys;
+pub mod pods;
