@@ -82,10 +82,24 @@ pub struct DesiredRelease {
 }
 
 impl DesiredRelease {
-    /// Another chart would replace all objects. Without a deployed revision, a failed upgrade would uninstall the release.
+    /// Another chart would replace all objects, and someone may still be working on a release that is not deployed.
     fn can_adopt(&self, foreign: &ObservedRelease) -> bool {
         self.adopt && foreign.chart == self.chart && foreign.status == ReleaseStatus::Deployed
     }
+}
+
+/// Who wrote Helm's records of a release. They are Secrets in its namespace, where a tenant may write too.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum ReleaseOwner {
+    /// Only administrators can have written the records. `digest` is [`DesiredRelease::digest`], shortened.
+    Castrum { digest: String },
+    /// The records have Castrum's label, but a tenant could have written them, as in version 0.1.0. The blueprint declares
+    /// the release.
+    Unverified,
+    /// Like `Unverified`, but the blueprint has no such release, so nothing shows that Castrum installed it.
+    Unknown,
+    #[default]
+    Other,
 }
 
 /// The latest revision of a release in the cluster.
@@ -97,9 +111,8 @@ pub struct ObservedRelease {
     pub version: String,
     pub revision: u32,
     pub status: ReleaseStatus,
-    /// [`DesiredRelease::digest`], shortened. `None` if Castrum did not install the release.
     #[serde(skip)]
-    pub digest: Option<String>,
+    pub owner: ReleaseOwner,
     #[serde(skip)]
     pub values: ValueDigests,
     /// The default values of the installed chart.
@@ -123,6 +136,18 @@ pub struct ObservedRelease {
     pub volumes: Vec<Volume>,
     /// The URLs of the release's Ingress rules. The host is `*` if a rule has none.
     pub urls: Vec<String>,
+}
+
+impl ObservedRelease {
+    /// Whether Castrum reports the release's health and backs it up.
+    pub fn is_managed(&self) -> bool {
+        matches!(self.owner, ReleaseOwner::Castrum { .. } | ReleaseOwner::Unverified)
+    }
+
+    /// Whether Helm may act on the release's records.
+    pub fn is_trusted(&self) -> bool {
+        matches!(self.owner, ReleaseOwner::Castrum { .. })
+    }
 }
 
 /// The changes that people have made to the objects of a release.
@@ -234,7 +259,7 @@ pub struct DeletedClaim {
 pub enum ReleaseAction {
     Install,
     Upgrade,
-    /// Upgrades a release that Castrum did not install, and manages it from then on.
+    /// Upgrades a release whose records a tenant could have written, and replaces those records.
     Adopt,
     /// Deploys an unchanged release again, because objects are missing or edited, or its last operation did not succeed.
     Repair,
@@ -305,8 +330,8 @@ pub enum ReleaseConflict {
     Downgrade { name: ReleaseName, from: String, to: String },
     #[error("the chart of the release `{name}` cannot be rendered: {cause}")]
     Template { name: ReleaseName, cause: String },
-    #[error("adopting the release `{name}` would delete {object}, with all its objects")]
-    AdoptionDeletes { name: ReleaseName, object: String },
+    #[error("the release `{name}` needs `{needed}`, which is skipped")]
+    NeedsSkipped { name: ReleaseName, needed: ReleaseName },
 }
 
 impl ReleaseConflict {
@@ -315,9 +340,7 @@ impl ReleaseConflict {
             Self::Foreign { .. } => {
                 "give the entry another name, or set `adopt: true`, which needs a deployed release of the same chart"
             }
-            Self::AdoptionDeletes { .. } => {
-                "adopt the release with its current values, which `helm get values` shows"
-            }
+            Self::NeedsSkipped { .. } => "resolve the conflict of that release first",
             Self::Template { .. } => "correct the chart, or the release's values",
             Self::Moved { .. } => "restore `namespace`, or declare the release under a new name",
             Self::Immutable { .. } => {
@@ -330,11 +353,39 @@ impl ReleaseConflict {
     }
 }
 
+/// A release that stays as it is, because of a conflict that a user of its namespace may have caused.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema, thiserror::Error)]
+#[error("skipped `{namespace}/{name}`: {conflict}")]
+pub struct SkippedRelease {
+    pub name: ReleaseName,
+    pub namespace: String,
+    pub conflict: ReleaseConflict,
+}
+
+/// The parts of a release that deserve a look, because Helm acts on them with an administrator's rights.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct ReleaseSummary {
+    /// As `KIND/NAME (EVENTS)`.
+    pub hooks: BTreeSet<String>,
+    /// The objects and hooks that have no namespace, as `KIND/NAME`.
+    pub cluster_wide: BTreeSet<String>,
+    /// The objects and hooks in another namespace than the release's, as `KIND/NAME in NAMESPACE`.
+    pub other_namespaces: BTreeSet<String>,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct SoftwarePlan {
     /// Uninstalls first, newest release first. Every other change follows the changes that it needs.
     pub changes: Vec<ReleaseChange>,
+    /// Any of these stops the whole run.
     pub conflicts: Vec<ReleaseConflict>,
+    /// The run makes all other changes, and then fails.
+    pub skipped: Vec<SkippedRelease>,
+    /// The changes that an unattended run leaves to a person.
+    #[serde(skip)]
+    pub postponed: Vec<ReleaseChange>,
+    /// The releases with Castrum's label that nothing shows to be Castrum's, as `NAMESPACE/NAME`. They stay.
+    pub ignored: Vec<String>,
     /// Whether the volumes of uninstalled releases are deleted.
     pub delete_volumes: bool,
     /// The claims that Castrum, Helm or Kubernetes would delete because of `changes`.
@@ -343,6 +394,7 @@ pub struct SoftwarePlan {
     pub lost_fields: Vec<DataLoss>,
     /// The effect of each change on the release's objects, with secrets masked.
     pub objects: BTreeMap<ReleaseName, Vec<ObjectChange>>,
+    pub summaries: BTreeMap<ReleaseName, ReleaseSummary>,
     /// The parts of each change that could not be previewed, are skipped or may fail.
     pub warnings: BTreeMap<ReleaseName, Vec<String>>,
     /// The fields that people have added to objects, as `KIND/NAME PATH`. They stay.
@@ -353,7 +405,37 @@ pub struct SoftwarePlan {
 
 impl SoftwarePlan {
     pub fn is_empty(&self) -> bool {
-        self.changes.is_empty() && self.conflicts.is_empty() && self.unobserved.is_none()
+        self.changes.is_empty()
+            && self.conflicts.is_empty()
+            && self.skipped.is_empty()
+            && self.unobserved.is_none()
+    }
+
+    /// Keeps only the repairs that need no approval, so that one namespace cannot hold up the repairs in the others.
+    pub fn postpone_changes_that_need_approval(&mut self) {
+        let needs_approval = |change: &mut ReleaseChange| {
+            // Someone may have stopped a database on purpose, for example to restore its files.
+            change.action != ReleaseAction::Repair
+                || !change.scaled_down.is_empty()
+                || !change.edited.is_empty()
+                || self.deleted_claims.iter().any(|deleted| deleted.release == change.name)
+        };
+        self.postponed = self.changes.extract_if(.., needs_approval).collect();
+        self.deleted_claims.clear();
+    }
+
+    /// Removes the change of a release, and the changes that need that release.
+    pub fn skip(&mut self, release: SkippedRelease) {
+        let needed = release.name.clone();
+        self.changes.retain(|change| change.name != needed);
+        self.skipped.retain(|earlier| earlier.name != needed);
+        self.skipped.push(release);
+
+        for change in self.changes.extract_if(.., |change| change.needs.contains(&needed)) {
+            let conflict =
+                ReleaseConflict::NeedsSkipped { name: change.name.clone(), needed: needed.clone() };
+            self.skipped.push(SkippedRelease { name: change.name, namespace: change.namespace, conflict });
+        }
     }
 }
 
@@ -363,47 +445,59 @@ pub fn plan_software(
     observed: &[ObservedRelease],
 ) -> SoftwarePlan {
     let mut plan = SoftwarePlan::default();
-    let mut owned: Vec<&ObservedRelease> =
-        observed.iter().filter(|release| release.digest.is_some()).collect();
+    let unknown = observed.iter().filter(|release| release.owner == ReleaseOwner::Unknown);
+    plan.ignored.extend(unknown.map(|release| format!("{}/{}", release.namespace, release.name)));
+
+    let mut trusted: Vec<&ObservedRelease> = observed.iter().filter(|release| release.is_trusted()).collect();
     // A release was installed after those that it needs.
-    owned.sort_by_key(|release| std::cmp::Reverse(release.installed_at));
-    let undeclared = owned.iter().filter(|release| !desired.contains_key(release.name.as_str()));
+    trusted.sort_by_key(|release| std::cmp::Reverse(release.installed_at));
+    let undeclared = trusted.iter().filter(|release| !desired.contains_key(release.name.as_str()));
     plan.changes.extend(undeclared.filter_map(|release| uninstall(release)));
 
     let mut ordered: Vec<_> =
         desired.iter().map(|(name, release)| (name, release, all_needs(name, desired))).collect();
     ordered.sort_by_key(|(_, _, needs)| needs.len());
+
+    let mut skipped = Vec::new();
     for (name, release, needs) in ordered {
-        let namespace = &release.namespace;
-        let same_name = observed.iter().filter(|other| other.name == name.as_str());
-        let current = same_name.clone().find(|other| other.namespace == *namespace);
-        let elsewhere = same_name.clone().find(|other| other.digest.is_some());
+        let namespace = release.namespace.clone();
+        let own = trusted.iter().copied().find(|other| other.name == name.as_str());
+        let current = own.or_else(|| {
+            observed.iter().find(|other| other.name == name.as_str() && other.namespace == namespace)
+        });
         plan.kept_edits.extend(current.iter().flat_map(|current| current.edits.kept.clone()));
-        match (current, elsewhere) {
-            (Some(foreign @ ObservedRelease { digest: None, .. }), _) if !release.can_adopt(foreign) => {
-                plan.conflicts
-                    .push(ReleaseConflict::Foreign { name: name.clone(), namespace: namespace.clone() });
-            }
-            (None, Some(other)) => {
-                let from = other.namespace.clone();
-                let to = namespace.clone();
-                plan.conflicts.push(ReleaseConflict::Moved { name: name.clone(), from, to });
-            }
-            _ => match current.and_then(|current| unsupported_change(name, release, current)) {
-                Some(conflict) => plan.conflicts.push(conflict),
-                None => plan.changes.extend(deploy(name, release, needs, current)),
-            },
+
+        match current.and_then(|current| find_conflict(name, release, current)) {
+            None => plan.changes.extend(deploy(name, release, needs, current)),
+            Some(conflict) if own.is_some() => plan.conflicts.push(conflict),
+            Some(conflict) => skipped.push(SkippedRelease { name: name.clone(), namespace, conflict }),
         }
+    }
+
+    for release in skipped {
+        plan.skip(release);
     }
     plan
 }
 
-/// Finds a downgrade of the data format, or a change of an immutable value.
-fn unsupported_change(
+/// Why `current` cannot become `desired`.
+fn find_conflict(
     name: &ReleaseName,
     desired: &DesiredRelease,
     current: &ObservedRelease,
 ) -> Option<ReleaseConflict> {
+    let namespace = desired.namespace.clone();
+    if current.namespace != namespace {
+        return Some(ReleaseConflict::Moved {
+            name: name.clone(),
+            from: current.namespace.clone(),
+            to: namespace,
+        });
+    }
+    if !current.is_managed() && !desired.can_adopt(current) {
+        return Some(ReleaseConflict::Foreign { name: name.clone(), namespace });
+    }
+
     if current.chart != desired.chart {
         return None;
     }
@@ -466,9 +560,11 @@ fn deploy(
     change.edited.clone_from(&current.edits.reverted);
     change.scaled_down.clone_from(&current.scaled_down);
     change.backup = current.data_format.is_some() && current.data_format != desired.data_format;
-    change.action = if current.digest.is_none() {
-        ReleaseAction::Adopt
-    } else if current.digest.as_deref() != Some(desired.digest.short()) || !change.values.is_empty() {
+
+    let ReleaseOwner::Castrum { digest } = &current.owner else {
+        return Some(ReleaseChange { action: ReleaseAction::Adopt, ..change });
+    };
+    change.action = if digest != desired.digest.short() || !change.values.is_empty() {
         ReleaseAction::Upgrade
     } else if current.status != ReleaseStatus::Deployed
         || !current.missing.is_empty()
@@ -534,7 +630,7 @@ mod tests {
             namespace: "default".into(),
             chart: "app".into(),
             defaults: digests(&json!({ "storage": "5Gi" })),
-            digest: Some(Digest::of(b"app").short().into()),
+            owner: ReleaseOwner::Castrum { digest: Digest::of(b"app").short().into() },
             values: digests(&json!({ "ratio": 1, "env": { "A": "a" } })),
             data_format: Some("17".into()),
             ..ObservedRelease::default()
@@ -572,8 +668,11 @@ mod tests {
         assert_eq!((upgrade.action, upgrade.backup), (ReleaseAction::Upgrade, false));
         assert_eq!(Vec::from_iter(&upgrade.values), ["env.A", "env.B"]);
 
-        let older =
-            ObservedRelease { digest: Some("0".into()), data_format: Some("15".into()), ..observed("db") };
+        let older = ObservedRelease {
+            owner: ReleaseOwner::Castrum { digest: "0".into() },
+            data_format: Some("15".into()),
+            ..observed("db")
+        };
         assert!(plan(older).changes[0].backup);
     }
 
@@ -611,14 +710,39 @@ mod tests {
 
     #[test]
     fn releases_of_other_owners_are_neither_changed_nor_removed() {
-        let foreign = |name| ObservedRelease { digest: None, ..observed(name) };
+        let foreign = |name| ObservedRelease { owner: ReleaseOwner::Other, ..observed(name) };
         let moved = ObservedRelease { namespace: "old".into(), ..observed("app") };
         let declared = [desired("app", &[]), desired("db", &[])].into();
         let plan = plan_software(&declared, &[foreign("db"), foreign("other"), moved]);
         assert!(plan.changes.is_empty());
+        assert!(matches!(plan.conflicts[..], [ReleaseConflict::Moved { .. }]));
         assert!(matches!(
-            plan.conflicts[..],
-            [ReleaseConflict::Moved { .. }, ReleaseConflict::Foreign { .. }]
+            plan.skipped[..],
+            [SkippedRelease { conflict: ReleaseConflict::Foreign { .. }, .. }]
         ));
+    }
+
+    #[test]
+    fn untrusted_records_affect_only_their_own_release() {
+        let declared =
+            [desired("app", &["db"]), desired("cache", &[]), desired("db", &[]), desired("web", &[])];
+        let unverified = |name| ObservedRelease { owner: ReleaseOwner::Unverified, ..observed(name) };
+        let forged = |name| ObservedRelease {
+            owner: ReleaseOwner::Unknown,
+            namespace: "tenant".into(),
+            ..observed(name)
+        };
+        let newer = ObservedRelease { data_format: Some("99".into()), ..unverified("db") };
+
+        let plan =
+            plan_software(&declared.into(), &[newer, unverified("cache"), forged("old"), forged("web")]);
+
+        assert_eq!(steps(&plan), ["adopt cache", "install web"]);
+        assert_eq!(plan.conflicts, []);
+        assert_eq!(
+            plan.skipped.iter().map(|skipped| skipped.name.as_str()).collect::<Vec<_>>(),
+            ["db", "app"]
+        );
+        assert_eq!(plan.ignored, ["tenant/old", "tenant/web"]);
     }
 }

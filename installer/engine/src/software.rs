@@ -9,11 +9,10 @@ use std::sync::Arc;
 
 use castrum_config::software::SecretSource;
 use castrum_model::names::{Digest, ReleaseName};
-use castrum_planner::diff::{ObjectAction, ObjectChange};
 use castrum_planner::lock::{Pins, SoftwarePins};
 use castrum_planner::software::{
     DeletedClaim, DesiredRelease, ObservedRelease, ReleaseAction, ReleaseChange, ReleaseConflict,
-    SoftwarePlan, ValueDigests, plan_software,
+    SkippedRelease, SoftwarePlan, ValueDigests, plan_software,
 };
 use castrum_provider::SecretRef;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
@@ -271,10 +270,10 @@ async fn plan_against_cluster(
 }
 
 fn add_review(plan: &mut SoftwarePlan, context: &Context, change: &ReleaseChange, mut review: Review) {
-    plan.conflicts.extend(unsafe_adoption(change, &review.objects));
     plan.deleted_claims.extend(review.deleted_claims);
     plan.lost_fields.extend(review.lost_fields);
     plan.objects.insert(change.name.clone(), review.objects);
+    plan.summaries.insert(change.name.clone(), review.summary);
 
     if context.stack.components.contains_key(security::COMPONENT) {
         review.warnings.extend(security::warnings(&review.exceptions, &context.blueprint));
@@ -291,21 +290,13 @@ fn add_render_failure(plan: &mut SoftwarePlan, change: &ReleaseChange, error: &E
     if may_pass && !cause.contains("parse error at") && change.action != ReleaseAction::Adopt {
         let warning = format!("its objects are unknown, because the chart does not render yet: {cause}");
         plan.warnings.insert(name, vec![warning]);
+    } else if matches!(change.action, ReleaseAction::Repair | ReleaseAction::Adopt) {
+        // The blueprint may be unchanged, and a chart can look up objects that a tenant has edited.
+        let conflict = ReleaseConflict::Template { name: name.clone(), cause };
+        plan.skip(SkippedRelease { name, namespace: change.namespace.clone(), conflict });
     } else {
         plan.conflicts.push(ReleaseConflict::Template { name, cause });
     }
-}
-
-/// Castrum marks the CRDs and Namespaces of its own releases, so that Helm keeps them. A foreign release lacks those marks.
-fn unsafe_adoption(change: &ReleaseChange, objects: &[ObjectChange]) -> Option<ReleaseConflict> {
-    if change.action != ReleaseAction::Adopt {
-        return None;
-    }
-    let deleted = objects.iter().find(|change| {
-        change.action == ObjectAction::Delete
-            && matches!(change.object.split_once('/'), Some(("CustomResourceDefinition" | "Namespace", _)))
-    })?;
-    Some(ReleaseConflict::AdoptionDeletes { name: change.name.clone(), object: deleted.object.clone() })
 }
 
 /// Gives each `castrum/app` a variable with a digest of the secrets of the releases in its `envFromSecrets`, so that a new
@@ -328,16 +319,29 @@ fn add_secrets_digests(deployments: &mut BTreeMap<ReleaseName, Deployment>) {
     }
 }
 
-/// Removes the uninstalls, adoptions and data format changes that `approved` does not list, and returns an error for each.
+/// Removes the uninstalls, adoptions and data format changes that `approved` does not list, and the changes that it skips.
+/// Returns an error for each release that stays as it is.
 pub(crate) fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) -> Vec<Error> {
+    plan.changes.retain(|change| approved.postponed.iter().all(|postponed| postponed.name != change.name));
+    for skipped in &approved.skipped {
+        plan.skip(skipped.clone());
+    }
+    let conflicts = plan
+        .skipped
+        .iter()
+        .map(|skipped| Error::new(ErrorClass::Software, skipped.to_string()).hint(skipped.conflict.hint()));
+
     let is_unapproved = |change: &mut ReleaseChange| {
         let is_same = |known: &ReleaseChange| {
-            (&known.name, &known.volumes, known.backup) == (&change.name, &change.volumes, change.backup)
+            known.name == change.name
+                && known.action == change.action
+                && known.volumes == change.volumes
+                && known.backup == change.backup
         };
         (matches!(change.action, ReleaseAction::Uninstall | ReleaseAction::Adopt) || change.backup)
             && !approved.changes.iter().any(is_same)
     };
-    let skipped = plan.changes.extract_if(.., is_unapproved).map(|change| {
+    let unapproved = plan.changes.extract_if(.., is_unapproved).map(|change| {
         let text = format!(
             "did not {} `{}`, because the approved plan did not list that",
             change.action.as_str(),
@@ -345,7 +349,8 @@ pub(crate) fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) 
         );
         Error::new(ErrorClass::Software, text).hint("run `castrum apply` again to review it")
     });
-    skipped.collect()
+
+    conflicts.chain(unapproved).collect()
 }
 
 /// Stands for a value that is only known once the cluster's keyring or an image exists.
@@ -395,6 +400,7 @@ pub(crate) fn redact(deployments: &BTreeMap<ReleaseName, Deployment>, mut error:
 mod tests {
     use castrum_config::document::VariableInputs;
     use castrum_planner::lock::LockedChart;
+    use castrum_planner::software::ReleaseOwner;
 
     use super::*;
 
@@ -403,7 +409,7 @@ mod tests {
         let uninstall = |names: &[&str]| {
             let installed = |name: &&str| ObservedRelease {
                 name: (*name).to_owned(),
-                digest: Some("0".to_owned()),
+                owner: ReleaseOwner::Castrum { digest: "0".to_owned() },
                 ..ObservedRelease::default()
             };
             plan_software(&BTreeMap::new(), &names.iter().map(installed).collect::<Vec<_>>())

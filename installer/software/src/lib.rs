@@ -24,7 +24,9 @@ use async_trait::async_trait;
 use castrum_config::software::Release;
 use castrum_planner::data_loss::{DataLoss, DataLossPlan, ObservedVolume};
 use castrum_planner::diff::ObjectChange;
-use castrum_planner::software::{DeletedClaim, DesiredRelease, ObservedRelease, ReleaseChange, Volume};
+use castrum_planner::software::{
+    DeletedClaim, DesiredRelease, ObservedRelease, ReleaseChange, ReleaseSummary, Volume,
+};
 use serde_json::{Map, Value};
 
 use chart::Chart;
@@ -50,6 +52,7 @@ pub struct Review {
     /// The fields of custom resources that are lost with the change of a CRD.
     pub lost_fields: Vec<DataLoss>,
     pub objects: Vec<ObjectChange>,
+    pub summary: ReleaseSummary,
     /// The parts of the change that are skipped or may fail, each as a sentence.
     pub warnings: Vec<String>,
     /// The exceptions that the objects need, apart from those that namespace labels outside the blueprint grant.

@@ -6,8 +6,8 @@ use crate::chart::{documents, kind_of};
 /// The hidden argument with which Helm starts the `castrum` program as its post-renderer.
 pub const COMMAND: &str = "post-render";
 
-const KEPT_KINDS: [&str; 3] = ["PersistentVolumeClaim", "Namespace", "CustomResourceDefinition"];
-const POLICY: &str = "helm.sh/resource-policy";
+pub(crate) const KEPT_KINDS: [&str; 3] = ["PersistentVolumeClaim", "Namespace", "CustomResourceDefinition"];
+pub(crate) const POLICY: &str = "helm.sh/resource-policy";
 /// Helm 4 adds this annotation to every object before it runs a post-renderer.
 const FILE_ANNOTATION: &str = "postrenderer.helm.sh/postrender-filename:";
 

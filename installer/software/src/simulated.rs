@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use castrum_artifacts::atomic;
 use castrum_model::names::NodeName;
 use castrum_planner::data_loss::{DataLossPlan, Disk, ObservedVolume};
-use castrum_planner::software::{DesiredRelease, ObservedRelease, ReleaseChange, Volume};
+use castrum_planner::software::{DesiredRelease, ObservedRelease, ReleaseChange, ReleaseOwner, Volume};
 use serde::{Deserialize, Serialize};
 
 use crate::chart::value_at;
@@ -59,7 +59,7 @@ impl Installer for SimulatedInstaller {
             chart: release.chart,
             version: release.version,
             revision: 1,
-            digest: Some(release.digest.short().to_owned()),
+            owner: ReleaseOwner::Castrum { digest: release.digest.short().to_owned() },
             values: release.values,
             defaults: release.defaults,
             ..ObservedRelease::default()

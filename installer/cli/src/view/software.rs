@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 
 use castrum_engine::ops::Error;
 use castrum_planner::health::ReleaseProblem;
-use castrum_planner::software::{
-    DeletedClaim, ReleaseAction, ReleaseChange, ReleaseInfo, ReleaseStatus, SoftwarePlan,
-};
+use castrum_planner::software::{ReleaseAction, ReleaseChange, ReleaseInfo, ReleaseStatus, SoftwarePlan};
 use castrum_state::text::clean;
 
 use super::Opts;
@@ -15,12 +13,12 @@ use super::style::{Text, Tone, comma_list, counted};
 use super::table::{Table, cell, toned};
 
 pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
-    if plan.is_empty() && plan.kept_edits.is_empty() {
+    if plan.is_empty() && plan.kept_edits.is_empty() && plan.ignored.is_empty() {
         return;
     }
     text.heading("Software");
     for change in &plan.changes {
-        change_lines(text, change, &plan.deleted_claims);
+        change_lines(text, change, plan);
         object_lines(text, plan.objects.get(&change.name).map_or(&[], Vec::as_slice), 6);
         for warning in plan.warnings.get(&change.name).into_iter().flatten() {
             text.styled(Tone::Warn, 8, &format!("      warning: {}", clean(warning)));
@@ -28,6 +26,19 @@ pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
     }
     for field in &plan.kept_edits {
         text.styled(Tone::Dim, 4, &format!("  = added by hand, and left as it is: {}", clean(field)));
+    }
+    if !plan.ignored.is_empty() {
+        let line = format!(
+            "  = left alone, because a tenant could have given them Castrum's label: {}. To remove a release that you \
+             installed, declare it and apply first; `helm uninstall` would run its hooks with your rights",
+            clean(&comma_list(&plan.ignored))
+        );
+        text.styled(Tone::Warn, 4, &line);
+    }
+
+    for skipped in &plan.skipped {
+        text.styled(Tone::Bad, 4, &format!("  ! {}", clean(&skipped.to_string())));
+        text.wrapped(8, &format!("      hint: {}", skipped.conflict.hint()));
     }
     for conflict in &plan.conflicts {
         text.styled(Tone::Bad, 4, &format!("  ! {conflict}"));
@@ -39,7 +50,7 @@ pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
     }
 }
 
-fn change_lines(text: &mut Text, change: &ReleaseChange, deleted: &[DeletedClaim]) {
+fn change_lines(text: &mut Text, change: &ReleaseChange, plan: &SoftwarePlan) {
     let (sign, tone) = match change.action {
         ReleaseAction::Install => ('+', Tone::Good),
         ReleaseAction::Upgrade | ReleaseAction::Adopt | ReleaseAction::Repair => ('~', Tone::Warn),
@@ -55,14 +66,20 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, deleted: &[DeletedClaim
         Some(ReleaseStatus::Pending) => "did not finish",
         _ => "",
     };
-    let deleted: BTreeSet<_> = deleted
+    let deleted: BTreeSet<_> = plan
+        .deleted_claims
         .iter()
         .filter(|deleted| deleted.release == change.name)
         .map(|deleted| &deleted.claim)
         .collect();
     let kept = change.volumes.iter().filter(|volume| !deleted.contains(volume));
+    let summary = plan.summaries.get(&change.name).cloned().unwrap_or_default();
 
     for (label, detail) in [
+        ("namespace", change.namespace.clone()),
+        ("hooks", comma_list(&summary.hooks)),
+        ("cluster-wide objects", comma_list(&summary.cluster_wide)),
+        ("objects in other namespaces", comma_list(&summary.other_namespaces)),
         ("after", comma_list(&change.needs)),
         ("changed values", comma_list(&change.values)),
         ("missing objects", comma_list(&change.missing)),

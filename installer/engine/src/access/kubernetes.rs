@@ -13,7 +13,7 @@ use castrum_planner::lock::{ClusterRecord, declared_nodes};
 use castrum_planner::observed::Observed;
 use castrum_planner::software::{ObservedRelease, ReleaseInfo};
 use castrum_software::kubernetes::api::Api;
-use castrum_software::kubernetes::{Kubernetes, connection};
+use castrum_software::kubernetes::{Kubernetes, ReleaseId, connection};
 use castrum_software::simulated::SimulatedInstaller;
 use castrum_software::{Installer, helm};
 use castrum_transport::{Session, SshError};
@@ -104,6 +104,7 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
         Error::new(ErrorClass::Platform, format!("cannot resolve the API's address {host}"))
     })?;
 
+    let releases = context.blueprint.software.iter();
     Ok(Kubernetes {
         api: Api::new(&issued.ca, &issued.identity, &spec.server_name, address)?,
         client: connection::client(&issued.ca, &issued.identity, &spec.server_name, address)?,
@@ -114,6 +115,8 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
         cache: cache()?,
         stack: context.blueprint.stack.clone(),
         helm: OnceCell::new(),
+        declared: releases.map(|(name, release)| ReleaseId::new(&release.namespace, name.as_str())).collect(),
+        guard: OnceCell::new(),
     })
 }
 
@@ -142,7 +145,7 @@ pub(crate) fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -
             ReleaseInfo { name: name.to_string(), source: Some(release.source.to_string()), observed: None },
         );
     }
-    for release in observed.into_iter().filter(|release| release.digest.is_some()) {
+    for release in observed.into_iter().filter(|release| release.is_managed()) {
         let name = release.name.clone();
         all.entry(name.clone()).or_insert(ReleaseInfo { name, source: None, observed: None }).observed =
             Some(release);

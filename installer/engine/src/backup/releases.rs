@@ -119,7 +119,7 @@ impl<'a> Releases<'a> {
     }
 
     pub(crate) fn installed(&self, name: &str) -> Option<&ObservedRelease> {
-        self.observed.iter().find(|release| release.name == name && release.digest.is_some())
+        self.observed.iter().find(|release| release.name == name && release.is_managed())
     }
 
     /// Fails if [`Self::back_up_installed`] cannot work now.

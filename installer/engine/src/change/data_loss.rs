@@ -148,8 +148,7 @@ async fn plan_backups(
                 loss.release = Some(release.name.clone());
             }
         }
-        if release.digest.is_some()
-            && plan.losses.iter().any(|loss| loss.release.as_ref() == Some(&release.name))
+        if release.is_managed() && plan.losses.iter().any(|loss| loss.release.as_ref() == Some(&release.name))
         {
             plan.backups.insert(release.name.clone(), plan_backup(context, notifier, &release).await);
         }

@@ -61,6 +61,9 @@ pub(crate) async fn prepare<'a>(
     let mut report = preview.plan(context, record.as_ref())?;
     if let Some(software) = &software {
         report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;
+        if intent.goal.is_unattended() {
+            report.software.postpone_changes_that_need_approval();
+        }
     }
     report.billed = billed_items(&preview.sites, &report.forecast, notifier).await;
     Box::pin(plan_data_changes(context, notifier, &preview, &mut report)).await?;

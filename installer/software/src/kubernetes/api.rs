@@ -25,6 +25,7 @@ const METADATA_ONLY: &str =
     "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
 
 pub struct Api {
+    pub kube: kube::Client,
     client: Client,
     base: String,
     /// The discovery document of each API version that was looked up.
@@ -55,6 +56,7 @@ impl Api {
         };
         let client = build().map_err(|error| Error::from_error(&error))?;
         Ok(Self {
+            kube: super::connection::client(ca, identity, server_name, address)?,
             client,
             base: format!("https://{server_name}:{}", address.port()),
             discovery: Mutex::default(),

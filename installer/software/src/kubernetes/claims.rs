@@ -22,7 +22,7 @@ pub async fn deleted_by(
     if claims.is_empty() {
         return Ok(Vec::new());
     }
-    let revision = Revision::of(api, &change.namespace, change.name.as_str()).await?;
+    let revision = Revision::latest(&api.kube, &change.into()).await?;
     let diff = ManifestDiff {
         namespace: &change.namespace,
         hook_event: if change.action == ReleaseAction::Install { "install" } else { "upgrade" },

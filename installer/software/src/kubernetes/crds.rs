@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::api::{has_condition, parse, string};
+use super::history::{History, RELEASE_NAMESPACE_ANNOTATION};
 use super::objects::AnyObject;
-use super::releases::{Revision, parse_objects};
+use super::releases::parse_objects;
 use super::{Kubernetes, POLL_INTERVAL};
 use crate::chart::{Chart, documents, parse_document, unpack_subcharts};
 use crate::helm::{self, StagedChart};
@@ -127,8 +128,13 @@ impl Kubernetes {
             return Ok(Some("another tool".to_owned()));
         };
 
-        let is_other = owner != release
-            && Revision::latest(&self.api, None).await?.iter().any(|revision| revision.release() == owner);
+        // A tenant can give its own release the name of an uninstalled owner.
+        let namespace = metadata.annotations.get(RELEASE_NAMESPACE_ANNOTATION);
+        let is_owner = |history: &History| {
+            history.id.name == owner
+                && (self.concerns_blueprint(history) || namespace == Some(&history.id.namespace))
+        };
+        let is_other = owner != release && History::all(&self.client).await?.iter().any(is_owner);
         Ok(is_other.then(|| format!("the release `{owner}`")))
     }
 }

@@ -4,6 +4,7 @@ use castrum_state::text::clean;
 use serde_json::Value;
 
 use super::api::{Api, has_condition, list, string};
+use super::history::ReleaseId;
 use super::releases::{LiveObjects, Revision, workload};
 use crate::Error;
 
@@ -21,7 +22,7 @@ pub struct Unready {
 
 /// The unready workloads of the latest revision of a release.
 pub async fn unready(api: &Api, namespace: &str, name: &str) -> Result<Vec<Unready>, Error> {
-    let revisions = Revision::latest(api, Some((namespace, name))).await?;
+    let revisions = Vec::from_iter(Revision::latest(&api.kube, &ReleaseId::new(namespace, name)).await?);
     let live = LiveObjects::of(api, &revisions).await?;
     let mut found = Vec::new();
     let Some(revision) = revisions.first() else { return Ok(found) };
@@ -58,7 +59,7 @@ pub async fn unready(api: &Api, namespace: &str, name: &str) -> Result<Vec<Unrea
 /// The quoted names of the release's claims that stay unbound until a pod mounts them.
 pub async fn unused_claims(api: &Api, namespace: &str, name: &str) -> Result<Vec<String>, Error> {
     let mut found = Vec::new();
-    let Some(revision) = Revision::latest(api, Some((namespace, name))).await?.pop() else {
+    let Some(revision) = Revision::latest(&api.kube, &ReleaseId::new(namespace, name)).await? else {
         return Ok(found);
     };
     for declared in revision.objects.iter().filter(|object| object["kind"] == "PersistentVolumeClaim") {

@@ -146,7 +146,7 @@ pub(super) async fn object_changes(
     next: &[Value],
 ) -> Result<Vec<ObjectChange>, Error> {
     let namespace = change.namespace.as_str();
-    let revision = Revision::of(api, namespace, change.name.as_str()).await?;
+    let revision = Revision::latest(&api.kube, &change.into()).await?;
     let installed = revision.as_ref().map_or(&[][..], |revision| &revision.objects);
 
     let mut changes = Vec::new();
@@ -252,7 +252,7 @@ pub(super) async fn ownership_conflict(
     next: &[Value],
 ) -> Result<Option<String>, Error> {
     let namespace = change.namespace.as_str();
-    let installed = Revision::of(api, namespace, change.name.as_str())
+    let installed = Revision::latest(&api.kube, &change.into())
         .await?
         .map(|revision| revision.objects)
         .unwrap_or_default();

@@ -1,5 +1,6 @@
 //! Installs releases on Kubernetes with Helm.
 
+mod adoption;
 pub mod api;
 pub mod claim_access;
 mod claims;
@@ -10,7 +11,9 @@ mod diagnosis;
 mod diff;
 pub mod discovery;
 pub mod ext;
+mod guard;
 pub mod health;
+mod history;
 pub mod inventory;
 mod objects;
 mod ownership;
@@ -19,9 +22,11 @@ pub mod probe;
 mod pruning;
 mod releases;
 pub mod removed_apis;
+mod summary;
 pub mod volume_moves;
 mod volumes;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -46,10 +51,17 @@ use crate::helm::{self, StagedChart};
 use crate::secrets::KnownSecrets;
 use crate::security::needed_exceptions;
 use crate::{Deployment, Error, ErrorKind, Installer, Reporter, Review};
+use adoption::Adoption;
 use api::{Api, PatchType, string};
+use discovery::Discovery;
+use ext::ObjectExt as _;
+use guard::Guard;
+use history::{DATA_FORMAT_LABEL, DIGEST_LABEL, History};
 use objects::AnyObject;
 use ownership::HELM;
-use releases::{DATA_FORMAT_LABEL, DIGEST_LABEL, LiveObjects, Revision};
+use releases::{LiveObjects, Revision};
+
+pub use history::ReleaseId;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -73,9 +85,101 @@ pub struct Kubernetes {
     /// Names the channel or the mirror from which Helm is downloaded.
     pub stack: StackConfig,
     pub helm: OnceCell<PathBuf>,
+    /// The blueprint's releases.
+    pub declared: BTreeSet<ReleaseId>,
+    pub guard: OnceCell<Guard>,
 }
 
 impl Kubernetes {
+    fn concerns_blueprint(&self, history: &History) -> bool {
+        history.is_trusted() || self.declared.contains(&history.id)
+    }
+
+    /// Decodes no record of another owner, unless the blueprint names its release.
+    async fn observe_releases(&self, with_edits: bool) -> Result<Vec<ObservedRelease>, Error> {
+        let claims = self.api.list_metadata("/api/v1/persistentvolumeclaims", &[]);
+        let (histories, claims) = try_join(History::all(&self.client), claims).await?;
+        let (relevant, others) = histories.into_iter().partition(|history| self.concerns_blueprint(history));
+
+        let revisions = Revision::read_all(&self.client, relevant).await?;
+        let live = LiveObjects::of(&self.api, &revisions).await?;
+        let workloads: Vec<_> =
+            revisions.iter().map(|revision| revision.workloads(&live)).collect::<Result<_, _>>()?;
+        let namespaces = health::Namespaces::of(&self.api, &workloads).await?;
+
+        let mut releases = Vec::new();
+        for (revision, workloads) in revisions.iter().zip(workloads) {
+            let mut release = revision.observed(&live, &claims);
+            for workload in workloads {
+                namespaces.inspect(&self.api, workload, &mut release).await?;
+            }
+            if with_edits && release.is_trusted() && release.status == ReleaseStatus::Deployed {
+                release.edits = diff::manual_edits(&self.api, revision).await;
+            }
+            releases.push(release);
+        }
+
+        releases.extend(others.into_iter().map(|history| ObservedRelease {
+            owner: history.owner(false),
+            name: history.id.name,
+            namespace: history.id.namespace,
+            ..ObservedRelease::default()
+        }));
+        Ok(releases)
+    }
+
+    /// Makes sure that Helm finds no record that a tenant could have written.
+    async fn secure_records(
+        &self,
+        change: &ReleaseChange,
+        deployment: &Deployment,
+    ) -> Result<Option<Adoption<'_>>, Error> {
+        let id = ReleaseId::from(change);
+        let guard = self.guard.get_or_try_init(|| Guard::install(&self.client)).await?;
+        if change.action == ReleaseAction::Adopt {
+            return Adoption::begin(&self.client, guard, id, deployment).await.map(Some);
+        }
+        if History::of(&self.client, &id).await?.is_trusted() {
+            return Ok(None);
+        }
+
+        guard.reserve(&id).await?;
+        if let Some(secret) = adoption::reserved_secrets(&self.client, &id).await?.first() {
+            guard::end_reservation(&self.client, &id).await?;
+            return Err(
+                untrusted(&id).hint(format!("if nobody needs the Secret `{}`, delete it", secret.name()))
+            );
+        }
+        guard.trust(&id).await?;
+        Ok(None)
+    }
+
+    /// The last check before Helm acts on a stored revision.
+    async fn trusted_history(&self, change: &ReleaseChange) -> Result<History, Error> {
+        let history = History::of(&self.client, &change.into()).await?;
+        if history.is_trusted() { Ok(history) } else { Err(untrusted(&history.id)) }
+    }
+
+    /// Undoes the changes to a release's objects that Helm would not undo.
+    async fn prepare_upgrade(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<(), Error> {
+        let history = self.trusted_history(change).await?;
+        let Some(mut revision) = Revision::read(&self.client, history).await? else { return Ok(()) };
+        let handed_over = revision.handed_over(&self.api).await?;
+        revision.orphan(&self.client, &handed_over).await?;
+
+        if change.action == ReleaseAction::Repair {
+            self.restore_replicas(&change.scaled_down).await?;
+        }
+        if change.restores_secret() {
+            self.restore_secrets(change, &revision).await?;
+        }
+        if !change.edited.is_empty() {
+            let next = self.render(change, deployment).await?;
+            diff::revert_edits(&self.api, change, deployment, &next).await?;
+        }
+        Ok(())
+    }
+
     async fn helm(&self, namespace: &str) -> Result<Command, Error> {
         let program = self.helm.get_or_try_init(|| helm::program(&self.cache, &self.stack)).await?;
         let mut command = helm::command(program);
@@ -123,8 +227,9 @@ impl Kubernetes {
 
     /// The chart of an installed release, without its templates and values.
     pub async fn installed_chart(&self, release: &ObservedRelease) -> Result<Option<Chart>, Error> {
-        let latest = Revision::latest(&self.api, Some((&release.namespace, &release.name))).await?;
-        Ok(latest.first().and_then(Revision::chart))
+        let latest =
+            Revision::latest(&self.client, &ReleaseId::new(&release.namespace, &release.name)).await?;
+        Ok(latest.as_ref().and_then(Revision::chart))
     }
 
     /// Runs `helm uninstall`. A webhook without a server can reject that, so it is deleted first. A working one stays until
@@ -181,10 +286,7 @@ impl Kubernetes {
     }
 
     /// Creates deleted Secrets again from the last revision. The chart would generate other passwords, or refuse to render.
-    async fn restore_secrets(&self, change: &ReleaseChange) -> Result<(), Error> {
-        let Some(revision) = Revision::of(&self.api, &change.namespace, change.name.as_str()).await? else {
-            return Ok(());
-        };
+    async fn restore_secrets(&self, change: &ReleaseChange, revision: &Revision) -> Result<(), Error> {
         for secret in revision.objects.iter().filter(|object| object["kind"] == "Secret") {
             let Some(path) = self.api.path_of(secret, &change.namespace).await? else { continue };
             if self.api.get(&path).await?.is_null() {
@@ -194,7 +296,7 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Runs `helm upgrade --install`, and reports what it is waiting for.
+    /// Runs `helm install` or `helm upgrade`, and reports what it is waiting for.
     async fn upgrade(
         &self,
         change: &ReleaseChange,
@@ -207,7 +309,14 @@ impl Kubernetes {
         let chart = StagedChart::new(&deployment.chart)?;
         self.apply_crds(change, deployment, report).await?;
         let mut command = self.helm(namespace).await?;
-        command.args(["upgrade", name, "--install", "--create-namespace", "--reset-values", "--skip-crds"]);
+        if change.action == ReleaseAction::Install
+            && History::of(&self.client, &change.into()).await?.is_new()
+        {
+            // Unlike an upgrade, this acts on no record, so it need not wait for all API servers to guard them.
+            command.args(["install", name, "--skip-crds"]);
+        } else {
+            command.args(["upgrade", name, "--install", "--reset-values", "--skip-crds"]);
+        }
         command.args(apply_flags(&deployment.release));
         command.arg(format!("--timeout={}s", deployment.release.timeout_seconds));
         if deployment.release.wait {
@@ -241,7 +350,7 @@ impl Kubernetes {
         }
     }
 
-    /// Returns a release to its last deployed revision, or uninstalls it if it has none. Describes what it did.
+    /// Returns a release to its last deployed revision, or uninstalls it if it never had one. Describes what it did.
     async fn roll_back(
         &self,
         change: &ReleaseChange,
@@ -250,14 +359,12 @@ impl Kubernetes {
     ) -> Result<String, Error> {
         let name = change.name.as_str();
         let namespace = change.namespace.as_str();
-        let selector = format!("owner=helm,name={name},status in (deployed,superseded)");
-        let path = format!("/api/v1/namespaces/{namespace}/secrets");
-        let history = self.api.list_metadata(&path, &[("labelSelector", &selector)]).await?;
-        let Some(revision) = history
-            .iter()
-            .filter_map(|secret| string(secret, "/metadata/labels/version").parse::<u32>().ok())
-            .max()
-        else {
+        let history = self.trusted_history(change).await?;
+        let Some(revision) = history.rollback_target() else {
+            // The history of an adopted release starts later.
+            if history.records.last().map(history::revision_number) != Some(1) {
+                return Ok("has no revision to roll back to".to_owned());
+            }
             self.uninstall(change, false).await?;
             return Ok("was uninstalled again".to_owned());
         };
@@ -291,6 +398,33 @@ impl Kubernetes {
             "was rolled back to revision {revision}{}",
             if is_ready { "" } else { ", which is not ready either" }
         ))
+    }
+
+    /// Adds the state of the release's pods to `error`, and then describes the rollback. Helm's own `--rollback-on-failure`
+    /// would delete the pods before their logs can be read.
+    async fn explain_and_roll_back(
+        &self,
+        change: &ReleaseChange,
+        deployment: &Deployment,
+        error: &mut Error,
+        report: Reporter<'_>,
+    ) -> String {
+        let unready =
+            diagnosis::unready(&self.api, &change.namespace, change.name.as_str()).await.unwrap_or_default();
+        error.kind = ErrorKind::Release;
+        error.hints = self.failure_hints(change, &error.causes, unready.is_empty()).await;
+        for workload in &unready {
+            error
+                .causes
+                .extend(workload.explain(&self.api).await.unwrap_or_else(|error| vec![error.message]));
+        }
+
+        report("rolling back".to_owned());
+        let stuck_pods: Vec<String> = unready.iter().flat_map(diagnosis::Unready::stuck_pods).collect();
+        self.roll_back(change, &deployment.release, &stuck_pods).await.unwrap_or_else(|failure| {
+            error.causes.extend(failure.lines().iter().map(|line| format!("rollback: {line}")));
+            "could not be rolled back".to_owned()
+        })
     }
 
     /// The next steps after Helm failed with `causes`. Must run before the rollback.
@@ -353,9 +487,18 @@ pub async fn review_without_cluster(
     let objects = releases::parse_objects(&text);
     Ok(Review {
         objects: diff::creations(&objects),
+        summary: summary::summarize(None, &change.namespace, &objects).await,
         exceptions: needed_exceptions(&objects, &change.namespace, &[]),
         ..Review::default()
     })
+}
+
+fn untrusted(id: &ReleaseId) -> Error {
+    let ReleaseId { namespace, name } = id;
+    let message = format!(
+        "`{name}` was not changed, because the namespace `{namespace}` has Helm records for it that Castrum did not write"
+    );
+    Error::new(ErrorKind::Release, message).hint("run `castrum apply` again to review the release")
 }
 
 fn apply_flags(release: &Release) -> &'static [&'static str] {
@@ -369,22 +512,11 @@ fn apply_flags(release: &Release) -> &'static [&'static str] {
 #[async_trait(?Send)]
 impl Installer for Kubernetes {
     async fn observe(&self) -> Result<Vec<ObservedRelease>, Error> {
-        let claims = self.api.list_metadata("/api/v1/persistentvolumeclaims", &[]);
-        let (revisions, claims) = try_join(Revision::latest(&self.api, None), claims).await?;
-        let live = LiveObjects::of(&self.api, &revisions).await?;
-        let workloads: Vec<_> =
-            revisions.iter().map(|revision| revision.workloads(&live)).collect::<Result<_, _>>()?;
-        let namespaces = health::Namespaces::of(&self.api, &workloads).await?;
+        self.observe_releases(false).await
+    }
 
-        let mut releases = Vec::new();
-        for (revision, workloads) in revisions.iter().zip(workloads) {
-            let mut release = revision.observed(&live, &claims);
-            for workload in workloads {
-                namespaces.inspect(&self.api, workload, &mut release).await?;
-            }
-            releases.push(release);
-        }
-        Ok(releases)
+    async fn observe_with_edits(&self) -> Result<Vec<ObservedRelease>, Error> {
+        self.observe_releases(true).await
     }
 
     async fn deploy(
@@ -394,68 +526,60 @@ impl Installer for Kubernetes {
         approved: &DataLossPlan,
         report: Reporter<'_>,
     ) -> Result<(), Error> {
-        let limit = Duration::from_secs(deployment.release.timeout_seconds.into());
-        let number = self.await_idle(change, limit, report).await?;
         let (crds, _) = self.review_crds(change, deployment).await?;
         pruning::refuse_unapproved(&self.api, change, &crds, approved).await?;
 
-        if change.action == ReleaseAction::Repair {
-            self.restore_replicas(&change.scaled_down).await?;
+        let adoption = self.secure_records(change, deployment).await?;
+        let limit = Duration::from_secs(deployment.release.timeout_seconds.into());
+        let number = self.await_idle(change, limit, report).await?;
+        if adoption.is_none() {
+            self.prepare_upgrade(change, deployment).await?;
         }
-        if let Some(mut revision) = Revision::of(&self.api, &change.namespace, change.name.as_str()).await? {
-            let handed_over = revision.handed_over(&self.api).await?;
-            revision.orphan(&self.api, &handed_over).await?;
+
+        let result = self.upgrade(change, deployment, number, report).await;
+        let has_revision =
+            if result.is_ok() { Ok(true) } else { self.end_own_revision(change, number).await };
+        match (adoption, &has_revision) {
+            (Some(adoption), Ok(true)) => adoption.finish(result.is_ok()).await?,
+            (Some(adoption), Ok(false)) => adoption.cancel().await?,
+            _ => {}
         }
-        if change.restores_secret() {
-            self.restore_secrets(change).await?;
+
+        let Err(mut error) = result else { return Ok(()) };
+        if error.causes.is_empty() {
+            error.causes.push(error.message.clone());
         }
-        if !change.edited.is_empty() {
-            diff::revert_edits(&self.api, change, deployment, &self.render(change, deployment).await?)
-                .await?;
-        }
-        let Err(mut error) = self.upgrade(change, deployment, number, report).await else { return Ok(()) };
-        let failed = format!("failed to {} `{}`", change.action.as_str(), change.name);
-        error.causes.extend(error.causes.is_empty().then(|| error.message.clone()));
-        match self.end_own_revision(change, number).await {
-            Ok(false) => {
-                return Err(Error { message: format!("{failed}; no new revision was created"), ..error });
+        let outcome = match has_revision {
+            Ok(true) => {
+                format!("it {}", self.explain_and_roll_back(change, deployment, &mut error, report).await)
             }
-            Ok(true) => {}
+            Ok(false) => "no new revision was created".to_owned(),
             Err(unreachable) => {
                 error.causes.push(unreachable.message);
-                return Err(Error {
-                    message: format!("{failed}; it could not be rolled back"),
-                    hints: unreachable.hints,
-                    ..error
-                });
+                error.hints = unreachable.hints;
+                "it could not be rolled back".to_owned()
             }
-        }
-        // Helm's own `--rollback-on-failure` would delete the pods before their logs can be read.
-        let unready =
-            diagnosis::unready(&self.api, &change.namespace, change.name.as_str()).await.unwrap_or_default();
-        let hints = self.failure_hints(change, &error.causes, unready.is_empty()).await;
-        let mut causes = error.causes;
-        for workload in &unready {
-            causes.extend(workload.explain(&self.api).await.unwrap_or_else(|error| vec![error.message]));
-        }
-        report("rolling back".to_owned());
-        let stuck_pods: Vec<String> = unready.iter().flat_map(diagnosis::Unready::stuck_pods).collect();
-        let outcome =
-            self.roll_back(change, &deployment.release, &stuck_pods).await.unwrap_or_else(|error| {
-                causes.extend(error.lines().iter().map(|line| format!("rollback: {line}")));
-                "could not be rolled back".to_owned()
-            });
-        Err(Error { causes, hints, ..Error::new(ErrorKind::Release, format!("{failed}; it {outcome}")) })
+        };
+        Err(Error {
+            message: format!("failed to {} `{}`; {outcome}", change.action.as_str(), change.name),
+            ..error
+        })
     }
 
     async fn uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<(), Error> {
-        let mut revisions =
-            Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?;
+        let history = self.trusted_history(change).await?;
+        let mut revisions = Vec::from_iter(Revision::read(&self.client, history).await?);
         if let Some(revision) = revisions.first_mut() {
             let kept = revision.kept_by_uninstall(&self.api, delete_volumes).await?;
-            revision.orphan(&self.api, &kept).await?;
+            revision.orphan(&self.client, &kept).await?;
         }
         self.run_uninstall(change, &revisions).await?;
+
+        // A failed adoption leaves records that Helm does not see.
+        let id = ReleaseId::from(change);
+        adoption::delete_secrets(&self.client, &adoption::reserved_secrets(&self.client, &id).await?).await?;
+        guard::end_reservation(&self.client, &id).await?;
+
         // Helm's own `--wait` sometimes fails at once on an object that is still terminating.
         let deleted = async {
             while let Some(revision) = revisions.first()
@@ -497,6 +621,16 @@ impl Installer for Kubernetes {
         next.extend(crds);
         let objects = diff::object_changes(&self.api, change, Some(deployment), &next).await?;
         warnings.extend(diff::rejections(&self.api, change, deployment, &next, &objects).await);
+        if change.action == ReleaseAction::Adopt {
+            warnings.push(adoption::WARNING.to_owned());
+        }
+
+        // The summary also covers the objects that the change deletes.
+        let installed =
+            Revision::latest(&self.client, &change.into()).await?.map(|revision| revision.objects);
+        let affected = [installed.unwrap_or_default(), next.clone()].concat();
+        let summary =
+            summary::summarize(Some(&Discovery::new(&self.client)), &change.namespace, &affected).await;
 
         let namespaces = inventory::undeclared_namespaces(&self.api).await?;
         Ok(Review {
@@ -504,16 +638,20 @@ impl Installer for Kubernetes {
             deleted_claims: claims::deleted_by(&self.api, change, &next).await?,
             lost_fields: pruning::lost_fields(&self.api, change, &next).await?,
             objects,
+            summary,
             warnings,
         })
     }
 
     async fn review_uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<Review, Error> {
         let mut review = Review::default();
+        let Some(revision) = Revision::latest(&self.client, &change.into()).await? else { return Ok(review) };
+        let affected = [revision.hooks(), revision.objects.clone()].concat();
+        review.summary =
+            summary::summarize(Some(&Discovery::new(&self.client)), &change.namespace, &affected).await;
+
         let mut kept = Vec::new();
-        if !delete_volumes
-            && let Some(revision) = Revision::of(&self.api, &change.namespace, change.name.as_str()).await?
-        {
+        if !delete_volumes {
             kept.extend(revision.secrets_for_volumes().into_iter().cloned());
         }
         for secret in &kept {
@@ -525,28 +663,15 @@ impl Installer for Kubernetes {
         Ok(review)
     }
 
-    async fn observe_with_edits(&self) -> Result<Vec<ObservedRelease>, Error> {
-        let mut releases = self.observe().await?;
-        for release in releases
-            .iter_mut()
-            .filter(|release| release.digest.is_some() && release.status == ReleaseStatus::Deployed)
-        {
-            if let Some(revision) = Revision::of(&self.api, &release.namespace, &release.name).await? {
-                release.edits = diff::manual_edits(&self.api, &revision).await;
-            }
-        }
-        Ok(releases)
-    }
-
     async fn notes(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<String, Error> {
-        let Some(revision) = Revision::of(&self.api, &change.namespace, change.name.as_str()).await? else {
+        let Some(revision) = Revision::latest(&self.client, &change.into()).await? else {
             return Ok(String::new());
         };
         Ok(KnownSecrets::new(deployment, revision.values(), revision.objects.iter()).redact(revision.notes()))
     }
 
     async fn has_webhook(&self, change: &ReleaseChange) -> Result<bool, Error> {
-        let latest = Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?;
+        let latest = Revision::latest(&self.client, &change.into()).await?;
         Ok(latest
             .iter()
             .flat_map(|revision| &revision.objects)

@@ -8,6 +8,8 @@ use std::time::Duration;
 use castrum_planner::software::{ReleaseChange, ReleaseStatus};
 use tokio::time::{Instant, sleep};
 
+use super::ext::ObjectExt as _;
+use super::history::History;
 use super::releases::Revision;
 use super::{Kubernetes, POLL_INTERVAL};
 use crate::{Error, ErrorKind, Reporter};
@@ -29,21 +31,14 @@ impl Kubernetes {
         format!("--labels={ORIGIN_LABEL}={}.{number}", self.origin)
     }
 
-    async fn latest_revision(&self, change: &ReleaseChange) -> Result<Option<Revision>, Error> {
-        Ok(Revision::latest(&self.api, Some((&change.namespace, change.name.as_str()))).await?.pop())
-    }
-
     /// A rollback has the labels of its target. Castrum starts one right after its own revision has failed.
     async fn is_own_rollback(&self, change: &ReleaseChange, latest: &Revision) -> Result<bool, Error> {
-        let ReleaseChange { name, namespace, .. } = change;
-        let selector = format!(
-            "owner=helm,name={name},status=failed,{ORIGIN_LABEL}={}.{}",
-            self.origin,
-            latest.number().saturating_sub(1)
-        );
-        let path = format!("/api/v1/namespaces/{namespace}/secrets");
+        let history = History::of(&self.client, &change.into()).await?;
+        let origin = format!("{}.{}", self.origin, latest.number().saturating_sub(1));
+        let mut failed = history.records.iter().filter(|record| record.label("status") == Some("failed"));
+
         Ok(latest.label("status") == Some("pending-rollback")
-            && !self.api.list_metadata(&path, &[("labelSelector", &selector)]).await?.is_empty())
+            && failed.any(|record| record.label(ORIGIN_LABEL) == Some(&origin)))
     }
 
     /// Waits up to the release's `timeout` until it has no pending operation. Returns the number of its next revision.
@@ -55,7 +50,7 @@ impl Kubernetes {
     ) -> Result<u32, Error> {
         let mut waiting_since = None;
         loop {
-            let Some(latest) = self.latest_revision(change).await? else { return Ok(1) };
+            let Some(latest) = Revision::latest(&self.client, &change.into()).await? else { return Ok(1) };
             let next = latest.number() + 1;
             if latest.status() != ReleaseStatus::Pending {
                 return Ok(next);
@@ -69,7 +64,7 @@ impl Kubernetes {
             };
             let remaining = limit.saturating_sub(latest.age());
             if remaining.is_zero() {
-                return latest.mark_failed(&self.api).await.map(|()| next);
+                return latest.mark_failed(&self.client).await.map(|()| next);
             }
 
             let since = waiting_since.get_or_insert_with(|| {
@@ -95,9 +90,11 @@ impl Kubernetes {
     pub(super) async fn end_own_revision(&self, change: &ReleaseChange, number: u32) -> Result<bool, Error> {
         let is_own =
             |revision: &Revision| revision.number() == number && origin(revision) == Some(&self.origin);
-        let Some(own) = self.latest_revision(change).await?.filter(is_own) else { return Ok(false) };
+        let Some(own) = Revision::latest(&self.client, &change.into()).await?.filter(is_own) else {
+            return Ok(false);
+        };
         if own.status() == ReleaseStatus::Pending {
-            own.mark_failed(&self.api).await?;
+            own.mark_failed(&self.client).await?;
         }
         Ok(true)
     }

@@ -10,20 +10,23 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use castrum_model::names::Timestamp;
 use castrum_planner::software::{ObservedRelease, ReleaseStatus, ValueDigests, Volume, Workload};
+use castrum_state::text::clean;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use futures_util::future::{join_all, try_join_all};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::Secret;
+use kube::Client;
 use serde_json::{Value, json};
 
+use super::adoption::confirmed_objects;
 use super::api::{Api, list, parse, string, version_path};
+use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
 use super::health::LiveWorkload;
+use super::history::{History, ReleaseId, revision_number};
 use crate::Error;
 use crate::chart::{Chart, Files, documents, parse_document};
-
-/// The label that marks a release as Castrum's. Its value is the digest of the chart and the blueprint's values.
-pub const DIGEST_LABEL: &str = "castrum.internal/digest";
-pub const DATA_FORMAT_LABEL: &str = "castrum.internal/data-format";
 
 /// The size limit of a decompressed revision. Anyone who may write Secrets can store 1 MiB that expands to almost 1 GiB.
 const MAX_REVISION_BYTES: u64 = 64 << 20;
@@ -32,12 +35,11 @@ const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "Jo
 
 /// The latest revision of a release.
 pub struct Revision {
-    secret: Value,
-    /// Helm's record.
+    history: History,
+    secret: Meta<Secret>,
+    /// Helm's record. Null if it cannot be decoded.
     record: Value,
-    /// The data format of the last revision that was deployed. A failed upgrade has not changed the data.
-    data_format: Option<String>,
-    /// The objects in the release's manifest. Empty for another owner's release, unless it was requested by name.
+    /// The objects in the release's manifest. Of an untrusted record, only those that the cluster confirms.
     pub objects: Vec<Value>,
 }
 
@@ -51,56 +53,44 @@ pub struct LiveObjects {
 }
 
 impl Revision {
-    /// The latest revision of every release, or only of the release with this namespace and name.
-    pub async fn latest(api: &Api, only: Option<(&str, &str)>) -> Result<Vec<Self>, Error> {
-        let mut selector = "owner=helm,status notin (superseded,uninstalled)".to_owned();
-        let mut path = "/api/v1/secrets".to_owned();
-        if let Some((namespace, name)) = only {
-            selector.extend([",name=", name]);
-            path = format!("/api/v1/namespaces/{namespace}/secrets");
+    /// `None` if the release is not installed.
+    pub(super) async fn read(client: &Client, history: History) -> Result<Option<Self>, Error> {
+        let Some(latest) = history.latest() else { return Ok(None) };
+        let secrets = client.within::<Secret>(&history.id.namespace);
+        let Some(Secret { metadata, data, .. }) = secrets.find(latest.name()).await? else { return Ok(None) };
+
+        let record = data.and_then(|data| decode(data.get("release")?)).unwrap_or_default();
+        let mut objects = parse_objects(string(&record, "/manifest"));
+        if !history.is_trusted() {
+            objects = confirmed_objects(client, &history.id, objects).await?;
         }
-        let secrets = api.list(&path, &[("labelSelector", &selector)]).await?;
-        let mut all = Self::latest_of(secrets);
-        for revision in &mut all {
-            let record = decode(string(&revision.secret, "/data/release"));
-            if only.is_none() && revision.label(DIGEST_LABEL).is_none() {
-                revision.record = record.unwrap_or_default();
-                continue;
-            }
-            revision.record = record.ok_or_else(|| {
-                Error::other(format!(
-                    "cannot decode Helm's Secret `{}`",
-                    string(&revision.secret, "/metadata/name")
-                ))
-            })?;
-            revision.objects = parse_objects(string(&revision.record, "/manifest"));
-        }
-        Ok(all)
+
+        Ok(Some(Self { history, secret: Meta { metadata, ..Meta::default() }, record, objects }))
     }
 
-    /// The latest revision of each release in `secrets`, without its record and objects.
-    fn latest_of(secrets: Vec<Value>) -> Vec<Self> {
-        let mut all: Vec<Self> = secrets
-            .into_iter()
-            .map(|secret| Self { secret, record: Value::Null, data_format: None, objects: Vec::new() })
-            .collect();
-        all.sort_by_key(|revision| (revision.key(), std::cmp::Reverse(revision.number())));
-        for revision in all.iter_mut().filter(|revision| revision.status() == ReleaseStatus::Deployed) {
-            revision.data_format = revision.label(DATA_FORMAT_LABEL).map(str::to_owned);
-        }
-        all.dedup_by(|older, latest| {
-            let is_same = older.key() == latest.key();
-            if is_same && latest.data_format.is_none() {
-                latest.data_format = older.data_format.take();
-            }
-            is_same
-        });
-        all
+    pub(super) async fn read_all(client: &Client, histories: Vec<History>) -> Result<Vec<Self>, Error> {
+        let revisions =
+            try_join_all(histories.into_iter().map(|history| Self::read(client, history))).await?;
+        Ok(revisions.into_iter().flatten().collect())
     }
 
-    /// The latest revision of one release.
-    pub async fn of(api: &Api, namespace: &str, name: &str) -> Result<Option<Self>, Error> {
-        Ok(Self::latest(api, Some((namespace, name))).await?.pop())
+    pub async fn latest(client: &Client, id: &ReleaseId) -> Result<Option<Self>, Error> {
+        Self::read(client, History::of(client, id).await?).await
+    }
+
+    pub fn is_trusted(&self) -> bool {
+        self.history.is_trusted()
+    }
+
+    pub fn is_server_side(&self) -> bool {
+        self.record["apply_method"] == "ssa"
+    }
+
+    pub fn hooks(&self) -> Vec<Value> {
+        list(&self.record, "/hooks")
+            .iter()
+            .flat_map(|hook| parse_objects(string(hook, "/manifest")))
+            .collect()
     }
 
     /// The values that the revision was deployed with, including secrets.
@@ -114,24 +104,20 @@ impl Revision {
     }
 
     pub fn label(&self, name: &str) -> Option<&str> {
-        self.secret["metadata"]["labels"][name].as_str()
+        self.secret.label(name)
     }
 
     /// The name of the release.
     pub fn release(&self) -> &str {
-        self.label("name").unwrap_or_default()
-    }
-
-    fn key(&self) -> (String, String) {
-        (self.namespace().to_owned(), self.release().to_owned())
+        &self.history.id.name
     }
 
     fn namespace(&self) -> &str {
-        string(&self.secret, "/metadata/namespace")
+        &self.history.id.namespace
     }
 
     pub fn number(&self) -> u32 {
-        self.label("version").and_then(|number| number.parse().ok()).unwrap_or_default()
+        revision_number(&self.secret)
     }
 
     pub fn status(&self) -> ReleaseStatus {
@@ -142,8 +128,13 @@ impl Revision {
         }
     }
 
-    /// The chart as Helm stored it, without its templates and values.
+    /// The chart as Helm stored it, without its templates and values. `None` for an untrusted record, because Castrum runs a
+    /// chart's backup hooks.
     pub fn chart(&self) -> Option<Chart> {
+        if !self.is_trusted() {
+            return None;
+        }
+
         let stored = list(&self.record, "/chart/files").iter();
         let mut files: Files = stored
             .filter_map(|file| {
@@ -158,14 +149,14 @@ impl Revision {
     }
 
     pub fn age(&self) -> Duration {
-        let created = string(&self.secret, "/metadata/creationTimestamp").parse().ok();
+        let created = self.secret.metadata.creation_timestamp.as_ref().map(|time| time.0);
         created.and_then(|at| jiff::Timestamp::now().duration_since(at).try_into().ok()).unwrap_or_default()
     }
 
     /// Ends an operation whose Helm process has died. Fails if the revision has changed since it was read.
-    pub async fn mark_failed(mut self, api: &Api) -> Result<(), Error> {
+    pub async fn mark_failed(mut self, client: &Client) -> Result<(), Error> {
         self.record["info"]["status"] = "failed".into();
-        self.store(api).await
+        self.store(client).await
     }
 
     /// The Secrets without which the release's volumes may be useless, because the chart may have generated their
@@ -212,7 +203,7 @@ impl Revision {
 
     /// Removes `objects` from the stored manifest, from which Helm reads what to delete. They keep Helm's annotations, so a
     /// later release with that name takes them over.
-    pub async fn orphan(&mut self, api: &Api, objects: &[Value]) -> Result<(), Error> {
+    pub async fn orphan(&mut self, client: &Client, objects: &[Value]) -> Result<(), Error> {
         if objects.is_empty() {
             return Ok(());
         }
@@ -229,23 +220,16 @@ impl Revision {
         }
         self.objects.retain(|object| !objects.contains(object));
         self.record["manifest"] = remaining.join("---\n").into();
-        self.store(api).await
+        self.store(client).await
     }
 
-    async fn store(&self, api: &Api) -> Result<(), Error> {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-        let compressed =
-            encoder.write_all(self.record.to_string().as_bytes()).and_then(|()| encoder.finish());
-        let release = BASE64.encode(BASE64.encode(compressed.expect("writing to memory succeeds")));
-        let path = format!(
-            "/api/v1/namespaces/{}/secrets/{}",
-            self.namespace(),
-            string(&self.secret, "/metadata/name")
-        );
-        let version = string(&self.secret, "/metadata/resourceVersion");
-        let metadata =
-            json!({ "labels": { "status": self.record["info"]["status"] }, "resourceVersion": version });
-        api.patch(&path, &json!({ "metadata": metadata, "data": { "release": release } })).await
+    async fn store(&self, client: &Client) -> Result<(), Error> {
+        let metadata = json!({
+            "labels": { "status": self.record["info"]["status"] },
+            "resourceVersion": self.secret.metadata.resource_version,
+        });
+        let patch = json!({ "metadata": metadata, "data": { "release": encode(&self.record) } });
+        client.within::<Meta<Secret>>(self.namespace()).merge(self.secret.name(), &patch).await
     }
 
     /// The live version of one of `objects`.
@@ -298,22 +282,30 @@ impl Revision {
 
     /// The release without its workloads. `claims` are all `PersistentVolumeClaim`s of the cluster.
     pub fn observed(&self, live: &LiveObjects, claims: &[Value]) -> ObservedRelease {
-        let (namespace, name) = self.key();
+        let ReleaseId { namespace, name } = self.history.id.clone();
         let mut release = ObservedRelease {
             name,
             namespace,
-            chart: string(&self.record, "/chart/metadata/name").to_owned(),
-            version: string(&self.record, "/chart/metadata/version").to_owned(),
+            chart: clean(string(&self.record, "/chart/metadata/name")),
+            version: clean(string(&self.record, "/chart/metadata/version")),
             revision: self.number(),
             status: self.status(),
-            digest: self.label(DIGEST_LABEL).map(str::to_owned),
+            owner: self.history.owner(true),
             values: self.record["config"].as_object().map(ValueDigests::of).unwrap_or_default(),
             defaults: self.record["chart"]["values"].as_object().map(ValueDigests::of).unwrap_or_default(),
-            data_format: self.data_format.clone(),
+            data_format: self.history.data_format().map(str::to_owned),
             has_backup_hooks: self.chart().is_some_and(|chart| chart.package.backup.is_some()),
             installed_at: timestamp(&self.record, "/info/first_deployed"),
             ..ObservedRelease::default()
         };
+        if self.record.is_null() {
+            let secret = self.secret.name();
+            release.unreadable = Some(format!(
+                "the Secret `{secret}` in the namespace `{}` is no Helm record",
+                self.namespace()
+            ));
+        }
+
         for object in &self.objects {
             let kind = string(object, "/kind");
             let name = string(object, "/metadata/name");
@@ -470,8 +462,14 @@ fn timestamp(object: &Value, pointer: &str) -> Option<Timestamp> {
     string(object, pointer).parse::<jiff::Timestamp>().ok()?.as_millisecond().try_into().ok().map(Timestamp)
 }
 
-fn decode(data: &str) -> Option<Value> {
-    let compressed = BASE64.decode(BASE64.decode(data).ok()?).ok()?;
+pub(super) fn encode(record: &Value) -> ByteString {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    let compressed = encoder.write_all(record.to_string().as_bytes()).and_then(|()| encoder.finish());
+    ByteString(BASE64.encode(compressed.expect("writing to memory succeeds")).into_bytes())
+}
+
+fn decode(data: &ByteString) -> Option<Value> {
+    let compressed = BASE64.decode(&data.0).ok()?;
     let mut json = Vec::new();
     GzDecoder::new(compressed.as_slice()).take(MAX_REVISION_BYTES).read_to_end(&mut json).ok()?;
     serde_json::from_slice(&json).ok()
@@ -495,30 +493,9 @@ mod tests {
         let decode_padded = |padding: u64| {
             let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
             std::io::copy(&mut std::io::repeat(b' ').take(padding).chain(&b"1"[..]), &mut gzip).unwrap();
-            decode(&BASE64.encode(BASE64.encode(gzip.finish().unwrap())))
+            decode(&ByteString(BASE64.encode(gzip.finish().unwrap()).into_bytes()))
         };
         assert_eq!(decode_padded(1), Some(json!(1)));
         assert_eq!(decode_padded(MAX_REVISION_BYTES), None);
-    }
-
-    #[test]
-    fn data_format_is_that_of_the_last_deployed_revision() {
-        let secrets = [
-            ("db", "9", "deployed", "15"),
-            ("db", "11", "pending-upgrade", "17"),
-            ("db", "10", "failed", "17"),
-            ("new", "1", "failed", "17"),
-            ("upgraded", "1", "failed", "15"),
-            ("upgraded", "2", "deployed", "17"),
-        ]
-        .map(|(name, version, status, format)| {
-            let labels =
-                json!({ "name": name, "version": version, "status": status, DATA_FORMAT_LABEL: format });
-            json!({ "metadata": { "namespace": "default", "labels": labels } })
-        });
-        let latest = Revision::latest_of(secrets.into());
-        let found: Vec<_> =
-            latest.iter().map(|revision| (revision.number(), revision.data_format.as_deref())).collect();
-        assert_eq!(found, [(11, Some("15")), (1, None), (2, Some("17"))]);
     }
 }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_config::stack::release_of;
 
 use super::api::{Api, string};
+use super::history::History;
 use super::releases::Revision;
 use crate::Error;
 
@@ -15,7 +16,10 @@ const METRIC: &str = "apiserver_requested_deprecated_apis{";
 
 /// One sentence for each resource that is in use, and that `version` does not serve.
 pub async fn removed_apis_in_use(api: &Api, version: &str) -> Result<Vec<String>, Error> {
-    let revisions = Revision::latest(api, None).await?;
+    let mut histories = History::all(&api.kube).await?;
+    histories.retain(History::is_trusted);
+    let revisions = Revision::read_all(&api.kube, histories).await?;
+
     let mut releases: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for revision in &revisions {
         for object in &revision.objects {

@@ -145,7 +145,7 @@ struct Draft {
 
 impl Run<'_> {
     fn release_of(&self, claim: &Claim) -> Option<&ObservedRelease> {
-        self.releases.iter().find(|release| release.digest.is_some() && release.volumes.contains(&claim.name))
+        self.releases.iter().find(|release| release.is_managed() && release.volumes.contains(&claim.name))
     }
 
     fn mode(&self, claim: &Claim) -> Result<BackupMode, Error> {

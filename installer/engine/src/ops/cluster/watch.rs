@@ -12,7 +12,7 @@ use castrum_planner::data_loss::lost_with_resources;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, NodeLifecycle, StateChange};
 use castrum_planner::plan::Action;
-use castrum_planner::software::{ReleaseAction, SoftwarePlan};
+use castrum_planner::software::{ReleaseChange, SoftwarePlan};
 use castrum_provider::Clock as _;
 use castrum_state::backup::BackupStore;
 use castrum_state::clock::SystemClock;
@@ -231,7 +231,9 @@ impl Watch {
             Repair::Platform
         } else {
             let software = Software::load(context, record.pins.software.clone()).await?;
-            let software = software.plan(context, &preview, false).await?;
+            let mut software = software.plan(context, &preview, false).await?;
+            software.postpone_changes_that_need_approval();
+            pass.alerts.extend(waiting_releases(&software));
             if let Some(alert) = software_hold(&software) {
                 pass.alerts.extend([alert]);
                 return Ok(());
@@ -450,14 +452,19 @@ fn software_hold(plan: &SoftwarePlan) -> Option<(WatchAlert, String)> {
     if let Some(reason) = &plan.unobserved {
         return Some((WatchAlert::CheckFailed, format!("the software cannot be observed: {reason}")));
     }
-    if !plan.lost_fields.is_empty() || !plan.deleted_claims.is_empty() {
-        return Some(waiting("the repair of a release would delete data"));
-    }
-    // Someone may have stopped a database on purpose, for example to restore its files.
-    let change = plan.changes.iter().find(|change| {
-        change.action != ReleaseAction::Repair || !change.scaled_down.is_empty() || !change.edited.is_empty()
-    })?;
-    Some(waiting(&format!("the {} of the release `{}` needs approval", change.action.as_str(), change.name)))
+    (!plan.lost_fields.is_empty()).then(|| waiting("the repair of a release would delete data"))
+}
+
+/// The alert for the releases that `watch` leaves as they are.
+fn waiting_releases(plan: &SoftwarePlan) -> Option<(WatchAlert, String)> {
+    let postponed = plan.postponed.iter().map(|ReleaseChange { action, name, namespace, .. }| {
+        format!(
+            "in the namespace `{namespace}`, the {} of the release `{name}` needs approval",
+            action.as_str()
+        )
+    });
+    let reasons: Vec<_> = postponed.chain(plan.skipped.iter().map(ToString::to_string)).collect();
+    (!reasons.is_empty()).then(|| waiting(&reasons.join("; ")))
 }
 
 #[cfg(test)]
