@@ -32,7 +32,7 @@ jobs:
       - id: mirror
         name: Find the default Debian mirror for macOS
         run: |
-          url=$(make --silent debian-mirror)
+          url=$(make --silent print-DEBIAN_MIRROR)
           test -n "$url"
           echo "url=$url" >>"$GITHUB_OUTPUT"
       - run: make nodes-${{ matrix.architecture }}

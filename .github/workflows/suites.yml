@@ -1,4 +1,4 @@
-# The rest of `make test-all`, one suite on each runner.
+# The rest of `make test-all`, and the soak and fuzz runs, one suite on each runner.
 name: Slow suites
 
 on:
@@ -10,14 +10,26 @@ permissions:
   contents: read
 
 jobs:
+  list:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      suites: ${{ steps.list.outputs.suites }}
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false }
+      - id: list
+        run: make print-SLOW_SUITES | jq -Rr '"suites=\(split(" ") + ["soak", "fuzz"])"' >>"$GITHUB_OUTPUT"
+
   suite:
+    needs: list
     name: ${{ matrix.suite }}
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     strategy:
       fail-fast: false
       matrix:
-        suite: [catalog, conformance, distributions, e2e, fuzz, kubernetes, platforms, resilience, soak, software, sources, ssh, vm, volumes]
+        suite: ${{ fromJSON(needs.list.outputs.suites) }}
         include:
           # The OpenStack testbed needs root.
           - { suite: clouds-boot, wrapper: tests/scripts/as-root.sh }

@@ -1,10 +1,9 @@
 #!/bin/bash
-# run.sh TARGET_DIR SECONDS [FUZZ_TARGET...]: runs each fuzz target for SECONDS. With 0 seconds, it runs only the corpus.
+# run.sh TARGET_DIR SECONDS: runs each fuzz target that $ONLY selects for SECONDS. With 0 seconds, it runs only the corpus.
 # The corpus grows in TARGET_DIR/fuzz/corpus. An input that fails is saved in TARGET_DIR/test-logs/fuzz.
 set -euo pipefail
 mkdir -p "$1/test-logs/fuzz"
 target_dir=$(realpath "$1") seconds=$2
-shift 2
 cd "$(dirname "$0")/../.."
 
 # Fuzz the versions of the dependencies that Castrum ships.
@@ -19,8 +18,7 @@ export TMPDIR
 trap 'rm -rf "$TMPDIR"' EXIT
 
 failed=()
-names=("$@")
-(($#)) || mapfile -t names < <(basename -s .rs tests/fuzz/targets/*.rs)
+mapfile -t names < <(basename -s .rs tests/fuzz/targets/*.rs | xargs tests/scripts/select.sh)
 for name in "${names[@]}"; do
     export FUZZ_CORPUS=$target_dir/fuzz/corpus/$name
     mkdir -p "$FUZZ_CORPUS"

@@ -21,7 +21,7 @@ pub fn castrum() -> PathBuf {
 /// The provider's executable, which is beside the CLI.
 pub fn provider_executable(cloud: Cloud) -> PathBuf {
     let path = castrum().with_file_name(format!("castrum-provider-{cloud}"));
-    assert!(path.is_file(), "`{}` does not exist: run `make test-provider-{cloud}`", path.display());
+    assert!(path.is_file(), "`{}` does not exist: run `make lint-{cloud}`", path.display());
     path
 }
 

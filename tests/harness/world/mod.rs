@@ -9,6 +9,7 @@ mod kubernetes;
 mod monitor;
 mod nodes;
 mod process;
+mod scenarios;
 mod site;
 mod slots;
 mod stack;
@@ -28,6 +29,7 @@ pub use journal::{FollowedRun, Journal, is_component_phase, is_event, is_node_ev
 pub use kubernetes::SETTLE_TIMEOUT;
 pub use monitor::AvailabilityMonitor;
 pub use process::{RunOutput, RunningProcess, ok_if, poll_fast_until, poll_until};
+pub use scenarios::{Scenario, run_scenarios, scenario, setup, teardown};
 pub use site::block_on;
 use slots::ClusterSlot;
 pub use stack::ETCDCTL;
@@ -54,6 +56,8 @@ pub const SMALL: &[(&str, &str, u32)] =
 pub struct TestCluster {
     /// Additional environment variables for `castrum`.
     pub environment: BTreeMap<String, String>,
+    /// The full name of the test that owns the cluster.
+    test: String,
     dir: PathBuf,
     nodes: Vec<String>,
     _slot: ClusterSlot,
@@ -110,7 +114,8 @@ impl TestCluster {
         stack::write_example(&dir);
         let nodes =
             groups.iter().flat_map(|(group, _, count)| (1..=*count).map(move |n| format!("{group}-{n}")));
-        Self { environment: BTreeMap::new(), nodes: nodes.collect(), dir, _slot: slot }
+        let test = std::thread::current().name().expect("a test thread has the test's name").to_owned();
+        Self { environment: BTreeMap::new(), test, nodes: nodes.collect(), dir, _slot: slot }
     }
 
     /// The names of all declared nodes.
@@ -192,14 +197,18 @@ impl TestCluster {
     pub fn journal(&self) -> Journal {
         Journal::read(&self.dir)
     }
+
+    fn print_logs(&self) {
+        eprintln!("the end of the journal:\n{}", self.journal().tail(200));
+        eprintln!("the last log lines of the components:\n{}", recent_node_logs(&self.dir));
+    }
 }
 
 impl Drop for TestCluster {
     fn drop(&mut self) {
         let failing = std::thread::panicking();
         if failing {
-            eprintln!("the end of the journal:\n{}", self.journal().tail(200));
-            eprintln!("the last log lines of the components:\n{}", recent_node_logs(&self.dir));
+            self.print_logs();
             if std::env::var_os("CASTRUM_KEEP_FAILED").is_some() {
                 let dir = self.dir.display();
                 eprintln!(

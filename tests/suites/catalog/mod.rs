@@ -1,6 +1,4 @@
 //! Tests every package of the catalog with its engine's real client, on one cluster.
-//!
-//! `CASTRUM_PACKAGES=valkey,nats` selects steps by name.
 
 mod app;
 mod buildbot;
@@ -18,7 +16,7 @@ mod victoria_metrics;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use crate::kubernetes::{Step, run_steps};
+use crate::kubernetes::{Step, run_independent_steps};
 use crate::software::install;
 use crate::world::{APPLY_TIMEOUT, RunOutput, TestCluster};
 
@@ -43,15 +41,9 @@ const STEPS: &[Step] = &[
 
 #[test]
 fn every_package_works() {
-    let mut steps = STEPS.to_vec();
-    if let Ok(names) = std::env::var("CASTRUM_PACKAGES") {
-        let find =
-            |name| STEPS.iter().find(|step| step.0 == name).unwrap_or_else(|| panic!("no step `{name}`"));
-        steps = names.split(',').map(find).copied().collect();
-    }
     let world = TestCluster::kubernetes("catalog", GROUPS);
     world.apply_ok();
-    run_steps("catalog", &world, &steps);
+    run_independent_steps("catalog", &world, STEPS);
     world.destroy_ok();
 }
 

@@ -12,6 +12,7 @@ use super::example::{deploy_app, nodes_match_their_instances};
 use super::harness::BootedCloud;
 use crate::kubernetes::http::admin_certificate;
 use crate::kubernetes::{apply, workloads};
+use crate::world::{TestCluster, run_scenarios, scenario, setup, teardown};
 
 const PREVIOUS: &str = "1.33.4";
 const NEWEST: &str = "1.34.3";
@@ -33,17 +34,31 @@ fn gcp_balancers_keep_serving_during_an_upgrade_and_replacements() {
     }
     for version in [NEWEST, PREVIOUS] {
         world.set("stack.version", json!(version));
-        cloud.step("download", BootedCloud::fill_cache);
+        cloud.fill_cache();
     }
-    cloud.step("apply", |_| apply(world));
-    cloud.step("app", deploy_app);
-    workloads::add_disruption_budget(world, 1);
 
-    let results = under_load(&cloud, || {
-        cloud.step("upgrade", upgrade);
-        cloud.step("replace a master", |cloud| replace(cloud, "masters-1"));
-        cloud.step("replace a public agent", |cloud| replace(cloud, "public-1"));
+    run_scenarios(
+        "availability",
+        world,
+        &[
+            setup("apply", &apply),
+            setup("app", &|_| deploy_app(&cloud)),
+            scenario("upgrade and replacements", &|_| changes_lose_almost_no_request(&cloud)),
+            scenario("Nodes", &|_| nodes_match_their_instances(&cloud)),
+            teardown("destroy", &TestCluster::destroy_ok),
+        ],
+    );
+}
+
+fn changes_lose_almost_no_request(cloud: &BootedCloud) {
+    workloads::add_disruption_budget(&cloud.world, 1);
+
+    let results = under_load(cloud, || {
+        upgrade(cloud);
+        replace(cloud, "masters-1");
+        replace(cloud, "public-1");
     });
+
     for (url, Requests { sent, failures }) in &results {
         print_uncaptured(format!("{url}: {} of {sent} requests failed", failures.len()));
     }
@@ -54,9 +69,6 @@ fn gcp_balancers_keep_serving_during_an_upgrade_and_replacements() {
             "more than 0.1 % of the requests to {url} failed: {failures:#?}"
         );
     }
-
-    cloud.step("Nodes", nodes_match_their_instances);
-    cloud.step("destroy", |_| world.destroy_ok());
 }
 
 fn upgrade(cloud: &BootedCloud) {

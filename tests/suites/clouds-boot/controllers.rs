@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::example::nodes_match_their_instances;
 use super::harness::BootedCloud;
 use crate::kubernetes::printed;
-use crate::world::{APPLY_TIMEOUT, poll_until};
+use crate::world::{APPLY_TIMEOUT, poll_until, run_scenarios, scenario, setup, teardown};
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/clouds-boot/controllers");
 const TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
@@ -22,14 +22,26 @@ fn aws_controllers_get_their_nodes_and_delete_their_resources() {
     world.set("groups.public.count", json!(0));
     cloud.fill_cache();
 
-    cloud.step("first node", |cloud| apply_and_initialize(cloud, "masters-1"));
-    world.set("groups.agents.count", json!(1));
-    cloud.step("added node", |cloud| apply_and_initialize(cloud, "agents-1"));
-    cloud.ask::<Value>("drift", json!({ "cluster": world.id(), "what": "instance" }));
-    cloud.step("lost instance", |cloud| apply_and_initialize(cloud, "agents-1"));
-    cloud.step("Nodes", nodes_match_their_instances);
-    cloud.step("destroy", destroy_waits_for_the_controllers);
-    cloud.inventory().assert_eq(&before, "after `destroy`");
+    run_scenarios(
+        "controllers",
+        world,
+        &[
+            setup("first node", &|_| apply_and_initialize(&cloud, "masters-1")),
+            setup("added node", &|world| {
+                world.set("groups.agents.count", json!(1));
+                apply_and_initialize(&cloud, "agents-1");
+            }),
+            scenario("lost instance", &|world| {
+                cloud.ask::<Value>("drift", json!({ "cluster": world.id(), "what": "instance" }));
+                apply_and_initialize(&cloud, "agents-1");
+            }),
+            scenario("Nodes", &|_| nodes_match_their_instances(&cloud)),
+            teardown("destroy", &|_| {
+                destroy_waits_for_the_controllers(&cloud);
+                cloud.inventory().assert_eq(&before, "after `destroy`");
+            }),
+        ],
+    );
 }
 
 /// The add-on is installed while `node` is uninitialized, and the cluster is unhealthy until that ends.

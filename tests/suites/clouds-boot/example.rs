@@ -13,7 +13,7 @@ use crate::e2e::recover::{UserSshKey, delete_local_state, recover};
 use crate::kubernetes::http::curl;
 use crate::kubernetes::workloads::{self, CHANGE_TIMEOUT};
 use crate::kubernetes::{apply, await_ready_nodes, printed};
-use crate::world::{SETTLE_TIMEOUT, ok_if, poll_until};
+use crate::world::{SETTLE_TIMEOUT, ok_if, poll_until, run_scenarios, scenario, setup, teardown};
 
 #[test]
 fn aws_example_serves_an_app() {
@@ -42,19 +42,27 @@ fn assert_example_serves_an_app(cloud: Cloud) {
     let key = UserSshKey::new();
     world.set("access.authorizedKeys", json!([key.public]));
 
-    cloud.step("download", BootedCloud::fill_cache);
-    cloud.step("apply", |_| apply(world));
-    cloud.step("app", deploy_app);
-    cloud.step("Service and DNS", |_| workloads::assert_service_answers(world, "client"));
-    cloud.step("kubectl", kubectl_uses_the_balancer);
-    cloud.step("closed ports", other_ports_are_closed);
-    cloud.step("outbound", private_agent_reaches_the_internet);
-    cloud.step("Nodes", nodes_match_their_instances);
-    cloud.step("without the HTTP rule", |cloud| app_needs_rule(cloud, "tcp", 80));
-    cloud.step("without the overlay rule", |cloud| app_needs_rule(cloud, "udp", 8472));
-    cloud.step("recover", |cloud| recover_through_the_master(cloud, &key));
-    cloud.step("destroy", |_| world.destroy_ok());
-    cloud.inventory().assert_eq(&before, "after `destroy`");
+    run_scenarios(
+        cloud.account.cloud.name(),
+        world,
+        &[
+            setup("download", &|_| cloud.fill_cache()),
+            setup("apply", &apply),
+            setup("app", &|_| deploy_app(&cloud)),
+            scenario("Service and DNS", &|world| workloads::assert_service_answers(world, "client")),
+            scenario("kubectl", &|_| kubectl_uses_the_balancer(&cloud)),
+            scenario("closed ports", &|_| other_ports_are_closed(&cloud)),
+            scenario("outbound", &|_| private_agent_reaches_the_internet(&cloud)),
+            scenario("Nodes", &|_| nodes_match_their_instances(&cloud)),
+            scenario("without the HTTP rule", &|_| app_needs_rule(&cloud, "tcp", 80)),
+            scenario("without the overlay rule", &|_| app_needs_rule(&cloud, "udp", 8472)),
+            scenario("recover", &|_| recover_through_the_master(&cloud, &key)),
+            teardown("destroy", &|world| {
+                world.destroy_ok();
+                cloud.inventory().assert_eq(&before, "after `destroy`");
+            }),
+        ],
+    );
 }
 
 /// Deploys the example app, and waits until it answers through the load balancer.

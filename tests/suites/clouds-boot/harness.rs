@@ -17,7 +17,7 @@ use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use castrum_provider::NetworkSpec;
 use castrum_tests::cloud::{Account, Cloud, Instance, Inventory};
@@ -179,13 +179,6 @@ impl BootedCloud {
     /// Runs a shell command as root on a node, bypassing the network. Returns its stdout, or all output if it fails.
     pub fn exec(&self, node: &str, line: &str) -> Result<String, String> {
         self.hosts.exec_on(node, line)
-    }
-
-    /// Runs one part of a test, and prints its duration.
-    pub fn step(&self, name: &str, step: impl FnOnce(&Self)) {
-        let started = Instant::now();
-        step(self);
-        print_uncaptured(format!("{}: {name} took {:.0?}", self.account.cloud, started.elapsed()));
     }
 
     /// Prints the network's state. With `CASTRUM_KEEP_FAILED`, also waits, because the account ends with this process.

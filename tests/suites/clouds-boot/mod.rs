@@ -1,4 +1,4 @@
-//! Kubernetes on real nodes in each emulated cloud. `make test-boot-CLOUD` runs the tests whose names start with `CLOUD_`.
+//! Kubernetes on real nodes in each emulated cloud. The name of each test must start with that of its cloud.
 
 mod availability;
 mod controllers;

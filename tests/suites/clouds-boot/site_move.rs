@@ -23,7 +23,7 @@ fn gcp_move_from_existing_hosts_keeps_all_data() {
     world.set("sites.cloud.settings.cidr", json!("10.78.0.0/16"));
     world.set("rollout.minReady", json!("3s"));
     disable_monitoring(world);
-    cloud.step("download", BootedCloud::fill_cache);
+    cloud.fill_cache();
     let in_cloud: Value =
         serde_json::from_slice(&std::fs::read(world.blueprint()).expect("a file")).expect("JSON");
 
@@ -34,7 +34,7 @@ fn gcp_move_from_existing_hosts_keeps_all_data() {
         hosts.add_default_route(number);
         world.set(&format!("groups.{group}"), hosts.group(role, "rack", number));
     }
-    cloud.step("apply", |_| apply(world));
+    apply(world);
     let visit = |address: &str| {
         poll_until(SETTLE_TIMEOUT, "the app", || {
             curl(world, &["--max-time", "5", &format!("http://{address}/")]).into_result()
@@ -44,14 +44,10 @@ fn gcp_move_from_existing_hosts_keeps_all_data() {
 
     world.set("sites", in_cloud["sites"].clone());
     world.set("groups", in_cloud["groups"].clone());
-    cloud.step("move", |_| {
-        assert_keeps_acknowledged_rows(world, || {
-            let moved = world.run_ok(&["apply", "--yes"]);
-            print_uncaptured(format!("{}{}", moved.stderr, moved.stdout));
-            assert!(
-                printed(&moved, "move default/data-db-0") && printed(&moved, &hosts.address(3).to_string())
-            );
-        });
+    assert_keeps_acknowledged_rows(world, || {
+        let moved = world.run_ok(&["apply", "--yes"]);
+        print_uncaptured(format!("{}{}", moved.stderr, moved.stdout));
+        assert!(printed(&moved, "move default/data-db-0") && printed(&moved, &hosts.address(3).to_string()));
     });
 
     await_ready_nodes(world, 3);
@@ -62,5 +58,5 @@ fn gcp_move_from_existing_hosts_keeps_all_data() {
     let network: Value = cloud.ask("network", json!({}));
     assert!(!network.to_string().contains("10.77.0."), "the firewall still admits the old site: {network}");
     world.assert_converged();
-    cloud.step("destroy", |_| world.destroy_ok());
+    world.destroy_ok();
 }

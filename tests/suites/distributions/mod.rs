@@ -4,8 +4,8 @@
 
 use serde_json::json;
 
-use crate::kubernetes::{Step, run_steps, workloads};
-use crate::world::{SMALL, TestCluster};
+use crate::kubernetes::workloads;
+use crate::world::{SMALL, Scenario, TestCluster, run_scenarios, scenario, teardown};
 
 /// The Debian versions of the master and of the other nodes.
 type Versions = (u32, u32);
@@ -21,18 +21,19 @@ fn kubernetes_with_the_master_on_debian_12_and_agents_on_11() {
 }
 
 fn kubernetes(name: &str, versions: Versions) {
-    const STEPS: &[Step] = &[
-        ("deploy app", workloads::deploy_app),
-        ("Job, DNS and Service", |world| workloads::assert_service_answers(world, "client")),
-        ("Ingress", workloads::await_ingress),
-        ("backup", back_up),
-        ("destroy", TestCluster::destroy_ok),
+    const SCENARIOS: &[Scenario] = &[
+        scenario("deploy app", &workloads::deploy_app),
+        scenario("Job, DNS and Service", &|world| workloads::assert_service_answers(world, "client"))
+            .needs(&["deploy app"]),
+        scenario("Ingress", &workloads::await_ingress).needs(&["deploy app"]),
+        scenario("backup", &back_up),
+        teardown("destroy", &TestCluster::destroy_ok),
     ];
     let world = TestCluster::kubernetes(name, SMALL);
     world.set("groups.masters.os", json!(format!("debian-{}", versions.0)));
     world.set("sites.here.os", json!(format!("debian-{}", versions.1)));
     apply(&world, versions);
-    run_steps(name, &world, STEPS);
+    run_scenarios(name, &world, SCENARIOS);
 }
 
 /// Creates the cluster, and asserts that each node runs its release. The first run also builds both images.

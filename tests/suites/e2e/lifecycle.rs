@@ -2,9 +2,7 @@
 //!
 //! The other modules examine each operation in depth, on clusters of their own.
 
-use std::time::{Duration, Instant};
-
-use castrum_tests::print_uncaptured;
+use std::time::Duration;
 
 use super::backup::{backup_for, get, put, take_backup};
 use super::full::assert_workload_runs;
@@ -12,36 +10,32 @@ use super::killed::kill_when;
 use super::members::{machine_id, members};
 use super::rollback::assert_first_node_rolls_back;
 use super::{access, user_data};
-use crate::world::{APPLY_TIMEOUT, LARGE, TestCluster, is_component_phase, is_step_event};
+use crate::world::{
+    APPLY_TIMEOUT, LARGE, Scenario, TestCluster, is_component_phase, is_step_event, run_scenarios, scenario,
+    setup, teardown,
+};
 
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
-/// Blueprint timeouts that are long enough for a busy machine. No stage waits for a timeout to expire.
+/// Blueprint timeouts that are long enough for a busy machine. No scenario waits for a timeout to expire.
 const LIMITS: &str = "timeouts: { boot: 10m, ready: 8m, heartbeat: 2m }\n";
 
-/// A named part of the test. Each stage starts from the cluster that the previous one left.
-type Stage = (&'static str, fn(&TestCluster));
-
-const STAGES: &[Stage] = &[
-    ("install", install_survives_kill_9),
-    ("user data", user_data::assert_user_data_is_valid),
-    ("workload", assert_workload_runs),
-    ("agent key", access::assert_agent_key_opens_only_its_own_api),
-    ("authorized keys", super::recover::assert_authorized_keys_reach_existing_nodes),
-    ("failed change", failed_change_rolls_back),
-    ("change", change_survives_kill_9_and_restarts_only_its_component),
-    ("replace", replaced_master_rejoins),
-    ("backup and restore", restore_returns_to_the_backup),
-    ("destroy", TestCluster::destroy_ok),
+const SCENARIOS: &[Scenario] = &[
+    setup("install", &install_survives_kill_9),
+    scenario("user data", &user_data::assert_user_data_is_valid),
+    scenario("workload", &assert_workload_runs),
+    scenario("agent key", &access::assert_agent_key_opens_only_its_own_api),
+    scenario("authorized keys", &super::recover::assert_authorized_keys_reach_existing_nodes),
+    scenario("failed change", &failed_change_rolls_back),
+    scenario("change", &change_survives_kill_9_and_restarts_only_its_component).needs(&["failed change"]),
+    scenario("replace", &replaced_master_rejoins),
+    scenario("backup and restore", &restore_returns_to_the_backup),
+    teardown("destroy", &TestCluster::destroy_ok),
 ];
 
 #[test]
 fn cluster_with_three_masters_survives_its_whole_life_cycle() {
     let world = TestCluster::new("lifecycle", LARGE, LIMITS);
-    for (name, stage) in STAGES {
-        let started = Instant::now();
-        stage(&world);
-        print_uncaptured(format!("lifecycle: {name} took {:.0?}", started.elapsed()));
-    }
+    run_scenarios("lifecycle", &world, SCENARIOS);
 }
 
 fn install_survives_kill_9(world: &TestCluster) {

@@ -10,9 +10,12 @@ use serde_json::{Value, json};
 
 use super::http::{curl, curl_from, host_address, through_ingress};
 use super::workloads::{self, SYSTEM_IMAGE, await_event, await_page, fetch, start_pod, web_pod};
-use super::{Step, apply, await_log_line, printed, run_independent_steps};
+use super::{apply, await_log_line, printed};
 use crate::e2e::secret_leaks::ClusterSecrets;
-use crate::world::{APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, SMALL, TestCluster, poll_until};
+use crate::world::{
+    APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, SMALL, Scenario, TestCluster, poll_until, run_scenarios,
+    scenario,
+};
 
 const WEB: Option<&str> = Some("default/web");
 const MIRROR_PASSWORD: &str = "open-sesame-42";
@@ -22,17 +25,17 @@ const RESOLVER: &str = include_str!("basics/resolver.py");
 const UPLOAD_SCRIPT: &str = "busybox mkdir cgi-bin; \
     printf '#!/bin/sh\\nn=$(busybox wc -c); echo Content-Type: text/plain; echo; echo $n' >cgi-bin/size; busybox chmod +x cgi-bin/size";
 
-const STEPS: &[Step] = &[
-    ("LoadBalancer", load_balancer_answers_at_the_public_agent),
-    ("LoadBalancer for UDP", udp_flow_follows_the_endpoints),
-    ("Ingress", ingress_has_an_address_and_takes_a_slow_upload),
-    ("CertificateSigningRequest", approved_request_yields_a_working_certificate),
-    ("DNS and containerd", settings_of_dns_and_containerd_take_effect),
-    ("registry", images_are_limited_listed_and_deleted),
-    ("add-on", add_on_brings_what_its_chart_needs),
-    ("alerts", alerts_cover_pods_certificates_and_backups),
-    // This step turns a node off.
-    ("support bundle", support_bundle_has_no_secret_and_survives_a_dead_node),
+const SCENARIOS: &[Scenario] = &[
+    scenario("LoadBalancer", &load_balancer_answers_at_the_public_agent),
+    scenario("LoadBalancer for UDP", &udp_flow_follows_the_endpoints),
+    scenario("Ingress", &ingress_has_an_address_and_takes_a_slow_upload),
+    scenario("CertificateSigningRequest", &approved_request_yields_a_working_certificate),
+    scenario("DNS and containerd", &settings_of_dns_and_containerd_take_effect),
+    scenario("registry", &images_are_limited_listed_and_deleted).needs(&["DNS and containerd"]),
+    scenario("add-on", &add_on_brings_what_its_chart_needs),
+    scenario("alerts", &alerts_cover_pods_certificates_and_backups),
+    // This scenario turns a node off.
+    scenario("support bundle", &support_bundle_has_no_secret_and_survives_a_dead_node),
 ];
 
 #[test]
@@ -50,7 +53,7 @@ fn cluster_has_what_charts_expect() {
     start_pods(&world);
     expose(&world, "web", 8080);
 
-    run_independent_steps("basics", &world, STEPS);
+    run_scenarios("basics", &world, SCENARIOS);
     world.destroy_ok();
 }
 

@@ -7,8 +7,10 @@ use serde_json::{Value, json};
 
 use super::http::curl;
 use super::workloads::{self, SYSTEM_IMAGE};
-use super::{Step, apply, printed, run_steps};
-use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
+use super::{apply, printed};
+use crate::world::{
+    SETTLE_TIMEOUT, Scenario, TestCluster, poll_until, run_scenarios, scenario, setup, teardown,
+};
 
 const AGENT: &str = "agents-1";
 /// The name of the agent's Node differs from Castrum's name for it.
@@ -17,29 +19,29 @@ const NFT: &str = "/opt/castrum/active/netfilter/store/usr/sbin/nft";
 /// Twice the promised time, for a busy machine.
 const REPAIR_TIMEOUT: Duration = Duration::from_mins(1);
 
-const STEPS: &[Step] = &[
-    ("apply", apply),
-    ("deploy StatefulSet", workloads::deploy_store),
-    ("write to volume", workloads::write_to_volume),
-    ("claims", volumes_are_created_and_deleted_with_their_claims),
-    ("least privilege", credentials_reach_only_their_own_objects),
-    ("kernel drift", kernel_state_is_restored),
-    ("Node drift", labels_and_taints_are_restored),
-    ("deleted objects", deleted_objects_are_restored),
-    ("deleted files", deleted_plugins_and_pause_image_are_restored),
-    ("MTU", pod_mtu_follows_the_node),
-    ("no resolver", cluster_dns_needs_no_resolver),
-    ("forged packets", pod_cannot_forge_its_address_or_vxlan),
-    ("firewalls", dropped_traffic_is_diagnosed),
-    ("leftover CNI file", leftover_cni_file_is_named),
-    ("webhook for pods", blocking_webhook_is_named),
-    ("disk pressure", disk_pressure_is_a_fault),
-    ("full and cordoned node", full_and_cordoned_node_is_healthy),
-    ("reboot with a webhook", cluster_boots_while_a_webhook_refuses_writes),
-    ("changed objects", objects_are_replaced_and_pruned),
-    ("deleted Node", deleted_node_registers_again_with_its_volume),
-    ("lost volume", pod_does_not_start_on_a_lost_volume),
-    ("destroy", TestCluster::destroy_ok),
+const SCENARIOS: &[Scenario] = &[
+    setup("apply", &apply),
+    setup("deploy StatefulSet", &workloads::deploy_store),
+    setup("write to volume", &workloads::write_to_volume),
+    scenario("claims", &volumes_are_created_and_deleted_with_their_claims),
+    scenario("least privilege", &credentials_reach_only_their_own_objects),
+    scenario("kernel drift", &kernel_state_is_restored),
+    scenario("Node drift", &labels_and_taints_are_restored),
+    scenario("deleted objects", &deleted_objects_are_restored),
+    scenario("deleted files", &deleted_plugins_and_pause_image_are_restored),
+    scenario("MTU", &pod_mtu_follows_the_node),
+    scenario("no resolver", &cluster_dns_needs_no_resolver),
+    scenario("forged packets", &pod_cannot_forge_its_address_or_vxlan),
+    scenario("firewalls", &dropped_traffic_is_diagnosed),
+    scenario("leftover CNI file", &leftover_cni_file_is_named),
+    scenario("webhook for pods", &blocking_webhook_is_named),
+    scenario("disk pressure", &disk_pressure_is_a_fault),
+    scenario("full and cordoned node", &full_and_cordoned_node_is_healthy),
+    scenario("reboot with a webhook", &cluster_boots_while_a_webhook_refuses_writes),
+    scenario("changed objects", &objects_are_replaced_and_pruned),
+    scenario("deleted Node", &deleted_node_registers_again_with_its_volume),
+    scenario("lost volume", &pod_does_not_start_on_a_lost_volume),
+    teardown("destroy", &TestCluster::destroy_ok),
 ];
 
 #[test]
@@ -51,7 +53,7 @@ fn drift_is_repaired_and_faults_are_named() {
     for unused in ["admin-router", "alertmanager", "log-server", "node-exporter", "prometheus"] {
         world.set(&format!("stack.settings.{unused}.enabled"), json!(false));
     }
-    run_steps("controllers", &world, STEPS);
+    run_scenarios("controllers", &world, SCENARIOS);
 }
 
 fn await_healthy(world: &TestCluster) {

@@ -5,24 +5,27 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::workloads::SYSTEM_IMAGE;
-use super::{Step, apply, printed, run_steps};
-use crate::world::{RunningProcess, SETTLE_TIMEOUT, TestCluster, poll_until};
+use super::{apply, printed};
+use crate::world::{
+    RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, poll_until, run_scenarios, scenario, setup,
+    teardown,
+};
 
 const QUOTA: &str = "stack.settings.etcd.quotaBytes";
 
 #[test]
 fn faults_are_reported_and_do_not_block_their_repair() {
-    const STEPS: &[Step] = &[
-        ("apply", apply),
-        ("cordon", cordoned_node_is_healthy),
-        ("scaled to 0", scaled_down_deployment_is_reported_and_repaired),
-        ("deleted", watch_reports_and_repairs_a_deleted_deployment),
-        ("crash loop", crash_loop_is_reported_with_its_events),
-        ("blocked pods", apply_fails_if_its_release_blocks_new_pods),
-        ("webhook", releases_change_while_a_webhook_breaks_the_platform),
-        ("broad webhook", release_whose_webhook_blocks_all_writes_is_uninstalled),
-        ("NOSPACE", larger_quota_repairs_a_full_etcd),
-        ("destroy", TestCluster::destroy_ok),
+    const SCENARIOS: &[Scenario] = &[
+        setup("apply", &apply),
+        scenario("cordon", &cordoned_node_is_healthy),
+        scenario("scaled to 0", &scaled_down_deployment_is_reported_and_repaired),
+        scenario("deleted", &watch_reports_and_repairs_a_deleted_deployment),
+        scenario("crash loop", &crash_loop_is_reported_with_its_events),
+        scenario("blocked pods", &apply_fails_if_its_release_blocks_new_pods),
+        scenario("webhook", &releases_change_while_a_webhook_breaks_the_platform),
+        scenario("broad webhook", &release_whose_webhook_blocks_all_writes_is_uninstalled),
+        scenario("NOSPACE", &larger_quota_repairs_a_full_etcd),
+        teardown("destroy", &TestCluster::destroy_ok),
     ];
     let world = TestCluster::kubernetes("true-health", &[("masters", "master", 1)]);
     world.set("groups.masters.schedulable", json!(true));
@@ -48,7 +51,7 @@ fn faults_are_reported_and_do_not_block_their_repair() {
             json!({ "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "shop" }, "spec": spec }),
         ],
     );
-    run_steps("health", &world, STEPS);
+    run_scenarios("health", &world, SCENARIOS);
 }
 
 /// Adds a release of plain manifests to the blueprint, or changes its objects.

@@ -1,14 +1,17 @@
 //! Tests that existing hosts are checked before the claim, run Kubernetes behind their firewalls, and are returned as they were.
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use castrum_tests::print_uncaptured;
 use serde_json::json;
 
 use super::{printed, workloads};
-use crate::world::{APPLY_TIMEOUT, ExistingHosts, RunOutput, SMALL, TestCluster, poll_until};
+use crate::world::{
+    APPLY_TIMEOUT, ExistingHosts, RunOutput, SMALL, TestCluster, poll_until, run_scenarios, scenario, setup,
+    teardown,
+};
 
 /// An ordinary host with ufw.
 const MASTER: usize = 1;
@@ -47,25 +50,36 @@ find /var/lib/castrum /var/log -path /var/log/journal -prune -o -printf '%p %m\n
 fn existing_hosts_are_checked_and_returned_as_they_were() {
     let world = TestCluster::kubernetes("hosts", SMALL);
     let hosts = ExistingHosts::create(world.dir(), 3);
-    let step = |name: &str, run: fn(&TestCluster, &ExistingHosts)| {
-        print_uncaptured(format!("hosts: {name}"));
-        run(&world, &hosts);
-    };
-    step("setup", prepare);
-    step("unsuitable hosts", unsuitable_hosts_are_refused);
-    step("firewalls", printed_commands_open_the_firewalls);
-    let before = HOSTS.map(|host| state(&hosts, host));
+    let before = OnceCell::new();
 
-    step("workloads", workloads_run);
-    step("sysctls", sysctls_are_restored);
-    step("forwarding", prohibited_forwarding_is_named);
+    run_scenarios(
+        "hosts",
+        &world,
+        &[
+            setup("setup", &|world| prepare(world, &hosts)),
+            setup("unsuitable hosts", &|world| unsuitable_hosts_are_refused(world, &hosts)),
+            setup("firewalls", &|world| printed_commands_open_the_firewalls(world, &hosts)),
+            setup("workloads", &|world| {
+                before.get_or_init(|| HOSTS.map(|host| state(&hosts, host)));
+                workloads_run(world, &hosts);
+            }),
+            scenario("sysctls", &|_| sysctls_are_restored(&hosts)),
+            scenario("forwarding", &|world| prohibited_forwarding_is_named(world, &hosts)),
+            teardown("destroy", &|world| {
+                destroy_restores_the_hosts(world, &hosts, before.get().expect("a setup has run"));
+            }),
+        ],
+    );
+}
+
+fn destroy_restores_the_hosts(world: &TestCluster, hosts: &ExistingHosts, before: &[BTreeSet<String>; 3]) {
     world.destroy_ok();
 
     // The kernel deletes the links of a namespace, and systemd the session of a login, a moment later.
     poll_until(Duration::from_mins(1), "the hosts to be as they were", || {
         let mut differences = Vec::new();
-        for (host, before) in HOSTS.into_iter().zip(&before) {
-            let after = state(&hosts, host);
+        for (host, before) in HOSTS.into_iter().zip(before) {
+            let after = state(hosts, host);
             differences.extend(before.difference(&after).map(|fact| format!("rack-{host} lost {fact}")));
             differences.extend(after.difference(before).map(|fact| format!("rack-{host} gained {fact}")));
         }
@@ -215,7 +229,7 @@ fn workloads_run(world: &TestCluster, hosts: &ExistingHosts) {
     assert_eq!(HOSTS.map(|host| is_open(host, 10250)), [false; 3], "a kubelet is open to the outside");
 }
 
-fn sysctls_are_restored(_: &TestCluster, hosts: &ExistingHosts) {
+fn sysctls_are_restored(hosts: &ExistingHosts) {
     let names = "net.ipv4.ip_forward net.ipv4.tcp_keepalive_time";
     let change = "sysctl net.ipv4.ip_forward=0 net.ipv4.tcp_keepalive_time=77";
     hosts.exec(PUBLIC, change);

@@ -12,44 +12,21 @@ mod tenants;
 mod upgrade;
 pub(crate) mod workloads;
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::time::Instant;
+use crate::world::{RunOutput, SETTLE_TIMEOUT, TestCluster, poll_until, run_scenarios, scenario, setup};
 
-use castrum_tests::print_uncaptured;
-
-use crate::world::{RunOutput, SETTLE_TIMEOUT, TestCluster, poll_until};
-
-/// A named part of a test. Each step starts from the cluster that the previous one left.
+/// The name and the function of a scenario, for a list whose scenarios are all of one kind.
 pub(crate) type Step = (&'static str, fn(&TestCluster));
 
-/// Runs the steps in order and prints their durations. After a failure, prints the state of the cluster.
-pub(crate) fn run_steps(test: &str, world: &TestCluster, steps: &[Step]) {
-    let skipped = std::env::var("CASTRUM_SKIP_STEPS").unwrap_or_default();
-    for (name, step) in steps {
-        if skipped.split(',').any(|skipped| skipped == *name) {
-            print_uncaptured(format!("{test}: {name} SKIPPED"));
-            continue;
-        }
-
-        let started = Instant::now();
-        let result = catch_unwind(AssertUnwindSafe(|| step(world)));
-        let outcome = if result.is_ok() { "took" } else { "FAILED after" };
-        print_uncaptured(format!("{test}: {name} {outcome} {:.0?}", started.elapsed()));
-        if let Err(panic) = result {
-            for kinds in ["nodes,pods,persistentvolumes,endpointslices", "events"] {
-                let args = ["get", kinds, "--all-namespaces", "--output=wide", "--request-timeout=20s"];
-                eprintln!("{}", world.try_kubectl(&args).unwrap_or_else(|error| error));
-            }
-            resume_unwind(panic);
-        }
-    }
+/// Runs scenarios of which each needs all earlier ones.
+pub(crate) fn run_steps(label: &str, world: &TestCluster, steps: &[Step]) {
+    let scenarios: Vec<_> = steps.iter().map(|(name, run)| setup(name, run)).collect();
+    run_scenarios(label, world, &scenarios);
 }
 
-/// Like `run_steps`, for steps that do not depend on each other. A failure does not hide the later ones.
-pub(crate) fn run_independent_steps(test: &str, world: &TestCluster, steps: &[Step]) {
-    let fails = |step: &&Step| catch_unwind(AssertUnwindSafe(|| run_steps(test, world, &[**step]))).is_err();
-    let failed: Vec<_> = steps.iter().filter(fails).map(|(name, _)| name).collect();
-    assert!(failed.is_empty(), "these steps failed: {failed:?}");
+/// Runs scenarios of which none needs another.
+pub(crate) fn run_independent_steps(label: &str, world: &TestCluster, steps: &[Step]) {
+    let scenarios: Vec<_> = steps.iter().map(|(name, run)| scenario(name, run)).collect();
+    run_scenarios(label, world, &scenarios);
 }
 
 pub(crate) fn apply(world: &TestCluster) {

@@ -9,42 +9,42 @@ use serde_json::json;
 
 use super::http::{admin_certificate, curl, host_address};
 use super::workloads::{self, SYSTEM_IMAGE};
-use super::{
-    Step, apply, await_log_line, await_ready_nodes, printed, run_steps, second_apply_changes_nothing,
-};
+use super::{apply, await_log_line, await_ready_nodes, printed, second_apply_changes_nothing};
 use crate::e2e::backup::{backup_for, take_backup};
 use crate::e2e::recover::{UserSshKey, delete_local_state, recover};
-use crate::world::{SETTLE_TIMEOUT, SMALL, TestCluster, ok_if, poll_until};
+use crate::world::{
+    SETTLE_TIMEOUT, SMALL, Scenario, TestCluster, ok_if, poll_until, run_scenarios, scenario, setup, teardown,
+};
 
 /// Exit code of a rollout that stopped at a failed health check.
 const HEALTH: i32 = 23;
 /// The upstream DNS server's answer to every question.
 const UPSTREAM_ANSWER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 53);
 
-const STEPS: &[Step] = &[
-    ("apply", apply),
-    ("deploy app", workloads::deploy_app),
-    ("webhook for Ingresses", |world| workloads::add_failing_webhook(world, &["ingresses"])),
-    ("deploy StatefulSet", workloads::deploy_store),
-    ("write to volume", workloads::write_to_volume),
-    ("scale up and down", removed_node_is_gone_but_its_logs_remain),
-    ("CronJob", cron_job_runs),
-    ("label change", label_change_restarts_nothing),
-    ("DNS forwarding", outside_names_are_forwarded),
-    ("host settings", pods_follow_the_host_settings),
-    ("bad flag", bad_flag_rolls_back),
-    ("alert", alert_reaches_a_webhook),
-    ("backup and restore", restore_returns_to_the_backup),
-    ("key rotation", rotation_keeps_secrets_and_revokes_kubeconfigs),
-    ("power cut", cluster_returns_after_a_power_cut),
-    ("recover", recovered_cluster_accepts_a_new_node),
-    ("second apply", second_apply_changes_nothing),
-    ("destroy", TestCluster::destroy_ok),
+const SCENARIOS: &[Scenario] = &[
+    setup("apply", &apply),
+    setup("deploy app", &workloads::deploy_app),
+    setup("webhook for Ingresses", &|world| workloads::add_failing_webhook(world, &["ingresses"])),
+    setup("deploy StatefulSet", &workloads::deploy_store),
+    setup("write to volume", &workloads::write_to_volume),
+    scenario("scale up and down", &removed_node_is_gone_but_its_logs_remain),
+    scenario("CronJob", &cron_job_runs),
+    scenario("label change", &label_change_restarts_nothing),
+    scenario("DNS forwarding", &outside_names_are_forwarded),
+    scenario("host settings", &pods_follow_the_host_settings).needs(&["DNS forwarding"]),
+    scenario("bad flag", &bad_flag_rolls_back),
+    scenario("alert", &alert_reaches_a_webhook),
+    scenario("backup and restore", &restore_returns_to_the_backup),
+    scenario("key rotation", &rotation_keeps_secrets_and_revokes_kubeconfigs),
+    scenario("power cut", &cluster_returns_after_a_power_cut),
+    scenario("recover", &recovered_cluster_accepts_a_new_node),
+    scenario("second apply", &second_apply_changes_nothing),
+    teardown("destroy", &TestCluster::destroy_ok),
 ];
 
 #[test]
 fn cluster_survives_its_whole_life_cycle() {
-    run_steps("operations", &TestCluster::kubernetes("operations", SMALL), STEPS);
+    run_scenarios("operations", &TestCluster::kubernetes("operations", SMALL), SCENARIOS);
 }
 
 fn scale_agents(world: &TestCluster, count: usize) {

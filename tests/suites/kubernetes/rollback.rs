@@ -4,9 +4,9 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::{Step, apply, printed, run_steps, second_apply_changes_nothing};
+use super::{apply, printed, second_apply_changes_nothing};
 use crate::volumes::assert_keeps_acknowledged_rows;
-use crate::world::TestCluster;
+use crate::world::{Scenario, TestCluster, run_scenarios, scenario, setup, teardown};
 
 const OLD: &str = "1.33.4";
 const NEW: &str = "1.34.3";
@@ -15,13 +15,13 @@ const BETA: &str = "admissionregistration.k8s.io/v1beta1";
 
 #[test]
 fn minor_upgrade_is_undone_without_losing_a_write() {
-    const STEPS: &[Step] = &[
-        ("apply", apply),
-        ("removed APIs", plan_names_the_users_of_removed_apis),
-        ("by hand", |world| assert_keeps_acknowledged_rows(world, || upgrade_and_roll_back(world))),
-        ("automatically", failing_scheduler_undoes_the_upgrade),
-        ("second apply", second_apply_changes_nothing),
-        ("destroy", TestCluster::destroy_ok),
+    const SCENARIOS: &[Scenario] = &[
+        setup("apply", &apply),
+        setup("removed APIs", &plan_names_the_users_of_removed_apis),
+        scenario("by hand", &|world| assert_keeps_acknowledged_rows(world, || upgrade_and_roll_back(world))),
+        scenario("automatically", &failing_scheduler_undoes_the_upgrade),
+        scenario("second apply", &second_apply_changes_nothing).needs(&["automatically"]),
+        teardown("destroy", &TestCluster::destroy_ok),
     ];
     let world = TestCluster::kubernetes("rollback", &[("masters", "master", 1), ("agents", "agent", 1)]);
     for unused in ["admin-router", "alertmanager", "log-server", "node-exporter", "prometheus"] {
@@ -43,7 +43,7 @@ fn minor_upgrade_is_undone_without_losing_a_write() {
         "software",
         json!({ "db": { "chart": "castrum/postgresql" }, "legacy": { "manifests": "./legacy" } }),
     );
-    run_steps("rollback", &world, STEPS);
+    run_scenarios("rollback", &world, SCENARIOS);
 }
 
 /// Asserts the version of the API server's program. It must behave like the old version, which the kubelets must still run.

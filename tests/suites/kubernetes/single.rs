@@ -7,8 +7,11 @@ use serde_json::{Value, json};
 
 use super::http::{create_server_certificate, curl, curl_from, host_address};
 use super::workloads::{self, SYSTEM_IMAGE, await_page, fetch, start_pod, web_pod};
-use super::{Step, apply, await_ready_nodes, printed, run_steps};
-use crate::world::{RunningProcess, SETTLE_TIMEOUT, TestCluster, poll_until};
+use super::{apply, await_ready_nodes, printed};
+use crate::world::{
+    RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, poll_until, run_scenarios, scenario, setup,
+    teardown,
+};
 
 const ISSUER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/suites/kubernetes/issuer.mjs");
 
@@ -20,33 +23,34 @@ fn single_master(name: &str) -> TestCluster {
 
 #[test]
 fn one_machine_is_a_cluster_with_oidc_login() {
-    const STEPS: &[Step] = &[
-        ("apply", apply),
-        ("deploy app", workloads::deploy_app),
-        ("deploy StatefulSet", workloads::deploy_store),
-        ("Job, DNS and Service", |world| workloads::assert_service_answers(world, "client")),
-        ("write to volume", workloads::write_to_volume),
-        ("OIDC", oidc_user_has_the_rights_of_their_group),
-        ("destroy", TestCluster::destroy_ok),
+    const SCENARIOS: &[Scenario] = &[
+        setup("apply", &apply),
+        scenario("deploy app", &workloads::deploy_app),
+        scenario("deploy StatefulSet", &workloads::deploy_store),
+        scenario("Job, DNS and Service", &|world| workloads::assert_service_answers(world, "client"))
+            .needs(&["deploy app"]),
+        scenario("write to volume", &workloads::write_to_volume).needs(&["deploy StatefulSet"]),
+        scenario("OIDC", &oidc_user_has_the_rights_of_their_group),
+        teardown("destroy", &TestCluster::destroy_ok),
     ];
-    run_steps("single", &single_master("single"), STEPS);
+    run_scenarios("single", &single_master("single"), SCENARIOS);
 }
 
 #[test]
 fn backend_none_leaves_the_pod_network_to_the_user() {
-    const STEPS: &[Step] = &[
-        ("apply", apply_reports_the_unready_node),
-        ("no network", node_waits_for_a_network_provider),
-        ("own network", pod_uses_the_installed_network),
-        ("healthy", apply),
-        ("metadata", metadata_service_needs_an_exception),
-        ("destroy", TestCluster::destroy_ok),
+    const SCENARIOS: &[Scenario] = &[
+        setup("apply", &apply_reports_the_unready_node),
+        scenario("no network", &node_waits_for_a_network_provider),
+        setup("own network", &pod_uses_the_installed_network),
+        setup("healthy", &apply),
+        scenario("metadata", &metadata_service_needs_an_exception),
+        teardown("destroy", &TestCluster::destroy_ok),
     ];
     let world = single_master("no-network");
     world.set("stack.settings.security.namespaces.default.level", json!("privileged"));
     world.set("stack.settings.security.namespaces.trusted.metadata", json!(true));
     world.set("stack.settings.pod-network.backend", json!("none"));
-    run_steps("single", &world, STEPS);
+    run_scenarios("single", &world, SCENARIOS);
 }
 
 fn oidc_user_has_the_rights_of_their_group(world: &TestCluster) {

@@ -16,8 +16,8 @@ use castrum_tests::print_uncaptured;
 use serde_json::json;
 
 use super::http::{admin_certificate, curl};
-use super::{Step, apply, await_ready_nodes, printed, run_steps, second_apply_changes_nothing, workloads};
-use crate::world::TestCluster;
+use super::{apply, await_ready_nodes, printed, second_apply_changes_nothing, workloads};
+use crate::world::{Scenario, TestCluster, run_scenarios, scenario, setup, teardown};
 
 const GROUPS: &[(&str, &str, u32)] =
     &[("masters", "master", 1), ("agents", "agent", 2), ("public", "public-agent", 1)];
@@ -32,32 +32,32 @@ const NEWEST: &str = "1.34.3";
 const REFUSED: i32 = 24;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-const STEPS: &[Step] = &[
-    ("apply", apply),
-    ("deploy StatefulSet", workloads::deploy_store),
-    ("write to volume", workloads::write_to_volume),
-    ("push image", workloads::push_image),
-    ("skipped minor version", |world| assert_version_is_refused(world, NEWEST)),
-    ("upgrade with one master", |world| upgrade(world, PREVIOUS, world.nodes().len())),
-    ("downgrade", |world| assert_version_is_refused(world, OLDEST)),
-    ("three masters", grow_to_three_masters_with_a_virtual_address),
-    ("deploy app", workloads::deploy_app),
-    ("webhook for Ingresses", |world| workloads::add_failing_webhook(world, &["ingresses"])),
-    ("disruption budget", |world| workloads::add_disruption_budget(world, 1)),
-    ("Ingress", workloads::await_ingress),
-    ("upgrade under load", upgrade_follows_the_version_skew_policy),
-    ("replace a master under load", replace_the_master_with_the_virtual_address),
-    ("volume", workloads::assert_volume_has_data),
-    ("replicated image", every_master_has_the_image),
-    ("second apply", second_apply_changes_nothing),
-    ("destroy", TestCluster::destroy_ok),
+const SCENARIOS: &[Scenario] = &[
+    setup("apply", &apply),
+    setup("deploy StatefulSet", &workloads::deploy_store),
+    setup("write to volume", &workloads::write_to_volume),
+    setup("push image", &workloads::push_image),
+    scenario("skipped minor version", &|world| assert_version_is_refused(world, NEWEST)),
+    setup("upgrade with one master", &|world| upgrade(world, PREVIOUS, world.nodes().len())),
+    scenario("downgrade", &|world| assert_version_is_refused(world, OLDEST)),
+    setup("three masters", &grow_to_three_masters_with_a_virtual_address),
+    setup("deploy app", &workloads::deploy_app),
+    setup("webhook for Ingresses", &|world| workloads::add_failing_webhook(world, &["ingresses"])),
+    setup("disruption budget", &|world| workloads::add_disruption_budget(world, 1)),
+    setup("Ingress", &workloads::await_ingress),
+    scenario("upgrade under load", &upgrade_follows_the_version_skew_policy),
+    scenario("replace a master under load", &replace_the_master_with_the_virtual_address),
+    scenario("volume", &workloads::assert_volume_has_data).needs(&["upgrade under load"]),
+    scenario("replicated image", &every_master_has_the_image).needs(&["replace a master under load"]),
+    scenario("second apply", &second_apply_changes_nothing),
+    teardown("destroy", &TestCluster::destroy_ok),
 ];
 
 #[test]
 fn service_stays_available_during_an_upgrade_and_a_master_replacement() {
     let world = TestCluster::kubernetes("upgrade", GROUPS);
     world.set("stack.version", json!(OLDEST));
-    run_steps("upgrade", &world, STEPS);
+    run_scenarios("upgrade", &world, SCENARIOS);
 }
 
 fn every_master_has_the_image(world: &TestCluster) {

@@ -2,22 +2,25 @@
 
 use super::{decommission, hooks};
 use crate::e2e::killed::{KillPoint, kill_when};
-use crate::kubernetes::{Step, await_ready_nodes, printed, run_steps, workloads};
-use crate::world::{SMALL, TestCluster, is_component_phase, is_event, is_node_event, is_step_event};
+use crate::kubernetes::{await_ready_nodes, printed, workloads};
+use crate::world::{
+    SMALL, Scenario, TestCluster, is_component_phase, is_event, is_node_event, is_step_event, run_scenarios,
+    scenario, setup, teardown,
+};
 
 /// Exit codes for a failed health check and for a partial success.
 const HEALTH: i32 = 23;
 const PARTIAL: i32 = 30;
 
-const STEPS: &[Step] = &[
-    ("killed install", killed_install_is_completed_by_the_next_apply),
-    ("deploy app", workloads::deploy_app),
-    ("Ingress", workloads::await_ingress),
-    ("full disks", full_disk_is_named_and_the_node_keeps_running),
-    ("scale down", decommission::removed_node_is_drained_and_forgotten),
-    ("replace", decommission::replaced_and_lost_nodes_register_again),
-    ("hooks", hooks::hooks_can_veto_a_change_and_a_removal),
-    ("destroy", TestCluster::destroy_ok),
+const SCENARIOS: &[Scenario] = &[
+    setup("killed install", &killed_install_is_completed_by_the_next_apply),
+    setup("deploy app", &workloads::deploy_app),
+    setup("Ingress", &workloads::await_ingress),
+    scenario("full disks", &full_disk_is_named_and_the_node_keeps_running),
+    scenario("scale down", &decommission::removed_node_is_drained_and_forgotten),
+    scenario("replace", &decommission::replaced_and_lost_nodes_register_again),
+    scenario("hooks", &hooks::hooks_can_veto_a_change_and_a_removal),
+    teardown("destroy", &TestCluster::destroy_ok),
 ];
 
 /// Kill points in run order, so that each can still be reached after the previous kill.
@@ -47,7 +50,7 @@ fn cluster_survives_kills_full_disks_and_lost_nodes() {
     // A running kubelet takes the shrunken disk for that of its images, and would evict pods for the rest of the test.
     world.configure_stack("settings: { kubelet: { config: { evictionHard: { imagefs.available: '0%' } } } }");
     hooks::declare(&world);
-    run_steps("interruptions", &world, STEPS);
+    run_scenarios("interruptions", &world, SCENARIOS);
 }
 
 fn killed_install_is_completed_by_the_next_apply(world: &TestCluster) {

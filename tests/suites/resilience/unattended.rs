@@ -6,20 +6,21 @@ use crate::e2e::access::assert_admin_certificate_opens_the_router;
 use crate::e2e::backup::assert_no_scratch_left;
 use crate::e2e::keys::{assert_expired_certificates_are_renewed, backdate_certificate};
 use crate::e2e::watch::await_output;
-use crate::kubernetes::{Step, apply, run_steps, workloads};
-use crate::world::{APPLY_TIMEOUT, TestCluster};
+use crate::kubernetes::{apply, workloads};
+use crate::world::{APPLY_TIMEOUT, Scenario, TestCluster, run_scenarios, scenario, setup, teardown};
 
-const STEPS: &[Step] = &[
-    ("apply", apply),
-    ("deploy app", workloads::deploy_app),
-    ("admin certificate", assert_admin_certificate_opens_the_router),
-    ("expired certificates", assert_expired_certificates_are_renewed),
-    ("second apply", TestCluster::assert_converged),
-    ("watch", watch_repairs_the_cluster_and_leaves_an_edit_alone),
-    ("backup cleanup", assert_no_scratch_left),
-    ("Job, DNS and Service", |world| workloads::assert_service_answers(world, "client")),
-    ("deleted master", deleted_only_master_is_diagnosed),
-    ("destroy", TestCluster::destroy_ok),
+const SCENARIOS: &[Scenario] = &[
+    setup("apply", &apply),
+    scenario("deploy app", &workloads::deploy_app),
+    scenario("admin certificate", &assert_admin_certificate_opens_the_router),
+    scenario("expired certificates", &assert_expired_certificates_are_renewed),
+    scenario("second apply", &TestCluster::assert_converged).needs(&["expired certificates"]),
+    scenario("watch", &watch_repairs_the_cluster_and_leaves_an_edit_alone),
+    scenario("backup cleanup", &assert_no_scratch_left).needs(&["watch"]),
+    scenario("Job, DNS and Service", &|world| workloads::assert_service_answers(world, "client"))
+        .needs(&["deploy app"]),
+    scenario("deleted master", &deleted_only_master_is_diagnosed),
+    teardown("destroy", &TestCluster::destroy_ok),
 ];
 
 #[test]
@@ -27,7 +28,7 @@ fn neglected_cluster_is_repaired() {
     let world = TestCluster::new("unattended", &[("masters", "master", 1), ("agents", "agent", 1)], "");
     world.use_kubernetes();
     world.edit("heartbeat: 2m", "heartbeat: 30s, drain: 15s");
-    run_steps("unattended", &world, STEPS);
+    run_scenarios("unattended", &world, SCENARIOS);
 }
 
 fn watch_repairs_the_cluster_and_leaves_an_edit_alone(world: &TestCluster) {

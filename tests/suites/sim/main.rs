@@ -42,5 +42,6 @@ mod safety;
 mod scale_out;
 mod shellcheck;
 mod small_groups;
+mod suite_runner;
 mod upgrade_order;
 mod waits;

@@ -12,32 +12,41 @@ use serde_json::{Value, json};
 use self::isolation::TLS_SECRET;
 use crate::kubernetes::http::{create_server_certificate, curl};
 use crate::kubernetes::workloads::{self, SECRET, SECRET_VALUE};
-use crate::kubernetes::{Step, await_log_line, printed, run_steps, second_apply_changes_nothing};
-use crate::world::{APPLY_TIMEOUT, SETTLE_TIMEOUT, SMALL, TestCluster, poll_until};
+use crate::kubernetes::{await_log_line, printed, second_apply_changes_nothing};
+use crate::world::{
+    APPLY_TIMEOUT, SETTLE_TIMEOUT, SMALL, Scenario, TestCluster, poll_until, run_scenarios, scenario, setup,
+    teardown,
+};
 
 const PUSHED_LINE: &str = "from the pushed image";
 
-const STEPS: &[Step] = &[
-    ("apply", apply_warns_if_limits_are_not_enforced),
-    ("second apply", second_apply_changes_nothing),
-    ("labels and taints", nodes_are_ready_with_labels_and_taints),
-    ("deploy app", workloads::deploy_app),
-    ("deploy StatefulSet", workloads::deploy_store),
-    ("pushed image", pushed_image_runs),
-    ("Job, DNS and Service", |world| workloads::assert_service_answers(world, "client")),
-    ("Ingress", workloads::await_ingress),
-    ("Ingress with TLS", ingress_serves_the_certificate_that_it_names),
-    ("volume", volume_survives_a_pod_restart),
-    ("user", user_has_only_the_declared_rights),
-    ("Secrets", secret_is_encrypted_and_audited),
-    ("root on the public agent", isolation::root_on_the_public_agent_gains_nothing),
-    ("anonymous access", isolation::only_health_and_ingress_answer_without_credentials),
-    ("CIS benchmark", cis::published_results_are_true),
-    ("metrics", all_prometheus_targets_are_up),
-    ("logs", |world| await_log_line(world, &["--namespace", "default", "--pod", "pushed"], PUSHED_LINE)),
-    ("software", app_serves_rows_that_jobs_wrote),
-    ("blocked drain", drain_names_the_blocking_budget),
-    ("destroy", TestCluster::destroy_ok),
+const SCENARIOS: &[Scenario] = &[
+    setup("apply", &apply_warns_if_limits_are_not_enforced),
+    scenario("second apply", &second_apply_changes_nothing),
+    scenario("labels and taints", &nodes_are_ready_with_labels_and_taints),
+    scenario("deploy app", &workloads::deploy_app),
+    scenario("deploy StatefulSet", &workloads::deploy_store),
+    scenario("pushed image", &pushed_image_runs),
+    scenario("Job, DNS and Service", &|world| workloads::assert_service_answers(world, "client"))
+        .needs(&["deploy app"]),
+    scenario("Ingress", &workloads::await_ingress).needs(&["deploy app"]),
+    scenario("Ingress with TLS", &ingress_serves_the_certificate_that_it_names).needs(&["deploy app"]),
+    scenario("volume", &volume_survives_a_pod_restart).needs(&["deploy StatefulSet"]),
+    scenario("user", &user_has_only_the_declared_rights),
+    scenario("Secrets", &secret_is_encrypted_and_audited).needs(&["deploy StatefulSet"]),
+    scenario("root on the public agent", &isolation::root_on_the_public_agent_gains_nothing)
+        .needs(&["deploy StatefulSet", "Ingress with TLS"]),
+    scenario("anonymous access", &isolation::only_health_and_ingress_answer_without_credentials)
+        .needs(&["Ingress"]),
+    scenario("CIS benchmark", &cis::published_results_are_true),
+    scenario("metrics", &all_prometheus_targets_are_up),
+    scenario("logs", &|world| {
+        await_log_line(world, &["--namespace", "default", "--pod", "pushed"], PUSHED_LINE);
+    })
+    .needs(&["pushed image"]),
+    scenario("software", &app_serves_rows_that_jobs_wrote),
+    scenario("blocked drain", &drain_names_the_blocking_budget).needs(&["deploy app"]),
+    teardown("destroy", &TestCluster::destroy_ok),
 ];
 
 #[test]
@@ -49,7 +58,7 @@ fn every_platform_category_works() {
     world.set("stack.settings.rbac.users.alice", alice);
     world.set("stack.settings.rbac.groups.dev.roles", json!([{ "role": "view", "namespace": "default" }]));
     world.set("software", software());
-    run_steps("smoke", &world, STEPS);
+    run_scenarios("smoke", &world, SCENARIOS);
 }
 
 /// A database, a one-off job and a scheduled job that write to it, and an app that reads from it.

@@ -15,8 +15,11 @@ use castrum_software::helm;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::{Value, json};
 
-use super::{Step, printed, run_steps};
-use crate::world::{APPLY_TIMEOUT, RunningProcess, TestCluster, block_on, ok_if, poll_until};
+use super::printed;
+use crate::world::{
+    APPLY_TIMEOUT, RunningProcess, Scenario, TestCluster, block_on, ok_if, poll_until, run_scenarios,
+    scenario, setup, teardown,
+};
 
 const CREATE: [&str; 6] = ["bundle", "create", "--key", "key", "--out", "bundle.tar"];
 const APPLY: [&str; 4] = ["apply", "--yes", "--bundle", "bundle.tar"];
@@ -36,12 +39,12 @@ for key in key other; do ssh-keygen -q -t ed25519 -N '' -f $key; done
 
 #[test]
 fn bundle_installs_everything_without_a_network() {
-    const OFFLINE: &[Step] = &[
-        ("changed byte", changed_byte_is_refused),
-        ("unknown signer", unknown_signer_is_refused),
-        ("missing parts", bundle_must_cover_the_blueprint),
-        ("apply", pods_run),
-        ("second apply", |world| {
+    const SCENARIOS: &[Scenario] = &[
+        scenario("changed byte", &changed_byte_is_refused),
+        scenario("unknown signer", &unknown_signer_is_refused),
+        scenario("missing parts", &bundle_must_cover_the_blueprint),
+        setup("apply", &pods_run),
+        scenario("second apply", &|world| {
             world.run_ok(&["plan", "--detailed-exitcode", "--bundle", "bundle.tar"]);
             world.run_ok(&APPLY);
             assert_eq!(
@@ -50,7 +53,7 @@ fn bundle_installs_everything_without_a_network() {
                 "a second apply changed something"
             );
         }),
-        ("destroy", TestCluster::destroy_ok),
+        teardown("destroy", &TestCluster::destroy_ok),
     ];
     let mut world = TestCluster::kubernetes("bundle", &[("masters", "master", 1)]);
     world.set("groups.masters.schedulable", json!(true));
@@ -61,7 +64,7 @@ fn bundle_installs_everything_without_a_network() {
     // The thread owns the cluster, so that the cleanup after a failure also runs in the namespace.
     let offline = std::thread::spawn(move || {
         enter_empty_network_namespace(&world);
-        run_steps("bundle", &world, OFFLINE);
+        run_scenarios("bundle", &world, SCENARIOS);
     });
     offline.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
 }

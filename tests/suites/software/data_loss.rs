@@ -3,27 +3,28 @@
 use serde_json::{Value, json};
 
 use super::releases::write;
-use super::{Step, install, printed, run_steps};
-use crate::world::{APPLY_TIMEOUT, RunOutput, TestCluster};
+use super::{install, printed};
+use crate::world::{APPLY_TIMEOUT, RunOutput, Scenario, TestCluster, run_scenarios, scenario, teardown};
 
 const IMAGE: &str = "castrum.internal/system:1";
 const REFUSED: i32 = 24;
 
 #[test]
 fn no_data_is_deleted_without_consent() {
-    const STEPS: &[Step] = &[
-        ("retention policy", retention_policy_needs_consent),
-        ("template error", template_error_stops_the_run_before_an_uninstall),
-        ("unforeseen deletion", claim_that_no_plan_named_keeps_its_data),
-        ("late claim", node_that_got_a_volume_after_approval_is_not_deleted),
-        ("renamed group", database_is_backed_up_before_its_node_is_deleted),
-        ("destroy", TestCluster::destroy_ok),
+    const SCENARIOS: &[Scenario] = &[
+        scenario("retention policy", &retention_policy_needs_consent),
+        scenario("template error", &template_error_stops_the_run_before_an_uninstall),
+        scenario("unforeseen deletion", &claim_that_no_plan_named_keeps_its_data).needs(&["template error"]),
+        scenario("late claim", &node_that_got_a_volume_after_approval_is_not_deleted)
+            .needs(&["unforeseen deletion"]),
+        scenario("renamed group", &database_is_backed_up_before_its_node_is_deleted),
+        teardown("destroy", &TestCluster::destroy_ok).needs(&["retention policy"]),
     ];
     let world = TestCluster::kubernetes("data-loss", &[("masters", "master", 1), ("agents", "agent", 1)]);
     for unused in ["admin-router", "alertmanager", "log-server", "node-exporter", "prometheus"] {
         world.set(&format!("stack.settings.{unused}.enabled"), json!(false));
     }
-    run_steps("data loss", &world, STEPS);
+    run_scenarios("data_loss", &world, SCENARIOS);
 }
 
 /// Each pod adds a line to a file in its volume when it starts.

@@ -7,7 +7,7 @@ mod ui;
 
 use serde_json::Value;
 
-use crate::kubernetes::{Step, printed, run_steps};
+use crate::kubernetes::printed;
 use crate::world::TestCluster;
 
 /// Makes `entries` the blueprint's whole `software` section, and applies it.

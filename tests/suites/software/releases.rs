@@ -10,41 +10,45 @@ use castrum_software::helm;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use super::{Step, install, printed, run_steps};
+use super::{install, printed};
 use crate::e2e::watch::await_output;
+use crate::volumes::disable_monitoring;
 use crate::world::{
-    APPLY_TIMEOUT, Partition, RunOutput, RunningProcess, SETTLE_TIMEOUT, TestCluster, block_on, ok_if,
-    poll_until,
+    APPLY_TIMEOUT, Partition, RunOutput, RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, block_on,
+    ok_if, poll_until, run_scenarios, scenario, setup, teardown,
 };
 
 const IMAGE: &str = "castrum.internal/system:1";
 const TOKEN: &str = "token-that-must-stay-secret";
 
-const STEPS: &[Step] = &[
-    ("template error on a new cluster", template_error_creates_no_machine),
-    ("manifests and drift", deleted_object_is_planned_and_repaired),
-    ("moved object", object_that_was_handed_over_is_not_deleted),
-    ("edits by hand", edits_by_hand_are_shown_and_reverted),
-    ("values files, secrets and notes", upgrade_shows_its_diff_without_secrets),
-    ("adoption", foreign_release_is_adopted_on_request),
-    ("client-side apply without waiting", chart_for_helm_3_installs_without_waiting),
-    ("repository, upgrade and rollback", chart_stays_pinned_until_upgrade),
-    ("CRDs of others", chart_changes_only_its_own_crds),
-    ("failed upgrade", failed_release_is_explained_and_rolled_back),
-    ("killed install", killed_install_is_completed),
-    ("operation of someone else", pending_operation_from_elsewhere_is_left_alone),
-    ("volumes", volumes_are_deleted_only_on_request),
-    ("generated password", generated_password_stays_with_the_volume),
-    ("unused claim", unused_claim_is_explained_and_installs_once_mounted),
-    ("tunnel", releases_are_installed_through_ssh),
-    ("destroy", TestCluster::destroy_ok),
+const SCENARIOS: &[Scenario] = &[
+    scenario("template error on a new cluster", &template_error_creates_no_machine),
+    setup("manifests and drift", &deleted_object_is_planned_and_repaired),
+    scenario("moved object", &object_that_was_handed_over_is_not_deleted),
+    scenario("edits by hand", &edits_by_hand_are_shown_and_reverted),
+    scenario("values files, secrets and notes", &upgrade_shows_its_diff_without_secrets)
+        .needs(&["edits by hand"]),
+    scenario("adoption", &foreign_release_is_adopted_on_request),
+    scenario("client-side apply without waiting", &chart_for_helm_3_installs_without_waiting),
+    scenario("repository, upgrade and rollback", &chart_stays_pinned_until_upgrade),
+    scenario("CRDs of others", &chart_changes_only_its_own_crds).needs(&["repository, upgrade and rollback"]),
+    scenario("failed upgrade", &failed_release_is_explained_and_rolled_back),
+    scenario("killed install", &killed_install_is_completed),
+    scenario("operation of someone else", &pending_operation_from_elsewhere_is_left_alone)
+        .needs(&["killed install"]),
+    scenario("volumes", &volumes_are_deleted_only_on_request),
+    scenario("generated password", &generated_password_stays_with_the_volume),
+    scenario("unused claim", &unused_claim_is_explained_and_installs_once_mounted),
+    scenario("tunnel", &releases_are_installed_through_ssh),
+    teardown("destroy", &TestCluster::destroy_ok),
 ];
 
 #[test]
 fn releases_follow_the_blueprint() {
     let world = TestCluster::kubernetes("releases", &[("masters", "master", 1)]);
     world.set("groups.masters.schedulable", json!(true));
-    run_steps("releases", &world, STEPS);
+    disable_monitoring(&world);
+    run_scenarios("releases", &world, SCENARIOS);
 }
 
 pub(super) fn write(world: &TestCluster, path: &str, text: &str) {

@@ -27,9 +27,9 @@ fn upstream_releases_upgrade_a_packaged_cluster_and_create_a_new_one() {
         ("volume", workloads::assert_volume_has_data),
         ("destroy", TestCluster::destroy_ok),
         ("new cluster", apply),
-        ("deploy app", workloads::deploy_app),
-        ("workloads", assert_workloads_run_on_containerd_2),
-        ("destroy", TestCluster::destroy_ok),
+        ("new app", workloads::deploy_app),
+        ("new workloads", assert_workloads_run_on_containerd_2),
+        ("second destroy", TestCluster::destroy_ok),
     ];
     let world =
         TestCluster::kubernetes("upstream", &[("masters", "master", 1), ("public", "public-agent", 1)]);

@@ -10,8 +10,11 @@ use super::{
     run_files_script_in,
 };
 use crate::e2e::team::s3::S3Emulator;
-use crate::kubernetes::{Step, apply, printed, run_steps, workloads};
-use crate::world::{ExistingHosts, RunningProcess, SETTLE_TIMEOUT, TestCluster, ok_if, poll_until};
+use crate::kubernetes::{apply, printed, workloads};
+use crate::world::{
+    ExistingHosts, RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, ok_if, poll_until, run_scenarios,
+    scenario, setup,
+};
 
 /// The directory for the backups that do not go to the bucket.
 const DIRECTORY: &str = "kept";
@@ -19,17 +22,18 @@ const IMAGE: &str = "registry.castrum.internal/team/test:1";
 
 #[test]
 fn data_returns_from_backups() {
-    const STEPS: &[Step] = &[
-        ("install", install_workloads),
-        ("incremental", second_backup_adds_almost_nothing),
-        ("stopped pod", stopped_pod_returns_even_if_the_cli_is_killed),
-        ("restore", claims_are_restored_in_place_and_under_another_name),
-        ("deleted claim", deleted_claim_is_protected_while_its_pod_runs),
-        ("damage", damaged_backup_overwrites_nothing),
-        ("release", release_is_restored_under_another_name),
-        ("lost volume", release_is_restored_after_the_loss_of_its_volume),
-        ("overdue", status_warns_of_an_overdue_backup),
-        ("rebuild", lost_cluster_is_rebuilt_on_another_provider),
+    const SCENARIOS: &[Scenario] = &[
+        setup("install", &install_workloads),
+        scenario("incremental", &second_backup_adds_almost_nothing),
+        scenario("stopped pod", &stopped_pod_returns_even_if_the_cli_is_killed),
+        scenario("restore", &claims_are_restored_in_place_and_under_another_name).needs(&["stopped pod"]),
+        scenario("deleted claim", &deleted_claim_is_protected_while_its_pod_runs),
+        scenario("damage", &damaged_backup_overwrites_nothing).needs(&["stopped pod"]),
+        scenario("release", &release_is_restored_under_another_name).needs(&["incremental"]),
+        scenario("lost volume", &release_is_restored_after_the_loss_of_its_volume).needs(&["release"]),
+        scenario("overdue", &status_warns_of_an_overdue_backup),
+        scenario("rebuild", &lost_cluster_is_rebuilt_on_another_provider)
+            .needs(&["restore", "release", "overdue"]),
     ];
     let s3 = S3Emulator::start();
     let mut world = TestCluster::kubernetes("backups", &[("masters", "master", 1), ("agents", "agent", 1)]);
@@ -39,7 +43,7 @@ fn data_returns_from_backups() {
     for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "CASTRUM_KEYRING_PASSPHRASE"] {
         world.environment.insert(name.to_owned(), "known-to-the-whole-team".to_owned());
     }
-    run_steps("backups", &world, STEPS);
+    run_scenarios("backups", &world, SCENARIOS);
 }
 
 fn sql(world: &TestCluster, release: &str, statement: &str) -> String {

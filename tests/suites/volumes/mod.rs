@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::kubernetes::{Step, apply, await_ready_nodes, printed, run_steps};
+use crate::kubernetes::{apply, await_ready_nodes, printed};
 use crate::world::{
-    APPLY_TIMEOUT, Partition, RunOutput, RunningProcess, SETTLE_TIMEOUT, TestCluster, ok_if, poll_until,
+    APPLY_TIMEOUT, Partition, RunOutput, RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, ok_if,
+    poll_until, run_scenarios, scenario, setup, teardown,
 };
 
 const FILES: &str = "files-store-0";
@@ -25,22 +26,22 @@ const FAILED: i32 = 30;
 
 #[test]
 fn volumes_move_with_their_workloads() {
-    const STEPS: &[Step] = &[
-        ("install", install),
-        ("attributes", move_keeps_every_attribute),
-        ("refusals", impossible_moves_are_refused_before_anything_stops),
-        ("access", nodes_reach_only_their_own_moves),
-        ("killed CLI", cli_is_killed_at_each_stage),
-        ("full disk", full_target_returns_the_volume),
-        ("power cuts", power_cut_of_either_node_loses_nothing),
-        ("restore", restore_of_etcd_follows_the_disks),
-        ("killed plan", apply_finishes_the_move_of_a_killed_replacement),
-        ("replacement", database_loses_no_row_with_its_machines),
-        ("destroy", TestCluster::destroy_ok),
+    const SCENARIOS: &[Scenario] = &[
+        setup("install", &install),
+        scenario("attributes", &move_keeps_every_attribute),
+        scenario("refusals", &impossible_moves_are_refused_before_anything_stops),
+        scenario("access", &nodes_reach_only_their_own_moves),
+        scenario("killed CLI", &cli_is_killed_at_each_stage),
+        scenario("full disk", &full_target_returns_the_volume),
+        scenario("power cuts", &power_cut_of_either_node_loses_nothing),
+        scenario("restore", &restore_of_etcd_follows_the_disks),
+        scenario("killed plan", &apply_finishes_the_move_of_a_killed_replacement),
+        scenario("replacement", &database_loses_no_row_with_its_machines),
+        teardown("destroy", &TestCluster::destroy_ok),
     ];
     let world = TestCluster::kubernetes("volumes", &[("masters", "master", 1), ("agents", "agent", 2)]);
     disable_monitoring(&world);
-    run_steps("volumes", &world, STEPS);
+    run_scenarios("volumes", &world, SCENARIOS);
 }
 
 pub(crate) fn disable_monitoring(world: &TestCluster) {
