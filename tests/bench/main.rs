@@ -4,6 +4,16 @@
 //! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `kubeadm`, `nodes`, `controllers`, `policies`, `software`, `volumes` and `fleet` need root. `clouds CLOUD..` counts the API calls
 //! of these providers instead.
 
+mod controllers;
+mod fleet;
+mod footprint;
+mod imaging;
+mod local_cluster;
+mod policies;
+mod process;
+mod scale;
+mod volumes;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -14,12 +24,10 @@ use castrum_provider_sim::{ComponentBehavior, Latencies};
 use castrum_tests::cloud::{Account, Call, CallKind, Cloud};
 use castrum_tests::cluster::{Cluster, small};
 use castrum_tests::harness::{Harness, on_sim};
-use castrum_tests::process::Usage;
-use castrum_tests::scale::{self, Project};
-use castrum_tests::{
-    clouds, controllers, fleet, footprint, imaging, local_cluster, makespan, policies, scale_out, stack,
-    volumes,
-};
+use castrum_tests::{binary_path, clouds, makespan, scale_out, stack};
+
+use crate::process::Usage;
+use crate::scale::Project;
 
 type Error = Box<dyn std::error::Error>;
 
@@ -89,13 +97,13 @@ fn report_simulation(table: &mut Table) -> Result<(), Error> {
 }
 
 fn report_footprint(table: &mut Table) -> Result<(), Error> {
-    let agent = footprint::agent(&footprint::binary_path("castrum-agent"))?;
+    let agent = footprint::agent(&binary_path("castrum-agent"))?;
     table.print_row("agent binary size", agent.file, "MiB", 6.0);
     table.print_row("  resident memory when idle", agent.resident, "MiB", 8.0);
     table.print_row("  threads", agent.threads, "", 2.0);
     table.print_row(
         "plan of 3 nodes, including process startup",
-        footprint::cold_plan(&footprint::binary_path("castrum"))?,
+        footprint::cold_plan(&binary_path("castrum"))?,
         "ms",
         30.0,
     );
@@ -103,7 +111,7 @@ fn report_footprint(table: &mut Table) -> Result<(), Error> {
 }
 
 fn report_kubernetes(table: &mut Table) -> Result<(), Error> {
-    let cost = local_cluster::creation_cost(&footprint::binary_path("castrum"))?;
+    let cost = local_cluster::creation_cost(&binary_path("castrum"))?;
     table.print_row("Kubernetes on 3 local nodes, apply to healthy", cost.elapsed, "s", 90.0);
     let label = format!("  Castrum's share: {:.1} / {:.1} CPU-s", cost.castrum_cpu, cost.total_cpu);
     table.print_row(&label, 100.0 * cost.castrum_cpu / cost.total_cpu, "%", 15.0);
@@ -146,7 +154,7 @@ fn report_nodes(table: &mut Table) -> Result<(), Error> {
 /// Runs a script of `tests/bench`, which prints its measurements as JSON.
 fn run_script(name: &str) -> Result<Measurements, Error> {
     let mut script = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("bench").join(name));
-    let output = script.arg(footprint::binary_path("castrum")).stderr(Stdio::inherit()).output()?;
+    let output = script.arg(binary_path("castrum")).stderr(Stdio::inherit()).output()?;
     if !output.status.success() {
         return Err(format!("`{name}` ended with {}; see its output above", output.status).into());
     }
@@ -154,7 +162,7 @@ fn run_script(name: &str) -> Result<Measurements, Error> {
 }
 
 fn report_controllers(table: &mut Table) -> Result<(), Error> {
-    let cost = controllers::cost(&footprint::binary_path("castrum"))?;
+    let cost = controllers::cost(&binary_path("castrum"))?;
     let nodes = controllers::NODES;
     table.print_row("idle memory of the controllers on an agent (PSS)", cost.idle_memory, "MiB", 25.0);
     table.print_row(&format!("  with {nodes} Nodes"), cost.large_cluster_memory, "MiB", f64::INFINITY);
@@ -163,7 +171,7 @@ fn report_controllers(table: &mut Table) -> Result<(), Error> {
 }
 
 fn report_volumes(table: &mut Table) -> Result<(), Error> {
-    let cost = volumes::cost(&footprint::binary_path("castrum"))?;
+    let cost = volumes::cost(&binary_path("castrum"))?;
     let label = format!("move of 2 GiB: {:.1} s / {:.1} s for rsync", cost.command, cost.plain);
     table.print_row(&label, cost.command / cost.plain, "", 1.5);
     table.print_row("  longest downtime of its pod", cost.downtime, "s", 20.0);
@@ -171,7 +179,7 @@ fn report_volumes(table: &mut Table) -> Result<(), Error> {
 }
 
 fn report_policies(table: &mut Table) -> Result<(), Error> {
-    let cost = policies::cost(&footprint::binary_path("castrum"))?;
+    let cost = policies::cost(&binary_path("castrum"))?;
     let label = format!("slowest change with {} policies and {} pods", policies::POLICIES, policies::PODS);
     table.print_row(&label, cost.latency, "s", 1.0);
     let label = format!(
@@ -183,7 +191,7 @@ fn report_policies(table: &mut Table) -> Result<(), Error> {
 }
 
 fn report_software(table: &mut Table) -> Result<(), Error> {
-    let cost = local_cluster::software_cost(&footprint::binary_path("castrum"))?;
+    let cost = local_cluster::software_cost(&binary_path("castrum"))?;
     let label = format!("plan with 20 releases, over {:.2} s with none", cost.empty_plan);
     table.print_row(&label, cost.full_plan - cost.empty_plan, "s", 1.0);
     let label = format!("install an app: {:.1} s / {:.1} s with plain Helm", cost.apply, cost.helm);
@@ -192,7 +200,7 @@ fn report_software(table: &mut Table) -> Result<(), Error> {
 }
 
 fn report_fleet(table: &mut Table) -> Result<(), Error> {
-    let times = fleet::times(&footprint::binary_path("castrum"))?;
+    let times = fleet::times(&binary_path("castrum"))?;
     let nodes = fleet::AGENTS;
     let label =
         format!("2 MiB to {nodes} nodes: {:.1} s / {:.2} s for one copy", times.distribution, times.one_copy);
@@ -210,10 +218,10 @@ fn report_scale_out(table: &mut Table) -> Result<(), Error> {
 }
 
 fn report_imaging(table: &mut Table) -> Result<(), Error> {
-    let times = imaging::write_times(&footprint::binary_path("castrum-imager"))?;
+    let times = imaging::write_times(&binary_path("castrum-imager"))?;
     let label = format!("imager, 1 GiB: {:.2} s / {:.2} s for zstd -d | dd", times.imager, times.pipeline);
     table.print_row(&label, times.imager / times.pipeline, "times", 1.3);
-    let memory = imaging::installer_memory(&footprint::binary_path("castrum"), 20)?;
+    let memory = imaging::installer_memory(&binary_path("castrum"), 20)?;
     table.print_row("installer's peak memory, 20 metal hosts at once", memory, "MiB", 150.0);
     Ok(())
 }

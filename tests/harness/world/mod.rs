@@ -245,7 +245,7 @@ fn recent_node_logs(project: &Path) -> String {
 
 /// The path of the `castrum` binary under test.
 pub fn castrum_binary() -> PathBuf {
-    let built = || castrum_tests::footprint::binary_path("castrum");
+    let built = || castrum_tests::binary_path("castrum");
     let path = std::env::var_os("CASTRUM_BIN").map_or_else(built, PathBuf::from);
     assert!(
         path.is_file(),

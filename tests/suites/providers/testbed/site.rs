@@ -33,7 +33,7 @@ components:
 
 /// The path of a built program.
 pub fn program(name: &str) -> PathBuf {
-    let built = || castrum_tests::footprint::binary_path("castrum");
+    let built = || castrum_tests::binary_path("castrum");
     std::env::var_os("CASTRUM_BIN").map_or_else(built, PathBuf::from).with_file_name(name)
 }
 

@@ -8,7 +8,8 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::footprint::binary_path;
+use castrum_tests::binary_path;
+
 use crate::process::{self, Limits, Usage};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;

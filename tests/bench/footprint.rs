@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fs;
 use std::io::Write as _;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -114,7 +114,7 @@ pub fn cold_plan(binary: &Path) -> Outcome<f64> {
     let blueprint = dir.path().join("cluster.yaml");
     fs::write(
         &blueprint,
-        crate::cloud::with_example_stack(
+        castrum_tests::cloud::with_example_stack(
             "apiVersion: castrum/v1\nname: three\nsites:\n  here: { provider: sim }\ngroups:\n  \
          masters: { role: master, count: 1 }\n  agents: { role: agent, count: 1 }\n  \
          public: { role: public-agent, count: 1 }\nstack: { name: kubernetes }\n",
@@ -136,11 +136,4 @@ pub fn cold_plan(binary: &Path) -> Outcome<f64> {
         }
     }
     Ok(shortest)
-}
-
-/// The path of a binary built by `make build`.
-pub fn binary_path(name: &str) -> PathBuf {
-    let target = std::env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
-    let target = target.unwrap_or_else(|| Path::new(env!("CARGO_MANIFEST_DIR")).join("../target"));
-    target.join("dist").join(name)
 }
