@@ -51,6 +51,9 @@ spec:
     resourceRules: [{apiGroups: [""], apiVersions: [v1], resources: [nodes, nodes/status], operations: [UPDATE]}]
   matchConditions:
     - {name: node-manager, expression: "request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:{{ $name }}'"}
+  variables:
+    - {name: internal, expression: "object.status.?addresses.orValue([]).filter(entry, entry.type == 'InternalIP')"}
+    - {name: provided, expression: "oldObject.metadata.?annotations[?'alpha.kubernetes.io/provided-node-ip'].orValue('')"}
   validations:
     - expression: "object.metadata.name in request.userInfo.extra['authentication.kubernetes.io/node-name']"
       message: the node manager may change only its own Node
@@ -63,6 +66,15 @@ spec:
         oldObject.spec.?taints.orValue([]).all(taint,
           taint.key == 'node.cloudprovider.kubernetes.io/uninitialized' || taint in object.spec.?taints.orValue([]))
       message: the node manager may remove only the taint `uninitialized`
+    # The API server and the pod network use the first InternalIP. The stack verifies the address that a kubelet provides.
+    - expression: >-
+        object.status.?addresses == oldObject.status.?addresses ||
+        (variables.provided != '' && size(variables.internal) > 0 && variables.internal[0].address == variables.provided)
+      message: the first InternalIP must be the address that the kubelet has provided
+    - expression: >-
+        object.metadata.?annotations[?'alpha.kubernetes.io/provided-node-ip'].orValue('') == variables.provided &&
+        object.status.?daemonEndpoints == oldObject.status.?daemonEndpoints && object.spec.?podCIDRs == oldObject.spec.?podCIDRs
+      message: the node manager may not change the kubelet's address, port or pod range
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

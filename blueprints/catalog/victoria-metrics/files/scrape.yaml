@@ -2,6 +2,7 @@ global:
   scrape_interval: {{ .Values.scrapeInterval }}
 scrape_configs:
   - job_name: pods
+    follow_redirects: false
     kubernetes_sd_configs:
       - role: pod
         namespaces:

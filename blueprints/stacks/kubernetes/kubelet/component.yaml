@@ -91,8 +91,12 @@ credentials:
     client:
       authority: api
       commonName: "system:node:{{node.registeredName}}{{settings.nodeNameSuffix}}"
-      # An admission policy compares the second group with the Node's label `castrum.internal/node`.
-      organizations: ["system:nodes", "castrum:node:{{node.name}}"]
+      # An admission policy compares the Node with Castrum's groups.
+      organizations:
+        - "system:nodes"
+        - "castrum:node:{{node.name}}"
+        - "castrum:address:{{node.address}}"
+        - "castrum:provider-id:{{node.providerId}}"
       usages: [client]
     server: {authority: api, commonName: "{{node.name}}", usages: [server], names: ["{{node.address}}"]}
     drain: {authority: api, commonName: "castrum:drain", usages: [client], roles: [master]}
