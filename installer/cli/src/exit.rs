@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use castrum_engine::ops::{Error, ErrorClass};
+use castrum_state::text::clean_lines;
 use serde_json::Value;
 
 use crate::args::{Format, Global};
@@ -67,7 +68,8 @@ fn error_text(error: &Error) -> String {
     // Print each hint once, even if several causes have the same one.
     let mut shown = BTreeSet::new();
     lines.extend(error.hints.iter().filter(|hint| shown.insert(*hint)).map(|hint| format!("hint: {hint}\n")));
-    error.findings.as_ref().map(|findings| findings.render()).unwrap_or_default() + &lines.concat()
+    error.findings.as_ref().map(|findings| findings.render()).unwrap_or_default()
+        + &clean_lines(&lines.concat())
 }
 
 fn error_json(error: &Error, code: u8) -> Value {
@@ -78,4 +80,15 @@ fn error_json(error: &Error, code: u8) -> Value {
         findings: error.findings.as_ref().map(|findings| findings.list.as_slice()),
     })
     .to_raw_value()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_from_a_node_cannot_control_the_terminal() {
+        let error = Error::new(ErrorClass::Other, "cannot read \x1b[2Jfile\r").hint("try\tagain");
+        assert_eq!(error_text(&error), "error: cannot read \u{fffd}[2Jfile\nhint: try\tagain\n");
+    }
 }

@@ -13,7 +13,7 @@ use castrum_planner::data_loss::DataLoss;
 use castrum_provider::Clock;
 use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
-use castrum_state::text::clean;
+use castrum_state::text::{clean, clean_lines};
 
 use crate::args::{Approval, Format, Global, PlanApproval};
 use crate::interrupt::{STOPPING, interruptible};
@@ -111,7 +111,7 @@ impl<'a> Terminal<'a> {
 
 impl Notifier for Terminal<'_> {
     fn note(&self, text: &str) {
-        note(text);
+        note(&clean_lines(text));
     }
 
     fn listener(&self, activity: Activity<'_>) -> Option<Box<dyn Listener>> {

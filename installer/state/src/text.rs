@@ -24,6 +24,11 @@ pub fn clean(text: &str) -> String {
     out
 }
 
+/// Like [`clean`] for a whole message that may quote untrusted text. Keeps its lines, tabs and length.
+pub fn clean_lines(text: &str) -> String {
+    text.replace("\r\n", "\n").replace(|char| is_hostile(char) && !matches!(char, '\n' | '\t'), "\u{fffd}")
+}
+
 /// Whether `char` is a control character, a direction mark or a zero-width character.
 pub fn is_hostile(char: char) -> bool {
     char.is_control()

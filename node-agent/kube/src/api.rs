@@ -78,6 +78,8 @@ pub fn is_cordoned(node: &Node) -> bool {
 pub fn ignore_race<T>(result: kube::Result<T>) -> kube::Result<()> {
     match result {
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
+        // The write has succeeded, but a tenant or a kubelet has put a date into the object that `jiff` cannot represent.
+        Err(kube::Error::SerdeError(_)) => Ok(()),
         result => result.map(drop),
     }
 }

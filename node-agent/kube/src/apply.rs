@@ -21,7 +21,7 @@ use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
 use crate::api::{self, ignore_race, only};
-use crate::controller::RESYNC;
+use crate::controller::{Lenient, RESYNC};
 use crate::status::{StatusFile, describe};
 
 /// The number of failed attempts after which applied objects are reported as faulty. Attempts
@@ -127,7 +127,8 @@ fn plan<'a>(desired: &'a [Object], live: &'a [Object], owner_key: &str) -> Vec<(
     for object in live {
         // Controllers copy labels to the objects that they create.
         let is_owned = digest(object).is_some() && object.body.owner_references().is_empty();
-        if is_owned && !desired.iter().any(|desired| desired.is_same(object)) {
+        let is_deleted = object.body.metadata.deletion_timestamp.is_some();
+        if is_owned && !is_deleted && !desired.iter().any(|desired| desired.is_same(object)) {
             let action = if object.kind.kind == "Namespace" { Action::Release } else { Action::Delete };
             actions.push((action, object));
         }
@@ -184,10 +185,12 @@ impl Applier {
         let mut live = Vec::new();
         for kind in record.kinds {
             let Some(resource) = self.discover(&kind).await? else { continue };
-            let api = Api::<DynamicObject>::all_with(self.client.clone(), &resource);
+            // A tenant can give its own objects the label.
+            let api = Api::<Lenient<DynamicObject>>::all_with(self.client.clone(), &resource);
             let listed = api.list(&ListParams::default().labels(&owner_key)).await;
             let listed = listed.with_context(|| format!("failed to list {}", resource.plural))?;
-            live.extend(listed.into_iter().map(|body| Object { kind: kind.clone(), body }));
+            let bodies = listed.into_iter().filter_map(|read| read.object);
+            live.extend(bodies.map(|body| Object { kind: kind.clone(), body }));
             self.resources.insert(kind, resource);
         }
 

@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::status::{StatusFile, describe};
-use lenient::Lenient;
+pub use lenient::Lenient;
 
 /// The longest time between two passes, and so the longest time that drift goes unrepaired.
 pub const RESYNC: Duration = Duration::from_secs(10);
@@ -129,9 +129,24 @@ pub async fn list<K>(api: Api<K>) -> Result<Vec<K>>
 where
     K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
 {
-    let listed = Lenient::api(api).list(&ListParams::default()).await;
+    list_with(api, &ListParams::default()).await
+}
+
+pub async fn list_with<K>(api: Api<K>, params: &ListParams) -> Result<Vec<K>>
+where
+    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
+{
+    let listed = Lenient::api(api).list(params).await;
     let listed = listed.with_context(|| format!("failed to list the {}", K::plural(&())))?;
     Ok(listed.into_iter().filter_map(|read| read.object).collect())
+}
+
+/// Reads one object, and decodes it like [`list`].
+pub async fn find<K>(api: Api<K>, name: &str) -> Result<Option<K>>
+where
+    K: Resource<DynamicType = ()> + Clone + DeserializeOwned + Debug,
+{
+    Ok(Lenient::api(api).get_opt(name).await?.and_then(|read| read.object))
 }
 
 fn describe_watch_error(error: watcher::Error) -> String {

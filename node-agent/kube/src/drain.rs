@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::{
     self, MergePatch, NodeSpecPatch, PUBLIC_AGENT_LABEL, ignore_race, is_cordoned, node_selector, only,
 };
+use crate::controller::list_with;
 use crate::readiness::LEAVING_ANNOTATION;
 use crate::status::describe;
 
@@ -29,6 +30,8 @@ const CONCURRENT_EVICTIONS: usize = 16;
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The node agent kills the command after 45 seconds.
 const ALL_EVICTIONS_TIMEOUT: Duration = Duration::from_secs(25);
+/// A drain names the terminating pods whose grace period is longer.
+const LONG_GRACE_SECONDS: i64 = 120;
 
 #[derive(Debug, Clone, Copy, PartialEq, clap::ValueEnum)]
 pub enum Availability {
@@ -56,6 +59,16 @@ fn is_workload(pod: &Pod) -> bool {
     !is_daemon && !pod.annotations().contains_key("kubernetes.io/config.mirror")
 }
 
+fn describe_long_grace_period(pod: &Pod) -> Option<String> {
+    let seconds =
+        pod.metadata.deletion_grace_period_seconds.filter(|seconds| *seconds > LONG_GRACE_SECONDS)?;
+    Some(format!(
+        "{}/{} is terminating, with a grace period of {seconds} s",
+        pod.namespace()?,
+        pod.name_any()
+    ))
+}
+
 /// Explains a failed eviction (<https://kubernetes.io/docs/concepts/scheduling-eviction/api-eviction/>).
 fn describe_refusal(namespace: &str, pod: &str, error: kube::Error) -> String {
     if let kube::Error::Api(status) = &error
@@ -69,14 +82,12 @@ fn describe_refusal(namespace: &str, pod: &str, error: kube::Error) -> String {
 
 /// Finds the Node of the node that Castrum calls `name`, and cordons or uncordons it.
 async fn set_cordon(nodes: &Api<Node>, name: &str, availability: Availability) -> Result<Option<Node>> {
-    let found = nodes.list(&ListParams::default().labels(&node_selector(name))).await;
+    let found = list_with(nodes.clone(), &ListParams::default().labels(&node_selector(name))).await;
     let mut found = found.with_context(|| format!("failed to read the Node of {name}"))?;
-    let Some(node) = found.items.pop() else { return Ok(None) };
+    let Some(node) = found.pop() else { return Ok(None) };
 
     if let Some(patch) = cordon_patch(&node, availability) {
-        patch
-            .send(nodes, &node.name_any())
-            .await
+        ignore_race(patch.send(nodes, &node.name_any()).await)
             .with_context(|| format!("failed to update the Node of {name}"))?;
     }
     Ok(Some(node))
@@ -106,16 +117,17 @@ pub async fn set(name: &str, availability: Availability, needs_leader: bool) -> 
 
     let unfinished =
         format!("spec.nodeName={},status.phase!=Succeeded,status.phase!=Failed", node.name_any());
-    let pods = Api::<Pod>::all(client.clone()).list(&ListParams::default().fields(&unfinished)).await;
-    let mut pods = pods.with_context(|| format!("failed to list the pods of {name}"))?.items;
+    let pods = list_with(Api::<Pod>::all(client.clone()), &ListParams::default().fields(&unfinished)).await;
+    let mut pods = pods.with_context(|| format!("failed to drain {name}"))?;
     pods.retain(is_workload);
     println!("workloads {}", pods.len());
     if !api::is_node_ready(&node) {
         println!("down");
     }
 
+    let slow_pod = pods.iter().find_map(describe_long_grace_period);
     pods.retain(|pod| pod.metadata.deletion_timestamp.is_none());
-    if let Some(blocker) = evict_all(&client, &pods, needs_leader).await? {
+    if let Some(blocker) = evict_all(&client, &pods, needs_leader).await?.or(slow_pod) {
         println!("blocker {}", blocker.replace(char::is_control, " "));
     }
     Ok(())

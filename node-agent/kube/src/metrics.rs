@@ -13,6 +13,7 @@ use http::{HeaderValue, Response};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use kube::{Api, ResourceExt as _};
 use reqwest::Certificate;
+use reqwest::redirect::Policy;
 use reqwest::tls::TlsInfo;
 use tokio::sync::watch;
 
@@ -63,8 +64,9 @@ async fn certificate_expiry(http: &reqwest::Client, address: Ipv4Addr) -> Option
 
 pub async fn run(args: Args) -> Result<()> {
     let authorities = Certificate::from_pem_bundle(&std::fs::read(&args.kubelet_ca)?)?;
-    let http =
-        &direct_client().tls_certs_only(authorities).tls_info(true).pool_max_idle_per_host(0).build()?;
+    // A kubelet could redirect the request to a local port of this master.
+    let builder = direct_client().redirect(Policy::none());
+    let http = &builder.tls_certs_only(authorities).tls_info(true).pool_max_idle_per_host(0).build()?;
     let client = api::client().await?;
     let controller = Controller::default();
     let restarts = controller.watch(Api::all(client.clone()), "", restarts);

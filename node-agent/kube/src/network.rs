@@ -93,7 +93,7 @@ impl Network {
         let own =
             own.context("this node has no Node with a pod range yet; the controller manager assigns it")?;
 
-        // A kubelet can register with any range and address. Such a Node must not take over other routes.
+        // Admission verifies only changes, so an older Node may have any range and address. It must not take over other routes.
         let mut taken = BTreeSet::from([own.range]);
         let peers = nodes.iter().filter(|node| {
             let has_valid_range =

@@ -11,12 +11,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Taint};
-use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 
 use crate::api::{self, MergePatch, NODE_LABEL, NodeSpecPatch, ignore_race, only};
-use crate::controller::Controller;
+use crate::controller::{Controller, list};
 use crate::status::describe;
 
 const RECORD_ANNOTATION: &str = "castrum.internal/metadata";
@@ -147,8 +146,7 @@ async fn reconcile(api: &Api<Node>, nodes: &[Node], file: &Path) -> Result<()> {
 pub async fn run(args: Args) -> Result<()> {
     let api = Api::<Node>::all(api::client().await?);
     if args.once {
-        let pass =
-            async { reconcile(&api, &api.list(&ListParams::default()).await?.items, &args.file).await };
+        let pass = async { reconcile(&api, &list(api.clone()).await?, &args.file).await };
         if let Err(error) = pass.await {
             tracing::warn!("{}", describe(&error));
         }

@@ -18,7 +18,7 @@ use crate::controller::{Cache, Controller};
 pub struct Settings {
     /// IP addresses or DNS names that stand for the public agents.
     pub addresses: Vec<String>,
-    /// The address of each public agent, by Castrum's name for it. A kubelet could report any `InternalIP`.
+    /// The address of each public agent, by Castrum's name for it.
     #[serde(default)]
     pub nodes: BTreeMap<String, String>,
     /// The ports that firewalls allow, such as `8080/tcp`.

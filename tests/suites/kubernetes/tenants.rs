@@ -3,6 +3,7 @@
 //! The user `mallory` has the same rights in `tenant` and in `trusted`, which has every exception. Each attack has a
 //! positive control, so that only the defense under test can make it fail.
 
+mod inputs;
 mod network;
 
 use std::fs;
@@ -22,6 +23,12 @@ const STEPS: &[Step] = &[
     ("externalIPs", external_ips_are_refused),
     ("namespace labels", owner_of_a_namespace_cannot_lift_its_limits),
     ("odd objects", odd_objects_do_not_stop_the_controllers),
+    ("node addresses", inputs::kubelet_reports_only_its_own_address),
+    ("node dates", inputs::date_in_a_node_does_not_stop_the_controllers),
+    ("DNS wildcards", inputs::dns_wildcards_list_no_services),
+    ("role bindings", inputs::role_binding_cannot_be_hidden_from_the_blueprint),
+    ("platform label", inputs::label_of_the_platform_does_not_stop_its_controller),
+    ("backup annotation", inputs::invalid_backup_annotation_does_not_end_retention),
     ("ingress hosts", host_of_another_namespace_is_not_served),
     ("similar names", similar_names_do_not_share_a_backend),
     ("TLS Secrets", public_agent_reads_only_named_certificates),
@@ -151,11 +158,7 @@ fn owner_of_a_namespace_cannot_lift_its_limits(world: &TestCluster) {
 }
 
 fn odd_objects_do_not_stop_the_controllers(world: &TestCluster) {
-    // The API ignores a change of only the time.
-    let date = json!([
-        { "op": "replace", "path": "/metadata/managedFields/0/time", "value": "9999-12-31T23:59:59Z" },
-        { "op": "replace", "path": "/metadata/managedFields/0/manager", "value": "odd" },
-    ]);
+    let date = inputs::odd_date_patch();
     for object in ["pod/web", "service/web"] {
         let line = format!(
             "patch -n tenant {object} --type=json --patch={date} --show-managed-fields --output=json"
@@ -281,26 +284,13 @@ fn certificate_of_another_namespace_is_not_replaced(world: &TestCluster) {
 
 fn kubelet_can_neither_mirror_pods_nor_relabel_its_node(world: &TestCluster) {
     let api = "https://127.0.0.1:6444/api/v1";
-    let patch_node = |path: &str, patch: Value| {
-        let url = format!("{api}/nodes/public-1{path}?dryRun=All");
-        as_component(
-            world,
-            "kubelet",
-            &["-XPATCH", "-HContent-Type: application/merge-patch+json", "--data", &patch.to_string(), &url],
-        )
-    };
-    let report = |kind| {
-        patch_node(
-            "/status",
-            json!({ "status": { "addresses": [{ "type": kind, "address": "192.0.2.1" }] } }),
-        )
-    };
-    assert_eq!(report("InternalIP").err(), None);
-    assert!(report("ExternalIP").is_err_and(|error| error.contains("may not set an ExternalIP")));
-
     for path in ["", "/status"] {
         let label = |key: &str, value: Option<&str>| {
-            patch_node(path, json!({ "metadata": { "labels": { key: value } } }))
+            inputs::patch_own_node(
+                world,
+                &format!("{path}?dryRun=All"),
+                &json!({ "metadata": { "labels": { key: value } } }),
+            )
         };
         assert_eq!(label("topology.csi.example.org/rack", Some("a")).err(), None);
         for (key, value) in [

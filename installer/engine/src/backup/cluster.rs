@@ -99,12 +99,20 @@ pub(crate) async fn back_up_cluster(
             Err(error) => failures.push(error),
         }
     }
+
+    // Retention counts the backups of each subject, so a subject that has failed keeps its last good ones.
+    let pruned = match options.keep {
+        Some(keep) => Box::pin(remove_surplus(context, notifier, &store, keep)).await,
+        None => Ok(()),
+    };
+
     if let Some(first) = failures.first() {
         let names: Vec<_> = created.iter().map(|backup| backup.name.as_str()).collect();
         let saved = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         let error =
             Error::other(format!("failed to back up some data; only these backups were saved: {saved}"));
-        let causes = failures.iter().map(|failure| failure.lines().join(": ")).collect();
+        let causes =
+            failures.iter().chain(pruned.as_ref().err()).map(|failure| failure.lines().join(": ")).collect();
         return Err(Error { causes, ..error.with_hints(first.hints.clone()) });
     }
 
@@ -114,10 +122,7 @@ pub(crate) async fn back_up_cluster(
             error.message
         ));
     }
-    if let Some(keep) = options.keep {
-        Box::pin(remove_surplus(context, notifier, &store, keep)).await?;
-    }
-    Ok(BackupList::new(&store, created))
+    pruned.map(|()| BackupList::new(&store, created))
 }
 
 /// Like [`newest_of_cluster`], without the releases that the blueprint does not declare.

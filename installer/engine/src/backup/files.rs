@@ -113,6 +113,8 @@ pub(crate) async fn prune_files(
     let keyring = context.keyring(cluster)?.open()?;
 
     let subjects: BTreeSet<_> = kept.iter().map(Backup::subject).collect();
+    // A node can spoil the repository of its own volume, which must not keep the others from shrinking.
+    let mut outcome = Ok(());
     for subject in &subjects {
         let claim = match subject {
             BackupSubject::Claim(claim) => Some(claim),
@@ -130,9 +132,9 @@ pub(crate) async fn prune_files(
             repository.files.remove(&RepositoryFile::snapshot(id)).await?;
         }
         let pruned = restic.run(&restic.master().await?, &repository, ResticAction::Prune).await;
-        pruned.map_err(|error| {
+        outcome = outcome.and(pruned.map(drop).map_err(|error| {
             error.context(format!("failed to free the space of the old backups of {subject}"))
-        })?;
+        }));
     }
-    Ok(())
+    outcome
 }

@@ -3,8 +3,8 @@
 //! Use [`ApiExt`] for every object that a tenant or a kubelet can write. The methods of [`Api`] fail on a date that the
 //! API server accepts but `jiff` does not, and any user can put such a date into `managedFields`.
 
+use castrum_kube_api::tolerant;
 use castrum_state::text::clean;
-use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
 use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams};
 use kube::core::{Request, request};
@@ -194,12 +194,7 @@ pub fn optional<T>(result: kube::Result<T>) -> Result<Option<T>, Error> {
 
 /// Converts an object from the API to its type. The error quotes no value, because the object may be a Secret.
 pub fn decode<K: DeserializeOwned>(mut object: Value) -> Result<K, Error> {
-    if let Ok(decoded) = K::deserialize(&object) {
-        return Ok(decoded);
-    }
-
-    clamp_dates(&mut object);
-    K::deserialize(&object).map_err(|_| undecodable(&object["metadata"]))
+    tolerant::decode(&mut object).map_err(|_| undecodable(&object["metadata"]))
 }
 
 fn undecodable(metadata: &Value) -> Error {
@@ -208,21 +203,4 @@ fn undecodable(metadata: &Value) -> Error {
         ErrorKind::Api,
         format!("the Kubernetes object {} has an unexpected form", clean(&name.join("/"))),
     )
-}
-
-/// Replaces the dates that `jiff` cannot represent, such as `9999-12-31T23:59:59Z`.
-fn clamp_dates(value: &mut Value) {
-    let looks_like_date = |text: &str| {
-        text.ends_with('Z')
-            && text.contains(':')
-            && text.chars().all(|c| c.is_ascii_digit() || "-T:.Z".contains(c))
-    };
-    match value {
-        Value::Array(items) => items.iter_mut().for_each(clamp_dates),
-        Value::Object(fields) => fields.values_mut().for_each(clamp_dates),
-        Value::String(text) if looks_like_date(text.as_str()) && text.parse::<Timestamp>().is_err() => {
-            "9999-01-01T00:00:00Z".clone_into(text);
-        }
-        _ => {}
-    }
 }

@@ -78,7 +78,13 @@ impl EncryptionKey {
         metadata: &impl Serialize,
         output: W,
     ) -> io::Result<StreamWriter<W>> {
-        let recipient = Signer { key: self, kind, metadata: STANDARD.encode(serde_json::to_vec(metadata)?) };
+        // A backup's metadata has the labels of a tenant's claim, which must not make the file unreadable.
+        let metadata = STANDARD.encode(serde_json::to_vec(metadata)?);
+        if metadata.len() as u64 > MAX_HEADER_BYTES / 2 {
+            return Err(io::Error::other("its metadata, such as labels and annotations, is too large"));
+        }
+
+        let recipient = Signer { key: self, kind, metadata };
         let encryptor = Encryptor::with_recipients(iter::once(&recipient as &dyn age::Recipient));
         encryptor.map_err(io::Error::other)?.wrap_output(output)
     }

@@ -1,9 +1,8 @@
 //! Keeps one object that the library cannot decode from failing a whole list.
-//!
-//! The API accepts the last day of the year 9999, but `jiff` does not. Any user can put that date into `managedFields`.
 
 use std::borrow::Cow;
 
+use castrum_kube_api::tolerant;
 use kube::api::ObjectMeta;
 use kube::core::DynamicResourceScope;
 use kube::{Api, Resource};
@@ -15,7 +14,7 @@ use serde_json::Value;
 pub struct Lenient<K> {
     /// Only the name, the namespace and the version.
     identity: ObjectMeta,
-    /// Without `managedFields`. `None` if it still cannot be decoded.
+    /// Without `managedFields`. `None` if it cannot be decoded.
     pub object: Option<K>,
 }
 
@@ -39,7 +38,7 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Lenient<K> {
         let [name, namespace, resource_version] =
             ["name", "namespace", "resourceVersion"].map(|key| Some(metadata.get(key)?.as_str()?.to_owned()));
 
-        let object = match (K::deserialize(value), &namespace) {
+        let object = match (tolerant::decode(&mut value), &namespace) {
             (Ok(object), _) => Some(object),
             (Err(error), Some(namespace)) => {
                 tracing::warn!("ignoring {namespace}/{}: {error}", name.as_deref().unwrap_or_default());
@@ -55,24 +54,24 @@ impl<'de, K: DeserializeOwned> Deserialize<'de> for Lenient<K> {
     }
 }
 
-impl<K: Resource<DynamicType = ()>> Resource for Lenient<K> {
-    type DynamicType = ();
+impl<K: Resource> Resource for Lenient<K> {
+    type DynamicType = K::DynamicType;
     type Scope = DynamicResourceScope;
 
-    fn kind((): &()) -> Cow<'_, str> {
-        K::kind(&())
+    fn kind(resource: &K::DynamicType) -> Cow<'_, str> {
+        K::kind(resource)
     }
 
-    fn group((): &()) -> Cow<'_, str> {
-        K::group(&())
+    fn group(resource: &K::DynamicType) -> Cow<'_, str> {
+        K::group(resource)
     }
 
-    fn version((): &()) -> Cow<'_, str> {
-        K::version(&())
+    fn version(resource: &K::DynamicType) -> Cow<'_, str> {
+        K::version(resource)
     }
 
-    fn plural((): &()) -> Cow<'_, str> {
-        K::plural(&())
+    fn plural(resource: &K::DynamicType) -> Cow<'_, str> {
+        K::plural(resource)
     }
 
     fn meta(&self) -> &ObjectMeta {
@@ -86,18 +85,28 @@ impl<K: Resource<DynamicType = ()>> Resource for Lenient<K> {
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::core::v1::Pod;
+    use k8s_openapi::api::core::v1::{Node, Pod};
 
     use super::*;
     use crate::api::from_yaml;
 
     #[test]
-    fn date_out_of_range_hides_at_most_its_own_object() {
+    fn undecodable_object_hides_only_itself() {
         let [kept, skipped]: [Lenient<Pod>; 2] = from_yaml(
             "
 - metadata: {namespace: shop, name: a, managedFields: [{time: '9999-12-31T23:59:59Z'}]}
-- metadata: {namespace: shop, name: b, deletionTimestamp: '9999-12-31T23:59:59Z'}",
+- metadata: {namespace: shop, name: b, generation: text}",
         );
         assert!(kept.object.is_some() && skipped.object.is_none());
+    }
+
+    #[test]
+    fn node_with_a_date_out_of_range_is_kept() {
+        for date in ["9999-12-31T23:59:59Z", "10000-01-01T09:59:59Z", "-0001-12-31T14:00:00Z"] {
+            let node: Lenient<Node> = from_yaml(&format!(
+                "metadata: {{name: a}}\nstatus: {{conditions: [{{lastHeartbeatTime: '{date}'}}]}}"
+            ));
+            assert!(node.object.is_some(), "{date}");
+        }
     }
 }

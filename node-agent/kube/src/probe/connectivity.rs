@@ -73,10 +73,7 @@ pub async fn check_cluster(address: Ipv4Addr, peers: &[Peer], resolvers: &[IpAdd
         let advice = format!("if no fault is reported there, allow UDP port {VXLAN_PORT} between the nodes");
         return Err(diagnose(&symptom, &[NfHook::Input, NfHook::Forward], &advice).await);
     }
-    if let Some(peer) = peers.first()
-        && !pod.delivers(peer.pod_address, LARGE_DATAGRAM_BYTES).await
-        && pod.delivers(peer.pod_address, 1).await
-    {
+    if let Some(peer) = peer_with_lower_mtu(pod, &peers).await {
         bail!(
             "small packets reach the pods on {}, but full-size packets do not: set `host.mtu` to the MTU of the path between the nodes",
             peer.node
@@ -84,6 +81,21 @@ pub async fn check_cluster(address: Ipv4Addr, peers: &[Peer], resolvers: &[IpAdd
     }
 
     check_resolvers(pod, resolvers).await
+}
+
+/// A peer that gets only small packets, unless another one gets large packets. All nodes test the same few peers, so one
+/// peer alone must not fail them.
+async fn peer_with_lower_mtu<'a>(pod: Origin, peers: &[&'a Peer]) -> Option<&'a Peer> {
+    let mut found = None;
+    for peer in peers.iter().take(2) {
+        if pod.delivers(peer.pod_address, LARGE_DATAGRAM_BYTES).await {
+            return None;
+        }
+        if found.is_none() && pod.delivers(peer.pod_address, 1).await {
+            found = Some(*peer);
+        }
+    }
+    found
 }
 
 /// Queries the root zone, which a resolver answers from its cache. Some refuse that query, and are then not tested.

@@ -11,6 +11,7 @@ use kube::{Api, Client, ResourceExt};
 
 use super::{Failure, NAME, NAMESPACE};
 use crate::api::{ignore_race, only};
+use crate::controller::list_with;
 use crate::network::cni;
 use crate::status::last_change;
 
@@ -208,14 +209,14 @@ impl ProbePods {
     }
 
     async fn list(&self, params: ListParams) -> Result<Vec<Pod>> {
-        Ok(self.pods.list(&params.labels(SELECTOR)).await.context("failed to list the probe pods")?.items)
+        list_with(self.pods.clone(), &params.labels(SELECTOR)).await
     }
 
     /// Adds the object's latest event to `state`, if that event is a warning.
     async fn explain(&self, object: &impl ResourceExt, state: String) -> Failure {
         let params =
             ListParams::default().fields(&format!("involvedObject.uid={}", object.uid().unwrap_or_default()));
-        let events = self.events.list(&params).await.map(|list| list.items).unwrap_or_default();
+        let events = list_with(self.events.clone(), &params).await.unwrap_or_default();
         let is_warning = |event: &Event| event.type_.as_deref() == Some("Warning");
         let latest = events.into_iter().max_by_key(|event| (event.last_timestamp.clone(), is_warning(event)));
         let Some(Event { reason: Some(reason), message: Some(message), .. }) = latest.filter(is_warning)

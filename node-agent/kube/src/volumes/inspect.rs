@@ -26,6 +26,8 @@ use crate::tls::TlsFiles;
 
 const CONCURRENT_NODES: usize = 64;
 const MEASURE_TIMEOUT: Duration = Duration::from_mins(15);
+/// Every inspection asks every node, so a node that does not answer must not delay it for long.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 const ARCHITECTURE_LABEL: &str = "kubernetes.io/arch";
 
 struct Snapshot {
@@ -88,11 +90,12 @@ async fn read_usage(connector: &TlsConnector, node: &Node, measure: bool) -> Res
         return Err("is not ready".to_owned());
     }
     let address = api::address(node, "InternalIP").ok_or("has no address")?;
-    match timeout(MEASURE_TIMEOUT, server::call(connector, address.into(), &Request::Usage { measure })).await
-    {
+
+    let limit = if measure { MEASURE_TIMEOUT } else { LIST_TIMEOUT };
+    match timeout(limit, server::call(connector, address.into(), &Request::Usage { measure })).await {
         Ok(Ok((usage, _))) => Ok(usage),
         Ok(Err(error)) => Err(format!("does not report its volumes ({})", describe(&error))),
-        Err(_) => Err(format!("did not measure its volumes within {MEASURE_TIMEOUT:?}")),
+        Err(_) => Err(format!("did not report its volumes within {limit:?}")),
     }
 }
 
@@ -188,7 +191,7 @@ impl Snapshot {
             .filter(|pod| pod.owner_references().iter().all(|owner| owner.controller != Some(true)));
 
         let size = Resources {
-            disk_bytes: volumes.iter().filter_map(|volume| volume.bytes).sum(),
+            disk_bytes: volumes.iter().filter_map(|volume| volume.bytes).fold(0, u64::saturating_add),
             ..Resources::default()
         };
         let requesting = if pods.is_empty() { &templates } else { &pods };

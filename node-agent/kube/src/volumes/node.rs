@@ -14,7 +14,7 @@ use super::moves::VolumeMove;
 use super::moves::participant::Participant;
 use super::{DISK_ANNOTATION, STAGE_ANNOTATION, STAGE_READY, Volume, VolumeState, server};
 use crate::api::{self, MergePatch, ignore_race, node_selector, only};
-use crate::controller::Controller;
+use crate::controller::{Controller, find};
 use crate::tls::TlsFiles;
 
 #[derive(clap::Args)]
@@ -64,7 +64,7 @@ async fn execute(
     action: Action,
 ) -> Result<()> {
     // The cache may be behind, for example if an operator has just changed the reclaim policy.
-    let object = api.get_opt(&volume.name).await?;
+    let object = find(api.clone(), &volume.name).await?;
     let Some(object) = object.filter(|object| Volume::from_object(object).as_ref() == Some(volume)) else {
         return Ok(());
     };

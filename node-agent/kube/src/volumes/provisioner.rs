@@ -164,12 +164,7 @@ fn label_patches<'a>(nodes: &'a [StorageNode], volumes: &[Volume]) -> BTreeMap<&
 }
 
 /// Carries out a decision. A problem with one claim is an event on that claim, and no fault of the platform.
-async fn execute(
-    client: &Client,
-    events: &Warnings,
-    claim: &PersistentVolumeClaim,
-    decision: Decision,
-) -> Result<()> {
+async fn execute(client: &Client, events: &Warnings, claim: &PersistentVolumeClaim, decision: Decision) {
     let warn = async |note: String| events.send(claim, "ProvisioningFailed", note).await;
 
     match decision {
@@ -190,12 +185,12 @@ async fn execute(
                 client.clone(),
                 &claim.namespace().unwrap_or_default(),
             );
-            let patched = ignore_race(patch.send(&claims, &claim.name_any()).await);
-            patched.with_context(|| format!("failed to reschedule the claim {}", claim.name_any()))?;
+            if let Err(error) = ignore_race(patch.send(&claims, &claim.name_any()).await) {
+                warn(describe(&error.into())).await;
+            }
         }
         Decision::Refuse(reason) => warn(reason.to_owned()).await,
     }
-    Ok(())
 }
 
 pub async fn run() -> Result<()> {
@@ -242,7 +237,7 @@ pub async fn run() -> Result<()> {
                 .and(patched.with_context(|| format!("failed to label the Node {name} with its volumes")));
         }
         for (claim, decision) in decisions {
-            outcome = outcome.and(execute(&client, &events, &claim, decision).await);
+            execute(&client, &events, &claim, decision).await;
         }
         for volume_move in &moves {
             let advanced = coordinator::advance(&client, &controller, volume_move).await;

@@ -91,7 +91,14 @@ pub(crate) async fn back_up_files(
         };
         results.push(result.map_err(|error| failed(&[claim], error)));
     }
-    for claims in stopped_together.values() {
+    let mut unready_namespaces = BTreeSet::new();
+    for ((namespace, _), claims) in &stopped_together {
+        if unready_namespaces.contains(namespace) {
+            results
+                .push(Err(failed(claims, Error::refused("another pod of the namespace is not ready again"))));
+            continue;
+        }
+
         match Box::pin(run.back_up_stopped(claims)).await {
             Ok(backups) => results.extend(backups.into_iter().map(Ok)),
             Err(error) => results.push(Err(failed(claims, error))),
@@ -99,11 +106,11 @@ pub(crate) async fn back_up_files(
         // The next pod may be another replica of the same service.
         if !claims[0].await_pods(&run.cluster.api, ready_timeout(context)).await? {
             let text = format!(
-                "the pod of {} is not ready again after its backup, so no other pod was stopped",
+                "the pod of {} is not ready again after its backup, so no other pod of its namespace was stopped",
                 claims[0].name
             );
             results.push(Err(Error::new(ErrorClass::Software, text).hint("check it with `castrum kubectl`")));
-            break;
+            unready_namespaces.insert(*namespace);
         }
     }
 
@@ -340,7 +347,7 @@ impl Run<'_> {
 /// Turns `NAMESPACE/CLAIM` into the start of a backup's name. A shortened one gets a digest, so that it stays distinct.
 fn name_stem(label: &str) -> String {
     let stem = label.replace('/', "--").replace('.', "-");
-    if stem.len() <= MAX_STEM_CHARS && !label.contains('.') {
+    if stem.len() <= MAX_STEM_CHARS && !label.contains('.') && !label.contains("--") {
         return stem;
     }
     let start: String = stem.chars().take(MAX_STEM_CHARS).collect();
@@ -357,7 +364,8 @@ mod tests {
     #[test]
     fn every_claim_gets_its_own_valid_backup_name() {
         let long = format!("shop/{}", "a".repeat(250));
-        let labels = ["a-b/c", "a/b-c", "a/b.c", &format!("{long}-0"), &format!("{long}-1")];
+        let labels =
+            ["a-b/c", "a/b-c", "a/b.c", "a--b/c", "a/b--c", &format!("{long}-0"), &format!("{long}-1")];
         let names: BTreeSet<_> =
             labels.iter().map(|label| backup_name(&name_stem(label), Timestamp(0))).collect();
         assert!(names.len() == labels.len() && names.iter().all(|name| is_backup_name(name)), "{names:?}");

@@ -14,7 +14,7 @@ use kube::{Api, Client, ResourceExt as _};
 use super::VolumeMove;
 use super::protocol::{NodeHealth, Observation, next_progress};
 use crate::api::{MergePatch, NODE_LABEL, ignore_race, is_node_ready, node_selector, only};
-use crate::controller::{Controller, list};
+use crate::controller::{Controller, find, list, list_with};
 use crate::drain::evict;
 use crate::volumes::consumers::{
     blocking_budget, bound_claim, claims, full_name, is_live, is_ready, node_name,
@@ -46,7 +46,7 @@ pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMo
     // The move is confirmed after its volumes are read, so a master that is behind cannot reassign a volume.
     let mut volumes = Vec::new();
     for name in &cached.spec.volumes {
-        volumes.extend(Api::<PersistentVolume>::all(client.clone()).get_opt(name).await?);
+        volumes.extend(find(Api::<PersistentVolume>::all(client.clone()), name).await?);
     }
     let moves = VolumeMove::unfinished(client).await?;
     let Some(current) = moves.iter().find(|other| *other == cached) else { return Ok(()) };
@@ -114,7 +114,7 @@ fn finalizer_patch(volume_move: &VolumeMove) -> Option<MergePatch> {
 
 async fn find_node(client: &Client, name: &NodeName) -> Result<Option<Node>> {
     let selected = ListParams::default().labels(&node_selector(name.as_str()));
-    Ok(Api::<Node>::all(client.clone()).list(&selected).await?.items.pop())
+    Ok(list_with(Api::all(client.clone()), &selected).await?.pop())
 }
 
 fn health(node: Option<&Node>) -> NodeHealth {

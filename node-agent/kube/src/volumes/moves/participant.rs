@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use super::VolumeMove;
 use super::protocol::{Side, copy_changes, settled_state};
-use crate::controller::{Controller, list};
+use crate::controller::{Controller, find, list};
 use crate::status::describe;
 use crate::volumes::Volume;
 use crate::volumes::disks::{self, CopyState, Inventory};
@@ -90,7 +90,7 @@ impl<'a> Participant<'a> {
 
     /// The next state of a copy whose move has ended without this node, as when a data disk gets a new machine.
     async fn settle(&self, state: CopyState, name: &str) -> Result<Option<CopyState>> {
-        let volume = Api::all(self.client.clone()).get_opt(name).await?;
+        let volume = find(Api::all(self.client.clone()), name).await?;
         let owner = volume.as_ref().and_then(Volume::from_object).map(|volume| volume.node);
         let moves: Vec<VolumeMove> = list(Api::all(self.client.clone())).await?;
         let own = moves.iter().filter(|other| other.spec.volumes.iter().any(|listed| listed == name));
