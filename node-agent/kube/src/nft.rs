@@ -1,8 +1,10 @@
-//! Builds nftables tables, replaces them atomically, and restores them after another program has changed them.
+//! Builds nftables tables, updates them atomically, and restores them after another program has changed them.
 
 mod monitor;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow};
@@ -13,7 +15,7 @@ use nftables::expr::{
 };
 use nftables::helper::{self, DEFAULT_NFT, NftablesError};
 use nftables::schema::{
-    self, Chain, NfListObject, NfObject, Nftables, Rule, Set, SetFlag, SetType, SetTypeValue,
+    self, Chain, Element, NfListObject, NfObject, Nftables, Rule, Set, SetFlag, SetType, SetTypeValue,
 };
 use nftables::stmt::{JumpTarget, Mangle, Match, Operator, Statement};
 use nftables::types::{NfChainPolicy, NfChainType, NfFamily, NfHook};
@@ -25,30 +27,37 @@ pub const ACCEPT: Statement<'static> = Statement::Accept(None);
 pub const DROP: Statement<'static> = Statement::Drop(None);
 
 /// The desired content of one table.
-#[derive(PartialEq)]
 pub struct Ruleset {
     family: NfFamily,
     table: &'static str,
     objects: Vec<NfListObject<'static>>,
+    /// The elements of each set that has only single addresses. They change without a reload of the table.
+    addresses: BTreeMap<String, BTreeSet<Ipv4Addr>>,
 }
 
 impl Ruleset {
     pub fn new(family: NfFamily, table: &'static str) -> Self {
-        Self { family, table, objects: Vec::new() }
+        Self { family, table, objects: Vec::new(), addresses: BTreeMap::new() }
     }
 
     /// Adds a set that rules refer to as `@NAME`. The ranges must not overlap.
     pub fn set(&mut self, name: &str, ranges: impl IntoIterator<Item = Ipv4Net>) {
-        let elements: Vec<_> = ranges.into_iter().map(prefix).collect();
-        self.objects.push(NfListObject::Set(Box::new(Set {
+        let ranges: Vec<_> = ranges.into_iter().collect();
+        let mut set = Set {
             family: self.family,
             table: self.table.into(),
             name: name.to_owned().into(),
             set_type: SetTypeValue::Single(SetType::Ipv4Addr),
-            flags: Some([SetFlag::Interval].into()),
-            elem: (!elements.is_empty()).then(|| elements.into()),
             ..Set::default()
-        })));
+        };
+
+        if ranges.iter().all(|range| range.prefix_len() == range.max_prefix_len()) {
+            self.addresses.insert(name.to_owned(), ranges.iter().map(Ipv4Net::addr).collect());
+        } else {
+            set.flags = Some([SetFlag::Interval].into());
+            set.elem = Some(ranges.into_iter().map(prefix).collect());
+        }
+        self.objects.push(NfListObject::Set(Box::new(set)));
     }
 
     /// Adds a chain that packets enter through [`goto`].
@@ -95,10 +104,39 @@ impl Ruleset {
         batch.add(table.clone());
         batch.delete(table.clone());
         batch.add(table);
+
         for object in &self.objects {
             batch.add(object.clone());
         }
+        for elements in self.addresses.iter().filter_map(|(set, addresses)| self.elements(set, addresses)) {
+            batch.add(elements);
+        }
         batch.to_nftables()
+    }
+
+    /// One transaction that adds and deletes addresses. `applied` must have the same objects.
+    fn changes_since(&self, applied: &Self) -> Nftables<'static> {
+        let mut batch = Batch::new();
+        for ((set, new), old) in self.addresses.iter().zip(applied.addresses.values()) {
+            if let Some(removed) = self.elements(set, &(old - new)) {
+                batch.delete(removed);
+            }
+            if let Some(added) = self.elements(set, &(new - old)) {
+                batch.add(added);
+            }
+        }
+        batch.to_nftables()
+    }
+
+    /// Returns `None` for an empty list, which nft refuses.
+    fn elements(&self, set: &str, addresses: &BTreeSet<Ipv4Addr>) -> Option<NfListObject<'static>> {
+        let element = Element {
+            family: self.family,
+            table: self.table.into(),
+            name: set.to_owned().into(),
+            elem: addresses.iter().map(text).collect(),
+        };
+        (!addresses.is_empty()).then_some(NfListObject::Element(element))
     }
 
     async fn list_from_kernel(&self) -> Result<String> {
@@ -128,21 +166,27 @@ impl Table {
         let changed = &self.changed;
         let monitor =
             self.monitor.get_or_insert_with(|| Monitor::start(&[desired.table], Arc::clone(changed)));
-        // The ruleset stays forgotten if a step fails or is cancelled, so the next call writes it.
-        if self.applied.take().as_ref() == Some(&desired) {
-            if !monitor.take_change()
-                || desired.list_from_kernel().await.is_ok_and(|listing| listing == self.listing)
-            {
+
+        // The ruleset stays forgotten if a step fails or is cancelled, so the next call replaces the table.
+        let mut reusable = self.applied.take().filter(|applied| applied.objects == desired.objects);
+        if reusable.is_some() && monitor.take_change() {
+            let is_intact = desired.list_from_kernel().await.is_ok_and(|listing| listing == self.listing);
+            if !is_intact {
+                tracing::warn!("restoring the nftables table `{}`, which another program has changed", desired.table);
+                reusable = None;
+            }
+        }
+
+        let transaction = match reusable {
+            Some(applied) if applied.addresses == desired.addresses => {
                 self.applied = Some(desired);
                 return Ok(true);
             }
-            tracing::warn!(
-                "restoring the nftables table `{}`, which another program has changed",
-                desired.table
-            );
-        }
+            Some(applied) => desired.changes_since(&applied),
+            None => desired.transaction(),
+        };
 
-        helper::apply_ruleset_async(&desired.transaction()).await.map_err(nft_error)?;
+        helper::apply_ruleset_async(&transaction).await.map_err(nft_error)?;
         self.listing = desired.list_from_kernel().await?;
         self.applied = Some(desired);
         Ok(false)

@@ -6,6 +6,7 @@
 //!
 //! A node learns only addresses and ports. It cannot list pods, whose specs may hold passwords.
 
+mod budget;
 mod compile;
 pub mod node;
 mod objects;
@@ -24,7 +25,7 @@ use crate::api::Protocol;
 /// Sorted ranges that do not overlap.
 type AddressSet = Arc<Vec<Ipv4Net>>;
 
-/// All that one node must enforce.
+/// All that one node must enforce. During an upgrade, nodes and masters of different versions exchange it.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct NodeRules {
     /// By the pod's UID, which is known before its address. A pod that is not listed has no connectivity.
@@ -40,7 +41,7 @@ struct PodRules {
     may_reach_metadata: bool,
 }
 
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Rule {
     /// An index into [`NodeRules::sets`].
     peers: usize,

@@ -1,62 +1,52 @@
 //! Resolves selectors and port names into the addresses and ports that each node enforces.
+//!
+//! Each selector becomes one set, which all rules share. A new pod on another node then changes only elements of sets.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ipnet::Ipv4Net;
-use kube::core::SelectorExt as _;
 
-use super::objects::{Endpoint, Labels, Peer, Policy, PolicyRule, Port};
+use super::budget::{Budget, OBJECT_SIZE, STEPS_PER_INSERT, TooComplex};
+use super::objects::{Endpoint, Labels, Peer, Policy, PolicyRule, Port, Selector};
 use super::{AddressSet, Direction, NodeRules, PodRules, Ports, Rule};
+use crate::api::Protocol;
 
 /// A namespace with this label may reach the cloud's metadata service.
 const METADATA_LABEL: &str = "castrum.internal/allow-metadata";
-/// For each direction, there is one rule per distinct range of ports.
+/// For each direction and range of ports, there is one rule per selector, and one for all `ipBlock` peers.
 const MAX_RULES_PER_POD: usize = 2000;
+const DIRECTIONS: [Direction; 2] = [Direction::Ingress, Direction::Egress];
 
-/// The allowed peers for each range of ports. All policies of a pod are merged, so their number does not slow packets down.
-type Allowed = Vec<(Option<Ports>, AddressSet)>;
+/// An index into [`Sets::all`].
+type SetId = usize;
+/// The connections that a pod may have in one direction. `None` if no policy restricts it.
+type Allowed = Option<Arc<[(Option<Ports>, SetId)]>>;
 
-/// What the policies of one namespace may still cost. A single object could otherwise exhaust the masters' memory, or keep
-/// nodes from loading the rules of all namespaces.
-struct Budget {
-    /// Pods compared and address ranges copied.
-    steps: usize,
-    /// Rules, and the ranges of distinct sets.
-    size: usize,
-    sets: HashSet<AddressSet>,
+/// A search for the pods that are a peer.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Query<'a> {
+    /// The only namespace to search.
+    namespace: Option<&'a str>,
+    peer: &'a Peer,
+    /// Finds only the pods that have this port.
+    port_name: Option<(&'a str, Protocol)>,
 }
 
-struct TooComplex;
-
-impl Budget {
-    /// A rule costs nftables about as much as this many ranges.
-    const RULE_SIZE: usize = 20;
-
-    fn new() -> Self {
-        Self { steps: 5_000_000, size: 200_000, sets: HashSet::new() }
-    }
-
-    fn spend(&mut self, steps: usize, size: usize) -> Result<(), TooComplex> {
-        self.steps = self.steps.saturating_sub(steps);
-        self.size = self.size.saturating_sub(size);
-        if self.steps == 0 || self.size == 0 { Err(TooComplex) } else { Ok(()) }
-    }
-
-    /// Returns the set for one rule. Equal sets are shared.
-    fn add_rule(&mut self, peers: Vec<Ipv4Net>) -> Result<AddressSet, TooComplex> {
-        let set = self.sets.get(&peers).cloned().unwrap_or_else(|| Arc::new(peers));
-        let is_new = self.sets.insert(Arc::clone(&set));
-        self.spend(0, Self::RULE_SIZE + if is_new { set.len() } else { 0 })?;
-        Ok(set)
-    }
+/// The address sets of the whole cluster.
+#[derive(Default)]
+struct Sets<'a> {
+    all: Vec<AddressSet>,
+    /// A query with a port name has one set for each number of that port. Any other has exactly one.
+    by_query: BTreeMap<Query<'a>, Vec<(Option<Ports>, SetId)>>,
 }
 
 #[derive(Default)]
 pub struct Compiled<'a> {
     /// The rules of each Node that has pods, by its name.
     pub nodes: BTreeMap<&'a str, NodeRules>,
-    /// The namespaces that have exceeded their budget. Their remaining restricted pods are allowed nothing.
+    /// The namespaces that have exceeded their budget. Their pods are allowed nothing in the restricted directions.
     pub too_complex: BTreeSet<&'a str>,
 }
 
@@ -86,6 +76,7 @@ impl<'a> Cluster<'a> {
                 Namespace { labels, endpoints: Vec::new(), by_label: BTreeMap::new(), policies: Vec::new() },
             );
         }
+
         for endpoint in endpoints {
             namespaces.entry(&endpoint.namespace).and_modify(|namespace| namespace.add(endpoint));
         }
@@ -97,131 +88,186 @@ impl<'a> Cluster<'a> {
 
     pub fn compile(&self) -> Compiled<'a> {
         let mut compiled = Compiled::default();
+        let mut sets = Sets::default();
+        let mut indexes_by_node = BTreeMap::new();
+
         for (name, namespace) in &self.namespaces {
-            let mut budget = Budget::new();
-            // Pods with the same policies and port names share one result.
-            let mut results = BTreeMap::new();
+            let allowed = Compiler::new(self, name, &mut sets).compile().unwrap_or_else(|TooComplex| {
+                compiled.too_complex.insert(name);
+                namespace.allow_nothing()
+            });
+            let may_reach_metadata = namespace.labels.get(METADATA_LABEL).is_some_and(|value| value == "true");
 
-            for pod in &namespace.endpoints {
+            for (pod, allowed) in namespace.endpoints.iter().zip(allowed) {
                 let Some(node) = pod.node.as_deref() else { continue };
-                let policies = namespace.policies.iter().enumerate();
-                let (indexes, policies): (Vec<_>, Vec<&Policy>) =
-                    policies.filter(|(_, policy)| policy.pods.matches(&pod.labels)).unzip();
-
-                let resolve = |direction| {
-                    let mut rules =
-                        policies.iter().filter_map(|policy| policy.rules.get(&direction)).peekable();
-                    rules.peek()?;
-                    let allowed = self.allowed(namespace, pod, direction, rules.flatten(), &mut budget);
-                    if allowed.is_err() {
-                        compiled.too_complex.insert(name);
-                    }
-                    Some(allowed.unwrap_or_default())
-                };
-                let [ingress, egress] = results
-                    .entry((indexes, &pod.named_ports))
-                    .or_insert_with(|| [Direction::Ingress, Direction::Egress].map(resolve));
-
+                let indexes = indexes_by_node.entry(node).or_default();
                 let node = compiled.nodes.entry(node).or_default();
-                let rules = PodRules {
-                    ingress: ingress.as_ref().map(|allowed| node.add_sets(allowed)),
-                    egress: egress.as_ref().map(|allowed| node.add_sets(allowed)),
-                    may_reach_metadata: namespace
-                        .labels
-                        .get(METADATA_LABEL)
-                        .is_some_and(|value| value == "true"),
-                };
-                node.pods.insert(pod.uid.clone(), rules);
+                let [ingress, egress] = allowed.map(|allowed| Some(node.add_sets(&allowed?, &sets.all, indexes)));
+                node.pods.insert(pod.uid.clone(), PodRules { ingress, egress, may_reach_metadata });
             }
         }
         compiled
     }
 
-    fn allowed(
-        &self,
-        own: &Namespace<'a>,
-        pod: &Endpoint,
-        direction: Direction,
-        rules: impl Iterator<Item = &'a PolicyRule>,
-        budget: &mut Budget,
-    ) -> Result<Allowed, TooComplex> {
-        let mut allowed: BTreeMap<Option<Ports>, Vec<Ipv4Net>> = BTreeMap::new();
-        let mut allow = |ports, peers: &[Ipv4Net]| allowed.entry(ports).or_default().extend(peers);
-        for (rule, peer) in rules.flat_map(|rule| rule.peers.iter().map(move |peer| (rule, peer))) {
-            let addresses = match peer {
-                Peer::Addresses(ranges) => ranges.clone(),
-                Peer::Pods { .. } => self
-                    .endpoints(own, peer, budget)?
-                    .iter()
-                    .filter_map(|pod| pod.address)
-                    .map(Into::into)
-                    .collect(),
-            };
-            budget.spend(rule.ports.len() * (addresses.len() + 1), 0)?;
+    fn search(&self, query: Query<'a>) -> Matches {
+        match query.namespace {
+            Some(name) => query.run(self.namespaces.get(name)),
+            None => query.run(self.namespaces.values()),
+        }
+    }
+}
 
-            for port in &rule.ports {
-                // A name refers to a port of the connection's destination.
-                match (port, direction) {
-                    (Port::All, _) => allow(None, &addresses),
-                    (Port::Range(ports), _) => allow(Some(*ports), &addresses),
-                    (Port::Named(name, protocol), Direction::Ingress) => {
-                        if let Some(ports) = pod.port_named(name, *protocol) {
-                            allow(Some(ports), &addresses);
-                        }
-                    }
-                    (Port::Named(name, protocol), Direction::Egress) => {
-                        for target in self.endpoints(own, peer, budget)? {
-                            if let Some((ports, address)) =
-                                target.port_named(name, *protocol).zip(target.address)
-                            {
-                                allow(Some(ports), &[address.into()]);
-                            }
-                        }
-                    }
-                }
+/// The addresses of pods, by the number of the port that the query names.
+type Matches = BTreeMap<Option<Ports>, BTreeSet<Ipv4Net>>;
+
+impl Query<'_> {
+    fn run<'n>(self, namespaces: impl IntoIterator<Item = &'n Namespace<'n>>) -> Matches {
+        let mut matches = Matches::new();
+        if self.port_name.is_none() {
+            // The set exists while it is empty, so that the first pod changes no rule.
+            matches.insert(None, BTreeSet::new());
+        }
+
+        for pod in namespaces.into_iter().flat_map(|namespace| namespace.select(self.peer)) {
+            let Some(address) = pod.address else { continue };
+            let ports = self.port_name.and_then(|(name, protocol)| pod.port_named(name, protocol));
+            if self.port_name.is_none() || ports.is_some() {
+                matches.entry(ports).or_default().insert(address.into());
             }
         }
+        matches
+    }
+}
 
-        allowed.retain(|_, peers| !peers.is_empty());
-        if allowed.len() > MAX_RULES_PER_POD {
-            return Err(TooComplex);
-        }
-        allowed
-            .into_iter()
-            .map(|(ports, peers)| Ok((ports, budget.add_rule(Ipv4Net::aggregate(&peers))?)))
-            .collect()
+impl Sets<'_> {
+    fn add(&mut self, ranges: Vec<Ipv4Net>) -> SetId {
+        self.all.push(Arc::new(ranges));
+        self.all.len() - 1
+    }
+}
+
+/// Compiles the policies of one namespace.
+struct Compiler<'a, 'c> {
+    cluster: &'c Cluster<'a>,
+    name: &'a str,
+    own: &'c Namespace<'a>,
+    sets: &'c mut Sets<'a>,
+    budget: Budget<'a>,
+    /// The queries that the budget has paid for, with the number of rules that each use is charged.
+    paid: BTreeMap<Query<'a>, usize>,
+    block_sets: BTreeMap<Vec<Ipv4Net>, SetId>,
+}
+
+impl<'a, 'c> Compiler<'a, 'c> {
+    fn new(cluster: &'c Cluster<'a>, name: &'a str, sets: &'c mut Sets<'a>) -> Self {
+        let own = &cluster.namespaces[name];
+        Self { cluster, name, own, sets, budget: Budget::default(), paid: BTreeMap::new(), block_sets: BTreeMap::new() }
     }
 
-    fn endpoints(
-        &self,
-        own: &Namespace<'a>,
-        peer: &Peer,
-        budget: &mut Budget,
-    ) -> Result<Vec<&'a Endpoint>, TooComplex> {
-        let namespaces: Vec<_> = match peer {
-            Peer::Addresses(_) => self.namespaces.values().collect(),
-            Peer::Pods { namespaces: None, .. } => vec![own],
-            Peer::Pods { namespaces: Some(selector), .. } => {
-                self.namespaces.values().filter(|namespace| selector.matches(namespace.labels)).collect()
-            }
-        };
+    /// Returns the ingress and the egress of each endpoint.
+    fn compile(mut self) -> Result<Vec<[Allowed; 2]>, TooComplex> {
+        let Namespace { endpoints, policies, .. } = self.own;
+        let comparisons: usize = policies.iter().map(|policy| policy.pods.size()).sum();
+        self.budget.spend_steps(endpoints.len() * comparisons)?;
 
-        let mut found = Vec::new();
-        for namespace in namespaces {
-            match peer {
-                Peer::Addresses(ranges) => {
-                    budget.spend(namespace.endpoints.len() * ranges.len(), 0)?;
-                    let is_inside = |address| ranges.iter().any(|range| range.contains(&address));
-                    found.extend(namespace.endpoints.iter().filter(|pod| pod.address.is_some_and(is_inside)));
+        // Pods with the same policies and port names share one result.
+        let mut shared = BTreeMap::new();
+        let mut results = Vec::new();
+        for pod in endpoints {
+            let (indexes, policies): (Vec<_>, Vec<&Policy>) =
+                policies.iter().enumerate().filter(|(_, policy)| policy.pods.matches(&pod.labels)).unzip();
+
+            let allowed = match shared.entry((indexes, &pod.named_ports)) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    let [ingress, egress] = DIRECTIONS.map(|direction| self.allowed(pod, &policies, direction));
+                    entry.insert([ingress?, egress?])
                 }
-                Peer::Pods { pods, required_label, .. } => {
-                    let candidates = namespace.candidates(required_label.as_ref());
-                    budget.spend(candidates.len() + 1, 0)?;
-                    found.extend(candidates.iter().filter(|pod| pods.matches(&pod.labels)));
-                }
+            };
+            results.push(allowed.clone());
+        }
+        Ok(results)
+    }
+
+    fn allowed(&mut self, pod: &Endpoint, policies: &[&'a Policy], direction: Direction) -> Result<Allowed, TooComplex> {
+        let rules: Vec<_> = policies.iter().filter_map(|policy| policy.rules.get(&direction)).collect();
+        if rules.is_empty() {
+            return Ok(None);
+        }
+
+        let mut blocks: BTreeMap<_, Vec<Ipv4Net>> = BTreeMap::new();
+        let mut queries = BTreeSet::new();
+        for (peer, port) in rules.into_iter().flatten().flat_map(PolicyRule::pairs) {
+            self.budget.spend_steps(peer.size() * STEPS_PER_INSERT + pod.named_ports.len())?;
+
+            // A name refers to a port of the connection's destination.
+            let (ports, port_name) = match (port, direction) {
+                (Port::All, _) => (None, None),
+                (Port::Range(ports), _) => (Some(*ports), None),
+                (Port::Named(name, protocol), Direction::Egress) => (None, Some((name.as_str(), *protocol))),
+                (Port::Named(name, protocol), Direction::Ingress) => match pod.port_named(name, *protocol) {
+                    None => continue,
+                    ports => (ports, None),
+                },
+            };
+
+            if let (Peer::Addresses(ranges), None) = (peer, port_name) {
+                blocks.entry(ports).or_default().extend(ranges);
+            } else {
+                let namespace = matches!(peer, Peer::Pods { namespaces: None, .. }).then_some(self.name);
+                queries.insert((ports, Query { namespace, peer, port_name }));
+            }
+            if blocks.len() + queries.len() > MAX_RULES_PER_POD {
+                return Err(TooComplex);
             }
         }
-        Ok(found)
+
+        let mut allowed = Vec::new();
+        for (ports, ranges) in blocks {
+            allowed.push((ports, self.block_set(Ipv4Net::aggregate(&ranges))?));
+        }
+        for (ports, query) in queries {
+            self.pay_for(query)?;
+            allowed.extend(self.pod_sets(query).iter().map(|(named, set)| (named.or(ports), *set)));
+        }
+        Ok(Some(allowed.into()))
+    }
+
+    /// Returns the set for one rule with the ranges of `ipBlock` peers.
+    fn block_set(&mut self, ranges: Vec<Ipv4Net>) -> Result<SetId, TooComplex> {
+        self.budget.spend_size(OBJECT_SIZE)?;
+        if let Some(set) = self.block_sets.get(&ranges) {
+            return Ok(*set);
+        }
+
+        self.budget.spend_size(OBJECT_SIZE + ranges.len())?;
+        let set = self.sets.add(ranges.clone());
+        self.block_sets.insert(ranges, set);
+        Ok(set)
+    }
+
+    /// Charges for one use of a query. Of its matches, only the namespace's own pods count.
+    fn pay_for(&mut self, query: Query<'a>) -> Result<(), TooComplex> {
+        if let Entry::Vacant(entry) = self.paid.entry(query) {
+            if query.namespace.is_none() {
+                self.budget.spend_cluster_search(query.peer)?;
+            }
+            self.budget.spend_steps(self.own.endpoints.len() * query.peer.size())?;
+
+            let matches = query.run([self.own]);
+            self.budget.spend_size(matches.values().map(|set| OBJECT_SIZE + set.len()).sum())?;
+            entry.insert(matches.len().max(1));
+        }
+        self.budget.spend_size(self.paid[&query] * OBJECT_SIZE)
+    }
+
+    fn pod_sets(&mut self, query: Query<'a>) -> &[(Option<Ports>, SetId)] {
+        if !self.sets.by_query.contains_key(&query) {
+            let matches = self.cluster.search(query).into_iter();
+            let added = matches.map(|(ports, addresses)| (ports, self.sets.add(Vec::from_iter(addresses)))).collect();
+            self.sets.by_query.insert(query, added);
+        }
+        &self.sets.by_query[&query]
     }
 }
 
@@ -233,22 +279,46 @@ impl<'a> Namespace<'a> {
         }
     }
 
-    /// The endpoints that have `label`, or all.
-    fn candidates(&self, label: Option<&(String, String)>) -> &[&'a Endpoint] {
-        let Some((key, value)) = label else { return &self.endpoints };
+    fn select(&self, peer: &Peer) -> Vec<&'a Endpoint> {
+        match peer {
+            Peer::Addresses(ranges) => {
+                let is_inside = |address| ranges.iter().any(|range| range.contains(&address));
+                self.endpoints.iter().copied().filter(|pod| pod.address.is_some_and(is_inside)).collect()
+            }
+            Peer::Pods { namespaces: Some(namespaces), .. } if !namespaces.matches(self.labels) => Vec::new(),
+            Peer::Pods { pods, .. } => {
+                self.candidates(pods).iter().copied().filter(|pod| pods.matches(&pod.labels)).collect()
+            }
+        }
+    }
+
+    /// The endpoints that have the first label that `selector` requires, or all.
+    fn candidates(&self, selector: &Selector) -> &[&'a Endpoint] {
+        let Some((key, value)) = selector.required_labels().next() else { return &self.endpoints };
         self.by_label.get(key).and_then(|values| values.get(value)).map_or(&[], Vec::as_slice)
+    }
+
+    /// Closes each direction that any policy restricts, because even matching the pods may be too costly.
+    fn allow_nothing(&self) -> Vec<[Allowed; 2]> {
+        let is_restricted = |direction| self.policies.iter().any(|policy| policy.rules.contains_key(&direction));
+        vec![DIRECTIONS.map(|direction| is_restricted(direction).then(Arc::default)); self.endpoints.len()]
     }
 }
 
 impl NodeRules {
-    /// Adds the sets that the node does not have yet, and returns the rules that refer to them.
-    fn add_sets(&mut self, allowed: &Allowed) -> Vec<Rule> {
-        let rules = allowed.iter().map(|(ports, set)| {
-            let peers = self.sets.iter().position(|known| known == set).unwrap_or_else(|| {
-                self.sets.push(Arc::clone(set));
+    /// Adds the sets that are not in `indexes` yet, and returns the rules that refer to them.
+    fn add_sets(
+        &mut self,
+        allowed: &[(Option<Ports>, SetId)],
+        sets: &[AddressSet],
+        indexes: &mut BTreeMap<SetId, usize>,
+    ) -> Vec<Rule> {
+        let rules = allowed.iter().map(|&(ports, set)| {
+            let peers = *indexes.entry(set).or_insert_with(|| {
+                self.sets.push(Arc::clone(&sets[set]));
                 self.sets.len() - 1
             });
-            Rule { peers, ports: *ports }
+            Rule { peers, ports }
         });
         rules.collect()
     }
@@ -318,7 +388,7 @@ mod tests {
         let cases = [
             ("{}", "[0.0.0.0/0]"),
             ("{from: [{podSelector: {}}]}", "[10.0.0.10/32, 10.0.0.20/32]"),
-            ("{from: [{podSelector: {matchLabels: {app: absent}}}]}", ""),
+            ("{from: [{podSelector: {matchLabels: {app: absent}}}]}", "[]"),
             ("{from: [{namespaceSelector: {matchLabels: {name: other}}}]}", "[10.0.0.40/32]"),
             (
                 "{from: [{namespaceSelector: {}, podSelector: {matchLabels: {app: db}}}]}",
@@ -372,7 +442,57 @@ mod tests {
         ]);
         assert_eq!(
             egress,
-            "[10.0.0.20/32] tcp 8020-8020; [10.0.0.40/32] tcp 8040-8040; [169.254.20.10/32] udp 53-53"
+            "[169.254.20.10/32] udp 53-53; [10.0.0.20/32] tcp 8020-8020; [10.0.0.40/32] tcp 8040-8040"
         );
+    }
+
+    /// The rules of the node on which `shop` runs its `services`, each with one egress rule, and the namespaces that are
+    /// cut off. The namespace `other` has `others` pods elsewhere, each with its own number for the port `http`.
+    fn compile_shop(services: u8, others: u16, rule: impl Fn(u8) -> String) -> (NodeRules, String) {
+        let namespaces = ["shop", "other"].map(|name| (name.to_owned(), Labels::new()));
+        let own = (0..services).filter_map(|index| pod("shop", &format!("app{index}"), index, "Running"));
+        let others = (0..others).map(|index| Endpoint {
+            namespace: "other".to_owned(),
+            address: Some((0x0a01_0000 + 3 * u32::from(index)).into()),
+            named_ports: vec![("http".to_owned(), Ports::new(Protocol::Tcp, index..=index))],
+            ..Endpoint::default()
+        });
+        let pods: Vec<_> = own.chain(others).map(Arc::new).collect();
+
+        let policies = (0..services).map(|index| {
+            let policy = from_yaml(&format!(
+                "metadata: {{namespace: shop}}\n\
+                 spec: {{podSelector: {{matchLabels: {{app: app{index}}}}}, policyTypes: [Egress], egress: [{{{}}}]}}",
+                rule(index)
+            ));
+            Arc::new(Policy::from_object(&policy).unwrap())
+        });
+        let policies: Vec<_> = policies.collect();
+
+        let mut compiled = Cluster::new(&namespaces, &pods, &policies).compile();
+        (compiled.nodes.remove("node").unwrap(), compiled.too_complex.into_iter().collect())
+    }
+
+    #[test]
+    fn pods_of_other_namespaces_only_add_elements_to_one_shared_set() {
+        let rule = |index| format!("to: [{{namespaceSelector: {{}}}}, {{ipBlock: {{cidr: 192.0.2.{index}/32}}}}]");
+        let (alone, _) = compile_shop(50, 0, rule);
+        let (crowded, cut_off) = compile_shop(50, 5000, rule);
+
+        assert_eq!(cut_off, "");
+        assert_eq!(crowded.pods, alone.pods);
+        assert_eq!(crowded.sets.iter().map(|set| set.len()).sum::<usize>(), 5000 + 50 + 50);
+    }
+
+    #[test]
+    fn port_numbers_of_other_namespaces_cut_nobody_off() {
+        assert_eq!(compile_shop(5, 5000, |_| "ports: [{port: http}]".to_owned()).1, "");
+    }
+
+    #[test]
+    fn only_selectors_that_can_match_the_same_pods_are_limited() {
+        let rule = |label: String| format!("to: [{{namespaceSelector: {{}}, podSelector: {{matchLabels: {{{label}}}}}}}]");
+        assert_eq!(compile_shop(100, 0, |index| rule(format!("key: value{index}"))).1, "");
+        assert_eq!(compile_shop(100, 0, |index| rule(format!("key{index}: value"))).1, "shop");
     }
 }

@@ -11,7 +11,7 @@ use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt as _;
-use kube::core::Selector;
+use kube::core::{Expression, SelectorExt as _};
 
 use super::{Direction, Ports};
 use crate::api::{Protocol, SYSTEM_NAMESPACE};
@@ -19,7 +19,7 @@ use crate::api::{Protocol, SYSTEM_NAMESPACE};
 pub type Labels = BTreeMap<String, String>;
 
 /// A pod, or a process of the platform that policies can select like a pod.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Endpoint {
     pub uid: String,
     pub namespace: String,
@@ -49,6 +49,7 @@ impl Endpoint {
                     Ports::new(Protocol::from_field(port.protocol.as_deref()), number..=number),
                 ))
             });
+
         Some(Self {
             uid: pod.uid()?,
             namespace: pod.namespace()?,
@@ -104,16 +105,47 @@ pub struct PolicyRule {
     pub ports: Vec<Port>,
 }
 
-#[derive(Debug, PartialEq)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Peer {
     Addresses(Vec<Ipv4Net>),
     /// Without `namespaces`, the pods are in the namespace of the policy.
-    Pods {
-        namespaces: Option<Selector>,
-        pods: Selector,
-        /// One of the `matchLabels` of `pods`, which narrows the search.
-        required_label: Option<(String, String)>,
-    },
+    Pods { namespaces: Option<Selector>, pods: Selector },
+}
+
+impl Peer {
+    /// The number of comparisons that decide whether a pod is this peer.
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Addresses(ranges) => ranges.len().max(1),
+            Self::Pods { namespaces, pods } => namespaces.as_ref().map_or(0, Selector::size) + pods.size(),
+        }
+    }
+}
+
+/// A label selector that, unlike the library's, can be the key of a map.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Selector(Vec<Expression>);
+
+impl Selector {
+    pub fn matches(&self, labels: &Labels) -> bool {
+        self.0.iter().all(|expression| expression.matches(labels))
+    }
+
+    /// The keys and values of `matchLabels`.
+    pub fn required_labels(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.0.iter().filter_map(|expression| match expression {
+            Expression::Equal(key, value) => Some((key, value)),
+            _ => None,
+        })
+    }
+
+    pub fn size(&self) -> usize {
+        let sizes = self.0.iter().map(|expression| match expression {
+            Expression::In(_, values) | Expression::NotIn(_, values) => values.len(),
+            _ => 1,
+        });
+        sizes.sum::<usize>().max(1)
+    }
 }
 
 #[derive(Debug, PartialEq)]
@@ -140,6 +172,7 @@ impl Policy {
             let egress = egress.map(|rule| PolicyRule::new(rule.to.as_deref(), rule.ports.as_deref()));
             rules.insert(Direction::Egress, egress.collect());
         }
+
         Some(Self {
             namespace: policy.namespace()?,
             pods: selector(&spec.pod_selector.clone().unwrap_or_default())?,
@@ -149,6 +182,10 @@ impl Policy {
 }
 
 impl PolicyRule {
+    pub fn pairs(&self) -> impl Iterator<Item = (&Peer, &Port)> {
+        self.peers.iter().flat_map(|peer| self.ports.iter().map(move |port| (peer, port)))
+    }
+
     /// An empty or missing list matches everything.
     fn new(peers: Option<&[NetworkPolicyPeer]>, ports: Option<&[NetworkPolicyPort]>) -> Self {
         Self {
@@ -165,7 +202,8 @@ impl PolicyRule {
 }
 
 fn selector(selector: &LabelSelector) -> Option<Selector> {
-    selector.clone().try_into().ok()
+    let parsed = kube::core::Selector::try_from(selector.clone()).ok()?;
+    Some(Selector(parsed.into_iter().collect()))
 }
 
 fn peer(peer: &NetworkPolicyPeer) -> Option<Peer> {
@@ -174,16 +212,13 @@ fn peer(peer: &NetworkPolicyPeer) -> Option<Peer> {
         let except: Vec<_> = except.iter().flatten().map(parse).collect::<Option<_>>()?;
         return Some(Peer::Addresses(subtract(parse(cidr)?, &except)));
     }
+
     let namespaces = match &peer.namespace_selector {
         Some(namespaces) => Some(selector(namespaces)?),
         None => None,
     };
     let pods = peer.pod_selector.clone().unwrap_or_default();
-    Some(Peer::Pods {
-        namespaces,
-        pods: selector(&pods)?,
-        required_label: pods.match_labels.unwrap_or_default().pop_first(),
-    })
+    Some(Peer::Pods { namespaces, pods: selector(&pods)? })
 }
 
 fn subtract(range: Ipv4Net, except: &[Ipv4Net]) -> Vec<Ipv4Net> {

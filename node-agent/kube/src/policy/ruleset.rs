@@ -3,6 +3,7 @@
 //! The chains run after kube-proxy has replaced a Service's address and before any source NAT, so they see the real
 //! peers. Pods are identified by their veth, whose name, unlike an address, is never reused.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
@@ -10,7 +11,7 @@ use nftables::expr::{Expression, MetaKey, Range};
 use nftables::stmt::Statement;
 use nftables::types::{NfChainType, NfFamily, NfHook};
 
-use super::{NodeRules, Ports, Rule};
+use super::{Direction, NodeRules, Ports, Rule};
 use crate::network::metadata;
 use crate::nft::{
     ACCEPT, DROP, Ruleset, destination, field, goto, has_state, is, meta, number, prefix, source, text,
@@ -46,13 +47,14 @@ pub fn desired(rules: &NodeRules, pods: &[LocalPod], pod_cidr: Ipv4Net) -> Rules
     }
     table.base_chain("prerouting", NfChainType::Filter, NfHook::Prerouting, 0);
 
+    let mut shared = SharedChains::new();
     for pod in pods {
         let Some(allowed) = rules.pods.get(&pod.uid) else { continue };
 
         let chain = format!("to-{}", pod.interface);
         table.chain(&chain);
         table.rule("ingress", [is(meta(MetaKey::Oifname), text(&pod.interface)), goto(&chain)]);
-        restrict(&mut table, &chain, pod, source, allowed.ingress.as_deref());
+        restrict(&mut table, &mut shared, &chain, pod, Direction::Ingress, allowed.ingress.as_deref());
 
         let chain = format!("from-{}", pod.interface);
         table.chain(&chain);
@@ -62,7 +64,7 @@ pub fn desired(rules: &NodeRules, pods: &[LocalPod], pod_cidr: Ipv4Net) -> Rules
         } else {
             table.rule(&chain, metadata::reject_requests());
         }
-        restrict(&mut table, &chain, pod, destination, allowed.egress.as_deref());
+        restrict(&mut table, &mut shared, &chain, pod, Direction::Egress, allowed.egress.as_deref());
     }
 
     // A new pod has no connectivity until its chains exist. Other software's containers have other addresses.
@@ -74,23 +76,38 @@ pub fn desired(rules: &NodeRules, pods: &[LocalPod], pod_cidr: Ipv4Net) -> Rules
     table
 }
 
-/// Makes `chain` drop what no rule allows. `peer` is the packet's field with the other side's address.
-fn restrict(
+/// The name of the chain for each list of rules. The replicas of a workload share it.
+type SharedChains<'a> = BTreeMap<(Direction, &'a [Rule]), String>;
+
+/// Makes `chain` drop what no rule allows.
+fn restrict<'a>(
     table: &mut Ruleset,
+    shared: &mut SharedChains<'a>,
     chain: &str,
     pod: &LocalPod,
-    peer: fn() -> Expression<'static>,
-    rules: Option<&[Rule]>,
+    direction: Direction,
+    rules: Option<&'a [Rule]>,
 ) {
     let Some(rules) = rules else { return };
+    let peer = match direction {
+        Direction::Ingress => source,
+        Direction::Egress => destination,
+    };
+
+    let name = format!("allowed-{}", shared.len());
+    let allowed = shared.entry((direction, rules)).or_insert_with(|| {
+        table.chain(&name);
+        for rule in rules {
+            let has_peer = is(peer(), text(format!("@peers-{}", rule.peers)));
+            table.rule(&name, rule.ports.map(has_port).into_iter().chain([has_peer, ACCEPT]));
+        }
+        table.rule(&name, [DROP]);
+        name
+    });
 
     // A pod can always reach itself, also through a Service.
     table.rule(chain, [is(peer(), text(pod.address)), ACCEPT]);
-    for rule in rules {
-        let has_peer = is(peer(), text(format!("@peers-{}", rule.peers)));
-        table.rule(chain, rule.ports.map(has_port).into_iter().chain([has_peer, ACCEPT]));
-    }
-    table.rule(chain, [DROP]);
+    table.rule(chain, [goto(allowed)]);
 }
 
 fn has_port(Ports { protocol, first, last }: Ports) -> Statement<'static> {

@@ -6,23 +6,29 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use http::{Response, StatusCode, Uri};
-use k8s_openapi::api::core::v1::{Namespace, Node};
-use kube::api::ObjectMeta;
-use kube::{Api, ResourceExt as _};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node};
+use ipnet::Ipv4Net;
+use castrum_kube_api::access_rules::{POLICY_REFUSALS};
+use kube::api::{ObjectMeta, PostParams};
+use kube::{Api, Client, ResourceExt as _};
 use reqwest::Body;
 use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::NodeRules;
 use super::compile::{Cluster, Compiled};
 use super::objects::{Endpoint, Policy};
 use crate::api::{self, PUBLIC_AGENT_LABEL};
-use crate::controller::Controller;
+use crate::controller::{Controller, RESYNC};
+use crate::status::describe;
 use crate::events::Warnings;
 use crate::network::{DNS_ADDRESS, ingress_address};
 use crate::server;
 use crate::tls::TlsFiles;
 
 pub(super) const PORT: u16 = 6447;
+const TOO_COMPLEX: &str = "its NetworkPolicies have too many selectors, ports and addresses, so its pods are cut off: \
+                           use port ranges and fewer peers";
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -52,6 +58,40 @@ fn respond(uri: &Uri, compiled: &watch::Receiver<Published>) -> Response<Body> {
     })
 }
 
+/// Drops each address that is outside the range of the pod's Node. A kubelet can report any address, and would
+/// otherwise pass a pod's permissions on to it.
+fn drop_foreign_addresses(pods: &mut [Arc<Endpoint>], ranges: &BTreeMap<String, Ipv4Net>) {
+    for pod in pods {
+        let range = pod.node.as_ref().and_then(|node| ranges.get(node));
+        let is_foreign = |address| range.is_none_or(|range| !range.contains(&address));
+        if pod.address.is_some_and(is_foreign) {
+            Arc::make_mut(pod).address = None;
+        }
+    }
+}
+
+fn pod_range(node: &Node) -> Option<Ipv4Net> {
+    node.spec.as_ref()?.pod_cidr.as_ref()?.parse().ok()
+}
+
+/// Tells the namespaces that are cut off, and lists them for `castrum status`.
+async fn report_refusals(client: &Client, events: &Warnings, namespaces: &[String]) -> Result<()> {
+    for name in namespaces {
+        let metadata = ObjectMeta { name: Some(name.clone()), namespace: Some(name.clone()), ..ObjectMeta::default() };
+        let note = format!("namespace {name}: {TOO_COMPLEX}");
+        events.send(&Namespace { metadata, ..Namespace::default() }, "PoliciesTooComplex", note).await;
+    }
+
+    let records = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE);
+    let mut record = records.get(POLICY_REFUSALS).await?;
+    let refusals: BTreeMap<_, _> = namespaces.iter().map(|name| (name.clone(), TOO_COMPLEX.to_owned())).collect();
+    if record.data.unwrap_or_default() != refusals {
+        record.data = Some(refusals);
+        api::ignore_race(records.replace(POLICY_REFUSALS, &PostParams::default(), &record).await)?;
+    }
+    Ok(())
+}
+
 pub async fn run(args: Args) -> Result<()> {
     let client = api::client().await?;
     let events = Warnings::new(client.clone(), "castrum.internal/network-policy");
@@ -63,15 +103,17 @@ pub async fn run(args: Args) -> Result<()> {
         Some((namespace.name_any(), namespace.labels().clone()))
     });
     let ingresses = controller.watch(Api::all(client.clone()), PUBLIC_AGENT_LABEL, |node: &Node| {
-        let range = node.spec.as_ref()?.pod_cidr.as_ref()?.parse().ok()?;
-        Some(Arc::new(Endpoint::ingress(ingress_address(range))))
+        Some(Arc::new(Endpoint::ingress(ingress_address(pod_range(node)?))))
     });
+    let ranges = controller.watch(Api::all(client.clone()), "", |node: &Node| Some((node.name_any(), pod_range(node)?)));
 
     let (publish, compiled) = watch::channel(None);
+    let (send_refused, mut refused) = watch::channel(None);
     let reconcile = async || {
         let namespaces = namespaces.list()?;
         let policies = policies.list()?;
         let mut endpoints = pods.list()?;
+        drop_foreign_addresses(&mut endpoints, &ranges.list()?.into_iter().collect());
         endpoints.extend(ingresses.list()?);
         endpoints.extend([DNS_ADDRESS, args.dns_service].map(Endpoint::dns).map(Arc::new));
 
@@ -80,21 +122,42 @@ pub async fn run(args: Args) -> Result<()> {
             nodes.into_iter().map(|(name, rules)| (name.to_owned(), Arc::new(rules))).collect(),
         ));
 
-        for name in too_complex {
-            let note = format!(
-                "the NetworkPolicies of {name} expand to too many ports and addresses, so some of its pods are cut off: use port ranges and fewer peers"
-            );
-            let metadata = ObjectMeta {
-                name: Some(name.to_owned()),
-                namespace: Some(name.to_owned()),
-                ..ObjectMeta::default()
-            };
-            events.send(&Namespace { metadata, ..Namespace::default() }, "PoliciesTooComplex", note).await;
+        let too_complex = Some(too_complex.into_iter().map(str::to_owned).collect::<Vec<_>>());
+        if *send_refused.borrow() != too_complex {
+            send_refused.send_replace(too_complex);
         }
         Ok(())
     };
+
+    // New pods must get their rules even while a webhook delays every write.
+    let report = async {
+        loop {
+            let _ = timeout(RESYNC, refused.changed()).await;
+            let Some(namespaces) = refused.borrow_and_update().clone() else { continue };
+            if let Err(error) = report_refusals(&client, &events, &namespaces).await {
+                tracing::warn!("failed to update the ConfigMap {POLICY_REFUSALS}: {}", describe(&error));
+            }
+        }
+    };
+
     tokio::select! {
+        result = report => result,
         result = controller.run(reconcile) => result,
         result = server::serve(&client, &args.tls, PORT, move |uri| respond(uri, &compiled)) => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kubelet_cannot_give_its_pod_an_address_of_another_node() {
+        let address = Some(Ipv4Addr::new(10, 0, 1, 5));
+        let mut pods = ["owner", "other", "unknown"]
+            .map(|node| Arc::new(Endpoint { node: Some(node.to_owned()), address, ..Endpoint::default() }));
+
+        drop_foreign_addresses(&mut pods, &api::from_yaml("{owner: 10.0.1.0/24, other: 10.0.2.0/24}"));
+        assert_eq!(pods.map(|pod| pod.address), [address, None, None]);
     }
 }
