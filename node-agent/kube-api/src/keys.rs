@@ -25,6 +25,9 @@ pub const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
 /// On [`SYSTEM_NAMESPACE`]: the end of the last complete backup, in Unix seconds.
 pub const LAST_BACKUP_ANNOTATION: &str = "castrum.internal/last-backup";
 
+/// The `ConfigMap` in [`SYSTEM_NAMESPACE`] that says, by namespace, why its network policies are refused.
+pub const POLICY_REFUSALS: &str = "network-policy-refusals";
+
 /// The id of a probe request, on the Lease that asks and on the Events that answer.
 pub const PROBE_REQUEST_LABEL: &str = "castrum.internal/probe-request";
 

@@ -2,6 +2,8 @@
 //!
 //! The two programs run in different versions during an upgrade, so keys and serialized forms must stay compatible.
 
+pub mod access_rules;
+pub mod ingress;
 pub mod keys;
 pub mod pods;
 pub mod tolerant;

@@ -4,7 +4,9 @@
 //! only admitted rules and the certificates that those name. No request of a public agent reaches the API.
 
 mod admission;
+mod backends;
 mod certificates;
+mod closed_paths;
 mod collections;
 
 use std::collections::BTreeSet;
@@ -12,6 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
+use castrum_kube_api::ingress::{backends, is_built_in};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, NodeStatus, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{
@@ -28,11 +31,11 @@ use crate::server;
 use crate::status::describe;
 use crate::tls::TlsFiles;
 use admission::{Hosts, Owners, Review};
+use backends::Backend;
 use certificates::{Certificate, Selection};
 use collections::{Collections, Item, Key};
 
 const PORT: u16 = 6445;
-const CLASS: &str = "traefik";
 const SHARED_HOSTS_SELECTOR: &str = "castrum.internal/allow-shared-hosts=true";
 /// The `ConfigMap` that records which namespace owns each host, and each name in a certificate.
 const RECORD_NAME: &str = "ingress-hosts";
@@ -48,9 +51,7 @@ pub struct Args {
 }
 
 fn own_ingress(ingress: &Ingress) -> Option<Arc<Ingress>> {
-    let class = ingress.spec.as_ref()?.ingress_class_name.as_ref();
-    let class = class.or_else(|| ingress.annotations().get("kubernetes.io/ingress.class"));
-    class.is_none_or(|class| class == CLASS).then(|| Arc::new(ingress.clone()))
+    is_built_in(ingress).then(|| Arc::new(ingress.clone()))
 }
 
 fn identity(object: &impl ResourceExt) -> ObjectMeta {
@@ -68,15 +69,10 @@ fn named_secrets(ingress: &Ingress) -> impl Iterator<Item = Key> {
     entries.filter_map(|tls| Some((ingress.namespace(), tls.secret_name.clone()?)))
 }
 
-/// A Service, and whether its type is `ExternalName`.
-fn summarize_service(service: &Service) -> Option<(Item, bool)> {
-    Some((Item::new(service)?, service.spec.as_ref()?.type_.as_deref() == Some("ExternalName")))
-}
-
 /// Traefik skips such a backend, through which a tenant could publish any address that a public agent reaches.
 fn external_name_refusal(ingress: &Ingress, external: &BTreeSet<&Key>) -> Option<String> {
     let mut names =
-        admission::backends(ingress).filter_map(|backend| Some(backend.service.as_ref()?.name.clone()));
+        backends(ingress).filter_map(|backend| Some(backend.service.as_ref()?.name.clone()));
     let name = names.find(|name| external.contains(&(ingress.namespace(), name.clone())))?;
     Some(format!(
         "the backend {name} is an ExternalName Service, which Traefik skips by default: use a Service with an EndpointSlice"
@@ -99,6 +95,7 @@ async fn publish_addresses(client: &Client, ingress: &Ingress, addresses: &[Addr
     if desired == current.unwrap_or_default() {
         return Ok(());
     }
+
     let status = IngressStatus { load_balancer: Some(IngressLoadBalancerStatus { ingress: Some(desired) }) };
     api::replace_status(client, &Ingress { status: Some(status), ..ingress.clone() }).await
 }
@@ -137,7 +134,7 @@ impl Outcome {
         if addresses.is_empty() {
             return;
         }
-        for Review { ingress, admitted, refusals } in &self.reviews {
+        for Review { ingress, admitted, refusals, .. } in &self.reviews {
             // external-dns must not publish a host that is not served.
             let addresses = if admitted.is_empty() { &[] } else { addresses };
             if let Err(error) = publish_addresses(client, ingress, addresses).await {
@@ -158,6 +155,7 @@ pub async fn run(args: Args) -> Result<()> {
     // Routes must follow the endpoints even while a webhook delays every write, so another controller does the writes.
     let reader = Controller::default();
     let writer = Controller::default();
+
     let records = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE);
     let record = reader.watch(records, "", |map| (map.name_any() == RECORD_NAME).then(|| map.clone()));
     let ingresses = reader.watch(Api::all(client.clone()), "", own_ingress);
@@ -169,8 +167,8 @@ pub async fn run(args: Args) -> Result<()> {
         Certificate::from_secret(secret).map(Arc::new)
     });
     let nodes = reader.watch(Api::all(client.clone()), "", node_addresses);
-    let services = reader.watch(Api::all(client.clone()), "", summarize_service);
-    let endpoints = reader.watch(Api::<EndpointSlice>::all(client.clone()), "", Item::new);
+    let services = reader.watch(Api::all(client.clone()), "", Backend::from_service);
+    let endpoints = reader.watch(Api::all(client.clone()), "", backends::endpoints);
     let classes = reader.watch(Api::<IngressClass>::all(client.clone()), "", Item::new);
     let public_agents = PublicAgents::watch(&writer, &client);
 
@@ -178,8 +176,13 @@ pub async fn run(args: Args) -> Result<()> {
         let record = record.list()?.pop();
         let ingresses = ingresses.list()?;
         let services = services.list()?;
+        let service_rules = services
+            .iter()
+            .filter_map(|backend| Some((backend.service.key.clone(), backend.access_rule.clone()?)))
+            .collect();
+
         let hosts = Hosts::assign(recorded_owners(record.as_ref(), HOSTS_KEY), &ingresses, sharing.list()?);
-        let mut reviews: Vec<_> = ingresses.into_iter().map(|ingress| hosts.review(ingress)).collect();
+        let mut reviews: Vec<_> = ingresses.into_iter().map(|ingress| hosts.review(ingress, &service_rules)).collect();
 
         let admitted = || reviews.iter().flat_map(|review| &review.admitted);
         let named: BTreeSet<_> = admitted().flat_map(named_secrets).collect();
@@ -190,20 +193,21 @@ pub async fn run(args: Args) -> Result<()> {
 
         collections.publish::<Secret>(selection.served.iter().map(|certificate| certificate.secret.clone()));
         collections.publish::<Node>(nodes.list()?);
-        collections.publish::<Service>(services.iter().map(|(service, _)| service.clone()));
+        collections.publish::<Service>(services.iter().map(|backend| backend.service.clone()));
         collections.publish::<EndpointSlice>(endpoints.list()?);
         collections.publish::<IngressClass>(classes.list()?);
-        collections.publish::<Ingress>(admitted().chain(&hosts.fallbacks()).filter_map(Item::new));
+        collections.publish::<Ingress>(admitted().chain(&hosts.closed_routes(&reviews)).filter_map(Item::new));
 
         let external = services
             .iter()
-            .filter(|(_, is_external)| *is_external)
-            .map(|(service, _)| &service.key)
+            .filter(|backend| backend.is_external_name)
+            .map(|backend| &backend.service.key)
             .collect();
         for Review { ingress, refusals, .. } in &mut reviews {
             refusals.extend(external_name_refusal(ingress, &external));
             refusals.extend(named_secrets(ingress).filter_map(|key| selection.refusals.get(&key).cloned()));
         }
+
         let outcome =
             Outcome { record, host_owners: hosts.owners, certificate_owners: selection.owners, reviews };
         send_outcome.send_replace(Some(Arc::new(outcome)));

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
+use castrum_kube_api::access_rules::{load_balancer_refusal, uses_built_in_load_balancer};
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
 
 use crate::api::Protocol;
@@ -35,11 +36,8 @@ impl fmt::Display for Port {
     }
 }
 
-/// A Service with a `loadBalancerClass` belongs to another controller.
 fn own_service(service: &Service) -> Option<Arc<Service>> {
-    let spec = service.spec.as_ref()?;
-    let is_ours = spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none();
-    is_ours.then(|| Arc::new(service.clone()))
+    uses_built_in_load_balancer(service).then(|| Arc::new(service.clone()))
 }
 
 fn published(service: &Service) -> &[LoadBalancerIngress] {
@@ -47,7 +45,12 @@ fn published(service: &Service) -> &[LoadBalancerIngress] {
     status.and_then(|status| status.ingress.as_deref()).unwrap_or_default()
 }
 
+/// Empty for a refused Service.
 fn requested_ports(service: &Service) -> BTreeSet<Port> {
+    if load_balancer_refusal(service).is_some() {
+        return BTreeSet::new();
+    }
+
     let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
     ports.filter_map(|port| Port::new(port.port, port.protocol.as_deref())).collect()
 }

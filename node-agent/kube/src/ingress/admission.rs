@@ -1,8 +1,10 @@
-//! Keeps one namespace from receiving the requests for the hosts of another.
+//! Keeps one namespace from receiving the requests for the hosts of another, and closes the paths of refused Ingresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use castrum_kube_api::access_rules::{AccessRule, ServiceRules};
+use castrum_kube_api::ingress::{MATCHER_ANNOTATION, OVERSIZED, options, oversized_namespaces, paths, refusal, rules};
 use k8s_openapi::api::networking::v1::{
     HTTPIngressPath, HTTPIngressRuleValue, Ingress, IngressBackend, IngressRule, IngressServiceBackend,
     IngressSpec, ServiceBackendPort,
@@ -10,21 +12,19 @@ use k8s_openapi::api::networking::v1::{
 use kube::ResourceExt as _;
 use kube::api::ObjectMeta;
 
+use super::closed_paths::{ALL_PATHS, PathSyntax};
+use super::collections::hash;
 use super::identity;
 use crate::api::SYSTEM_NAMESPACE;
 
 /// Stands for the host of a default backend, and of a rule without one.
 const ANY_HOST: &str = "*";
 const PRIORITY_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.priority";
-const MATCHER_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.pathmatcher";
-const ENTRY_POINTS_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 const MIDDLEWARES_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.middlewares";
 /// Traefik replaces the priority 0 with its own.
 const FALLBACK_RANK: i64 = 1;
 /// Exact hosts, wildcards and rules without a host each have this many priorities.
 const PRIORITIES: i64 = 1_000_000;
-/// Each path gets a copy of the annotations.
-const MAX_OPTION_BYTES: usize = 2048;
 
 /// The namespace that owns each host.
 pub type Owners = BTreeMap<String, String>;
@@ -33,6 +33,17 @@ pub struct Hosts {
     pub owners: Owners,
     /// The namespaces that may use every host. They own none.
     sharing: Vec<String>,
+    /// The namespaces that exceed a limit. They keep their hosts, but get no new ones.
+    oversized: BTreeSet<String>,
+}
+
+/// Requests that get the status 404, unless a route with a higher rank matches.
+#[derive(Hash)]
+struct ClosedRoute {
+    host: String,
+    /// A regular expression for the path.
+    pattern: String,
+    rank: i64,
 }
 
 pub struct Review {
@@ -40,23 +51,11 @@ pub struct Review {
     /// The objects that Traefik gets in its place.
     pub admitted: Vec<Ingress>,
     pub refusals: BTreeSet<String>,
+    closed: Vec<ClosedRoute>,
 }
 
 fn host(rule: &IngressRule) -> &str {
     rule.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(ANY_HOST)
-}
-
-fn paths(rule: &IngressRule) -> impl Iterator<Item = &HTTPIngressPath> {
-    rule.http.iter().flat_map(|http| &http.paths)
-}
-
-fn rules(ingress: &Ingress) -> impl Iterator<Item = &IngressRule> {
-    ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten())
-}
-
-pub fn backends(ingress: &Ingress) -> impl Iterator<Item = &IngressBackend> {
-    let default = ingress.spec.as_ref().and_then(|spec| spec.default_backend.as_ref());
-    rules(ingress).flat_map(paths).map(|path| &path.backend).chain(default)
 }
 
 fn hosts(ingress: &Ingress) -> impl Iterator<Item = &str> {
@@ -77,12 +76,16 @@ impl Hosts {
                 claims.extend(hosts(ingress).map(|host| (host, namespace.as_str())));
             }
         }
+
         // Without a record, a wildcard must not displace the hosts that are being served.
         claims.sort_by_key(|(host, _)| host.starts_with('*'));
         let in_use: BTreeSet<_> = claims.iter().copied().collect();
         recorded.retain(|host, namespace| in_use.contains(&(host.as_str(), namespace.as_str())));
 
-        let mut assigned = Self { owners: recorded, sharing };
+        let oversized = oversized_namespaces(ingresses.iter().map(AsRef::as_ref));
+        claims.retain(|(_, namespace)| !oversized.contains(*namespace));
+
+        let mut assigned = Self { owners: recorded, sharing, oversized };
         for (host, namespace) in claims {
             if assigned.owner(host).is_none_or(|owner| owner == namespace) {
                 assigned.owners.insert(host.to_owned(), namespace.to_owned());
@@ -104,104 +107,111 @@ impl Hosts {
         self.owners.get(&format!("*.{}", host.split_once('.')?.1))
     }
 
-    pub fn review(&self, ingress: Arc<Ingress>) -> Review {
-        if let Some(refusal) = unsafe_option(&ingress) {
-            return Review { ingress, admitted: Vec::new(), refusals: [refusal].into() };
-        }
+    /// The other namespace that keeps `namespace` from using `host`.
+    fn rival(&self, host: &str, namespace: &str) -> Option<&String> {
+        self.owner(host).filter(|owner| *owner != namespace && !self.is_sharing(namespace))
+    }
 
+    pub fn review(&self, ingress: Arc<Ingress>, services: &ServiceRules) -> Review {
         let namespace = ingress.namespace().unwrap_or_default();
-        let mut refusals = BTreeSet::new();
-        let mut may_use = |host: &str| match self.owner(host) {
-            Some(owner) if *owner != namespace && !self.is_sharing(&namespace) => {
-                refusals.insert(format!(
-                    "the host {host} belongs to the namespace {owner}: choose another host, \
-                     or set `stack.settings.security.namespaces.{namespace}.sharedHosts` to true"
-                ));
-                false
-            }
-            _ => true,
+        let (refusal, closed) = if self.oversized.contains(&namespace) {
+            (OVERSIZED.to_owned(), Vec::new())
+        } else if let Some(refusal) = refusal(&ingress, services) {
+            (refusal, self.close(&ingress, &namespace))
+        } else {
+            return self.admit(ingress, &namespace);
         };
+        Review { ingress, admitted: Vec::new(), refusals: [refusal].into(), closed }
+    }
+
+    /// The routes that take the place of a refused Ingress, on the hosts that its namespace may use.
+    fn close(&self, ingress: &Ingress, namespace: &str) -> Vec<ClosedRoute> {
+        let covers_host = AccessRule::find(&ingress.metadata).is_some_and(|rule| rule.covers_host);
+        let syntax = PathSyntax::of(ingress);
+        let requested = requested_priority(ingress);
+
+        let mut closed = Vec::new();
+        for rule in rules(ingress).filter(|rule| self.rival(host(rule), namespace).is_none()) {
+            let mut close = |pattern, rank| closed.push(ClosedRoute { host: host(rule).to_owned(), pattern, rank });
+            // In F5's NGINX, an Ingress without paths has the rules for all others of its host.
+            if covers_host || rule.http.is_none() {
+                close(ALL_PATHS.to_owned(), PRIORITIES - 1);
+            } else {
+                paths(rule).for_each(|path| close(syntax.pattern(path), rank(requested, path) + 1));
+            }
+        }
+        closed
+    }
+
+    fn admit(&self, ingress: Arc<Ingress>, namespace: &str) -> Review {
+        let mut refusals = BTreeSet::new();
+        let mut may_use = |host: &str| {
+            let Some(owner) = self.rival(host, namespace) else { return true };
+            refusals.insert(format!(
+                "the host {host} belongs to the namespace {owner}: choose another host, \
+                 or set `stack.settings.security.namespaces.{namespace}.sharedHosts` to true"
+            ));
+            false
+        };
+
         let allowed: Vec<_> = rules(&ingress).filter(|rule| may_use(host(rule))).collect();
         let mut default_backend = ingress.spec.as_ref().and_then(|spec| spec.default_backend.clone());
         if default_backend.is_some() && !may_use(ANY_HOST) {
             default_backend = None;
         }
 
+        let template = with_spec(&ingress, IngressSpec::default());
+        let requested = requested_priority(&ingress);
         let routes = allowed.iter().flat_map(|rule| paths(rule).map(move |path| (rule, path)));
         let mut admitted: Vec<_> = routes
             .enumerate()
-            .map(|(index, (rule, path))| route(&ingress, index, host(rule), path, rank(&ingress, path)))
+            .map(|(index, (rule, path))| route(&template, index, host(rule), path, rank(requested, path)))
             .collect();
+
         if !allowed.is_empty() || default_backend.is_some() {
             // Traefik has one store of certificates for all routes.
             let tls = ingress.spec.as_ref().and_then(|spec| spec.tls.clone());
             admitted
                 .push(with_spec(&ingress, IngressSpec { default_backend, tls, ..IngressSpec::default() }));
         }
-        Review { ingress, admitted, refusals }
+        Review { ingress, admitted, refusals, closed: Vec::new() }
     }
 
-    /// Routes that answer 404 if the owner of a host has none for a request, where another namespace's wildcard or default
-    /// backend would get it. The stack defines the middleware and the Service.
-    pub fn fallbacks(&self) -> Vec<Ingress> {
+    /// Routes that answer 404: for the paths of refused Ingresses, and if the owner of a host has no route for a request
+    /// that another namespace's wildcard or default backend would get.
+    pub fn closed_routes(&self, reviews: &[Review]) -> Vec<Ingress> {
+        let exposed = self.owners.iter().filter(|(host, owner)| {
+            [self.wildcard_owner(host), self.owners.get(ANY_HOST)].iter().flatten().any(|other| other != owner)
+        });
+        let fallbacks: Vec<_> = exposed
+            .map(|(host, _)| ClosedRoute { host: host.clone(), pattern: ALL_PATHS.to_owned(), rank: FALLBACK_RANK })
+            .collect();
+
+        let all = fallbacks.iter().chain(reviews.iter().flat_map(|review| &review.closed));
+        all.map(ClosedRoute::to_ingress).collect()
+    }
+}
+
+impl ClosedRoute {
+    /// The stack defines the middleware and the Service.
+    fn to_ingress(&self) -> Ingress {
+        let annotations = [(MIDDLEWARES_ANNOTATION, "not-found@file"), (MATCHER_ANNOTATION, "PathRegexp")];
         let metadata = ObjectMeta {
-            name: Some("not-found".to_owned()),
+            // Traefik gets one change at a time, so a name that moved between routes would open one for a moment.
+            name: Some(format!("not-found-{:x}-{}", hash(self), self.host)),
             namespace: Some(SYSTEM_NAMESPACE.to_owned()),
-            annotations: Some([(MIDDLEWARES_ANNOTATION.to_owned(), "not-found@file".to_owned())].into()),
+            annotations: Some(annotations.map(|(key, value)| (key.to_owned(), value.to_owned())).into()),
             ..ObjectMeta::default()
         };
-        let template = Ingress { metadata, ..Ingress::default() };
+
         let port = ServiceBackendPort { number: Some(80), name: None };
         let service = IngressServiceBackend { name: "ingress-probe".to_owned(), port: Some(port) };
         let path = HTTPIngressPath {
-            path: Some("/".to_owned()),
-            path_type: "Prefix".to_owned(),
+            path: Some(self.pattern.clone()),
+            path_type: "ImplementationSpecific".to_owned(),
             backend: IngressBackend { service: Some(service), resource: None },
         };
-
-        let exposed = self.owners.iter().filter(|(host, owner)| {
-            [self.wildcard_owner(host), self.owners.get(ANY_HOST)]
-                .iter()
-                .flatten()
-                .any(|other| other != owner)
-        });
-        exposed
-            .enumerate()
-            .map(|(index, (host, _))| route(&template, index, host, &path, FALLBACK_RANK))
-            .collect()
-    }
-}
-
-/// The annotations for Traefik. It ignores the case of their keys.
-fn options(ingress: &Ingress) -> BTreeMap<String, String> {
-    let own =
-        ingress.annotations().iter().filter(|(key, _)| key.starts_with("traefik.ingress.kubernetes.io/"));
-    own.map(|(key, value)| (key.to_lowercase(), value.clone())).collect()
-}
-
-/// Traefik builds an expression from the path and the matcher, in which they could name another host.
-fn unsafe_option(ingress: &Ingress) -> Option<String> {
-    let options = options(ingress);
-    let annotation = |key: &str| options.get(key).map(String::as_str);
-    let is_system = ingress.metadata.namespace.as_deref() == Some(SYSTEM_NAMESPACE);
-
-    if rules(ingress)
-        .flat_map(paths)
-        .any(|path| path.path.as_ref().is_some_and(|path| path.contains(['`', '"'])))
-    {
-        Some("a path must not contain a quote or a backtick".to_owned())
-    } else if !matches!(annotation(MATCHER_ANNOTATION), None | Some("Path" | "PathPrefix" | "PathRegexp")) {
-        Some(format!("{MATCHER_ANNOTATION} must be Path, PathPrefix or PathRegexp"))
-    } else if options.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() > MAX_OPTION_BYTES {
-        Some(format!("the annotations for Traefik must not exceed {MAX_OPTION_BYTES} bytes"))
-    } else if backends(ingress).any(|backend| backend.resource.is_some()) {
-        Some("a backend must be a Service".to_owned())
-    } else if options.values().any(|value| value.contains("@kubernetescrd")) {
-        Some("Traefik's custom resources are not available: remove the annotation that names one".to_owned())
-    } else if !is_system && annotation(ENTRY_POINTS_ANNOTATION).is_some_and(|names| names.contains("probe")) {
-        Some("the entry point `probe` is reserved for health checks: use `web` or `websecure`".to_owned())
-    } else {
-        None
+        route(&Ingress { metadata, ..Ingress::default() }, 0, &self.host, &path, self.rank)
     }
 }
 
@@ -213,14 +223,16 @@ fn with_spec(ingress: &Ingress, spec: IngressSpec) -> Ingress {
     }
 }
 
+fn requested_priority(ingress: &Ingress) -> Option<i64> {
+    options(ingress).get(PRIORITY_ANNOTATION)?.parse().ok()
+}
+
 /// The order among the paths of one host. As Kubernetes specifies, the longest wins, and then the exact one.
-fn rank(ingress: &Ingress, path: &HTTPIngressPath) -> i64 {
+/// Ranks are even, which leaves room for a closed route to win over an open one with the same path.
+fn rank(requested: Option<i64>, path: &HTTPIngressPath) -> i64 {
     let length = path.path.as_ref().map_or(0, |path| path.trim_end_matches('/').len());
     let specificity = 2 * (length + 1) + usize::from(path.path_type == "Exact");
-    let requested = options(ingress).get(PRIORITY_ANNOTATION).and_then(|text| text.parse().ok());
-    requested
-        .unwrap_or(i64::try_from(specificity).unwrap_or(PRIORITIES))
-        .clamp(FALLBACK_RANK + 1, PRIORITIES - 1)
+    2 * requested.unwrap_or(i64::try_from(specificity).unwrap_or(PRIORITIES)).clamp(1, PRIORITIES / 2 - 1)
 }
 
 /// Traefik prefers the longest expression, so a wildcard or a long path would win over an exact host. A priority applies
@@ -258,7 +270,7 @@ mod tests {
     fn served(recorded: &str, ingresses: &[Arc<Ingress>]) -> Vec<String> {
         let hosts = Hosts::assign(from_yaml(recorded), ingresses, vec!["shared".to_owned()]);
         let admitted =
-            ingresses.iter().filter_map(|ingress| hosts.review(Arc::clone(ingress)).admitted.pop());
+            ingresses.iter().filter_map(|ingress| hosts.review(Arc::clone(ingress), &ServiceRules::new()).admitted.pop());
         admitted.filter_map(|ingress| ingress.namespace()).collect()
     }
 
@@ -292,10 +304,105 @@ mod tests {
         let hosts = Hosts::assign(Owners::new(), &[], Vec::new());
         let priorities =
             [("", "/"), ("", "/a/long/path"), ("*.test", "/"), ("*.test", "/a")].map(|(host, path)| {
-                hosts.review(ingress("shop", 2020, host, path)).admitted[0].annotations()[PRIORITY_ANNOTATION]
+                hosts.review(ingress("shop", 2020, host, path), &ServiceRules::new()).admitted[0].annotations()[PRIORITY_ANNOTATION]
                     .parse::<i64>()
                     .unwrap()
             });
         assert!(priorities.is_sorted_by(|a, b| a < b) && priorities[3] < 0, "{priorities:?}");
+    }
+
+    const PASSWORD: &str = "nginx.ingress.kubernetes.io/auth-type: basic";
+
+    fn annotated(namespace: &str, path: &str, annotation: &str) -> Arc<Ingress> {
+        let mut ingress = ingress(namespace, 2021, "a.test", path);
+        Arc::make_mut(&mut ingress).metadata.annotations = from_yaml(annotation);
+        ingress
+    }
+
+    #[test]
+    fn ingress_with_an_access_rule_is_not_served() {
+        for annotation in [
+            PASSWORD,
+            "nginx.ingress.kubernetes.io/whitelist-source-range: 10.0.0.0/8",
+            "nginx.ingress.kubernetes.io/denylist-source-range: 0.0.0.0/0",
+            "nginx.ingress.kubernetes.io/configuration-snippet: deny all;",
+            "nginx.ingress.kubernetes.io/enable-modsecurity: 'true'",
+            "nginx.org/basic-auth-secret: users",
+            "nginx.com/jwt-key: key",
+            "appprotect.f5.com/app-protect-enable: 'True'",
+            "haproxy.org/allow-list: 10.0.0.0/8",
+            "haproxy-ingress.github.io/allowlist-source-range: 0.0.0.0/0,!10.0.0.0/8",
+            "ingress.kubernetes.io/auth-url: http://login",
+            "traefik.ingress.kubernetes.io/whitelist-source-range: 10.0.0.0/8",
+            "traefik.ingress.kubernetes.io/router.Middlewares: login@file",
+            "traefik.ingress.kubernetes.io/router.tls.options: mutual@file",
+            "konghq.com/plugins: login",
+            "konghq.com/methods: GET",
+            "alb.ingress.kubernetes.io/scheme: internal",
+            "alb.ingress.kubernetes.io/inbound-cidrs: 10.0.0.0/8",
+            "alb.ingress.kubernetes.io/wafv2-acl-arn: arn",
+        ] {
+            assert!(served("{}", &[annotated("shop", "/", annotation)]).is_empty(), "{annotation}");
+        }
+    }
+
+    #[test]
+    fn ingress_with_a_harmless_annotation_is_served() {
+        for annotation in [
+            "nginx.ingress.kubernetes.io/whitelist-source-range: 0.0.0.0/0,::/0",
+            "nginx.ingress.kubernetes.io/enable-global-auth: 'false'",
+            "nginx.ingress.kubernetes.io/limit-whitelist: 10.0.0.0/8",
+            "nginx.ingress.kubernetes.io/cors-allow-methods: GET",
+            "nginx.ingress.kubernetes.io/proxy-body-size: 8m",
+            "traefik.ingress.kubernetes.io/router.tls: 'true'",
+            "projectcontour.io/response-timeout: 1s",
+            "alb.ingress.kubernetes.io/scheme: internet-facing",
+            "cert-manager.io/cluster-issuer: acme",
+            "example.org/author: alice",
+        ] {
+            assert_eq!(served("{}", &[annotated("shop", "/", annotation)]), ["shop"], "{annotation}");
+        }
+    }
+
+    /// The paths that Traefik gets for `refused` and for the `open` path of `shop`, in the order in which it tries them.
+    fn routes(open: &str, refused: Arc<Ingress>) -> Vec<String> {
+        let all = [ingress("shop", 2020, "a.test", open), refused];
+        let hosts = Hosts::assign(Owners::new(), &all, Vec::new());
+        let reviews = all.map(|ingress| hosts.review(ingress, &ServiceRules::new()));
+
+        let mut routes = [&reviews[0].admitted[..1], &hosts.closed_routes(&reviews)].concat();
+        routes.sort_by_key(|route| -route.annotations()[PRIORITY_ANNOTATION].parse::<i64>().unwrap());
+        routes.iter().flat_map(rules).flat_map(paths).filter_map(|path| path.path.clone()).collect()
+    }
+
+    #[test]
+    fn refused_path_does_not_fall_through_to_another_ingress() {
+        for (open, refused, expected) in [
+            ("/", "/admin/", ["(?i)^/admin(/|$)", "/"]),
+            ("/admin", "/admin", ["(?i)^/admin(/|$)", "/admin"]),
+            ("/public", "/", ["/public", "(?i)^(/|$)"]),
+            ("/", "/admins?(/|$)(.*)", ["(?i)^/admin", "/"]),
+            ("/", "/a|/b", ["^/", "/"]),
+            ("/", "/a`) && Host(`b.test", ["(?i)^/a", "/"]),
+        ] {
+            assert_eq!(routes(open, annotated("shop", refused, PASSWORD)), expected);
+        }
+    }
+
+    #[test]
+    fn client_certificate_closes_the_whole_host_but_only_for_its_owner() {
+        let rule = "nginx.ingress.kubernetes.io/auth-tls-secret: ca";
+        assert_eq!(routes("/public", annotated("shop", "/a", rule)), ["^/", "/public"]);
+        assert_eq!(routes("/public", annotated("other", "/a", rule)), ["/public"]);
+    }
+
+    #[test]
+    fn namespace_with_too_many_hosts_keeps_its_recorded_ones_and_harms_no_other() {
+        let mut all: Vec<_> = (0..500).map(|index| ingress("big", 2020, &format!("{index:0200}.test"), "/")).collect();
+        all.extend([ingress("big", 2020, "a.test", "/"), ingress("shop", 2021, "b.test", "/")]);
+
+        assert_eq!(served("{}", &all), ["shop"]);
+        let hosts = Hosts::assign(from_yaml("{a.test: big}"), &all, Vec::new());
+        assert_eq!(hosts.owners, from_yaml::<Owners>("{a.test: big, b.test: shop}"));
     }
 }

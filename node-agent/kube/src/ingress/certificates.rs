@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use castrum_kube_api::ingress::{MAX_RECORDED_BYTES, recorded_bytes};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -84,7 +85,27 @@ fn names(leaf: &[u8]) -> Option<BTreeSet<String>> {
 
 /// Unrelated certificates share other names, such as `localhost` or `CloudFlare Origin Certificate`.
 fn is_domain(name: &str) -> bool {
-    name.contains('.') && !name.contains(' ')
+    name.contains('.') && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "*.-_".contains(letter))
+}
+
+/// Removes the certificates with which a namespace exceeds its room in the record, and returns the reason for each.
+fn remove_excess(oldest_first: &mut Vec<Arc<Certificate>>) -> BTreeMap<Key, String> {
+    let mut used: BTreeMap<String, usize> = BTreeMap::new();
+    let excess = oldest_first.extract_if(.., |certificate| {
+        let Certificate { namespace, names, .. } = &**certificate;
+        let bytes = used.entry(namespace.clone()).or_default();
+        *bytes += names.iter().map(|name| recorded_bytes(name, namespace)).sum::<usize>();
+        *bytes > MAX_RECORDED_BYTES
+    });
+
+    let refusals = excess.map(|certificate| {
+        let note = format!(
+            "the certificate in the Secret {} is not served, because the certificates of the namespace {} have too many names: use wildcards",
+            certificate.secret.key.1, certificate.namespace
+        );
+        (certificate.secret.key.clone(), note)
+    });
+    refusals.collect()
 }
 
 pub struct Selection {
@@ -99,13 +120,15 @@ impl Selection {
     /// A namespace keeps a `recorded` name while one of its certificates has it. A free name goes to the oldest Secret.
     pub fn new(mut recorded: Owners, mut certificates: Vec<Arc<Certificate>>, hosts: &Hosts) -> Self {
         certificates.sort_by(|a, b| a.created.cmp(&b.created));
+        let refusals = remove_excess(&mut certificates);
+
         let in_use: BTreeSet<_> = certificates
             .iter()
             .flat_map(|certificate| certificate.names.iter().map(|name| (name, &certificate.namespace)))
             .collect();
         recorded.retain(|name, namespace| in_use.contains(&(name, &*namespace)));
 
-        let mut selection = Self { owners: recorded, served: Vec::new(), refusals: BTreeMap::new() };
+        let mut selection = Self { owners: recorded, served: Vec::new(), refusals };
         for certificate in &certificates {
             let Certificate { namespace, names, secret, data, .. } = &**certificate;
             // Tools such as Reflector copy one certificate into many namespaces.
@@ -124,6 +147,7 @@ impl Selection {
                 selection.refusals.insert(secret.key.clone(), note);
                 continue;
             }
+
             for name in names.iter().filter(|name| is_domain(name)) {
                 selection.owners.entry(name.clone()).or_insert_with(|| namespace.clone());
             }
@@ -240,5 +264,15 @@ mod tests {
         let other = issue(&["a.test"]);
         let stolen = format!("{},{}", own.split_once(',').unwrap().0, other.split_once(',').unwrap().1);
         assert_eq!(served(&mut Owners::new(), &[("b", &stolen), ("a", &own)]), ["a"]);
+    }
+
+    #[test]
+    fn certificate_cannot_fill_the_record_of_owners() {
+        let names: Vec<_> = (0..500).map(|index| format!("{index:0200}.example")).collect();
+        let huge = issue(&names.iter().map(String::as_str).collect::<Vec<_>>());
+
+        let record = &mut Owners::new();
+        assert_eq!(served(record, &[("b", &huge), ("a", &issue(&["a.test"]))]), ["a"]);
+        assert_eq!(record.len(), 1);
     }
 }

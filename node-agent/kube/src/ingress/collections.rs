@@ -23,7 +23,7 @@ const LISTED_VERSIONS: usize = 4;
 /// A namespace and a name.
 pub type Key = (Option<String>, String);
 
-fn hash(content: impl Hash) -> u64 {
+pub fn hash(content: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(content)
 }
 

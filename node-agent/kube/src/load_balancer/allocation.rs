@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
+use castrum_kube_api::access_rules::load_balancer_refusal;
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, LoadBalancerStatus, PortStatus, Service};
 use kube::{Api, ResourceExt as _};
 
@@ -50,6 +51,9 @@ fn owners(services: &[Arc<Service>]) -> BTreeMap<Port, &Service> {
 fn allocate(service: &Service, owners: &BTreeMap<Port, &Service>, settings: &Settings) -> Allocation {
     let mut allocation = Allocation::default();
     let mut warn = |reason, note| allocation.warnings.push((reason, note));
+    if let Some(note) = load_balancer_refusal(service) {
+        warn("RuleRefused", note);
+    }
 
     for port in requested_ports(service) {
         let owner = owners[&port];

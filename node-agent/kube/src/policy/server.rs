@@ -8,7 +8,7 @@ use anyhow::Result;
 use http::{Response, StatusCode, Uri};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node};
 use ipnet::Ipv4Net;
-use castrum_kube_api::access_rules::{POLICY_REFUSALS};
+use castrum_kube_api::keys::{POLICY_REFUSALS, SYSTEM_NAMESPACE};
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client, ResourceExt as _};
 use reqwest::Body;
