@@ -12,6 +12,7 @@ pub(crate) mod master_command;
 pub(crate) mod moved_hosts;
 pub(crate) mod node;
 pub(crate) mod preview;
+pub(crate) mod refusals;
 pub(crate) mod site_identity;
 pub(crate) mod site_preflight;
 pub(crate) mod sites;

@@ -16,6 +16,7 @@ use castrum_planner::software::{
 };
 use castrum_provider::SecretRef;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
+use castrum_software::kubernetes::refusals;
 use castrum_software::kubernetes::review_without_cluster;
 use castrum_software::secrets::KnownSecrets;
 use castrum_software::sources::{self, Charts};
@@ -278,6 +279,7 @@ fn add_review(plan: &mut SoftwarePlan, context: &Context, change: &ReleaseChange
     if context.stack.components.contains_key(security::COMPONENT) {
         review.warnings.extend(security::warnings(&review.exceptions, &context.blueprint));
     }
+    review.warnings.extend(refusals::warnings(&review.refusals, &context.stack));
     if !review.warnings.is_empty() {
         plan.warnings.insert(change.name.clone(), review.warnings);
     }

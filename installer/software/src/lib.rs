@@ -57,6 +57,8 @@ pub struct Review {
     pub warnings: Vec<String>,
     /// The exceptions that the objects need, apart from those that namespace labels outside the blueprint grant.
     pub exceptions: Vec<security::NeededException>,
+    /// The objects that the API accepts, but the platform would not serve.
+    pub refusals: Vec<kubernetes::refusals::Refusal>,
 }
 
 /// Receives what a long operation is waiting for.

@@ -9,25 +9,51 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// Parts of the prefixes of ingress controllers. `ingress` also covers Traefik, Citrix, Pomerium, Cilium and the clouds.
-const CONTROLLERS: [&str; 11] =
-    ["apisix", "f5.com", "haproxy", "higress", "ingress", "konghq", "nginx", "ngrok", "contour", "traefik", "zalando"];
+const CONTROLLERS: [&str; 11] = [
+    "apisix", "f5.com", "haproxy", "higress", "ingress", "konghq", "nginx", "ngrok", "contour", "traefik",
+    "zalando",
+];
 
 /// Parts of names, in lower case and without punctuation.
 const RESTRICTIONS: [&[&str]; 5] = [ADDRESS_RULES, AUTHENTICATION, FIREWALLS, OPAQUE_RULES, HOST_RULES];
 const ADDRESS_RULES: &[&str] = &[
-    "accesscontrol", "allowlist", "blacklist", "blocklist", "cidr", "deny", "privateip", "securitygroup", "sourcerange",
+    "accesscontrol",
+    "allowlist",
+    "blacklist",
+    "blocklist",
+    "cidr",
+    "deny",
+    "privateip",
+    "securitygroup",
+    "sourcerange",
     "whitelist",
 ];
-const AUTHENTICATION: &[&str] = &["alloweddomains", "allowedgroups", "allowedidp", "allowedusers", "auth", "jwt", "oidc"];
-const FIREWALLS: &[&str] = &["appprotect", "blockmethods", "httpallowmethods", "csrf", "modsecurity", "owasp", "waf", "webacl"];
+const AUTHENTICATION: &[&str] =
+    &["alloweddomains", "allowedgroups", "allowedidp", "allowedusers", "auth", "jwt", "oidc"];
+const FIREWALLS: &[&str] =
+    &["appprotect", "blockmethods", "httpallowmethods", "csrf", "modsecurity", "owasp", "waf", "webacl"];
 /// Code, or references to other objects. They may hold any rule.
 const OPAQUE_RULES: &[&str] = &[
-    "configbackend", "middleware", "plugin", "policies", "skipperfilter", "skipperpredicate", "skipperroutes", "snippet",
+    "configbackend",
+    "middleware",
+    "plugin",
+    "policies",
+    "skipperfilter",
+    "skipperpredicate",
+    "skipperroutes",
+    "snippet",
     "trafficpolicy",
 ];
 /// Client certificates and server-wide code. They also protect the paths that other Ingresses have on the same host.
-const HOST_RULES: &[&str] =
-    &["authtls", "clientca", "configfrontend", "frontendconfigsnippet", "mutualauth", "serversnippet", "tlsoption"];
+const HOST_RULES: &[&str] = &[
+    "authtls",
+    "clientca",
+    "configfrontend",
+    "frontendconfigsnippet",
+    "mutualauth",
+    "serversnippet",
+    "tlsoption",
+];
 
 /// The beginnings of keys whose names alone would be too common.
 const RESTRICTING_KEYS: [&str; 6] = [
@@ -41,8 +67,15 @@ const RESTRICTING_KEYS: [&str; 6] = [
 
 /// Parts of the keys for the clouds' load balancers, in lower case and without dashes.
 const LOAD_BALANCER_RULES: &[&str] = &[
-    "allowedipranges", "allowedservicetags", "allowrules", "balancerinternal", "denyrules", "disablepublicnetwork",
-    "firewall", "internalloadbalancer", "securitygroups",
+    "allowedipranges",
+    "allowedservicetags",
+    "allowrules",
+    "balancerinternal",
+    "denyrules",
+    "disablepublicnetwork",
+    "firewall",
+    "internalloadbalancer",
+    "securitygroups",
 ];
 
 /// An annotation that restricts access. It has no value, because that may be a secret.
@@ -92,14 +125,17 @@ fn is_harmless(name: &str, value: &str) -> bool {
     let allows_all = contains_any(name, &["allowlist", "inboundcidrs", "whitelist"])
         && value.split(',').any(|range| range.trim() == "0.0.0.0/0")
         && !value.contains('!');
-    let is_lookalike = contains_any(name, &["framedeny", "limitallowlist", "limitwhitelist", "unauthenticatedaccess"]);
+    let is_lookalike =
+        contains_any(name, &["framedeny", "limitallowlist", "limitwhitelist", "unauthenticatedaccess"]);
     is_off(value) || allows_all || is_lookalike || (name == "routertlsoptions" && value == "default")
 }
 
 /// A Service with a `loadBalancerClass` belongs to another controller.
 pub fn uses_built_in_load_balancer(service: &Service) -> bool {
     let spec = service.spec.as_ref();
-    spec.is_some_and(|spec| spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none())
+    spec.is_some_and(|spec| {
+        spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
+    })
 }
 
 /// Why the public agents must not serve this Service: it asks a cloud for a private or a filtered load balancer.

@@ -114,4 +114,3 @@ fn unsafe_option(ingress: &Ingress) -> Option<String> {
         None
     }
 }
-

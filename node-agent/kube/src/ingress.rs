@@ -71,8 +71,7 @@ fn named_secrets(ingress: &Ingress) -> impl Iterator<Item = Key> {
 
 /// Traefik skips such a backend, through which a tenant could publish any address that a public agent reaches.
 fn external_name_refusal(ingress: &Ingress, external: &BTreeSet<&Key>) -> Option<String> {
-    let mut names =
-        backends(ingress).filter_map(|backend| Some(backend.service.as_ref()?.name.clone()));
+    let mut names = backends(ingress).filter_map(|backend| Some(backend.service.as_ref()?.name.clone()));
     let name = names.find(|name| external.contains(&(ingress.namespace(), name.clone())))?;
     Some(format!(
         "the backend {name} is an ExternalName Service, which Traefik skips by default: use a Service with an EndpointSlice"
@@ -182,7 +181,8 @@ pub async fn run(args: Args) -> Result<()> {
             .collect();
 
         let hosts = Hosts::assign(recorded_owners(record.as_ref(), HOSTS_KEY), &ingresses, sharing.list()?);
-        let mut reviews: Vec<_> = ingresses.into_iter().map(|ingress| hosts.review(ingress, &service_rules)).collect();
+        let mut reviews: Vec<_> =
+            ingresses.into_iter().map(|ingress| hosts.review(ingress, &service_rules)).collect();
 
         let admitted = || reviews.iter().flat_map(|review| &review.admitted);
         let named: BTreeSet<_> = admitted().flat_map(named_secrets).collect();
@@ -196,7 +196,8 @@ pub async fn run(args: Args) -> Result<()> {
         collections.publish::<Service>(services.iter().map(|backend| backend.service.clone()));
         collections.publish::<EndpointSlice>(endpoints.list()?);
         collections.publish::<IngressClass>(classes.list()?);
-        collections.publish::<Ingress>(admitted().chain(&hosts.closed_routes(&reviews)).filter_map(Item::new));
+        collections
+            .publish::<Ingress>(admitted().chain(&hosts.closed_routes(&reviews)).filter_map(Item::new));
 
         let external = services
             .iter()

@@ -172,7 +172,10 @@ impl Table {
         if reusable.is_some() && monitor.take_change() {
             let is_intact = desired.list_from_kernel().await.is_ok_and(|listing| listing == self.listing);
             if !is_intact {
-                tracing::warn!("restoring the nftables table `{}`, which another program has changed", desired.table);
+                tracing::warn!(
+                    "restoring the nftables table `{}`, which another program has changed",
+                    desired.table
+                );
                 reusable = None;
             }
         }

@@ -3,6 +3,7 @@
 //! The user `mallory` has the same rights in `tenant` and in `trusted`, which has every exception. Each attack has a
 //! positive control, so that only the defense under test can make it fail.
 
+mod access_rules;
 mod inputs;
 mod network;
 
@@ -35,6 +36,12 @@ const STEPS: &[Step] = &[
     ("certificates", certificate_of_another_namespace_is_not_replaced),
     ("kubelet", kubelet_can_neither_mirror_pods_nor_relabel_its_node),
     ("admin router", |world| assert_eq!(create_silence(world), 405)),
+    ("access rules", access_rules::protected_path_is_closed_and_reported),
+    ("access rules in a plan", access_rules::plan_warns_of_a_release_with_an_access_rule),
+    ("internal load balancer", access_rules::internal_load_balancer_is_not_published),
+    ("backend scheme", access_rules::service_cannot_point_the_ingress_at_its_node),
+    ("policy limits", access_rules::policies_over_the_limit_cut_off_only_their_namespace),
+    ("policy sets", access_rules::remote_pod_changes_a_set_without_a_reload),
     ("metadata", network::metadata_service_is_unreachable),
     ("policies", network::policy_applies_on_every_path),
     ("forged address", network::pod_cannot_forge_an_address),

@@ -35,7 +35,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
 
     let cluster = view(&context, &inspection);
     note(&context.version_notes(cluster.record));
-    note(&inspection.backup_warnings(&context).await);
+    note(&inspection.warnings(&context).await);
 
     let only: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     // During a run, nodes are expected to boot and restart.

@@ -6,6 +6,7 @@ use castrum_model::names::SiteName;
 use castrum_planner::change::update_replacement_marks;
 use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_software::kubernetes::inventory::exceptions_in_use;
+use castrum_software::kubernetes::refusals;
 use castrum_software::security;
 
 use super::billing::billed_items;
@@ -17,6 +18,7 @@ use crate::access::environment::{check_other_architectures, record_with_local_pr
 use crate::access::kubernetes::kubernetes;
 use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview};
+use crate::access::refusals::refusal_warnings;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::access::upstream::resolve_for_apply;
 use crate::backup::cluster::rebuild_warning;
@@ -68,11 +70,21 @@ pub(crate) async fn prepare<'a>(
     report.billed = billed_items(&preview.sites, &report.forecast, notifier).await;
     Box::pin(plan_data_changes(context, notifier, &preview, &mut report)).await?;
     notifier.note(&context.release_mismatch_notes(record.as_ref()));
+    warn_of_refused_rules(context, notifier, &report).await;
     Box::pin(warn_of_refused_workloads(context, notifier, &report)).await;
     if let Some(record) = &record {
         Box::pin(review_minor_upgrade(context, notifier, &record.pins)).await?;
     }
     Ok(Plan { context, intent, record, preview, software, report })
+}
+
+/// A new version of a controller may refuse objects that the running one serves.
+async fn warn_of_refused_rules(context: &Context, notifier: &dyn Notifier, report: &PlanReport) {
+    let changes_controller =
+        report.changes.iter().any(|change| refusals::COMPONENTS.contains(&change.component.as_str()));
+    if changes_controller && context.environment().has_machines() {
+        notifier.note(&refusal_warnings(context).await);
+    }
 }
 
 /// Stricter security settings spare running pods, so their workloads would fail only later, such as in the next drain.

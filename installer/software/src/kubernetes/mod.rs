@@ -20,6 +20,7 @@ mod ownership;
 mod pending;
 pub mod probe;
 mod pruning;
+pub mod refusals;
 mod releases;
 pub mod removed_apis;
 mod summary;
@@ -488,6 +489,7 @@ pub async fn review_without_cluster(
     Ok(Review {
         objects: diff::creations(&objects),
         summary: summary::summarize(None, &change.namespace, &objects).await,
+        refusals: refusals::in_manifest(&objects, &change.namespace),
         exceptions: needed_exceptions(&objects, &change.namespace, &[]),
         ..Review::default()
     })
@@ -634,6 +636,7 @@ impl Installer for Kubernetes {
 
         let namespaces = inventory::undeclared_namespaces(&self.api).await?;
         Ok(Review {
+            refusals: refusals::in_manifest(&next, &change.namespace),
             exceptions: needed_exceptions(&next, &change.namespace, &namespaces),
             deleted_claims: claims::deleted_by(&self.api, change, &next).await?,
             lost_fields: pruning::lost_fields(&self.api, change, &next).await?,

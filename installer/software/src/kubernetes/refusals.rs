@@ -10,18 +10,18 @@ use castrum_kube_api::keys::{POLICY_REFUSALS, SYSTEM_NAMESPACE};
 use castrum_state::text::clean;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use k8s_openapi::api::networking::v1::Ingress;
-use kube::api::{ListParams, ObjectMeta};
-use kube::{Api, Client, Resource, ResourceExt as _};
+use kube::{Client, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::ext::{ApiExt as _, ClientExt as _};
 use crate::Error;
 
 const INGRESS: &str = "ingress-gateway";
 const LOAD_BALANCER: &str = "load-balancer-ports";
 const POLICIES: &str = "policy-server";
-/// The components that refuse objects.
-pub const COMPONENTS: [&str; 3] = [INGRESS, LOAD_BALANCER, POLICIES];
+/// The components that refuse objects, and their program.
+pub const COMPONENTS: [&str; 4] = [INGRESS, LOAD_BALANCER, POLICIES, "castrum-kube"];
 /// One namespace must not bury the warnings about the others.
 const MAX_PER_NAMESPACE: usize = 20;
 
@@ -34,11 +34,16 @@ pub struct Refusal {
 
 /// The refusals of the cluster's objects. They follow this version's rules, even if the controllers are still older.
 pub async fn in_cluster(client: &Client) -> Result<Vec<Refusal>, Error> {
-    let mut refusals = evaluate(@LIST@);
+    let mut refusals =
+        evaluate(client.all::<Ingress>().list_all().await?, &client.all::<Service>().list_all().await?);
 
-    let record = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE).get_opt(POLICY_REFUSALS).await?;
+    let record = client.within::<ConfigMap>(SYSTEM_NAMESPACE).find(POLICY_REFUSALS).await?;
     let recorded = record.and_then(|record| record.data).unwrap_or_default();
-    refusals.extend(recorded.into_iter().map(|(namespace, text)| Refusal { component: POLICIES, namespace, text }));
+    refusals.extend(recorded.into_iter().map(|(namespace, text)| Refusal {
+        component: POLICIES,
+        namespace,
+        text,
+    }));
     Ok(refusals)
 }
 
@@ -60,7 +65,9 @@ fn evaluate(mut ingresses: Vec<Ingress>, services: &[Service]) -> Vec<Refusal> {
     ingresses.retain(ingress::is_built_in);
     let service_rules = services
         .iter()
-        .filter_map(|service| Some(((service.namespace(), service.name_any()), AccessRule::find(&service.metadata)?)))
+        .filter_map(|service| {
+            Some(((service.namespace(), service.name_any()), AccessRule::find(&service.metadata)?))
+        })
         .collect();
 
     let mut refusals = Vec::new();
@@ -68,7 +75,8 @@ fn evaluate(mut ingresses: Vec<Ingress>, services: &[Service]) -> Vec<Refusal> {
         refusals.push(Refusal { component: INGRESS, namespace, text: ingress::OVERSIZED.to_owned() });
     }
     for object in &ingresses {
-        refusals.extend(ingress::refusal(object, &service_rules).map(|cause| refuse(INGRESS, object, &cause)));
+        refusals
+            .extend(ingress::refusal(object, &service_rules).map(|cause| refuse(INGRESS, object, &cause)));
     }
     for service in services.iter().filter(|service| uses_built_in_load_balancer(service)) {
         refusals.extend(load_balancer_refusal(service).map(|cause| refuse(LOAD_BALANCER, service, &cause)));
@@ -112,7 +120,8 @@ mod tests {
             json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": { "type": "LoadBalancer" } })
         };
         let ingress = |class: &str| {
-            let spec = json!({ "ingressClassName": class, "defaultBackend": { "service": { "name": "web" } } });
+            let spec =
+                json!({ "ingressClassName": class, "defaultBackend": { "service": { "name": "web" } } });
             json!({ "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": { "name": class }, "spec": spec })
         };
         let objects = [

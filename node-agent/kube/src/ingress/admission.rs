@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_kube_api::access_rules::{AccessRule, ServiceRules};
-use castrum_kube_api::ingress::{MATCHER_ANNOTATION, OVERSIZED, options, oversized_namespaces, paths, refusal, rules};
+use castrum_kube_api::ingress::{
+    MATCHER_ANNOTATION, OVERSIZED, options, oversized_namespaces, paths, refusal, rules,
+};
 use k8s_openapi::api::networking::v1::{
     HTTPIngressPath, HTTPIngressRuleValue, Ingress, IngressBackend, IngressRule, IngressServiceBackend,
     IngressSpec, ServiceBackendPort,
@@ -132,7 +134,8 @@ impl Hosts {
 
         let mut closed = Vec::new();
         for rule in rules(ingress).filter(|rule| self.rival(host(rule), namespace).is_none()) {
-            let mut close = |pattern, rank| closed.push(ClosedRoute { host: host(rule).to_owned(), pattern, rank });
+            let mut close =
+                |pattern, rank| closed.push(ClosedRoute { host: host(rule).to_owned(), pattern, rank });
             // In F5's NGINX, an Ingress without paths has the rules for all others of its host.
             if covers_host || rule.http.is_none() {
                 close(ALL_PATHS.to_owned(), PRIORITIES - 1);
@@ -181,10 +184,17 @@ impl Hosts {
     /// that another namespace's wildcard or default backend would get.
     pub fn closed_routes(&self, reviews: &[Review]) -> Vec<Ingress> {
         let exposed = self.owners.iter().filter(|(host, owner)| {
-            [self.wildcard_owner(host), self.owners.get(ANY_HOST)].iter().flatten().any(|other| other != owner)
+            [self.wildcard_owner(host), self.owners.get(ANY_HOST)]
+                .iter()
+                .flatten()
+                .any(|other| other != owner)
         });
         let fallbacks: Vec<_> = exposed
-            .map(|(host, _)| ClosedRoute { host: host.clone(), pattern: ALL_PATHS.to_owned(), rank: FALLBACK_RANK })
+            .map(|(host, _)| ClosedRoute {
+                host: host.clone(),
+                pattern: ALL_PATHS.to_owned(),
+                rank: FALLBACK_RANK,
+            })
             .collect();
 
         let all = fallbacks.iter().chain(reviews.iter().flat_map(|review| &review.closed));
@@ -269,8 +279,9 @@ mod tests {
     /// The namespaces whose Ingress is admitted. The namespace `shared` may use every host.
     fn served(recorded: &str, ingresses: &[Arc<Ingress>]) -> Vec<String> {
         let hosts = Hosts::assign(from_yaml(recorded), ingresses, vec!["shared".to_owned()]);
-        let admitted =
-            ingresses.iter().filter_map(|ingress| hosts.review(Arc::clone(ingress), &ServiceRules::new()).admitted.pop());
+        let admitted = ingresses
+            .iter()
+            .filter_map(|ingress| hosts.review(Arc::clone(ingress), &ServiceRules::new()).admitted.pop());
         admitted.filter_map(|ingress| ingress.namespace()).collect()
     }
 
@@ -304,7 +315,8 @@ mod tests {
         let hosts = Hosts::assign(Owners::new(), &[], Vec::new());
         let priorities =
             [("", "/"), ("", "/a/long/path"), ("*.test", "/"), ("*.test", "/a")].map(|(host, path)| {
-                hosts.review(ingress("shop", 2020, host, path), &ServiceRules::new()).admitted[0].annotations()[PRIORITY_ANNOTATION]
+                hosts.review(ingress("shop", 2020, host, path), &ServiceRules::new()).admitted[0]
+                    .annotations()[PRIORITY_ANNOTATION]
                     .parse::<i64>()
                     .unwrap()
             });
@@ -398,7 +410,8 @@ mod tests {
 
     #[test]
     fn namespace_with_too_many_hosts_keeps_its_recorded_ones_and_harms_no_other() {
-        let mut all: Vec<_> = (0..500).map(|index| ingress("big", 2020, &format!("{index:0200}.test"), "/")).collect();
+        let mut all: Vec<_> =
+            (0..500).map(|index| ingress("big", 2020, &format!("{index:0200}.test"), "/")).collect();
         all.extend([ingress("big", 2020, "a.test", "/"), ingress("shop", 2021, "b.test", "/")]);
 
         assert_eq!(served("{}", &all), ["shop"]);

@@ -96,13 +96,15 @@ impl<'a> Cluster<'a> {
                 compiled.too_complex.insert(name);
                 namespace.allow_nothing()
             });
-            let may_reach_metadata = namespace.labels.get(METADATA_LABEL).is_some_and(|value| value == "true");
+            let may_reach_metadata =
+                namespace.labels.get(METADATA_LABEL).is_some_and(|value| value == "true");
 
             for (pod, allowed) in namespace.endpoints.iter().zip(allowed) {
                 let Some(node) = pod.node.as_deref() else { continue };
                 let indexes = indexes_by_node.entry(node).or_default();
                 let node = compiled.nodes.entry(node).or_default();
-                let [ingress, egress] = allowed.map(|allowed| Some(node.add_sets(&allowed?, &sets.all, indexes)));
+                let [ingress, egress] =
+                    allowed.map(|allowed| Some(node.add_sets(&allowed?, &sets.all, indexes)));
                 node.pods.insert(pod.uid.clone(), PodRules { ingress, egress, may_reach_metadata });
             }
         }
@@ -161,7 +163,15 @@ struct Compiler<'a, 'c> {
 impl<'a, 'c> Compiler<'a, 'c> {
     fn new(cluster: &'c Cluster<'a>, name: &'a str, sets: &'c mut Sets<'a>) -> Self {
         let own = &cluster.namespaces[name];
-        Self { cluster, name, own, sets, budget: Budget::default(), paid: BTreeMap::new(), block_sets: BTreeMap::new() }
+        Self {
+            cluster,
+            name,
+            own,
+            sets,
+            budget: Budget::default(),
+            paid: BTreeMap::new(),
+            block_sets: BTreeMap::new(),
+        }
     }
 
     /// Returns the ingress and the egress of each endpoint.
@@ -180,7 +190,8 @@ impl<'a, 'c> Compiler<'a, 'c> {
             let allowed = match shared.entry((indexes, &pod.named_ports)) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
-                    let [ingress, egress] = DIRECTIONS.map(|direction| self.allowed(pod, &policies, direction));
+                    let [ingress, egress] =
+                        DIRECTIONS.map(|direction| self.allowed(pod, &policies, direction));
                     entry.insert([ingress?, egress?])
                 }
             };
@@ -189,7 +200,12 @@ impl<'a, 'c> Compiler<'a, 'c> {
         Ok(results)
     }
 
-    fn allowed(&mut self, pod: &Endpoint, policies: &[&'a Policy], direction: Direction) -> Result<Allowed, TooComplex> {
+    fn allowed(
+        &mut self,
+        pod: &Endpoint,
+        policies: &[&'a Policy],
+        direction: Direction,
+    ) -> Result<Allowed, TooComplex> {
         let rules: Vec<_> = policies.iter().filter_map(|policy| policy.rules.get(&direction)).collect();
         if rules.is_empty() {
             return Ok(None);
@@ -264,7 +280,8 @@ impl<'a, 'c> Compiler<'a, 'c> {
     fn pod_sets(&mut self, query: Query<'a>) -> &[(Option<Ports>, SetId)] {
         if !self.sets.by_query.contains_key(&query) {
             let matches = self.cluster.search(query).into_iter();
-            let added = matches.map(|(ports, addresses)| (ports, self.sets.add(Vec::from_iter(addresses)))).collect();
+            let added =
+                matches.map(|(ports, addresses)| (ports, self.sets.add(Vec::from_iter(addresses)))).collect();
             self.sets.by_query.insert(query, added);
         }
         &self.sets.by_query[&query]
@@ -300,7 +317,8 @@ impl<'a> Namespace<'a> {
 
     /// Closes each direction that any policy restricts, because even matching the pods may be too costly.
     fn allow_nothing(&self) -> Vec<[Allowed; 2]> {
-        let is_restricted = |direction| self.policies.iter().any(|policy| policy.rules.contains_key(&direction));
+        let is_restricted =
+            |direction| self.policies.iter().any(|policy| policy.rules.contains_key(&direction));
         vec![DIRECTIONS.map(|direction| is_restricted(direction).then(Arc::default)); self.endpoints.len()]
     }
 }
@@ -475,7 +493,8 @@ mod tests {
 
     #[test]
     fn pods_of_other_namespaces_only_add_elements_to_one_shared_set() {
-        let rule = |index| format!("to: [{{namespaceSelector: {{}}}}, {{ipBlock: {{cidr: 192.0.2.{index}/32}}}}]");
+        let rule =
+            |index| format!("to: [{{namespaceSelector: {{}}}}, {{ipBlock: {{cidr: 192.0.2.{index}/32}}}}]");
         let (alone, _) = compile_shop(50, 0, rule);
         let (crowded, cut_off) = compile_shop(50, 5000, rule);
 
@@ -491,7 +510,9 @@ mod tests {
 
     #[test]
     fn only_selectors_that_can_match_the_same_pods_are_limited() {
-        let rule = |label: String| format!("to: [{{namespaceSelector: {{}}, podSelector: {{matchLabels: {{{label}}}}}}}]");
+        let rule = |label: String| {
+            format!("to: [{{namespaceSelector: {{}}, podSelector: {{matchLabels: {{{label}}}}}}}]")
+        };
         assert_eq!(compile_shop(100, 0, |index| rule(format!("key: value{index}"))).1, "");
         assert_eq!(compile_shop(100, 0, |index| rule(format!("key{index}: value"))).1, "shop");
     }

@@ -109,7 +109,10 @@ pub struct PolicyRule {
 pub enum Peer {
     Addresses(Vec<Ipv4Net>),
     /// Without `namespaces`, the pods are in the namespace of the policy.
-    Pods { namespaces: Option<Selector>, pods: Selector },
+    Pods {
+        namespaces: Option<Selector>,
+        pods: Selector,
+    },
 }
 
 impl Peer {

@@ -5,10 +5,10 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use anyhow::Result;
-use http::{Response, StatusCode, Uri};
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node};
-use ipnet::Ipv4Net;
 use castrum_kube_api::keys::{POLICY_REFUSALS, SYSTEM_NAMESPACE};
+use http::{Response, StatusCode, Uri};
+use ipnet::Ipv4Net;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node};
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client, ResourceExt as _};
 use reqwest::Body;
@@ -20,10 +20,10 @@ use super::compile::{Cluster, Compiled};
 use super::objects::{Endpoint, Policy};
 use crate::api::{self, PUBLIC_AGENT_LABEL};
 use crate::controller::{Controller, RESYNC};
-use crate::status::describe;
 use crate::events::Warnings;
 use crate::network::{DNS_ADDRESS, ingress_address};
 use crate::server;
+use crate::status::describe;
 use crate::tls::TlsFiles;
 
 pub(super) const PORT: u16 = 6447;
@@ -77,14 +77,16 @@ fn pod_range(node: &Node) -> Option<Ipv4Net> {
 /// Tells the namespaces that are cut off, and lists them for `castrum status`.
 async fn report_refusals(client: &Client, events: &Warnings, namespaces: &[String]) -> Result<()> {
     for name in namespaces {
-        let metadata = ObjectMeta { name: Some(name.clone()), namespace: Some(name.clone()), ..ObjectMeta::default() };
+        let metadata =
+            ObjectMeta { name: Some(name.clone()), namespace: Some(name.clone()), ..ObjectMeta::default() };
         let note = format!("namespace {name}: {TOO_COMPLEX}");
         events.send(&Namespace { metadata, ..Namespace::default() }, "PoliciesTooComplex", note).await;
     }
 
     let records = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE);
     let mut record = records.get(POLICY_REFUSALS).await?;
-    let refusals: BTreeMap<_, _> = namespaces.iter().map(|name| (name.clone(), TOO_COMPLEX.to_owned())).collect();
+    let refusals: BTreeMap<_, _> =
+        namespaces.iter().map(|name| (name.clone(), TOO_COMPLEX.to_owned())).collect();
     if record.data.unwrap_or_default() != refusals {
         record.data = Some(refusals);
         api::ignore_race(records.replace(POLICY_REFUSALS, &PostParams::default(), &record).await)?;
@@ -105,7 +107,8 @@ pub async fn run(args: Args) -> Result<()> {
     let ingresses = controller.watch(Api::all(client.clone()), PUBLIC_AGENT_LABEL, |node: &Node| {
         Some(Arc::new(Endpoint::ingress(ingress_address(pod_range(node)?))))
     });
-    let ranges = controller.watch(Api::all(client.clone()), "", |node: &Node| Some((node.name_any(), pod_range(node)?)));
+    let ranges = controller
+        .watch(Api::all(client.clone()), "", |node: &Node| Some((node.name_any(), pod_range(node)?)));
 
     let (publish, compiled) = watch::channel(None);
     let (send_refused, mut refused) = watch::channel(None);
