@@ -84,7 +84,7 @@ pub(crate) fn domain_type(
     accelerator: Accelerator,
     architecture: Architecture,
 ) -> Result<&'static str> {
-    let xml = host.connection.capabilities().map_err(host.failed("read the capabilities"))?;
+    let xml = host.connection.get_capabilities().map_err(host.failed("read the capabilities"))?;
     let xml = parse(&xml)?;
     let architectures =
         xml.descendants().filter(|node| node.attribute("name") == Some(architecture.machine()));

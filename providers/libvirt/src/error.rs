@@ -16,27 +16,25 @@ pub(crate) fn invalid(message: impl Into<String>, hint: impl Into<String>) -> Fa
 /// The failure of `action`, such as `start the domain`, on the hypervisor that `host` describes.
 pub(crate) fn from_libvirt(host: &str, action: &str, error: &Error) -> Failure {
     let cause = error.message().split_whitespace().collect::<Vec<_>>().join(" ");
-    let is_transport = matches!(error.domain().known(), Some(ErrorDomain::Rpc | ErrorDomain::Remote));
-    let (class, hint) = classify(error.code().known(), is_transport, &cause);
+    let is_transport = matches!(error.domain(), ErrorDomain::Rpc | ErrorDomain::Remote);
+    let (class, hint) = classify(error.code(), is_transport, &cause);
     Failure::new(class, format!("failed to {action} on {host}: {cause}")).with_hint(hint)
 }
 
-fn classify(code: Option<ErrorNumber>, is_transport: bool, cause: &str) -> (FailureClass, &'static str) {
+fn classify(code: ErrorNumber, is_transport: bool, cause: &str) -> (FailureClass, &'static str) {
     use ErrorNumber as Code;
-    let is_denied = matches!(code, Some(Code::AuthFailed | Code::AuthUnavailable | Code::AccessDenied));
+    let is_denied = matches!(code, Code::AuthFailed | Code::AuthUnavailable | Code::AccessDenied);
 
     // A call of a killed run may still be in progress in libvirtd.
     let is_conflict = matches!(
         code,
-        Some(
-            Code::OperationInvalid
-                | Code::OperationFailed
-                | Code::OperationTimeout
-                | Code::NoDomain
-                | Code::NoNetwork
-                | Code::NoStorageVolume
-                | Code::StorageVolExist
-        )
+        Code::OperationInvalid
+            | Code::OperationFailed
+            | Code::OperationTimeout
+            | Code::NoDomain
+            | Code::NoNetwork
+            | Code::NoStorageVolume
+            | Code::StorageVolExist
     );
 
     if cause.contains("No space left on device") || cause.contains("Disk quota exceeded") {
@@ -54,7 +52,7 @@ fn classify(code: Option<ErrorNumber>, is_transport: bool, cause: &str) -> (Fail
         (FailureClass::Invalid, "create the bridge on the hypervisor, or correct the setting `bridge`")
     } else if cause.contains("already in use by interface") {
         (FailureClass::Invalid, "set `cidr` to a range that the hypervisor does not use, or remove it")
-    } else if code == Some(Code::NoStoragePool) {
+    } else if code == Code::NoStoragePool {
         (
             FailureClass::Invalid,
             "set `pool` to a pool from `virsh pool-list`, or create one with `virsh pool-define-as`",
@@ -82,7 +80,7 @@ mod tests {
             (false, "Unable to write disk.qcow2: No space left on device", FailureClass::Exhausted),
             (false, "Cannot access storage file 'disk.qcow2': Permission denied", FailureClass::Invalid),
         ] {
-            assert_eq!(classify(Some(ErrorNumber::SystemError), is_transport, cause).0, expected, "{cause}");
+            assert_eq!(classify(ErrorNumber::SystemError, is_transport, cause).0, expected, "{cause}");
         }
     }
 }

@@ -1,7 +1,8 @@
 //! The connection to one hypervisor, and the volumes in its storage pool.
 
 use std::io::Read;
-use std::sync::{Mutex, PoisonError};
+use std::ops::Deref;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use castrum_model::names::ResourcePath;
 use castrum_provider::{Failure, FailureClass};
@@ -11,7 +12,7 @@ use virt::error::{Error, ErrorNumber};
 use virt::storage_pool::StoragePool;
 use virt::storage_vol::StorageVol;
 use virt::stream::Stream;
-use virt::sys;
+use virt_sys as sys;
 
 use crate::error::{FREE_SPACE_HINT, Result, from_libvirt, invalid};
 use crate::names::{OwnedVolume, Owner};
@@ -23,10 +24,27 @@ const RESERVED_BYTES: u64 = 512 << 20;
 /// The largest stream message that every libvirt version accepts is just below 256 KiB.
 const CHUNK_BYTES: usize = 255 << 10;
 
+/// A connection that closes when it is dropped, which [`Connect`] does not.
+pub(crate) struct Connection(Connect);
+
+impl Deref for Connection {
+    type Target = Connect;
+
+    fn deref(&self) -> &Connect {
+        &self.0
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        let _ = self.0.close();
+    }
+}
+
 /// Keeps the connection to a hypervisor between calls, because `qemu+ssh` would otherwise log in for each one.
 pub(crate) struct Connector {
     pub endpoint: Endpoint,
-    connection: Mutex<Option<Connect>>,
+    connection: Mutex<Option<Arc<Connection>>>,
 }
 
 impl Connector {
@@ -34,9 +52,9 @@ impl Connector {
         Self { endpoint, connection: Mutex::default() }
     }
 
-    fn connect(&self) -> Result<Connect, Error> {
+    fn connect(&self) -> Result<Arc<Connection>, Error> {
         let mut cached = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(connection) = cached.as_ref().filter(|connection| connection.lib_version().is_ok()) {
+        if let Some(connection) = cached.as_ref().filter(|connection| connection.get_lib_version().is_ok()) {
             return Ok(connection.clone());
         }
         let mut uri = self.endpoint.uri.clone();
@@ -44,7 +62,7 @@ impl Connector {
             // Fail instead of prompting for a password or a host key.
             uri += if uri.contains('?') { "&no_tty=1" } else { "?no_tty=1" };
         }
-        Ok(cached.insert(Connect::open(Some(&uri))?).clone())
+        Ok(cached.insert(Arc::new(Connection(Connect::open(Some(&uri))?))).clone())
     }
 
     pub(crate) fn open<'a>(&'a self, owner: &'a Owner) -> Result<Hypervisor<'a>> {
@@ -58,13 +76,13 @@ impl Connector {
             self.connect().map_err(|error| from_libvirt(&label, "connect to libvirtd", &error))?;
 
         let failed = |error| from_libvirt(&label, &format!("open the storage pool `{pool_name}`"), &error);
-        let pool = connection.lookup_storage_pool_by_name(pool_name).map_err(failed)?;
+        let pool = StoragePool::lookup_by_name(&connection, pool_name).map_err(failed)?;
         if !pool.is_active().map_err(failed)? {
             let message = format!("the storage pool `{pool_name}` on {label} is not active");
             return Err(invalid(message, format!("run `virsh pool-start {pool_name}`")));
         }
 
-        let xml = pool.xml_desc(0).map_err(failed)?;
+        let xml = pool.get_xml_desc(0).map_err(failed)?;
         let xml = parse(&xml)?;
         let has_files = matches!(xml.root_element().attribute("type"), Some("dir" | "fs" | "netfs"));
         let directory = text(&xml, &["target", "path"]).filter(|_| has_files).ok_or_else(|| {
@@ -73,7 +91,7 @@ impl Connector {
         })?;
         let directory = directory.to_owned();
 
-        let pool_uuid = pool.uuid_string().map_err(failed)?;
+        let pool_uuid = pool.get_uuid_string().map_err(failed)?;
         Ok(Hypervisor { owner, endpoint: &self.endpoint, label, connection, pool, pool_uuid, directory })
     }
 }
@@ -84,7 +102,7 @@ pub(crate) struct Hypervisor<'a> {
     pub endpoint: &'a Endpoint,
     /// Names the hypervisor in messages.
     pub label: String,
-    pub connection: Connect,
+    pub connection: Arc<Connection>,
     pool: StoragePool,
     pub pool_uuid: String,
     directory: String,
@@ -103,14 +121,14 @@ impl Hypervisor<'_> {
 
     /// Makes libvirt notice the files that it did not create, and the current free space.
     pub(crate) fn refresh(&self) -> Result<()> {
-        self.pool.refresh(0).map_err(self.failed("refresh the storage pool"))
+        self.pool.refresh(0).map(drop).map_err(self.failed("refresh the storage pool"))
     }
 
     /// Fails unless the pool has room for `bytes` and a reserve.
     pub(crate) fn require_space(&self, bytes: u64, action: &str) -> Result<()> {
         // A refresh is refused while another client builds a volume. The last known value is good enough then.
         let _ = self.refresh();
-        let available = self.pool.info().map_err(self.failed(action))?.available;
+        let available = self.pool.get_info().map_err(self.failed(action))?.available;
         if available >= bytes + RESERVED_BYTES {
             return Ok(());
         }
@@ -128,7 +146,7 @@ impl Hypervisor<'_> {
         let failed = self.failed("list the volumes");
         let mut owned = Vec::new();
         for volume in self.pool.list_all_volumes(0).map_err(failed)? {
-            owned.extend(self.owner.parse_volume(&volume.name().map_err(failed)?));
+            owned.extend(self.owner.parse_volume(&volume.get_name().map_err(failed)?));
         }
         Ok(owned)
     }
@@ -138,18 +156,19 @@ impl Hypervisor<'_> {
     }
 
     pub(crate) fn volume(&self, name: &str) -> Result<Option<StorageVol>> {
-        optional(self.pool.lookup_storage_vol_by_name(name)).map_err(self.failed("look up a volume"))
+        optional(StorageVol::lookup_by_name(&self.pool, name)).map_err(self.failed("look up a volume"))
     }
 
     /// The size of the disk that the volume `name` describes.
     pub(crate) fn capacity(&self, name: &str) -> Result<Option<u64>> {
-        let info = optional(self.pool.lookup_storage_vol_by_name(name).and_then(|volume| volume.info()));
+        let info =
+            optional(StorageVol::lookup_by_name(&self.pool, name).and_then(|volume| volume.get_info()));
         Ok(info.map_err(self.failed("read the size of a volume"))?.map(|info| info.capacity))
     }
 
     pub(crate) fn delete_volume(&self, name: &str) -> Result<()> {
         let deleted =
-            optional(self.pool.lookup_storage_vol_by_name(name).and_then(|volume| volume.delete(0)));
+            optional(StorageVol::lookup_by_name(&self.pool, name).and_then(|volume| volume.delete(0)));
         deleted.map(drop).map_err(self.failed(&format!("delete the volume `{name}`")))
     }
 
@@ -212,7 +231,7 @@ impl Hypervisor<'_> {
             }
             stream.finish().map_err(failed)?;
 
-            let stored = volume.info_flags(sys::VIR_STORAGE_VOL_GET_PHYSICAL).map_err(failed)?.allocation;
+            let stored = volume.get_info_flags(sys::VIR_STORAGE_VOL_GET_PHYSICAL).map_err(failed)?.allocation;
             if stored == total {
                 Ok(())
             } else {
@@ -227,12 +246,12 @@ impl Hypervisor<'_> {
     pub(crate) fn download_tail(&self, name: &str, limit: u64) -> Result<Vec<u8>> {
         let Some(volume) = self.volume(name)? else { return Ok(Vec::new()) };
         let failed = self.failed("download the console log");
-        let size = volume.info_flags(sys::VIR_STORAGE_VOL_GET_PHYSICAL).map_err(failed)?.allocation;
+        let size = volume.get_info_flags(sys::VIR_STORAGE_VOL_GET_PHYSICAL).map_err(failed)?.allocation;
         let stream = Stream::new(&self.connection, 0).map_err(failed)?;
         volume.download(&stream, size.saturating_sub(limit), limit, 0).map_err(failed)?;
         let mut content = Vec::new();
         let mut chunk = vec![0; CHUNK_BYTES];
-        while let length @ 1.. = stream.recv(&mut chunk).map_err(failed)?.unsigned_abs() {
+        while let length @ 1.. = stream.recv(&mut chunk).map_err(failed)? {
             content.extend_from_slice(&chunk[..length]);
         }
         stream.finish().map_err(failed)?;
@@ -244,9 +263,7 @@ impl Hypervisor<'_> {
 pub(crate) fn optional<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
     use ErrorNumber::{NoDomain, NoNetwork, NoStorageVolume};
     match result {
-        Err(error) if matches!(error.code().known(), Some(NoDomain | NoNetwork | NoStorageVolume)) => {
-            Ok(None)
-        }
+        Err(error) if matches!(error.code(), NoDomain | NoNetwork | NoStorageVolume) => Ok(None),
         other => other.map(Some),
     }
 }

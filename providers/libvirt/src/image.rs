@@ -48,7 +48,7 @@ fn users(host: &Hypervisor<'_>) -> Result<BTreeMap<String, ResourcePath>> {
     let mut users = BTreeMap::new();
     for root in host.owned_volumes()?.into_iter().filter(|volume| volume.content == Content::Root) {
         let Some(volume) = host.volume(&root.name)? else { continue };
-        let xml = volume.xml_desc(0).map_err(host.failed("inspect a root disk"))?;
+        let xml = volume.get_xml_desc(0).map_err(host.failed("inspect a root disk"))?;
         if let Some(name) =
             text(&parse(&xml)?, &["backingStore", "path"]).and_then(|path| path.rsplit('/').next())
         {

@@ -14,9 +14,8 @@ use castrum_provider::{
     BootStage, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, MachineSpec, ObservedMachine,
     ObservedResource, PowerState, Progress, RemoveOutcome,
 };
-use virt::domain::{Domain, DomainPausedReason, DomainState, DomainStateReason};
-use virt::enumutil::Enum;
-use virt::sys;
+use virt::domain::Domain;
+use virt_sys as sys;
 
 use crate::domain::{self, Definition, Link};
 use crate::error::{Result, invalid};
@@ -46,26 +45,24 @@ pub(crate) struct Machine<'a> {
 impl<'a> Machine<'a> {
     /// Returns `None` if the domain belongs to another owner or no longer exists.
     fn read(host: &'a Hypervisor<'a>, domain: Domain) -> Result<Option<Self>> {
-        let read = domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE).and_then(|xml| Ok((xml, domain.state()?)));
+        let read =
+            domain.get_xml_desc(sys::VIR_DOMAIN_XML_INACTIVE).and_then(|xml| Ok((xml, domain.get_state()?)));
         let Some((xml, (state, reason))) = optional(read).map_err(host.failed("inspect a domain"))? else {
             return Ok(None);
         };
         let xml = parse(&xml)?;
         let Some(record) = Record::read_owned(&xml, host.owner) else { return Ok(None) };
 
-        let power = match state.known() {
-            Some(DomainState::Running | DomainState::Blocked | DomainState::Shutdown) => PowerState::On,
-            Some(DomainState::Paused) => PowerState::Paused,
-            Some(DomainState::Shutoff) => PowerState::Off,
+        let power = match state {
+            sys::VIR_DOMAIN_RUNNING | sys::VIR_DOMAIN_BLOCKED | sys::VIR_DOMAIN_SHUTDOWN => PowerState::On,
+            sys::VIR_DOMAIN_PAUSED => PowerState::Paused,
+            sys::VIR_DOMAIN_SHUTOFF => PowerState::Off,
             _ => PowerState::Unknown,
         };
         let network =
             element(&xml, &["devices", "interface", "source"]).and_then(|node| node.attribute("network"));
         Ok(Some(Self {
-            is_stalled: matches!(
-                reason,
-                Enum::Known(DomainStateReason::Paused(Enum::Known(DomainPausedReason::IOError)))
-            ),
+            is_stalled: power == PowerState::Paused && reason == sys::VIR_DOMAIN_PAUSED_IOERROR.cast_signed(),
             uuid: text(&xml, &["uuid"]).unwrap_or_default().to_owned(),
             files: xml.descendants().filter_map(|node| node.attribute("file")).map(str::to_owned).collect(),
             network: network.map(str::to_owned),
@@ -112,7 +109,7 @@ impl<'a> Machine<'a> {
         let kind = sys::VIR_DOMAIN_METADATA_ELEMENT.cast_signed();
         let flags = sys::VIR_DOMAIN_AFFECT_CONFIG;
         let saved = self.domain.set_metadata(kind, Some(&element), Some("castrum"), Some(NAMESPACE), flags);
-        saved.map_err(self.host.failed(&self.action("update the metadata of")))
+        saved.map(drop).map_err(self.host.failed(&self.action("update the metadata of")))
     }
 
     fn mark_complete(&mut self) -> Result<()> {
@@ -186,7 +183,7 @@ impl<'a> Machine<'a> {
 /// The domains whose names start with `prefix`.
 fn domains(host: &Hypervisor<'_>, prefix: &str) -> Result<Vec<Domain>> {
     let mut domains = host.connection.list_all_domains(0).map_err(host.failed("list the domains"))?;
-    domains.retain(|domain| domain.name().is_ok_and(|name| name.starts_with(prefix)));
+    domains.retain(|domain| domain.get_name().is_ok_and(|name| name.starts_with(prefix)));
     Ok(domains)
 }
 
@@ -196,7 +193,7 @@ pub(crate) fn list<'a>(host: &'a Hypervisor<'a>) -> Result<Vec<Machine<'a>>> {
 }
 
 fn lookup(host: &Hypervisor<'_>, path: &ResourcePath) -> Result<Option<Domain>> {
-    let domain = host.connection.lookup_domain_by_name(&host.owner.object_name(path));
+    let domain = Domain::lookup_by_name(&host.connection, &host.owner.object_name(path));
     optional(domain).map_err(host.failed("look up a domain"))
 }
 
@@ -274,7 +271,7 @@ pub(crate) fn ensure(
 }
 
 fn define(site: &Site<'_>, host: &Hypervisor<'_>, definition: &Definition<'_>) -> Result<Domain> {
-    let defined = host.connection.define_domain_xml(&definition.to_xml(host, site.settings)?);
+    let defined = Domain::define_xml(&host.connection, &definition.to_xml(host, site.settings)?);
     defined.map_err(host.failed(&format!("define machine `{}`", definition.spec.node)))
 }
 
@@ -316,7 +313,7 @@ fn free_address(site: &Site<'_>, link: &Link, preferred: Option<Ipv4Addr>) -> Re
     let mut taken = BTreeSet::new();
     for host in &site.hosts {
         for domain in domains(host, COMMON_PREFIX)? {
-            let xml = optional(domain.xml_desc(sys::VIR_DOMAIN_XML_INACTIVE));
+            let xml = optional(domain.get_xml_desc(sys::VIR_DOMAIN_XML_INACTIVE));
             if let Some(xml) = xml.map_err(host.failed("inspect a domain"))? {
                 taken.extend(Record::read(&parse(&xml)?).and_then(|record| record.address));
             }

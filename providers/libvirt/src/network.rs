@@ -11,7 +11,7 @@ use ipnet::Ipv4Net;
 use quick_xml::escape::escape;
 use roxmltree::Document;
 use virt::network::Network;
-use virt::sys;
+use virt_sys as sys;
 
 use crate::error::{Result, invalid};
 use crate::hypervisor::{Hypervisor, optional};
@@ -62,7 +62,7 @@ fn definitions(host: &Hypervisor<'_>) -> Result<Vec<(Network, String)>> {
     let failed = host.failed("list the networks");
     let mut all = Vec::new();
     for network in host.connection.list_all_networks(0).map_err(failed)? {
-        let xml = optional(network.xml_desc(sys::VIR_NETWORK_XML_INACTIVE)).map_err(failed)?;
+        let xml = optional(network.get_xml_desc(sys::VIR_NETWORK_XML_INACTIVE)).map_err(failed)?;
         all.extend(xml.map(|xml| (network, xml)));
     }
     Ok(all)
@@ -87,7 +87,7 @@ pub(crate) fn list(host: &Hypervisor<'_>) -> Result<Vec<NatNetwork>> {
         let (Some(record), Some(range)) = (Record::read_owned(&xml, host.owner), ranges(&xml).pop()) else {
             continue;
         };
-        let is_started = network.is_active().and_then(|active| Ok(active && network.autostart()?));
+        let is_started = network.is_active().and_then(|active| Ok(active && network.get_autostart()?));
         let Some(is_started) = optional(is_started).map_err(host.failed("inspect the network"))? else {
             continue;
         };
@@ -109,7 +109,7 @@ pub(crate) fn list(host: &Hypervisor<'_>) -> Result<Vec<NatNetwork>> {
 
 fn find(host: &Hypervisor<'_>, path: &ResourcePath) -> Result<Option<NatNetwork>> {
     let name = host.owner.object_name(path);
-    if optional(host.connection.lookup_network_by_name(&name))
+    if optional(Network::lookup_by_name(&host.connection, &name))
         .map_err(host.failed("look up the network"))?
         .is_none()
     {
@@ -198,7 +198,7 @@ pub(crate) fn ensure(
         Ipv4Addr::from(range.network().to_bits() + 1),
         range.prefix_len(),
     );
-    let network = host.connection.define_network_xml(&xml).map_err(host.failed("define the network"))?;
+    let network = Network::define_xml(&host.connection, &xml).map_err(host.failed("define the network"))?;
 
     let failed = host.failed("start the network");
     if !network.is_active().map_err(failed)? {

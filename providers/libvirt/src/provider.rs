@@ -219,7 +219,7 @@ impl PowerControl for LibvirtProvider {
             PowerState::Off => machine.power_off(timeout),
             PowerState::On if machine.record.complete => machine.power_on(),
             PowerState::Paused if machine.power == PowerState::On => {
-                machine.domain.suspend().map_err(machine.host.failed("pause a machine"))
+                machine.domain.suspend().map(drop).map_err(machine.host.failed("pause a machine"))
             }
             _ => Err(invalid(
                 format!("machine `{}` is incomplete or not running", machine.record.path),

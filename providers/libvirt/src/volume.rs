@@ -4,7 +4,7 @@ use castrum_model::names::ResourcePath;
 use castrum_provider::{
     Change, EnsureResponse, ObservedResource, PowerState, RemoveOutcome, ResourceSpec, VolumeSpec,
 };
-use virt::sys;
+use virt_sys as sys;
 
 use crate::error::{Result, invalid};
 use crate::hypervisor::Hypervisor;
@@ -60,9 +60,9 @@ fn grow(host: &Hypervisor<'_>, name: &str, bytes: u64) -> Result<()> {
         Some(machine) => {
             machine.domain.block_resize(&host.file(name), bytes, sys::VIR_DOMAIN_BLOCK_RESIZE_BYTES)
         }
-        None => host.volume(name)?.map_or(Ok(()), |volume| volume.resize(bytes, 0)),
+        None => host.volume(name)?.map_or(Ok(0), |volume| volume.resize(bytes, 0)),
     };
-    resized.map_err(host.failed("grow a data volume"))
+    resized.map(drop).map_err(host.failed("grow a data volume"))
 }
 
 pub(crate) fn remove(site: &Site<'_>, path: &ResourcePath) -> Result<RemoveOutcome> {
