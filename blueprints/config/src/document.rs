@@ -37,7 +37,7 @@ pub use compose::variables::{ENV_PREFIX, Variable, VariableInputs};
 pub use fields::API_VERSION;
 pub use finding::{Code, Finding, Findings};
 pub(crate) use finding::{DiagnosticCollector, SpanDiagnostic};
-pub use formats::{parse_chart, seconds};
+pub use formats::{duration, parse_chart, seconds};
 
 /// The maximum size of a blueprint in bytes. Reading one more byte is enough to detect an oversized file.
 pub const BYTES_LIMIT: usize = 1024 * 1024;

@@ -3,6 +3,7 @@
 //! Each format has a parser and a JSON Schema pattern, which accepts at least what the parser accepts.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use castrum_model::names::{LABEL_PATTERN, LABEL_RULE, is_label};
 use castrum_model::network::{Port, Protocol, parse_cidr, reserved};
@@ -472,10 +473,37 @@ fn endpoint(text: &str) -> bool {
         && port.is_none_or(|port| positive_integer(port, 5).is_some_and(|port| u16::try_from(port).is_ok()))
 }
 
+/// Parses a positive duration in Prometheus's syntax, such as `90s` or `1d12h`.
+pub fn duration(text: &str) -> Option<Duration> {
+    const DAY: u64 = 86_400_000;
+    let units = [
+        ("y", 365 * DAY),
+        ("w", 7 * DAY),
+        ("d", DAY),
+        ("h", 3_600_000),
+        ("m", 60_000),
+        ("s", 1000),
+        ("ms", 1),
+    ];
+    let mut units = units.into_iter();
+
+    let mut rest = text;
+    let mut total = Duration::ZERO;
+    while !rest.is_empty() {
+        let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
+        let (unit, tail) = tail.split_at(tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len()));
+        // `find` advances the iterator past the larger units, so units out of descending order are rejected.
+        let (_, millis) = units.find(|(known, _)| *known == unit)?;
+        total += Duration::from_millis(millis) * number.parse::<u32>().ok()?;
+        rest = tail;
+    }
+    (!total.is_zero()).then_some(total)
+}
+
 /// Parses a duration with one unit, such as `90s` or `5m`, into seconds. `None` if zero or over a day.
 pub fn seconds(text: &str) -> Option<u32> {
-    let seconds = amount(text, 5, &[("s", 1), ("m", 60), ("h", 3600)])?;
-    u32::try_from(seconds).ok().filter(|seconds| *seconds <= 86_400)
+    positive_integer(text.strip_suffix(['s', 'm', 'h'])?, 5)?;
+    u32::try_from(duration(text)?.as_secs()).ok().filter(|seconds| *seconds <= 86_400)
 }
 
 pub(crate) fn mebibytes(text: &str) -> Option<u64> {

@@ -9,6 +9,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::document::duration;
+
 /// A stack setting that a blueprint may override.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
@@ -127,7 +129,7 @@ impl Setting {
                 "a map such as `{ v: 2 }`, from flag names without `--` to scalars or lists of scalars",
             ),
             SettingType::Duration => require(
-                value.as_str().is_some_and(is_duration),
+                value.as_str().and_then(duration).is_some(),
                 "a duration such as `7d` or `1h30m`, with the units y, w, d, h, m, s or ms",
             ),
             SettingType::IpList => {
@@ -157,23 +159,6 @@ fn is_flag(name: &str, value: &Value) -> bool {
     name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
         && value.as_array().map_or_else(|| is_scalar(value), |items| items.iter().all(is_scalar))
-}
-
-fn is_duration(text: &str) -> bool {
-    let mut units = ["y", "w", "d", "h", "m", "s", "ms"].into_iter();
-    let mut rest = text;
-    let mut positive = false;
-    while !rest.is_empty() {
-        let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()));
-        let (unit, tail) = tail.split_at(tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len()));
-        // `any` advances the iterator past the larger units, so units out of descending order are rejected.
-        match number.parse::<u32>() {
-            Ok(number) if units.any(|known| known == unit) => positive |= number > 0,
-            _ => return false,
-        }
-        rest = tail;
-    }
-    positive
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use castrum_config::document::duration;
 use castrum_engine::ops::MaxUnhealthy;
 use clap::Args;
 
@@ -32,10 +33,8 @@ pub struct Watch {
 }
 
 fn parse_duration(text: &str) -> Result<Duration, &'static str> {
-    let parse = |(unit, seconds): (char, u64)| {
-        let count = text.strip_suffix(unit)?.parse::<u32>().ok().filter(|count| *count > 0)?;
-        Some(Duration::from_secs(u64::from(count) * seconds))
-    };
-    let parsed = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)].into_iter().find_map(parse);
+    let has_one_unit =
+        text.strip_suffix(['s', 'm', 'h', 'd']).is_some_and(|count| count.parse::<u32>().is_ok());
+    let parsed = if has_one_unit { duration(text.trim_start_matches('+')) } else { None };
     parsed.ok_or("expected a positive duration such as `30s`, `10m`, `6h` or `1d`")
 }
