@@ -4,36 +4,25 @@
 //! the file, because the rest of a URL or a redirect may hold a token.
 
 use std::env;
-use std::fs::File;
-use std::io::{ErrorKind, Write as _};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use reqwest::{Client, StatusCode, Url};
-use tokio::sync::OnceCell;
+use backon::Retryable as _;
+use castrum_download::{Client, Error, IDLE_TIMEOUT};
+use reqwest::{StatusCode, Url};
 
 use super::fetch::file_name;
 use super::{ArtifactError, Result};
 
-/// How long the server may send nothing.
-const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pauses between the attempts at one download.
 const RETRY_DELAYS: [Duration; 3] =
     [Duration::from_millis(200), Duration::from_secs(1), Duration::from_secs(3)];
 
-/// Shares connections between downloads. Loads the trust store on first use.
+/// Adds logins, retries and `file://` URLs to the HTTP client.
 #[derive(Debug, Default)]
-pub(crate) struct Downloader {
-    client: OnceCell<Client>,
-}
-
-/// Why one attempt failed.
-enum AttemptError {
-    Transient(String),
-    Permanent(ArtifactError),
-}
+pub(crate) struct Downloader(Client);
 
 impl Downloader {
     /// Writes the content of `url` to `to`. Fails with [`ArtifactError::NotOnServer`] if the file does not exist.
@@ -44,67 +33,21 @@ impl Downloader {
                 copied => copied.map(drop).map_err(ArtifactError::file("copy", path)),
             };
         }
-        let mut delays = RETRY_DELAYS.into_iter();
-        loop {
-            match self.attempt(url, to).await {
-                Ok(()) => return Ok(()),
-                Err(AttemptError::Permanent(error)) => return Err(error),
-                Err(AttemptError::Transient(detail)) => {
-                    tokio::time::sleep(delays.next().ok_or_else(|| failed(url, detail))?).await;
-                }
-            }
-        }
-    }
 
-    async fn attempt(&self, url: &str, to: &Path) -> Result<(), AttemptError> {
-        let _clock = hold_virtual_clock();
-        let network_error = |error: reqwest::Error| {
-            let error = error.without_url();
-            let causes =
-                std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-            let detail = causes.last().map(ToString::to_string).unwrap_or_default();
-            if error.is_builder() {
-                AttemptError::Permanent(failed(url, detail))
-            } else {
-                AttemptError::Transient(detail)
-            }
+        let attempt = || async {
+            let _clock = hold_virtual_clock();
+            self.0.download(url, login(url), to, 0, |_, _| ()).await
         };
+        let downloaded = attempt.retry(RETRY_DELAYS.into_iter()).when(Error::is_transient).await;
 
-        let build = || {
-            let _ = rustls::crypto::ring::default_provider().install_default();
-            let builder = Client::builder().user_agent(concat!("castrum/", env!("CARGO_PKG_VERSION")));
-            std::future::ready(builder.connect_timeout(CONNECT_TIMEOUT).read_timeout(IDLE_TIMEOUT).build())
-        };
-        let mut request = self.client.get_or_try_init(build).await.map_err(network_error)?.get(url);
-        if let Some((user, password)) = login(url) {
-            request = request.basic_auth(user, Some(password));
-        }
-        let mut response = request.send().await.map_err(network_error)?;
-
-        let status = response.status();
-        let detail = format!("the server answered {status}");
-        match status {
-            StatusCode::OK => {}
-            StatusCode::NOT_FOUND | StatusCode::GONE => {
-                return Err(AttemptError::Permanent(not_on_server(url)));
+        downloaded.map_err(|error| match error {
+            Error::Write(source) => ArtifactError::file("write", to)(source),
+            Error::Status(StatusCode::NOT_FOUND | StatusCode::GONE) => not_on_server(url),
+            Error::Status(StatusCode::UNAUTHORIZED) => {
+                failed(url, format!("{error}; put the login for an HTTPS server in `~/.netrc`"))
             }
-            StatusCode::UNAUTHORIZED => {
-                let detail = format!("{detail}; put the login for an HTTPS server in `~/.netrc`");
-                return Err(AttemptError::Permanent(failed(url, detail)));
-            }
-            StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT => {
-                return Err(AttemptError::Transient(detail));
-            }
-            _ if status.is_server_error() => return Err(AttemptError::Transient(detail)),
-            _ => return Err(AttemptError::Permanent(failed(url, detail))),
-        }
-
-        let write_error = |source| AttemptError::Permanent(ArtifactError::file("write", to)(source));
-        let mut file = File::create(to).map_err(write_error)?;
-        while let Some(chunk) = response.chunk().await.map_err(network_error)? {
-            file.write_all(&chunk).map_err(write_error)?;
-        }
-        Ok(())
+            _ => failed(url, error.to_string()),
+        })
     }
 }
 
@@ -151,6 +94,8 @@ fn netrc_login(text: &str, host: &str) -> Option<(String, String)> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
 
     #[test]

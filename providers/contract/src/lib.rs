@@ -11,6 +11,7 @@ mod client;
 pub mod conformance;
 mod failure;
 mod fleet;
+pub mod poll;
 mod progress;
 mod protocol;
 mod resource;

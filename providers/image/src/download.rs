@@ -1,20 +1,16 @@
 //! Downloads vendor images over HTTP. An interrupted download resumes with a range request.
 
-use std::fs::{self, OpenOptions};
-use std::io::Write as _;
+use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use castrum_download::{Client, Error};
 use castrum_model::resource::ImageSource;
 use castrum_provider::{Failure, FailureClass};
-use reqwest::StatusCode;
-use reqwest::header::RANGE;
 
 use crate::Reporter;
 use crate::host::{file_error, sha256_of};
 
-/// How long the server may send nothing.
-const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Completes the file `partial` and verifies it. A file with the wrong digest is deleted.
@@ -41,54 +37,25 @@ pub(crate) fn verify(path: &Path, source: &ImageSource) -> Result<(), Failure> {
 }
 
 async fn append_rest(source: &ImageSource, partial: &Path, report: Reporter<'_>) -> Result<(), Failure> {
-    let failure = |class, cause: &str| {
-        Failure::new(class, format!("failed to download the image `{}`: {cause}", display_name(source)))
-    };
-    let network_error = |error: reqwest::Error| {
-        let error = error.without_url();
-        let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-        failure(FailureClass::Transient, &causes.last().map(ToString::to_string).unwrap_or_default())
-    };
-    let write_error = file_error("write", partial);
-
-    let mut file = OpenOptions::new().create(true).append(true).open(partial).map_err(&write_error)?;
-    let mut length = file.metadata().map_err(&write_error)?.len();
-
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let client = reqwest::Client::builder().read_timeout(IDLE_TIMEOUT).build().map_err(network_error)?;
-    let request = client.get(&source.location).header(RANGE, format!("bytes={length}-"));
-    let mut response = request.send().await.map_err(network_error)?;
-
-    match response.status() {
-        StatusCode::PARTIAL_CONTENT => {}
-        // The file was already complete.
-        StatusCode::RANGE_NOT_SATISFIABLE => return Ok(()),
-        // The server does not support ranges, and sends the whole file.
-        StatusCode::OK => {
-            length = 0;
-            file.set_len(0).map_err(&write_error)?;
-        }
-        status => {
-            let is_temporary = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
-            let class = if is_temporary { FailureClass::Transient } else { FailureClass::Invalid };
-            return Err(
-                failure(class, &format!("the server answered {status}")).with_hint("check the image's URL")
-            );
-        }
-    }
-
-    let total =
-        response.content_length().map_or_else(String::new, |rest| format!(" of {}", (length + rest) >> 20));
     let mut next_report = Instant::now();
-    while let Some(chunk) = response.chunk().await.map_err(network_error)? {
-        file.write_all(&chunk).map_err(&write_error)?;
-        length += chunk.len() as u64;
+    let progress = |length: u64, total: Option<u64>| {
         if Instant::now() >= next_report {
+            let total = total.map_or_else(String::new, |total| format!(" of {}", total >> 20));
             report(&format!("downloading the image: {}{total} MiB", length >> 20));
             next_report = Instant::now() + REPORT_INTERVAL;
         }
-    }
-    Ok(())
+    };
+
+    let offset = fs::metadata(partial).map_or(0, |file| file.len());
+    Client::default().download(&source.location, None, partial, offset, progress).await.map_err(|error| {
+        let class = if error.is_transient() { FailureClass::Transient } else { FailureClass::Invalid };
+        let message = format!("failed to download the image `{}`: {error}", display_name(source));
+        match error {
+            Error::Write(error) => file_error("write", partial)(error),
+            Error::Status(_) => Failure::new(class, message).with_hint("check the image's URL"),
+            Error::Request { .. } => Failure::new(class, message),
+        }
+    })
 }
 
 /// The file name alone, because the rest of a URL may contain credentials.

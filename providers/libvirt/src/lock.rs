@@ -3,10 +3,11 @@
 use std::io::ErrorKind;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use backon::BlockingRetryable as _;
 use castrum_model::names::Digest;
+use castrum_provider::poll::retry_delays;
 use castrum_provider::{Failure, FailureClass};
 
 use crate::error::Result;
@@ -21,23 +22,13 @@ pub(crate) struct Lock {
 impl Lock {
     pub(crate) fn acquire(name: &str) -> Result<Self> {
         let address = format!("castrum-libvirt-{}", Digest::of(name.as_bytes()));
-        let started = Instant::now();
-        loop {
-            match SocketAddr::from_abstract_name(&address)
-                .and_then(|address| UnixDatagram::bind_addr(&address))
-            {
-                Ok(socket) => return Ok(Self { _socket: socket }),
-                Err(error) if error.kind() == ErrorKind::AddrInUse && started.elapsed() < TIMEOUT => {
-                    sleep(Duration::from_millis(50));
-                }
-                Err(error) => {
-                    return Err(Failure::new(
-                        FailureClass::NotReady,
-                        format!("failed to lock `{name}`: {error}"),
-                    )
-                    .with_hint("wait for other Castrum commands on this host to finish"));
-                }
-            }
-        }
+        let bind = || UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&address)?);
+        let delays = retry_delays(Duration::from_millis(50), TIMEOUT);
+        let bound = bind.retry(delays).when(|error| error.kind() == ErrorKind::AddrInUse).call();
+
+        bound.map(|socket| Self { _socket: socket }).map_err(|error| {
+            Failure::new(FailureClass::NotReady, format!("failed to lock `{name}`: {error}"))
+                .with_hint("wait for other Castrum commands on this host to finish")
+        })
     }
 }

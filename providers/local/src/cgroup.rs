@@ -5,7 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use backon::BlockingRetryable as _;
 use castrum_model::names::{ClusterId, ResourcePath, SiteName};
+use castrum_provider::poll::retry_delays;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::error::{self, Result};
@@ -99,17 +101,13 @@ impl Cgroup {
 
     /// Removes the empty cgroup, its descendants, and any parents that become empty.
     pub(crate) fn remove(&self) -> Result<()> {
-        let deadline = Instant::now() + CGROUP_TIMEOUT;
-        loop {
-            match remove_tree(&self.dir) {
-                Ok(()) => break,
-                // Retry: the cgroup stays busy (`EBUSY`) briefly after its last process exits.
-                Err(error) if error.raw_os_error() == Some(16) && Instant::now() < deadline => {
-                    std::thread::sleep(Duration::from_millis(5));
-                }
-                Err(error) => return Err(error::file("remove", &self.dir)(error)),
-            }
-        }
+        // The cgroup stays busy briefly after its last process exits.
+        (|| remove_tree(&self.dir))
+            .retry(retry_delays(Duration::from_millis(5), CGROUP_TIMEOUT))
+            .when(|error| error.kind() == io::ErrorKind::ResourceBusy)
+            .call()
+            .map_err(error::file("remove", &self.dir))?;
+
         remove_empty_dirs(self.dir.ancestors().skip(1).take_while(|parent| *parent != self.mount));
         Ok(())
     }

@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use castrum_model::names::Digest;
+use castrum_provider::poll::Poller;
 use castrum_provider::{BootDevice, Failure, FailureClass, PowerState, SecretRef};
 use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep};
 
 const DEFAULT_TIMEOUT_SECONDS: u16 = 30;
 /// A BMC accepts a power command at once, but may report the new state much later.
@@ -284,16 +284,15 @@ impl Bmc {
         self.call(operation, self.timeout, driver.power(command)).await?;
         drop(driver);
 
-        let deadline = Instant::now() + limit;
+        let poller = Poller::new(POLL_INTERVAL, limit);
         loop {
             // A BMC that shares the host's network port loses its link for a while when the power changes.
             let reached = self.power_state().await.map(|state| state == desired);
             let is_final =
                 reached.as_ref().map_or_else(|failure| !failure.class.is_retryable(), |reached| *reached);
-            if is_final || Instant::now() >= deadline {
+            if is_final || !poller.wait().await {
                 return reached;
             }
-            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -7,6 +7,7 @@ use castrum_model::names::{Digest, NodeName, ReleaseName};
 use castrum_planner::backup::{Backup, BackupSubject, SnapshotSummary, is_newer};
 use castrum_planner::software::ObservedRelease;
 use castrum_provider::Clock as _;
+use castrum_provider::poll::Poller;
 use castrum_software::chart::Chart;
 use castrum_software::kubernetes::Kubernetes;
 use castrum_software::kubernetes::api::{has_condition, list, string};
@@ -17,7 +18,6 @@ use castrum_state::backup::{BackupStore, backup_name};
 use castrum_state::clock::SystemClock;
 use serde_json::Value;
 use tokio::process::Command;
-use tokio::time::{Instant, sleep};
 
 use super::ReleaseHooks;
 use super::cluster::refuse_during_rebuild;
@@ -193,13 +193,12 @@ impl<'a> Releases<'a> {
         charts: &Charts,
     ) -> Result<RunningRelease<'s>, Error> {
         self.notifier.note(&format!("{release}: waiting for its pod\n"));
-        let deadline = Instant::now() + ready_timeout(self.context);
+        let poller = Poller::new(API_POLL_INTERVAL, ready_timeout(self.context));
         loop {
-            match self.target_of(backup, release, charts).await {
-                Err(error) if error.class == ErrorClass::Software && Instant::now() < deadline => {
-                    sleep(API_POLL_INTERVAL).await;
-                }
-                target => return target,
+            let target = self.target_of(backup, release, charts).await;
+            let is_pending = target.as_ref().is_err_and(|error| error.class == ErrorClass::Software);
+            if !is_pending || !poller.wait().await {
+                return target;
             }
         }
     }

@@ -8,8 +8,9 @@ use castrum_model::restic::FileLocation;
 use castrum_model::volumes::HELD_UNTIL_ANNOTATION;
 use castrum_planner::backup::BackedUpVolume;
 use castrum_planner::software::{ObservedRelease, Volume};
+use castrum_provider::poll::Poller;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::POLL_INTERVAL;
 use super::api::{Api, parse};
@@ -155,12 +156,11 @@ impl Claim {
 
     /// Waits until as many pods are ready as when this claim was read. Returns whether that happened in time.
     pub async fn await_pods(&self, api: &Api, timeout: Duration) -> Result<bool, Error> {
-        let deadline = Instant::now() + timeout;
+        let poller = Poller::new(POLL_INTERVAL * 2, timeout);
         while get(api, &self.name).await?.is_some_and(|current| current.ready_pods() < self.ready_pods()) {
-            if Instant::now() > deadline {
+            if !poller.wait().await {
                 return Ok(false);
             }
-            sleep(POLL_INTERVAL * 2).await;
         }
         Ok(true)
     }
@@ -229,7 +229,7 @@ impl Claim {
         let helper: AnyObject = parse(
             &api.create(&self.pods_path(), &self.helper_pod(node.filter(|_| !self.is_bound()))).await?,
         )?;
-        let deadline = Instant::now() + timeout;
+        let poller = Poller::new(POLL_INTERVAL, timeout);
         loop {
             let pod: Option<Pod> = parse(&api.get(&pod_path(&helper.metadata)).await?)?;
             if pod.as_ref().is_some_and(|pod| pod.status.phase == "Running")
@@ -238,13 +238,12 @@ impl Claim {
             {
                 return Ok(mount);
             }
-            if Instant::now() > deadline {
+            if !poller.wait().await {
                 let text =
                     format!("a pod could not mount the claim {} within {} s", self.name, timeout.as_secs());
                 return Err(Error::other(text)
                     .hint(format!("see `kubectl events --namespace {}`", self.name.namespace)));
             }
-            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -440,17 +439,16 @@ async fn stop_pods(
     volumes: &[&str],
     options: StopOptions,
 ) -> Result<(), Error> {
-    let deadline = Instant::now() + options.timeout;
+    let poller = Poller::new(POLL_INTERVAL, options.timeout);
     loop {
         let Some(blocker) = try_to_stop(api, claims, volumes, options).await? else { return Ok(()) };
-        if Instant::now() > deadline {
+        if !poller.wait().await {
             return Err(Error::other(format!(
                 "the pods did not stop within {} s: {blocker}",
                 options.timeout.as_secs()
             ))
             .hint("remove the cause, or raise `timeouts.drain`"));
         }
-        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castrum_model::names::Digest;
+use castrum_provider::poll::Poller;
 use futures_util::future::try_join;
 use k8s_openapi::api::admissionregistration::v1::{
     ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
@@ -15,7 +16,7 @@ use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube::api::{Patch, PatchParams};
 use kube::{Client, ResourceExt as _};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
 use super::history::{RELEASE_NAME_ANNOTATION, RELEASE_NAMESPACE_ANNOTATION, ReleaseId};
@@ -106,12 +107,12 @@ impl Guard {
             "metadata": { "name": name, "labels": { "owner": "helm", "name": release.name } },
         });
 
-        let deadline = Instant::now() + PROBE_TIMEOUT;
+        let poller = Poller::new(PROBE_INTERVAL, PROBE_TIMEOUT);
         loop {
             match secrets.patch_opt(&name, &dry_run, Patch::Apply(&probe)).await {
                 // Only the message tells which policy has refused a request.
                 Err(error) if error.mentions(POLICY) => return Ok(()),
-                _ if Instant::now() < deadline => sleep(PROBE_INTERVAL).await,
+                _ if poller.wait().await => {}
                 result => return Err(result.err().unwrap_or_else(not_enforced)),
             }
         }

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use castrum_model::names::NodeName;
 use castrum_model::volumes::{MOVE_API_VERSION, MoveSpec, MoveStage, MoveStatus};
+use castrum_provider::poll::Poller;
 use serde::Deserialize;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
 
 use super::POLL_INTERVAL;
 use super::api::{Api, parse};
@@ -67,15 +67,14 @@ pub async fn reassign(api: &Api, volume: &str, node: &NodeName) -> Result<(), Er
     api.patch(&format!("{VOLUMES}/{volume}"), &patch).await?;
 
     let elsewhere = format!("{VOLUME_LABEL_PREFIX}{volume},{NODE_LABEL}!={node}");
-    let deadline = Instant::now() + LABEL_TIMEOUT;
+    let poller = Poller::new(POLL_INTERVAL, LABEL_TIMEOUT);
     while !api.list_metadata("/api/v1/nodes", &[("labelSelector", &elsewhere)]).await?.is_empty() {
-        if Instant::now() > deadline {
+        if !poller.wait().await {
             let text = format!("volume-provisioner has not moved the Node label of {volume} to {node}");
             return Err(
                 Error::other(text).hint("see `castrum status`; once it is healthy, delete the volume's pods")
             );
         }
-        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

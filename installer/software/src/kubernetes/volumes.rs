@@ -6,9 +6,9 @@ use std::time::Duration;
 use castrum_model::names::NodeName;
 use castrum_planner::data_loss::{Disk, ObservedVolume};
 use castrum_planner::software::Volume;
+use castrum_provider::poll::Poller;
 use futures_util::future::try_join3;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 
 use super::api::{Api, parse};
 use super::health::NODE_LABEL;
@@ -131,7 +131,7 @@ pub async fn protect(api: &Api, volumes: &[&str]) -> Result<(), Error> {
 }
 
 pub async fn end_protection(api: &Api) -> Result<Vec<Volume>, Error> {
-    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    let poller = Poller::new(POLL_INTERVAL, RELEASE_TIMEOUT);
     let mut deleted = Vec::new();
     for volume in api.list_as::<PersistentVolume>(VOLUMES, &[("labelSelector", PROTECTED_LABEL)]).await? {
         let name = &volume.metadata.name;
@@ -148,8 +148,7 @@ pub async fn end_protection(api: &Api) -> Result<Vec<Volume>, Error> {
             patch(api, name, None, json!({ "persistentVolumeReclaimPolicy": "Delete" })).await?;
             continue;
         }
-        while claim.is_some() && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
+        while claim.is_some() && poller.wait().await {
             claim = read_claim().await?;
         }
         // A reference without a UID reserves the volume for the next claim with that name. If the old claim is still

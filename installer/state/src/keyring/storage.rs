@@ -6,9 +6,11 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use backon::BlockingRetryable as _;
 use castrum_artifacts::atomic;
+use castrum_provider::poll::retry_delays;
 
 use super::KeyringError;
 use crate::store::{Project, RemoteState, StateError, StateFile};
@@ -76,36 +78,28 @@ impl Storage {
 
     /// Excludes other writers until the guard is dropped. Fails if one still holds the lock after `timeout`.
     pub(super) fn lock(&self, timeout: Duration) -> Result<Box<dyn Any + Send>, KeyringError> {
-        let until = Instant::now() + timeout;
         match self {
-            Self::File(path) => Ok(Box::new(lock_file(path.with_added_extension("lock"), until)?)),
+            Self::File(path) => Ok(Box::new(lock_file(path.with_added_extension("lock"), timeout)?)),
             // The bucket's lease excludes other processes; this lock excludes other threads.
-            Self::Bucket { remote, path } => loop {
-                match Arc::clone(&remote.keyring_lock).try_lock_owned() {
-                    Ok(guard) => return Ok(Box::new(guard)),
-                    Err(_) if Instant::now() >= until => {
-                        return Err(KeyringError::Busy { path: path.clone() });
-                    }
-                    Err(_) => std::thread::sleep(Duration::from_millis(5)),
-                }
-            },
+            Self::Bucket { remote, path } => {
+                let attempt = || Arc::clone(&remote.keyring_lock).try_lock_owned();
+                let guard = attempt.retry(retry_delays(Duration::from_millis(5), timeout)).call();
+                Ok(Box::new(guard.map_err(|_| KeyringError::Busy { path: path.clone() })?))
+            }
         }
     }
 }
 
-fn lock_file(path: PathBuf, until: Instant) -> Result<fs::File, KeyringError> {
+fn lock_file(path: PathBuf, timeout: Duration) -> Result<fs::File, KeyringError> {
     let failed = |source| KeyringError::Write { path: path.clone(), source };
     DirBuilder::new().recursive(true).mode(0o700).create(atomic::directory_of(&path)).map_err(failed)?;
     let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
     let file = file.map_err(failed)?;
-    loop {
-        match file.try_lock() {
-            Ok(()) => return Ok(file),
-            Err(TryLockError::WouldBlock) if Instant::now() >= until => {
-                return Err(KeyringError::Busy { path });
-            }
-            Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(10)),
-            Err(TryLockError::Error(source)) => return Err(failed(source)),
-        }
+
+    let attempts = (|| file.try_lock()).retry(retry_delays(Duration::from_millis(10), timeout));
+    match attempts.when(|error| matches!(error, TryLockError::WouldBlock)).call() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => Err(KeyringError::Busy { path }),
+        Err(TryLockError::Error(source)) => Err(failed(source)),
     }
 }

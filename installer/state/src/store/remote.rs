@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use backon::Retryable as _;
 use bytes::Bytes;
 use castrum_model::names::Digest;
 use castrum_provider::Clock as _;
@@ -229,16 +230,14 @@ impl RemoteState {
         requests: &mpsc::Sender<RenewerRequest>,
     ) -> Result<(), StateError> {
         let name = file.object(digest);
-        loop {
-            match self.backend.write(&name, bytes.clone(), WriteCondition::Absent).await {
-                // An existing object has the same digest, and thus the same bytes.
-                Ok(_) | Err(BackendError::Conflict { .. }) => break,
-                // Retrying is safe while the lease is held.
-                Err(BackendError::Unreachable { .. }) if lease_guard.is_held() => {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                Err(error) => return Err(error.into()),
-            }
+        let write = || self.backend.write(&name, bytes.clone(), WriteCondition::Absent);
+        // Retrying is safe while the lease is held.
+        let may_retry =
+            |error: &BackendError| matches!(error, BackendError::Unreachable { .. }) && lease_guard.is_held();
+        match write.retry(std::iter::repeat(RETRY_DELAY)).when(may_retry).await {
+            // An existing object has the same digest, and thus the same bytes.
+            Ok(_) | Err(BackendError::Conflict { .. }) => {}
+            Err(error) => return Err(error.into()),
         }
         lock(&self.cache).insert(name, bytes);
 

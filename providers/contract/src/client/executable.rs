@@ -5,18 +5,20 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use async_trait::async_trait;
+use backon::Retryable as _;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::BufReader;
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::client::Launcher;
 use crate::client::connection::{LogContext, ProcessHandle, ProcessPipes};
+use crate::poll::retry_delays;
 use crate::protocol::framing::{LineError, next_line};
 use crate::{Failure, FailureClass};
 
@@ -135,15 +137,9 @@ impl Launcher for Executable {
 
 /// Spawns the command. Retries for up to 2 s while the executable is open for writing, as in an upgrade.
 async fn spawn(command: &mut Command) -> io::Result<Child> {
-    let until = Instant::now() + BUSY_TIMEOUT;
-    loop {
-        match command.spawn() {
-            Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy && Instant::now() < until => {
-                sleep(BUSY_TIMEOUT / 40).await;
-            }
-            spawned => return spawned,
-        }
-    }
+    let attempt = || std::future::ready(command.spawn());
+    let delays = retry_delays(BUSY_TIMEOUT / 40, BUSY_TIMEOUT);
+    attempt.retry(delays).when(|error| error.kind() == io::ErrorKind::ExecutableFileBusy).await
 }
 
 /// Forwards the provider's standard error to our log, redacted, and keeps the last lines for error messages.

@@ -8,6 +8,7 @@ use castrum_model::names::{ResourceKind, ResourcePath};
 use tokio::time::{Instant, sleep};
 
 use super::{CheckResult, ProviderInstance, Suite, failed, require};
+use crate::poll::Poller;
 use crate::{
     Change, EnsureRequest, EnsureResponse, Failure, ObservedResource, ProcessProvider, Provider,
     RemoveOutcome,
@@ -110,15 +111,15 @@ impl<'a> TestedProvider<'a> {
     pub(super) async fn observe_all(&self) -> CheckResult<Vec<ObservedResource>> {
         // Wait out the provider's eventual consistency window.
         sleep(Duration::from_millis(self.provider.capabilities().stale_ms)).await;
-        let started = Instant::now();
+
+        let poller = Poller::new(RETRY_DELAY, self.suite.config.timeout / 4);
         loop {
             let observation = self.record(self.provider.observe().await);
-            match observation.unobserved.first() {
-                None => return Ok(observation.resources.into_values().collect()),
-                Some(unobserved) if started.elapsed() > self.suite.config.timeout / 4 => {
-                    return Err(failed(format!("failed to observe the site: {}", unobserved.reason)));
-                }
-                Some(_) => sleep(RETRY_DELAY).await,
+            let Some(unobserved) = observation.unobserved.first() else {
+                return Ok(observation.resources.into_values().collect());
+            };
+            if !poller.wait().await {
+                return Err(failed(format!("failed to observe the site: {}", unobserved.reason)));
             }
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use backon::Retryable as _;
 use castrum_model::trust::HOST_KEY_PROOF_FILE;
 use futures_util::FutureExt as _;
 use russh::client::{self, ChannelOpenHandle, DisconnectReason, Msg};
@@ -10,7 +11,7 @@ use russh::keys::{PublicKey, PublicKeyOrCertificate};
 use russh::{Channel, Preferred, cipher, compression};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::auth::authenticate;
 use crate::error::{SshError, fingerprint};
@@ -287,18 +288,12 @@ async fn open_jump_host(
     deadline: Instant,
     phase: &watch::Sender<Phase>,
 ) -> Result<Session, SshError> {
-    let mut delay = FIRST_RETRY_DELAY;
-    loop {
-        match open_hop(hop, None, via.clone(), phase).await {
-            Err(SshError::Handshake { source: russh::Error::IO(_) | russh::Error::Disconnect, .. })
-                if Instant::now() + 2 * delay < deadline =>
-            {
-                sleep(delay).await;
-                delay *= 2;
-            }
-            result => return result,
-        }
-    }
+    let delays = std::iter::successors(Some(FIRST_RETRY_DELAY), |delay| Some(*delay * 2))
+        .take_while(|delay| Instant::now() + *delay * 2 < deadline);
+    let was_dropped = |error: &SshError| {
+        matches!(error, SshError::Handshake { source: russh::Error::IO(_) | russh::Error::Disconnect, .. })
+    };
+    (|| open_hop(hop, None, via.clone(), phase)).retry(delays).when(was_dropped).await
 }
 
 /// Opens a session to one host, over `stream` or through `via` if given. Keeps `phase` up to date for the timeout message.

@@ -14,11 +14,11 @@ use castrum_model::volumes::{LocalVolume, StorageQuery};
 use castrum_planner::backup::{Backup, BackupSubject};
 use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_planner::software::Volume;
+use castrum_provider::poll::Poller;
 use castrum_software::Installer as _;
 use castrum_software::kubernetes::claim_access::{self, BackupMode, Claim};
 use castrum_software::kubernetes::health::delete_other_nodes;
 use castrum_state::backup::BackupStore;
-use tokio::time::{Instant, sleep};
 
 use super::{RestoreOptions, data, find, find_all, restore_components};
 use crate::access::health::API_POLL_INTERVAL;
@@ -186,10 +186,6 @@ impl Data<'_> {
         self.backups.iter().find(|backup| backup.subject() == *subject)
     }
 
-    fn deadline(&self) -> Instant {
-        Instant::now() + ready_timeout(self.operation.context)
-    }
-
     async fn restore(&self) -> Result<(), Error> {
         let Operation { context, frontend, .. } = *self.operation;
         let restorer = VolumeRestorer::connect(context, frontend).await?;
@@ -249,22 +245,21 @@ impl Data<'_> {
             return Ok(Vec::new());
         }
 
-        let deadline = self.deadline();
+        let poller = Poller::new(API_POLL_INTERVAL, ready_timeout(self.operation.context));
         let storage = loop {
             let storage =
                 inspect_volumes(context, &StorageQuery { measure_all: true, ..StorageQuery::default() })
                     .await?;
             let is_unknown =
                 |volume: &LocalVolume| !volume.is_lost && volume.bytes.is_none() && volume.found_on.is_none();
-            match storage.groups.iter().find(|group| group.volumes.iter().any(is_unknown)) {
-                None => break storage,
-                Some(group) if Instant::now() > deadline => {
-                    return Err(Error::new(
-                        ErrorClass::Platform,
-                        format!("{} does not report its volumes", group.node),
-                    ));
-                }
-                Some(_) => sleep(API_POLL_INTERVAL).await,
+            let Some(group) = storage.groups.iter().find(|group| group.volumes.iter().any(is_unknown)) else {
+                break storage;
+            };
+            if !poller.wait().await {
+                return Err(Error::new(
+                    ErrorClass::Platform,
+                    format!("{} does not report its volumes", group.node),
+                ));
             }
         };
 
