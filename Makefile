@@ -19,6 +19,8 @@ export CASTRUM_BMC_VENV := $(abspath $(TARGET)/bmc-venv)
 OIDC_VERSION := 8.8.1
 export CASTRUM_OIDC_PREFIX := $(abspath $(TARGET)/oidc-provider-$(OIDC_VERSION))
 export CASTRUM_PROMTOOL := $(abspath $(TARGET)/promtool/promtool)
+OLD_VERSION := $(abspath $(TARGET)/castrum-0.1.0)
+export CASTRUM_OLD_BIN := $(OLD_VERSION)/castrum
 export CASTRUM_CONFORMANCE := $(abspath $(TARGET)/conformance)
 
 # Each cloud provider is built alone, so that nothing else waits for its SDK or changes the SDK's features.
@@ -30,7 +32,7 @@ BOOTED := $(filter $(CLOUDS),$(or $(PROVIDERS),$(CLOUDS)))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 # The suites on real nodes. `make test-NAME` runs the module tests/suites/NAME.
-NODE_SUITES := e2e kubernetes resilience ssh distributions software catalog volumes sources conformance vm platforms
+NODE_SUITES := e2e kubernetes upgrade resilience ssh distributions software catalog volumes sources conformance vm platforms
 # `make test-all` runs these after `make test` and `make test-providers`.
 SLOW_SUITES := $(NODE_SUITES) openstack clouds-boot
 
@@ -191,6 +193,7 @@ STEPS_openstack := run-unit-openstack run-provider-openstack
 STEPS_clouds-boot := setup-clouds $(BOOTED:%=run-boot-%)
 STEPS_e2e := agent run-e2e
 STEPS_kubernetes := setup-oidc setup-promtool agent run-kubernetes
+STEPS_upgrade := setup-old-version run-upgrade
 STEPS_software := setup-browser run-software
 STEPS_sources := run-mirror run-sources
 STEPS_conformance := setup-conformance run-conformance
@@ -231,6 +234,9 @@ setup-promtool:
 	@test -x $(CASTRUM_PROMTOOL) || { mkdir -p $(TARGET)/promtool && cd $(TARGET)/promtool && \
 		{ apt-get download -qq promtool 2>/dev/null || apt-get download -qq prometheus; } && \
 		dpkg-deb --fsys-tarfile *.deb | tar -x --strip-components 3 ./usr/bin/promtool && rm *.deb; }
+
+setup-old-version:
+	@tests/suites/upgrade/build-old.sh $(OLD_VERSION)
 
 setup-browser setup-clouds: setup-%:
 	@tests/scripts/packages.sh $*

@@ -36,7 +36,8 @@ jobs:
           - { suite: openstack, wrapper: tests/scripts/as-root.sh }
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-        with: { persist-credentials: false }
+        # The suite `upgrade` builds an earlier commit.
+        with: { persist-credentials: false, fetch-depth: 0 }
       - uses: ./.github/actions/setup
       - run: ${{ matrix.wrapper }} make test-${{ matrix.suite }}
         timeout-minutes: 345

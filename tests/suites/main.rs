@@ -22,5 +22,6 @@ mod smoke;
 mod software;
 mod sources;
 mod ssh;
+mod upgrade;
 mod vm;
 mod volumes;

@@ -1,11 +1,15 @@
 //! Creates Kubernetes clusters, and runs kubectl on them.
 
 use std::fs;
+use std::process::Command;
 use std::time::Duration;
 
+use castrum_artifacts::Cache;
+use castrum_config::blueprint::StackConfig;
+use castrum_software::helm;
 use serde_json::{Value, json};
 
-use super::{RunOutput, TestCluster, poll_until, project};
+use super::{RunOutput, RunningProcess, TestCluster, block_on, poll_until, project};
 
 /// Timeout for a command that may change every node, one after another.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(40);
@@ -35,9 +39,19 @@ impl TestCluster {
 
     /// Sets a field of a JSON blueprint, such as `groups.agents.count`.
     pub fn set(&self, path: &str, value: Value) {
+        self.update(path, |field| *field = value);
+    }
+
+    /// Removes a field of a JSON blueprint, such as `software.db`.
+    pub fn remove(&self, path: &str) {
+        let (parent, key) = path.rsplit_once('.').expect("a nested field");
+        self.update(parent, |parent| drop(parent.as_object_mut().expect("a map").remove(key)));
+    }
+
+    fn update(&self, path: &str, change: impl FnOnce(&mut Value)) {
         let text = fs::read_to_string(self.blueprint()).expect("a blueprint");
         let mut blueprint: Value = serde_json::from_str(&text).expect("the blueprint is JSON");
-        *path.split('.').fold(&mut blueprint, |parent, key| &mut parent[key]) = value;
+        change(path.split('.').fold(&mut blueprint, |parent, key| &mut parent[key]));
         fs::write(self.blueprint(), format!("{blueprint:#}")).expect("the file is written");
     }
 
@@ -70,6 +84,20 @@ impl TestCluster {
     #[track_caller]
     pub fn kubectl_line(&self, line: &str) -> String {
         self.kubectl(&line.split_whitespace().collect::<Vec<_>>())
+    }
+
+    /// Runs Helm as a user would, without Castrum. It must succeed. The arguments in `line` have no spaces.
+    #[track_caller]
+    pub fn helm(&self, kubeconfig: &str, line: &str) -> String {
+        let cache = Cache::open(Cache::default_root()).expect("the cache");
+        let mut command =
+            Command::new(block_on(helm::program(&cache, &StackConfig::default())).expect("Helm"));
+        command.args(line.split_whitespace()).args(["--kubeconfig", kubeconfig]);
+        command.env("NO_PROXY", "*").current_dir(self.dir());
+
+        let ran = RunningProcess::start(command, self.dir()).wait(COMMAND_TIMEOUT);
+        assert_eq!(ran.code, 0, "`helm {line}` failed\n{}", ran.tail());
+        ran.stdout
     }
 
     /// Repeats a kubectl command until it succeeds with an output that satisfies `accept`. Returns that output.

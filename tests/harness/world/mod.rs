@@ -138,6 +138,13 @@ impl TestCluster {
         edit_file(&self.blueprint(), from, to);
     }
 
+    /// Writes a file below the project directory.
+    pub fn write(&self, path: &str, text: &str) {
+        let path = self.dir.join(path);
+        fs::create_dir_all(path.parent().expect("a directory")).expect("the directory is created");
+        fs::write(path, text).expect("the file is written");
+    }
+
     /// The cluster's id, from its lock file.
     pub fn id(&self) -> ClusterId {
         cluster_id(&self.dir).expect("a lock file")

@@ -2,10 +2,12 @@
 
 mod basics;
 mod controllers;
+pub(crate) mod forgery;
 mod health;
 mod hosts;
 pub(crate) mod http;
 mod operations;
+mod release_records;
 mod rollback;
 mod single;
 mod tenants;
@@ -53,6 +55,13 @@ pub(crate) fn printed(ran: &RunOutput, text: &str) -> bool {
     [&ran.stdout, &ran.stderr]
         .iter()
         .any(|output| output.split_whitespace().collect::<Vec<_>>().join(" ").contains(text))
+}
+
+#[track_caller]
+pub(crate) fn assert_printed(ran: &RunOutput, texts: &[&str]) {
+    for text in texts {
+        assert!(printed(ran, text), "`{text}` is missing\n{}", ran.tail());
+    }
 }
 
 #[track_caller]

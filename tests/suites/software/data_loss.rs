@@ -2,7 +2,6 @@
 
 use serde_json::{Value, json};
 
-use super::releases::write;
 use super::{install, printed};
 use crate::world::{APPLY_TIMEOUT, RunOutput, Scenario, TestCluster, run_scenarios, scenario, teardown};
 
@@ -49,7 +48,7 @@ fn stateful_set(name: &str, replicas: u32, policy: &Value) -> Value {
 }
 
 fn declare_store(world: &TestCluster, replicas: u32, policy: &Value) {
-    write(world, "store/all.yaml", &format!("# The store.\n{}\n", stateful_set("store", replicas, policy)));
+    world.write("store/all.yaml", &format!("# The store.\n{}\n", stateful_set("store", replicas, policy)));
     world.set("software", json!({ "store": { "manifests": "./store", "namespace": "default" } }));
 }
 
@@ -78,7 +77,7 @@ fn retention_policy_needs_consent(world: &TestCluster) {
 
     let mut autoscaled = stateful_set("store", 2, &policy);
     autoscaled["spec"].as_object_mut().expect("a map").remove("replicas");
-    write(world, "store/all.yaml", &format!("# The store.\n{autoscaled}\n"));
+    world.write("store/all.yaml", &format!("# The store.\n{autoscaled}\n"));
     assert_ran(&world.apply(), REFUSED, &["default/data-store-1", "whenScaled"]);
 
     world.set("software", json!({}));
@@ -94,8 +93,8 @@ fn template_error_stops_the_run_before_an_uninstall(world: &TestCluster) {
     declare_store(world, 1, &json!({}));
     world.apply_ok();
 
-    write(world, "broken/Chart.yaml", "{apiVersion: v2, name: broken, version: 1.0.0}");
-    write(world, "broken/templates/all.yaml", r#"{{ required "set a size" .Values.size }}"#);
+    world.write("broken/Chart.yaml", "{apiVersion: v2, name: broken, version: 1.0.0}");
+    world.write("broken/templates/all.yaml", r#"{{ required "set a size" .Values.size }}"#);
     world.set("software", json!({ "broken": { "chart": "./broken" } }));
     assert_ran(&world.apply(), REFUSED, &["`broken` cannot be rendered", "set a size"]);
     world.kubectl(&["get", "statefulset/store"]);
@@ -151,7 +150,7 @@ fn database_is_backed_up_before_its_node_is_deleted(world: &TestCluster) {
 
     // The hooks then come from Helm's copy of the chart.
     world.set("software", json!({}));
-    write(world, ".castrum/backups", "This file blocks the directory.");
+    world.write(".castrum/backups", "This file blocks the directory.");
     let apply = || world.start(&["apply", "--yes", "--allow-data-loss"]).wait(APPLY_TIMEOUT);
     assert_ran(&apply(), 1, &["its backup failed"]);
     world.kubectl(&["get", "node/agents-1", "statefulset/db"]);

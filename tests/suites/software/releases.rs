@@ -4,18 +4,16 @@ use std::fs;
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
-use castrum_artifacts::Cache;
-use castrum_config::blueprint::StackConfig;
-use castrum_software::helm;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::{install, printed};
 use crate::e2e::watch::await_output;
+use crate::kubernetes::assert_printed;
 use crate::volumes::disable_monitoring;
 use crate::world::{
-    APPLY_TIMEOUT, Partition, RunOutput, RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, block_on,
-    ok_if, poll_until, run_scenarios, scenario, setup, teardown,
+    APPLY_TIMEOUT, Partition, RunOutput, RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, ok_if,
+    poll_until, run_scenarios, scenario, setup, teardown,
 };
 
 const IMAGE: &str = "castrum.internal/system:1";
@@ -49,12 +47,6 @@ fn releases_follow_the_blueprint() {
     world.set("groups.masters.schedulable", json!(true));
     disable_monitoring(&world);
     run_scenarios("releases", &world, SCENARIOS);
-}
-
-pub(super) fn write(world: &TestCluster, path: &str, text: &str) {
-    let path = world.dir().join(path);
-    fs::create_dir_all(path.parent().expect("a directory")).expect("the directory is created");
-    fs::write(path, text).expect("the file is written");
 }
 
 fn run(world: &TestCluster, args: &[&str]) -> RunOutput {
@@ -94,21 +86,21 @@ fn crd(plural: &str, properties: &Value) -> String {
 }
 
 fn template_error_creates_no_machine(world: &TestCluster) {
-    write(world, "broken/Chart.yaml", "{apiVersion: v2, name: broken, version: 1.0.0}");
-    write(world, "broken/templates/all.yaml", r#"{{ required "set a host" .Values.host }}"#);
+    world.write("broken/Chart.yaml", "{apiVersion: v2, name: broken, version: 1.0.0}");
+    world.write("broken/templates/all.yaml", r#"{{ required "set a host" .Values.host }}"#);
     world.set("software", json!({ "broken": { "chart": "./broken" } }));
     assert_printed(&world.apply(), &["cannot be rendered", "set a host"]);
     assert!(!world.dir().join("castrum.lock").exists());
 
     let reader = r#"{{ required "no such Secret" (lookup "v1" "Secret" "default" "db").data }}"#;
-    write(world, "broken/templates/all.yaml", reader);
+    world.write("broken/templates/all.yaml", reader);
     assert_printed(&world.run_ok(&["plan"]), &["its objects are unknown", "no such Secret"]);
 }
 
 fn deleted_object_is_planned_and_repaired(world: &TestCluster) {
     let objects = "---\napiVersion: example.org/v1\nkind: GADGET\nmetadata: {name: one}\n---\n\
                    apiVersion: v1\nkind: ConfigMap\nmetadata: {name: plain}\ndata: {text: '{{ not a template }}'}\n";
-    write(world, "extra/all.yaml", &(crd("gadget", &json!({})) + objects));
+    world.write("extra/all.yaml", &(crd("gadget", &json!({})) + objects));
     install(world, json!({ "extra": { "manifests": "./extra", "namespace": "extra" } }));
     assert_eq!(planned(world), Vec::<String>::new());
     world.kubectl(&["delete", "--namespace=extra", "configmap/plain", "gadget/one"]);
@@ -119,20 +111,13 @@ fn deleted_object_is_planned_and_repaired(world: &TestCluster) {
     assert_eq!(text, "{{ not a template }}");
 }
 
-#[track_caller]
-fn assert_printed(ran: &RunOutput, texts: &[&str]) {
-    for text in texts {
-        assert!(printed(ran, text), "`{text}` is missing\n{}", ran.tail());
-    }
-}
-
 fn object_that_was_handed_over_is_not_deleted(world: &TestCluster) {
     let uid = || {
         world.kubectl(&["get", "--namespace=extra", "configmap/plain", "--output=jsonpath={.metadata.uid}"])
     };
     let before = uid();
-    write(world, "extra/all.yaml", "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: other}\n");
-    write(world, "heir/all.yaml", "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: plain}\n");
+    world.write("extra/all.yaml", "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: other}\n");
+    world.write("heir/all.yaml", "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: plain}\n");
     world.set("software.heir", json!({ "manifests": "./heir", "namespace": "extra" }));
     world.kubectl(&[
         "annotate",
@@ -174,13 +159,13 @@ fn edits_by_hand_are_shown_and_reverted(world: &TestCluster) {
 }
 
 fn upgrade_shows_its_diff_without_secrets(world: &TestCluster) {
-    write(world, "site/Chart.yaml", "{apiVersion: v2, name: site, version: 1.0.0}");
+    world.write("site/Chart.yaml", "{apiVersion: v2, name: site, version: 1.0.0}");
     let objects = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: site}\ndata: {{ toJson .Values.data }}\n---\n\
                    apiVersion: v1\nkind: Secret\nmetadata: {name: site}\nstringData: {key: random-{{ randAlpha 9 }} }\n";
-    write(world, "site/templates/all.yaml", objects);
-    write(world, "site/templates/NOTES.txt", "Log in with {{ .Values.data.token }}.");
-    write(world, "site.yaml", "data: {colour: red, size: overridden}");
-    write(world, "token", TOKEN);
+    world.write("site/templates/all.yaml", objects);
+    world.write("site/templates/NOTES.txt", "Log in with {{ .Values.data.token }}.");
+    world.write("site.yaml", "data: {colour: red, size: overridden}");
+    world.write("token", TOKEN);
     let entry =
         json!({ "chart": "./site", "valuesFiles": ["./site.yaml"], "values": { "data": { "size": "big" } } });
     world.set("software", json!({ "site": entry }));
@@ -189,7 +174,7 @@ fn upgrade_shows_its_diff_without_secrets(world: &TestCluster) {
     assert_eq!(world.kubectl(&["get", "configmap/site", "--output=jsonpath={.data.size}"]), "big");
     assert_eq!(planned(world), Vec::<String>::new());
 
-    write(world, "site.yaml", "data: {colour: blue}");
+    world.write("site.yaml", "data: {colour: blue}");
     world.set("software.site", entry);
     let plan = world.run_ok(&["plan", "--out", "saved.plan"]);
     assert_printed(
@@ -200,39 +185,28 @@ fn upgrade_shows_its_diff_without_secrets(world: &TestCluster) {
     world.run_ok(&["apply", "saved.plan", "--yes"]);
 }
 
-/// Runs Helm as a user would, without Castrum.
-fn run_helm(world: &TestCluster, args: &[&str]) {
-    let cache = Cache::open(Cache::default_root()).expect("the cache");
-    let mut command = Command::new(block_on(helm::program(&cache, &StackConfig::default())).expect("Helm"));
-    write(world, "helm.kubeconfig", &world.run_ok(&["kubeconfig", "--out=-"]).stdout);
-    command.args(args).arg("--kubeconfig=helm.kubeconfig").env("NO_PROXY", "*").current_dir(world.dir());
-    let ran = RunningProcess::start(command, world.dir()).wait(APPLY_TIMEOUT);
-    assert_eq!(ran.code, 0, "{}", ran.tail());
-}
-
 fn foreign_release_is_adopted_on_request(world: &TestCluster) {
-    write(world, "legacy/Chart.yaml", "{apiVersion: v2, name: legacy, version: 1.0.0}");
-    write(world, "legacy/crds/bolt.yaml", &crd("bolt", &json!({})));
+    world.write("legacy/Chart.yaml", "{apiVersion: v2, name: legacy, version: 1.0.0}");
+    world.write("legacy/crds/bolt.yaml", &crd("bolt", &json!({})));
     let optional = ["{{ if .Values.nuts }}\n", &crd("nut", &json!({})), "{{ end }}"].concat();
-    write(world, "legacy/templates/nut.yaml", &optional);
-    run_helm(world, &["install", "legacy", "./legacy", "--set=nuts=true", "--server-side=false"]);
+    world.write("legacy/templates/nut.yaml", &optional);
+    world.run_ok(&["kubeconfig", "--out=admin.yaml"]);
+    world.helm("admin.yaml", "install legacy ./legacy --set=nuts=true --server-side=false");
     let uid = || world.kubectl(&["get", "crd/nuts.example.org", "--output=jsonpath={.metadata.uid}"]);
     let before = uid();
 
     world.set("software", json!({ "legacy": { "chart": "./legacy" } }));
     assert_printed(&world.apply(), &["Castrum did not install it", "adopt: true"]);
     world.set("software.legacy.adopt", json!(true));
-    let refused = world.apply();
-    assert!(refused.code == 24 && printed(&refused, "nuts.example.org"), "{}", refused.tail());
 
-    world.set("software.legacy.values", json!({ "nuts": true }));
+    // The new values leave the CRD out, which must not delete it.
     let hand_over = "annotate --overwrite crd bolts.example.org castrum.internal/release=legacy";
     assert_printed(&world.apply_ok(), &["adopt legacy", hand_over]);
     assert_eq!(planned(world), Vec::<String>::new());
     assert_eq!(uid(), before);
 
     world.kubectl(&hand_over.split(' ').collect::<Vec<_>>());
-    write(world, "legacy/crds/bolt.yaml", &crd("bolt", &json!({ "thread": { "type": "string" } })));
+    world.write("legacy/crds/bolt.yaml", &crd("bolt", &json!({ "thread": { "type": "string" } })));
     world.apply_ok();
     assert!(world.kubectl(&["get", "crd/bolts.example.org", "--output=json"]).contains("thread"));
 }
@@ -245,7 +219,7 @@ fn chart_for_helm_3_installs_without_waiting(world: &TestCluster) {
     let spec = json!({ "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": pod } });
     let object =
         json!({ "apiVersion": "apps/v1", "kind": "Deployment", "metadata": { "name": "old" }, "spec": spec });
-    write(world, "old/all.yaml", &format!("# A Deployment.\n{object}\n"));
+    world.write("old/all.yaml", &format!("# A Deployment.\n{object}\n"));
     world.set("software", json!({ "old": { "manifests": "./old", "wait": false } }));
     assert_printed(&world.apply(), &["serverSideApply: false"]);
 
@@ -270,22 +244,21 @@ http.server.HTTPServer(('127.0.0.1', int(sys.argv[1])), Handler).serve_forever()
 /// Adds a version of the chart `widget` to the repository. Its CRD knows only the field `field`, which its object sets.
 fn publish(world: &TestCluster, versions: &[&str], field: &str) {
     let version = versions.last().expect("a version");
-    write(world, "widget/Chart.yaml", &format!("{{apiVersion: v2, name: widget, version: {version}}}"));
-    write(world, "widget/values.schema.json", r#"{"properties": {"size": {"type": "integer"}}}"#);
-    write(
-        world,
+    world.write("widget/Chart.yaml", &format!("{{apiVersion: v2, name: widget, version: {version}}}"));
+    world.write("widget/values.schema.json", r#"{"properties": {"size": {"type": "integer"}}}"#);
+    world.write(
         "widget/crds/widget.yaml",
         &crd("widget", &json!({ "old": { "type": "string" }, field: { "type": "string" } })),
     );
     let object = format!(
         "apiVersion: example.org/v1\nkind: WIDGET\nmetadata: {{name: w}}\nspec: {{{field}: '{version}'}}\n"
     );
-    write(world, "widget/templates/widget.yaml", &object);
+    world.write("widget/templates/widget.yaml", &object);
     let entries = versions.iter().map(|version| {
         json!({ "apiVersion": "v2", "name": "widget", "version": version, "urls": [format!("widget-{version}.tgz")] })
     });
     let index = json!({ "apiVersion": "v1", "entries": { "widget": entries.collect::<Vec<_>>() } });
-    write(world, "repository/index.yaml", &index.to_string());
+    world.write("repository/index.yaml", &index.to_string());
     let archive = format!("repository/widget-{version}.tgz");
     assert!(
         Command::new("tar")
@@ -307,7 +280,7 @@ fn chart_stays_pinned_until_upgrade(world: &TestCluster) {
     let _server = RunningProcess::start(server, world.dir());
     poll_until(SETTLE_TIMEOUT, "the repository", || ok_if(std::net::TcpStream::connect(address).is_ok()));
     world.set("repositories.acme", json!(format!("http://{address}")));
-    write(world, "password", "letmein");
+    world.write("password", "letmein");
     world.set("repositoryCredentials.acme", json!({ "username": "ci", "password": "file:password" }));
     assert_printed(&world.run_ok(&["package", "search", "widget"]), &["acme/widget"]);
 
@@ -344,18 +317,17 @@ fn chart_stays_pinned_until_upgrade(world: &TestCluster) {
 
 fn chart_changes_only_its_own_crds(world: &TestCluster) {
     let subchart = "{name: sub, version: 1.0.0, condition: sub.enabled}";
-    write(
-        world,
+    world.write(
         "other/Chart.yaml",
         &format!("{{apiVersion: v2, name: other, version: 1.0.0, dependencies: [{subchart}]}}"),
     );
-    write(world, "other/charts/sub/Chart.yaml", "{apiVersion: v2, name: sub, version: 1.0.0}");
+    world.write("other/charts/sub/Chart.yaml", "{apiVersion: v2, name: sub, version: 1.0.0}");
     let definitions = ["widget", "sprocket"].map(|name| crd(name, &json!({})));
-    write(world, "other/charts/sub/crds/all.yaml", &definitions.join("---\n"));
+    world.write("other/charts/sub/crds/all.yaml", &definitions.join("---\n"));
     // The subchart is packed, and renders only against a cluster.
     let guard =
         r#"{{ if not (.Capabilities.APIVersions.Has "example.org/v1") }}{{ fail "no API" }}{{ end }}"#;
-    write(world, "other/charts/sub/templates/guard.yaml", guard);
+    world.write("other/charts/sub/templates/guard.yaml", guard);
     let mut pack = Command::new("tar");
     pack.args(["--remove-files", "-czf", "sub-1.0.0.tgz", "sub"])
         .current_dir(world.dir().join("other/charts"));
@@ -373,7 +345,7 @@ fn chart_changes_only_its_own_crds(world: &TestCluster) {
 }
 
 fn failed_release_is_explained_and_rolled_back(world: &TestCluster) {
-    write(world, "token", TOKEN);
+    world.write("token", TOKEN);
     let with_token = |mut entry: Value| {
         entry["secrets"] = json!({ "secrets.TOKEN": "file:token" });
         entry
@@ -404,7 +376,7 @@ fn failed_release_is_explained_and_rolled_back(world: &TestCluster) {
 
     world.set("software", json!({ "shop": with_token(app("true")), "independent": app("true") }));
     assert_eq!(planned(world), Vec::<String>::new());
-    write(world, "token", "another token");
+    world.write("token", "another token");
     assert!(printed(&world.run_ok(&["plan"]), "changed values: secrets.TOKEN"));
 }
 
@@ -449,7 +421,7 @@ fn helm_process(world: &TestCluster, name: &str) -> Pid {
     let found = processes.find(|path| {
         fs::read_link(path.join("cwd")).is_ok_and(|dir| dir == world.dir())
             && fs::read_to_string(path.join("cmdline"))
-                .is_ok_and(|line| line.contains(&format!("\0upgrade\0{name}\0")))
+                .is_ok_and(|line| line.contains(&format!("\0install\0{name}\0")))
     });
     found.and_then(|path| Pid::from_raw(path.file_name()?.to_str()?.parse().ok()?)).expect("Helm is running")
 }
@@ -485,8 +457,8 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {name: vault}
 "#;
-    write(world, "vault/Chart.yaml", "{apiVersion: v2, name: vault, version: 1.0.0}");
-    write(world, "vault/templates/all.yaml", objects);
+    world.write("vault/Chart.yaml", "{apiVersion: v2, name: vault, version: 1.0.0}");
+    world.write("vault/templates/all.yaml", objects);
     let software = json!({ "vault": { "chart": "./vault", "wait": false } });
     let password = || world.try_kubectl(&["get", "secret/vault", "--output=jsonpath={.data.key}"]);
     install(world, software.clone());
@@ -524,7 +496,7 @@ fn unused_claim_is_explained_and_installs_once_mounted(world: &TestCluster) {
     stopped["values"]["replicas"] = json!(0);
     stopped["timeout"] = json!("20s");
     let invalid = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": { "name": "Not_Valid" } });
-    write(world, "invalid/all.yaml", &invalid.to_string());
+    world.write("invalid/all.yaml", &invalid.to_string());
     world.set("software", json!({ "idle": stopped, "invalid": { "manifests": "./invalid" } }));
     let ran = world.apply();
     assert!(ran.code == 25 && printed(&ran, "no pod mounts `idle`"), "{}", ran.tail());

@@ -1,0 +1,109 @@
+//! A cluster that Castrum 0.1.0 created is upgraded with one `apply` of the current build.
+
+use std::process::Command;
+
+use serde_json::json;
+
+use crate::kubernetes::forgery::{
+    assert_no_harm, declare_tenant, forged_secret, prepare_attack, tampered_secret, try_as_tenant,
+    undecodable,
+};
+use crate::kubernetes::http::through_ingress;
+use crate::kubernetes::workloads::await_page;
+use crate::kubernetes::{apply, assert_printed, await_ready_nodes, second_apply_changes_nothing};
+use crate::volumes::assert_keeps_acknowledged_rows;
+use crate::world::{
+    APPLY_TIMEOUT, RunningProcess, Scenario, TestCluster, run_scenarios, scenario, setup, teardown,
+};
+
+const SCENARIOS: &[Scenario] = &[
+    setup("old version", &create_with_old_version),
+    setup("attack", &forge_releases),
+    scenario("plan", &plan_names_what_is_no_longer_trusted),
+    setup("upgrade", &|world| assert_keeps_acknowledged_rows(world, || apply(world))),
+    scenario("workloads", &workloads_answer),
+    scenario("second apply", &second_apply_changes_nothing),
+    scenario("backup", &|world| assert_printed(&world.run_ok(&["backup", "create"]), &["etcd-", "db-"])),
+    scenario("records", &forged_records_stay_harmless),
+    teardown("destroy", &TestCluster::destroy_ok),
+];
+
+#[test]
+fn first_release_upgrades_in_place() {
+    let world =
+        TestCluster::kubernetes("from-first", &[("masters", "master", 3), ("public", "public-agent", 1)]);
+    world.set("groups.masters.schedulable", json!(true));
+    declare_tenant(&world);
+
+    let values = json!({
+        "image": "castrum.internal/system:1",
+        "port": 8080,
+        "host": "web.test",
+        "command": ["sh", "-c", "trap exit TERM; busybox httpd -f -p 8080 -h /www & wait"],
+        "files": { "/www/index.html": "hello" },
+    });
+    world.set("software.web", json!({ "chart": "castrum/app", "namespace": "tenant", "values": values }));
+    world.set("software.db", json!({ "chart": "castrum/postgresql" }));
+    run_scenarios("upgrade", &world, SCENARIOS);
+}
+
+fn create_with_old_version(world: &TestCluster) {
+    let program = std::env::var_os("CASTRUM_OLD_BIN").expect("`make test-upgrade` sets CASTRUM_OLD_BIN");
+    let current = world.castrum_in(world.dir());
+    let mut old = Command::new(program);
+    old.envs(current.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    old.args(["apply", "cluster.yaml", "--yes"]).current_dir(world.dir());
+
+    let ran = RunningProcess::start(old, world.dir()).wait(2 * APPLY_TIMEOUT);
+    assert_eq!(ran.code, 0, "{}", ran.tail());
+    sql(world, "CREATE TABLE earlier AS SELECT generate_series(1, 1000) AS n");
+
+    // The old version serves this Ingress to everyone.
+    world.kubectl_line(
+        "create -n tenant ingress private --rule=private.test/*=web:http \
+         --annotation=nginx.ingress.kubernetes.io/whitelist-source-range=192.0.2.0/24",
+    );
+    await_page(Some("hello"), || through_ingress(world, "private.test", "/"));
+}
+
+fn sql(world: &TestCluster, statement: &str) -> String {
+    world.kubectl(&["exec", "db-0", "--", "psql", "-qtAc", statement])
+}
+
+fn forge_releases(world: &TestCluster) {
+    prepare_attack(world);
+    let attacks = [
+        ("create", forged_secret("old-cache", 1)),
+        ("create", undecodable(forged_secret("junk", 1))),
+        ("replace", tampered_secret(world, "site")),
+        ("create", undecodable(forged_secret("web", 7))),
+    ];
+    for (verb, secret) in attacks {
+        try_as_tenant(world, verb, &secret).expect("the old version has no guard");
+    }
+}
+
+fn plan_names_what_is_no_longer_trusted(world: &TestCluster) {
+    let expected =
+        ["adopt db", "adopt site", "adopt web", "tenant/junk, tenant/old-cache", "whitelist-source-range"];
+    assert_printed(&world.run_ok(&["plan"]), &expected);
+}
+
+fn workloads_answer(world: &TestCluster) {
+    await_ready_nodes(world, 4);
+    assert_eq!(sql(world, "SELECT sum(n) FROM earlier").trim(), "500500");
+
+    await_page(Some("hello"), || through_ingress(world, "web.test", "/"));
+    await_page(None, || through_ingress(world, "private.test", "/"));
+}
+
+fn forged_records_stay_harmless(world: &TestCluster) {
+    assert_no_harm(world);
+    assert!(try_as_tenant(world, "replace", &tampered_secret(world, "site")).is_err());
+
+    // An uninstall would run the forged hook, if the upgrade had kept it.
+    world.remove("software.site");
+    apply(world);
+    assert!(world.try_kubectl_line("get -n tenant configmap/site").is_err());
+    assert_no_harm(world);
+}
