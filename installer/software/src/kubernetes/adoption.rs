@@ -220,7 +220,7 @@ fn baseline_secret(id: &ReleaseId, number: u32, deployment: &Deployment, old: Op
         "apiVersion": "v1",
         "kind": "Secret",
         "type": "helm.sh/release.v1",
-        "metadata": { "labels": labels },
+        "metadata": { "name": format!("{}{number}", id.record_prefix()), "labels": labels },
         "data": { "release": encode(&record) },
     })
 }

@@ -62,6 +62,7 @@ impl Guard {
         let binding = json!({
             "apiVersion": policy["apiVersion"],
             "kind": "ValidatingAdmissionPolicyBinding",
+            "metadata": { "name": POLICY },
             "spec": { "policyName": POLICY, "validationActions": ["Deny"] },
         });
         client.all::<Meta<ValidatingAdmissionPolicy>>().apply(POLICY, MANAGER, &policy).await?;
@@ -80,6 +81,7 @@ impl Guard {
         if namespaces.find(&release.namespace).await?.is_none() {
             // Without these marks, Helm would refuse a chart that has this Namespace among its objects.
             let metadata = json!({
+                "name": release.namespace,
                 "labels": { "name": release.namespace, "app.kubernetes.io/managed-by": "Helm" },
                 "annotations": {
                     RELEASE_NAME_ANNOTATION: release.name,
