@@ -5,14 +5,19 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use castrum_kube_api::tolerant::DepthLimit;
+use http_body_util::BodyExt as _;
+use hyper::body::{Body, Bytes};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::client::ClientBuilder;
 use kube::config::KubeConfigOptions;
 use kube::{Api, Client, Config, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
+use tower::util::MapResponseLayer;
 
 /// The label with Castrum's name for a node, which may differ from the name of its Node. The kubelet sets the label when
 /// it registers, and an admission policy verifies it. On a volume, it names the node that has the data.
@@ -29,7 +34,18 @@ pub async fn client() -> Result<Client> {
     config.connect_timeout = Some(Duration::from_secs(10));
     // Callers retry. The client would also retry status 429, which is how a disruption budget refuses an eviction.
     config.default_retry = false;
-    Ok(Client::try_from(config)?)
+
+    Ok(ClientBuilder::try_from(config)?.with_layer(&MapResponseLayer::new(limit_depth)).build())
+}
+
+/// Every response that a controller reads is JSON.
+fn limit_depth<B: Body<Data = Bytes>>(
+    response: http::Response<B>,
+) -> http::Response<impl Body<Data = Bytes, Error = B::Error>> {
+    let mut limit = DepthLimit::default();
+    response.map(move |body| {
+        body.map_frame(move |frame| frame.map_data(|chunk| Bytes::from(limit.filter(&chunk))))
+    })
 }
 
 pub async fn is_ready(client: &Client) -> bool {

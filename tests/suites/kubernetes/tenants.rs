@@ -165,7 +165,7 @@ fn owner_of_a_namespace_cannot_lift_its_limits(world: &TestCluster) {
 }
 
 fn odd_objects_do_not_stop_the_controllers(world: &TestCluster) {
-    let date = inputs::odd_date_patch();
+    let date = inputs::odd_fields_patch();
     for object in ["pod/web", "service/web"] {
         let line = format!(
             "patch -n tenant {object} --type=json --patch={date} --show-managed-fields --output=json"

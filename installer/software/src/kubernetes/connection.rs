@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use castrum_kube_api::tolerant::DepthLimit;
 use castrum_state::text::{chain, clean};
-use http::header::RETRY_AFTER;
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use kube::client::Body;
 use kube::{Client, Config};
@@ -74,7 +75,11 @@ async fn send_with_retries(client: Client, request: Request<Body>) -> kube::Resu
 async fn send(client: &Client, request: Request<Body>) -> kube::Result<Response<Body>> {
     let exchange = async {
         let (head, body) = client.send(request).await?.into_parts();
-        let bytes = body.collect_bytes().await?;
+        let mut bytes = body.collect_bytes().await?;
+        if head.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"))
+        {
+            bytes = DepthLimit::default().filter(&bytes).into();
+        }
         Ok::<_, kube::Error>(Response::from_parts(head, Body::from(bytes)))
     };
     timeout(REQUEST_TIMEOUT, exchange)

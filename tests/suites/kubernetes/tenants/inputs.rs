@@ -107,7 +107,7 @@ pub fn label_of_the_platform_does_not_stop_its_controller(world: &TestCluster) {
     let as_tenant = |line: &str| world.kubectl_line(&format!("{line} --kubeconfig=mallory.yaml -n tenant"));
     as_tenant("create configmap labeled --from-literal=a=b");
     as_tenant("label configmap/labeled castrum.internal/applied-by-addons=true");
-    let patch = odd_date_patch();
+    let patch = odd_fields_patch();
     let patched = as_tenant(&format!(
         "patch configmap/labeled --type=json --patch={patch} --show-managed-fields --output=json"
     ));
@@ -118,9 +118,11 @@ pub fn label_of_the_platform_does_not_stop_its_controller(world: &TestCluster) {
     assert_eq!(status.trim(), "ok");
 }
 
-/// A JSON patch that puts [`LAST_DATE`] into `managedFields`. The API ignores a change of only the time.
-pub fn odd_date_patch() -> Value {
+/// A JSON patch that puts [`LAST_DATE`] and a deep nesting into `managedFields`.
+pub fn odd_fields_patch() -> Value {
+    let deep = (0..300).fold(json!({}), |inner, _| json!({ "f:a": inner }));
     json!([
+        { "op": "add", "path": "/metadata/managedFields/0/fieldsV1/f:a", "value": deep },
         { "op": "replace", "path": "/metadata/managedFields/0/time", "value": LAST_DATE },
         { "op": "replace", "path": "/metadata/managedFields/0/manager", "value": "odd" },
     ])
