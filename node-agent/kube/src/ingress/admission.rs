@@ -14,7 +14,7 @@ use k8s_openapi::api::networking::v1::{
 use kube::ResourceExt as _;
 use kube::api::ObjectMeta;
 
-use super::closed_paths::{ALL_PATHS, PathSyntax};
+use super::closed_paths::{ALL_PATHS, ENCODED_SLASH, PathSyntax};
 use super::collections::hash;
 use super::identity;
 use crate::api::SYSTEM_NAMESPACE;
@@ -140,6 +140,7 @@ impl Hosts {
             if covers_host || rule.http.is_none() {
                 close(ALL_PATHS.to_owned(), PRIORITIES - 1);
             } else {
+                close(ENCODED_SLASH.to_owned(), PRIORITIES - 1);
                 paths(rule).for_each(|path| close(syntax.pattern(path), rank(requested, path) + 1));
             }
         }
@@ -389,7 +390,7 @@ mod tests {
 
     #[test]
     fn refused_path_does_not_fall_through_to_another_ingress() {
-        for (open, refused, expected) in [
+        for (open, refused, [first, second]) in [
             ("/", "/admin/", ["(?i)^/admin(/|$)", "/"]),
             ("/admin", "/admin", ["(?i)^/admin(/|$)", "/admin"]),
             ("/public", "/", ["/public", "(?i)^(/|$)"]),
@@ -397,7 +398,7 @@ mod tests {
             ("/", "/a|/b", ["^/", "/"]),
             ("/", "/a`) && Host(`b.test", ["(?i)^/a", "/"]),
         ] {
-            assert_eq!(routes(open, annotated("shop", refused, PASSWORD)), expected);
+            assert_eq!(routes(open, annotated("shop", refused, PASSWORD)), [ENCODED_SLASH, first, second]);
         }
     }
 

@@ -5,6 +5,8 @@ use castrum_kube_api::ingress::{MATCHER_ANNOTATION, options};
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress};
 
 pub const ALL_PATHS: &str = "^/";
+/// Traefik does not decode a slash, but many backends take `/a/..%2Fadmin` for `/admin`.
+pub const ENCODED_SLASH: &str = "(?i)%2f";
 
 /// How the Ingress's own controller would read its paths.
 #[derive(Clone, Copy, PartialEq)]
