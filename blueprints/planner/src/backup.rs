@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::cluster::members::is_healthy;
+use crate::data_loss::Volume;
 use crate::desired::Desired;
 use crate::lock::{LockedComponent, Pins};
 use crate::observed::Observed;
-use crate::software::Volume;
 
 pub use members::{abandoned_restores, all_masters_lost, lost_members};
 

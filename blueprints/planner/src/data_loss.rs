@@ -3,13 +3,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use castrum_model::names::{NodeName, ResourceKind, ResourcePath};
+use castrum_model::names::{NodeName, ReleaseName, ResourceKind, ResourcePath};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::desired::Desired;
 use crate::observed::Observed;
-use crate::software::{DeletedClaim, Volume};
+
+/// A volume that outlives its release, such as a `PersistentVolumeClaim`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+pub struct Volume {
+    pub namespace: String,
+    pub name: String,
+}
+
+impl fmt::Display for Volume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// A claim that the change of a release deletes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct DeletedClaim {
+    pub claim: Volume,
+    pub release: ReleaseName,
+    pub cause: String,
+}
 
 /// A `PersistentVolume` whose data is still wanted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

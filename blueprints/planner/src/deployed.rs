@@ -13,7 +13,6 @@ use crate::desired::Desired;
 use crate::forecast;
 use crate::observed::Observed;
 use crate::plan::{Action, Forecast};
-use crate::planner::Planner;
 use crate::rollout::manifests::{RenderedNode, desired_manifests};
 
 /// Returns the [`forecast`](forecast::forecast) and the deployed versions. Both need the components of every node,
@@ -23,7 +22,7 @@ pub fn forecast_and_compare(
     observed: &Observed,
     now: Timestamp,
 ) -> Result<(Forecast, DeployedVersions), RenderError> {
-    let mut planner = Planner::for_preview(desired, observed);
+    let mut planner = forecast::preview_planner(desired, observed);
     // If the pending manifests cannot be rendered, their nodes count as unknown.
     let pending = desired_manifests(desired, observed, &mut planner.rendered).unwrap_or_default();
     let forecast = forecast::preview(&mut planner, desired, observed, now)?;

@@ -34,7 +34,7 @@ use crate::lock::{
     ClusterRecord, ClusterState, ImageKey, NodeLifecycle, Pins, StateChange, emulation_file,
     irreversibly_upgraded_bundles, node_ordinals, site_machines, undeclared_hosts,
 };
-use crate::observed::Observed;
+use crate::observed::{Heartbeat, Observed};
 use crate::requirements::{for_role, platform};
 use infrastructure::{AGENT, Infrastructure};
 
@@ -192,6 +192,31 @@ impl Desired {
     #[must_use]
     pub fn only(self, node: NodeName) -> Self {
         Self { only: Some(node), ..self }
+    }
+
+    /// If `path` is declared on a listed host, returns the undeclared machine that still uses that host.
+    pub(crate) fn occupant<'a>(
+        &self,
+        observed: &'a Observed,
+        path: &ResourcePath,
+    ) -> Option<&'a ResourcePath> {
+        if observed.resources.contains_key(path) {
+            return None;
+        }
+        self.host_users(path, observed).into_iter().find(|other| !self.resources.contains_key(*other))
+    }
+
+    /// Infers an undeclared node's role from its role-exclusive components. Defaults to private agent.
+    pub(crate) fn infer_role(&self, heartbeat: &Heartbeat) -> Role {
+        let renderer = &self.renderer;
+        let runs_component_exclusive_to = |role: Role| {
+            let known = renderer.names().filter(|name| heartbeat.status.components.contains_key(*name));
+            known.into_iter().any(|name| renderer.roles(name).iter().eq([&role]))
+        };
+        [Role::Master, Role::PublicAgent]
+            .into_iter()
+            .find(|role| runs_component_exclusive_to(*role))
+            .unwrap_or(Role::Agent)
     }
 
     /// The observed machines on the SSH or inventory host that is listed for `path`. May include `path`.

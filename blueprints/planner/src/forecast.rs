@@ -17,11 +17,12 @@ use castrum_model::resource::{ObservedMachine, ObservedResource, PowerState, Res
 use castrum_model::status::{CheckResult, ComponentStatus, NodeStatus, Phase, Verdict};
 use castrum_model::wire::ManifestVersion;
 
+use self::classes::NewAgents;
 use crate::desired::{Desired, DesiredNode};
 use crate::observed::{DecommissionStage, Observed};
 use crate::plan::{Action, Blocked, Condition, Forecast, Step, StepReason};
 use crate::planner::Planner;
-pub(crate) use classes::NewAgents;
+use crate::rollout::manifests::{RenderCache, Sampling};
 
 /// The rounds that a forecast may take for work that does not grow with the cluster, such as changing the masters.
 const BASE_ROUNDS: usize = 400;
@@ -42,7 +43,7 @@ pub struct ForecastOutcome {
 
 /// Forecasts rounds until no step is left, even after waiting, or until the forecast [is truncated](Forecast::is_truncated).
 pub fn forecast(desired: &Desired, observed: &Observed, now: Timestamp) -> Result<Forecast, RenderError> {
-    preview(&mut Planner::for_preview(desired, observed), desired, observed, now)
+    preview(&mut preview_planner(desired, observed), desired, observed, now)
 }
 
 /// Like [`forecast`], but follows every node. The result equals that of [`Forecast::expanded`].
@@ -51,7 +52,7 @@ pub fn forecast_each_node(
     observed: &Observed,
     now: Timestamp,
 ) -> Result<Forecast, RenderError> {
-    let mut planner = Planner::for_preview(desired, observed);
+    let mut planner = preview_planner(desired, observed);
     Ok(run(&mut planner, NewAgents::default(), desired, observed, now)?.forecast)
 }
 
@@ -79,6 +80,19 @@ pub(crate) fn preview(
         }
     }
     Ok(run(planner, NewAgents::default(), desired, observed, now)?.forecast)
+}
+
+/// A planner for a preview. New agents have only placeholder addresses anyway, so those of one
+/// group share their rendered components, and only one of them appears in the configuration of other nodes.
+pub(crate) fn preview_planner(desired: &Desired, observed: &Observed) -> Planner {
+    let new_agents = desired
+        .nodes
+        .iter()
+        .filter(|(_, node)| node.role != Role::Master && observed.machine(&node.machine).is_none())
+        .filter(|(name, _)| observed.heartbeat(name).is_none());
+    let sampled = new_agents.map(|(name, _)| name.clone()).collect();
+    let unlisted = NewAgents::find(desired, observed).represented();
+    Planner { rendered: RenderCache::sampling(Sampling { sampled, unlisted }) }
 }
 
 /// Runs the rounds. Each class of `new_agents` is folded into one node once its nodes have joined.

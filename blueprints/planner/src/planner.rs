@@ -8,15 +8,14 @@
 //! is reported, and work that does not depend on it continues.
 
 use castrum_config::render::RenderError;
-use castrum_model::names::{Role, Timestamp};
+use castrum_model::names::Timestamp;
 
 use crate::desired::Desired;
 use crate::draft::Draft;
-use crate::forecast::NewAgents;
 use crate::infra::{enrollment, removal, resources};
 use crate::observed::Observed;
 use crate::plan::{Action, EnsureStep, Plan, Step, StepReason};
-use crate::rollout::manifests::{RenderCache, Sampling};
+use crate::rollout::manifests::RenderCache;
 use crate::rollout::{self, artifacts, availability, keys};
 
 /// Plans the next round. The cost is linear in the number of nodes.
@@ -31,19 +30,6 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// A planner for a preview. New agents have only placeholder addresses anyway, so those of one
-    /// group share their rendered components, and only one of them appears in the configuration of other nodes.
-    pub(crate) fn for_preview(desired: &Desired, observed: &Observed) -> Self {
-        let new_agents = desired
-            .nodes
-            .iter()
-            .filter(|(_, node)| node.role != Role::Master && observed.machine(&node.machine).is_none())
-            .filter(|(name, _)| observed.heartbeat(name).is_none());
-        let sampled = new_agents.map(|(name, _)| name.clone()).collect();
-        let unlisted = NewAgents::find(desired, observed).represented();
-        Self { rendered: RenderCache::sampling(Sampling { sampled, unlisted }) }
-    }
-
     pub fn plan(
         &mut self,
         desired: &Desired,

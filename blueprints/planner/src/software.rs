@@ -9,7 +9,9 @@ use serde_json::{Map, Value};
 
 use crate::backup::is_newer;
 use crate::data_loss::DataLoss;
+pub use crate::data_loss::{DeletedClaim, Volume};
 use crate::diff::ObjectChange;
+pub use crate::plan::ReleaseAction;
 
 /// The digest of each scalar and list in a release's values, by dotted path. The values may be secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -230,51 +232,6 @@ pub struct Workload {
 impl Workload {
     pub fn is_ready(&self) -> bool {
         self.ready >= self.desired
-    }
-}
-
-/// A volume that outlives its release, such as a `PersistentVolumeClaim`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-pub struct Volume {
-    pub namespace: String,
-    pub name: String,
-}
-
-impl std::fmt::Display for Volume {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.namespace, self.name)
-    }
-}
-
-/// A claim that the change of a release deletes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct DeletedClaim {
-    pub claim: Volume,
-    pub release: ReleaseName,
-    pub cause: String,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum ReleaseAction {
-    Install,
-    Upgrade,
-    /// Upgrades a release whose records a tenant could have written, and replaces those records.
-    Adopt,
-    /// Deploys an unchanged release again, because objects are missing or edited, or its last operation did not succeed.
-    Repair,
-    Uninstall,
-}
-
-impl ReleaseAction {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Install => "install",
-            Self::Upgrade => "upgrade",
-            Self::Adopt => "adopt",
-            Self::Repair => "repair",
-            Self::Uninstall => "uninstall",
-        }
     }
 }
 

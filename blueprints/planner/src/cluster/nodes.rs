@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use castrum_config::render::Renderer;
 use castrum_model::availability::Availability;
-use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
+use castrum_model::names::{ComponentName, Digest, NodeName, Role, Timestamp};
 use castrum_model::resource::CloudInstance;
 use castrum_model::status::{
     CheckResult, ComponentStatus, FailedAgentUpdate, NodeStatus, Phase, RolledBack, UNIT_CHECK, Verdict,
@@ -16,7 +16,7 @@ use super::known_failures::has_no_new_failure;
 use super::members;
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::Draft;
-use crate::observed::{Heartbeat, Observed, ObservedNode};
+use crate::observed::{Heartbeat, ObservedNode};
 use crate::plan::StepId;
 
 /// The desired and observed state of a node in this round.
@@ -355,29 +355,4 @@ pub(crate) fn blobs_of<'a>(node_state: &NodeState<'a>) -> impl Iterator<Item = &
     let uploaded =
         node_state.heartbeat.and(node_state.observed).into_iter().flat_map(|observed| &observed.uploaded);
     node_state.heartbeat.into_iter().flat_map(|heartbeat| &heartbeat.status.blobs).chain(uploaded)
-}
-
-/// If `path` is declared on a listed host, returns the undeclared machine that still uses that host.
-pub(crate) fn occupant<'a>(
-    desired: &Desired,
-    observed: &'a Observed,
-    path: &ResourcePath,
-) -> Option<&'a ResourcePath> {
-    if observed.resources.contains_key(path) {
-        return None;
-    }
-    desired.host_users(path, observed).into_iter().find(|other| !desired.resources.contains_key(*other))
-}
-
-/// Infers an undeclared node's role from its role-exclusive components. Defaults to private agent.
-pub(crate) fn infer_role(desired: &Desired, heartbeat: &Heartbeat) -> Role {
-    let renderer = &desired.renderer;
-    let runs_component_exclusive_to = |role: Role| {
-        let known = renderer.names().filter(|name| heartbeat.status.components.contains_key(*name));
-        known.into_iter().any(|name| renderer.roles(name).iter().eq([&role]))
-    };
-    [Role::Master, Role::PublicAgent]
-        .into_iter()
-        .find(|role| runs_component_exclusive_to(*role))
-        .unwrap_or(Role::Agent)
 }

@@ -6,7 +6,6 @@ use castrum_model::membership::MemberList;
 use castrum_model::names::{ComponentName, GroupName, NodeName, ResourceKind, ResourcePath, Role};
 
 use super::{Desired, DesiredNode};
-use crate::cluster::nodes::{infer_role, occupant};
 use crate::observed::Observed;
 
 /// The undeclared masters that must stay for now: until the declared ones hold half of the votes, or are all
@@ -70,13 +69,14 @@ fn serve_departing_agents(desired: &Desired, observed: &Observed, voters: &BTree
     let is_dependent = |path: &ResourcePath| {
         let name = path.node().filter(|name| !desired.nodes.contains_key(name) && !voters.contains(name));
         let heartbeat = name.and_then(|name| observed.heartbeat(&name));
-        heartbeat.is_some_and(|heartbeat| infer_role(desired, heartbeat) != Role::Master)
+        heartbeat.is_some_and(|heartbeat| desired.infer_role(heartbeat) != Role::Master)
             && created_at(path) < first_master
     };
 
     // The agents would wait for their successor, and that for the host of an old master.
     let awaits_host = |node: &DesiredNode| {
-        occupant(desired, observed, &node.machine)
+        desired
+            .occupant(observed, &node.machine)
             .and_then(ResourcePath::node)
             .is_some_and(|name| voters.contains(&name))
     };

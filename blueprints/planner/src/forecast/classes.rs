@@ -9,17 +9,16 @@ use std::sync::Arc;
 
 use castrum_model::names::{GroupName, NodeName, Role};
 
-use crate::cluster::nodes::occupant;
 use crate::desired::{Desired, DesiredNode};
 use crate::observed::Observed;
 use crate::plan::{Action, Forecast, Progress, StepReason};
 
 /// The agent nodes of which nothing exists yet, by group and sorted by name. The first of each class represents it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct NewAgents(Vec<Vec<NodeName>>);
+pub(super) struct NewAgents(Vec<Vec<NodeName>>);
 
 impl NewAgents {
-    pub(crate) fn find(desired: &Desired, observed: &Observed) -> Self {
+    pub(super) fn find(desired: &Desired, observed: &Observed) -> Self {
         // The majority of a quorum component depends on the number of its instances.
         let renderer = &desired.renderer;
         if renderer
@@ -36,7 +35,7 @@ impl NewAgents {
                 && !desired.keys.nodes.contains_key(name)
                 && !desired.state.lifecycles().contains_key(name)
                 && !desired.state.cordons().contains_key(name)
-                && occupant(desired, observed, &node.machine).is_none()
+                && desired.occupant(observed, &node.machine).is_none()
         };
         let mut groups: BTreeMap<&GroupName, Vec<NodeName>> = BTreeMap::new();
         for (name, node) in desired.nodes.iter() {
@@ -52,7 +51,7 @@ impl NewAgents {
     }
 
     /// The nodes that another node represents.
-    pub(crate) fn represented(&self) -> BTreeSet<NodeName> {
+    pub(super) fn represented(&self) -> BTreeSet<NodeName> {
         self.0.iter().flat_map(|class| &class[1..]).cloned().collect()
     }
 

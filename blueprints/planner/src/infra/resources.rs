@@ -163,7 +163,7 @@ fn plan_machine(
 ) {
     let node = draft.desired.nodes.get_key_value(path.name.as_str());
     let exists = draft.observed.resources.contains_key(path);
-    if let Some(occupant) = nodes::occupant(draft.desired, draft.observed, path) {
+    if let Some(occupant) = draft.desired.occupant(draft.observed, path) {
         // Wait for the previous node to leave: an existing host runs only one node at a time.
         let waits_for = WaitReason::HostRelease { path: occupant.clone() };
         let last_seen = "the previous node still occupies the host";

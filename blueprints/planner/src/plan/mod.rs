@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize, Serializer};
 pub(crate) use failure::CERTIFICATE_EXPIRED;
 pub use failure::{FailureArea, FailureReason, PlanFailure};
 pub use step::{Action, EnsureStep, Step, StepReason};
-pub use subject::{StepId, Subject};
+pub use subject::{ReleaseAction, StepId, Subject};
 pub use wait::{
     Blocked, BlockedMemberChange, CanaryFailure, Condition, DependencyHealth, MemberCondition, UpgradeGate,
     WaitReason,

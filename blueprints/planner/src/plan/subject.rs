@@ -8,8 +8,6 @@ use castrum_model::names::{ComponentName, NodeName, ReleaseName, ResourcePath, S
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::software::ReleaseAction;
-
 /// Identifies a step. The same step has the same id in every round.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
@@ -201,4 +199,28 @@ impl fmt::Display for Subject {
 
 fn describe_path(path: &ResourcePath, nodes: &str) -> String {
     path.node().map_or_else(|| path.to_string(), |_| format!("{}/{}/{nodes}", path.site, path.kind))
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum ReleaseAction {
+    Install,
+    Upgrade,
+    /// Upgrades a release whose records a tenant could have written, and replaces those records.
+    Adopt,
+    /// Deploys an unchanged release again, because objects are missing or edited, or its last operation did not succeed.
+    Repair,
+    Uninstall,
+}
+
+impl ReleaseAction {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Install => "install",
+            Self::Upgrade => "upgrade",
+            Self::Adopt => "adopt",
+            Self::Repair => "repair",
+            Self::Uninstall => "uninstall",
+        }
+    }
 }

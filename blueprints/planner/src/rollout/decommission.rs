@@ -11,7 +11,7 @@ use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
 
 use crate::cluster::members;
-use crate::cluster::nodes::{NodeState, NodeStates, component_status, infer_role, occupant};
+use crate::cluster::nodes::{NodeState, NodeStates, component_status};
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::{Draft, Wait};
 use crate::infra::removal::{is_registering_nodes, remove, was_master};
@@ -72,7 +72,7 @@ fn departing_nodes<'a>(draft: &mut Draft<'a>, machines: &[&'a ResourcePath]) -> 
     let desired = draft.desired;
     let observed = draft.observed;
     let next_occupant = |(name, node): (&'a NodeName, &'a DesiredNode)| {
-        Some((occupant(desired, observed, &node.machine)?, name))
+        Some((desired.occupant(observed, &node.machine)?, name))
     };
     let next_occupants: BTreeMap<&ResourcePath, &NodeName> =
         desired.nodes.iter().filter_map(next_occupant).collect();
@@ -87,7 +87,7 @@ fn departing_nodes<'a>(draft: &mut Draft<'a>, machines: &[&'a ResourcePath]) -> 
             path,
             created_at: machine.map(|machine| machine.created_at).unwrap_or_default(),
             cordoned: observed.decommissioning.contains_key(&node),
-            serves: heartbeat.filter(|_| is_on).map(|heartbeat| infer_role(desired, heartbeat)),
+            serves: heartbeat.filter(|_| is_on).map(|heartbeat| desired.infer_role(heartbeat)),
             next_occupant: next_occupants.get(path).copied(),
             node,
         })

@@ -8,7 +8,6 @@ use castrum_model::names::{ComponentName, Digest, GroupName, NodeName, ResourceP
 use castrum_model::resource::PowerState;
 use castrum_model::status::Phase;
 
-use crate::cluster::nodes::{infer_role, occupant};
 use crate::desired::Desired;
 use crate::observed::{Heartbeat, Observed};
 use crate::plan::{Action, Plan};
@@ -108,7 +107,7 @@ impl<'a> ClusterCapacity<'a> {
             };
 
             let down = down_reason(desired, observed, path, Some(heartbeat), now);
-            let role = infer_role(desired, heartbeat);
+            let role = desired.infer_role(heartbeat);
             let components = component_states(Some(heartbeat));
             // Drop any earlier entry first: two sites can each have a machine with this name.
             capacity.take(name);
@@ -304,7 +303,7 @@ fn down_reason(
     let may_exist = machine.is_some() || observed.observation_failure(path).is_some();
     match (machine, heartbeat) {
         _ if has_recent_heartbeat && may_exist => None,
-        (None, _) if occupant(desired, observed, path).is_some() => Some(DownReason::Occupied),
+        (None, _) if desired.occupant(observed, path).is_some() => Some(DownReason::Occupied),
         (None, _) => Some(DownReason::Gone),
         (Some(_), None) => Some(DownReason::NeverConnected),
         (Some(_), Some(_)) => Some(DownReason::Unreachable),
