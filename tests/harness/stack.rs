@@ -25,6 +25,7 @@ components:
     config: {store.yaml: store.hbs}
     bootstrapConfig: {members: members.hbs}
     unit: unit.hbs
+    restartOn: {nodeCertificate: false}
     members: {add: script.hbs, promote: script.hbs, remove: script.hbs}
     checks:
       - {name: quorum, description: A majority agrees., assert: {tcp: "127.0.0.1:2379"}}
@@ -38,6 +39,7 @@ components:
     settings: {level: {description: The log level., default: 1}}
     config: {runtime.toml: runtime.hbs}
     unit: unit.hbs
+    restartOn: {nodeCertificate: false}
     checks: [{name: answers, description: It answers., assert: {exec: ["true"]}}]
   engine:
     category: container-runtimes
@@ -47,6 +49,7 @@ components:
     source: {deb: {packages: [engine]}}
     account: castrum-engine
     unit: unit.hbs
+    restartOn: {nodeCertificate: false}
     checks: [{name: answers, description: It answers., assert: {exec: ["true"]}}]
   pool:
     category: container-orchestration
@@ -67,6 +70,7 @@ components:
     roles: [master, agent, public-agent]
     source: {deb: {packages: [gauge]}}
     unit: unit.hbs
+    restartOn: {nodeCertificate: false}
     checks: [{name: measures, description: It measures., assert: {tcp: "{{node.address}}:9100"}}]
   panel:
     category: logging-and-metrics
@@ -76,6 +80,7 @@ components:
     source: {deb: {packages: [panel]}}
     config: {targets.yaml: targets.hbs}
     unit: unit.hbs
+    restartOn: {nodeCertificate: false}
     checks: [{name: shows, description: It shows., assert: {tcp: "127.0.0.1:9090"}}]
   edge:
     category: networking
@@ -87,6 +92,7 @@ components:
     settings: {page: {description: The page to serve., default: welcome}}
     config: {edge.conf: edge.hbs}
     unit: unit.hbs
+    restartOn: {nodeCertificate: false}
     checks: [{name: answers, description: It answers., assert: {tcp: "127.0.0.1:443"}}]
 "#;
 
@@ -106,14 +112,15 @@ pub fn files() -> StackFiles {
     files.into_iter().map(|(path, text)| (path.to_owned(), text.to_owned())).collect()
 }
 
-/// The test stack with `store` and `gauge` reading the node's certificate at startup.
+/// The test stack with `store` and `gauge` reading the node's certificate at startup. They declare nothing, and
+/// rely on the default of `restartOn`.
 pub fn stack_with_certificates() -> Stack {
     let mut files = files();
     let reads = "[Service]\nExecStart={{store}}/run\nLoadCredential=node.crt:{{pki}}/node.crt\n";
     files.insert("reads.hbs".to_owned(), reads.to_owned());
     let text = files.get_mut("stack.yaml").expect("the stack");
     for component in ["bootstrapConfig: {members: members.hbs}", "source: {deb: {packages: [gauge]}}"] {
-        let before = format!("{component}\n    unit: unit.hbs");
+        let before = format!("{component}\n    unit: unit.hbs\n    restartOn: {{nodeCertificate: false}}");
         assert!(text.contains(&before), "{component}");
         *text = text.replace(&before, &format!("{component}\n    unit: reads.hbs"));
     }

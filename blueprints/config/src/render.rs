@@ -11,6 +11,7 @@ mod credentials;
 mod helpers;
 mod scripts;
 mod variables;
+mod version;
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -30,6 +31,8 @@ use castrum_model::secrets::ProvidedSecret;
 use handlebars::{Context, Handlebars, RenderErrorReason};
 use serde_json::{Value, json};
 
+pub use self::version::ComponentVersion;
+use self::version::EMULATION_FILE;
 use crate::blueprint::Blueprint;
 use crate::stack::{CheckTemplate, Component, SharedSecret, Stack, Variables, only_prints_identity};
 use classes::{ClassComponent, ClassInstance, Classes, Identity, Sharing};
@@ -172,12 +175,9 @@ pub struct ComponentInputs {
     pub bundles: BTreeMap<Architecture, Blob>,
     /// Earlier bundles that a node must not roll back to.
     pub retired_bundles: BTreeSet<Digest>,
-    /// The content of [`EMULATION_FILE`], while the component emulates an older version.
+    /// The result of [`Component::emulation_config`], while the component emulates an older version.
     pub emulation: Option<String>,
 }
-
-/// The config file that selects an emulated version. Like the bundle, it is part of the component's version.
-pub const EMULATION_FILE: &str = "emulation.env";
 
 /// Renders the components of one stack with one blueprint's settings.
 #[derive(Debug, Clone)]
@@ -332,6 +332,11 @@ impl Renderer {
     /// Whether the templates of `name` use the list of all nodes.
     pub fn needs_nodes(&self, name: &ComponentName) -> bool {
         !self.components[name].node_list_templates.is_empty()
+    }
+
+    /// Whether a certificate renewal or a key rotation changes the component `name`.
+    pub fn depends_on_certificates(&self, name: &ComponentName) -> bool {
+        self.components[name].component.depends_on_certificates()
     }
 
     /// Whether the component `name` has a systemd unit, and therefore a log.
@@ -1054,6 +1059,15 @@ mod tests {
         let parts =
             ["modprobe -q vxlan", "> /proc/sys/net/ipv4/ip_forward", "Type=oneshot", "/web/config/task.sh"];
         assert!(parts.map(|part| unit.find(part).expect(part)).is_sorted(), "{unit}");
+    }
+
+    #[test]
+    fn component_that_declines_the_restart_cannot_use_the_node_certificate() {
+        let check = |fields| check_templates(&small_stack(fields, &[("task", "cat {{pki}}/node.crt")]));
+        assert_eq!(check("restartOn: {dns: true}"), Ok(()));
+
+        let error = check("restartOn: {nodeCertificate: false}").unwrap_err().to_string();
+        assert!(error.contains("the variable `pki` is not defined"), "{error}");
     }
 
     #[test]

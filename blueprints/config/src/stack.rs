@@ -14,6 +14,7 @@ mod custom_checks;
 mod host;
 mod members;
 mod optional;
+mod restarts;
 mod setting;
 mod source;
 mod templates;
@@ -44,6 +45,7 @@ pub use credentials::{
 };
 pub use custom_checks::{custom_check_file, custom_check_name};
 pub use members::MemberScripts;
+pub use restarts::RestartTriggers;
 pub use setting::{Setting, SettingType};
 pub use source::{CondaPackage, CondaSource, DebSource, FileSource, OciImage, Source, TarballSource};
 pub use templates::Variables;
@@ -202,6 +204,9 @@ pub struct Component {
     /// at boot and whenever its inputs change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<String>,
+    /// The changes on the node that restart the unit, besides those of the component's own files.
+    #[serde(default)]
+    pub restart_on: RestartTriggers,
     /// Kernel modules to load before each start of the unit. A module that cannot be loaded is skipped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub modules: Vec<String>,

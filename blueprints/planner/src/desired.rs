@@ -31,8 +31,8 @@ use castrum_model::resource::{
 use castrum_model::settings::Settings;
 
 use crate::lock::{
-    ClusterRecord, ClusterState, ImageKey, NodeLifecycle, Pins, StateChange, emulation_file,
-    irreversibly_upgraded_bundles, node_ordinals, site_machines, undeclared_hosts,
+    ClusterRecord, ClusterState, ImageKey, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles,
+    node_ordinals, site_machines, undeclared_hosts,
 };
 use crate::observed::{Heartbeat, Observed};
 use crate::requirements::{for_role, platform};
@@ -562,7 +562,7 @@ pub fn renderer(
         let inputs = ComponentInputs {
             bundles: Architecture::ALL.into_iter().filter_map(bundle).collect(),
             retired_bundles: irreversibly_upgraded_bundles(name, component, record),
-            emulation: emulation_file(component, &record.pins),
+            emulation: component.emulation_config(record.pins.emulated_version()),
         };
         (name.clone(), inputs)
     });

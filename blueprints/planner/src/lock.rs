@@ -18,10 +18,10 @@ use castrum_model::names::{ClusterId, ClusterName};
 use castrum_model::wire::StateCopy;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use applied_config::irreversibly_upgraded_bundles;
 pub use applied_config::{
     AppliedConfig, AppliedConfigs, Attribute, IrreversibleChange, IrreversibleChanges, component_configs,
 };
-pub(crate) use applied_config::{emulation_file, irreversibly_upgraded_bundles};
 pub use applied_machines::{MachineConfig, MachineConfigs, machine_configs};
 pub(crate) use applied_machines::{group_zones, inherited_settings};
 pub use hosts::{declared_hosts, declared_nodes, existing_machines, inventory, undeclared_hosts};

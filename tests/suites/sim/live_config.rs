@@ -22,6 +22,7 @@ const PROXY: &str = "  proxy:
     settings: {weight: {description: The weight of each master., default: 1}}
     liveConfig: {masters: masters.hbs}
     unit: reloads.hbs
+    restartOn: {nodeCertificate: false}
 ";
 
 /// A cluster on the test stack, in which `proxy` has the masters as its live config, and `panel` all nodes.

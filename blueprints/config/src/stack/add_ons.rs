@@ -2,7 +2,7 @@
 
 use castrum_model::names::{ComponentName, Role};
 
-use super::{Component, ServicePort, Stack, StackError, units};
+use super::{Component, RestartTriggers, ServicePort, Stack, StackError, units};
 
 /// The key of an empty script among the stack's templates. It cannot collide with a relative path.
 const EMPTY_TASK: &str = "//add-on.sh";
@@ -28,6 +28,7 @@ impl Stack {
                 .collect(),
             modules: modules.to_vec(),
             task: (!modules.is_empty()).then(|| EMPTY_TASK.to_owned()),
+            restart_on: RestartTriggers::NONE,
             ..Component::default()
         };
         self.templates.insert(EMPTY_TASK.to_owned(), "true\n".to_owned());

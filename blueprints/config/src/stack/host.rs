@@ -11,7 +11,7 @@ use castrum_model::preflight::{ComponentRequirements, KernelRequirement};
 use castrum_model::resource::ListedHost;
 
 use super::units::TASK_UNIT_PATH;
-use super::{Category, CheckTemplate, Component, Stack, StackError, container_ranges};
+use super::{Category, CheckTemplate, Component, RestartTriggers, Stack, StackError, container_ranges};
 use crate::blueprint::Blueprint;
 use crate::host::{COMPONENT as NAME, HostConfig, sysctl_text};
 use crate::host_variables::lowest_mtu;
@@ -58,16 +58,14 @@ impl Stack {
         for (name, mut component) in std::mem::take(&mut self.components) {
             let is_runtime = component.category == Category::ContainerRuntimes
                 && component.unit.as_deref() != Some(TASK_UNIT_PATH);
-            let reads_resolvers =
-                component.config.values().any(|path| self.template_text(path).contains("/etc/resolv.conf"));
-
-            let follows_mtu = self.variables(&component).contains_node_field("overlayMtu");
+            let restart_on = component.restart_on;
             if let Some(mtu) = mtu.filter(|mtu| *mtu < component.requirements.mtu) {
-                if follows_mtu {
+                if restart_on.mtu {
                     component.requirements.mtu = mtu;
                 } else {
                     findings.push(format!(
-                        "`host.mtu` is {mtu}, but the component `{name}` needs at least {}; raise `host.mtu`",
+                        "`host.mtu` is {mtu}, but the component `{name}` needs at least {}; raise `host.mtu`, \
+                         or set `restartOn.mtu` if the component adapts to it",
                         component.requirements.mtu
                     ));
                 }
@@ -76,8 +74,8 @@ impl Stack {
             let additions = [
                 (is_runtime && uses(|host| host.proxy.is_some()), proxy.as_str()),
                 (is_runtime && uses(|host| !host.ca_certificates.is_empty()), CA_COMMENT),
-                ((reads_resolvers || is_runtime) && uses(|host| host.dns.is_some()), DNS_COMMENT),
-                (follows_mtu && mtu.is_some(), MTU_COMMENT),
+                ((restart_on.dns || is_runtime) && uses(|host| host.dns.is_some()), DNS_COMMENT),
+                (restart_on.mtu && mtu.is_some(), MTU_COMMENT),
             ];
             let added: String =
                 additions.iter().filter(|(applies, _)| *applies).map(|(_, text)| *text).collect();
@@ -152,6 +150,7 @@ impl Stack {
                 programs: ["cmp", "flock", "ip", "xargs"].map(str::to_owned).into(),
                 ..ComponentRequirements::default()
             },
+            restart_on: RestartTriggers::NONE,
             ..Component::default()
         }
     }

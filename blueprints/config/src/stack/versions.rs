@@ -58,6 +58,12 @@ impl Component {
     pub fn emulation_flag(&self) -> Option<&str> {
         self.changes.versions.as_ref()?.emulation_flag.as_deref()
     }
+
+    /// The config that makes the program behave like the `emulated` version, if there is one and the program can.
+    pub fn emulation_config(&self, emulated: Option<&str>) -> Option<String> {
+        let version = release_of(emulated?)?;
+        Some(format!("EMULATION_FLAG={}={}.{}\n", self.emulation_flag()?, version.major, version.minor))
+    }
 }
 
 impl VersionRule {

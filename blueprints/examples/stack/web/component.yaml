@@ -15,6 +15,7 @@ config:
   index.html: web/index.html.hbs
   nginx.conf: web/nginx.conf.hbs
 unit: web/unit.service.hbs
+restartOn: {nodeCertificate: false}
 availability:
   set: web/set-availability.sh.hbs
   remove: web/remove-node.sh.hbs

@@ -5,9 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::blueprint::{Group, StackConfig};
-use castrum_config::stack::{
-    CheckTemplate, Component, DataDirectory, Reversibility, Source, Stack, release_of,
-};
+use castrum_config::stack::{CheckTemplate, Component, DataDirectory, Reversibility, Source, Stack};
 use castrum_model::names::{ComponentName, Digest, GroupName, Role};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -203,7 +201,7 @@ fn component_config(
         quorum: component.quorum,
         versions: versions(component, pins, name),
         bundle: pins.components.get(name).and_then(|locked| Some(locked.bundle.as_ref()?.digest.clone())),
-        emulation: emulation_file(component, pins),
+        emulation: component.emulation_config(pins.emulated_version()),
         os_update: pins.os_update,
         account: component.account.clone(),
         credentials: component.credentials.as_ref().map(Digest::of_json),
@@ -282,12 +280,6 @@ fn versions(component: &Component, pins: &Pins, name: &ComponentName) -> BTreeMa
         _ => installed.to_owned(),
     };
     listed.map(|package| (package.name.clone(), version(&package.version))).collect()
-}
-
-/// The content of the component's `emulation.env`; `None` unless it emulates an older version.
-pub(crate) fn emulation_file(component: &Component, pins: &Pins) -> Option<String> {
-    let version = release_of(pins.emulated_version()?)?;
-    Some(format!("EMULATION_FLAG={}={}.{}\n", component.emulation_flag()?, version.major, version.minor))
 }
 
 /// The bundles of earlier versions that nodes may still have, but cannot roll back to because the upgrade is

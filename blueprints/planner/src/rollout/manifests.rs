@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use castrum_config::blueprint::Limits;
 use castrum_config::render::{
-    ClusterContext, EMULATION_FILE, NodeContext, RenderError, Rendered, Renderer, Session,
+    ClusterContext, ComponentVersion, NodeContext, RenderError, Rendered, Renderer, Session,
 };
 use castrum_model::availability::Availability;
 use castrum_model::keys::Credentials;
 use castrum_model::manifest::{
-    BakePolicy, Blob, ComponentManifest, MANIFEST_FORMAT, Manifest, MemberOperation, PKI_DIR, Peer,
+    BakePolicy, ComponentManifest, MANIFEST_FORMAT, Manifest, MemberOperation, Peer,
 };
 use castrum_model::membership::MemberLists;
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
@@ -61,34 +61,6 @@ pub(crate) struct Sampling {
     pub(crate) sampled: BTreeSet<NodeName>,
     /// The nodes that are left out of the template variable `nodes`.
     pub(crate) unlisted: BTreeSet<NodeName>,
-}
-
-/// A component's program, and the older version that it emulates, if any.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ComponentVersion {
-    pub(super) bundle: Blob,
-    emulation: Option<String>,
-}
-
-impl ComponentVersion {
-    pub(super) fn of(manifest: &ComponentManifest) -> Option<Self> {
-        Some(Self {
-            bundle: manifest.bundle.clone()?,
-            emulation: manifest.config.get(EMULATION_FILE).cloned(),
-        })
-    }
-
-    /// Whether `next` is the older program that this one emulates. Both then work with the same peers, so the change needs
-    /// no order. It must not wait, because this version may be the one that fails.
-    pub(super) fn is_undone_by(&self, next: &Self) -> bool {
-        self.emulation.is_some() && next.emulation.is_none() && self.bundle != next.bundle
-    }
-
-    /// The version for the masters.
-    pub(super) fn pinned(desired: &Desired, name: &ComponentName) -> Option<Self> {
-        let bundle = desired.renderer.bundle(name, desired.architecture)?.clone();
-        Some(Self { bundle, emulation: desired.renderer.emulation(name).cloned() })
-    }
 }
 
 /// The observed inputs of a node, on which any of its components may depend.
@@ -240,12 +212,16 @@ impl RenderCache {
             let rendered = render_component(session, name, node, restores, is_sampled)?;
             let mut held = self.held_versions.get(name).cloned();
             if node.architecture != desired.architecture {
-                held = held.and_then(|held| {
-                    let variant = desired.previous_variants.get(&(held.bundle.digest, node.architecture))?;
-                    Some(ComponentVersion { bundle: variant.clone(), emulation: held.emulation })
+                held = held.and_then(|mut held| {
+                    let key = (held.bundle.digest.clone(), node.architecture);
+                    held.bundle.clone_from(desired.previous_variants.get(&key)?);
+                    Some(held)
                 });
             }
-            Ok(with_held_version(rendered, held))
+            Ok(match held {
+                Some(version) => rendered.with_version(version),
+                None => rendered,
+            })
         };
         let rendered = enabled.iter().map(render).collect::<Result<_, _>>()?;
 
@@ -265,7 +241,10 @@ impl RenderedNode {
         credentials: Option<Arc<Credentials>>,
     ) -> Self {
         if let Some(digest) = credentials.as_ref().map(|credentials| credentials.component_digest()) {
-            components = components.into_iter().map(|rendered| with_credentials(rendered, &digest)).collect();
+            components = components
+                .into_iter()
+                .map(|rendered| with_credentials(&desired.renderer, rendered, &digest))
+                .collect();
         }
 
         let agent = &desired.agents[&node.architecture];
@@ -328,25 +307,17 @@ fn render_component(
 
 /// Adds the credentials digest to a component that reads the node's certificates or has secret files, so that
 /// it restarts when they change.
-fn with_credentials(rendered: Rendered, credentials: &Digest) -> Rendered {
+fn with_credentials(renderer: &Renderer, rendered: Rendered, credentials: &Digest) -> Rendered {
     let component = rendered.outline();
-    let mut texts = component.config.values().chain(&component.unit);
-    let has_credentials = component.secrets.is_some() || texts.any(|text| text.contains(PKI_DIR));
-    if !has_credentials || component.credentials.as_ref() == Some(credentials) {
+    if !renderer.depends_on_certificates(&component.name)
+        || component.credentials.as_ref() == Some(credentials)
+    {
         return rendered;
     }
     Rendered::new(ComponentManifest {
         credentials: Some(credentials.clone()),
         ..(**rendered.manifest()).clone()
     })
-}
-
-fn with_held_version(rendered: Rendered, held: Option<ComponentVersion>) -> Rendered {
-    let Some(held) = held else { return rendered };
-    let mut manifest = ComponentManifest { bundle: Some(held.bundle), ..(**rendered.manifest()).clone() };
-    manifest.config.remove(EMULATION_FILE);
-    manifest.config.extend(held.emulation.map(|text| (EMULATION_FILE.to_owned(), text)));
-    Rendered::new(manifest)
 }
 
 /// The policy by which a node keeps or rolls back a change. Its timeouts are shorter than the CLI's, so that

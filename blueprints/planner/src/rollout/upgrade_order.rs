@@ -9,11 +9,11 @@
 
 use std::collections::BTreeMap;
 
+use castrum_config::render::ComponentVersion;
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, NodeName, Role};
 
 use super::components::describe_generation;
-use super::manifests::ComponentVersion;
 use super::schedule::{Schedule, ScheduleHold};
 use crate::cluster::nodes::{self, NodeState, NodeStates, NodeUpdate, NodeUpdates, ReachableNode};
 use crate::desired::Desired;
@@ -61,7 +61,9 @@ impl<'a> UpgradeOrder<'a> {
                 .filter_map(|(_, state)| ComponentVersion::of(manifest(state)?.component(component)?))
                 .collect();
             if let Some(deployed) = versions.first().cloned() {
-                if ComponentVersion::pinned(desired, component)
+                if desired
+                    .renderer
+                    .pinned_version(component, desired.architecture)
                     .is_some_and(|pinned| !versions.contains(&pinned) && !deployed.is_undone_by(&pinned))
                 {
                     holds.push(Hold { component, deployed, waits_for, behind });
@@ -134,7 +136,7 @@ fn masters_behind<'a>(
     node_states: &NodeStates<'a>,
     name: &ComponentName,
 ) -> Vec<&'a NodeName> {
-    let pinned = ComponentVersion::pinned(desired, name);
+    let pinned = desired.renderer.pinned_version(name, desired.architecture);
     let mut applied = desired.state.applied_components().get(name).into_iter().flatten();
     if applied.all(|config| {
         config.bundle.as_ref() == pinned.as_ref().map(|pinned| &pinned.bundle.digest)

@@ -52,6 +52,7 @@ config:
   Corefile: coredns/Corefile.hbs
   kubeconfig: common/kubeconfig.hbs
 unit: coredns/unit.service.hbs
+restartOn: {dns: true}
 checks:
   - name: ready
     description: CoreDNS has read all Services.

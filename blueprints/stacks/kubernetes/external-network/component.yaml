@@ -9,6 +9,7 @@ sysctls:
   net.bridge.bridge-nf-call-iptables: 1
 requirements: {memoryMiB: 8}
 unit: external-network/unit.service.hbs
+restartOn: {nodeCertificate: false}
 checks:
   - name: programmed
     description: The route and the rules exist.

@@ -110,6 +110,7 @@ liveConfig:
   # Read only when the node registers. `node-metadata` applies later changes.
   registration.env: kubelet/registration.env.hbs
 unit: kubelet/unit.service.hbs
+restartOn: {dns: true}
 availability:
   set: kubelet/set-availability.sh.hbs
   remove: kubelet/remove-node.sh.hbs

@@ -37,6 +37,7 @@ credentials:
 config:
   kubeconfig: common/kubeconfig.hbs
 unit: pod-network/unit.service.hbs
+restartOn: {mtu: true}
 checks:
   - name: programmed
     description: The node's routes, rules and CNI configuration match the Nodes.

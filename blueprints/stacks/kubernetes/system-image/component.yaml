@@ -12,3 +12,4 @@ config:
   import.sh: system-image/import.sh.hbs
   restore.sh: system-image/restore.sh.hbs
 unit: system-image/unit.service.hbs
+restartOn: {nodeCertificate: false}
