@@ -12,6 +12,7 @@ mod commands;
 mod credentials;
 mod custom_checks;
 mod host;
+mod kubernetes;
 mod members;
 mod optional;
 mod restarts;
@@ -40,10 +41,9 @@ use crate::blueprint::Blueprint;
 pub use backup::{BackupScripts, ScriptKind};
 pub use changes::{ChangeClass, Reversibility};
 pub use commands::{CommandKind, CommandScripts};
-pub use credentials::{
-    Authority, BundledProgram, CertificateTemplate, ComponentCredentials, KubeconfigSpec, SharedSecret,
-};
+pub use credentials::{Authority, CertificateTemplate, ComponentCredentials, SharedSecret};
 pub use custom_checks::{custom_check_file, custom_check_name};
+pub use kubernetes::{KubernetesComponent, KubernetesStack};
 pub use members::MemberScripts;
 pub use restarts::RestartTriggers;
 pub use setting::{Setting, SettingType};
@@ -79,8 +79,8 @@ pub struct Stack {
     pub authorities: BTreeMap<String, Authority>,
     /// The keys that components on different nodes share, by name.
     pub secrets: BTreeMap<String, SharedSecret>,
-    /// How users reach the stack's Kubernetes API, if it has one.
-    pub kubeconfig: Option<KubeconfigSpec>,
+    /// Whether this is the built-in stack or a copy of it. Releases, kubeconfigs, images and volumes need that.
+    pub kubernetes: bool,
     /// The components. A file `NAME/component.yaml` in the stack directory defines one more.
     pub components: BTreeMap<ComponentName, Component>,
     /// The components that [`Stack::without_disabled`] removed from `components`.
@@ -115,7 +115,7 @@ struct StackDocument {
     #[serde(default)]
     secrets: BTreeMap<String, SharedSecret>,
     #[serde(default)]
-    kubeconfig: Option<KubeconfigSpec>,
+    kubernetes: bool,
     #[serde(default)]
     components: BTreeMap<ComponentName, Component>,
 }
@@ -461,7 +461,7 @@ impl Stack {
             upstream: document.upstream,
             authorities: document.authorities,
             secrets: document.secrets,
-            kubeconfig: document.kubeconfig,
+            kubernetes: document.kubernetes,
             components: document.components,
             disabled: BTreeMap::new(),
             component_files,
@@ -470,6 +470,9 @@ impl Stack {
             digest: Digest::of_json(files),
         };
         stack.check_credentials(&mut findings);
+        if let Some(kubernetes) = stack.kubernetes() {
+            kubernetes.check(&mut findings);
+        }
         if findings.is_empty() { Ok(stack) } else { Err(StackError { findings }) }
     }
 

@@ -13,7 +13,7 @@ pub const MOVE_API_VERSION: &str = "castrum.internal/v1";
 /// On a local `PersistentVolume`: no new pod may get the volume until this time, in Unix seconds.
 pub const HELD_UNTIL_ANNOTATION: &str = "castrum.internal/held-until";
 
-/// The input of a stack's command `inspectVolumes`.
+/// The input of `castrum-kube inspect-volumes`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct StorageQuery {
@@ -32,7 +32,7 @@ pub struct PlannedNode {
     pub taints: Vec<String>,
 }
 
-/// The output of `inspectVolumes`.
+/// The output of `castrum-kube inspect-volumes`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct StorageReport {

@@ -4,6 +4,7 @@ apiVersion: castrum.stack/v2
 name: kubernetes
 version: 1.34.3
 description: Kubernetes with etcd, containerd, a pod network, ingress, storage, a registry, logs, metrics and alerts.
+kubernetes: true
 
 # Programs and data that any Linux host has, or that only package scripts need. Bundles bring all libraries, even glibc.
 provided:
@@ -148,13 +149,3 @@ authorities:
 secrets:
   service-account: {type: signingKey, description: Signs service account tokens.}
   encryption: {type: encryptionKey, description: Encrypts Secrets in etcd.}
-
-kubeconfig:
-  authority: api
-  component: kube-apiserver
-  port: 6443
-  serverName: kubernetes
-  addressSetting: keepalived.address
-  usersSetting: rbac.users
-  adminGroup: "castrum:admins"
-  kubectl: {component: kubectl, path: bin/kubectl}

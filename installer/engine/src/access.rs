@@ -6,6 +6,7 @@ pub(crate) mod boot;
 pub(crate) mod diagnose;
 pub(crate) mod environment;
 pub(crate) mod health;
+pub(crate) mod kube_calls;
 pub(crate) mod kubeconfig;
 pub(crate) mod kubernetes;
 pub(crate) mod master_command;

@@ -216,7 +216,7 @@ fn import(input: &mut BufReader<File>, index: &BundleIndex, cache: &Cache) -> io
 
 /// Fails unless the bundle has the blueprint's stack, node image and remote charts. Drops the pins that it does not use.
 fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> {
-    let has_helm = context.stack.kubeconfig.is_none() || index.helm == Some(helm::package().sha256);
+    let has_helm = context.stack.kubernetes().is_none() || index.helm == Some(helm::package().sha256);
     if index.castrum_version != CASTRUM_VERSION || !has_helm {
         return Err(Error::refused(format!(
             "another build of Castrum ({}) created the bundle",

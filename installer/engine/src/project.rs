@@ -9,6 +9,7 @@ pub(crate) mod providers;
 pub(crate) mod settings_schema;
 pub(crate) mod site_networks;
 pub(crate) mod software_validation;
+pub(crate) mod stack_features;
 pub(crate) mod stack_secrets;
 pub(crate) mod stack_settings;
 pub(crate) mod validation;

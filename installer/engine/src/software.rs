@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_config::software::SecretSource;
+use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::{Digest, ReleaseName};
 use castrum_planner::lock::{Pins, SoftwarePins};
 use castrum_planner::software::{
@@ -276,7 +277,7 @@ fn add_review(plan: &mut SoftwarePlan, context: &Context, change: &ReleaseChange
     plan.objects.insert(change.name.clone(), review.objects);
     plan.summaries.insert(change.name.clone(), review.summary);
 
-    if context.stack.components.contains_key(security::COMPONENT) {
+    if context.stack.runs(KubernetesComponent::Security) {
         review.warnings.extend(security::warnings(&review.exceptions, &context.blueprint));
     }
     review.warnings.extend(refusals::warnings(&review.refusals, &context.stack));

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::blueprint::Blueprint;
+use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::Role;
 use serde::Deserialize;
 use serde_json::Value;
@@ -13,7 +14,7 @@ use serde_json::Value;
 use crate::kubernetes::api::{list, string};
 
 /// The component whose setting [`SETTING`] has the exceptions.
-pub const COMPONENT: &str = "security";
+pub const COMPONENT: &str = KubernetesComponent::Security.as_str();
 pub const SETTING: &str = "namespaces";
 
 const CAPABILITIES: [&str; 13] = [

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use serde::Serialize;
+use castrum_kube_api::images::StoredImage;
 use tokio::process::Command as Process;
 
 use self::writer::Storage;
@@ -153,29 +153,20 @@ async fn store(storage: &Storage, crane: &Path, image: &Path, push: &Push) -> Re
     registry.copy_from(registry, repository, tag, &[push.immutable_tag()]).await
 }
 
-#[derive(Serialize)]
-struct ListedImage {
-    name: String,
-    tag: String,
-    digest: String,
-    bytes: u64,
-    /// In Unix milliseconds.
-    pushed: u64,
-}
-
-async fn list(storage: &Storage) -> Result<Vec<ListedImage>> {
+async fn list(storage: &Storage) -> Result<Vec<StoredImage>> {
     let writer = storage.open(&std::env::current_dir()?).await?;
     let pushes = writer.registry.pushes().await?;
 
     let mut images = Vec::new();
     for push in pushes.iter().filter(|push| !push.is_tombstone() && !push.is_deleted_by(&pushes)) {
         let mut image = writer.registry.inspect(&push.repository, &push.immutable_tag()).await?;
-        images.push(ListedImage {
+        images.push(StoredImage {
             name: push.repository.clone(),
             tag: push.tag.clone(),
             digest: image.manifests.swap_remove(0),
             bytes: image.bytes,
             pushed: push.time,
+            superseded: false,
         });
     }
     Ok(images)

@@ -2,14 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_model::names::{ComponentName, Role};
+use castrum_model::names::Role;
 use castrum_model::secrets::{CertificateUsage, SecretType};
 use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::{Component, Stack};
-use crate::blueprint::StackConfig;
 
 /// A certificate authority. Its key is derived from the keyring and the authority's name.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -84,39 +82,6 @@ pub struct CertificateTemplate {
     pub roles: BTreeSet<Role>,
 }
 
-/// How `castrum kubeconfig` and `castrum kubectl` reach the stack's Kubernetes API.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct KubeconfigSpec {
-    /// The authority of the server's certificate and of user certificates.
-    pub authority: String,
-    /// The component that serves the API on masters.
-    pub component: ComponentName,
-    /// The component's port for the API.
-    pub port: u16,
-    /// A DNS name in the server's certificate. Clients verify this name instead of the address.
-    pub server_name: String,
-    /// The setting, as `COMPONENT.SETTING`, with a stable address of the API. An empty value is ignored.
-    #[serde(default)]
-    pub address_setting: Option<String>,
-    /// The setting, as `COMPONENT.SETTING`, that maps each user's name to an object with the user's `groups`.
-    pub users_setting: String,
-    /// The group of administrators.
-    pub admin_group: String,
-    /// The program that `castrum kubectl` runs.
-    pub kubectl: BundledProgram,
-}
-
-/// A program among a component's files.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct BundledProgram {
-    /// The component whose `source` has the program.
-    pub component: ComponentName,
-    /// The path of a regular file in the component's store directory.
-    pub path: String,
-}
-
 /// The longest name of an authority that fits in the 64 characters of a common name (RFC 5280, appendix A.1).
 const MAX_NAME_LENGTH: usize = 32;
 
@@ -131,13 +96,7 @@ impl Stack {
         self.secrets.values().any(|secret| secret.kind == SecretType::EncryptionKey)
     }
 
-    /// The value of `COMPONENT.SETTING`: the blueprint's, or else the default. `None` if it is not declared.
-    pub fn setting_value(&self, config: &StackConfig, reference: &str) -> Option<Value> {
-        let (component, setting) = reference.split_once('.')?;
-        self.settings(component, config).remove(setting)
-    }
-
-    /// Checks `authorities`, `secrets`, `kubeconfig` and the `credentials` of all components.
+    /// Checks `authorities`, `secrets` and the `credentials` of all components.
     pub(super) fn check_credentials(&self, findings: &mut Vec<String>) {
         let names = self.authorities.keys().chain(self.secrets.keys());
         findings.extend(names.filter_map(|name| Some(format!("stack.yaml: {}", name_error(name)?))));
@@ -145,9 +104,6 @@ impl Stack {
             self.check_component_credentials(component, &mut |text| {
                 findings.push(format!("components.{name}: `credentials`: {text}"));
             });
-        }
-        if let Some(spec) = &self.kubeconfig {
-            self.check_kubeconfig(spec, &mut |text| findings.push(format!("kubeconfig: {text}")));
         }
     }
 
@@ -189,29 +145,6 @@ impl Stack {
                     "certificate `{name}`: `roles` contains a role that does not run the component"
                 ));
             }
-        }
-    }
-
-    fn check_kubeconfig(&self, spec: &KubeconfigSpec, report: &mut impl FnMut(&str)) {
-        let KubeconfigSpec { authority, component, port, kubectl, .. } = spec;
-        if !self.authorities.contains_key(authority) {
-            report(&format!("`{authority}` is not in the stack's `authorities`"));
-        }
-        let serves = |server: &Component| {
-            server.roles.contains(&Role::Master) && server.ports.iter().any(|open| open.number == *port)
-        };
-        if !self.components.get(component).is_some_and(serves) {
-            report(&format!("`{component}` is not a component that listens on port {port} of masters"));
-        }
-        for reference in spec.address_setting.iter().chain([&spec.users_setting]) {
-            let setting = reference.split_once('.');
-            if setting.and_then(|(owner, name)| self.declared_component(owner)?.settings.get(name)).is_none()
-            {
-                report(&format!("`{reference}` does not name a setting as `COMPONENT.SETTING`"));
-            }
-        }
-        if self.components.get(&kubectl.component).is_none_or(|component| component.source.is_none()) {
-            report(&format!("`{}` is not a component with a `source`", kubectl.component));
         }
     }
 }

@@ -26,11 +26,6 @@ config:
 liveConfig:
   peers: registry/peers.hbs
 unit: registry/unit.service.hbs
-commands:
-  pushImage: registry/push.sh.hbs
-  missingImages: registry/missing.sh.hbs
-  listImages: registry/list.sh.hbs
-  deleteImage: registry/delete.sh.hbs
 checks:
   - name: api
     description: The registry responds over mutual TLS.

@@ -13,8 +13,6 @@ credentials:
 config:
   kubeconfig: common/kubeconfig.hbs
 unit: volume-provisioner/unit.service.hbs
-commands:
-  inspectVolumes: volume-provisioner/inspect.sh.hbs
 checks:
   - name: reconciled
     description: The provisioner watches the claims, and every Node has the labels of its volumes.

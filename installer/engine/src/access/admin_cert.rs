@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
+use castrum_config::stack::KubernetesStack;
 use castrum_model::trust::node_dns;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
@@ -17,9 +18,6 @@ use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::write_file;
 use crate::project::context::Context;
 use crate::reconcile::reach;
-
-/// The names that stacks give to the component that serves the admin router.
-const ROUTER_NAMES: [&str; 2] = ["admin-router", "router"];
 
 /// The admin router of one master.
 #[derive(Serialize, JsonSchema)]
@@ -103,8 +101,7 @@ pub(crate) async fn router_endpoints(
     context: &Context,
     record: &ClusterRecord,
 ) -> Result<Vec<(NodeEndpoint, u16)>, Error> {
-    let component = context.stack.components.iter().find(|(name, _)| ROUTER_NAMES.contains(&name.as_str()));
-    let Some(port) = component.and_then(|(_, router)| router.ports.first()).map(|port| port.number) else {
+    let Some(port) = context.stack.kubernetes().and_then(KubernetesStack::admin_router_port) else {
         return Ok(Vec::new());
     };
     let (sites, desired) = context.resolve(Some(record.clone())).await?;

@@ -111,6 +111,11 @@ impl Context {
         select(providers(&self.blueprint))
     }
 
+    /// Whether the stack is Kubernetes, and the nodes are not simulated.
+    pub(crate) fn has_kubernetes_api(&self) -> bool {
+        self.stack.kubernetes().is_some() && self.environment().has_machines()
+    }
+
     /// Fails if the nodes have no machines. `limitation` completes the sentence "simulated nodes ...".
     pub(crate) fn require_machines(&self, limitation: &str) -> Result<(), Error> {
         if self.environment().has_machines() {

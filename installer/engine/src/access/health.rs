@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::Timestamp;
 use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
@@ -9,7 +10,7 @@ use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::observed::Observed;
 use castrum_software::Installer as _;
 use castrum_software::kubernetes::health::nodes;
-use castrum_software::kubernetes::probe::{self, ProbeRequest};
+use castrum_software::kubernetes::probe::ProbeRequest;
 use castrum_state::text::clean;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -33,7 +34,7 @@ pub(crate) async fn observe_api(
     observed: &Observed,
     now: Timestamp,
 ) -> ObservedApi {
-    if !context.environment().has_machines() || context.stack.kubeconfig.is_none() {
+    if !context.has_kubernetes_api() {
         return ObservedApi::Skipped;
     }
     if desired.masters().all(|(name, _)| observed.recent_heartbeat(name, &desired.limits, now).is_none()) {
@@ -63,9 +64,7 @@ pub(crate) async fn repeat_probes(
     desired: &Desired,
     observed: &mut Observed,
 ) -> Result<(), Error> {
-    if !context.environment().has_machines()
-        || !context.stack.components.keys().any(|name| name.as_str() == probe::COMPONENT)
-    {
+    if !context.environment().has_machines() || !context.stack.runs(KubernetesComponent::PodProbe) {
         return Ok(());
     }
     let cluster = kubernetes(context).await?;
@@ -87,7 +86,7 @@ pub(crate) async fn repeat_probes(
         if started.elapsed() >= PROBE_TIMEOUT {
             let message = format!("the pod probe of {node} has not succeeded since the releases changed");
             break Err(Error::new(ErrorClass::Health, message)
-                .hint(format!("see `castrum node logs {node} {}`", probe::COMPONENT)));
+                .hint(format!("see `castrum node logs {node} {}`", KubernetesComponent::PodProbe)));
         }
     };
     request.withdraw().await;

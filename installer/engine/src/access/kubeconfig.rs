@@ -1,4 +1,4 @@
-//! Issues kubeconfig files with short-lived certificates, for a stack that has a `kubeconfig` section.
+//! Issues kubeconfig files with short-lived certificates.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use castrum_artifacts::{OperatorPlatform, Tool, artifact_specs};
-use castrum_config::stack::KubeconfigSpec;
+use castrum_config::stack::{KubernetesComponent, KubernetesStack};
 use castrum_model::names::Role;
 use castrum_model::resource::ResourceSpec;
 use castrum_model::secrets::{CertificateRequest, CertificateUsage};
@@ -22,7 +22,7 @@ use futures_util::stream::FuturesUnordered;
 use ring::rand::SystemRandom;
 use schemars::JsonSchema;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
@@ -34,6 +34,7 @@ use crate::files::{check_replaceable, write_file};
 use crate::notifier::{Notifier, fetch_events};
 use crate::pin::{PinError, bundle_missing};
 use crate::project::context::Context;
+use crate::project::stack_features::require_kubernetes;
 use crate::reconcile::reach;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -77,15 +78,21 @@ pub async fn issue_kubeconfig(
     context: &Context,
     options: KubeconfigOptions<'_>,
 ) -> Result<Kubeconfig, Error> {
-    let spec = spec(context)?;
+    let kubernetes = require_kubernetes(&context.stack)?;
     let record = context.existing_record()?;
     let (user, groups) = match options.user {
-        Some(user) => (user.to_owned(), groups_of(context, spec, user)?),
-        None => (format!("castrum:admin:{}", local_user()), BTreeSet::from([spec.admin_group.clone()])),
+        Some(user) => {
+            let groups = kubernetes.groups_of(&context.blueprint.stack, user);
+            (user.to_owned(), groups.ok_or_else(|| unknown_user(user))?)
+        }
+        None => (
+            format!("castrum:admin:{}", local_user()),
+            BTreeSet::from([KubernetesStack::ADMIN_GROUP.to_owned()]),
+        ),
     };
     let keyring = issuing_keyring(context, &record)?;
     let request = CertificateRequest {
-        authority: spec.authority.clone(),
+        authority: KubernetesStack::API_AUTHORITY.to_owned(),
         common_name: user.clone(),
         organizations: groups.clone(),
         usages: BTreeSet::from([CertificateUsage::Client]),
@@ -94,15 +101,15 @@ pub async fn issue_kubeconfig(
     let issued = keyring.issue_user(&request, options.ttl, unix_seconds(), &SystemRandom::new());
     let issued = issued.with_class(ErrorClass::Other)?;
     let cluster = &record.pins.cluster_name;
-    let ca = keyring.trust_bundle(&spec.authority).with_class(ErrorClass::Other)?;
+    let ca = keyring.trust_bundle(KubernetesStack::API_AUTHORITY).with_class(ErrorClass::Other)?;
     let identity = Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));
     let (server, unreachable) = if let Some(server) = options.server {
         (server.to_owned(), None)
     } else {
-        let probe = Probe { ca: &ca, identity: &identity, server_name: &spec.server_name };
+        let probe = Probe { ca: &ca, identity: &identity, server_name: KubernetesStack::API_SERVER_NAME };
         let (address, is_reachable) =
-            Box::pin(find_server(context, spec, &record, &probe, options.reuse_server)).await?;
-        (format!("https://{address}"), (!is_reachable).then(|| unreachable_error(context, spec, &address)))
+            Box::pin(find_server(context, &record, &probe, options.reuse_server)).await?;
+        (format!("https://{address}"), (!is_reachable).then(|| unreachable_error(context, &address)))
     };
 
     // The values are JSON strings, which are valid YAML whatever they contain.
@@ -130,7 +137,7 @@ users:
         name = json!(format!("{}@{cluster}", options.user.unwrap_or("admin"))),
         cluster = json!(cluster),
         server = json!(server),
-        server_name = json!(spec.server_name),
+        server_name = json!(KubernetesStack::API_SERVER_NAME),
         ca = STANDARD.encode(&ca),
         certificate = STANDARD.encode(&issued.certificate.pem),
         key = Zeroizing::new(STANDARD.encode(issued.private_key_pem().as_bytes())).as_str(),
@@ -185,12 +192,13 @@ pub(crate) fn remove_kubeconfigs(context: &Context, record: &ClusterRecord) -> s
 /// Returns the path of the kubectl that the lock file pins. On first use, extracts it, and downloads it if necessary.
 /// If this machine cannot run the masters' programs, the result is upstream's build of the same version.
 pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Result<PathBuf, Error> {
-    let kubectl = &spec(context)?.kubectl;
+    require_kubernetes(&context.stack)?;
+    let kubectl = KubernetesComponent::Kubectl.name();
     let mut pins = context.existing_record()?.pins;
-    let Some(bundle) = pins.components.get(&kubectl.component).and_then(|locked| locked.bundle.clone())
-    else {
-        return Err(Error::other(format!("the lock file does not pin `{}`", kubectl.component))
-            .hint("run `castrum apply`"));
+    let Some(bundle) = pins.components.get(&kubectl).and_then(|locked| locked.bundle.clone()) else {
+        return Err(
+            Error::other(format!("the lock file does not pin `{kubectl}`")).hint("run `castrum apply`")
+        );
     };
 
     let cache = cache()?;
@@ -208,7 +216,7 @@ pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Resu
     if cache.blob(&bundle.digest).is_none() {
         let mut sources = artifact_specs(&context.stack, &context.files, choice, version, pins.architecture)
             .map_err(PinError::from)?;
-        sources.retain(|name, _| *name == kubectl.component);
+        sources.retain(|name, _| *name == kubectl);
         let mirror = choice.debian_mirror.as_deref();
         Box::pin(bundle_missing(
             &sources,
@@ -220,14 +228,7 @@ pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Resu
         ))
         .await?;
     }
-    cache.program(&bundle.digest, &kubectl.path).with_class(ErrorClass::Other)
-}
-
-fn spec(context: &Context) -> Result<&KubeconfigSpec, Error> {
-    context.stack.kubeconfig.as_ref().ok_or_else(|| {
-        Error::usage(format!("the stack `{}` has no Kubernetes API", context.stack.name))
-            .hint("this command needs a stack with a `kubeconfig` section, such as `kubernetes`")
-    })
+    cache.program(&bundle.digest, "bin/kubectl").with_class(ErrorClass::Other)
 }
 
 /// The first line of a kubeconfig, by which a later run recognizes the file.
@@ -242,22 +243,15 @@ fn local_user() -> String {
     name.chars().take(50).collect()
 }
 
-fn groups_of(context: &Context, spec: &KubeconfigSpec, user: &str) -> Result<BTreeSet<String>, Error> {
-    let users = context.stack.setting_value(&context.blueprint.stack, &spec.users_setting);
-    let Some(declared) = users.as_ref().and_then(|users| users.get(user)) else {
-        return Err(Error::usage(format!("the blueprint declares no user `{user}`")).hint(format!(
-            "add the user to `stack.settings.{}` and run `castrum apply`, or omit `--user` to be an administrator",
-            spec.users_setting
-        )));
-    };
-    let groups = declared["groups"].as_array().into_iter().flatten();
-    Ok(groups.filter_map(Value::as_str).map(str::to_owned).collect())
+fn unknown_user(user: &str) -> Error {
+    Error::usage(format!("the blueprint declares no user `{user}`")).hint(
+        "add the user to `stack.settings.rbac.users` and run `castrum apply`, or omit `--user` to be an administrator",
+    )
 }
 
 /// Returns the `HOST:PORT` of the API, and whether it accepts connections from this machine.
 async fn find_server(
     context: &Context,
-    spec: &KubeconfigSpec,
     record: &ClusterRecord,
     probe: &Probe<'_>,
     reuse: bool,
@@ -271,10 +265,10 @@ async fn find_server(
     }
 
     let with_port = |host: &String| match host.parse::<IpAddr>() {
-        Ok(address) => SocketAddr::new(address, spec.port).to_string(),
-        Err(_) => format!("{host}:{}", spec.port),
+        Ok(address) => SocketAddr::new(address, KubernetesStack::API_PORT).to_string(),
+        Err(_) => format!("{host}:{}", KubernetesStack::API_PORT),
     };
-    let addresses: Vec<String> = api_hosts(context, spec, record).await?.iter().map(with_port).collect();
+    let addresses: Vec<String> = api_hosts(context, record).await?.iter().map(with_port).collect();
     let Some(first) = addresses.first() else {
         return Err(Error::new(ErrorClass::Infrastructure, "found no master with an address")
             .hint("check the cluster with `castrum status`, or give the API's URL with `--server`"));
@@ -291,23 +285,17 @@ async fn find_server(
 }
 
 /// The stable address from the blueprint, else the load balancers of masters, else the masters.
-async fn api_hosts(
-    context: &Context,
-    spec: &KubeconfigSpec,
-    record: &ClusterRecord,
-) -> Result<Vec<String>, Error> {
-    let setting = spec.address_setting.as_ref();
-    let stable = setting.and_then(|name| context.stack.setting_value(&context.blueprint.stack, name));
-    if let Some(address) = stable.as_ref().and_then(Value::as_str).filter(|address| !address.is_empty()) {
-        return Ok(vec![address.to_owned()]);
+async fn api_hosts(context: &Context, record: &ClusterRecord) -> Result<Vec<String>, Error> {
+    if let Some(address) = require_kubernetes(&context.stack)?.virtual_address(&context.blueprint.stack) {
+        return Ok(vec![address]);
     }
 
     let (sites, desired) = context.resolve(Some(record.clone())).await?;
     let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
     let balancers = desired.resources.iter().filter_map(|(path, resource)| {
         let ResourceSpec::LoadBalancer(balancer) = resource else { return None };
-        let serves_api =
-            balancer.role == Role::Master && balancer.ports.iter().any(|port| port.number == spec.port);
+        let serves_api = balancer.role == Role::Master
+            && balancer.ports.iter().any(|port| port.number == KubernetesStack::API_PORT);
         observed.resources.get(path).filter(|_| serves_api)?.address.clone()
     });
     let balancers: Vec<String> = balancers.collect();
@@ -362,14 +350,14 @@ impl Probe<'_> {
     }
 }
 
-fn unreachable_error(context: &Context, spec: &KubeconfigSpec, address: &str) -> Error {
+fn unreachable_error(context: &Context, address: &str) -> Error {
     let mut groups = context.blueprint.groups.values().filter(|group| group.role == Role::Master);
     let bastion = groups.find_map(|group| context.blueprint.sites.get(&group.site)?.bastion.as_ref());
     let hint = bastion.map_or_else(
         || "check the cluster with `castrum status`, and that firewalls admit this machine".to_owned(),
         |bastion| {
             let host = &bastion.address;
-            let port = spec.port;
+            let port = KubernetesStack::API_PORT;
             let login = bastion.user.as_ref().map_or_else(|| host.clone(), |user| format!("{user}@{host}"));
             let ssh_port = bastion.port.map_or_else(String::new, |port| format!(" -p {port}"));
             format!(

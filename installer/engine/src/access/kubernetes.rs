@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
+use castrum_config::stack::KubernetesStack;
 use castrum_model::names::{Digest, NodeName, Role};
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::data_loss::Disk;
@@ -77,7 +78,6 @@ pub(crate) async fn every_api_server(
 async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kubernetes, Error> {
     let options = KubeconfigOptions { user: None, ttl: CERTIFICATE_TTL, server: None, reuse_server: true };
     let mut issued = issue_kubeconfig(context, options).await?;
-    let spec = context.stack.kubeconfig.as_ref().expect("a kubeconfig was issued");
 
     let mut tunnel = JoinSet::new();
     if master.is_none() && issued.unreachable.is_some() {
@@ -88,13 +88,13 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
         let server = format!("https://{}", listener.local_addr().with_class(ErrorClass::Other)?);
         // `forward` can only close a connection, which would hide this cause.
         if let Err(error @ SshError::ForwardingProhibited { .. }) =
-            session.tunnel("127.0.0.1", spec.port, TUNNEL_TIMEOUT).await
+            session.tunnel("127.0.0.1", KubernetesStack::API_PORT, TUNNEL_TIMEOUT).await
         {
             let message = format!("the Kubernetes API does not answer at {}, and {error}", issued.server);
             return Err(Error::new(ErrorClass::Platform, message).with_hints(error.hint()));
         }
 
-        tunnel.spawn(forward(listener, session, spec.port));
+        tunnel.spawn(forward(listener, session, KubernetesStack::API_PORT));
         issued = issue_kubeconfig(context, KubeconfigOptions { server: Some(&server), ..options }).await?;
     }
 
@@ -106,8 +106,8 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
 
     let releases = context.blueprint.software.iter();
     Ok(Kubernetes {
-        api: Api::new(&issued.ca, &issued.identity, &spec.server_name, address)?,
-        client: connection::client(&issued.ca, &issued.identity, &spec.server_name, address)?,
+        api: Api::new(&issued.ca, &issued.identity, KubernetesStack::API_SERVER_NAME, address)?,
+        client: connection::client(&issued.ca, &issued.identity, KubernetesStack::API_SERVER_NAME, address)?,
         kubeconfig: helm::inheritable_file(issued.text.as_bytes()).map_err(helm::cannot_run)?,
         tunnel,
         origin: origin(context),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use castrum_config::stack::CommandKind;
+use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::NodeName;
 use castrum_model::units::bytes;
 use castrum_model::volumes::{LocalVolume, MoveSpec, MoveStage, StorageQuery, StorageReport};
@@ -15,9 +15,9 @@ use castrum_state::text::clean;
 use tokio::time::{Instant, sleep};
 
 use super::kubernetes::kubernetes;
-use super::master_command::{implementing_component, run_on_any_master};
+use super::master_command::call_any_master;
 use crate::cancel::Cancel;
-use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 
@@ -26,8 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 const MIN_STOP_SECONDS: u32 = 60;
 
 pub(crate) fn can_move_volumes(context: &Context) -> bool {
-    context.environment().has_machines()
-        && implementing_component(context, CommandKind::InspectVolumes).is_ok()
+    context.environment().has_machines() && context.stack.runs(KubernetesComponent::VolumeProvisioner)
 }
 
 fn stop_seconds(context: &Context) -> u32 {
@@ -60,9 +59,7 @@ pub(crate) async fn refuse_moving_volumes(api: &Api, claim: &Claim) -> Result<()
 
 pub(crate) async fn inspect_volumes(context: &Context, query: &StorageQuery) -> Result<StorageReport, Error> {
     context.require_machines("have no files in their volumes")?;
-    let query = serde_json::to_string(query).with_class(ErrorClass::Other)?;
-    let report = Box::pin(run_on_any_master(context, CommandKind::InspectVolumes, &query)).await?;
-    serde_json::from_str(&report).with_class(ErrorClass::Other)
+    Box::pin(call_any_master(context, query)).await
 }
 
 pub(crate) async fn list_moves(context: &Context) -> Result<Vec<VolumeMove>, Error> {

@@ -18,16 +18,16 @@ use castrum_state::backup::{BackupReader, BackupStore, Repository, RepositoryFil
 use zeroize::Zeroizing;
 
 use super::restic::{Restic, UnlockedRepository};
-use crate::access::master_command::implementing_component;
 use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
+use crate::project::stack_features::implementing_component;
 
 pub(crate) use create::back_up_files;
 pub(crate) use restore::{ClaimRestore, VolumeRestorer};
 
 pub(crate) fn supports_file_backups(context: &Context) -> bool {
-    implementing_component(context, CommandKind::RunRestic).is_ok()
+    implementing_component(&context.stack, CommandKind::RunRestic).is_ok()
 }
 
 /// A backup of files whose metadata is authenticated.

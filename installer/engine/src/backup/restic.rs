@@ -18,11 +18,12 @@ use tokio::sync::Mutex;
 use tokio::time::sleep;
 use zeroize::Zeroizing;
 
-use crate::access::master_command::{implementing_component, render};
+use crate::access::master_command::render;
 use crate::access::node::NodeAccess;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
+use crate::project::stack_features::implementing_component;
 use crate::script::{ScriptError, ScriptRunner};
 use server::{Permission, Server, WINDOW_BYTES};
 
@@ -51,7 +52,7 @@ pub(super) struct Restic<'a> {
 
 impl<'a> Restic<'a> {
     pub(super) async fn new(context: &'a Context, notifier: &'a dyn Notifier) -> Result<Self, Error> {
-        let component = implementing_component(context, CommandKind::RunRestic)?;
+        let component = implementing_component(&context.stack, CommandKind::RunRestic)?;
         let access = NodeAccess::observe(context).await?.with_departing_nodes();
         Ok(Self { notifier, component, access, sessions: Mutex::default() })
     }

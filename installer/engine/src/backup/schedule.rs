@@ -31,7 +31,7 @@ pub(crate) async fn record_interval(context: &Context, interval: Duration) -> Re
 }
 
 async fn annotate(context: &Context, key: &str, seconds: u64) -> Result<(), Error> {
-    if context.stack.kubeconfig.is_none() {
+    if context.stack.kubernetes().is_none() {
         return Ok(());
     }
     let patch = json!({ "metadata": { "annotations": { key: seconds.to_string() } } });

@@ -30,7 +30,7 @@ use crate::reconcile::DeletionRequest;
 
 /// `None` if the volumes cannot be listed.
 pub(crate) async fn observe_volumes(context: &Context, desired: &Desired) -> Option<Vec<ObservedVolume>> {
-    context.stack.kubeconfig.as_ref()?;
+    context.stack.kubernetes()?;
     let list = async { Ok::<_, Error>(installer(context).await?.volumes().await?) };
     match list.await {
         Ok(volumes) => Some(volumes),

@@ -134,7 +134,7 @@ pub(crate) async fn review_minor_upgrade(
     if context.pinned_version(pins) != Some(&version) {
         committed_pins(context, pins).await?;
     }
-    if !context.environment().has_machines() || context.stack.kubeconfig.is_none() {
+    if !context.has_kubernetes_api() {
         return Ok(());
     }
 

@@ -91,7 +91,7 @@ async fn warn_of_refused_rules(context: &Context, notifier: &dyn Notifier, repor
 async fn warn_of_refused_workloads(context: &Context, notifier: &dyn Notifier, report: &PlanReport) {
     let changes_security =
         report.changes.iter().any(|change| change.component.as_str() == security::COMPONENT);
-    if !changes_security || !context.environment().has_machines() {
+    if !changes_security || !context.has_kubernetes_api() {
         return;
     }
     let list = async { Ok::<_, Error>(exceptions_in_use(&kubernetes(context).await?.api).await?) };

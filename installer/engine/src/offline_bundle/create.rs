@@ -68,7 +68,7 @@ pub async fn create_bundle(
     }
     pin_artifacts(context, &mut record, &BTreeSet::new(), &events).await?;
     software.pin_images(context, &BTreeSet::new(), &events).await?;
-    let has_helm = context.stack.kubeconfig.is_some();
+    let has_helm = context.stack.kubernetes().is_some();
     if has_helm {
         conda_program(&cache, context.blueprint.stack.channel.as_deref(), &helm::package(), "bin/helm")
             .await

@@ -7,6 +7,7 @@ use std::{fmt, io};
 
 use castrum_artifacts::{OperatorPlatform, Tool, conda_program};
 use castrum_config::blueprint::Blueprint;
+use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::Digest;
 use castrum_software::chart::{documents, parse_document, secret_sources, set_value};
 use castrum_software::helm::{self, StagedChart};
@@ -18,11 +19,9 @@ use crate::access::environment::cache;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::cannot_write;
 use crate::project::context::Context;
+use crate::project::stack_features::require_kubernetes;
 use crate::software::Software;
 
-/// The component that configures containerd, and its setting that lists the registries which the masters serve.
-const MIRROR: &str = "registry-mirror";
-const MIRROR_SETTING: &str = "bundledRegistries";
 const DOCKER_HUB: &str = "docker.io";
 /// The names of the cluster's own registry, and of the images that every node has.
 const OWN_REGISTRIES: [&str; 2] = ["registry.castrum.internal", "castrum.internal"];
@@ -161,8 +160,9 @@ fn collect_images(value: &Value, images: &mut BTreeSet<String>) {
 
 fn check_registries(context: &Context, references: &BTreeSet<Reference>) -> Result<(), Error> {
     let Some(first) = references.first() else { return Ok(()) };
+    let mirror = KubernetesComponent::RegistryMirror;
     if let Some(missing) =
-        ["registry", MIRROR].into_iter().find(|name| !context.stack.components.contains_key(*name))
+        [KubernetesComponent::Registry, mirror].into_iter().find(|needed| !context.stack.runs(*needed))
     {
         return Err(Error::refused(format!(
             "a bundle cannot provide the image `{first}` without the component `{missing}`"
@@ -172,22 +172,16 @@ fn check_registries(context: &Context, references: &BTreeSet<Reference>) -> Resu
         )));
     }
 
-    let setting = context
-        .blueprint
-        .stack
-        .settings
-        .get(MIRROR)
-        .and_then(|settings| settings.get(MIRROR_SETTING)?.as_array());
-    let mut listed: BTreeSet<&str> = setting.into_iter().flatten().filter_map(Value::as_str).collect();
+    let mut listed = require_kubernetes(&context.stack)?.bundled_registries(&context.blueprint.stack);
     let Some(unlisted) = references.iter().find(|reference| !listed.contains(reference.registry.as_str()))
     else {
         return Ok(());
     };
 
-    listed.extend(references.iter().map(|reference| reference.registry.as_str()));
+    listed.extend(references.iter().map(|reference| reference.registry.clone()));
     Err(Error::refused(format!("the nodes would not look for the image `{unlisted}` on the masters")).hint(
         format!(
-            "add this to the blueprint under `stack.settings`: {MIRROR}: {{{MIRROR_SETTING}: {}}}",
+            "add this to the blueprint under `stack.settings`: {mirror}: {{bundledRegistries: {}}}",
             json!(listed)
         ),
     ))

@@ -1,23 +1,19 @@
 //! Builds a node image or manages the container images in the cluster's registry.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
-use castrum_config::stack::CommandKind;
 use castrum_image::{ExportedImage, ImageCache, Recipe, Target};
+pub use castrum_kube_api::images::StoredImage;
 use castrum_model::os::Architecture;
 use castrum_software::kubernetes::inventory::image_users;
 use castrum_software::recipe::split_image;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
 
 use crate::access::kubernetes::kubernetes;
-use crate::access::master_command::Masters;
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
-use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::error::Error;
 use crate::project::context::Context;
-use crate::software::registry::{PushedImage, push};
+use crate::software::registry::{PushedImage, Registry};
 
 /// Options of [`build_image`].
 pub struct ImageOptions<'a> {
@@ -72,14 +68,14 @@ pub async fn push_image(
             .hint("create an archive with `docker save --output FILE IMAGE`"));
     }
 
-    let masters = Masters::connect(context, frontend, CommandKind::PushImage).await?;
+    let registry = Registry::connect(context, frontend).await?;
     approve(
         frontend,
         Confirmation::Implied(&format!(
             "This stores the image as `{name}:{tag}`, in place of any other with that tag."
         )),
     )?;
-    push(&masters, |_| true, name, tag, archive).await
+    registry.push(|_| true, name, tag, archive).await
 }
 
 fn parse_image(image: &str) -> Result<(&str, &str), Error> {
@@ -89,36 +85,9 @@ fn parse_image(image: &str) -> Result<(&str, &str), Error> {
     })
 }
 
-/// One push of a container image. The pushes of a tag sort by time.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
-pub struct StoredImage {
-    pub name: String,
-    pub tag: String,
-    /// In Unix milliseconds.
-    pub pushed: u64,
-    pub digest: String,
-    /// The compressed size. Images may share layers.
-    pub bytes: u64,
-    /// Whether a later push has taken the tag, so that the image is available only by its digest.
-    #[serde(default)]
-    pub superseded: bool,
-}
-
 /// The images of all reachable masters, sorted.
 pub async fn list_images(context: &Context, frontend: &dyn Frontend) -> Result<Vec<StoredImage>, Error> {
-    stored_images(&Masters::connect(context, frontend, CommandKind::ListImages).await?).await
-}
-
-async fn stored_images(masters: &Masters<'_>) -> Result<Vec<StoredImage>, Error> {
-    let mut all = BTreeSet::new();
-    for output in masters.run(CommandKind::ListImages, |_| true, &[], || Ok(().into())).await?.values() {
-        all.extend(serde_json::from_str::<Vec<StoredImage>>(output).with_class(ErrorClass::Platform)?);
-    }
-    let mut images = Vec::from_iter(all);
-    for pushes in images.chunk_by_mut(|a, b| a.name == b.name && a.tag == b.tag) {
-        pushes.iter_mut().rev().skip(1).for_each(|earlier| earlier.superseded = true);
-    }
-    Ok(images)
+    Registry::connect(context, frontend).await?.list().await
 }
 
 /// The arguments of `castrum image delete`.
@@ -139,8 +108,8 @@ pub async fn delete_image(
     options: ImageDeletion<'_>,
 ) -> Result<Vec<StoredImage>, Error> {
     let (name, tag) = parse_image(options.image)?;
-    let masters = Masters::connect(context, frontend, CommandKind::DeleteImage).await?;
-    let mut images = stored_images(&masters).await?;
+    let registry = Registry::connect(context, frontend).await?;
+    let mut images = registry.list().await?;
     images.retain(|image| image.name == name);
     if images.iter().all(|image| image.tag != tag) {
         return Err(Error::usage(format!("the registry has no image `{name}:{tag}`"))
@@ -151,11 +120,11 @@ pub async fn delete_image(
         .into_iter()
         .partition(|image| image.tag == tag && (image.superseded || !options.only_superseded));
     let Some(last) = deleted.last() else { return Ok(deleted) };
-    if !options.force && context.stack.kubeconfig.is_some() {
+    if !options.force {
         let skip = "pass `--force` to delete the image anyway";
         let users = async { Ok::<_, Error>(image_users(&Box::pin(kubernetes(context)).await?.api).await?) };
         for (reference, user) in users.await.map_err(|error| error.hint(skip))? {
-            let is_among = |images: &[StoredImage]| images.iter().any(|image| image.is_named_by(&reference));
+            let is_among = |images: &[StoredImage]| images.iter().any(|image| resolves_to(&reference, image));
             if is_among(&deleted) && !is_among(&kept) {
                 return Err(Error::refused(format!(
                     "{user} uses `{name}:{tag}`, and could not start on another node"
@@ -166,19 +135,16 @@ pub async fn delete_image(
     }
 
     approve(frontend, Confirmation::DeleteImage { image: &format!("{name}:{tag}"), pushes: deleted.len() })?;
-    let variables = [("NAME", name), ("TAG", tag), ("PUSHED", &last.pushed.to_string())];
-    masters.run(CommandKind::DeleteImage, |_| true, &variables, || Ok(().into())).await?;
+    registry.delete(last).await?;
     Ok(deleted)
 }
 
-impl StoredImage {
-    /// Whether a container's `image` resolves to this push. A digest takes precedence over a tag.
-    fn is_named_by(&self, reference: &str) -> bool {
-        let (image, digest) = reference.split_once('@').unwrap_or((reference, ""));
-        let Some((name, tag)) = image.strip_prefix("registry.castrum.internal/").and_then(split_image) else {
-            return false;
-        };
-        name == self.name
-            && if digest.is_empty() { tag == self.tag && !self.superseded } else { digest == self.digest }
-    }
+/// Whether a container's `image` resolves to the push `stored`. A digest takes precedence over a tag.
+fn resolves_to(reference: &str, stored: &StoredImage) -> bool {
+    let (image, digest) = reference.split_once('@').unwrap_or((reference, ""));
+    let Some((name, tag)) = image.strip_prefix("registry.castrum.internal/").and_then(split_image) else {
+        return false;
+    };
+    name == stored.name
+        && if digest.is_empty() { tag == stored.tag && !stored.superseded } else { digest == stored.digest }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::{Code, Problem};
 use castrum_config::software::{Release, ReleaseSource, SecretSource};
-use castrum_config::stack::{CommandKind, Component, Stack};
+use castrum_config::stack::{KubernetesComponent, Stack};
 use castrum_model::diagnostic::{did_you_mean, quote};
 use castrum_model::names::{ReleaseName, Role};
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
@@ -96,7 +96,7 @@ fn unusable_source(name: &ReleaseName, release: &Release, error: &Error) -> Prob
 }
 
 fn check_stack(name: &ReleaseName, release: &Release, stack: &Stack) -> Option<Problem> {
-    if stack.kubeconfig.is_some() {
+    if stack.kubernetes().is_some() {
         return None;
     }
     let hint = "releases need a Kubernetes API; use the stack `kubernetes`, or remove the release";
@@ -128,22 +128,19 @@ fn check_version(name: &ReleaseName, release: &Release, chart: &Chart) -> Option
 
 /// Checks that the cluster has a registry for the images that Castrum builds for the release.
 fn check_registry(name: &ReleaseName, release: &Release, chart: &Chart, stack: &Stack) -> Option<Problem> {
-    let is_registry = |component: &Component| component.commands.template(CommandKind::PushImage).is_some();
-    if stack.components.values().any(is_registry) {
+    let registry = KubernetesComponent::Registry;
+    // `check_stack` reports a stack without Kubernetes.
+    if stack.kubernetes().is_none() || stack.runs(registry) {
         return None;
     }
     let value = &recipes_of(release, chart).ok()?.into_iter().next()?.value;
-    let advice = match stack.disabled.iter().find(|(_, component)| is_registry(component)) {
-        Some((registry, _)) => format!("enable it under `stack.settings.{registry}`"),
-        None => "use a stack that has a registry".to_owned(),
-    };
     let message = format!("the images of `{}` need the cluster's registry", release.source);
     Some(problem(
         name,
         &["chart"],
         Code::Conflict,
         message,
-        &format!("{advice}, or set the value `{value}` to your own image"),
+        &format!("enable it under `stack.settings.{registry}`, or set the value `{value}` to your own image"),
     ))
 }
 

@@ -1,15 +1,15 @@
-//! Pushes container images to the registries on the masters.
+//! Manages the container images in the registries on the masters.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use castrum_config::stack::CommandKind;
+use castrum_config::stack::KubernetesComponent;
+use castrum_kube_api::images::StoredImage;
 use castrum_model::names::{Digest, NodeName};
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::{StepId, StepReason};
 use castrum_software::recipe::{repository_and_tag, split_image};
 use castrum_state::events::Events;
-use castrum_state::text::clean;
 use futures_util::future::LocalBoxFuture;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -17,10 +17,12 @@ use serde::Serialize;
 use super::Software;
 use super::images::{ImageBuilder, distinct};
 use crate::access::environment::cache;
-use crate::access::master_command::{Masters, open};
+use crate::access::kube_calls::{DeleteImage, ListImages, MissingImages, PushImage};
+use crate::access::master_command::Masters;
 use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
+use crate::project::stack_features::require_component;
 
 /// A file with an OCI archive. It may be temporary, and is kept until it is dropped.
 pub(crate) type ArchiveFile = Box<dyn AsRef<Path>>;
@@ -79,15 +81,13 @@ pub(crate) async fn push_missing(
         return Ok(());
     }
 
-    let masters = Masters::connect(context, notifier, CommandKind::MissingImages).await?;
-    let list: String = images.iter().map(|image| image.reference() + "\n").collect();
-    let missing = masters.run(CommandKind::MissingImages, |_| true, &[], || Ok(list.as_str().into())).await?;
+    let registry = Registry::connect(context, notifier).await?;
+    let references = images.iter().map(RegistryImage::reference).collect();
+    let missing = registry.masters.call(|_| true, &MissingImages(references)).await?;
 
     for image in images {
         let reference = image.reference();
-        let lacks_image = |node: &NodeName| {
-            missing.get(node).is_some_and(|list| list.lines().any(|line| line == reference))
-        };
+        let lacks_image = |node: &NodeName| missing.get(node).is_some_and(|list| list.contains(&reference));
         if !missing.keys().any(lacks_image) {
             continue;
         }
@@ -95,10 +95,10 @@ pub(crate) async fn push_missing(
         let id = StepId::PushImage { name: format!("{}:{}", image.name, image.tag) };
         events.emit(EventKind::StepStarted { id: id.clone(), reason: StepReason::ImageNotInRegistry });
         let archive = image.archive.await?;
-        let pushed = push(&masters, lacks_image, &image.name, &image.tag, (*archive).as_ref()).await?;
-        if !pushed.reference.trim_end().ends_with(&reference) {
+        let pushed = registry.push(lacks_image, &image.name, &image.tag, (*archive).as_ref()).await?;
+        if !pushed.reference.ends_with(&reference) {
             return Err(Error::other(format!("the registry stored `{reference}` as `{}`", pushed.reference))
-                .hint("check that the stack's `pushImage` command stores the manifest unchanged"));
+                .hint("check that the stack's version of crane stores a manifest unchanged"));
         }
 
         let names: Vec<_> = pushed.masters.iter().map(NodeName::as_str).collect();
@@ -107,23 +107,56 @@ pub(crate) async fn push_missing(
     Ok(())
 }
 
-/// `is_chosen` must select at least one of the masters.
-pub(crate) async fn push(
-    masters: &Masters<'_>,
-    is_chosen: impl Fn(&NodeName) -> bool,
-    name: &str,
-    tag: &str,
-    archive: &Path,
-) -> Result<PushedImage, Error> {
-    let pushed = jiff::Timestamp::now().as_millisecond().to_string();
-    let variables = [("NAME", name), ("TAG", tag), ("PUSHED", pushed.as_str())];
-    let outputs = masters.run(CommandKind::PushImage, is_chosen, &variables, || open(Some(archive))).await?;
-    let reference = outputs.values().next().expect("at least one master succeeded");
-    if outputs.values().any(|other| other != reference) {
-        return Err(Error::other("the masters computed different digests for the image")
-            .hint("run `castrum apply` so that all masters run the same versions, then push again"));
+/// The registries of the reachable masters.
+pub(crate) struct Registry<'a> {
+    masters: Masters<'a>,
+    size_mib: u64,
+}
+
+impl<'a> Registry<'a> {
+    pub(crate) async fn connect(context: &'a Context, notifier: &'a dyn Notifier) -> Result<Self, Error> {
+        let kubernetes = require_component(&context.stack, KubernetesComponent::Registry)?;
+        let masters = Masters::connect(context, notifier).await?;
+        Ok(Self { masters, size_mib: kubernetes.registry_size_mib(&context.blueprint.stack) })
     }
-    Ok(PushedImage { reference: clean(reference), masters: outputs.keys().cloned().collect() })
+
+    /// The pushes that any master has, sorted.
+    pub(crate) async fn list(&self) -> Result<Vec<StoredImage>, Error> {
+        let lists = self.masters.call(|_| true, &ListImages).await?;
+        let distinct: BTreeSet<_> = lists.into_values().flatten().collect();
+
+        let mut images = Vec::from_iter(distinct);
+        for pushes in images.chunk_by_mut(|a, b| a.name == b.name && a.tag == b.tag) {
+            pushes.iter_mut().rev().skip(1).for_each(|earlier| earlier.superseded = true);
+        }
+        Ok(images)
+    }
+
+    /// `is_chosen` must select at least one of the masters.
+    pub(crate) async fn push(
+        &self,
+        is_chosen: impl Fn(&NodeName) -> bool,
+        name: &str,
+        tag: &str,
+        archive: &Path,
+    ) -> Result<PushedImage, Error> {
+        let call =
+            PushImage { archive, name, tag, time: jiff::Timestamp::now(), registry_size_mib: self.size_mib };
+        let digests = self.masters.call(is_chosen, &call).await?;
+
+        let digest = digests.values().next().expect("at least one master succeeded");
+        if digests.values().any(|other| other != digest) {
+            return Err(Error::other("the masters computed different digests for the image")
+                .hint("run `castrum apply` so that all masters run the same versions, then push again"));
+        }
+        let reference = format!("registry.castrum.internal/{name}:{tag}@{digest}");
+        Ok(PushedImage { reference, masters: digests.into_keys().collect() })
+    }
+
+    /// Deletes `last` and the earlier pushes of its tag.
+    pub(crate) async fn delete(&self, last: &StoredImage) -> Result<(), Error> {
+        self.masters.call(|_| true, &DeleteImage(last)).await.map(drop)
+    }
 }
 
 #[derive(Debug, Serialize, JsonSchema)]

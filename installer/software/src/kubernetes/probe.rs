@@ -9,8 +9,6 @@ use super::health::NODE_LABEL;
 use super::objects::AnyObject;
 use crate::Error;
 
-/// The component of the stack that answers.
-pub const COMPONENT: &str = "pod-probe";
 const REQUEST_LABEL: &str = "castrum.internal/probe-request";
 const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/castrum-system/leases/pod-probe-request";
 const EVENTS: &str = "/api/v1/namespaces/castrum-system/events";

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use castrum_config::stack::CommandKind;
+use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::{Digest, NodeName};
 use castrum_model::restic::{FileLocation, ResticAction, ResticSnapshot};
 use castrum_model::units::bytes;
@@ -19,16 +19,16 @@ use castrum_software::kubernetes::claim_access::{
 use castrum_state::backup::{BackupStore, BackupWriter, RepositoryFile, backup_name};
 use castrum_state::clock::SystemClock;
 use castrum_state::keyring::{Keyring, KeyringFile};
-use serde::de::IgnoredAny;
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use super::{check, open_repository, supports_file_backups};
+use crate::access::kube_calls::ListImages;
 use crate::access::kubernetes::{has_software, kubernetes};
-use crate::access::master_command::{implementing_component, run_on_any_master};
+use crate::access::master_command::call_any_master;
 use crate::access::volumes::{inspect_volumes, ready_timeout, refuse_moving_volumes, stop_timeout};
 use crate::backup::restic::{Restic, UnlockedRepository};
-use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 
@@ -179,12 +179,11 @@ impl Run<'_> {
 
     /// `None` if no image was pushed.
     async fn back_up_images(&self) -> Result<Option<Backup>, Error> {
-        if implementing_component(self.context, CommandKind::ListImages).is_err() {
+        if !self.context.stack.runs(KubernetesComponent::Registry) {
             return Ok(None);
         }
         let backup = async {
-            let listed = run_on_any_master(self.context, CommandKind::ListImages, "").await?;
-            if serde_json::from_str::<Vec<IgnoredAny>>(&listed).with_class(ErrorClass::Platform)?.is_empty() {
+            if call_any_master(self.context, &ListImages).await?.is_empty() {
                 return Ok(None);
             }
             let mut draft = self

@@ -83,9 +83,7 @@ fn may_run_cloud_controllers(
     inventory: &Observed,
     record: &ClusterRecord,
 ) -> bool {
-    let has_kubernetes = context.environment().has_machines()
-        && context.stack.kubeconfig.is_some()
-        && !record.state.members().is_empty();
+    let has_kubernetes = context.has_kubernetes_api() && !record.state.members().is_empty();
     let mut providers = inventory.machine_paths().filter_map(|path| sites.provider_for(path));
     has_kubernetes && providers.any(|provider| is_cloud(provider.as_ref()))
 }

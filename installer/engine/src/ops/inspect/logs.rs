@@ -9,10 +9,11 @@ use jiff::{Span, Timestamp};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::access::master_command::run_on_masters;
+use crate::access::master_command::Masters;
 use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
+use crate::project::stack_features::implementing_component;
 
 /// Selects log lines. A line must match every filter that is set.
 #[derive(Debug, Clone, Copy, Default)]
@@ -51,6 +52,8 @@ pub async fn search_logs(
     notifier: &dyn Notifier,
     query: LogQuery<'_>,
 ) -> Result<Vec<LogLine>, Error> {
+    implementing_component(&context.stack, CommandKind::SearchLogs)?;
+
     let since = query.since.map(|text| parse_since(text, Timestamp::now())).transpose()?;
     let since = since.map(|time| time.as_second().to_string());
     let limit = query.limit.to_string();
@@ -65,7 +68,7 @@ pub async fn search_logs(
         ("LIMIT", Some(limit.as_str())),
     ];
     let variables = variables.map(|(name, value)| (name, value.unwrap_or_default()));
-    let outputs = run_on_masters(context, notifier, CommandKind::SearchLogs, &variables, None).await?;
+    let outputs = Masters::connect(context, notifier).await?.run(CommandKind::SearchLogs, &variables).await?;
     Ok(merge(outputs.values(), query.limit as usize))
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use castrum_config::stack::KubernetesComponent;
 use castrum_model::trust::node_dns;
 use castrum_state::keyring::trust::unix_seconds;
 use futures_util::future::{select_ok, try_join3};
@@ -16,6 +17,7 @@ use zeroize::Zeroizing;
 use crate::access::admin_cert::{issuing_keyring, router_endpoints};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
+use crate::project::stack_features::require_component;
 
 /// The name and the lifetime in seconds of the client certificate, which exists only in memory.
 const CERTIFICATE_USER: &str = "castrum-monitoring";
@@ -78,7 +80,9 @@ pub struct AlertStatus {
 }
 
 pub async fn cluster_usage(context: &Context) -> Result<ClusterUsage, Error> {
-    let router = AdminRouter::connect(context, &["prometheus", "node-exporter"]).await?;
+    let router =
+        AdminRouter::connect(context, &[KubernetesComponent::Prometheus, KubernetesComponent::NodeExporter])
+            .await?;
     let disk_used = format!(
         "sum by (node) (node_filesystem_size_bytes - node_filesystem_avail_bytes and {FULLEST_DISK})"
     );
@@ -94,7 +98,10 @@ pub async fn cluster_usage(context: &Context) -> Result<ClusterUsage, Error> {
 
 /// The alerts that are firing, including silenced and inhibited ones.
 pub async fn list_alerts(context: &Context) -> Result<Vec<Alert>, Error> {
-    AdminRouter::connect(context, &["alertmanager"]).await?.get("/alertmanager/api/v2/alerts", &[]).await
+    AdminRouter::connect(context, &[KubernetesComponent::Alertmanager])
+        .await?
+        .get("/alertmanager/api/v2/alerts", &[])
+        .await
 }
 
 /// A response of Prometheus: <https://prometheus.io/docs/prometheus/latest/querying/api/#expression-query-result-formats>.
@@ -124,14 +131,10 @@ struct AdminRouter {
 
 impl AdminRouter {
     /// Fails if the cluster does not run all of `components`.
-    async fn connect(context: &Context, components: &[&str]) -> Result<Self, Error> {
+    async fn connect(context: &Context, components: &[KubernetesComponent]) -> Result<Self, Error> {
         context.require_machines("have no metrics and no alerts")?;
-        let runs = |wanted: &str| context.stack.components.keys().any(|name| name.as_str() == wanted);
-        if let Some(missing) = components.iter().find(|name| !runs(name)) {
-            let stack = &context.stack.name;
-            return Err(Error::usage(format!(
-                "this needs `{missing}`, which is disabled or not part of the stack `{stack}`"
-            )));
+        for component in components {
+            require_component(&context.stack, *component)?;
         }
 
         let record = context.existing_record()?;

@@ -88,7 +88,7 @@ pub async fn write_support_bundle(
     if let Err(error) = collector.nodes().await {
         collector.add("nodes", Err(error));
     }
-    if context.stack.kubeconfig.is_some()
+    if context.stack.kubernetes().is_some()
         && let Err(error) = collector.kubernetes().await
     {
         notifier.note("warning: without the API, the values of Secrets are not recognized if a component has logged them\n");
@@ -144,7 +144,7 @@ impl Collector<'_> {
         }
 
         if !unreachable.is_empty() {
-            match Masters::connect(context, self.notifier, CommandKind::SearchLogs).await {
+            match Masters::connect(context, self.notifier).await {
                 Ok(masters) => {
                     for node in unreachable {
                         self.add(
@@ -195,7 +195,7 @@ async fn collected_logs(context: &Context, masters: &Masters<'_>, node: &NodeNam
     let mut variables = vec![("NODE", node.as_str()), ("LIMIT", COLLECTED_LINES)];
     variables
         .extend(["COMPONENT", "NAMESPACE", "POD", "SINCE", "GREP", "HIDE_OWN_ACCESS"].map(|name| (name, "")));
-    let outputs = masters.run(CommandKind::SearchLogs, |_| true, &variables, || Ok(().into())).await?;
+    let outputs = masters.run(CommandKind::SearchLogs, &variables).await?;
 
     let is_platform =
         |source: &str| matches!(source, "agent" | "kernel") || context.stack.components.contains_key(source);

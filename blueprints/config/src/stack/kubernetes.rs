@@ -1,0 +1,170 @@
+//! The parts of the Kubernetes stack that the CLI relies on. Other code names its components only through this module.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use castrum_model::names::ComponentName;
+use serde::Deserialize as _;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use super::Stack;
+use crate::blueprint::StackConfig;
+
+/// A component of the Kubernetes stack that the CLI calls or configures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KubernetesComponent {
+    AdminRouter,
+    Alertmanager,
+    CastrumKube,
+    Crane,
+    Keepalived,
+    Kubectl,
+    NodeExporter,
+    PodProbe,
+    Prometheus,
+    Rbac,
+    Registry,
+    RegistryMirror,
+    Security,
+    VolumeProvisioner,
+}
+
+impl KubernetesComponent {
+    const ALL: [Self; 14] = [
+        Self::AdminRouter,
+        Self::Alertmanager,
+        Self::CastrumKube,
+        Self::Crane,
+        Self::Keepalived,
+        Self::Kubectl,
+        Self::NodeExporter,
+        Self::PodProbe,
+        Self::Prometheus,
+        Self::Rbac,
+        Self::Registry,
+        Self::RegistryMirror,
+        Self::Security,
+        Self::VolumeProvisioner,
+    ];
+
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::AdminRouter => "admin-router",
+            Self::Alertmanager => "alertmanager",
+            Self::CastrumKube => "castrum-kube",
+            Self::Crane => "crane",
+            Self::Keepalived => "keepalived",
+            Self::Kubectl => "kubectl",
+            Self::NodeExporter => "node-exporter",
+            Self::PodProbe => "pod-probe",
+            Self::Prometheus => "prometheus",
+            Self::Rbac => "rbac",
+            Self::Registry => "registry",
+            Self::RegistryMirror => "registry-mirror",
+            Self::Security => "security",
+            Self::VolumeProvisioner => "volume-provisioner",
+        }
+    }
+
+    pub fn name(self) -> ComponentName {
+        self.as_str().parse().expect("a valid name")
+    }
+}
+
+impl fmt::Display for KubernetesComponent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// A stack that declares every [`KubernetesComponent`]. A blueprint may disable some of them.
+#[derive(Debug, Clone, Copy)]
+pub struct KubernetesStack<'a>(&'a Stack);
+
+impl Stack {
+    /// `None` for a custom stack, which has no Kubernetes API, releases, images or volumes.
+    pub fn kubernetes(&self) -> Option<KubernetesStack<'_>> {
+        self.kubernetes.then_some(KubernetesStack(self))
+    }
+
+    /// Whether this is a Kubernetes stack in which `component` is enabled.
+    pub fn runs(&self, component: KubernetesComponent) -> bool {
+        self.kubernetes && self.components.contains_key(component.as_str())
+    }
+}
+
+impl KubernetesStack<'_> {
+    /// The port of the API on masters.
+    pub const API_PORT: u16 = 6443;
+    /// The authority of the API's certificate and of user certificates.
+    pub const API_AUTHORITY: &'static str = "api";
+    /// A DNS name in the API's certificate. Clients verify this name instead of the address.
+    pub const API_SERVER_NAME: &'static str = "kubernetes";
+    pub const ADMIN_GROUP: &'static str = "castrum:admins";
+
+    /// The address of the API that moves between the masters, if the blueprint sets one.
+    pub fn virtual_address(self, config: &StackConfig) -> Option<String> {
+        let address: String = self.setting(config, KubernetesComponent::Keepalived, "address")?;
+        (!address.is_empty()).then_some(address)
+    }
+
+    /// `None` if the blueprint does not declare `user`.
+    pub fn groups_of(self, config: &StackConfig, user: &str) -> Option<BTreeSet<String>> {
+        let users: Value = self.setting(config, KubernetesComponent::Rbac, "users")?;
+        Some(BTreeSet::deserialize(&users.get(user)?["groups"]).unwrap_or_default())
+    }
+
+    /// The disk space for images on each master.
+    pub fn registry_size_mib(self, config: &StackConfig) -> u64 {
+        self.setting(config, KubernetesComponent::Registry, "maxSizeMiB").unwrap_or_default()
+    }
+
+    /// The registries whose images the nodes look for on the masters.
+    pub fn bundled_registries(self, config: &StackConfig) -> BTreeSet<String> {
+        self.setting(config, KubernetesComponent::RegistryMirror, "bundledRegistries").unwrap_or_default()
+    }
+
+    /// `None` if the admin router is disabled.
+    pub fn admin_router_port(self) -> Option<u16> {
+        let router = self.0.components.get(KubernetesComponent::AdminRouter.as_str())?;
+        Some(router.ports.first()?.number)
+    }
+
+    fn setting<T: DeserializeOwned>(
+        self,
+        config: &StackConfig,
+        component: KubernetesComponent,
+        name: &str,
+    ) -> Option<T> {
+        let value = self.0.settings(component.as_str(), config).remove(name)?;
+        serde_json::from_value(value).ok()
+    }
+
+    pub(super) fn check(self, findings: &mut Vec<String>) {
+        for component in KubernetesComponent::ALL {
+            if self.0.declared_component(component.as_str()).is_none() {
+                findings.push(format!(
+                    "stack.yaml: `kubernetes` needs the component `{component}`; copy it from the built-in stack"
+                ));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::stacks;
+
+    #[test]
+    fn component_of_a_custom_stack_is_not_mistaken_for_one_of_kubernetes() {
+        let mut files = stacks::example();
+        files.insert("registry/component.yaml".to_owned(), files["web/component.yaml"].clone());
+        assert!(!Stack::read(&files).unwrap().runs(KubernetesComponent::Registry));
+
+        files.get_mut("stack.yaml").unwrap().push_str("kubernetes: true\n");
+        let error = Stack::read(&files).unwrap_err().to_string();
+        assert!(error.contains("needs the component `kubectl`"), "{error}");
+    }
+}

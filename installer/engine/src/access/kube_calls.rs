@@ -1,0 +1,148 @@
+//! The calls to `castrum-kube` and the registry on a master. They use SSH, because they need the master's files and keys.
+//!
+//! A plan makes some of them before the masters are upgraded, so each must also work with the previous release.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use castrum_config::stack::KubernetesComponent;
+use castrum_kube_api::images::StoredImage;
+use castrum_model::manifest::ACTIVE_DIR;
+use castrum_model::secrets::SECRETS_DIR;
+use castrum_model::volumes::{StorageQuery, StorageReport};
+use castrum_state::text::clean;
+use castrum_transport::{Stdin, command_line};
+use serde::de::DeserializeOwned;
+
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::script::ScriptRunner;
+
+const REGISTRY_SCRIPT: &str = include_str!("kube_calls/registry.sh");
+
+/// A request that a component of the Kubernetes stack answers.
+pub(crate) trait KubeCall {
+    type Response;
+    const COMPONENT: KubernetesComponent;
+
+    async fn send(&self, master: &ScriptRunner<'_>) -> Result<Self::Response, Error>;
+}
+
+impl KubeCall for StorageQuery {
+    type Response = StorageReport;
+    const COMPONENT: KubernetesComponent = KubernetesComponent::VolumeProvisioner;
+
+    async fn send(&self, master: &ScriptRunner<'_>) -> Result<StorageReport, Error> {
+        let directory = format!("{ACTIVE_DIR}/{}", Self::COMPONENT);
+        let kubeconfig = format!("{directory}/config/kubeconfig");
+        let command = command_line(&[
+            castrum_kube(),
+            "inspect-volumes".to_owned(),
+            format!("--ca={directory}/{SECRETS_DIR}/volumes-ca.crt"),
+            format!("--identity={directory}/{SECRETS_DIR}/inspector.pem"),
+        ])
+        .with_class(ErrorClass::Other)?;
+
+        let query = serde_json::to_string(self).with_class(ErrorClass::Other)?;
+        parse(&master.run("inspect", &command, &[("KUBECONFIG", &kubeconfig)], query.as_str().into()).await?)
+    }
+}
+
+/// Lists all pushes.
+pub(crate) struct ListImages;
+
+impl KubeCall for ListImages {
+    type Response = Vec<StoredImage>;
+    const COMPONENT: KubernetesComponent = KubernetesComponent::Registry;
+
+    async fn send(&self, master: &ScriptRunner<'_>) -> Result<Vec<StoredImage>, Error> {
+        parse(&registry(master, "list", &[], ().into()).await?)
+    }
+}
+
+/// Selects the references, each `NAME:TAG@sha256:DIGEST`, whose tag is missing or has another digest.
+pub(crate) struct MissingImages(pub(crate) Vec<String>);
+
+impl KubeCall for MissingImages {
+    type Response = BTreeSet<String>;
+    const COMPONENT: KubernetesComponent = KubernetesComponent::Registry;
+
+    async fn send(&self, master: &ScriptRunner<'_>) -> Result<BTreeSet<String>, Error> {
+        let lines: String = self.0.iter().flat_map(|reference| [reference.as_str(), "\n"]).collect();
+        let missing = registry(master, "missing", &[], lines.as_str().into()).await?;
+        Ok(missing.lines().map(str::to_owned).collect())
+    }
+}
+
+/// Stores an image, and returns its digest as `sha256:DIGEST`.
+pub(crate) struct PushImage<'a> {
+    /// The output of `docker save`, or an OCI archive.
+    pub(crate) archive: &'a Path,
+    pub(crate) name: &'a str,
+    pub(crate) tag: &'a str,
+    /// Identifies the push on all masters.
+    pub(crate) time: jiff::Timestamp,
+    pub(crate) registry_size_mib: u64,
+}
+
+impl KubeCall for PushImage<'_> {
+    type Response = String;
+    const COMPONENT: KubernetesComponent = KubernetesComponent::Registry;
+
+    async fn send(&self, master: &ScriptRunner<'_>) -> Result<String, Error> {
+        let failed = |error| Error::other(format!("failed to open `{}`: {error}", self.archive.display()));
+        let archive = tokio::fs::File::open(self.archive).await.map_err(failed)?;
+
+        let variables = [
+            ("NAME", self.name),
+            ("TAG", self.tag),
+            ("PUSHED", &self.time.as_millisecond().to_string()),
+            ("MAX_SIZE_MIB", &self.registry_size_mib.to_string()),
+            ("CRANE", &program(KubernetesComponent::Crane, "bin/crane")),
+        ];
+        let digest = registry(master, "push", &variables, Stdin::reader(archive)).await?;
+        Ok(clean(digest.trim()))
+    }
+}
+
+/// Deletes a push and the earlier pushes of its tag, and frees their space.
+pub(crate) struct DeleteImage<'a>(pub(crate) &'a StoredImage);
+
+impl KubeCall for DeleteImage<'_> {
+    type Response = ();
+    const COMPONENT: KubernetesComponent = KubernetesComponent::Registry;
+
+    async fn send(&self, master: &ScriptRunner<'_>) -> Result<(), Error> {
+        let StoredImage { name, tag, pushed, .. } = self.0;
+        let variables = [("NAME", name.as_str()), ("TAG", tag), ("PUSHED", &pushed.to_string())];
+        registry(master, "delete", &variables, ().into()).await.map(drop)
+    }
+}
+
+async fn registry(
+    master: &ScriptRunner<'_>,
+    operation: &'static str,
+    arguments: &[(&str, &str)],
+    input: Stdin,
+) -> Result<String, Error> {
+    let common = [
+        ("OPERATION", operation),
+        ("CASTRUM_KUBE", &castrum_kube()),
+        ("REGISTRY", &program(KubernetesComponent::Registry, "usr/bin/docker-registry")),
+    ];
+    Ok(master.run(operation, REGISTRY_SCRIPT, &[&common, arguments].concat(), input).await?)
+}
+
+fn castrum_kube() -> String {
+    program(KubernetesComponent::CastrumKube, "bin/castrum-kube")
+}
+
+fn program(component: KubernetesComponent, path: &str) -> String {
+    format!("{ACTIVE_DIR}/{component}/store/{path}")
+}
+
+fn parse<T: DeserializeOwned>(response: &str) -> Result<T, Error> {
+    serde_json::from_str(response).map_err(|error| {
+        Error::new(ErrorClass::Platform, format!("cannot read the response of castrum-kube: {error}"))
+            .hint("run `castrum apply`, so that the masters run this version of Castrum")
+    })
+}
