@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use castrum_config::render::RenderError;
-use castrum_model::manifest::Manifest;
+use castrum_model::manifest::{ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, Digest, GroupName, NodeName, Timestamp};
 use castrum_model::status::NodeStatus;
 
@@ -124,8 +124,11 @@ impl DeployedVersions {
                 deployment.up_to_date += 1;
                 continue;
             }
-            let reads_keys = target.is_some_and(|(target, _)| target.credentials.is_some());
-            deployment.rekeyed += usize::from(keys_change && reads_keys);
+            let is_rekeyed = target.is_some_and(|(target, _)| {
+                (keys_change && target.credentials.is_some())
+                    || only_restart_rule_differs(manifest, target, &current.applied)
+            });
+            deployment.rekeyed += usize::from(is_rekeyed);
             deployment.differing.entry(group.clone()).or_default().insert(name.clone());
         }
     }
@@ -140,4 +143,11 @@ fn changes_running_component(manifest: &Manifest, status: &NodeStatus) -> bool {
     let mut current = status.components.iter();
     current
         .any(|(name, current)| manifest.component(name).is_none_or(|target| target.digest != current.applied))
+}
+
+/// Whether the node runs `target` with the opposite `restartOn.nodeCertificate`. After a renewal, that change restarts it.
+fn only_restart_rule_differs(manifest: &Manifest, target: &ComponentManifest, applied: &Digest) -> bool {
+    let (Some(keys), None) = (&manifest.credentials, &target.secrets) else { return false };
+    let credentials = target.credentials.is_none().then(|| keys.component_digest());
+    ComponentManifest { credentials, ..target.clone() }.with_digest().digest == *applied
 }
