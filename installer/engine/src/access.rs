@@ -3,6 +3,7 @@
 pub(crate) mod admin_cert;
 pub(crate) mod bastions;
 pub(crate) mod boot;
+mod context;
 pub(crate) mod diagnose;
 pub(crate) mod environment;
 pub(crate) mod health;

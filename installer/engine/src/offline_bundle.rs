@@ -13,7 +13,7 @@ use std::io::{self, BufReader, Seek as _};
 use std::path::Path;
 
 use castrum_artifacts::{Cache, digest_of};
-use castrum_config::blueprint::Site;
+use castrum_config::blueprint::{Blueprint, Site};
 use castrum_image::{ImageCache, Recipe, Target};
 use castrum_model::names::{Digest, SiteName};
 use castrum_model::os::Architecture;
@@ -136,7 +136,7 @@ impl OfflineBundle {
         context.require_machines("download nothing, so they have no bundle")?;
         let mut input = open(path)?;
         let (mut index, signer) = file::read_index(&mut input).map_err(unreadable(path))?;
-        check_signer(context, &signer)?;
+        check_signer(&context.blueprint, &signer)?;
         let first_blob = input.stream_position().map_err(unreadable(path))?;
         file::read_blobs(&mut input, &index, |_, content| Ok(digest_of(content)?.0))
             .map_err(unreadable(path))?;
@@ -179,8 +179,8 @@ impl OfflineBundle {
     }
 
     /// Adds the node image to the cache of the `local` provider.
-    pub(crate) fn import_node_image(&self, context: &Context) -> Result<(), Error> {
-        if let (Some(recipe), Some(image)) = (node_image_recipe(context)?, &self.index.node_image) {
+    pub(crate) fn import_node_image(&self, blueprint: &Blueprint) -> Result<(), Error> {
+        if let (Some(recipe), Some(image)) = (node_image_recipe(blueprint)?, &self.index.node_image) {
             ImageCache::default().unpack(&recipe, &cache()?.blob_path(&image.archive))?;
         }
         Ok(())
@@ -216,6 +216,7 @@ fn import(input: &mut BufReader<File>, index: &BundleIndex, cache: &Cache) -> io
 
 /// Fails unless the bundle has the blueprint's stack, node image and remote charts. Drops the pins that it does not use.
 fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> {
+    let platform = context.platform();
     let has_helm = context.stack.kubernetes().is_none() || index.helm == Some(helm::package().sha256);
     if index.castrum_version != CASTRUM_VERSION || !has_helm {
         return Err(Error::refused(format!(
@@ -227,20 +228,20 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
 
     let mut pins = context.record_or_new()?.pins;
     pins.stack = Some(index.stack.clone());
-    let version = context.stack_version(&pins)?;
+    let version = platform.stack_version(&pins)?;
     if index.stack.name != context.stack.name || index.stack.version != version {
         return Err(not_covered(&format!("version {version} of the stack `{}`", context.stack.name)));
     }
     index.stack.digest = context.stack.digest.clone();
 
-    let sources = context.bundle_sources(&pins)?;
+    let sources = platform.bundle_sources(&pins)?;
     index.components.retain(|name, _| sources.contains_key(name));
     for (name, spec) in &sources {
         if index.components.get(name).is_none_or(|locked| locked.source != Some(spec.digest())) {
             return Err(not_covered(&format!("the component `{name}`")));
         }
     }
-    for (architecture, sources) in context.variant_sources(&pins)? {
+    for (architecture, sources) in platform.variant_sources(&pins)? {
         if let Some(name) =
             sources.keys().find(|name| !index.components[*name].variants.contains_key(&architecture))
         {
@@ -249,10 +250,10 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
     }
 
     let bundled_recipe = index.node_image.as_ref().map(|image| &image.recipe);
-    if node_image_recipe(context)?.is_some_and(|recipe| bundled_recipe != Some(&recipe.digest())) {
+    if node_image_recipe(&context.blueprint)?.is_some_and(|recipe| bundled_recipe != Some(&recipe.digest())) {
         return Err(not_covered("the node image of the provider `local`"));
     }
-    if let Some(error) = sites_without_image(context).next() {
+    if let Some(error) = sites_without_image(&context.blueprint).next() {
         return Err(error);
     }
 
@@ -301,10 +302,10 @@ fn merge_pins(pins: &mut Pins, index: &BundleIndex) -> Vec<String> {
     changed
 }
 
-fn check_signer(context: &Context, key: &PublicKey) -> Result<(), Error> {
+fn check_signer(blueprint: &Blueprint, key: &PublicKey) -> Result<(), Error> {
     let is_key =
         |line: &String| PublicKey::from_openssh(line).is_ok_and(|listed| listed.key_data() == key.key_data());
-    if context.blueprint.bundle.signers.iter().any(is_key) {
+    if blueprint.bundle.signers.iter().any(is_key) {
         return Ok(());
     }
     Err(Error::refused(format!(
@@ -322,8 +323,7 @@ fn without_comment(key: &PublicKey) -> String {
 }
 
 /// The recipe of the image of `local` nodes, if the blueprint has any. Fails if they need several images.
-fn node_image_recipe(context: &Context) -> Result<Option<Recipe>, Error> {
-    let blueprint = &context.blueprint;
+fn node_image_recipe(blueprint: &Blueprint) -> Result<Option<Recipe>, Error> {
     let local = blueprint.groups.values().filter(|group| blueprint.sites[&group.site].provider == "local");
     let mut releases = local.map(|group| blueprint.image_of(group).release);
     let Some(release) = releases.next() else { return Ok(None) };
@@ -336,8 +336,7 @@ fn node_image_recipe(context: &Context) -> Result<Option<Recipe>, Error> {
 }
 
 /// An error for each site that would build or download a disk image, which a bundle does not hold.
-fn sites_without_image(context: &Context) -> impl Iterator<Item = Error> {
-    let blueprint = &context.blueprint;
+fn sites_without_image(blueprint: &Blueprint) -> impl Iterator<Item = Error> {
     let has_files = move |name: &SiteName| {
         let mut groups = blueprint.groups.values().filter(|group| group.site == *name);
         groups.all(|group| blueprint.image_of(group).source.is_some_and(|image| image.path().is_some()))

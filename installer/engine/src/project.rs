@@ -4,6 +4,7 @@ pub(crate) mod add_ons;
 pub(crate) mod blueprint_edit;
 pub(crate) mod context;
 pub(crate) mod host_files;
+pub(crate) mod platform;
 pub(crate) mod problems;
 pub(crate) mod providers;
 pub(crate) mod settings_schema;

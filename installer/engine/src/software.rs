@@ -109,7 +109,7 @@ impl Software {
         let deployment = |(name, chart): (&ReleaseName, &Arc<Chart>)| {
             let mut release = context.blueprint.software[name].clone();
             if let Some(site) = &release.site {
-                let version = context.stack_version(&context.record_or_new()?.pins)?;
+                let version = context.platform().stack_version(&context.record_or_new()?.pins)?;
                 let variables = Variables {
                     site: sites.0[site].capabilities().variables,
                     image_tag: context
@@ -201,7 +201,7 @@ async fn plan_for_new_cluster(
     }
     let Some(cache) = context.environment().artifact_cache()? else { return Ok(plan) };
     let program = helm::program(&cache, &context.blueprint.stack).await?;
-    let version = &context.stack_version(&context.record_or_new()?.pins)?;
+    let version = &context.platform().stack_version(&context.record_or_new()?.pins)?;
 
     let reviews = stream::iter(&plan.changes)
         .map(|change| review_without_cluster(&program, version, change, &deployments[&change.name]));

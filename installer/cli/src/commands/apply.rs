@@ -149,7 +149,7 @@ pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8
         let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };
         note(&finish_text(&finish, &opts));
         note(&diagnosis_text(diagnoses, &opts));
-        note(&context.emulation_note(&record.pins).unwrap_or_default());
+        note(&context.platform().emulation_note(&record.pins).unwrap_or_default());
     } else {
         note(&failures_text(errors, &opts));
         for failure in errors {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_engine::ops::{self, Context, Error, ErrorClass, Inspection, Watcher};
 use castrum_model::names::NodeName;
 use castrum_planner::health::ClusterHealth;
@@ -34,7 +35,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     inspection.observe_api(&context).await;
 
     let cluster = view(&context, &inspection);
-    note(&context.version_notes(cluster.record));
+    note(&context.platform().version_notes(cluster.record));
     note(&inspection.warnings(&context).await);
 
     let only: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
@@ -106,7 +107,7 @@ pub async fn get(kind: ListKind, args: &args::NodeFilter, global: &Global) -> Re
     let filter = Filter { role, group, site };
     let context = load_quietly(global)?;
     let record = context.record()?;
-    check_filter(&filter, &context, record.as_ref())?;
+    check_filter(&filter, &context.blueprint, record.as_ref())?;
     let mut inspection = ops::inspect(&context, &Terminal::new(global), record).await?;
     ops::warn_about_state(&context, &Terminal::new(global), &inspection.preview)?;
     let now = inspection.preview.clock.now();
@@ -122,8 +123,7 @@ pub async fn get(kind: ListKind, args: &args::NodeFilter, global: &Global) -> Re
 }
 
 /// Rejects a group that the blueprint lacks, or a site that both the blueprint and the lock file lack.
-fn check_filter(filter: &Filter, context: &Context, record: Option<&ClusterRecord>) -> Result<(), Error> {
-    let blueprint = &context.blueprint;
+fn check_filter(filter: &Filter, blueprint: &Blueprint, record: Option<&ClusterRecord>) -> Result<(), Error> {
     let unknown =
         |kind, name| Err(undeclared(kind, name).hint(format!("use a name from `{kind}s` in the blueprint")));
     if let Some(group) = filter.group.as_ref().filter(|group| !blueprint.groups.contains_key(*group)) {

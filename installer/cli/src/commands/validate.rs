@@ -30,7 +30,7 @@ pub fn run(global: &Global) -> Result<u8, Error> {
 
 fn validated(global: &Global) -> Result<Context, Error> {
     let mut context = Context::validate(&global.file, &global.inputs)?;
-    ops::runtime_for_provider(None)?.block_on(context.validate_remote_charts())?;
+    ops::runtime_for_provider(None)?.block_on(ops::validate_remote_charts(&mut context))?;
     Ok(context)
 }
 

@@ -1,7 +1,9 @@
 //! The bastions of a cluster's sites. All connections of one command share one SSH session to each.
 
+use std::path::Path;
 use std::sync::Arc;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_model::names::SiteName;
 use castrum_planner::lock::ClusterRecord;
 use castrum_provider::{Failure, FailureClass};
@@ -11,23 +13,17 @@ use castrum_transport::Bastion;
 
 use crate::fleet::Bastions;
 use crate::notifier::Notifier;
-use crate::project::context::Context;
 
-impl Context {
-    /// The bastions of the declared sites, and of the former sites in `record`. Connects to none of them.
-    pub(crate) fn bastions(&self, record: &ClusterRecord) -> &Bastions {
-        self.bastions.get_or_init(|| {
-            let declared = self.blueprint.sites.iter().map(|(name, site)| (name, &site.bastion));
-            let former = record.pins.former_sites(&self.blueprint).map(|(name, site)| (name, &site.bastion));
-            let bastions = declared.chain(former).filter_map(|(site, host)| {
-                let host = host.as_ref()?;
-                let route = SshOptions::from_environment(self.base_dir.clone())
-                    .and_then(|options| options.route(host));
-                Some((site.clone(), Arc::new(Bastion::new(host.address.clone(), route))))
-            });
-            bastions.collect()
-        })
-    }
+/// The bastions of the declared sites, and of the former sites in `record`. Connects to none of them.
+pub(super) fn site_bastions(blueprint: &Blueprint, base_dir: &Path, record: &ClusterRecord) -> Bastions {
+    let declared = blueprint.sites.iter().map(|(name, site)| (name, &site.bastion));
+    let former = record.pins.former_sites(blueprint).map(|(name, site)| (name, &site.bastion));
+    let bastions = declared.chain(former).filter_map(|(site, host)| {
+        let host = host.as_ref()?;
+        let route = SshOptions::from_environment(base_dir.to_owned()).and_then(|options| options.route(host));
+        Some((site.clone(), Arc::new(Bastion::new(host.address.clone(), route))))
+    });
+    bastions.collect()
 }
 
 /// Logs in to the site's bastion, if it has one. Returns the failure, which always has a hint.

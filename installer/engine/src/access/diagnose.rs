@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_model::names::{NodeName, Role, Timestamp};
 use castrum_model::network::AGENT_PORT;
 use castrum_model::resource::PowerState;
@@ -148,7 +149,7 @@ pub async fn diagnose_nodes(
             keys.nodes.get(&suspect.endpoint.peer.name).is_some_and(|certificate| certificate.expires <= now);
         match output {
             Ok(facts) => found.extend(suspect.interpret(&facts, is_expired, castrum_provider::now())),
-            Err(failure) => found.push(suspect.ssh_failure(context, failure)),
+            Err(failure) => found.push(suspect.ssh_failure(&context.blueprint, failure)),
         }
     }
 
@@ -210,14 +211,13 @@ async fn probe(fleet: &RealFleet, endpoint: &NodeEndpoint) -> Result<String, Fai
 }
 
 impl Suspect {
-    fn ssh_failure(&self, context: &Context, failure: Failure) -> Diagnosis {
+    fn ssh_failure(&self, blueprint: &Blueprint, failure: Failure) -> Diagnosis {
         let mut hint = failure.hint.unwrap_or_else(|| "check the machine on its console".to_owned());
         if self.endpoint.existing.is_some() && failure.class == FailureClass::Transient {
             hint.push_str("; if the host has a new IP address, edit its `address` in the blueprint and run `castrum apply`");
         }
         let site = &self.endpoint.site;
-        let has_firewall =
-            context.blueprint.sites.get(site).is_some_and(|site| site.settings.contains_key("admin"));
+        let has_firewall = blueprint.sites.get(site).is_some_and(|site| site.settings.contains_key("admin"));
         if has_firewall && failure.class == FailureClass::Transient {
             hint = format!(
                 "{hint}; `sites.{site}.settings.admin` must have the address from which the cloud sees you connect"

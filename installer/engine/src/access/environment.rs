@@ -28,7 +28,7 @@ use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
 use crate::pin::{
     changed_archives, local_agent, pin, pin_programs, require_builds, resolve_newest, unpinned,
 };
-use crate::project::context::{Context, record_with_placeholders};
+use crate::project::context::Context;
 use crate::project::providers::{SIM, ssh_options};
 use crate::project::variables::composed_document;
 use crate::reconcile::{Noop, Sites};
@@ -102,28 +102,12 @@ fn select<'a>(providers: impl IntoIterator<Item = &'a str>) -> &'static dyn Envi
     if providers.into_iter().all(|provider| Real.supports(provider)) { &Real } else { &Simulated }
 }
 
-fn providers(blueprint: &Blueprint) -> impl Iterator<Item = &str> {
-    blueprint.sites.values().map(|site| site.provider.as_str())
+pub(super) fn environment_of(blueprint: &Blueprint) -> &'static dyn Environment {
+    select(providers(blueprint))
 }
 
-impl Context {
-    pub(crate) fn environment(&self) -> &'static dyn Environment {
-        select(providers(&self.blueprint))
-    }
-
-    /// Whether the stack is Kubernetes, and the nodes are not simulated.
-    pub(crate) fn has_kubernetes_api(&self) -> bool {
-        self.stack.kubernetes().is_some() && self.environment().has_machines()
-    }
-
-    /// Fails if the nodes have no machines. `limitation` completes the sentence "simulated nodes ...".
-    pub(crate) fn require_machines(&self, limitation: &str) -> Result<(), Error> {
-        if self.environment().has_machines() {
-            return Ok(());
-        }
-        Err(Error::usage(format!("simulated nodes {limitation}"))
-            .hint("use a site with another provider than `sim`"))
-    }
+fn providers(blueprint: &Blueprint) -> impl Iterator<Item = &str> {
+    blueprint.sites.values().map(|site| site.provider.as_str())
 }
 
 /// Builds the Tokio runtime for the blueprint at `path`. It uses virtual time if a site is simulated.
@@ -229,8 +213,8 @@ pub(crate) fn record_with_local_programs(context: &Context) -> Result<Option<Clu
         }
         Ok::<_, Error>(())
     };
-    use_local(context.bundle_sources(&record.pins).unwrap_or_default(), &mut record.pins)?;
-    for (architecture, sources) in context.variant_sources(&record.pins).unwrap_or_default() {
+    use_local(context.platform().bundle_sources(&record.pins).unwrap_or_default(), &mut record.pins)?;
+    for (architecture, sources) in context.platform().variant_sources(&record.pins).unwrap_or_default() {
         let mut variants = record.pins.variants(architecture);
         use_local(sources, &mut variants)?;
         record.pins.set_variants(variants);
@@ -240,16 +224,17 @@ pub(crate) fn record_with_local_programs(context: &Context) -> Result<Option<Clu
 
 /// Fails as [`pin_artifacts`] would if a program does not exist for the architecture of some nodes.
 pub(crate) async fn check_other_architectures(context: &Context, pins: &Pins) -> Result<(), Error> {
+    let platform = context.platform();
     if !context.environment().has_machines() {
         return Ok(());
     }
     let of_masters = context.blueprint.master_architecture();
     if !of_masters.is_default() {
-        require_builds(&context.bundle_sources(pins)?, of_masters)?;
+        require_builds(&platform.bundle_sources(pins)?, of_masters)?;
     }
-    for (architecture, sources) in context.variant_sources(pins)? {
+    for (architecture, sources) in platform.variant_sources(pins)? {
         require_builds(&sources, architecture)?;
-        pin_upstream_variants(context, pins, &sources, &mut pins.variants(architecture)).await?;
+        pin_upstream_variants(platform, pins, &sources, &mut pins.variants(architecture)).await?;
     }
     Ok(())
 }
@@ -261,11 +246,12 @@ pub(crate) async fn pin_artifacts(
     unneeded: &BTreeSet<Digest>,
     events: &Events,
 ) -> Result<(), Error> {
+    let platform = context.platform();
     record.pins.select_architectures(&context.blueprint);
-    let previous = context.pinned_version(&record.pins).map(str::to_owned);
-    let mut changed = resolve_for_apply(context, &mut record.pins).await?;
-    let previous = previous.filter(|previous| context.pinned_version(&record.pins) != Some(previous));
-    let sources = context.bundle_sources(&record.pins)?;
+    let previous = platform.pinned_version(&record.pins).map(str::to_owned);
+    let mut changed = resolve_for_apply(platform, &mut record.pins).await?;
+    let previous = previous.filter(|previous| platform.pinned_version(&record.pins) != Some(previous));
+    let sources = platform.bundle_sources(&record.pins)?;
     changed.extend(changed_archives(&sources, &record.pins));
     if previous.is_some() && !upgrade_pins(&mut record.pins, changed.clone()).is_empty() {
         record.pins.previous_version = previous;
@@ -273,16 +259,16 @@ pub(crate) async fn pin_artifacts(
     record.pins.components.extend(changed);
     let Some(cache) = context.environment().artifact_cache()? else {
         let images = record.pins.images.clone();
-        *record = record_with_placeholders(context, Some(record.clone()));
+        *record = platform.record_with_placeholders(Some(record.clone()));
         record.pins.images = images;
         return Ok(());
     };
     let mirror = context.blueprint.stack.debian_mirror.as_deref();
     pin(&sources, &mut record.pins, unneeded, mirror, &cache, events).await?;
 
-    for (architecture, mut sources) in context.variant_sources(&record.pins)? {
+    for (architecture, mut sources) in platform.variant_sources(&record.pins)? {
         let mut variants = record.pins.variants(architecture);
-        Box::pin(pin_upstream_variants(context, &record.pins, &sources, &mut variants)).await?;
+        Box::pin(pin_upstream_variants(platform, &record.pins, &sources, &mut variants)).await?;
         for (name, spec) in &mut sources {
             spec.release.clone_from(&record.pins.components[name].release);
         }

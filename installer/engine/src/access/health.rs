@@ -46,7 +46,7 @@ pub(crate) async fn observe_api(
         let nodes = nodes(&cluster.api).await?;
         let releases =
             if has_software(&context.existing_record()?) { cluster.observe().await? } else { Vec::new() };
-        let mut releases = release_infos(context, releases);
+        let mut releases = release_infos(&context.blueprint, releases);
         resolve_urls(&mut releases, desired, observed);
         Ok::<_, Error>(ObservedApi::Answered { nodes, releases })
     };

@@ -9,6 +9,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use castrum_artifacts::{OperatorPlatform, Tool, artifact_specs};
+use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::{KubernetesComponent, KubernetesStack};
 use castrum_model::names::Role;
 use castrum_model::resource::ResourceSpec;
@@ -17,6 +18,7 @@ use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_software::kubernetes::api::Api;
 use castrum_state::keyring::trust::unix_seconds;
+use castrum_state::store::Project;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use ring::rand::SystemRandom;
@@ -109,7 +111,10 @@ pub async fn issue_kubeconfig(
         let probe = Probe { ca: &ca, identity: &identity, server_name: KubernetesStack::API_SERVER_NAME };
         let (address, is_reachable) =
             Box::pin(find_server(context, &record, &probe, options.reuse_server)).await?;
-        (format!("https://{address}"), (!is_reachable).then(|| unreachable_error(context, &address)))
+        (
+            format!("https://{address}"),
+            (!is_reachable).then(|| unreachable_error(&context.blueprint, &address)),
+        )
     };
 
     // The values are JSON strings, which are valid YAML whatever they contain.
@@ -177,8 +182,8 @@ pub fn save_kubeconfig(
 }
 
 /// Deletes the kubeconfig files that Castrum wrote to the work directory, and the API's last address.
-pub(crate) fn remove_kubeconfigs(context: &Context, record: &ClusterRecord) -> std::io::Result<()> {
-    for entry in fs::read_dir(context.project.work_dir())? {
+pub(crate) fn remove_kubeconfigs(project: &Project, record: &ClusterRecord) -> std::io::Result<()> {
+    for entry in fs::read_dir(project.work_dir())? {
         let entry = entry?;
         let is_kubeconfig = entry.file_name().to_string_lossy().starts_with("kubeconfig")
             && fs::read(entry.path()).is_ok_and(|bytes| bytes.starts_with(header(record).as_bytes()));
@@ -203,7 +208,7 @@ pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Resu
 
     let cache = cache()?;
     let choice = &context.blueprint.stack;
-    let version = context.pinned_version(&pins).unwrap_or(&context.stack.version);
+    let version = context.platform().pinned_version(&pins).unwrap_or(&context.stack.version);
     let platform = OperatorPlatform::CURRENT;
     if platform != OperatorPlatform::Linux(pins.architecture) {
         let installed = Box::pin(Tool::Kubectl.install(&cache, version, platform, &choice.mirrors)).await;
@@ -350,9 +355,9 @@ impl Probe<'_> {
     }
 }
 
-fn unreachable_error(context: &Context, address: &str) -> Error {
-    let mut groups = context.blueprint.groups.values().filter(|group| group.role == Role::Master);
-    let bastion = groups.find_map(|group| context.blueprint.sites.get(&group.site)?.bastion.as_ref());
+fn unreachable_error(blueprint: &Blueprint, address: &str) -> Error {
+    let mut groups = blueprint.groups.values().filter(|group| group.role == Role::Master);
+    let bastion = groups.find_map(|group| blueprint.sites.get(&group.site)?.bastion.as_ref());
     let hint = bastion.map_or_else(
         || "check the cluster with `castrum status`, and that firewalls admit this machine".to_owned(),
         |bastion| {

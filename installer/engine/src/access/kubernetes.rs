@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::KubernetesStack;
 use castrum_model::names::{Digest, NodeName, Role};
 use castrum_model::resource::ResourceSpec;
@@ -17,6 +18,7 @@ use castrum_software::kubernetes::api::Api;
 use castrum_software::kubernetes::{Kubernetes, ReleaseId, connection};
 use castrum_software::simulated::SimulatedInstaller;
 use castrum_software::{Installer, helm};
+use castrum_state::store::Project;
 use castrum_transport::{Session, SshError};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, lookup_host};
@@ -110,7 +112,7 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
         client: connection::client(&issued.ca, &issued.identity, KubernetesStack::API_SERVER_NAME, address)?,
         kubeconfig: helm::inheritable_file(issued.text.as_bytes()).map_err(helm::cannot_run)?,
         tunnel,
-        origin: origin(context),
+        origin: origin(&context.project),
         crd_lock: Mutex::new(()),
         cache: cache()?,
         stack: context.blueprint.stack.clone(),
@@ -137,15 +139,15 @@ pub(crate) fn has_software(record: &ClusterRecord) -> bool {
     !record.pins.software.charts.is_empty() && !record.state.applied_components().is_empty()
 }
 
-pub(crate) fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -> Vec<ReleaseInfo> {
+pub(crate) fn release_infos(blueprint: &Blueprint, observed: Vec<ObservedRelease>) -> Vec<ReleaseInfo> {
     let mut all = BTreeMap::new();
-    for (name, release) in &context.blueprint.software {
+    for (name, release) in &blueprint.software {
         all.insert(
             name.to_string(),
             ReleaseInfo { name: name.to_string(), source: Some(release.source.to_string()), observed: None },
         );
     }
-    for release in observed.into_iter().filter(|release| release.is_managed()) {
+    for release in observed.into_iter().filter(ObservedRelease::is_managed) {
         let name = release.name.clone();
         all.entry(name.clone()).or_insert(ReleaseInfo { name, source: None, observed: None }).observed =
             Some(release);
@@ -154,8 +156,8 @@ pub(crate) fn release_infos(context: &Context, observed: Vec<ObservedRelease>) -
 }
 
 /// Identifies the work directory. A copy of it, or the same path on another machine, was created at another time.
-fn origin(context: &Context) -> String {
-    let metadata = context.project.work_dir().metadata().ok();
+fn origin(project: &Project) -> String {
+    let metadata = project.work_dir().metadata().ok();
     Digest::of_json(&metadata.map(|directory| (directory.ino(), directory.created().ok()))).short().to_owned()
 }
 

@@ -13,7 +13,7 @@ use castrum_state::text::clean;
 
 use crate::error::Error;
 use crate::notifier::Notifier;
-use crate::project::context::{Context, record_with_placeholders};
+use crate::project::context::Context;
 
 type Hosts = BTreeMap<ResourcePath, ExistingMachine>;
 
@@ -90,7 +90,7 @@ pub(crate) async fn find_moved_hosts(
         }
 
         // Leave out the former addresses, which would only time out.
-        let mut declared_only = record_with_placeholders(context, Some(record.clone()));
+        let mut declared_only = context.platform().record_with_placeholders(Some(record.clone()));
         if let Some(pinned) = declared_only.pins.sites.get_mut(site) {
             pinned.hosts.retain(|node, _| !former.contains_key(&ResourcePath::machine(site, node)));
         }

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use castrum_config::stack::Stack;
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_provider::{Clock, FailureClass, Provider};
+use castrum_state::store::Project;
 use castrum_transport::{Session, command_line};
 use futures_util::TryFutureExt as _;
 
@@ -57,7 +59,7 @@ pub fn log_command(
     lines: u32,
     follow: bool,
 ) -> Result<String, Error> {
-    let unit = component.map(|name| unit_argument(context, name)).transpose()?;
+    let unit = component.map(|name| unit_argument(&context.stack, name)).transpose()?;
     let lines = format!("--lines={lines}");
     let mut arguments = vec!["sudo", "-n", "journalctl", "--no-pager", "--output=short-iso", &lines];
     arguments.extend(unit.as_deref());
@@ -66,9 +68,9 @@ pub fn log_command(
 }
 
 /// Returns the `journalctl` unit argument for a component. The name `agent` selects the node agent.
-fn unit_argument(context: &Context, component: &str) -> Result<String, Error> {
+fn unit_argument(stack: &Stack, component: &str) -> Result<String, Error> {
     let name: ComponentName = component.parse().with_class(ErrorClass::Usage)?;
-    let known = &context.stack.components;
+    let known = &stack.components;
     if component != "agent" && !known.contains_key(&name) {
         let names: Vec<_> = known.keys().map(ComponentName::as_str).collect();
         return Err(Error::usage(format!("the stack has no component `{name}`"))
@@ -176,8 +178,8 @@ impl<'a> NodeAccess<'a> {
 pub(crate) const STOP_TIMES_FILE: &str = "stop-times.json";
 
 /// When `node power` last stopped each node. An earlier heartbeat says nothing about the node's health, even if it is recent.
-pub(crate) fn stop_times(context: &Context) -> BTreeMap<NodeName, Timestamp> {
-    let json = std::fs::read(context.project.work_dir().join(STOP_TIMES_FILE)).unwrap_or_default();
+pub(crate) fn stop_times(project: &Project) -> BTreeMap<NodeName, Timestamp> {
+    let json = std::fs::read(project.work_dir().join(STOP_TIMES_FILE)).unwrap_or_default();
     serde_json::from_slice(&json).unwrap_or_default()
 }
 

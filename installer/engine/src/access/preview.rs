@@ -13,6 +13,7 @@ use castrum_planner::observed::Observed;
 use castrum_planner::plan::Forecast;
 use castrum_provider::Clock;
 use castrum_state::keyring::trust::Trust;
+use castrum_state::store::Project;
 
 use super::bastions::warn_about_bastions;
 use super::boot::unreachable_masters_hint;
@@ -22,7 +23,7 @@ use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::Bastions;
 use crate::notifier::{Activity, Notifier};
 use crate::pin::{changed_archives, pinned_bundles};
-use crate::project::context::{Context, record_with_placeholders};
+use crate::project::context::Context;
 use crate::reconcile::{Engine, Sites};
 
 /// The input of a plan: the desired cluster and a read-only observation of it.
@@ -58,14 +59,15 @@ pub(crate) async fn preview_with(
     mut record: Option<ClusterRecord>,
     observe: impl AsyncFnOnce(&Engine, &Desired) -> Observed,
 ) -> Result<Preview, Error> {
+    let platform = context.platform();
     let exists = record.is_some();
     if let Some(pins) = record.as_mut().map(|record| &mut record.pins) {
         // The versions of archives are known before they are downloaded, so the plan can classify their changes.
-        let changed = changed_archives(&context.bundle_sources(pins).unwrap_or_default(), pins);
+        let changed = changed_archives(&platform.bundle_sources(pins).unwrap_or_default(), pins);
         pins.components.extend(changed);
     }
 
-    let mut record = record_with_placeholders(context, record);
+    let mut record = platform.record_with_placeholders(record);
     let sites = context.sites(&record).await?;
     let capabilities = sites.capabilities();
     let machine_drift =
@@ -76,7 +78,7 @@ pub(crate) async fn preview_with(
     let mut desired = context
         .desired(&record, &sites)?
         .with_keys(trust.as_deref().map(Trust::keys).transpose()?.unwrap_or_default());
-    let component_configs = context.component_configs(&record);
+    let component_configs = platform.component_configs(&record);
 
     let clock = clock(&sites);
     let bastions = context.bastions(&record).clone();
@@ -92,7 +94,7 @@ pub(crate) async fn preview_with(
         {
             notifier.note(&format!("warning: {hint}\n"));
         }
-        newer_state = fetch_newer(context, &*engine.fleet).await?;
+        newer_state = fetch_newer(&context.project, &*engine.fleet).await?;
         observed
     } else {
         // Skip the observation: the cluster was never created, so it has no resources.
@@ -136,12 +138,12 @@ impl Preview {
 
     /// Refuses a blueprint from before a rebuild, which leads to the machines of the lost cluster. They have the same keys and
     /// node names as the current ones.
-    pub(crate) fn refuse_abandoned_machines(&self, context: &Context) -> Result<(), Error> {
+    pub(crate) fn refuse_abandoned_machines(&self, project: &Project) -> Result<(), Error> {
         let abandoned = self.desired.state.abandoned_sites();
         let Some(path) = self.observed.machine_paths().find(|path| abandoned.contains(&path.site)) else {
             return Ok(());
         };
-        if context.project.read_state()?.is_some_and(|applied| applied.pins.sites.contains_key(&path.site)) {
+        if project.read_state()?.is_some_and(|applied| applied.pins.sites.contains_key(&path.site)) {
             return Ok(());
         }
         Err(Error::refused(format!("`{path}` is a machine of the lost cluster, which has since been rebuilt elsewhere"))

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::bastions::bastion_failure;
 use super::preview::Preview;
 use crate::error::{Error, ErrorClass};
-use crate::project::context::UNPINNED_IMAGE;
+use crate::project::platform::UNPINNED_IMAGE;
 use crate::reconcile::Sites;
 
 /// The delays in milliseconds before a cloud is asked again after temporary errors.

@@ -1,10 +1,12 @@
 //! Opens the provider of every site: the declared ones, and removed ones that may still hold resources.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
-use castrum_config::blueprint::Site;
-use castrum_config::stack::container_ranges;
+use castrum_config::blueprint::{Blueprint, Site};
+use castrum_config::document::Document;
+use castrum_config::stack::{Stack, container_ranges};
 use castrum_model::names::{ResourcePath, SiteName};
 use castrum_model::network::parse_cidr;
 use castrum_planner::desired::{
@@ -14,24 +16,39 @@ use castrum_planner::lock::{ClusterRecord, LockedSite, existing_machines, invent
 use castrum_provider::{Hello, Provider};
 use castrum_provider_sim::World;
 use castrum_provider_ssh::ExistingHosts;
+use castrum_state::store::Project;
 
+use super::environment::Environment;
 use super::site_identity::{refuse_changed_network, verify_identity};
 use crate::error::{Error, ErrorClass};
-use crate::project::context::Context;
+use crate::fleet::Bastions;
 use crate::project::problems::unknown_reference;
 use crate::project::providers::{self, BUILT_IN, OpenError, SIM};
 use crate::reconcile::Sites;
 
-impl Context {
+/// The inputs that providers are opened with.
+pub(super) struct SiteOpener<'a> {
+    pub(super) blueprint: &'a Blueprint,
+    pub(super) stack: &'a Stack,
+    pub(super) document: &'a Document,
+    pub(super) project: &'a Project,
+    pub(super) base_dir: &'a Path,
+    pub(super) bastions: &'a Bastions,
+    pub(super) environment: &'a dyn Environment,
+    /// Whether simulated sites must not save their state.
+    pub(super) is_observer: bool,
+}
+
+impl SiteOpener<'_> {
     /// Opens every site that may contain resources of the cluster. A site that cannot be opened is an error
     /// and is never skipped.
-    pub(crate) async fn sites(&self, record: &ClusterRecord) -> Result<Sites, Error> {
+    pub(super) async fn open_all(&self, record: &ClusterRecord) -> Result<Sites, Error> {
         self.refuse_unrecorded_site(record)?;
         let world = self.world(record);
         let mut sites = Sites::default();
         for (name, site) in &self.blueprint.sites {
             // Refuse external providers in a simulation, because another process cannot follow virtual time.
-            if !self.environment().supports(&site.provider) && !BUILT_IN.contains(&site.provider.as_str()) {
+            if !self.environment.supports(&site.provider) && !BUILT_IN.contains(&site.provider.as_str()) {
                 let text = format!("sites.{name}: provider `{}` cannot run in simulated time", site.provider);
                 return Err(Error::new(ErrorClass::InvalidBlueprint, text)
                     .hint("a blueprint with a `sim` site cannot also use an external provider executable"));
@@ -43,7 +60,7 @@ impl Context {
             verify_identity(&mut sites, name, record).await?;
             self.refuse_moved_site(name, site, &provider, record).await?;
         }
-        for (name, pinned) in record.pins.former_sites(&self.blueprint) {
+        for (name, pinned) in record.pins.former_sites(self.blueprint) {
             sites.0.insert(name.clone(), self.open_former(name, pinned, record, &world).await?);
             verify_identity(&mut sites, name, record).await?;
         }
@@ -59,7 +76,7 @@ impl Context {
         world: &Arc<World>,
     ) -> Result<Arc<dyn Provider>, Error> {
         let provider = &pinned.provider;
-        if !self.environment().supports(provider) {
+        if !self.environment.supports(provider) {
             let text =
                 format!("the site `{name}`, which is no longer declared, uses the provider `{provider}`");
             return Err(moved_site_error(text, name).hint("a cluster cannot mix simulated and real nodes"));
@@ -90,25 +107,25 @@ impl Context {
 
         let pinned_hosts = record.pins.sites.get(name).into_iter().flat_map(|pinned| pinned.hosts.keys());
         let addresses = record.pins.sites.get(name).into_iter().flat_map(|pinned| &pinned.node_addresses);
-        let former = undeclared_hosts(&self.blueprint, &record.pins.sites, name).into_iter();
+        let former = undeclared_hosts(self.blueprint, &record.pins.sites, name).into_iter();
         let node_ranges = self.blueprint.sites.values().flat_map(|site| &site.node_ranges);
         let hosts = ExistingHosts {
-            machines: existing_machines(&self.blueprint, &record.pins.sites, name),
+            machines: existing_machines(self.blueprint, &record.pins.sites, name),
             former: former.filter_map(|(path, host)| Some((path, host.ssh()?.clone()))).collect(),
             enrolled: pinned_hosts.map(|node| ResourcePath::machine(name, node)).collect(),
             last_addresses: addresses.map(|(node, ip)| (ResourcePath::machine(name, node), *ip)).collect(),
-            listening: listening_ports(&self.blueprint, &self.stack, &record.pins, name),
-            conflicts: conflicting_software(&self.blueprint, &self.stack, &record.pins, name),
-            platforms: required_platforms(&self.blueprint, &self.stack, &record.pins, name),
-            container_ranges: container_ranges(&self.blueprint, &self.stack),
+            listening: listening_ports(self.blueprint, self.stack, &record.pins, name),
+            conflicts: conflicting_software(self.blueprint, self.stack, &record.pins, name),
+            platforms: required_platforms(self.blueprint, self.stack, &record.pins, name),
+            container_ranges: container_ranges(self.blueprint, self.stack),
             node_ranges: node_ranges.filter_map(|range| parse_cidr(range)).collect(),
-            firewall_rules: host_firewall_rules(&self.blueprint, &self.stack, &record.pins, name),
+            firewall_rules: host_firewall_rules(self.blueprint, self.stack, &record.pins, name),
             ignored: self.blueprint.preflight.ignored.clone(),
         };
 
         let hello = Hello {
-            hosts: inventory(&self.blueprint, &record.pins.sites, name),
-            base_dir: Some(self.base_dir.clone()),
+            hosts: inventory(self.blueprint, &record.pins.sites, name),
+            base_dir: Some(self.base_dir.to_owned()),
             container_ranges: hosts
                 .container_ranges
                 .iter()
@@ -117,7 +134,7 @@ impl Context {
             ..Hello::new(record.pins.cluster_id.clone(), name.clone(), settings)
         };
 
-        let bastion = self.bastions(record).get(name).cloned();
+        let bastion = self.bastions.get(name).cloned();
         Ok(providers::open(&site.provider, hello, hosts, bastion, world).await?.provider)
     }
 
@@ -131,7 +148,11 @@ impl Context {
     fn open_error(&self, site: &SiteName, error: OpenError) -> Error {
         let OpenError::Missing(missing) = error else { return error.into_error(&format!("site `{site}`: ")) };
         let keys = ["sites", site.as_str(), "provider"];
-        self.invalid(&[unknown_reference(&keys, missing, Some(providers::missing_hint()))])
+        Error::invalid(self.document.findings_with(&[unknown_reference(
+            &keys,
+            missing,
+            Some(providers::missing_hint()),
+        )]))
     }
 
     /// Refuses a site whose provider has changed, or whose new settings find none of the cluster's resources
@@ -174,36 +195,6 @@ impl Context {
         Err(moved_site_error(text, name))
     }
 
-    /// Refuses a new site with the same provider and settings as a removed one: renaming re-creates nodes.
-    pub(crate) fn refuse_renamed(&self, record: Option<&ClusterRecord>) -> Result<(), Error> {
-        let Some(record) = record else { return Ok(()) };
-        let mut new = self.blueprint.sites.iter().filter(|(name, _)| !record.pins.sites.contains_key(*name));
-
-        // Also compare the hosts, because nothing else distinguishes two sites of listed hosts.
-        let shares_hosts = |name: &SiteName, pinned: &LockedSite| {
-            let groups = self.blueprint.groups.values().filter(|group| group.site == *name);
-            let mut listed = groups.flat_map(|group| &group.machines);
-            pinned.hosts.is_empty()
-                || listed.any(|machine| pinned.hosts.values().any(|known| known.is_same_host(machine)))
-        };
-        let former = |name: &SiteName, site: &Site| {
-            let mut former = record.pins.former_sites(&self.blueprint);
-            former.find(|(_, pinned)| pinned.matches(site) && shares_hosts(name, pinned))
-        };
-        let Some((new, former)) = new.find_map(|(name, site)| Some((name, former(name, site)?.0))) else {
-            return Ok(());
-        };
-
-        let text = format!(
-            "the site `{new}` looks like `{former}` under a new name; renaming a site would re-create all \
-             its resources"
-        );
-        let move_hint = format!(
-            "to move the nodes anyway, declare both sites and run `castrum apply`; then remove `{former}`"
-        );
-        Err(Error::refused(text).hint(format!("rename the site back to `{former}`")).hint(move_hint))
-    }
-
     /// Refuses a state file that has machines in a site but not the site's settings. Earlier versions wrote
     /// such state files.
     fn refuse_unrecorded_site(&self, record: &ClusterRecord) -> Result<(), Error> {
@@ -240,4 +231,34 @@ fn moved_site_error(text: String, name: &SiteName) -> Error {
         .hint(format!(
             "if the previous location and all its resources no longer exist, run `castrum state forget {name}`"
         ))
+}
+
+/// Refuses a new site with the same provider and settings as a removed one: renaming re-creates nodes.
+pub(crate) fn refuse_renamed(blueprint: &Blueprint, record: Option<&ClusterRecord>) -> Result<(), Error> {
+    let Some(record) = record else { return Ok(()) };
+    let mut new = blueprint.sites.iter().filter(|(name, _)| !record.pins.sites.contains_key(*name));
+
+    // Also compare the hosts, because nothing else distinguishes two sites of listed hosts.
+    let shares_hosts = |name: &SiteName, pinned: &LockedSite| {
+        let groups = blueprint.groups.values().filter(|group| group.site == *name);
+        let mut listed = groups.flat_map(|group| &group.machines);
+        pinned.hosts.is_empty()
+            || listed.any(|machine| pinned.hosts.values().any(|known| known.is_same_host(machine)))
+    };
+    let former = |name: &SiteName, site: &Site| {
+        let mut former = record.pins.former_sites(blueprint);
+        former.find(|(_, pinned)| pinned.matches(site) && shares_hosts(name, pinned))
+    };
+    let Some((new, former)) = new.find_map(|(name, site)| Some((name, former(name, site)?.0))) else {
+        return Ok(());
+    };
+
+    let text = format!(
+        "the site `{new}` looks like `{former}` under a new name; renaming a site would re-create all \
+             its resources"
+    );
+    let move_hint = format!(
+        "to move the nodes anyway, declare both sites and run `castrum apply`; then remove `{former}`"
+    );
+    Err(Error::refused(text).hint(format!("rename the site back to `{former}`")).hint(move_hint))
 }

@@ -12,21 +12,25 @@ use futures_util::future::try_join_all;
 use super::environment::cache;
 use crate::error::Error;
 use crate::pin::{PinError, unpinned};
-use crate::project::context::Context;
+use crate::project::platform::PlatformSpec;
 
 /// Returns `version`, or upstream's newest patch release if `version` has no patch number.
-pub(crate) async fn exact_version(context: &Context, version: &str, pins: &Pins) -> Result<String, Error> {
-    let upstream = &context.stack.upstream;
+pub(crate) async fn exact_version(
+    platform: PlatformSpec<'_>,
+    version: &str,
+    pins: &Pins,
+) -> Result<String, Error> {
+    let upstream = &platform.stack.upstream;
     let Some(project) = upstream.main_project().filter(|_| version.split('.').count() == 2) else {
         return Ok(version.to_owned());
     };
     let path = upstream.newest_patch.replace("{minor}", version);
-    let url = format!("{}/{path}", upstream.url(project, &context.blueprint.stack));
+    let url = format!("{}/{path}", upstream.url(project, &platform.blueprint.stack));
     let newest = UpstreamClient::default().newest_patch(&cache()?, &url, version).await;
-    let newest = newest.map_err(|error| lookup_error(context, project, version, error))?;
+    let newest = newest.map_err(|error| lookup_error(platform, project, version, error))?;
 
     // A mirror may lag behind.
-    let pinned = context
+    let pinned = platform
         .pinned_version(pins)
         .filter(|pinned| is_same_minor(pinned, &newest) && release_of(pinned) > release_of(&newest));
     Ok(pinned.map_or(newest, str::to_owned))
@@ -34,32 +38,33 @@ pub(crate) async fn exact_version(context: &Context, version: &str, pins: &Pins)
 
 /// Pins the version of the stack that `apply` installs. Returns new pins for the upstream components that need them.
 pub(crate) async fn resolve_for_apply(
-    context: &Context,
+    platform: PlatformSpec<'_>,
     pins: &mut Pins,
 ) -> Result<BTreeMap<ComponentName, LockedComponent>, Error> {
     let before = pins.clone();
-    let version = exact_version(context, &context.stack_version(pins)?, pins).await?;
-    context.pin_stack(pins, &version);
-    Box::pin(resolve(context, &before, pins, None)).await
+    let version = exact_version(platform, &platform.stack_version(pins)?, pins).await?;
+    platform.pin_stack(pins, &version);
+    Box::pin(resolve(platform, &before, pins, None)).await
 }
 
 /// Returns new pins for the upstream components, for the version of the stack in `next`. `upgraded` has the components
 /// that `castrum upgrade` names, and is empty for all.
 pub(crate) async fn resolve(
-    context: &Context,
+    platform: PlatformSpec<'_>,
     pins: &Pins,
     next: &Pins,
     upgraded: Option<&BTreeSet<ComponentName>>,
 ) -> Result<BTreeMap<ComponentName, LockedComponent>, Error> {
     // The other projects follow a new minor version only when it is committed.
-    let stack_version = next.emulated_version().map_or(context.stack_version(next)?, str::to_owned);
-    let committed = pins.emulated_version().or(context.pinned_version(pins));
+    let stack_version = next.emulated_version().map_or(platform.stack_version(next)?, str::to_owned);
+    let committed = pins.emulated_version().or(platform.pinned_version(pins));
     let keeps_minor = committed.is_some_and(|committed| is_same_minor(committed, &stack_version));
     let may_migrate = keeps_minor && upgraded.is_some() && next.emulated_version().is_none();
-    let resolver = &Resolver { context, pins, stack_version, may_migrate, client: UpstreamClient::default() };
+    let resolver =
+        &Resolver { platform, pins, stack_version, may_migrate, client: UpstreamClient::default() };
 
     let mut lookups = Vec::new();
-    for (name, spec) in context.bundle_sources(next)? {
+    for (name, spec) in platform.bundle_sources(next)? {
         let source = Some(spec.digest());
         let ResolvedSource::Upstream(files) = spec.source else { continue };
         let is_pinned = pins.components.get(&name).is_some_and(|locked| locked.source == source);
@@ -83,7 +88,7 @@ pub(crate) async fn resolve(
 
 /// Pins the upstream files among `sources` in `variants`, with the versions that `pins` has for the masters' architecture.
 pub(crate) async fn pin_upstream_variants(
-    context: &Context,
+    platform: PlatformSpec<'_>,
     pins: &Pins,
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
     variants: &mut Pins,
@@ -96,7 +101,7 @@ pub(crate) async fn pin_upstream_variants(
             for source in files.iter().filter(|source| source.file.package == *name) {
                 let pin = client.pin(&cache()?, source, version).await;
                 packages
-                    .push(pin.map_err(|error| lookup_error(context, &source.file.project, version, error))?);
+                    .push(pin.map_err(|error| lookup_error(platform, &source.file.project, version, error))?);
             }
         }
         variants.components.insert(
@@ -108,7 +113,7 @@ pub(crate) async fn pin_upstream_variants(
 }
 
 struct Resolver<'a> {
-    context: &'a Context,
+    platform: PlatformSpec<'a>,
     pins: &'a Pins,
     stack_version: String,
     /// Whether a component with data, such as etcd, may enter its next minor version.
@@ -134,11 +139,11 @@ impl Resolver<'_> {
             return Ok(pin.clone());
         }
         let pin = self.client.pin(&cache()?, source, &version).await;
-        pin.map_err(|error| lookup_error(self.context, project, &version, error))
+        pin.map_err(|error| lookup_error(self.platform, project, &version, error))
     }
 
     fn default_version(&self, component: &ComponentName, source: &UpstreamSource) -> Option<String> {
-        let stack = &self.context.stack;
+        let stack = self.platform.stack;
         let target = release_of(stack.upstream.projects[&source.file.project].version.as_ref()?)?;
         let mut pinned = self.pins.components.get(component).into_iter().flat_map(|locked| &locked.packages);
         let installed = pinned.find(|package| package.name == source.file.package);
@@ -154,7 +159,7 @@ impl Resolver<'_> {
     }
 
     fn refuse_unsupported(&self, project: &str, version: &str) -> Result<(), Error> {
-        let Self { context: Context { stack, .. }, stack_version, .. } = self;
+        let Self { platform: PlatformSpec { stack, .. }, stack_version, .. } = self;
         let unmet = release_of(version)
             .and_then(|version| stack.upstream.unmet_requirement(stack_version, project, &version));
         let Some(requirement) = unmet else { return Ok(()) };
@@ -170,8 +175,8 @@ fn is_same_minor(one: &str, other: &str) -> bool {
     release_of(one).as_ref().map(minor_of) == release_of(other).as_ref().map(minor_of)
 }
 
-fn lookup_error(context: &Context, project: &str, version: &str, error: ArtifactError) -> Error {
-    let field = if context.stack.upstream.main_project() == Some(project) {
+fn lookup_error(platform: PlatformSpec<'_>, project: &str, version: &str, error: ArtifactError) -> Error {
+    let field = if platform.stack.upstream.main_project() == Some(project) {
         "stack.version".to_owned()
     } else {
         format!("stack.componentVersions.{project}")

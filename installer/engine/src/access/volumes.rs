@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::NodeName;
 use castrum_model::units::bytes;
@@ -29,18 +30,18 @@ pub(crate) fn can_move_volumes(context: &Context) -> bool {
     context.environment().has_machines() && context.stack.runs(KubernetesComponent::VolumeProvisioner)
 }
 
-fn stop_seconds(context: &Context) -> u32 {
-    context.blueprint.limits.drain_seconds.max(MIN_STOP_SECONDS)
+fn stop_seconds(blueprint: &Blueprint) -> u32 {
+    blueprint.limits.drain_seconds.max(MIN_STOP_SECONDS)
 }
 
 /// How long a pod may take to start.
-pub(crate) fn ready_timeout(context: &Context) -> Duration {
-    Duration::from_secs(context.blueprint.limits.ready_seconds.into())
+pub(crate) fn ready_timeout(blueprint: &Blueprint) -> Duration {
+    Duration::from_secs(blueprint.limits.ready_seconds.into())
 }
 
 /// How long the pods of a volume may take to stop.
-pub(crate) fn stop_timeout(context: &Context) -> Duration {
-    Duration::from_secs(stop_seconds(context).into())
+pub(crate) fn stop_timeout(blueprint: &Blueprint) -> Duration {
+    Duration::from_secs(stop_seconds(blueprint).into())
 }
 
 pub(crate) async fn refuse_moving_volumes(api: &Api, claim: &Claim) -> Result<(), Error> {
@@ -147,7 +148,7 @@ impl Mover<'_> {
             volumes: planned.volumes.iter().map(|volume| volume.name.clone()).collect(),
             source: planned.source.clone(),
             target: planned.target.clone(),
-            timeout_seconds: stop_seconds(self.context),
+            timeout_seconds: stop_seconds(&self.context.blueprint),
         };
         (self.report)(&format!("moving {planned}"));
         let created = volume_moves::create(&Box::pin(kubernetes(self.context)).await?.api, &spec).await?;
@@ -170,7 +171,7 @@ impl Mover<'_> {
 
     /// Waits until a move has ended, and returns the cause if it has failed. `subject` names the volumes in messages.
     pub(crate) async fn wait(&self, mut current: VolumeMove, subject: &str) -> Result<Option<String>, Error> {
-        let timeout = ready_timeout(self.context);
+        let timeout = ready_timeout(&self.context.blueprint);
         let mut cluster = Box::pin(kubernetes(self.context)).await?;
         let mut deadline = Instant::now() + timeout;
         let mut reported = String::new();

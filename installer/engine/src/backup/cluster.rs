@@ -216,7 +216,7 @@ pub(crate) async fn backup_context<'a>(
     store: &'a BackupStore,
 ) -> Result<BackupContext<'a>, Error> {
     let current = preview(context, notifier, Some(record.clone())).await?;
-    current.refuse_abandoned_machines(context)?;
+    current.refuse_abandoned_machines(&context.project)?;
     let Preview { desired, observed, .. } = current;
     let fleet = real_fleet(context, &record, &context.trust(&record.pins.cluster_id)?)?;
     let keyring = context.keyring(&record.pins.cluster_id)?;

@@ -193,7 +193,7 @@ impl<'a> Releases<'a> {
         charts: &Charts,
     ) -> Result<RunningRelease<'s>, Error> {
         self.notifier.note(&format!("{release}: waiting for its pod\n"));
-        let poller = Poller::new(API_POLL_INTERVAL, ready_timeout(self.context));
+        let poller = Poller::new(API_POLL_INTERVAL, ready_timeout(&self.context.blueprint));
         loop {
             let target = self.target_of(backup, release, charts).await;
             let is_pending = target.as_ref().is_err_and(|error| error.class == ErrorClass::Software);

@@ -5,28 +5,30 @@ use std::path::PathBuf;
 
 use castrum_model::names::Digest;
 use castrum_planner::lock::ClusterRecord;
+use castrum_state::store::Project;
 
 use crate::access::environment::record_with_local_programs;
 use crate::error::Error;
 use crate::project::context::Context;
+use crate::project::platform::PlatformSpec;
 use crate::project::stack_secrets::pin_secrets;
 use crate::project::variables::refuse_omitted_variables;
 
-fn path(context: &Context) -> PathBuf {
-    context.project.work_dir().join("applied")
+fn path(project: &Project) -> PathBuf {
+    project.work_dir().join("applied")
 }
 
 /// Covers parts of the record too, because a run on another machine may have applied another blueprint.
-fn fingerprint(context: &Context, record: &ClusterRecord) -> String {
-    let sources = context.bundle_sources(&record.pins).unwrap_or_default();
+fn fingerprint(platform: PlatformSpec<'_>, record: &ClusterRecord) -> String {
+    let sources = platform.bundle_sources(&record.pins).unwrap_or_default();
     let sources: Vec<_> = sources.values().map(castrum_artifacts::ArtifactSpec::digest).collect();
     let applied = (record.state.applied_components(), record.state.applied_machines());
-    Digest::of_json(&(&context.blueprint, &context.stack.digest, sources, &record.pins, applied)).to_string()
+    Digest::of_json(&(platform.blueprint, &platform.stack.digest, sources, &record.pins, applied)).to_string()
 }
 
 /// Records the current inputs as applied. A failed write is only logged, because it merely makes `watch` wait.
-pub(crate) fn record_applied(context: &Context, record: &ClusterRecord) {
-    if let Err(error) = std::fs::write(path(context), fingerprint(context, record)) {
+pub(crate) fn record_applied(platform: PlatformSpec<'_>, project: &Project, record: &ClusterRecord) {
+    if let Err(error) = std::fs::write(path(project), fingerprint(platform, record)) {
         tracing::warn!(%error, "failed to record the applied blueprint for `castrum watch`");
     }
 }
@@ -37,10 +39,10 @@ pub(crate) fn unapplied_input(
     record: &ClusterRecord,
 ) -> Result<Option<&'static str>, Error> {
     refuse_omitted_variables(&context.document, &record.pins)?;
-    let Ok(applied) = std::fs::read_to_string(path(context)) else {
+    let Ok(applied) = std::fs::read_to_string(path(&context.project)) else {
         return Ok(Some("the blueprint was not applied from this directory yet"));
     };
-    if applied != fingerprint(context, record) {
+    if applied != fingerprint(context.platform(), record) {
         return Ok(Some("the blueprint, its stack or the lock file has changed"));
     }
     if record_with_local_programs(context)?.is_some_and(|local| {

@@ -35,7 +35,9 @@ impl<'a> Plan<'a> {
 
     fn refuse_stale_saved_plan(&self) -> Result<(), Error> {
         let Some(saved) = &self.intent.options.saved else { return Ok(()) };
-        if plan_digest(self.context, &self.report).is_ok_and(|digest| digest == saved.digest) {
+        if plan_digest(&self.context.document, &self.context.project, &self.report)
+            .is_ok_and(|digest| digest == saved.digest)
+        {
             return Ok(());
         }
         let text = "the saved plan is stale: the blueprint, the lock file or the cluster has changed";

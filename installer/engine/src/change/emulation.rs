@@ -5,10 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::stack::{minor_of, release_of};
+use castrum_config::stack::{Stack, minor_of, release_of};
 use castrum_model::names::ComponentName;
 use castrum_planner::lock::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
 use castrum_software::kubernetes::removed_apis::removed_apis_in_use;
+use castrum_state::store::Project;
 use castrum_state::text::clean;
 
 use crate::access::kubernetes::every_api_server;
@@ -17,50 +18,53 @@ use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 use crate::pin::changed_archives;
 use crate::project::context::Context;
+use crate::project::platform::PlatformSpec;
 
 fn minor(version: &str) -> Option<(u64, u64)> {
     release_of(version).as_ref().map(minor_of)
 }
 
 /// The applied pins, if the cluster's committed version is one minor version before that of `pins`.
-fn upgrade_origin(context: &Context, pins: &Pins) -> Result<Option<Pins>, Error> {
-    if context.stack.components.values().all(|component| component.emulation_flag().is_none()) {
+fn upgrade_origin(platform: PlatformSpec<'_>, project: &Project, pins: &Pins) -> Result<Option<Pins>, Error> {
+    if platform.stack.components.values().all(|component| component.emulation_flag().is_none()) {
         return Ok(None);
     }
-    let running = context.project.read_state()?.filter(|applied| !applied.state.members().is_empty());
+    let running = project.read_state()?.filter(|applied| !applied.state.members().is_empty());
     let Some(ClusterRecord { pins: applied, .. }) = running else { return Ok(None) };
 
-    let next = committed_version(context, &applied).and_then(minor).map(|(major, minor)| (major, minor + 1));
-    Ok((next.is_some() && next == minor(&context.stack_version(pins)?)).then_some(applied))
+    let next = committed_version(platform, &applied).and_then(minor).map(|(major, minor)| (major, minor + 1));
+    Ok((next.is_some() && next == minor(&platform.stack_version(pins)?)).then_some(applied))
 }
 
-fn committed_version<'a>(context: &Context, pins: &'a Pins) -> Option<&'a str> {
-    pins.emulated_version().or(context.pinned_version(pins))
+fn committed_version<'a>(platform: PlatformSpec<'_>, pins: &'a Pins) -> Option<&'a str> {
+    pins.emulated_version().or(platform.pinned_version(pins))
 }
 
 /// Makes `pins` emulate the cluster's committed version if they have the next minor version, and otherwise none. Only the
 /// state decides, so that a lock file or an offline bundle cannot commit an upgrade. Returns whether `pins` have changed.
-pub(crate) fn select_emulation(context: &Context, pins: &mut Pins) -> Result<bool, Error> {
-    let origin = upgrade_origin(context, pins)?;
-    let emulated = origin.as_ref().and_then(|applied| committed_version(context, applied));
+pub(crate) fn select_emulation(
+    platform: PlatformSpec<'_>,
+    project: &Project,
+    pins: &mut Pins,
+) -> Result<bool, Error> {
+    let origin = upgrade_origin(platform, project, pins)?;
+    let emulated = origin.as_ref().and_then(|applied| committed_version(platform, applied));
     let before = pins.clone();
     pins.set_emulated_version(emulated);
     if let Some(applied) = origin {
-        keep_rollback_target(context, pins, &applied);
-        reuse_pins(context, pins, applied.components)?;
+        keep_rollback_target(platform.stack, pins, &applied);
+        reuse_pins(platform, pins, applied.components)?;
     }
     Ok(*pins != before)
 }
 
 /// Another upgrade during the first stage must not discard the pins of the old control plane.
-fn keep_rollback_target(context: &Context, pins: &mut Pins, applied: &Pins) {
+fn keep_rollback_target(stack: &Stack, pins: &mut Pins, applied: &Pins) {
     if applied.emulated_version().is_none() {
         return;
     }
     pins.previous_version.clone_from(&applied.previous_version);
-    for (name, _) in
-        context.stack.components.iter().filter(|(_, component)| component.emulation_flag().is_some())
-    {
+    for (name, _) in stack.components.iter().filter(|(_, component)| component.emulation_flag().is_some()) {
         pins.previous_components
             .extend(applied.previous_components.get(name).map(|locked| (name.clone(), locked.clone())));
     }
@@ -68,11 +72,11 @@ fn keep_rollback_target(context: &Context, pins: &mut Pins, applied: &Pins) {
 
 /// Replaces each pin that has the wrong source by the one in `known`, if that has the right source.
 fn reuse_pins(
-    context: &Context,
+    platform: PlatformSpec<'_>,
     pins: &mut Pins,
     mut known: BTreeMap<ComponentName, LockedComponent>,
 ) -> Result<(), Error> {
-    for (name, spec) in context.bundle_sources(pins)? {
+    for (name, spec) in platform.bundle_sources(pins)? {
         let fits = |locked: &LockedComponent| locked.source == Some(spec.digest());
         if !pins.components.get(&name).is_some_and(fits) {
             pins.components.extend(known.remove(&name).filter(fits).map(|locked| (name, locked)));
@@ -82,14 +86,14 @@ fn reuse_pins(
 }
 
 /// The pins after the commit of the upgrade in `pins`.
-pub(crate) async fn committed_pins(context: &Context, pins: &Pins) -> Result<Pins, Error> {
+pub(crate) async fn committed_pins(platform: PlatformSpec<'_>, pins: &Pins) -> Result<Pins, Error> {
     let mut next = pins.clone();
     next.set_emulated_version(None);
-    let version = upstream::exact_version(context, &context.stack_version(pins)?, pins).await?;
-    context.pin_stack(&mut next, &version);
+    let version = upstream::exact_version(platform, &platform.stack_version(pins)?, pins).await?;
+    platform.pin_stack(&mut next, &version);
 
-    let mut resolved = changed_archives(&context.bundle_sources(&next)?, &next);
-    resolved.extend(Box::pin(upstream::resolve(context, pins, &next, None)).await?);
+    let mut resolved = changed_archives(&platform.bundle_sources(&next)?, &next);
+    resolved.extend(Box::pin(upstream::resolve(platform, pins, &next, None)).await?);
     upgrade_pins(&mut next, resolved);
     next.previous_version = pins.emulated_version().map(str::to_owned);
     Ok(next)
@@ -111,7 +115,7 @@ pub(crate) fn before_upgrade(context: &Context, version: &str) -> Result<(Contex
     let mut record = context.existing_record()?;
     let pins = &mut record.pins;
     pins.set_emulated_version(None);
-    older.pin_stack(pins, version);
+    older.platform().pin_stack(pins, version);
     if pins.previous_version.take().is_some_and(|previous| previous == version) {
         pins.components.append(&mut pins.previous_components);
     }
@@ -125,14 +129,15 @@ pub(crate) async fn review_minor_upgrade(
     notifier: &dyn Notifier,
     pins: &Pins,
 ) -> Result<(), Error> {
-    let origin = upgrade_origin(context, pins)?;
+    let platform = context.platform();
+    let origin = upgrade_origin(platform, &context.project, pins)?;
     if origin.is_none_or(|applied| applied.emulated_version() == pins.emulated_version()) {
         return Ok(());
     }
     // An offline bundle has already pinned the new version, and cannot look anything up.
-    let version = context.stack_version(pins)?;
-    if context.pinned_version(pins) != Some(&version) {
-        committed_pins(context, pins).await?;
+    let version = platform.stack_version(pins)?;
+    if platform.pinned_version(pins) != Some(&version) {
+        committed_pins(platform, pins).await?;
     }
     if !context.has_kubernetes_api() {
         return Ok(());

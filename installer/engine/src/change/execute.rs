@@ -16,6 +16,7 @@ use castrum_planner::plan::{Action, Forecast, Progress, Step};
 use castrum_state::backup::BackupStore;
 use castrum_state::events::Events;
 use castrum_state::keyring::trust::unix_seconds;
+use castrum_state::store::Project;
 use ring::rand::SystemRandom;
 
 use super::applied::record_applied;
@@ -44,7 +45,7 @@ use crate::fleet::ManifestSyncScope;
 use crate::offline_bundle::OfflineBundle;
 use crate::pin::pin_images;
 use crate::project::blueprint_edit::BlueprintEdit;
-use crate::project::context::{Context, record_with_placeholders};
+use crate::project::context::Context;
 use crate::project::stack_secrets::pin_secrets;
 use crate::project::variables::overridden_variables;
 use crate::reconcile::{Engine, Noop, Outcome, Sites};
@@ -81,7 +82,7 @@ impl<'a> ApprovedPlan<'a> {
         let Plan { intent, report, .. } = &mut plan;
         Box::pin(back_up_before_loss(context, operation.frontend, &report.data_loss)).await?;
         if let Some(edit) = intent.edit {
-            write_edit(context, edit)?;
+            write_edit(&context.project, edit)?;
         }
         let backup = back_up_before(
             context,
@@ -118,14 +119,14 @@ impl<'a> ApprovedPlan<'a> {
 
         // `watch` must not resume a change that a person has interrupted.
         if intent.goal.is_unattended() || result.run.failure != Some(ErrorClass::Interrupted) {
-            record_applied(context, &result.record);
+            record_applied(context.platform(), &context.project, &result.record);
         }
         Ok(result)
     }
 }
 
-fn write_edit(context: &Context, edit: &BlueprintEdit) -> Result<(), Error> {
-    let path = context.project.blueprint_path();
+fn write_edit(project: &Project, edit: &BlueprintEdit) -> Result<(), Error> {
+    let path = project.blueprint_path();
     if read_blueprint(path)? != edit.before.as_bytes() {
         let text = "the blueprint was modified while this command was running; nothing was changed";
         return Err(Error::new(ErrorClass::Stale, text).hint("run the same command again"));
@@ -310,11 +311,11 @@ async fn start(
     };
     tokio::try_join!(Box::pin(node_images), Box::pin(downloads))?;
 
-    let configs = context.component_configs(&record);
+    let configs = context.platform().component_configs(&record);
     // Check the changes again, because the versions of newly pinned packages were unknown in the preview.
-    let changes = context.changes(Some(&record), &configs, deployed);
+    let changes = context.platform().changes(Some(&record), &configs, deployed);
     refuse_forbidden(&changes)?;
-    let approved = context.changes(Some(&record), &preview.component_configs, deployed);
+    let approved = context.platform().changes(Some(&record), &preview.component_configs, deployed);
     refuse_unapproved_irreversible(&approved, &changes)?;
     begin_rollout(&mut record.state, configs, deployed);
     preview.machine_drift.record(&mut record.state, &preview.desired, &preview.observed);
@@ -393,14 +394,20 @@ fn record_outcome(
 ) -> Result<(), Error> {
     // Reread the record, because the run may have changed it, for example by recording members.
     let Some(mut record) = context.project.read_state()? else { return Ok(()) };
-    let components = context.component_configs(&record_with_placeholders(context, Some(record.clone())));
+    let components = context
+        .platform()
+        .component_configs(&context.platform().record_with_placeholders(Some(record.clone())));
     let before = record.clone();
     forget_deleted_nodes(&mut record.state, desired, &outcome.observed);
     record.pins.record_node_addresses(&outcome.observed, &desired.state.replaced_nodes());
     if outcome.progress == Some(Progress::Converged) {
         let machines = machine_configs(&context.blueprint, &sites.capabilities());
         record.state.apply(StateChange::EndRollout { components, machines });
-        record.state.apply(StateChange::SetAppliedInfrastructure(declared_values(context, desired)));
+        record.state.apply(StateChange::SetAppliedInfrastructure(declared_values(
+            &context.blueprint,
+            &context.document,
+            desired,
+        )));
         let stale_sites = sites.possibly_stale(&outcome.observed);
         record.pins.forget_unused(&context.blueprint, &outcome.observed, &stale_sites);
     }

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use castrum_config::blueprint::Blueprint;
+use castrum_config::document::Document;
 use castrum_config::host::HostFile;
 use castrum_model::names::{Digest, ResourceKind, ResourcePath, Role};
 use castrum_model::resource::{FirewallRule, ResourceSpec, TrafficSource};
@@ -11,15 +13,17 @@ use castrum_planner::diff::{FieldChange, Fields, ObjectAction, ObjectChange, com
 use castrum_planner::observed::Observed;
 use serde_json::json;
 
-use crate::project::context::Context;
-
 /// Precedes the digest that stands for a file that may hold a secret.
 const HIDDEN: &str = "hidden:";
 
 /// The declared values, by the name under which a plan shows them. The properties of machines have their own record.
-pub(super) fn declared_values(context: &Context, desired: &Desired) -> BTreeMap<String, Fields> {
+pub(super) fn declared_values(
+    blueprint: &Blueprint,
+    document: &Document,
+    desired: &Desired,
+) -> BTreeMap<String, Fields> {
     let mut all = BTreeMap::new();
-    for (name, site) in &context.blueprint.sites {
+    for (name, site) in &blueprint.sites {
         all.insert(format!("site {name}"), fields(&json!({ "settings": site.settings })));
     }
     for (path, spec) in desired.resources.iter() {
@@ -35,7 +39,7 @@ pub(super) fn declared_values(context: &Context, desired: &Desired) -> BTreeMap<
         all.insert(path.to_string(), values);
     }
 
-    for (name, group) in &context.blueprint.groups {
+    for (name, group) in &blueprint.groups {
         let mut values = Fields::new();
         values.insert("openPorts".to_owned(), group.open_ports.iter().map(ToString::to_string).collect());
         for disk in &group.disks {
@@ -44,7 +48,7 @@ pub(super) fn declared_values(context: &Context, desired: &Desired) -> BTreeMap<
         for file in &group.host.files {
             values.insert(
                 format!("host.files[{}]", file.path),
-                recorded_content(context, desired, file).into(),
+                recorded_content(document, desired, file).into(),
             );
             values.insert(format!("host.files[{}].mode", file.path), file.mode.clone().into());
         }
@@ -67,10 +71,10 @@ fn rule_text(rule: &FirewallRule) -> String {
 }
 
 /// Hides a file that not every user of the node may read, or that contains a value which was passed for a variable.
-fn recorded_content(context: &Context, desired: &Desired, file: &HostFile) -> String {
+fn recorded_content(document: &Document, desired: &Desired, file: &HostFile) -> String {
     let content = file.content.clone().unwrap_or_default();
     let is_public = u32::from_str_radix(&file.mode, 8).is_ok_and(|mode| mode & 0o004 != 0);
-    let inputs = context.document.variables.values().filter_map(|variable| variable.input.as_ref());
+    let inputs = document.variables.values().filter_map(|variable| variable.input.as_ref());
     if is_public && !inputs.flat_map(scalars).any(|input| content.contains(&input)) {
         return content;
     }
@@ -78,14 +82,19 @@ fn recorded_content(context: &Context, desired: &Desired, file: &HostFile) -> St
 }
 
 /// The values that differ from those with which the cluster last converged.
-pub(super) fn changed_values(context: &Context, desired: &Desired) -> Vec<ObjectChange> {
-    let changes = declared_values(context, desired).into_iter().filter_map(|(object, declared)| {
-        let applied = desired.state.applied_infrastructure().get(&object)?;
-        let fields = compare(applied, &declared, |_, value| {
-            value.as_str().is_some_and(|text| text.starts_with(HIDDEN))
+pub(super) fn changed_values(
+    blueprint: &Blueprint,
+    document: &Document,
+    desired: &Desired,
+) -> Vec<ObjectChange> {
+    let changes =
+        declared_values(blueprint, document, desired).into_iter().filter_map(|(object, declared)| {
+            let applied = desired.state.applied_infrastructure().get(&object)?;
+            let fields = compare(applied, &declared, |_, value| {
+                value.as_str().is_some_and(|text| text.starts_with(HIDDEN))
+            });
+            (!fields.is_empty()).then_some(ObjectChange { object, action: ObjectAction::Update, fields })
         });
-        (!fields.is_empty()).then_some(ObjectChange { object, action: ObjectAction::Update, fields })
-    });
     changes.collect()
 }
 

@@ -182,7 +182,7 @@ impl<'a> Operation<'a> {
         copy_state().await;
         let output = tokio::select! {
             biased;
-            () = engine.fleet.wait_for_newer_state() => return Err(stale_state(self.context)),
+            () = engine.fleet.wait_for_newer_state() => return Err(stale_state(&self.context.project)),
             output = unless_forced(&engine.cancel, Box::pin(work)) => output?,
         };
         copy_state().await;

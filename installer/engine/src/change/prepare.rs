@@ -14,12 +14,14 @@ use super::data_loss::plan_data_changes;
 use super::emulation::{review_minor_upgrade, select_emulation};
 use super::intent::{Goal, Intent};
 use super::report::PlanReport;
+use super::safeguards::{refuse_fixed_settings, refuse_overlaps};
 use crate::access::environment::{check_other_architectures, record_with_local_programs};
 use crate::access::kubernetes::kubernetes;
 use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview};
 use crate::access::refusals::refusal_warnings;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
+use crate::access::sites::refuse_renamed;
 use crate::access::upstream::resolve_for_apply;
 use crate::backup::cluster::rebuild_warning;
 use crate::error::Error;
@@ -69,7 +71,7 @@ pub(crate) async fn prepare<'a>(
     }
     report.billed = billed_items(&preview.sites, &report.forecast, notifier).await;
     Box::pin(plan_data_changes(context, notifier, &preview, &mut report)).await?;
-    notifier.note(&context.release_mismatch_notes(record.as_ref()));
+    notifier.note(&context.platform().release_mismatch_notes(record.as_ref()));
     warn_of_refused_rules(context, notifier, &report).await;
     Box::pin(warn_of_refused_workloads(context, notifier, &report)).await;
     if let Some(record) = &record {
@@ -154,7 +156,7 @@ async fn planned_record(
     if let Some(record) = &mut record
         && intent.goal != Goal::CommitUpgrade
     {
-        changes_emulation = select_emulation(context, &mut record.pins)?;
+        changes_emulation = select_emulation(context.platform(), &context.project, &mut record.pins)?;
     }
     if changes_emulation && !intent.goal.requires_health() {
         return Err(Error::refused(
@@ -168,7 +170,7 @@ async fn planned_record(
         && intent.goal.requires_health()
     {
         // This check needs to know which sites are new, and a move records its new site.
-        context.refuse_renamed(Some(record))?;
+        refuse_renamed(&context.blueprint, Some(record))?;
         changes_sites = record.begin_site_moves(&context.blueprint);
     }
 
@@ -182,7 +184,7 @@ async fn planned_record(
         let mut next = intent.next.take().map_or_else(|| context.existing_record(), Ok)?;
         change_state(&mut next);
         if changes_emulation {
-            select_emulation(context, &mut next.pins)?;
+            select_emulation(context.platform(), &context.project, &mut next.pins)?;
         }
         if changes_sites {
             next.begin_site_moves(&context.blueprint);
@@ -204,22 +206,22 @@ async fn observe(
 ) -> Result<Preview, Error> {
     // Only the run pins the versions of a new cluster, but its plan already fails if one does not exist.
     let mut current = record.cloned().map_or_else(|| context.record_or_new(), Ok)?;
-    let upstream = resolve_for_apply(context, &mut current.pins).await?;
+    let upstream = resolve_for_apply(context.platform(), &mut current.pins).await?;
     current.pins.components.extend(upstream);
     Box::pin(check_other_architectures(context, &current.pins)).await?;
     if record.is_some() {
         pin_secrets(context, &mut current.pins)?;
     }
     if intent.goal.requires_health() {
-        notifier.note(&context.version_notes(&current));
+        notifier.note(&context.platform().version_notes(&current));
         notifier.note(&rebuild_warning(&current));
     }
 
     let mut preview = preview(context, notifier, record.is_some().then_some(current)).await?;
-    preview.refuse_abandoned_machines(context)?;
+    preview.refuse_abandoned_machines(&context.project)?;
     // A restore that starts with new masters needs nothing of the state that was lost with the old ones.
     if !intent.state_changes.contains(&StateChange::ClearMembers)
-        && let Err(refusal) = preview.refuse_outdated_state(context)
+        && let Err(refusal) = preview.refuse_outdated_state(&context.project)
     {
         // Wrong credentials or settings explain better why a site cannot be observed.
         refuse_inaccessible_clouds(&preview.sites).await?;
@@ -234,9 +236,9 @@ async fn observe(
         preview.desired = preview.desired.with_keys(keys);
     }
 
-    context.refuse_renamed(record)?;
-    context.refuse_overlaps(&preview)?;
-    context.refuse_fixed_settings(record, &preview)?;
+    refuse_renamed(&context.blueprint, record)?;
+    refuse_overlaps(&context.document, &preview)?;
+    refuse_fixed_settings(&context.blueprint, record, &preview)?;
     preview.masters(record)?;
     Ok(preview)
 }

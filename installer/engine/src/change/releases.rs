@@ -98,7 +98,7 @@ impl Software {
         if !plan.changes.is_empty() {
             observed = installer.observe().await?;
         }
-        let releases = release_infos(context, observed);
+        let releases = release_infos(&context.blueprint, observed);
         let mut record = context.existing_record()?;
         if record
             .pins

@@ -95,7 +95,7 @@ impl Preview {
         record: Option<&ClusterRecord>,
     ) -> Result<PlanReport, Error> {
         let (forecast, deployed_versions) = self.forecast_and_compare()?;
-        let changes = context.changes(record, &self.component_configs, &deployed_versions);
+        let changes = context.platform().changes(record, &self.component_configs, &deployed_versions);
         let disruption =
             check_disruption(&self.desired, &self.observed, &forecast, &changes, self.clock.now());
 
@@ -107,7 +107,7 @@ impl Preview {
         let report = self.report(forecast);
         let mut infrastructure = Vec::new();
         if report.has_steps() {
-            infrastructure.extend(changed_values(context, &self.desired));
+            infrastructure.extend(changed_values(&context.blueprint, &context.document, &self.desired));
             infrastructure.extend(changed_addresses(&self.desired, &self.observed));
         }
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use castrum_config::blueprint::CommonSettings;
-use castrum_config::document::Problem;
+use castrum_config::blueprint::{Blueprint, CommonSettings};
+use castrum_config::document::{Document, Problem};
 use castrum_config::overlaps::address_conflict;
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind};
@@ -14,7 +14,7 @@ use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::Observed;
 use castrum_planner::safety::DisruptionReport;
 use castrum_state::keyring::storage_of;
-use castrum_state::store::ProjectError;
+use castrum_state::store::{Project, ProjectError};
 
 use crate::access::preview::Preview;
 use crate::access::state_copy::{stale_state, state_of_running_cluster};
@@ -25,72 +25,70 @@ use crate::text::{difference_sentence, violation_sentence};
 
 const IMAGE: &str = "image";
 
-impl Context {
-    /// Refuses a shrunk volume, a changed `cidr` of an existing network, and a changed pinned `image`.
-    pub(crate) fn refuse_fixed_settings(
-        &self,
-        record: Option<&ClusterRecord>,
-        preview: &Preview,
-    ) -> Result<(), Error> {
-        let Some(record) = record else { return Ok(()) };
-        if let Some(ShrunkVolume { path, from_gib, to_gib }) =
-            shrunk_volume(record.state.applied_machines(), &preview.desired, &preview.observed)
-        {
-            let text = format!("the volume `{path}` has {from_gib} GiB and cannot shrink to {to_gib} GiB");
-            return Err(Error::refused(text)
+/// Refuses a shrunk volume, a changed `cidr` of an existing network, and a changed pinned `image`.
+pub(crate) fn refuse_fixed_settings(
+    blueprint: &Blueprint,
+    record: Option<&ClusterRecord>,
+    preview: &Preview,
+) -> Result<(), Error> {
+    let Some(record) = record else { return Ok(()) };
+    if let Some(ShrunkVolume { path, from_gib, to_gib }) =
+        shrunk_volume(record.state.applied_machines(), &preview.desired, &preview.observed)
+    {
+        let text = format!("the volume `{path}` has {from_gib} GiB and cannot shrink to {to_gib} GiB");
+        return Err(Error::refused(text)
                 .hint("restore the size in `disks`, or declare a new group with the smaller disk and move the data there"));
-        }
-
-        for (name, site) in &self.blueprint.sites {
-            let Some(pinned) = record.pins.sites.get(name) else { continue };
-            let cidr_changed = CommonSettings::read(&pinned.settings).cidr != site.common_settings().cidr;
-            let mut resources = preview.observed.resources.keys();
-            if cidr_changed && resources.any(|path| path.site == *name && path.kind == ResourceKind::Network)
-            {
-                let text = format!(
-                    "`sites.{name}.settings.cidr` has changed, but an existing network keeps its address range"
-                );
-                return Err(Error::refused(text)
-                    .hint("revert the setting, or declare a second site with the new range and move the groups there"));
-            }
-
-            let pins_image = preview.sites.0.get(name).is_some_and(|provider| provider.images().is_some());
-            if pinned.settings.get(IMAGE) != site.settings.get(IMAGE)
-                && pins_image
-                && let Some((_, image)) = record.pins.images.iter().find(|(key, _)| key.site == *name)
-            {
-                let text = format!(
-                    "`sites.{name}.settings.{IMAGE}` has changed, but the lock file pins the image `{}`",
-                    image.id
-                );
-                return Err(Error::refused(text)
-                    .hint("run `castrum upgrade --images` to pin the new image and replace the machines, or revert the setting"));
-            }
-        }
-        Ok(())
     }
 
-    /// Copies each site's `image` setting to the lock file, so that `refuse_fixed_settings` accepts it. Only for commands that
-    /// pin images.
-    pub(crate) fn accept_image_settings(&self, record: &mut ClusterRecord) {
-        for (name, site) in &self.blueprint.sites {
-            let Some(pinned) = record.pins.sites.get_mut(name) else { continue };
-            pinned.settings.remove(IMAGE);
-            pinned.settings.extend(site.settings.get(IMAGE).map(|value| (IMAGE.to_owned(), value.clone())));
+    for (name, site) in &blueprint.sites {
+        let Some(pinned) = record.pins.sites.get(name) else { continue };
+        let cidr_changed = CommonSettings::read(&pinned.settings).cidr != site.common_settings().cidr;
+        let mut resources = preview.observed.resources.keys();
+        if cidr_changed && resources.any(|path| path.site == *name && path.kind == ResourceKind::Network) {
+            let text = format!(
+                "`sites.{name}.settings.cidr` has changed, but an existing network keeps its address range"
+            );
+            return Err(Error::refused(text).hint(
+                "revert the setting, or declare a second site with the new range and move the groups there",
+            ));
         }
+
+        let pins_image = preview.sites.0.get(name).is_some_and(|provider| provider.images().is_some());
+        if pinned.settings.get(IMAGE) != site.settings.get(IMAGE)
+            && pins_image
+            && let Some((_, image)) = record.pins.images.iter().find(|(key, _)| key.site == *name)
+        {
+            let text = format!(
+                "`sites.{name}.settings.{IMAGE}` has changed, but the lock file pins the image `{}`",
+                image.id
+            );
+            return Err(Error::refused(text)
+                    .hint("run `castrum upgrade --images` to pin the new image and replace the machines, or revert the setting"));
+        }
+    }
+    Ok(())
+}
+
+/// Copies each site's `image` setting to the lock file, so that `refuse_fixed_settings` accepts it. Only for commands that
+/// pin images.
+pub(crate) fn accept_image_settings(blueprint: &Blueprint, record: &mut ClusterRecord) {
+    for (name, site) in &blueprint.sites {
+        let Some(pinned) = record.pins.sites.get_mut(name) else { continue };
+        pinned.settings.remove(IMAGE);
+        pinned.settings.extend(site.settings.get(IMAGE).map(|value| (IMAGE.to_owned(), value.clone())));
     }
 }
 
 impl Preview {
     /// Refuses to plan with missing or stale state, which would forget members, cordons and operations in progress.
-    pub(crate) fn refuse_outdated_state(&self, context: &Context) -> Result<(), Error> {
-        let path = context.project.state_path();
-        if state_of_running_cluster(context)?.is_none() {
+    pub(crate) fn refuse_outdated_state(&self, project: &Project) -> Result<(), Error> {
+        let path = project.state_path();
+        if state_of_running_cluster(project)?.is_none() {
             if self.observed.resources.values().any(|resource| resource.machine.is_some()) {
                 return Err(ProjectError::MissingState { path }.into());
             }
             if let Some(unobserved) = self.observed.unobserved.first()
-                && context.project.read_state()?.is_none()
+                && project.read_state()?.is_none()
             {
                 return Err(Error::unreachable_site(format!(
                     "`{}` is missing, and the cluster may exist in the site `{}`: {}",
@@ -101,7 +99,7 @@ impl Preview {
             }
         }
         if self.newer_state.is_some() {
-            return Err(stale_state(context));
+            return Err(stale_state(project));
         }
         Ok(())
     }
@@ -213,7 +211,7 @@ pub fn warn_about_state(context: &Context, notifier: &dyn Notifier, preview: &Pr
     if let Some((text, hint)) = without_keyring(context, &preview.observed)? {
         notifier.note(&format!("warning: {text}\nhint: {hint}\n"));
     }
-    if let Err(error) = preview.refuse_outdated_state(context) {
+    if let Err(error) = preview.refuse_outdated_state(&context.project) {
         notifier.note(&format!("warning: {}\nhint: {}\n", error.message, error.hints.join("; ")));
     }
     Ok(())
@@ -240,18 +238,16 @@ pub(crate) fn refuse_conflicts(plan: &castrum_planner::software::SoftwarePlan) -
         .map_or(Ok(()), |conflict| Err(Error::refused(conflict.to_string()).hint(conflict.hint())))
 }
 
-impl Context {
-    /// Rejects container ranges that contain the observed address of a node, unless its machine is being replaced.
-    pub(crate) fn refuse_overlaps(&self, preview: &Preview) -> Result<(), Error> {
-        let Preview { desired, observed, .. } = preview;
-        let retained = || desired.nodes.iter().filter(|(name, _)| !desired.state.is_replaced(name));
-        let conflicts = desired.container_ranges.iter().filter_map(|range| {
-            retained().find_map(|(name, node)| {
-                let address = observed.machine(&node.machine)?.address?;
-                range.contains(address).then(|| address_conflict(range, name.as_str(), address))
-            })
-        });
-        let conflicts: Vec<Problem> = conflicts.collect();
-        if conflicts.is_empty() { Ok(()) } else { Err(self.invalid(&conflicts)) }
-    }
+/// Rejects container ranges that contain the observed address of a node, unless its machine is being replaced.
+pub(crate) fn refuse_overlaps(document: &Document, preview: &Preview) -> Result<(), Error> {
+    let Preview { desired, observed, .. } = preview;
+    let retained = || desired.nodes.iter().filter(|(name, _)| !desired.state.is_replaced(name));
+    let conflicts = desired.container_ranges.iter().filter_map(|range| {
+        retained().find_map(|(name, node)| {
+            let address = observed.machine(&node.machine)?.address?;
+            range.contains(address).then(|| address_conflict(range, name.as_str(), address))
+        })
+    });
+    let conflicts: Vec<Problem> = conflicts.collect();
+    if conflicts.is_empty() { Ok(()) } else { Err(Error::invalid(document.findings_with(&conflicts))) }
 }

@@ -5,9 +5,10 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use castrum_config::document::Document;
 use castrum_model::names::Digest;
 use castrum_planner::volume_moves::PlannedMove;
-use castrum_state::store::is_stream;
+use castrum_state::store::{Project, is_stream};
 use serde::{Deserialize, Serialize};
 
 use super::report::PlanReport;
@@ -44,7 +45,7 @@ impl SavedPlan {
             format_version: 1,
             kind: KIND.to_owned(),
             blueprint: std::path::absolute(blueprint).unwrap_or_else(|_| blueprint.to_owned()),
-            digest: plan_digest(context, plan)?,
+            digest: plan_digest(&context.document, &context.project, plan)?,
             retry,
             delete_volumes: plan.software.delete_volumes,
         };
@@ -68,9 +69,12 @@ impl SavedPlan {
 }
 
 /// The digest of the blueprint with its bases and variables, the lock file and the steps.
-pub(crate) fn plan_digest(context: &Context, plan: &PlanReport) -> Result<Digest, Error> {
-    let project = &context.project;
-    let blueprint = (read_blueprint(project.blueprint_path())?, context.document.data());
+pub(crate) fn plan_digest(
+    document: &Document,
+    project: &Project,
+    plan: &PlanReport,
+) -> Result<Digest, Error> {
+    let blueprint = (read_blueprint(project.blueprint_path())?, document.data());
     let record = project.read_record()?;
     let rounds = plan.forecast.rounds.iter();
     let steps: Vec<Vec<_>> =

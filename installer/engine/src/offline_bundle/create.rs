@@ -34,7 +34,7 @@ pub async fn create_bundle(
     context.require_machines("download nothing, so they have no bundle")?;
     check_replaceable(out, "an offline bundle", file::is_start_of_bundle)?;
     let key = read_key(key)?;
-    check_signer(context, key.public_key())?;
+    check_signer(&context.blueprint, key.public_key())?;
     let dir = atomic::directory_of(out);
     let scratch = tempfile::Builder::new()
         .prefix(".castrum-bundle-")
@@ -46,7 +46,7 @@ pub async fn create_bundle(
     let mut record = context.record_or_new()?;
     // The bundle must also serve the commit of an upgrade.
     record.pins.set_emulated_version(None);
-    let version = &context.stack_version(&record.pins)?;
+    let version = &context.platform().stack_version(&record.pins)?;
     let mut software = Software::load(context, record.pins.software.clone()).await?;
     software.pins.charts.retain(|name, _| context.blueprint.software.contains_key(name));
     // The blobs that are not in the cache.
@@ -55,13 +55,17 @@ pub async fn create_bundle(
     for (number, reference) in images::required(context, &software, version).await?.into_iter().enumerate() {
         notifier.note(&format!("downloading {reference}\n"));
         let path = scratch.path().join(format!("image-{number}"));
-        let digest =
-            images::pull(&images::crane(context, version).await?, &context.blueprint, &reference, &path)
-                .await?;
+        let digest = images::pull(
+            &images::crane(&context.stack, &context.blueprint.stack, version).await?,
+            &context.blueprint,
+            &reference,
+            &path,
+        )
+        .await?;
         foreign.insert(reference.to_string(), ForeignImage { digest, archive: add_file(&mut files, path)? });
     }
     let mut node_image = None;
-    if let Some(recipe) = node_image_recipe(context)? {
+    if let Some(recipe) = node_image_recipe(&context.blueprint)? {
         let path = scratch.path().join("node-image");
         ImageCache::default().pack(&recipe, &path, &|activity| notifier.note(&format!("{activity}\n")))?;
         node_image = Some(NodeImage { recipe: recipe.digest(), archive: add_file(&mut files, path)? });
@@ -102,7 +106,7 @@ pub async fn create_bundle(
         atomic::persist(staged, out)
     };
     write().map_err(|error| cannot_write(out, &error))?;
-    for error in sites_without_image(context) {
+    for error in sites_without_image(&context.blueprint) {
         notifier.note(&format!("note: {}; {}\n", error.message, error.hints.join("; ")));
     }
     Ok(BundleInfo::new(index, key.public_key()))

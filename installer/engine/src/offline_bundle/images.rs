@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use castrum_artifacts::{OperatorPlatform, Tool, conda_program};
-use castrum_config::blueprint::Blueprint;
-use castrum_config::stack::KubernetesComponent;
+use castrum_config::blueprint::{Blueprint, StackConfig};
+use castrum_config::stack::{KubernetesComponent, Stack};
 use castrum_model::names::Digest;
 use castrum_software::chart::{documents, parse_document, secret_sources, set_value};
 use castrum_software::helm::{self, StagedChart};
@@ -19,6 +19,7 @@ use crate::access::environment::cache;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::cannot_write;
 use crate::project::context::Context;
+use crate::project::platform::PlatformSpec;
 use crate::project::stack_features::require_kubernetes;
 use crate::software::Software;
 
@@ -138,7 +139,7 @@ pub(super) async fn required(
         }
     }
 
-    check_registries(context, &references)?;
+    check_registries(context.platform(), &references)?;
     Ok(references)
 }
 
@@ -158,11 +159,11 @@ fn collect_images(value: &Value, images: &mut BTreeSet<String>) {
     }
 }
 
-fn check_registries(context: &Context, references: &BTreeSet<Reference>) -> Result<(), Error> {
+fn check_registries(platform: PlatformSpec<'_>, references: &BTreeSet<Reference>) -> Result<(), Error> {
     let Some(first) = references.first() else { return Ok(()) };
     let mirror = KubernetesComponent::RegistryMirror;
     if let Some(missing) =
-        [KubernetesComponent::Registry, mirror].into_iter().find(|needed| !context.stack.runs(*needed))
+        [KubernetesComponent::Registry, mirror].into_iter().find(|needed| !platform.stack.runs(*needed))
     {
         return Err(Error::refused(format!(
             "a bundle cannot provide the image `{first}` without the component `{missing}`"
@@ -172,7 +173,7 @@ fn check_registries(context: &Context, references: &BTreeSet<Reference>) -> Resu
         )));
     }
 
-    let mut listed = require_kubernetes(&context.stack)?.bundled_registries(&context.blueprint.stack);
+    let mut listed = require_kubernetes(platform.stack)?.bundled_registries(&platform.blueprint.stack);
     let Some(unlisted) = references.iter().find(|reference| !listed.contains(reference.registry.as_str()))
     else {
         return Ok(());
@@ -188,19 +189,23 @@ fn check_registries(context: &Context, references: &BTreeSet<Reference>) -> Resu
 }
 
 /// The path of the stack's build of crane, which is downloaded on first use.
-pub(super) async fn crane(context: &Context, stack_version: &str) -> Result<PathBuf, Error> {
-    let package = context.stack.conda_package(stack_version, "crane");
+pub(super) async fn crane(
+    stack: &Stack,
+    config: &StackConfig,
+    stack_version: &str,
+) -> Result<PathBuf, Error> {
+    let package = stack.conda_package(stack_version, "crane");
     let package =
         package.ok_or_else(|| Error::other("the stack has no package `crane` to download images with"))?;
     let platform = OperatorPlatform::CURRENT;
     if !platform.runs_conda_packages()
         && let Some(version) = package.version("crane")
     {
-        return Box::pin(Tool::Crane.install(&cache()?, version, platform, &context.blueprint.stack.mirrors))
+        return Box::pin(Tool::Crane.install(&cache()?, version, platform, &config.mirrors))
             .await
             .with_class(ErrorClass::Other);
     }
-    conda_program(&cache()?, context.blueprint.stack.channel.as_deref(), package, "bin/crane")
+    conda_program(&cache()?, config.channel.as_deref(), package, "bin/crane")
         .await
         .with_class(ErrorClass::Other)
 }

@@ -226,7 +226,7 @@ pub async fn list_releases(context: &Context, notifier: &dyn Notifier) -> Result
     let observed = if is_installed { installer(context).await?.observe().await? } else { Vec::new() };
     let needs_address = observed.iter().flat_map(|release| &release.urls).any(|url| url.contains("://*/"));
 
-    let mut releases = release_infos(context, observed);
+    let mut releases = release_infos(&context.blueprint, observed);
     if needs_address {
         let cluster = Box::pin(preview(context, notifier, context.record()?)).await?;
         resolve_urls(&mut releases, &cluster.desired, &cluster.observed);

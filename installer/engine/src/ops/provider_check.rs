@@ -31,7 +31,7 @@ use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::unless_forced;
 use crate::error::{Error, ErrorClass, WithClass as _};
-use crate::project::context::{Context, record_with_placeholders};
+use crate::project::context::Context;
 use crate::project::providers::{self, BUILT_IN, OpenError};
 
 /// The names of the nodes that the checks use if the site lists no hosts.
@@ -181,7 +181,8 @@ impl ProviderUnderTest {
                 self.nodes().into_iter().map(|(node, _)| (node, group.settings.clone())).collect();
         }
 
-        self.bastion = context.bastions(&record_with_placeholders(context, None)).get(name).cloned();
+        self.bastion =
+            context.bastions(&context.platform().record_with_placeholders(None)).get(name).cloned();
         self.zones = blueprint.zones(name);
         self.image.clone_from(&declared.image);
         self.base_dir = Some(context.base_dir.clone());

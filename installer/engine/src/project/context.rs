@@ -1,23 +1,17 @@
 //! Loads and validates a blueprint with its stack, and gives access to its lock file and keyring.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use castrum_artifacts::{ArtifactSpec, artifact_specs};
+use castrum_artifacts::artifact_specs;
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::{Document, Findings, Problem, VariableInputs};
 use castrum_config::stack::{Stack, StackFiles, custom_check_file};
 use castrum_config::{check, stacks};
-use castrum_model::manifest::Blob;
-use castrum_model::names::{ClusterId, ComponentName, Digest, Role};
-use castrum_model::os::{Architecture, SUITE};
-use castrum_planner::change::{Change, DeployedVersions, changes};
+use castrum_model::names::ClusterId;
 use castrum_planner::desired::{Desired, renderer, resolve};
-use castrum_planner::lock::{
-    AppliedConfig, AppliedConfigs, ClusterRecord, ImageKey, LockedImage, LockedStack, Pins, component_configs,
-};
+use castrum_planner::lock::ClusterRecord;
 use castrum_software::chart::AddOn;
 use castrum_software::sources::Charts;
 use castrum_state::keyring::trust::Trust;
@@ -25,6 +19,7 @@ use castrum_state::keyring::{KeyringFile, Unlock, keyring_owner, storage_of};
 use castrum_state::store::{Project, is_stream, random_bytes};
 
 use super::host_files::read_host_files;
+use super::platform::PlatformSpec;
 use super::problems::unknown_reference;
 use super::site_networks::{check_node_ranges, complete_node_ranges};
 use super::values_files::merge_values_files;
@@ -33,7 +28,6 @@ use super::{add_ons, software_validation, validation};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::read_blueprint;
 use crate::fleet::Bastions;
-use crate::pin::PinError;
 use crate::reconcile::Sites;
 
 /// A validated blueprint with its stack and project.
@@ -94,7 +88,7 @@ impl Context {
         if !is_stream(path) {
             Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
         }
-        let record = record_with_placeholders(&context, None);
+        let record = context.platform().record_with_placeholders(None);
         renderer(&context.blueprint, &context.stack, &record)
             .and_then(|renderer| renderer.check_templates(&context.blueprint))
             .with_class(ErrorClass::InvalidBlueprint)?;
@@ -165,7 +159,7 @@ impl Context {
         };
         context.refuse_missing_builds()?;
         // Parse every template now, so that a syntax error is found before anything is created.
-        let record = record_with_placeholders(&context, None);
+        let record = context.platform().record_with_placeholders(None);
         renderer(&context.blueprint, &context.stack, &record).with_class(ErrorClass::InvalidBlueprint)?;
         Ok(context)
     }
@@ -208,6 +202,10 @@ impl Context {
     #[must_use]
     pub fn observer(self) -> Self {
         Self { is_observer: true, ..self }
+    }
+
+    pub fn platform(&self) -> PlatformSpec<'_> {
+        PlatformSpec { blueprint: &self.blueprint, stack: &self.stack, files: &self.files }
     }
 
     /// The record; `None` if nothing was ever applied. Fails if a keyring shows that the lock file was lost.
@@ -284,116 +282,6 @@ impl Context {
             .with_class(ErrorClass::InvalidBlueprint)
     }
 
-    /// The providers and the desired cluster, with placeholders for anything that `record` does not pin yet.
-    pub async fn resolve(&self, record: Option<ClusterRecord>) -> Result<(Sites, Desired), Error> {
-        let record = record_with_placeholders(self, record);
-        let sites = self.sites(&record).await?;
-        let desired = self.desired(&record, &sites)?;
-        Ok((sites, desired))
-    }
-
-    /// The version in `pins`, unless they are for another stack.
-    pub(crate) fn pinned_version<'a>(&self, pins: &'a Pins) -> Option<&'a str> {
-        pins.stack.as_ref().filter(|stack| stack.name == self.stack.name).map(|stack| stack.version.as_str())
-    }
-
-    /// The version of the stack that `apply` installs. An upstream version may lack its patch number until it is pinned.
-    pub(crate) fn stack_version(&self, pins: &Pins) -> Result<String, PinError> {
-        let pinned = self.pinned_version(pins);
-        self.stack
-            .current_version(self.blueprint.stack.version.as_deref(), pinned)
-            .map(str::to_owned)
-            .ok_or_else(|| {
-                let available = self.stack.available_versions().join(", ");
-                PinError::UnknownVersion { pinned: pinned.unwrap_or_default().to_owned(), available }
-            })
-    }
-
-    pub(crate) fn pin_stack(&self, pins: &mut Pins, version: &str) {
-        let name = self.stack.name.clone();
-        let digest = self.stack.digest.clone();
-        let emulated_version = pins.emulated_version().map(str::to_owned);
-        pins.stack = Some(LockedStack { name, version: version.to_owned(), emulated_version, digest });
-    }
-
-    pub(crate) fn bundle_sources(
-        &self,
-        pins: &Pins,
-    ) -> Result<BTreeMap<ComponentName, ArtifactSpec>, PinError> {
-        self.sources_for(pins, self.blueprint.master_architecture())
-    }
-
-    fn sources_for(
-        &self,
-        pins: &Pins,
-        architecture: Architecture,
-    ) -> Result<BTreeMap<ComponentName, ArtifactSpec>, PinError> {
-        let of_version = |version: &str| {
-            artifact_specs(&self.stack, &self.files, &self.blueprint.stack, version, architecture)
-        };
-        let mut sources = of_version(&self.stack_version(pins)?)?;
-        if let Some(emulated) = pins.emulated_version() {
-            let older = of_version(emulated)?.into_iter();
-            sources.extend(older.filter(|(name, _)| self.stack.components[name].emulation_flag().is_none()));
-        }
-        Ok(sources)
-    }
-
-    /// For each architecture other than that of the masters, the sources of the components that its nodes run.
-    pub(crate) fn variant_sources(
-        &self,
-        pins: &Pins,
-    ) -> Result<BTreeMap<Architecture, BTreeMap<ComponentName, ArtifactSpec>>, PinError> {
-        let sources_of = |(architecture, roles): (_, BTreeSet<Role>)| {
-            let mut sources = self.sources_for(pins, architecture)?;
-            sources.retain(|name, _| !self.stack.components[name].roles.is_disjoint(&roles));
-            Ok((architecture, sources))
-        };
-        self.blueprint.other_architectures().into_iter().map(sources_of).collect()
-    }
-
-    /// Returns a note for each component that is pinned from a different release than the blueprint names.
-    pub(crate) fn release_mismatch_notes(&self, record: Option<&ClusterRecord>) -> String {
-        let mut text = String::new();
-        let Some(pins) = record.map(|record| &record.pins) else { return text };
-        for (name, spec) in self.bundle_sources(pins).unwrap_or_default() {
-            let Some(locked) = pins.components.get(&name).filter(|_| spec.is_deb()) else { continue };
-            let named = spec.release.as_deref();
-            let pinned = locked.release.as_deref();
-            if named != pinned && !locked.packages.is_empty() {
-                let named = named.unwrap_or(SUITE);
-                let pinned = pinned.unwrap_or(SUITE);
-                let _ = writeln!(
-                    text,
-                    "note: `{name}` is pinned from release `{pinned}`, but the blueprint names `{named}`; \
-                     run `castrum upgrade` to switch"
-                );
-            }
-        }
-        text
-    }
-
-    /// The desired configuration of each component: the blueprint's settings with the pins of `record`.
-    pub(crate) fn component_configs(&self, record: &ClusterRecord) -> BTreeMap<ComponentName, AppliedConfig> {
-        component_configs(&self.stack, &self.blueprint.stack, &self.blueprint.groups, &record.pins)
-    }
-
-    /// Differences between the desired configuration and the applied configurations that nodes may still run.
-    pub(crate) fn changes(
-        &self,
-        record: Option<&ClusterRecord>,
-        configs: &BTreeMap<ComponentName, AppliedConfig>,
-        deployed: &DeployedVersions,
-    ) -> Vec<Change> {
-        let none = AppliedConfigs::new();
-        changes(
-            record.map_or(&none, |record| record.state.applied_components()),
-            &self.stack,
-            configs,
-            deployed,
-        )
-    }
-
     pub(crate) fn keyring(&self, cluster: &ClusterId) -> Result<KeyringFile, Error> {
         let unlock = Unlock::from_env(cluster, &|name| std::env::var_os(name))?;
         Ok(KeyringFile::at(storage_of(&self.project)?, cluster.clone(), unlock))
@@ -417,44 +305,6 @@ impl Context {
     /// Builds an invalid-blueprint error that shows the source position of each problem.
     pub(crate) fn invalid(&self, problems: &[Problem]) -> Error {
         Error::invalid(self.document.findings_with(problems))
-    }
-}
-
-/// The placeholder that previews use for an image that is not pinned yet. The OS release follows it.
-pub(crate) const UNPINNED_IMAGE: &str = "not-pinned-yet:";
-
-/// Returns the record with placeholders for anything that is unpinned or whose source has changed. For
-/// previews and simulations; `apply` on a real cluster pins the real values.
-pub(crate) fn record_with_placeholders(context: &Context, record: Option<ClusterRecord>) -> ClusterRecord {
-    let mut record = record
-        .unwrap_or_else(|| ClusterRecord::new(ClusterId::from_bytes([0; 6]), context.blueprint.name.clone()));
-    for key in ImageKey::all(&context.blueprint) {
-        let image =
-            LockedImage { release: key.release.clone(), id: format!("{UNPINNED_IMAGE}{}", key.release) };
-        record.pins.images.entry(key).or_insert(image);
-    }
-    // Ignore missing stack files here; `apply` reports them.
-    let pins = &mut record.pins;
-    pins.select_architectures(&context.blueprint);
-    add_placeholders(context.bundle_sources(pins).unwrap_or_default(), pins);
-    for (architecture, sources) in context.variant_sources(pins).unwrap_or_default() {
-        let mut variants = pins.variants(architecture);
-        add_placeholders(sources, &mut variants);
-        pins.set_variants(variants);
-    }
-    record
-}
-
-fn add_placeholders(sources: BTreeMap<ComponentName, ArtifactSpec>, pins: &mut Pins) {
-    let placeholder =
-        |label: &str| Blob { digest: Digest::of(format!("not pinned yet: {label}").as_bytes()), size: 0 };
-    pins.agent.get_or_insert_with(|| placeholder("agent"));
-    for (name, spec) in sources {
-        let source = spec.digest();
-        let locked = pins.components.entry(name.clone()).or_default();
-        if locked.bundle.is_none() || locked.source.as_ref() != Some(&source) {
-            locked.bundle = Some(placeholder(&format!("{name} of {source}")));
-        }
     }
 }
 

@@ -6,13 +6,13 @@ use castrum_model::names::ComponentName;
 use castrum_planner::lock::{ClusterRecord, Pins};
 use jiff::Timestamp;
 
-use super::context::Context;
+use super::platform::PlatformSpec;
 
-impl Context {
+impl PlatformSpec<'_> {
     /// Whole lines about the versions that `record` pins.
-    pub fn version_notes(&self, record: &ClusterRecord) -> String {
+    pub fn version_notes(self, record: &ClusterRecord) -> String {
         let version = self.pinned_version(&record.pins).unwrap_or(&self.stack.version);
-        let mut notes = support_notes(&self.stack, version, Timestamp::now());
+        let mut notes = support_notes(self.stack, version, Timestamp::now());
         match self.emulation_note(&record.pins) {
             Some(note) => notes.push_str(&note),
             None => notes.extend(self.pending_upgrades(&record.pins).into_iter().map(|(_, note)| note)),
@@ -21,7 +21,7 @@ impl Context {
     }
 
     /// Whole lines about an upgrade that is not committed.
-    pub fn emulation_note(&self, pins: &Pins) -> Option<String> {
+    pub fn emulation_note(self, pins: &Pins) -> Option<String> {
         let old = pins.emulated_version()?;
         Some(format!(
             "note: until you commit the upgrade, {} {} emulates {old}, and only the control plane runs it\n\
@@ -32,7 +32,7 @@ impl Context {
     }
 
     /// The components that are older than the stack's default, each with a line that says so.
-    pub(crate) fn pending_upgrades(&self, pins: &Pins) -> Vec<(ComponentName, String)> {
+    pub(crate) fn pending_upgrades(self, pins: &Pins) -> Vec<(ComponentName, String)> {
         let mut notes = Vec::new();
         for (name, spec) in self.bundle_sources(pins).unwrap_or_default() {
             let (ResolvedSource::Upstream(sources), Some(locked)) = (spec.source, pins.components.get(&name))

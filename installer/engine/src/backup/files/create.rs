@@ -104,7 +104,7 @@ pub(crate) async fn back_up_files(
             Err(error) => results.push(Err(failed(claims, error))),
         }
         // The next pod may be another replica of the same service.
-        if !claims[0].await_pods(&run.cluster.api, ready_timeout(context)).await? {
+        if !claims[0].await_pods(&run.cluster.api, ready_timeout(&context.blueprint)).await? {
             let text = format!(
                 "the pod of {} is not ready again after its backup, so no other pod of its namespace was stopped",
                 claims[0].name
@@ -228,7 +228,7 @@ impl Run<'_> {
             }
             Ok::<_, Error>(())
         };
-        let options = StopOptions { evict: true, timeout: stop_timeout(self.context) };
+        let options = StopOptions { evict: true, timeout: stop_timeout(&self.context.blueprint) };
         claim_access::with_pods_stopped(&self.cluster.api, claims, options, Box::pin(take_snapshots))
             .await??;
 
@@ -242,7 +242,7 @@ impl Run<'_> {
     /// Waits until all pods of the claim may stop together. Otherwise the first would stay down while another cannot stop.
     async fn await_disruption_budgets(&self, claim: &Claim) -> Result<(), Error> {
         let name = claim.name.to_string();
-        let deadline = Instant::now() + stop_timeout(self.context);
+        let deadline = Instant::now() + stop_timeout(&self.context.blueprint);
         loop {
             let groups = inspect_volumes(self.context, &StorageQuery::default()).await?.groups;
             let own = groups
@@ -266,7 +266,8 @@ impl Run<'_> {
     async fn begin_claim(&self, claim: &Claim) -> Result<Draft, Error> {
         let api = &self.cluster.api;
         refuse_moving_volumes(api, claim).await?;
-        self.begin(Some(&claim.name), claim.mount(api, None, ready_timeout(self.context)).await?).await
+        self.begin(Some(&claim.name), claim.mount(api, None, ready_timeout(&self.context.blueprint)).await?)
+            .await
     }
 
     /// Creates the repository if it does not exist.

@@ -119,7 +119,8 @@ impl<'a> VolumeRestorer<'a> {
         }
 
         let is_lost = self.place_if_lost(&self.claim(target).await?, files.snapshot.bytes).await?;
-        let mount = self.claim(target).await?.mount(api, node, ready_timeout(self.context)).await?;
+        let mount =
+            self.claim(target).await?.mount(api, node, ready_timeout(&self.context.blueprint)).await?;
         let claim = self.claim(target).await?;
 
         let FileLocation::LocalVolume(volume) = mount.location.clone() else {
@@ -167,7 +168,7 @@ impl<'a> VolumeRestorer<'a> {
 
         // No pod runs on a lost volume.
         let in_use: Vec<_> = staged.iter().filter(|item| !item.is_lost).map(|item| &item.claim).collect();
-        let options = StopOptions { evict: false, timeout: stop_timeout(self.context) };
+        let options = StopOptions { evict: false, timeout: stop_timeout(&self.context.blueprint) };
         claim_access::with_pods_stopped(api, &in_use, options, Box::pin(swap)).await??;
         for item in staged.iter().filter(|item| item.is_lost) {
             item.claim.restart_pods(api).await?;

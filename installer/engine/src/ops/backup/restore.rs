@@ -24,7 +24,7 @@ use castrum_planner::backup::{
 };
 use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
 use castrum_state::backup::{BackupFileError, BackupStore, authenticate};
-use castrum_state::store::random_bytes;
+use castrum_state::store::{Project, random_bytes};
 use castrum_state::text::utc;
 
 use crate::access::preview::{Preview, preview_with};
@@ -91,7 +91,7 @@ pub async fn restore(
         }
     };
 
-    let (components, data): (Vec<_>, Vec<_>) = find_all(&names, options, context)?
+    let (components, data): (Vec<_>, Vec<_>) = find_all(&names, options, &context.project)?
         .into_iter()
         .partition(|found| matches!(found.backup.subject(), BackupSubject::Component(_)));
     if components.is_empty() {
@@ -259,7 +259,7 @@ struct LocatedBackup {
 fn find_all(
     names: &[PathBuf],
     options: &RestoreOptions,
-    context: &Context,
+    project: &Project,
 ) -> Result<Vec<LocatedBackup>, Error> {
     if options.from.is_some() && names.iter().all(|backup| is_path(backup)) {
         let text = "`--from` has no effect, because every backup is given as the path of a file";
@@ -267,7 +267,7 @@ fn find_all(
     }
     let mut all: Vec<LocatedBackup> = Vec::new();
     for name in names {
-        let found = find(name, options, context)?;
+        let found = find(name, options, project)?;
         let subject = found.backup.subject();
         if let Some(other) = all.iter().find(|other| other.backup.subject() == subject) {
             let text =
@@ -280,9 +280,9 @@ fn find_all(
 }
 
 /// Opens a backup given by its file path or by its name in a store, and authenticates the whole file.
-fn find(name: &Path, options: &RestoreOptions, context: &Context) -> Result<LocatedBackup, Error> {
+fn find(name: &Path, options: &RestoreOptions, project: &Project) -> Result<LocatedBackup, Error> {
     let directory = if is_path(name) { Some(directory_of(name)) } else { options.from.as_deref() };
-    let store = BackupStore::for_project(&context.project, directory);
+    let store = BackupStore::for_project(project, directory);
     let (path, file) = if is_path(name) {
         (name.to_owned(), File::open(name).map_err(BackupFileError::file(name))?)
     } else {

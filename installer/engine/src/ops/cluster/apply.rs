@@ -52,7 +52,7 @@ pub async fn apply(
     if let Some(path) = &options.bundle {
         let loaded = OfflineBundle::load(context, path).await?;
         if !frontend.is_dry_run() {
-            loaded.import_node_image(context)?;
+            loaded.import_node_image(&context.blueprint)?;
         }
         next = Some(loaded.next_record(context, frontend)?);
         bundle = Some(loaded);

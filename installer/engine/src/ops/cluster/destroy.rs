@@ -113,7 +113,7 @@ async fn refuse_stale_state(
         return Ok(());
     }
     match timeout(STATE_CHECK_TIMEOUT, preview(context, frontend, Some(record.clone()))).await {
-        Ok(Ok(current)) if current.newer_state.is_some() => current.refuse_outdated_state(context),
+        Ok(Ok(current)) if current.newer_state.is_some() => current.refuse_outdated_state(&context.project),
         _ => Ok(()),
     }
 }
@@ -143,7 +143,7 @@ fn clear_node_state(
     frontend: &dyn Frontend,
     mut record: ClusterRecord,
 ) -> Result<(), Error> {
-    if let Err(error) = remove_kubeconfigs(context, &record) {
+    if let Err(error) = remove_kubeconfigs(&context.project, &record) {
         frontend.note(&format!("warning: failed to remove the cluster's kubeconfig: {error}\n"));
     }
 

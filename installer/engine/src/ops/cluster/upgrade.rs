@@ -26,12 +26,13 @@ use crate::change::intent::{ApplyOptions, Goal, Intent};
 use crate::change::operation::Operation;
 use crate::change::prepare::replace_machines;
 use crate::change::report::PlanReport;
-use crate::change::safeguards::refuse_forbidden;
+use crate::change::safeguards::{accept_image_settings, refuse_forbidden};
 use crate::error::{Error, ErrorClass};
 use crate::notifier::fetch_events;
 use crate::offline_bundle::OfflineBundle;
 use crate::pin::{changed_archives, pin_newest_images, pinned_bundles, resolve_newest};
-use crate::project::context::{Context, record_with_placeholders};
+use crate::project::context::Context;
+use crate::project::platform::PlatformSpec;
 use crate::software::Software;
 use crate::software::upgrade::{roll_back_software, upgrade_software};
 
@@ -131,7 +132,7 @@ pub async fn check_upgrade(
     let record = context.existing_record()?;
     let next = pin_newest(context, frontend, &record, target, &fetch_events(frontend)).await?;
     let pins = PinChanges::between(&record, &next);
-    frontend.note(&context.version_notes(&next));
+    frontend.note(&context.platform().version_notes(&next));
     Box::pin(review_minor_upgrade(context, frontend, &next.pins)).await?;
     let software = plan_software(context, frontend, &next).await?;
     let preview = preview(context, frontend, Some(next)).await?;
@@ -170,10 +171,10 @@ pub async fn upgrade(
     let mut next = pin_newest(context, frontend, &record, target, &events).await?;
     if PinChanges::between(&record, &next).is_empty() && next.pins.sites == record.pins.sites {
         frontend.note("The pinned versions are already the newest.\n");
-        if is_fully_rolled_out(context, &record)
+        if is_fully_rolled_out(context.platform(), &record)
             && plan_software(context, frontend, &record).await?.is_empty()
         {
-            frontend.note(&context.version_notes(&record));
+            frontend.note(&context.platform().version_notes(&record));
             return Ok(None);
         }
         frontend.note("Some nodes or releases do not run them yet:\n");
@@ -199,7 +200,7 @@ pub async fn commit_upgrade(
     if let Some(path) = &options.bundle {
         next = bundle.insert(OfflineBundle::load(context, path).await?).next_record(context, frontend)?;
     } else {
-        next.pins = Box::pin(committed_pins(context, &next.pins)).await?;
+        next.pins = Box::pin(committed_pins(context.platform(), &next.pins)).await?;
     }
     let intent = Intent {
         goal: Goal::CommitUpgrade,
@@ -211,7 +212,8 @@ pub async fn commit_upgrade(
     let committed = converge(&operation, intent).await?;
     drop(operation);
 
-    let pending = context.pending_upgrades(&committed.record.pins).into_iter().map(|(name, _)| name);
+    let pending =
+        context.platform().pending_upgrades(&committed.record.pins).into_iter().map(|(name, _)| name);
     let stores: Vec<_> =
         pending.filter(|name| context.stack.components[name].quorum).map(String::from).collect();
     if stores.is_empty() || bundle.is_some() || committed.run.failure.is_some() {
@@ -227,7 +229,7 @@ pub fn awaits_commit(context: &Context) -> Result<bool, Error> {
 
 /// An upgrade or a rollback starts from the lock file, so that must pin what the cluster runs.
 fn refuse_unapplied_pins(context: &Context) -> Result<(), Error> {
-    let Some(applied) = state_of_running_cluster(context)? else { return Ok(()) };
+    let Some(applied) = state_of_running_cluster(&context.project)? else { return Ok(()) };
     if applied.pins == context.existing_record()?.pins {
         return Ok(());
     }
@@ -262,7 +264,7 @@ async fn pin_newest(
     let mut next = record.clone();
     match target {
         UpgradeTarget::Packages(names) => {
-            let (chosen, releases) = chosen(context, names)?;
+            let (chosen, releases) = chosen(context.platform(), names)?;
             if names.is_empty() || !releases.is_empty() {
                 upgrade_software(context, &mut next.pins, &releases, events).await?;
             }
@@ -281,7 +283,7 @@ async fn pin_newest(
         UpgradeTarget::Images => {
             let wanted = ImageKey::all(&context.blueprint);
             let changed = pin_newest_images(&context.sites(record).await?, &wanted, &mut next.pins).await?;
-            context.accept_image_settings(&mut next);
+            accept_image_settings(&context.blueprint, &mut next);
             replace_machines(context, frontend, &mut next, &changed).await?;
         }
     }
@@ -295,26 +297,28 @@ async fn pin_newest_components(
     chosen: &BTreeSet<ComponentName>,
     events: &Events,
 ) -> Result<(), Error> {
-    let pinned = context.pinned_version(&record.pins);
+    let platform = context.platform();
+    let pinned = platform.pinned_version(&record.pins);
     let newest = context.stack.newest_version(context.blueprint.stack.version.as_deref(), pinned);
     if let Some(newest) = newest {
-        let newest = upstream::exact_version(context, newest, &record.pins).await?;
-        move_version(context, next, &newest, chosen, "upgrade")?;
+        let newest = upstream::exact_version(platform, newest, &record.pins).await?;
+        move_version(platform, next, &newest, chosen, "upgrade")?;
     }
     // An edit of `stack.version` also applies if only some components are upgraded.
-    let version = upstream::exact_version(context, &context.stack_version(&next.pins)?, &record.pins).await?;
-    context.pin_stack(&mut next.pins, &version);
-    select_emulation(context, &mut next.pins)?;
+    let version =
+        upstream::exact_version(platform, &platform.stack_version(&next.pins)?, &record.pins).await?;
+    platform.pin_stack(&mut next.pins, &version);
+    select_emulation(platform, &context.project, &mut next.pins)?;
 
-    let sources = context.bundle_sources(&next.pins)?;
+    let sources = platform.bundle_sources(&next.pins)?;
     let mut resolved = changed_archives(&sources, &next.pins);
-    resolved.extend(Box::pin(upstream::resolve(context, &record.pins, &next.pins, Some(chosen))).await?);
+    resolved.extend(Box::pin(upstream::resolve(platform, &record.pins, &next.pins, Some(chosen))).await?);
     if let Some(cache) = context.environment().artifact_cache()? {
         let mirror = context.blueprint.stack.debian_mirror.as_deref();
         resolved.extend(resolve_newest(sources, chosen, mirror, &cache, events).await?);
     }
     if !upgrade_pins(&mut next.pins, resolved).is_empty() {
-        let previous = pinned.filter(|_| pinned != context.pinned_version(&next.pins));
+        let previous = pinned.filter(|_| pinned != platform.pinned_version(&next.pins));
         next.pins.previous_version = previous.map(str::to_owned);
     }
     Ok(())
@@ -323,16 +327,16 @@ async fn pin_newest_components(
 /// Pins `version` of the stack, unless the command `verb` is limited to `chosen` components. The components that
 /// the version selects can only move together.
 fn move_version(
-    context: &Context,
+    platform: PlatformSpec<'_>,
     record: &mut ClusterRecord,
     version: &str,
     chosen: &BTreeSet<ComponentName>,
     verb: &str,
 ) -> Result<(), Error> {
     if chosen.is_empty() {
-        context.pin_stack(&mut record.pins, version);
-    } else if let Some(name) = chosen.iter().find(|name| context.stack.is_versioned(name))
-        && context.stack_version(&record.pins).ok().as_deref() != Some(version)
+        platform.pin_stack(&mut record.pins, version);
+    } else if let Some(name) = chosen.iter().find(|name| platform.stack.is_versioned(name))
+        && platform.stack_version(&record.pins).ok().as_deref() != Some(version)
     {
         let text = format!("`{name}` cannot move to version {version} without the stack's other components");
         return Err(Error::usage(text).hint(format!("run `castrum {verb}` without naming components")));
@@ -348,7 +352,7 @@ async fn refuse_forbidden_version(
     next: &ClusterRecord,
 ) -> Result<(), Error> {
     if context.stack.versions.is_empty()
-        || context.pinned_version(&record.pins) == context.pinned_version(&next.pins)
+        || context.platform().pinned_version(&record.pins) == context.platform().pinned_version(&next.pins)
     {
         return Ok(());
     }
@@ -358,8 +362,8 @@ async fn refuse_forbidden_version(
 }
 
 /// Whether the state file records no older version that nodes may still run, and no pending replacement.
-fn is_fully_rolled_out(context: &Context, record: &ClusterRecord) -> bool {
-    let desired = context.component_configs(&record_with_placeholders(context, Some(record.clone())));
+fn is_fully_rolled_out(platform: PlatformSpec<'_>, record: &ClusterRecord) -> bool {
+    let desired = platform.component_configs(&platform.record_with_placeholders(Some(record.clone())));
     let is_current = |(name, applied): (&ComponentName, &Vec<AppliedConfig>)| {
         let Some(desired) = desired.get(name) else { return true };
         applied.iter().all(|config| config.bundle == desired.bundle && config.versions == desired.versions)
@@ -373,6 +377,7 @@ pub async fn rollback(
     frontend: &dyn Frontend,
     target: UpgradeTarget<'_>,
 ) -> Result<ApplyResult, Error> {
+    let platform = context.platform();
     let operation = Operation::begin(context, frontend, "rollback")?;
     refuse_unapplied_pins(context)?;
     let record = context.existing_record()?;
@@ -383,7 +388,7 @@ pub async fn rollback(
     let mut next = record.clone();
     match target {
         UpgradeTarget::Packages(names) => {
-            let (chosen, releases) = chosen(context, names)?;
+            let (chosen, releases) = chosen(platform, names)?;
             let has_software = (names.is_empty() || !releases.is_empty())
                 && roll_back_software(context, &mut next.pins, &releases).await?;
             if chosen.is_empty()
@@ -393,10 +398,10 @@ pub async fn rollback(
                 return converge(&operation, Intent { next: Some(next), ..Intent::default() }).await;
             }
             if let Some(previous) = &record.pins.previous_version {
-                move_version(context, &mut next, previous, &chosen, "rollback")?;
+                move_version(platform, &mut next, previous, &chosen, "rollback")?;
                 next.pins.previous_version.take_if(|_| chosen.is_empty());
             }
-            let sources = context.bundle_sources(&next.pins)?;
+            let sources = platform.bundle_sources(&next.pins)?;
             let sources = sources.into_iter().map(|(name, spec)| (name, spec.digest())).collect();
             roll_back_pins(&mut next.pins, &chosen, &sources).map_err(|error| rollback_error(&error))?;
         }
@@ -405,7 +410,7 @@ pub async fn rollback(
             if sites.is_empty() {
                 return Err(rollback_error(&PinRollbackError::NoUpgrade));
             }
-            context.accept_image_settings(&mut next);
+            accept_image_settings(&context.blueprint, &mut next);
             replace_machines(context, frontend, &mut next, &sites).await?;
         }
     }
@@ -416,7 +421,7 @@ pub async fn rollback(
 
 async fn undo_minor_upgrade(operation: &Operation<'_>, version: &str) -> Result<ApplyResult, Error> {
     let (older, next) = before_upgrade(operation.context, version)?;
-    if operation.context.stack_version(&next.pins)? != version {
+    if operation.context.platform().stack_version(&next.pins)? != version {
         operation.frontend.note(&format!(
             "warning: set `stack.version` back to {version}, or the next `apply` starts the upgrade again\n"
         ));
@@ -440,11 +445,11 @@ fn rollback_error(error: &PinRollbackError) -> Error {
 
 /// Splits names into those of components and of releases, and fails on unknown ones.
 fn chosen(
-    context: &Context,
+    platform: PlatformSpec<'_>,
     names: &[String],
 ) -> Result<(BTreeSet<ComponentName>, BTreeSet<ReleaseName>), Error> {
-    let components = &context.stack.components;
-    let releases = &context.blueprint.software;
+    let components = &platform.stack.components;
+    let releases = &platform.blueprint.software;
     let mut chosen = (BTreeSet::new(), BTreeSet::new());
     for name in names {
         let component = components.get_key_value(name.as_str());

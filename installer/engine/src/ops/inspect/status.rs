@@ -26,7 +26,7 @@ use crate::backup::cluster::rebuild_warning;
 use crate::backup::schedule::overdue_warning;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::notifier::Notifier;
-use crate::project::context::{Context, record_with_placeholders};
+use crate::project::context::Context;
 use crate::reconcile::Engine;
 
 /// A cluster as observed once.
@@ -74,7 +74,7 @@ pub async fn inspect(
         }
     }
     let mut preview = preview(context, notifier, record.clone()).await?;
-    let record = record_with_placeholders(context, record);
+    let record = context.platform().record_with_placeholders(record);
     // Treat an unreadable journal as empty, so that it does not prevent the inspection.
     let events = context.project.last_events().unwrap_or_default();
     let is_running = context.project.is_run_in_progress(&events);
@@ -106,7 +106,7 @@ impl Watcher {
         let fleet = observer_fleet(context, &record, &sites, Some(&trust))?;
         let clock = clock(&sites);
         let engine = Engine::observer(sites, fleet, clock, None);
-        Ok(Self { desired, engine, stop_times: stop_times(context), started, timeout })
+        Ok(Self { desired, engine, stop_times: stop_times(&context.project), started, timeout })
     }
 
     /// Evaluates `is_met` on every new observation. Returns whether the condition became true before the timeout.

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use castrum_config::stack::CommandKind;
+use castrum_config::stack::{CommandKind, Stack};
 use castrum_model::names::NodeName;
 use castrum_software::kubernetes::inventory::{rows, secret_values};
 use castrum_software::secrets::{KnownSecrets, MIN_INFERRED_BYTES};
@@ -149,7 +149,7 @@ impl Collector<'_> {
                     for node in unreachable {
                         self.add(
                             &format!("last-logs/{node}.txt"),
-                            collected_logs(context, &masters, node).await,
+                            collected_logs(&context.stack, &masters, node).await,
                         );
                     }
                 }
@@ -191,14 +191,14 @@ async fn node_report(access: &NodeAccess<'_>, node: &NodeName) -> Result<String,
 }
 
 /// The last lines of the platform on `node`, from the master that has the most. Workloads may log anything.
-async fn collected_logs(context: &Context, masters: &Masters<'_>, node: &NodeName) -> Result<String, Error> {
+async fn collected_logs(stack: &Stack, masters: &Masters<'_>, node: &NodeName) -> Result<String, Error> {
     let mut variables = vec![("NODE", node.as_str()), ("LIMIT", COLLECTED_LINES)];
     variables
         .extend(["COMPONENT", "NAMESPACE", "POD", "SINCE", "GREP", "HIDE_OWN_ACCESS"].map(|name| (name, "")));
     let outputs = masters.run(CommandKind::SearchLogs, &variables).await?;
 
     let is_platform =
-        |source: &str| matches!(source, "agent" | "kernel") || context.stack.components.contains_key(source);
+        |source: &str| matches!(source, "agent" | "kernel") || stack.components.contains_key(source);
     let longest = outputs.into_values().max_by_key(String::len).unwrap_or_default();
     Ok(longest.split_inclusive('\n').filter(|line| line.split(' ').nth(2).is_some_and(is_platform)).collect())
 }

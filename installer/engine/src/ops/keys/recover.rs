@@ -36,7 +36,7 @@ use crate::fleet::identify::{
     IdentifyOptions, IdentifyResults, fingerprint, identify_all, identity_from_status,
 };
 use crate::pin::pin_agent;
-use crate::project::context::{Context, record_with_placeholders};
+use crate::project::context::Context;
 use crate::project::providers::ssh_options;
 use crate::reconcile::reach;
 
@@ -220,8 +220,8 @@ impl<'a> Discovery<'a> {
         let context = self.context;
         let _operation = Operation::begin(context, frontend, "recover")?;
         let copies = self.identified.state_copies.drain(..).chain(self.preview.newer_state.take());
-        let Some(copy) = newer_copy(context, copies)? else {
-            return self.preview.refuse_outdated_state(context).map(|()| false).map_err(|error| {
+        let Some(copy) = newer_copy(&context.project, copies)? else {
+            return self.preview.refuse_outdated_state(&context.project).map(|()| false).map_err(|error| {
                 Error::refused(format!("{}, and no reachable master has a copy", error.message))
                     .hint("start a master; if all are lost, run `castrum backup restore` with a backup, or `castrum destroy`")
             });
@@ -279,7 +279,7 @@ impl<'a> Discovery<'a> {
         if let Some(cache) = context.environment().artifact_cache()? {
             pin_agent(&mut record.pins, &cache)?;
         }
-        let record = record_with_placeholders(context, Some(record));
+        let record = context.platform().record_with_placeholders(Some(record));
         let desired = context.desired(&record, &preview.sites)?;
 
         let fleet: Arc<dyn Fleet> = if let Some(fleet) = simulated_fleet(&preview.sites) {

@@ -13,7 +13,8 @@ use crate::change::operation::{Operation, RunResult, classify};
 use crate::change::safeguards::refuse_without_keyring;
 use crate::error::{Error, ErrorClass};
 use crate::fleet::ManifestSyncScope;
-use crate::project::context::{Context, record_with_placeholders};
+use crate::project::context::Context;
+use crate::project::platform::PlatformSpec;
 use crate::reconcile::Outcome;
 
 /// The availability to give a node.
@@ -92,12 +93,12 @@ pub async fn set_availability(
 
     let mut record = context.existing_record()?;
     let mut current = preview(context, frontend, Some(record.clone())).await?;
-    current.refuse_outdated_state(context)?;
+    current.refuse_outdated_state(&context.project)?;
     options.check(&current)?;
     refuse_without_keyring(context, &current.observed)?;
 
     options.record(&mut record, current.clock.now());
-    let pinned = context.desired(&as_pinned(context, &record), &current.sites)?;
+    let pinned = context.desired(&as_pinned(context.platform(), &record), &current.sites)?;
     let keys = (*current.desired.keys).clone();
     current.desired = pinned.with_keys(keys).only(node.clone());
     let (forecast, deployed) = current.forecast_and_compare()?;
@@ -151,8 +152,8 @@ pub async fn set_availability(
 
 /// Like `record_with_placeholders`, but keeps every pinned bundle, so that the node keeps its versions even if
 /// the stack's sources have changed.
-fn as_pinned(context: &Context, record: &ClusterRecord) -> ClusterRecord {
-    let mut assumed = record_with_placeholders(context, Some(record.clone()));
+fn as_pinned(platform: PlatformSpec<'_>, record: &ClusterRecord) -> ClusterRecord {
+    let mut assumed = platform.record_with_placeholders(Some(record.clone()));
     let pinned = record.pins.components.iter().filter(|(_, component)| component.bundle.is_some());
     assumed.pins.components.extend(pinned.map(|(name, component)| (name.clone(), component.clone())));
     assumed

@@ -69,7 +69,7 @@ pub async fn set_power(
         power.set(&path, PowerState::Off).await.map_err(failed("shut down"))?;
     }
     if stops {
-        let mut times = stop_times(context);
+        let mut times = stop_times(&context.project);
         times.insert(node.clone(), clock.now());
         let json = serde_json::to_vec(&times).expect("names and times serialize to JSON");
         write_file(&context.project.work_dir().join(STOP_TIMES_FILE), &json, 0o600)?;

@@ -1,5 +1,6 @@
 //! Replaces the machine of a node.
 
+use castrum_config::blueprint::Blueprint;
 use castrum_model::membership::{MemberChange, MemberList};
 use castrum_model::names::{NodeName, Role};
 use castrum_planner::change::matches_desired_spec;
@@ -26,7 +27,7 @@ pub async fn replace_node(
     let mut next = context.existing_record()?;
     next.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
     follow_moved_hosts(context, frontend, Some(&mut next)).await?;
-    require_declared(context, &next, node)?;
+    require_declared(&context.blueprint, &next, node)?;
     converge(&operation, Intent { next: Some(next), ..Intent::default() }).await
 }
 
@@ -38,9 +39,9 @@ pub async fn cancel_replacement(
 ) -> Result<bool, Error> {
     let _operation = Operation::begin(context, frontend, "node replace")?;
     let record = context.existing_record()?;
-    require_declared(context, &record, node)?;
+    require_declared(&context.blueprint, &record, node)?;
     let current = preview(context, frontend, Some(record.clone())).await?;
-    current.refuse_outdated_state(context)?;
+    current.refuse_outdated_state(&context.project)?;
 
     let Preview { desired, observed, .. } = current;
     let machine = &desired.nodes[node].machine;
@@ -83,7 +84,7 @@ fn is_leaving_membership(record: &ClusterRecord, role: Role, node: &NodeName) ->
     role == Role::Master && record.state.members().values().any(leaves)
 }
 
-fn require_declared(context: &Context, record: &ClusterRecord, node: &NodeName) -> Result<(), Error> {
-    let nodes = declared_nodes(&context.blueprint, &record.pins.sites);
+fn require_declared(blueprint: &Blueprint, record: &ClusterRecord, node: &NodeName) -> Result<(), Error> {
+    let nodes = declared_nodes(blueprint, &record.pins.sites);
     if nodes.contains(node) { Ok(()) } else { Err(Error::unknown_node(node, nodes.iter())) }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_config::software::CATALOG;
 use castrum_software::chart::{Chart, Metadata, parse_document};
 use castrum_software::repository::Login;
@@ -63,7 +64,9 @@ pub async fn search_packages(
     let mut packages: Vec<PackageInfo> = Chart::built_in_names().filter_map(built_in).collect();
     if let Some(context) = context {
         let repositories = context.blueprint.repositories.iter();
-        let listed = repositories.map(async |(name, url)| (name, list_repository(name, url, context).await));
+        let listed = repositories.map(async |(name, url)| {
+            (name, list_repository(name, url, &context.base_dir, &context.blueprint).await)
+        });
         for (name, result) in join_all(listed).await {
             match result {
                 Ok(found) => packages.extend(found),
@@ -78,13 +81,17 @@ pub async fn search_packages(
     Ok(packages)
 }
 
-async fn list_repository(name: &str, url: &str, context: &Context) -> Result<Vec<PackageInfo>, String> {
+async fn list_repository(
+    name: &str,
+    url: &str,
+    base_dir: &Path,
+    blueprint: &Blueprint,
+) -> Result<Vec<PackageInfo>, String> {
     match url.split_once("://") {
-        None => list_directory(name, &context.base_dir.join(url)),
+        None => list_directory(name, &base_dir.join(url)),
         Some(("oci", _)) => Err("an OCI registry has no index of its charts".to_owned()),
         Some(_) => {
-            let login =
-                Login::for_url(&context.blueprint, &context.base_dir, url).map_err(|error| error.message)?;
+            let login = Login::for_url(blueprint, base_dir, url).map_err(|error| error.message)?;
             list_index(name, &download_index(url, login).await.map_err(|error| chain(&error))?)
         }
     }

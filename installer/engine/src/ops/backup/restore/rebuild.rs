@@ -63,7 +63,7 @@ pub(super) async fn rebuild(
         return Err(Error::refused(format!("there is no backup of this cluster in `{}`", store.name()))
             .hint("name the directory with the backups in `--from`"));
     }
-    let components = find_all(&components, options, context)?;
+    let components = find_all(&components, options, &context.project)?;
 
     let is_resumed = record.state.rebuild().is_some();
     let mut result = None;
@@ -245,7 +245,7 @@ impl Data<'_> {
             return Ok(Vec::new());
         }
 
-        let poller = Poller::new(API_POLL_INTERVAL, ready_timeout(self.operation.context));
+        let poller = Poller::new(API_POLL_INTERVAL, ready_timeout(&self.operation.context.blueprint));
         let storage = loop {
             let storage =
                 inspect_volumes(context, &StorageQuery { measure_all: true, ..StorageQuery::default() })
@@ -301,7 +301,7 @@ impl Data<'_> {
         let Operation { context, frontend, .. } = *self.operation;
         // The release was removed from the blueprint meanwhile.
         let Some(backup) = self.backup_of(&BackupSubject::Release(name.to_owned())) else { return Ok(()) };
-        let found = find(Path::new(&backup.name), self.options, context)?;
+        let found = find(Path::new(&backup.name), self.options, &context.project)?;
         let charts = charts(context).await?;
         let releases = Releases::connect(context, frontend).await?;
         let release = releases.await_target(backup, name, &charts).await?;

@@ -1,0 +1,59 @@
+//! The methods through which a [`Context`] reaches its infrastructure. Those in `project` contact nothing but the state.
+
+use castrum_planner::desired::Desired;
+use castrum_planner::lock::ClusterRecord;
+
+use super::bastions::site_bastions;
+use super::environment::{Environment, environment_of};
+use super::sites::SiteOpener;
+use crate::error::Error;
+use crate::fleet::Bastions;
+use crate::project::context::Context;
+use crate::reconcile::Sites;
+
+impl Context {
+    pub(crate) fn environment(&self) -> &'static dyn Environment {
+        environment_of(&self.blueprint)
+    }
+
+    /// Whether the stack is Kubernetes, and the nodes are not simulated.
+    pub(crate) fn has_kubernetes_api(&self) -> bool {
+        self.stack.kubernetes().is_some() && self.environment().has_machines()
+    }
+
+    /// Fails if the nodes have no machines. `limitation` completes the sentence "simulated nodes ...".
+    pub(crate) fn require_machines(&self, limitation: &str) -> Result<(), Error> {
+        if self.environment().has_machines() {
+            return Ok(());
+        }
+        Err(Error::usage(format!("simulated nodes {limitation}"))
+            .hint("use a site with another provider than `sim`"))
+    }
+
+    pub(crate) fn bastions(&self, record: &ClusterRecord) -> &Bastions {
+        self.bastions.get_or_init(|| site_bastions(&self.blueprint, &self.base_dir, record))
+    }
+
+    /// See [`SiteOpener::open_all`].
+    pub(crate) async fn sites(&self, record: &ClusterRecord) -> Result<Sites, Error> {
+        let opener = SiteOpener {
+            blueprint: &self.blueprint,
+            stack: &self.stack,
+            document: &self.document,
+            project: &self.project,
+            base_dir: &self.base_dir,
+            bastions: self.bastions(record),
+            environment: self.environment(),
+            is_observer: self.is_observer,
+        };
+        opener.open_all(record).await
+    }
+
+    /// The providers and the desired cluster, with placeholders for anything that `record` does not pin yet.
+    pub async fn resolve(&self, record: Option<ClusterRecord>) -> Result<(Sites, Desired), Error> {
+        let record = self.platform().record_with_placeholders(record);
+        let sites = self.sites(&record).await?;
+        let desired = self.desired(&record, &sites)?;
+        Ok((sites, desired))
+    }
+}
