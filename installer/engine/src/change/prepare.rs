@@ -84,7 +84,7 @@ pub(crate) async fn prepare<'a>(
 async fn warn_of_refused_rules(context: &Context, notifier: &dyn Notifier, report: &PlanReport) {
     let changes_controller =
         report.changes.iter().any(|change| refusals::COMPONENTS.contains(&change.component.as_str()));
-    if changes_controller && context.environment().has_machines() {
+    if changes_controller && context.has_kubernetes_api() {
         notifier.note(&refusal_warnings(context).await);
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_config::stack::Stack;
+use castrum_config::stack::{KubernetesComponent, Stack};
 use castrum_kube_api::access_rules::{AccessRule, load_balancer_refusal, uses_built_in_load_balancer};
 use castrum_kube_api::ingress;
 use castrum_kube_api::keys::{POLICY_REFUSALS, SYSTEM_NAMESPACE};
@@ -17,11 +17,12 @@ use serde_json::Value;
 use super::ext::{ApiExt as _, ClientExt as _};
 use crate::Error;
 
-const INGRESS: &str = "ingress-gateway";
-const LOAD_BALANCER: &str = "load-balancer-ports";
-const POLICIES: &str = "policy-server";
+const INGRESS: &str = KubernetesComponent::IngressGateway.as_str();
+const LOAD_BALANCER: &str = KubernetesComponent::LoadBalancerPorts.as_str();
+const POLICIES: &str = KubernetesComponent::PolicyServer.as_str();
 /// The components that refuse objects, and their program.
-pub const COMPONENTS: [&str; 4] = [INGRESS, LOAD_BALANCER, POLICIES, "castrum-kube"];
+pub const COMPONENTS: [&str; 4] =
+    [INGRESS, LOAD_BALANCER, POLICIES, KubernetesComponent::CastrumKube.as_str()];
 /// One namespace must not bury the warnings about the others.
 const MAX_PER_NAMESPACE: usize = 20;
 
