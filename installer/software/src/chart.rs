@@ -162,11 +162,13 @@ impl Chart {
             |cause: String| Error::other(format!("cannot read the manifests in `{origin}`: {cause}"));
         let is_manifest =
             |path: &str| path.rsplit_once('.').is_some_and(|(_, end)| matches!(end, "yaml" | "yml" | "json"));
+
         let mut found = read_directory(dir).map_err(|error| failed(error.to_string()))?;
         found.retain(|path, _| is_manifest(path));
         if found.is_empty() {
             return Err(failed("the directory has no `.yaml`, `.yml` or `.json` file".to_owned()));
         }
+
         let mut files =
             Files::from([("Chart.yaml".into(), b"{apiVersion: v2, name: manifests, version: 0.0.0}".into())]);
         for (path, content) in found {
@@ -177,6 +179,7 @@ impl Chart {
             if !definitions.is_empty() {
                 files.insert(format!("crds/{path}"), definitions.join("\n---\n").into());
             }
+
             // As a plain file, the text is not treated as a template.
             let source = format!("objects/{path}");
             let template = format!("{{{{ .Files.Get {} }}}}", Value::from(source.as_str()));

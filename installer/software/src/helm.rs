@@ -143,6 +143,7 @@ pub async fn run(mut command: Command, input: &[u8]) -> Result<String, Error> {
         let mut stderr = memory_file(&[])?;
         command.stdin(memory_file(input)?).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
         let status = StopOnDrop(command.process_group(0).spawn()?).0.wait().await?;
+
         let file = if status.success() { &mut stdout } else { &mut stderr };
         let mut bytes = Vec::new();
         file.rewind()?;
@@ -153,6 +154,7 @@ pub async fn run(mut command: Command, input: &[u8]) -> Result<String, Error> {
     if status.success() {
         return Ok(output);
     }
+
     let output = output.find("Error: ").map_or(output.as_str(), |at| &output[at + "Error: ".len()..]);
     let mut lines =
         output.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with("Use --debug"));

@@ -16,15 +16,14 @@ pub fn keep_data(manifests: &str) -> Result<String, String> {
     let mut output = String::new();
     for document in documents(manifests) {
         output.push_str("---\n");
-        let may_be_kept = KEPT_KINDS.iter().any(|kind| document.contains(kind));
-        let kind = may_be_kept
-            .then(|| kind_of(document))
-            .flatten()
-            .filter(|kind| KEPT_KINDS.contains(&kind.as_str()));
-        let Some(kind) = kind.filter(|_| !document.contains(POLICY)) else {
+        let may_need_policy =
+            KEPT_KINDS.iter().any(|kind| document.contains(kind)) && !document.contains(POLICY);
+        let kind = if may_need_policy { kind_of(document) } else { None };
+        let Some(kind) = kind.filter(|kind| KEPT_KINDS.contains(&kind.as_str())) else {
             output.push_str(document);
             continue;
         };
+
         let at = document
             .find(FILE_ANNOTATION)
             .ok_or_else(|| format!("cannot annotate a {kind} with `{POLICY}`"))?;
@@ -35,6 +34,7 @@ pub fn keep_data(manifests: &str) -> Result<String, String> {
         let separator = if is_block { format!("\n{indent}") } else { ", ".to_owned() };
         output.extend([before, POLICY, ": keep", &separator, after]);
     }
+
     // Helm treats empty output as a failure.
     Ok(if output.is_empty() { "# The release has no objects.\n".to_owned() } else { output })
 }

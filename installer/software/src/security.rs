@@ -11,7 +11,7 @@ use castrum_model::names::Role;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::kubernetes::api::{list, string};
+use crate::kubernetes::manifest::{list, string};
 
 /// The component whose setting [`SETTING`] has the exceptions.
 pub const COMPONENT: &str = KubernetesComponent::Security.as_str();
@@ -161,6 +161,7 @@ impl PodSpec {
             ("hostPath", self.volumes.iter().any(|volume| volume.contains_key("hostPath"))),
             ("hostPort", containers().flat_map(|container| &container.ports).any(|port| port.host_port != 0)),
         ];
+
         for context in
             containers().map(|container| &container.security_context).chain([&self.security_context])
         {
@@ -179,6 +180,7 @@ impl PodSpec {
                 features.push((name, !SYSCTLS.iter().any(|safe| name.starts_with(safe))));
             }
         }
+
         features.into_iter().filter(|(_, is_used)| *is_used).map(|(name, _)| name).collect()
     }
 

@@ -159,6 +159,7 @@ pub async fn resolve(
         let chart = local.expect("validation has read every local chart");
         return Ok(pin(Arc::clone(chart), release.source.to_string(), chart.digest()));
     };
+
     let source = format!("{url}/{name}");
     let wanted = release.version.as_deref();
     let pinned = pinned.filter(|pinned| pinned.source == source && satisfies(&pinned.version, wanted));
@@ -171,6 +172,7 @@ pub async fn resolve(
                 .await?
         }
     };
+
     if let Some(pinned) = pinned.filter(|pinned| pinned.sha256 != sha256) {
         let LockedChart { version, sha256: expected, .. } = pinned;
         let text = format!(

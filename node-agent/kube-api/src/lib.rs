@@ -6,5 +6,7 @@ pub mod access_rules;
 pub mod images;
 pub mod ingress;
 pub mod keys;
+pub mod moves;
 pub mod pods;
+pub mod requests;
 pub mod tolerant;

@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+pub use castrum_kube_api::keys::{NODE_LABEL, SYSTEM_NAMESPACE};
 use castrum_kube_api::tolerant::DepthLimit;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Bytes};
@@ -19,12 +20,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tower::util::MapResponseLayer;
 
-/// The label with Castrum's name for a node, which may differ from the name of its Node. The kubelet sets the label when
-/// it registers, and an admission policy verifies it. On a volume, it names the node that has the data.
-pub const NODE_LABEL: &str = "castrum.internal/node";
 /// A kubelet cannot give its Node this label.
 pub const PUBLIC_AGENT_LABEL: &str = "node-role.kubernetes.io/public-agent";
-pub const SYSTEM_NAMESPACE: &str = "castrum-system";
 
 /// Creates a client from the file in `$KUBECONFIG`. Sends no request.
 pub async fn client() -> Result<Client> {

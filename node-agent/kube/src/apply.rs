@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use base64::Engine as _;
+use castrum_kube_api::keys::owner_key;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, ObjectMeta, Patch, PatchParams};
 use kube::core::GroupVersion;
@@ -81,11 +82,6 @@ enum Action {
     Delete,
     /// Removes only the owner's labels from a namespace, which may hold the objects of others.
     Release,
-}
-
-/// The key of the label that marks the owner's objects, and of the annotation with the digest of their definition.
-fn owner_key(owner: &str) -> String {
-    format!("castrum.internal/applied-by-{owner}")
 }
 
 fn sha256(text: &str) -> String {

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use castrum_kube_api::keys::LAST_BACKUP_ANNOTATION;
 use futures_util::{StreamExt as _, stream};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
@@ -23,8 +24,6 @@ use crate::server;
 use crate::tls::{TlsFiles, direct_client};
 
 const PORT: u16 = 6448;
-/// The CLI sets it on the system namespace, in Unix seconds.
-const BACKUP_ANNOTATION: &str = "castrum.internal/last-backup";
 const CERTIFICATE_INTERVAL: Duration = Duration::from_mins(10);
 const KUBELET_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_KUBELETS: usize = 100;
@@ -49,7 +48,8 @@ fn restarts(pod: &Pod) -> Option<String> {
 
 /// A cluster without a backup counts from its creation.
 fn last_backup(namespace: &Namespace) -> Option<String> {
-    let recorded = namespace.annotations().get(BACKUP_ANNOTATION).and_then(|seconds| seconds.parse().ok());
+    let recorded =
+        namespace.annotations().get(LAST_BACKUP_ANNOTATION).and_then(|seconds| seconds.parse().ok());
     let seconds = recorded.or_else(|| Some(namespace.creation_timestamp()?.0.as_second()))?;
     Some(format!("castrum_last_backup_timestamp_seconds {seconds}\n"))
 }

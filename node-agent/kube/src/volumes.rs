@@ -15,20 +15,13 @@ pub mod rsync;
 mod scheduling;
 mod server;
 
-use castrum_model::volumes::HELD_UNTIL_ANNOTATION;
+use castrum_kube_api::keys::{
+    HELD_UNTIL_ANNOTATION, NODE_LABEL, PROVISIONED_BY_ANNOTATION, STAGE_ANNOTATION, STAGE_NEW,
+};
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt as _;
 
-use crate::api::NODE_LABEL;
-
 const PROVISIONER: &str = "castrum.internal/local-volumes";
-const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
-/// [`STAGE_NEW`] until the node has created the directory, and [`STAGE_READY`] afterwards.
-const STAGE_ANNOTATION: &str = "castrum.internal/stage";
-const STAGE_NEW: &str = "new";
-const STAGE_READY: &str = "ready";
-/// `root` or `data`: the kind of disk that the node chose. A plan reads it, because data disks can outlive their machine.
-const DISK_ANNOTATION: &str = "castrum.internal/disk";
 /// A volume's name is this prefix and the UID of its first claim.
 const NAME_PREFIX: &str = "pvc-";
 

@@ -14,7 +14,7 @@ pub struct CommandScripts {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub search_logs: Option<String>,
     /// For `castrum backup`, on any node: reads a `ResticRequest` from the first line of standard input, and then reaches the
-    /// repository through standard input and output. `blueprints/model/src/restic.rs` defines the messages.
+    /// repository through standard input and output. `node-agent/kube-api/src/requests.rs` defines the messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_restic: Option<String>,
 }

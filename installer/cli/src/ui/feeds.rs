@@ -6,8 +6,10 @@ use std::time::{Duration, SystemTime};
 
 use axum::body::Bytes;
 use castrum_engine::ops::{self, Context, Error};
+use castrum_software::kubernetes::ext::resource;
 use castrum_state::store::Project;
 use futures_util::{Stream, stream};
+use k8s_openapi::api::core::v1::{Event, PersistentVolume, PersistentVolumeClaim, Pod};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
@@ -164,10 +166,10 @@ impl Feeds {
             Topic::Run => documents::run(context, viewer, None)?,
             Topic::Software => documents::releases(&ops::list_releases(context, viewer).await?),
             Topic::Alerts => json!(ops::list_alerts(context).await?),
-            Topic::Pods => json!(ops::list_objects(context, "pods").await?),
-            Topic::Events => json!(ops::list_objects(context, "events").await?),
-            Topic::Claims => json!(ops::list_objects(context, "persistentvolumeclaims").await?),
-            Topic::Volumes => json!(ops::list_objects(context, "persistentvolumes").await?),
+            Topic::Pods => json!(ops::list_objects(context, &resource::<Pod>()).await?),
+            Topic::Events => json!(ops::list_objects(context, &resource::<Event>()).await?),
+            Topic::Claims => json!(ops::list_objects(context, &resource::<PersistentVolumeClaim>()).await?),
+            Topic::Volumes => json!(ops::list_objects(context, &resource::<PersistentVolume>()).await?),
             Topic::Backups => {
                 let list = ops::list_backups(context, None)?;
                 backups_json(&list.backups, &list.store)

@@ -1,7 +1,7 @@
 //! Local volumes and their moves.
 
 use castrum_engine::ops::VolumeInfo;
-use castrum_model::volumes::MoveStage;
+use castrum_kube_api::moves::MoveStage;
 use castrum_planner::volume_moves::PlannedMove;
 use castrum_state::text::clean;
 

@@ -43,7 +43,7 @@ pub(crate) async fn observe_api(
 
     let read = async {
         let cluster = kubernetes(context).await?;
-        let nodes = nodes(&cluster.api).await?;
+        let nodes = nodes(&cluster.client).await?;
         let releases =
             if has_software(&context.existing_record()?) { cluster.observe().await? } else { Vec::new() };
         let mut releases = release_infos(&context.blueprint, releases);
@@ -68,7 +68,7 @@ pub(crate) async fn repeat_probes(
         return Ok(());
     }
     let cluster = kubernetes(context).await?;
-    let request = ProbeRequest::send(&cluster.api).await?;
+    let request = ProbeRequest::send(&cluster.client).await?;
 
     let started = Instant::now();
     let result = loop {

@@ -7,9 +7,10 @@ use std::path::Path;
 
 use castrum_config::stack::KubernetesComponent;
 use castrum_kube_api::images::StoredImage;
+use castrum_kube_api::requests::StorageQuery;
 use castrum_model::manifest::ACTIVE_DIR;
 use castrum_model::secrets::SECRETS_DIR;
-use castrum_model::volumes::{StorageQuery, StorageReport};
+use castrum_model::volumes::StorageReport;
 use castrum_state::text::clean;
 use castrum_transport::{Stdin, command_line};
 use serde::de::DeserializeOwned;

@@ -16,7 +16,7 @@ use castrum_model::resource::ResourceSpec;
 use castrum_model::secrets::{CertificateRequest, CertificateUsage};
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
-use castrum_software::kubernetes::api::Api;
+use castrum_software::kubernetes::connection;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::Project;
 use futures_util::StreamExt as _;
@@ -331,8 +331,10 @@ impl Probe<'_> {
     async fn state(&self, address: &str) -> ServerState {
         let connect = async { TcpStream::connect(address).await?.peer_addr() };
         let Ok(Ok(peer)) = timeout(CONNECT_TIMEOUT, connect).await else { return ServerState::Unreachable };
-        let request =
-            async { Api::new(self.ca, self.identity, self.server_name, peer)?.text("/readyz", &[]).await };
+        let request = async {
+            let client = connection::client(self.ca, self.identity, self.server_name, peer)?;
+            connection::text(&client, "/readyz").await
+        };
         match timeout(CONNECT_TIMEOUT, request).await {
             Ok(Ok(_)) => ServerState::Ready,
             _ => ServerState::Listening,

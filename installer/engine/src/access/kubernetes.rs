@@ -14,7 +14,6 @@ use castrum_planner::desired::Desired;
 use castrum_planner::lock::{ClusterRecord, declared_nodes};
 use castrum_planner::observed::Observed;
 use castrum_planner::software::{ObservedRelease, ReleaseInfo};
-use castrum_software::kubernetes::api::Api;
 use castrum_software::kubernetes::{Kubernetes, ReleaseId, connection};
 use castrum_software::simulated::SimulatedInstaller;
 use castrum_software::{Installer, helm};
@@ -108,7 +107,6 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
 
     let releases = context.blueprint.software.iter();
     Ok(Kubernetes {
-        api: Api::new(&issued.ca, &issued.identity, KubernetesStack::API_SERVER_NAME, address)?,
         client: connection::client(&issued.ca, &issued.identity, KubernetesStack::API_SERVER_NAME, address)?,
         kubeconfig: helm::inheritable_file(issued.text.as_bytes()).map_err(helm::cannot_run)?,
         tunnel,

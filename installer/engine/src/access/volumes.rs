@@ -4,15 +4,19 @@ use std::time::Duration;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::KubernetesComponent;
+use castrum_kube_api::moves::{MoveSpec, MoveStage, VolumeMove};
+use castrum_kube_api::requests::StorageQuery;
 use castrum_model::names::NodeName;
 use castrum_model::units::bytes;
-use castrum_model::volumes::{LocalVolume, MoveSpec, MoveStage, StorageQuery, StorageReport};
+use castrum_model::volumes::{LocalVolume, StorageReport};
 use castrum_planner::software::Volume;
 use castrum_planner::volume_moves::PlannedMove;
-use castrum_software::kubernetes::api::Api;
 use castrum_software::kubernetes::claim_access::Claim;
-use castrum_software::kubernetes::volume_moves::{self, VolumeMove};
+use castrum_software::kubernetes::ext::{ApiExt as _, ClientExt as _};
+use castrum_software::kubernetes::volume_moves;
 use castrum_state::text::clean;
+use k8s_openapi::api::core::v1::Pod;
+use kube::Client;
 use tokio::time::{Instant, sleep};
 
 use super::kubernetes::kubernetes;
@@ -44,13 +48,10 @@ pub(crate) fn stop_timeout(blueprint: &Blueprint) -> Duration {
     Duration::from_secs(stop_seconds(blueprint).into())
 }
 
-pub(crate) async fn refuse_moving_volumes(api: &Api, claim: &Claim) -> Result<(), Error> {
+pub(crate) async fn refuse_moving_volumes(client: &Client, claim: &Claim) -> Result<(), Error> {
     let Some((volume, _)) = claim.local_volume() else { return Ok(()) };
-    let moves = volume_moves::list(api).await?;
-    if moves
-        .iter()
-        .any(|other| !other.stage().has_ended() && other.spec.volumes.iter().any(|name| name == volume))
-    {
+    let moves = volume_moves::list(client).await?;
+    if moves.iter().any(|other| other.is_moving(volume)) {
         return Err(
             Error::refused(format!("{} is being moved", claim.name)).hint("wait until the move has ended")
         );
@@ -64,7 +65,7 @@ pub(crate) async fn inspect_volumes(context: &Context, query: &StorageQuery) -> 
 }
 
 pub(crate) async fn list_moves(context: &Context) -> Result<Vec<VolumeMove>, Error> {
-    Ok(volume_moves::list(&Box::pin(kubernetes(context)).await?.api).await?)
+    Ok(volume_moves::list(&Box::pin(kubernetes(context)).await?.client).await?)
 }
 
 /// The claims whose local volume no node has, although the volume's own node answers.
@@ -100,7 +101,7 @@ pub(crate) async fn reassign_misplaced(
 ) -> Result<(), Error> {
     let cluster = Box::pin(kubernetes(context)).await?;
     for (volume, node) in misplaced(storage) {
-        volume_moves::reassign(&cluster.api, &volume.name, node).await?;
+        volume_moves::reassign(&cluster.client, &volume.name, node).await?;
         notifier.note(&format!("{}: assigned to {node}, which has its data\n", volume.display_name()));
     }
     for group in
@@ -109,7 +110,7 @@ pub(crate) async fn reassign_misplaced(
         // These pods wait for their volume on a node that does not have it.
         let managed = group.pods.iter().filter(|pod| !group.unmanaged_pods.contains(pod));
         for (namespace, name) in managed.filter_map(|pod| pod.split_once('/')) {
-            cluster.api.delete(&format!("/api/v1/namespaces/{namespace}/pods/{name}")).await?;
+            cluster.client.within::<Pod>(namespace).remove(name).await?;
         }
     }
     Ok(())
@@ -151,7 +152,7 @@ impl Mover<'_> {
             timeout_seconds: stop_seconds(&self.context.blueprint),
         };
         (self.report)(&format!("moving {planned}"));
-        let created = volume_moves::create(&Box::pin(kubernetes(self.context)).await?.api, &spec).await?;
+        let created = volume_moves::create(&Box::pin(kubernetes(self.context)).await?.client, &spec).await?;
         self.finish(created, &planned.subject()).await
     }
 
@@ -193,7 +194,7 @@ impl Mover<'_> {
             if self.cancel.is_set() {
                 let mut outcome = "continues in the cluster";
                 if stage < MoveStage::Stopping {
-                    volume_moves::cancel(&cluster.api, current.name()).await?;
+                    volume_moves::cancel(&cluster.client, current.name()).await?;
                     outcome = "was cancelled";
                 }
                 return Err(Error::new(
@@ -202,7 +203,7 @@ impl Mover<'_> {
                 ));
             }
 
-            match volume_moves::get(&cluster.api, current.name()).await {
+            match volume_moves::get(&cluster.client, current.name()).await {
                 Ok(None) => return Ok(Some("it was cancelled".to_owned())),
                 Ok(Some(latest)) => {
                     // A copy may take hours, and the masters limit the other stages before the switch.

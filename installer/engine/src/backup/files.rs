@@ -10,8 +10,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use castrum_config::stack::CommandKind;
+use castrum_kube_api::requests::ResticAction;
 use castrum_model::names::ClusterId;
-use castrum_model::restic::{ResticAction, ResticSnapshot};
+use castrum_model::restic::ResticSnapshot;
 use castrum_planner::backup::{Backup, BackupSubject};
 use castrum_planner::software::Volume;
 use castrum_state::backup::{BackupReader, BackupStore, Repository, RepositoryFile, unlocks};

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use castrum_kube_api::pods;
 use castrum_model::names::{Digest, NodeName, ReleaseName};
 use castrum_planner::backup::{Backup, BackupSubject, SnapshotSummary, is_newer};
 use castrum_planner::software::ObservedRelease;
@@ -10,13 +11,13 @@ use castrum_provider::Clock as _;
 use castrum_provider::poll::Poller;
 use castrum_software::chart::Chart;
 use castrum_software::kubernetes::Kubernetes;
-use castrum_software::kubernetes::api::{has_condition, list, string};
+use castrum_software::kubernetes::ext::{ApiExt as _, ClientExt as _, ObjectExt as _};
 use castrum_software::kubernetes::health::node_of;
 use castrum_software::sources::Charts;
 use castrum_software::{Deployment, Installer as _, helm};
 use castrum_state::backup::{BackupStore, backup_name};
 use castrum_state::clock::SystemClock;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::Pod;
 use tokio::process::Command;
 
 use super::ReleaseHooks;
@@ -260,9 +261,8 @@ impl<'a> Releases<'a> {
         let verify = script(&hooks.verify)?;
         let restore = script(&hooks.restore)?;
 
-        let path = format!("/api/v1/namespaces/{}/pods", observed.namespace);
         let selector = format!("app.kubernetes.io/instance={name}");
-        let pods = self.cluster.api.list(&path, &[("labelSelector", &selector)]).await?;
+        let pods = self.cluster.client.within::<Pod>(&observed.namespace).list_labeled(&selector).await?;
         let container = hooks.container.clone();
         let Some(pod) = pods.iter().find(|pod| is_ready_with(pod, &container)) else {
             return Err(Error::new(
@@ -271,8 +271,8 @@ impl<'a> Releases<'a> {
             )
             .hint("check the release with `castrum status`"));
         };
-        let node = node_of(&self.cluster.api, string(pod, "/spec/nodeName")).await?;
-        let pod = string(pod, "/metadata/name").to_owned();
+        let node = node_of(&self.cluster.client, pod).await?;
+        let pod = pod.name().to_owned();
 
         let kubectl = &self.kubectl;
         let kubeconfig = helm::inherited_path(&self.cluster.kubeconfig);
@@ -300,8 +300,7 @@ impl<'a> Releases<'a> {
     }
 }
 
-fn is_ready_with(pod: &Value, container: &str) -> bool {
-    pod["metadata"]["deletionTimestamp"].is_null()
-        && has_condition(pod, "Ready")
-        && list(pod, "/spec/containers").iter().any(|known| known["name"] == container)
+fn is_ready_with(pod: &Pod, container: &str) -> bool {
+    let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    pods::is_ready(pod) && containers.any(|known| known.name == container)
 }

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castrum_config::stack::CommandKind;
+use castrum_kube_api::requests::{ResticAction, ResticRequest};
 use castrum_model::names::{ComponentName, NodeName};
-use castrum_model::restic::{ResticAction, ResticRequest, ResticSnapshot};
+use castrum_model::restic::ResticSnapshot;
 use castrum_model::units::bytes;
 use castrum_state::backup::Repository;
 use castrum_transport::{Session, Stdin};

@@ -146,7 +146,7 @@ pub(crate) async fn review_minor_upgrade(
     // Each API server counts only its own requests.
     let mut warnings = BTreeSet::new();
     for (master, cluster) in every_api_server(context).await? {
-        match async { Ok::<_, Error>(removed_apis_in_use(&cluster?.api, &version).await?) }.await {
+        match async { Ok::<_, Error>(removed_apis_in_use(&cluster?.client, &version).await?) }.await {
             Ok(found) => warnings.extend(found),
             Err(error) => warnings.extend([format!(
                 "{master} was not checked for the use of removed APIs: {}",

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use castrum_kube_api::requests::StorageQuery;
 use castrum_model::names::NodeName;
-use castrum_model::volumes::{StorageQuery, StorageReport};
+use castrum_model::volumes::StorageReport;
 use castrum_planner::data_loss::{Data, ObservedVolume, lost_with_resources};
 use castrum_planner::volume_moves::{Departures, PlannedMove, plan_moves};
 use castrum_provider::{Failure, FailureClass};

@@ -96,7 +96,7 @@ async fn warn_of_refused_workloads(context: &Context, notifier: &dyn Notifier, r
     if !changes_security || !context.has_kubernetes_api() {
         return;
     }
-    let list = async { Ok::<_, Error>(exceptions_in_use(&kubernetes(context).await?.api).await?) };
+    let list = async { Ok::<_, Error>(exceptions_in_use(&kubernetes(context).await?.client).await?) };
     match list.await {
         Ok(needed) => {
             for warning in security::warnings(&needed, &context.blueprint) {

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_kube_api::requests::{PlannedNode, StorageQuery};
 use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{NodeName, ResourcePath, Role};
-use castrum_model::volumes::{PlannedNode, StorageQuery};
 use castrum_planner::data_loss::{Disk, ObservedVolume, lost_with_resources};
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::observed::Observed;

@@ -122,7 +122,8 @@ pub async fn delete_image(
     let Some(last) = deleted.last() else { return Ok(deleted) };
     if !options.force {
         let skip = "pass `--force` to delete the image anyway";
-        let users = async { Ok::<_, Error>(image_users(&Box::pin(kubernetes(context)).await?.api).await?) };
+        let users =
+            async { Ok::<_, Error>(image_users(&Box::pin(kubernetes(context)).await?.client).await?) };
         for (reference, user) in users.await.map_err(|error| error.hint(skip))? {
             let is_among = |images: &[StoredImage]| images.iter().any(|image| resolves_to(&reference, image));
             if is_among(&deleted) && !is_among(&kept) {

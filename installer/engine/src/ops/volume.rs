@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use castrum_kube_api::moves::{MoveStage, VolumeMove};
+use castrum_kube_api::requests::StorageQuery;
 use castrum_model::names::NodeName;
-use castrum_model::volumes::{LocalVolume, MoveStage, StorageQuery, StorageReport, VolumeGroup};
+use castrum_model::volumes::{LocalVolume, StorageReport, VolumeGroup};
 use castrum_planner::volume_moves::{PlannedMove, choose_target};
-use castrum_software::kubernetes::volume_moves::{self, VolumeMove};
+use castrum_software::kubernetes::volume_moves;
 use castrum_state::text::clean;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -148,7 +150,7 @@ pub async fn cancel_move(context: &Context, frontend: &dyn Frontend, name: &str)
         return Ok(false);
     };
     approve(frontend, Confirmation::Implied(&format!("This cancels the move of {name}.")))?;
-    volume_moves::cancel(&Box::pin(kubernetes(context)).await?.api, running.name()).await?;
+    volume_moves::cancel(&Box::pin(kubernetes(context)).await?.client, running.name()).await?;
 
     let cancel = frontend.cancellation();
     let mover = Mover { context, cancel: &cancel, report: &|line| frontend.note(&format!("{line}\n")) };

@@ -2,39 +2,45 @@
 //!
 //! A hook or an operator can delete claims in ways that no manifest shows. `volumes::protect` covers those.
 
-use castrum_planner::software::{DeletedClaim, ReleaseAction, ReleaseChange, Volume};
+use castrum_planner::software::{DeletedClaim, ReleaseAction, ReleaseChange};
+use k8s_openapi::api::apps::v1::StatefulSet;
+use kube::api::ListParams;
+use kube::{Client, ResourceExt};
 use serde_json::Value;
 
-use super::api::{Api, parse, string};
-use super::objects::{AnyObject, Metadata};
+use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _, decode, list_json, resource};
+use super::manifest::{annotation, name_of, string};
 use super::releases::{Revision, claim_ordinal};
+use super::volumes::{ClaimMeta, claim_name};
 use crate::Error;
 
 const CLAIM: &str = "PersistentVolumeClaim";
 
 /// `next` has the objects and hooks of the release after `change`.
 pub async fn deleted_by(
-    api: &Api,
+    client: &Client,
     change: &ReleaseChange,
     next: &[Value],
 ) -> Result<Vec<DeletedClaim>, Error> {
-    let claims: Vec<AnyObject> = api.list_as("/api/v1/persistentvolumeclaims", &[]).await?;
+    let claims = client.all::<ClaimMeta>().list_all().await?;
     if claims.is_empty() {
         return Ok(Vec::new());
     }
-    let revision = Revision::latest(&api.kube, &change.into()).await?;
+    let revision = Revision::latest(client, &change.into()).await?;
     let diff = ManifestDiff {
         namespace: &change.namespace,
         hook_event: if change.action == ReleaseAction::Install { "install" } else { "upgrade" },
         current: &revision.map(|revision| revision.objects).unwrap_or_default(),
         next,
-        live_sets: &api.list("/apis/apps/v1/statefulsets", &[]).await?,
+        live_sets: &list_json(client, &resource::<StatefulSet>(), ListParams::default()).await?,
     };
 
-    let deleted = claims.into_iter().filter_map(|AnyObject { metadata }| {
-        let cause = diff.cause(&metadata)?;
-        let claim = Volume { namespace: metadata.namespace, name: metadata.name };
-        Some(DeletedClaim { claim, release: change.name.clone(), cause })
+    let deleted = claims.iter().filter_map(|claim| {
+        Some(DeletedClaim {
+            cause: diff.cause(claim)?,
+            claim: claim_name(claim),
+            release: change.name.clone(),
+        })
     });
     Ok(deleted.collect())
 }
@@ -45,12 +51,8 @@ struct ManifestDiff<'a> {
     hook_event: &'a str,
     current: &'a [Value],
     next: &'a [Value],
-    /// All `StatefulSet`s of the cluster. As items of a list, they have no `kind`.
+    /// All `StatefulSet`s of the cluster.
     live_sets: &'a [Value],
-}
-
-fn annotation<'a>(object: &'a Value, key: &str) -> &'a str {
-    object["metadata"]["annotations"][key].as_str().unwrap_or_default()
 }
 
 /// Whether the `StatefulSet` deletes its claims in the case `when`, which is `whenDeleted` or `whenScaled`.
@@ -70,8 +72,9 @@ fn replicas(set: &Value) -> Option<u64> {
 
 impl ManifestDiff<'_> {
     /// Why the claim is deleted, if it is.
-    fn cause(&self, claim: &Metadata) -> Option<String> {
-        let Metadata { namespace, name, .. } = claim;
+    fn cause(&self, claim: &ClaimMeta) -> Option<String> {
+        let namespace = claim.namespace_name();
+        let name = claim.name();
         if self.removes(CLAIM, namespace, name) {
             return Some("Helm deletes it with the release's other objects".to_owned());
         }
@@ -90,10 +93,11 @@ impl ManifestDiff<'_> {
 
     /// Why the live `StatefulSet` deletes the claims of the pod with this ordinal, if it does.
     fn retention_policy(&self, live: &Value, ordinal: u64) -> Option<String> {
-        let AnyObject { metadata } = parse(live).ok()?;
-        let Metadata { namespace, name, .. } = &metadata;
-        let is_removed =
-            self.removes("StatefulSet", namespace, name) || self.removed_owner(&metadata).is_some();
+        let set: Meta<StatefulSet> = decode(live.clone()).ok()?;
+        let namespace = set.namespace_name();
+        let name = set.name();
+
+        let is_removed = self.removes("StatefulSet", namespace, name) || self.removed_owner(&set).is_some();
         if is_removed && deletes_claims(live, "whenDeleted") {
             return Some(format!("StatefulSet/{name} is deleted, and has `whenDeleted: Delete`"));
         }
@@ -108,11 +112,11 @@ impl ManifestDiff<'_> {
     }
 
     /// The owner, as `KIND/NAME`, whose deletion makes the garbage collector delete the object.
-    fn removed_owner(&self, object: &Metadata) -> Option<String> {
+    fn removed_owner(&self, object: &impl ResourceExt) -> Option<String> {
         let owner = object
-            .owner_references
+            .owner_references()
             .iter()
-            .find(|owner| self.removes(&owner.kind, &object.namespace, &owner.name))?;
+            .find(|owner| self.removes(&owner.kind, object.namespace_name(), &owner.name))?;
         Some(format!("{}/{}", owner.kind, owner.name))
     }
 
@@ -126,9 +130,7 @@ impl ManifestDiff<'_> {
     fn find<'v>(&self, objects: &'v [Value], kind: &str, namespace: &str, name: &str) -> Option<&'v Value> {
         objects.iter().find(|object| {
             let own = object["metadata"]["namespace"].as_str().filter(|own| !own.is_empty());
-            object["kind"] == kind
-                && string(object, "/metadata/name") == name
-                && own.unwrap_or(self.namespace) == namespace
+            object["kind"] == kind && name_of(object) == name && own.unwrap_or(self.namespace) == namespace
         })
     }
 }
@@ -141,7 +143,7 @@ mod tests {
 
     /// Why an upgrade from the manifest `current` to `next` deletes the claim `shop/data-db-1`, which a `Database` owns.
     fn cause(current: &str, next: &str) -> String {
-        let live_sets = &parse_objects(&current.replace("kind: StatefulSet", ""));
+        let live_sets = &parse_objects(current);
         let current = &parse_objects(current);
         let diff = ManifestDiff {
             namespace: "shop",
@@ -150,7 +152,8 @@ mod tests {
             next: &parse_objects(next),
             live_sets,
         };
-        let claim = "{namespace: shop, name: data-db-1, ownerReferences: [{kind: Database, name: main}]}";
+        let claim =
+            "metadata: {namespace: shop, name: data-db-1, ownerReferences: [{kind: Database, name: main}]}";
         diff.cause(&parse_document(claim).unwrap()).unwrap_or_default()
     }
 

@@ -3,12 +3,16 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use castrum_kube_api::keys::PROVISIONED_BY_ANNOTATION;
+use castrum_kube_api::pods;
+use k8s_openapi::api::core::v1::{Namespace, ObjectReference, PersistentVolume, Pod, ResourceQuota, Service};
+use kube::{Client, Resource as _, ResourceExt as _};
 use serde_json::json;
 use tokio::time::sleep;
 
 use super::POLL_INTERVAL;
-use super::api::{Api, parse};
-use super::objects::{AnyObject, PersistentVolume, Pod};
+use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
+use super::volumes::ClaimMeta;
 use crate::Error;
 
 /// A controller sets its finalizer before it creates a load balancer, and removes it after the deletion. These are the
@@ -16,8 +20,6 @@ use crate::Error;
 const FINALIZERS: [&str; 2] = ["service.kubernetes.io/load-balancer-cleanup", "service.k8s.aws/resources"];
 const DISK_DRIVERS: [&str; 4] =
     ["ebs.csi.aws.com", "pd.csi.storage.gke.io", "disk.csi.azure.com", "cinder.csi.openstack.org"];
-/// A driver deletes only the volumes that name it in this annotation.
-const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 const QUOTA: &str = "castrum-destroy";
 
 /// A cloud resource that exists for a Kubernetes object.
@@ -45,8 +47,8 @@ pub struct ObjectId {
 }
 
 impl ObjectId {
-    fn path(&self, collection: &str) -> String {
-        format!("/api/v1/namespaces/{}/{collection}/{}", self.namespace, self.name)
+    fn of(reference: ObjectReference) -> Option<Self> {
+        Some(Self { namespace: reference.namespace?, name: reference.name?, uid: reference.uid? })
     }
 }
 
@@ -79,85 +81,79 @@ impl WorkloadResource {
     }
 
     /// Deletes the Service, or the claim with its pods. Does not wait for the controller.
-    pub async fn request_deletion(&self, api: &Api) -> Result<(), Error> {
+    pub async fn request_deletion(&self, client: &Client) -> Result<(), Error> {
         match self {
-            Self::LoadBalancer { service } => api.delete(&service.path("services")).await,
-            Self::Disk { claim, .. } => delete_claim(api, claim).await,
+            Self::LoadBalancer { service } => {
+                client.within::<Meta<Service>>(&service.namespace).remove(&service.name).await
+            }
+            Self::Disk { claim, .. } => delete_claim(client, claim).await,
             Self::RetainedDisk { .. } => Ok(()),
         }
     }
 }
 
 /// A resource is listed until its controller has deleted it.
-pub async fn list(api: &Api) -> Result<BTreeSet<WorkloadResource>, Error> {
-    let services = api.list_as("/api/v1/services", &[]).await?;
-    let volumes = api.list_as("/api/v1/persistentvolumes", &[]).await?;
-    Ok(services.into_iter().filter_map(load_balancer).chain(volumes.into_iter().filter_map(disk)).collect())
+pub async fn list(client: &Client) -> Result<BTreeSet<WorkloadResource>, Error> {
+    let services = client.all().list_all().await?;
+    let volumes = client.all().list_all().await?;
+    Ok(services.iter().filter_map(load_balancer).chain(volumes.into_iter().filter_map(disk)).collect())
 }
 
-fn load_balancer(AnyObject { metadata }: AnyObject) -> Option<WorkloadResource> {
-    let has_finalizer = metadata.finalizers.iter().any(|name| FINALIZERS.contains(&name.as_str()));
-    let service = ObjectId { namespace: metadata.namespace, name: metadata.name, uid: metadata.uid };
+fn load_balancer(service: &Meta<Service>) -> Option<WorkloadResource> {
+    let has_finalizer = service.finalizers().iter().any(|name| FINALIZERS.contains(&name.as_str()));
+    let service = ObjectId::of(service.object_ref(&()))?;
     has_finalizer.then_some(WorkloadResource::LoadBalancer { service })
 }
 
-fn disk(PersistentVolume { metadata, spec }: PersistentVolume) -> Option<WorkloadResource> {
-    if !DISK_DRIVERS.contains(&spec.csi.driver.as_str()) {
-        return None;
-    }
-    let ends_with_claim = spec.persistent_volume_reclaim_policy == "Delete"
-        && metadata.annotations.get(PROVISIONED_BY) == Some(&spec.csi.driver);
-    let id = spec.csi.volume_handle;
-    Some(match spec.claim_ref {
-        Some(claim) if ends_with_claim && !claim.uid.is_empty() => {
-            let claim = ObjectId { namespace: claim.namespace, name: claim.name, uid: claim.uid };
-            WorkloadResource::Disk { id, claim }
-        }
-        _ => WorkloadResource::RetainedDisk { id, volume: metadata.name },
+fn disk(mut volume: PersistentVolume) -> Option<WorkloadResource> {
+    let spec = volume.spec.take()?;
+    let csi = spec.csi.filter(|csi| DISK_DRIVERS.contains(&csi.driver.as_str()))?;
+
+    let ends_with_claim = spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete")
+        && volume.annotation(PROVISIONED_BY_ANNOTATION) == Some(&csi.driver);
+    Some(match spec.claim_ref.and_then(ObjectId::of) {
+        Some(claim) if ends_with_claim => WorkloadResource::Disk { id: csi.volume_handle, claim },
+        _ => WorkloadResource::RetainedDisk { id: csi.volume_handle, volume: volume.name_any() },
     })
 }
 
 /// A claim stays while a scheduled pod uses it. The replacements of those pods cannot be scheduled.
-async fn delete_claim(api: &Api, claim: &ObjectId) -> Result<(), Error> {
-    let path = claim.path("persistentvolumeclaims");
-    let current: Option<AnyObject> = parse(&api.get(&path).await?)?;
-    let Some(current) = current.filter(|current| current.metadata.uid == claim.uid) else { return Ok(()) };
-    api.delete(&path).await?;
+async fn delete_claim(client: &Client, claim: &ObjectId) -> Result<(), Error> {
+    let claims = client.within::<ClaimMeta>(&claim.namespace);
+    let current = claims.find(&claim.name).await?.filter(|found| found.uid().as_ref() == Some(&claim.uid));
+    let Some(current) = current else { return Ok(()) };
+    claims.remove(&claim.name).await?;
 
-    let pods = format!("/api/v1/namespaces/{}/pods", claim.namespace);
-    for Pod { metadata, spec, .. } in api.list_as(&pods, &[]).await? {
+    let api = client.within::<Pod>(&claim.namespace);
+    for pod in &api.list_all().await? {
         // A pod owns the claim of its generic ephemeral volume.
-        let uses_claim =
-            spec.volumes.iter().any(|volume| volume.persistent_volume_claim.claim_name == claim.name)
-                || current.metadata.owner_references.iter().any(|owner| owner.uid == metadata.uid);
-        if uses_claim && spec.node_name.is_some() && metadata.deletion_timestamp.is_none() {
-            api.delete(&format!("{pods}/{}", metadata.name)).await?;
+        let uses_claim = pods::claim_names(pod).any(|name| name == claim.name)
+            || current.owner_references().iter().any(|owner| pod.uid().as_ref() == Some(&owner.uid));
+        if uses_claim && pods::node_name(pod).is_some() && !pod.is_terminating() {
+            api.remove(pod.name()).await?;
         }
     }
     Ok(())
 }
 
 /// Keeps controllers, such as that of a `StatefulSet`, from creating the Services and claims of `resources` again.
-pub async fn forbid_new(api: &Api, resources: &BTreeSet<WorkloadResource>) -> Result<(), Error> {
+pub async fn forbid_new(client: &Client, resources: &BTreeSet<WorkloadResource>) -> Result<(), Error> {
     let quota = json!({
         "apiVersion": "v1",
         "kind": "ResourceQuota",
         "metadata": { "name": QUOTA },
         "spec": { "hard": { "persistentvolumeclaims": "0", "services.loadbalancers": "0" } },
     });
+
     for namespace in namespaces(resources) {
         // Nothing can be created in a namespace that is being deleted, not even a quota.
-        let current: Option<AnyObject> = parse(&api.get(&format!("/api/v1/namespaces/{namespace}")).await?)?;
-        if current.is_none_or(|current| current.metadata.deletion_timestamp.is_some()) {
+        if client.all::<Namespace>().find(namespace).await?.is_none_or(|found| found.is_terminating()) {
             continue;
         }
+
         // A quota has no effect until its controller has written its status.
-        while api
-            .apply(&quota_path(namespace), QUOTA, &quota.to_string())
-            .await?
-            .pointer("/status/hard")
-            .is_none()
-        {
+        let quotas = client.within::<ResourceQuota>(namespace);
+        while quotas.apply(QUOTA, QUOTA, &quota).await?.and_then(|applied| applied.status?.hard).is_none() {
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -165,19 +161,15 @@ pub async fn forbid_new(api: &Api, resources: &BTreeSet<WorkloadResource>) -> Re
 }
 
 /// Undoes [`forbid_new`].
-pub async fn allow_new(api: &Api, resources: &BTreeSet<WorkloadResource>) -> Result<(), Error> {
+pub async fn allow_new(client: &Client, resources: &BTreeSet<WorkloadResource>) -> Result<(), Error> {
     for namespace in namespaces(resources) {
-        api.delete(&quota_path(namespace)).await?;
+        client.within::<ResourceQuota>(namespace).remove(QUOTA).await?;
     }
     Ok(())
 }
 
 fn namespaces(resources: &BTreeSet<WorkloadResource>) -> BTreeSet<&str> {
     resources.iter().filter_map(|resource| Some(resource.owner()?.namespace.as_str())).collect()
-}
-
-fn quota_path(namespace: &str) -> String {
-    format!("/api/v1/namespaces/{namespace}/resourcequotas/{QUOTA}")
 }
 
 #[cfg(test)]
@@ -187,11 +179,12 @@ mod tests {
     #[test]
     fn only_a_disk_that_its_driver_would_delete_is_not_retained() {
         let is_retained = |driver: &str, provisioner: &str, policy: &str| {
+            let claim = json!({ "namespace": "shop", "name": "data", "uid": "a" });
             let volume = json!({
-                "metadata": { "annotations": { PROVISIONED_BY: provisioner } },
-                "spec": { "csi": { "driver": driver }, "claimRef": { "uid": "a" }, "persistentVolumeReclaimPolicy": policy },
+                "metadata": { "annotations": { PROVISIONED_BY_ANNOTATION: provisioner } },
+                "spec": { "csi": { "driver": driver }, "claimRef": claim, "persistentVolumeReclaimPolicy": policy },
             });
-            disk(parse(&volume).unwrap()).map(|disk| disk.is_retained())
+            disk(serde_json::from_value(volume).unwrap()).map(|disk| disk.is_retained())
         };
         let ebs = DISK_DRIVERS[0];
 

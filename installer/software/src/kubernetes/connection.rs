@@ -40,7 +40,7 @@ pub fn client(ca: &str, identity: &str, server_name: &str, address: SocketAddr) 
     with_config(config)
 }
 
-pub(super) fn with_config(mut config: Config) -> Result<Client, Error> {
+fn with_config(mut config: Config) -> Result<Client, Error> {
     let _ = rustls::crypto::ring::default_provider().install_default();
     // The library would also repeat writes, and wait for minutes on an unavailable aggregated API.
     config.default_retry = false;
@@ -118,3 +118,6 @@ impl From<kube::Error> for Error {
         if is_rejection { failure } else { failure.hint("check the cluster with `castrum status`") }
     }
 }
+
+#[cfg(test)]
+mod tests;

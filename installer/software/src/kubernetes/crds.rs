@@ -4,24 +4,29 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use castrum_planner::software::ReleaseChange;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
+use kube::ResourceExt as _;
+use kube::api::{Patch, PatchParams, Request};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::api::{has_condition, parse, string};
-use super::history::{History, RELEASE_NAMESPACE_ANNOTATION};
-use super::objects::AnyObject;
+use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
+use super::history::RELEASE_NAMESPACE_ANNOTATION;
+use super::history::{History, RELEASE_NAME_ANNOTATION};
+use super::manifest::name_of;
 use super::releases::parse_objects;
 use super::{Kubernetes, POLL_INTERVAL};
 use crate::chart::{Chart, documents, parse_document, unpack_subcharts};
 use crate::helm::{self, StagedChart};
 use crate::{Deployment, Error, Reporter};
 
-const CRDS_PATH: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const ESTABLISH_TIMEOUT: Duration = Duration::from_mins(1);
 /// A CRD's field manager is this prefix and the name of the release that installed it.
 const MANAGER_PREFIX: &str = "castrum/";
 /// Names the one release that may upgrade a CRD. An uninstalled owner stays among the field managers.
 const OWNER_ANNOTATION: &str = "castrum.internal/release";
+
+pub(super) type Crd = CustomResourceDefinition;
 
 impl Kubernetes {
     /// Leaves a CRD alone that someone else has installed, because an older schema deletes fields of existing objects.
@@ -39,30 +44,31 @@ impl Kubernetes {
             if definition["kind"] != "CustomResourceDefinition" {
                 continue;
             }
-            let name = string(&definition, "/metadata/name");
-            let path = format!("{CRDS_PATH}/{name}");
-            if let Some(owner) = self.other_owner(&path, change.name.as_str()).await? {
+            let name = name_of(&definition);
+            if let Some(owner) = self.other_owner(name, change.name.as_str()).await? {
                 report(format!("leaving the CRD `{name}` as it is, because {owner} installed it"));
                 continue;
             }
 
-            let establish = async {
-                let mut current =
-                    self.api.apply(&path, &format!("{MANAGER_PREFIX}{}", change.name), document).await?;
-                self.api
-                    .patch(
-                        &path,
-                        &json!({ "metadata": { "annotations": { OWNER_ANNOTATION: change.name } } }),
-                    )
-                    .await?;
-                while !has_condition(&current, "Established") {
-                    sleep(POLL_INTERVAL).await;
-                    current = self.api.get(&path).await?;
-                }
-                Ok::<(), Error>(())
-            };
+            let establish = self.establish_crd(name, document, change.name.as_str());
             let late = |_| Error::other(format!("the API did not start serving the CRD `{name}`"));
             timeout(ESTABLISH_TIMEOUT, establish).await.map_err(late)??;
+        }
+        Ok(())
+    }
+
+    /// Applies a CRD, and waits until the API serves it.
+    async fn establish_crd(&self, name: &str, yaml: &str, release: &str) -> Result<(), Error> {
+        let api = self.client.all::<Crd>();
+
+        // The API gets the original text, because YAML parsers disagree about values such as `on` and `0644`.
+        let params = PatchParams::apply(&format!("{MANAGER_PREFIX}{release}")).force();
+        let request = Request::new(api.resource_url()).patch(name, &params, &Patch::Apply(()));
+        self.client.request_text(request.map_err(kube::Error::BuildRequest)?.map(|_| yaml.into())).await?;
+        api.merge(name, &json!({ "metadata": { "annotations": { OWNER_ANNOTATION: release } } })).await?;
+
+        while !api.find(name).await?.is_some_and(is_established) {
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -79,8 +85,8 @@ impl Kubernetes {
             if definition["kind"] != "CustomResourceDefinition" {
                 continue;
             }
-            let name = string(&definition, "/metadata/name").to_owned();
-            match self.other_owner(&format!("{CRDS_PATH}/{name}"), change.name.as_str()).await? {
+            let name = name_of(&definition).to_owned();
+            match self.other_owner(&name, change.name.as_str()).await? {
                 Some(owner) => by_owner.entry(owner).or_default().push(name),
                 None => own.push(definition),
             }
@@ -113,23 +119,21 @@ impl Kubernetes {
         helm::run(command, json!(deployment.values).to_string().as_bytes()).await
     }
 
-    /// Describes the owner of the CRD at `path`, unless that is `release` or a release that has been uninstalled.
-    async fn other_owner(&self, path: &str, release: &str) -> Result<Option<String>, Error> {
-        let Some(AnyObject { metadata }) = parse(&self.api.get(path).await?)? else { return Ok(None) };
-        if metadata.annotations.get(OWNER_ANNOTATION).is_some_and(|owner| owner == release) {
+    /// Describes the owner of the CRD `name`, unless that is `release` or a release that has been uninstalled.
+    async fn other_owner(&self, name: &str, release: &str) -> Result<Option<String>, Error> {
+        let Some(crd) = self.client.all::<Meta<Crd>>().find(name).await? else { return Ok(None) };
+        if crd.annotation(OWNER_ANNOTATION) == Some(release) {
             return Ok(None);
         }
-        let annotated = ["meta.helm.sh/release-name", OWNER_ANNOTATION]
-            .iter()
-            .find_map(|key| metadata.annotations.get(*key));
-        let manager =
-            || metadata.managed_fields.iter().find_map(|fields| fields.manager.strip_prefix(MANAGER_PREFIX));
-        let Some(owner) = annotated.map(String::as_str).or_else(manager) else {
+
+        let annotated = crd.annotation(RELEASE_NAME_ANNOTATION).or(crd.annotation(OWNER_ANNOTATION));
+        let mut managers = crd.managed_fields().iter().filter_map(|fields| fields.manager.as_deref());
+        let Some(owner) = annotated.or(managers.find_map(|name| name.strip_prefix(MANAGER_PREFIX))) else {
             return Ok(Some("another tool".to_owned()));
         };
 
         // A tenant can give its own release the name of an uninstalled owner.
-        let namespace = metadata.annotations.get(RELEASE_NAMESPACE_ANNOTATION);
+        let namespace = crd.annotation(RELEASE_NAMESPACE_ANNOTATION);
         let is_owner = |history: &History| {
             history.id.name == owner
                 && (self.concerns_blueprint(history) || namespace == Some(&history.id.namespace))
@@ -137,6 +141,11 @@ impl Kubernetes {
         let is_other = owner != release && History::all(&self.client).await?.iter().any(is_owner);
         Ok(is_other.then(|| format!("the release `{owner}`")))
     }
+}
+
+fn is_established(crd: Crd) -> bool {
+    let conditions = crd.status.and_then(|status| status.conditions).unwrap_or_default();
+    conditions.iter().any(|condition| condition.type_ == "Established" && condition.status == "True")
 }
 
 fn is_below(path: &str, name: &str) -> bool {

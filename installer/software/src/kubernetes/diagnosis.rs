@@ -1,140 +1,144 @@
 //! Explains why a release is not ready, from the events and logs of its pods.
 
+use castrum_kube_api::keys::SELECTED_NODE_ANNOTATION;
+use castrum_kube_api::pods;
 use castrum_state::text::clean;
-use serde_json::Value;
+use k8s_openapi::api::core::v1::{ContainerStatus, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::api::LogParams;
+use kube::{Client, ResourceExt as _};
 
-use super::api::{Api, has_condition, list, string};
+use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _};
+use super::health::{ReleaseWorkload, events};
 use super::history::ReleaseId;
-use super::releases::{LiveObjects, Revision, workload};
+use super::manifest::name_of;
+use super::releases::{LiveObjects, Revision};
+use super::workloads::LiveWorkload;
 use crate::Error;
 
 const MAX_EVENTS: usize = 6;
-const LOG_LINES: &str = "10";
+const LOG_LINES: i64 = 10;
 
 /// A workload that is not ready.
 pub struct Unready {
     /// Such as `Deployment/shop has 0 of 2 ready`.
     pub summary: String,
-    object: Value,
+    workload: LiveWorkload,
     /// Its pods that are not ready, newest first.
-    pub pods: Vec<Value>,
+    pods: Vec<Pod>,
 }
 
 /// The unready workloads of the latest revision of a release.
-pub async fn unready(api: &Api, namespace: &str, name: &str) -> Result<Vec<Unready>, Error> {
-    let revisions = Vec::from_iter(Revision::latest(&api.kube, &ReleaseId::new(namespace, name)).await?);
-    let live = LiveObjects::of(api, &revisions).await?;
+pub async fn unready(client: &Client, namespace: &str, name: &str) -> Result<Vec<Unready>, Error> {
+    let revisions = Vec::from_iter(Revision::latest(client, &ReleaseId::new(namespace, name)).await?);
+    let live = LiveObjects::of(client, &revisions).await?;
     let mut found = Vec::new();
     let Some(revision) = revisions.first() else { return Ok(found) };
-    for declared in &revision.objects {
-        let kind = string(declared, "/kind");
-        let Some(object) = revision.find(declared, &live) else { continue };
-        let Some(status) = workload(kind, object) else { continue };
-        let labels = object["spec"]["selector"]["matchLabels"].as_object().into_iter().flatten();
-        let labels: Vec<String> = labels.map(|(key, value)| format!("{key}={}", string(value, ""))).collect();
-        let mut pods = Vec::new();
+
+    for ReleaseWorkload { live: workload, .. } in revision.workloads(&live) {
+        let counts = &workload.counts;
         // During a rolling update, the counts of a Deployment mix its old and new pods.
-        if !labels.is_empty() && (kind == "Deployment" || !status.is_ready()) {
-            let path = format!("/api/v1/namespaces/{}/pods", string(object, "/metadata/namespace"));
-            pods = api.list(&path, &[("labelSelector", &labels.join(","))]).await?;
-            pods.retain(|pod| {
-                !has_condition(pod, "Ready")
-                    && pod["status"]["phase"] != "Succeeded"
-                    && pod["metadata"]["deletionTimestamp"].is_null()
-            });
-            pods.sort_by_key(|pod| std::cmp::Reverse(string(pod, "/metadata/creationTimestamp").to_owned()));
+        if counts.is_ready() && counts.kind != "Deployment" {
+            continue;
         }
-        if !status.is_ready() || !pods.is_empty() {
+
+        let mut pods = workload.pods(client).await?;
+        pods.retain(|pod| !pods::is_ready(pod));
+        pods.sort_by_key(|pod| std::cmp::Reverse(pod.creation_timestamp()));
+
+        if !counts.is_ready() || !pods.is_empty() {
             let state = pods.first().map_or("no pod".to_owned(), |pod| format!("pod {}", pod_state(pod)));
-            found.push(Unready {
-                summary: clean(&format!("{kind}/{} ({state})", status.name)),
-                object: object.clone(),
-                pods,
-            });
+            let summary = clean(&format!("{}/{} ({state})", counts.kind, counts.name));
+            found.push(Unready { summary, workload, pods });
         }
     }
     Ok(found)
 }
 
 /// The quoted names of the release's claims that stay unbound until a pod mounts them.
-pub async fn unused_claims(api: &Api, namespace: &str, name: &str) -> Result<Vec<String>, Error> {
+pub async fn unused_claims(client: &Client, namespace: &str, name: &str) -> Result<Vec<String>, Error> {
     let mut found = Vec::new();
-    let Some(revision) = Revision::latest(&api.kube, &ReleaseId::new(namespace, name)).await? else {
+    let Some(revision) = Revision::latest(client, &ReleaseId::new(namespace, name)).await? else {
         return Ok(found);
     };
+
     for declared in revision.objects.iter().filter(|object| object["kind"] == "PersistentVolumeClaim") {
-        let namespace = revision.namespace_of(declared);
-        let name = string(declared, "/metadata/name");
-        let claim = api.get(&format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}")).await?;
-        // The scheduler sets this annotation for the first pod that mounts the claim.
-        let is_used = claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].is_string();
-        if claim["status"]["phase"] == "Pending" && !is_used {
-            let class = string(&claim, "/spec/storageClassName");
-            let class = api.get(&format!("/apis/storage.k8s.io/v1/storageclasses/{class}")).await?;
-            if class["volumeBindingMode"] == "WaitForFirstConsumer" {
-                found.push(format!("`{name}`"));
-            }
+        if let Some(claim) = client.within(revision.namespace_of(declared)).find(name_of(declared)).await?
+            && awaits_first_pod(client, claim).await?
+        {
+            found.push(format!("`{}`", name_of(declared)));
         }
     }
     Ok(found)
 }
 
+async fn awaits_first_pod(client: &Client, claim: PersistentVolumeClaim) -> Result<bool, Error> {
+    let is_used = claim.annotation(SELECTED_NODE_ANNOTATION).is_some();
+    let is_pending = claim.status.and_then(|status| status.phase).as_deref() == Some("Pending");
+    let class = claim.spec.and_then(|spec| spec.storage_class_name).unwrap_or_default();
+    if is_used || !is_pending || class.is_empty() {
+        return Ok(false);
+    }
+
+    let class = client.all::<StorageClass>().find(&class).await?;
+    Ok(class.and_then(|class| class.volume_binding_mode).as_deref() == Some("WaitForFirstConsumer"))
+}
+
 impl Unready {
     /// The events and last log lines of the newest pod, or else the events and conditions of the workload.
-    pub async fn explain(&self, api: &Api) -> Result<Vec<String>, Error> {
-        let subject = self.pods.first().unwrap_or(&self.object);
-        let base = format!("/api/v1/namespaces/{}", string(subject, "/metadata/namespace"));
-        let name = string(subject, "/metadata/name");
-        let selector = format!("involvedObject.uid={}", string(subject, "/metadata/uid"));
-        let mut events = api.list(&format!("{base}/events"), &[("fieldSelector", &selector)]).await?;
-        events.sort_by_key(|event| string(event, "/lastTimestamp").to_owned());
+    pub async fn explain(&self, client: &Client) -> Result<Vec<String>, Error> {
+        let subject = self.pods.first().map_or(&self.workload.metadata, |pod| &pod.metadata);
+        let name = subject.name.as_deref().unwrap_or_default();
+        let events = events(client, subject, "", MAX_EVENTS).await?;
+
         let mut lines = vec![format!("{} is not ready", self.summary), format!("events of {name}:")];
-        let conditions = if self.pods.is_empty() { list(subject, "/status/conditions") } else { &[] };
-        for event in events[events.len().saturating_sub(MAX_EVENTS)..].iter().chain(conditions) {
-            lines.push(format!("  {}: {}", string(event, "/reason"), string(event, "/message")));
-        }
-        for container in containers(subject).filter(|container| container["ready"] != true) {
-            let is_restarting =
-                container["state"]["waiting"].is_object() && container["lastState"]["terminated"].is_object();
-            let container = string(container, "/name");
-            let query = [
-                ("container", container),
-                ("tailLines", LOG_LINES),
-                ("previous", &is_restarting.to_string()),
-            ];
-            // A container that never started has no log.
-            let log = api.text(&format!("{base}/pods/{name}/log"), &query).await.unwrap_or_default();
-            if !log.is_empty() {
-                lines.push(format!("last log lines of the container {container}:"));
-                lines.extend(log.lines().map(|line| format!("  {line}")));
-            }
+        lines.extend(events.iter().rev().map(|event| format!("  {event}")));
+        match self.pods.first() {
+            Some(pod) => lines.extend(last_log_lines(client, pod).await),
+            None => lines.extend(self.workload.conditions.iter().map(|each| format!("  {}", each.text))),
         }
         Ok(lines.iter().map(|line| clean(line)).collect())
     }
 
     /// A `StatefulSet` does not replace an unready pod after a rollback (Kubernetes documentation, "Forced rollback").
-    pub fn stuck_pods(&self) -> impl Iterator<Item = String> {
-        let stuck =
-            self.pods.iter().filter(|pod| string(pod, "/metadata/ownerReferences/0/kind") == "StatefulSet");
-        stuck.map(|pod| {
-            format!(
-                "/api/v1/namespaces/{}/pods/{}",
-                string(pod, "/metadata/namespace"),
-                string(pod, "/metadata/name")
-            )
-        })
+    pub fn stuck_pods(&self) -> impl Iterator<Item = &Pod> {
+        self.pods.iter().filter(|pod| pod.owner_references().iter().any(|owner| owner.kind == "StatefulSet"))
     }
 }
 
-fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
-    list(pod, "/status/initContainerStatuses").iter().chain(list(pod, "/status/containerStatuses"))
+async fn last_log_lines(client: &Client, pod: &Pod) -> Vec<String> {
+    let mut lines = Vec::new();
+    for container in unready_containers(pod) {
+        let has_exited = container.last_state.as_ref().is_some_and(|state| state.terminated.is_some());
+        let params = LogParams {
+            container: Some(container.name.clone()),
+            tail_lines: Some(LOG_LINES),
+            previous: has_exited && pods::waiting_reason(container).is_some(),
+            ..LogParams::default()
+        };
+        let log = match client.within::<Pod>(pod.namespace_name()).logs(pod.name(), &params).await {
+            Err(kube::Error::FromUtf8(binary)) => String::from_utf8_lossy(binary.as_bytes()).into_owned(),
+            // A container that never started has no log.
+            other => other.unwrap_or_default(),
+        };
+
+        if !log.is_empty() {
+            lines.push(format!("last log lines of the container {}:", container.name));
+            lines.extend(log.lines().map(|line| format!("  {line}")));
+        }
+    }
+    lines
+}
+
+fn unready_containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+    pods::container_statuses(pod).filter(|container| !container.ready)
 }
 
 /// The status that `kubectl get pods` would show, such as `CrashLoopBackOff`.
-fn pod_state(pod: &Value) -> &str {
-    let unready = containers(pod).filter(|container| container["ready"] != true);
-    let mut reasons = unready.flat_map(|container| {
-        ["/state/waiting/reason", "/state/terminated/reason"].map(|at| string(container, at))
+fn pod_state(pod: &Pod) -> &str {
+    let reason = unready_containers(pod).find_map(|container| {
+        pods::waiting_reason(container)
+            .or_else(|| container.state.as_ref()?.terminated.as_ref()?.reason.as_deref())
     });
-    reasons.find(|reason| !reason.is_empty()).unwrap_or(string(pod, "/status/phase"))
+    reason.unwrap_or(pods::phase(pod))
 }

@@ -6,9 +6,14 @@
 use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare, fields};
 use castrum_planner::software::{ManualEdits, ReleaseChange};
 use futures_util::{StreamExt as _, stream};
-use serde_json::Value;
+use kube::api::{DynamicObject, Patch, PatchParams};
+use kube::{Api, Client};
+use serde_json::{Value, json};
 
-use super::api::{Api, PatchType, string};
+use super::discovery::Discovery;
+use super::ext::ApiExt as _;
+use super::history::RELEASE_NAME_ANNOTATION;
+use super::manifest::{annotation, name_of, string};
 use super::ownership::{HELM, Owner, has_client_side_fields, without_fields_of};
 use super::releases::Revision;
 use crate::secrets::KnownSecrets;
@@ -32,39 +37,42 @@ const BOOKKEEPING: [&str; 10] = [
 
 /// An object of a manifest that exists in the cluster.
 struct LiveObject<'a> {
-    api: &'a Api,
-    path: String,
+    api: Api<DynamicObject>,
     declared: &'a Value,
     live: Value,
 }
 
 impl<'a> LiveObject<'a> {
     /// `namespace` is that of the release.
-    async fn find(api: &'a Api, namespace: &str, declared: &'a Value) -> Result<Option<Self>, Error> {
-        let Some(path) = api.path_of(declared, namespace).await? else { return Ok(None) };
-        let live = api.get(&path).await?;
-        Ok((!live.is_null()).then_some(Self { api, path, declared, live }))
+    async fn find(
+        discovery: &Discovery,
+        namespace: &str,
+        declared: &'a Value,
+    ) -> Result<Option<Self>, Error> {
+        let Some(api) = discovery.api_of(declared, namespace).await? else { return Ok(None) };
+        let live = api.find(name_of(declared)).await?;
+        Ok(live.map(|live| Self { api, declared, live: json!(live) }))
     }
 
-    async fn dry_run(&self, patch: PatchType) -> Result<Value, Error> {
-        self.api
-            .patch_as(&self.path, patch, &[("fieldManager", HELM), ("dryRun", "All")], self.declared)
-            .await
+    async fn dry_run(&self, patch: Patch<&Value>) -> Result<Option<DynamicObject>, Error> {
+        let mut params = PatchParams::apply(HELM).dry_run();
+        params.force = matches!(patch, Patch::Apply(_));
+        self.api.patch_opt(name_of(self.declared), &params, patch).await
     }
 
     /// The object after it is applied. `None` if the API would reject it now.
     async fn predict(&self) -> Option<Value> {
-        let predicted = match self.dry_run(PatchType::Apply).await {
+        let predicted = match self.dry_run(Patch::Apply(self.declared)).await {
             Ok(predicted) => predicted,
-            Err(_) => self.dry_run(PatchType::Merge).await.ok()?,
+            Err(_) => self.dry_run(Patch::Merge(self.declared)).await.ok()?,
         };
-        predicted.is_object().then_some(predicted)
+        predicted.map(|object| json!(object))
     }
 
     /// Why the API finds the change invalid, for example because a field is immutable.
     async fn rejection(&self, is_server_side: bool) -> Option<String> {
-        let error = self.dry_run(PatchType::Apply).await.err()?;
-        if !is_server_side && self.dry_run(PatchType::Merge).await.is_ok() {
+        let error = self.dry_run(Patch::Apply(self.declared)).await.err()?;
+        if !is_server_side && self.dry_run(Patch::Merge(self.declared)).await.is_ok() {
             return None;
         }
         Some(error.message.split_once(" is invalid: ")?.1.to_owned())
@@ -106,10 +114,14 @@ impl<'a> LiveObject<'a> {
 
 /// The changes that people have made to the objects of `revision`. Skips objects that cannot be read, which the
 /// release's health reports.
-pub(super) async fn manual_edits(api: &Api, revision: &Revision) -> ManualEdits {
+pub(super) async fn manual_edits(client: &Client, revision: &Revision) -> ManualEdits {
+    let discovery = &Discovery::new(client);
     let of_objects = stream::iter(&revision.objects).map(|declared| async move {
-        Some(LiveObject::find(api, revision.namespace_of(declared), declared).await.ok()??.edits().await)
+        Some(
+            LiveObject::find(discovery, revision.namespace_of(declared), declared).await.ok()??.edits().await,
+        )
     });
+
     let mut all = ManualEdits::default();
     for edits in of_objects.buffered(CONCURRENT_OBJECTS).collect::<Vec<_>>().await.into_iter().flatten() {
         all.reverted.extend(edits.reverted);
@@ -122,17 +134,21 @@ pub(super) async fn manual_edits(api: &Api, revision: &Revision) -> ManualEdits 
 /// server-side apply fails if an edit has changed the key of a list item, such as the number of a Service's port.
 /// `next` has the objects after the change, so that no field passes through its old value.
 pub(super) async fn revert_edits(
-    api: &Api,
+    client: &Client,
     change: &ReleaseChange,
     deployment: &Deployment,
     next: &[Value],
 ) -> Result<(), Error> {
+    let discovery = &Discovery::new(client);
     for declared in next.iter().filter(|object| change.edited.contains(&display_name(object))) {
-        let Some(object) = LiveObject::find(api, &change.namespace, declared).await? else { continue };
+        let Some(object) = LiveObject::find(discovery, &change.namespace, declared).await? else { continue };
         let is_client_side_extension =
             !deployment.release.server_side_apply && string(declared, "/apiVersion").contains('.');
-        if is_client_side_extension || object.dry_run(PatchType::Apply).await.is_err() {
-            api.patch_as(&object.path, PatchType::Merge, &[("fieldManager", HELM)], declared).await?;
+        if is_client_side_extension || object.dry_run(Patch::Apply(declared)).await.is_err() {
+            object
+                .api
+                .patch_opt(name_of(declared), &PatchParams::apply(HELM), Patch::Merge(declared))
+                .await?;
         }
     }
     Ok(())
@@ -140,22 +156,23 @@ pub(super) async fn revert_edits(
 
 /// What happens to each object if a release gets the objects `next`. `deployment` is `None` for an uninstall.
 pub(super) async fn object_changes(
-    api: &Api,
+    client: &Client,
     change: &ReleaseChange,
     deployment: Option<&Deployment>,
     next: &[Value],
 ) -> Result<Vec<ObjectChange>, Error> {
     let namespace = change.namespace.as_str();
-    let revision = Revision::latest(&api.kube, &change.into()).await?;
+    let revision = Revision::latest(client, &change.into()).await?;
     let installed = revision.as_ref().map_or(&[][..], |revision| &revision.objects);
 
     let mut changes = Vec::new();
     if let Some(deployment) = deployment {
         let values = revision.as_ref().map_or(&Value::Null, Revision::values);
         let secrets = KnownSecrets::new(deployment, values, installed.iter().chain(next));
+        let discovery = &Discovery::new(client);
         let applied = stream::iter(next.iter().filter(|object| !is_hook(object)));
         let applied = applied.map(|declared| {
-            object_change(api, namespace, find(installed, declared, namespace), declared, &secrets)
+            object_change(discovery, namespace, find(installed, declared, namespace), declared, &secrets)
         });
         changes = applied.buffered(CONCURRENT_OBJECTS).collect().await;
         changes.retain(|change: &ObjectChange| {
@@ -164,7 +181,7 @@ pub(super) async fn object_changes(
     }
 
     let handed_over = match &revision {
-        Some(revision) => revision.handed_over(api).await?,
+        Some(revision) => revision.handed_over(client).await?,
         None => Vec::new(),
     };
     let is_kept = |object: &Value| {
@@ -177,13 +194,13 @@ pub(super) async fn object_changes(
 }
 
 async fn object_change(
-    api: &Api,
+    discovery: &Discovery,
     namespace: &str,
     installed: Option<&Value>,
     declared: &Value,
     secrets: &KnownSecrets,
 ) -> ObjectChange {
-    let prediction = match LiveObject::find(api, namespace, declared).await {
+    let prediction = match LiveObject::find(discovery, namespace, declared).await {
         Ok(None) => return whole_object(declared, ObjectAction::Create),
         Ok(Some(object)) => object.predict().await.map(|predicted| [object.live, predicted]),
         Err(_) => None,
@@ -214,13 +231,15 @@ async fn object_change(
 /// A warning for each of the `changed` objects that the API rejects in a dry run. That is no error, because a hook may
 /// delete the object first.
 pub(super) async fn rejections(
-    api: &Api,
+    client: &Client,
     change: &ReleaseChange,
     deployment: &Deployment,
     next: &[Value],
     changed: &[ObjectChange],
 ) -> Vec<String> {
     let secrets = KnownSecrets::new(deployment, &Value::Null, next.iter());
+    let discovery = &Discovery::new(client);
+
     let mut warnings = Vec::new();
     for declared in next {
         let name = display_name(declared);
@@ -229,9 +248,10 @@ pub(super) async fn rejections(
         // The run reverts edits and upgrades CRDs first.
         let is_prepared = change.edited.contains(&name)
             || next.iter().any(|definition| definition["spec"]["names"]["kind"] == declared["kind"]);
+
         if is_updated
             && !is_prepared
-            && let Ok(Some(object)) = LiveObject::find(api, &change.namespace, declared).await
+            && let Ok(Some(object)) = LiveObject::find(discovery, &change.namespace, declared).await
             && let Some(cause) = object.rejection(deployment.release.server_side_apply).await
         {
             let cause = secrets.redact(&cause);
@@ -247,25 +267,26 @@ pub(super) async fn rejections(
 
 /// A warning for the objects that `next` adds to the release, but that already exist. Helm refuses to take those over.
 pub(super) async fn ownership_conflict(
-    api: &Api,
+    client: &Client,
     change: &ReleaseChange,
     next: &[Value],
 ) -> Result<Option<String>, Error> {
     let namespace = change.namespace.as_str();
-    let installed = Revision::latest(&api.kube, &change.into())
-        .await?
-        .map(|revision| revision.objects)
-        .unwrap_or_default();
+    let installed =
+        Revision::latest(client, &change.into()).await?.map(|revision| revision.objects).unwrap_or_default();
+    let discovery = &Discovery::new(client);
+
     let mut taken = Vec::new();
     for declared in
         next.iter().filter(|object| !is_hook(object) && find(&installed, object, namespace).is_none())
     {
-        if let Ok(Some(object)) = LiveObject::find(api, namespace, declared).await
-            && object.live["metadata"]["annotations"]["meta.helm.sh/release-name"] != change.name.as_str()
+        if let Ok(Some(object)) = LiveObject::find(discovery, namespace, declared).await
+            && annotation(&object.live, RELEASE_NAME_ANNOTATION) != change.name.as_str()
         {
             taken.push(display_name(declared));
         }
     }
+
     Ok((!taken.is_empty()).then(|| {
         format!(
             "Helm fails if these objects still exist by then, because they are not the release's: {}",
@@ -298,7 +319,7 @@ fn visible_fields(object: &Value) -> Fields {
 }
 
 pub(super) fn display_name(object: &Value) -> String {
-    format!("{}/{}", string(object, "/kind"), string(object, "/metadata/name"))
+    format!("{}/{}", string(object, "/kind"), name_of(object))
 }
 
 fn is_hook(object: &Value) -> bool {

@@ -6,7 +6,7 @@
 use castrum_kube_api::tolerant;
 use castrum_state::text::clean;
 use k8s_openapi::NamespaceResourceScope;
-use kube::api::{DeleteParams, GetParams, ListParams, Patch, PatchParams};
+use kube::api::{ApiResource, DeleteParams, DynamicObject, GetParams, ListParams, Patch, PatchParams};
 use kube::core::{Request, request};
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
@@ -144,6 +144,27 @@ impl<K: Resource + Clone + DeserializeOwned> ApiExt<K> for Api<K> {
     }
 }
 
+/// A kind as a value.
+pub fn resource<K: Resource<DynamicType = ()>>() -> ApiResource {
+    ApiResource::erase::<K>(&())
+}
+
+/// The objects of a kind in all namespaces, in the form of a manifest, for code that compares the two.
+pub async fn list_json(
+    client: &Client,
+    resource: &ApiResource,
+    params: ListParams,
+) -> Result<Vec<Value>, Error> {
+    let collection = Request::new(DynamicObject::url_path(resource, None));
+    let mut objects = read_pages(client, &collection, params, false).await?;
+
+    // The items of a list have no kind.
+    for object in objects.iter_mut().filter_map(Value::as_object_mut) {
+        object.insert("kind".to_owned(), resource.kind.as_str().into());
+    }
+    Ok(objects)
+}
+
 /// Erases the kind, so that the code that sends requests is compiled only once.
 fn parts<K: Resource + Clone>(api: &Api<K>) -> (Client, Request) {
     (api.clone().into_client(), Request::new(api.resource_url()))
@@ -176,7 +197,8 @@ async fn read_pages(
     Ok(items)
 }
 
-async fn send(
+/// Returns `None` for the status 404.
+pub(super) async fn send(
     client: &Client,
     request: Result<http::Request<Vec<u8>>, request::Error>,
 ) -> Result<Option<Value>, Error> {

@@ -2,146 +2,139 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_kube_api::keys::NODE_LABEL;
+use castrum_kube_api::pods;
 use castrum_model::names::NodeName;
 use castrum_planner::health::KubernetesNode;
-use castrum_planner::software::{ObservedRelease, ScaledDown, Workload, WorkloadFault, WorkloadId};
+use castrum_planner::software::{ObservedRelease, ScaledDown, WorkloadFault};
 use castrum_state::text::clean;
 use futures_util::future::{try_join, try_join_all};
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler as Autoscaler;
+use k8s_openapi::api::core::v1::{Event, Node, Pod};
+use kube::Client;
+use kube::api::{ListParams, ObjectMeta};
 
-use super::api::{Api, parse};
-use super::objects::{Autoscaler, Controller, Event, Metadata, Node, Pod};
+use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
+use super::workloads::LiveWorkload;
 use crate::Error;
 
-/// The label with Castrum's name for a node.
-pub(super) const NODE_LABEL: &str = "castrum.internal/node";
 /// A kubelet with an external cloud provider registers with this taint.
 const UNINITIALIZED_TAINT: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 const MAX_EVENTS: usize = 3;
 /// A container without a readiness probe is ready between its crashes. It counts as crashing if it has been restarted
 /// this often, and last crashed within [`CRASH_WINDOW`].
-const MIN_CRASHES: u32 = 3;
+const MIN_CRASHES: i32 = 3;
 const CRASH_WINDOW: SignedDuration = SignedDuration::from_secs(45);
 
 /// The Node objects of Castrum's nodes.
-pub async fn nodes(api: &Api) -> Result<Vec<KubernetesNode>, Error> {
-    Ok(api.list_as("/api/v1/nodes", &[]).await?.into_iter().filter_map(node).collect())
+pub async fn nodes(client: &Client) -> Result<Vec<KubernetesNode>, Error> {
+    Ok(client.all().list_all().await?.into_iter().filter_map(node).collect())
 }
 
-fn node(Node { mut metadata, spec, status }: Node) -> Option<KubernetesNode> {
-    let faults = status.conditions.iter().filter_map(|condition| {
-        let name = match (condition.r#type.as_str(), condition.status == "True") {
+fn node(node: Node) -> Option<KubernetesNode> {
+    let name = node.label(NODE_LABEL)?.to_owned();
+
+    let mut faults = Vec::new();
+    for condition in node.status.and_then(|status| status.conditions).unwrap_or_default() {
+        let fault = match (condition.type_.as_str(), condition.status == "True") {
             ("Ready", false) => "NotReady",
-            (name @ ("DiskPressure" | "MemoryPressure" | "PIDPressure" | "NetworkUnavailable"), true) => name,
-            _ => return None,
+            (kind @ ("DiskPressure" | "MemoryPressure" | "PIDPressure" | "NetworkUnavailable"), true) => kind,
+            _ => continue,
         };
-        Some((name.to_owned(), clean(&condition.message)))
-    });
-    let uninitialized = spec.taints.iter().filter(|taint| taint.key == UNINITIALIZED_TAINT).map(|_| {
-        ("Uninitialized".to_owned(), "the cloud controller manager has not accepted this Node".to_owned())
-    });
-    Some(KubernetesNode {
-        name: metadata.labels.remove(NODE_LABEL)?,
-        faults: faults.chain(uninitialized).collect(),
-    })
+        faults.push((fault.to_owned(), clean(&condition.message.unwrap_or_default())));
+    }
+
+    let taints = node.spec.and_then(|spec| spec.taints).unwrap_or_default();
+    if taints.iter().any(|taint| taint.key == UNINITIALIZED_TAINT) {
+        let cause = "the cloud controller manager has not accepted this Node";
+        faults.push(("Uninitialized".to_owned(), cause.to_owned()));
+    }
+    Some(KubernetesNode { name, faults })
 }
 
 /// A workload of a release that exists in the cluster.
-pub struct LiveWorkload {
-    pub counts: Workload,
-    pub object: Controller,
+pub struct ReleaseWorkload {
+    pub live: LiveWorkload,
     /// The replicas in the release's manifest, or Kubernetes' default of 1.
     pub declared: u64,
 }
 
-impl LiveWorkload {
-    fn id(&self) -> WorkloadId {
-        let Metadata { name, namespace, .. } = &self.object.metadata;
-        WorkloadId { kind: self.counts.kind.clone(), namespace: namespace.clone(), name: name.clone() }
-    }
-
+impl ReleaseWorkload {
     fn scaled_down(&self, autoscalers: &[Autoscaler]) -> Option<ScaledDown> {
-        let workload = self.id();
-        let replicas = self.object.spec.replicas?;
-        let mut targets = autoscalers.iter().map(|autoscaler| &autoscaler.spec.scale_target_ref);
+        let workload = self.live.id();
+        let replicas = self.live.counts.desired;
+        let has_replicas = matches!(workload.kind.as_str(), "Deployment" | "StatefulSet");
+
+        let mut targets =
+            autoscalers.iter().flat_map(|scaler| &scaler.spec).map(|spec| &spec.scale_target_ref);
         let is_autoscaled =
             targets.any(|target| target.kind == workload.kind && target.name == workload.name);
-        (replicas < self.declared && !is_autoscaled).then_some(ScaledDown {
-            workload,
-            replicas,
-            declared: self.declared,
-        })
+
+        let is_scaled_down = has_replicas && replicas < self.declared && !is_autoscaled;
+        is_scaled_down.then_some(ScaledDown { workload, replicas, declared: self.declared })
     }
 
     /// Describes the workload's fault, and returns the object whose events explain it.
-    fn fault<'a>(&'a self, pods: &'a [Pod], now: Timestamp) -> Option<(String, &'a Metadata)> {
-        let labels = &self.object.spec.selector.match_labels;
-        let is_own = |pod: &&Pod| {
-            !labels.is_empty()
-                && labels.iter().all(|(key, value)| pod.metadata.labels.get(key) == Some(value))
-                && pod.metadata.deletion_timestamp.is_none()
-                && pod.status.phase != "Succeeded"
-        };
-        let failing = pods.iter().filter(is_own).filter_map(|pod| {
+    fn fault<'a>(&'a self, pods: &'a [Pod], now: Timestamp) -> Option<(String, &'a ObjectMeta)> {
+        let LiveWorkload { metadata, counts, conditions, .. } = &self.live;
+
+        let failing = pods.iter().filter(|pod| self.live.needs(pod)).filter_map(|pod| {
             // Evicted pods stay listed beside their ready replacements.
-            let unready = || if self.counts.is_ready() { None } else { unready_state(pod) };
-            Some((crash_state(pod, now).or_else(unready)?, &pod.metadata))
+            let unready = || if counts.is_ready() { None } else { unready_state(pod) };
+            Some((crash_state(pod, now).or_else(unready)?, pod))
         });
-        if let Some((state, pod)) = failing.max_by_key(|(_, pod)| pod.creation_timestamp) {
-            return Some((format!("pod {} {state}", pod.name), pod));
+        if let Some((state, pod)) = failing.max_by_key(|(_, pod)| pod.metadata.creation_timestamp.clone()) {
+            return Some((format!("pod {} {state}", pod.name()), &pod.metadata));
         }
-        if self.counts.is_ready() {
+        if counts.is_ready() {
             return None;
         }
 
         // A quota or a webhook may keep the controller from creating pods.
-        let failures = self.object.status.conditions.iter().filter(|condition| {
-            matches!(condition.r#type.as_str(), "ReplicaFailure" | "Failed") && condition.status == "True"
-        });
-        let mut parts = vec![format!("it has {} of {} pods", self.counts.ready, self.counts.desired)];
-        parts.extend(failures.map(|condition| format!("{}: {}", condition.reason, condition.message)));
-        Some((parts.join("; "), &self.object.metadata))
+        let failures =
+            conditions.iter().filter(|condition| condition.is_any_of(&["ReplicaFailure", "Failed"]));
+        let mut parts = vec![format!("it has {} of {} pods", counts.ready, counts.desired)];
+        parts.extend(failures.map(|condition| condition.text.clone()));
+        Some((parts.join("; "), metadata))
     }
 }
 
 fn crash_state(pod: &Pod, now: Timestamp) -> Option<String> {
-    pod.status.container_statuses.iter().find_map(|container| {
-        let exit = container.state.terminated.as_ref().or(container.last_state.terminated.as_ref())?;
-        let backs_off =
-            container.state.waiting.as_ref().is_some_and(|waiting| waiting.reason == "CrashLoopBackOff");
+    pod.status.as_ref()?.container_statuses.iter().flatten().find_map(|container| {
+        let exit = container
+            .state
+            .iter()
+            .chain(&container.last_state)
+            .find_map(|state| state.terminated.as_ref())?;
+        let reason = exit.reason.as_deref().unwrap_or_default();
+
+        let backs_off = pods::waiting_reason(container) == Some("CrashLoopBackOff");
         // A reboot ends a container with the reason `Unknown`.
         let crashed_again = container.restart_count >= MIN_CRASHES
-            && exit.reason != "Unknown"
-            && exit.finished_at.is_some_and(|at| now.duration_since(at).abs() < CRASH_WINDOW);
-        (pod.status.phase == "Running" && (backs_off || crashed_again)).then(|| {
-            format!(
-                "keeps crashing: {} last exited with code {} ({})",
-                container.name, exit.exit_code, exit.reason
-            )
+            && reason != "Unknown"
+            && exit.finished_at.as_ref().is_some_and(|at| now.duration_since(at.0).abs() < CRASH_WINDOW);
+
+        (pods::is_running(pod) && (backs_off || crashed_again)).then(|| {
+            format!("keeps crashing: {} last exited with code {} ({reason})", container.name, exit.exit_code)
         })
     })
 }
 
-fn unready_state(Pod { status, .. }: &Pod) -> Option<String> {
-    if status.conditions.iter().any(|condition| condition.r#type == "Ready" && condition.status == "True") {
-        return None;
-    }
-    let mut containers = status.init_container_statuses.iter().chain(&status.container_statuses);
-    let waiting = containers.find_map(|container| container.state.waiting.as_ref());
-    Some(format!("has the status {}", waiting.map_or(&status.phase, |waiting| &waiting.reason)))
+fn unready_state(pod: &Pod) -> Option<String> {
+    let state = pods::container_statuses(pod).find_map(pods::waiting_reason).unwrap_or(pods::phase(pod));
+    (!pods::is_ready(pod)).then(|| format!("has the status {state}"))
 }
 
 /// The pods and autoscalers of each namespace in which a release has workloads.
 pub struct Namespaces(BTreeMap<String, (Vec<Pod>, Vec<Autoscaler>)>);
 
 impl Namespaces {
-    pub async fn of(api: &Api, workloads: &[Vec<LiveWorkload>]) -> Result<Self, Error> {
-        let names: BTreeSet<String> =
-            workloads.iter().flatten().map(|workload| workload.id().namespace).collect();
+    pub async fn of(client: &Client, workloads: &[Vec<ReleaseWorkload>]) -> Result<Self, Error> {
+        let names: BTreeSet<_> =
+            workloads.iter().flatten().map(|workload| workload.live.id().namespace).collect();
         let lists = names.into_iter().map(|name| async move {
-            let pods = format!("/api/v1/namespaces/{name}/pods");
-            let autoscalers = format!("/apis/autoscaling/v2/namespaces/{name}/horizontalpodautoscalers");
-            let objects = try_join(api.list_as(&pods, &[]), api.list_as(&autoscalers, &[])).await?;
+            let objects = try_join(client.within(&name).list_all(), client.within(&name).list_all()).await?;
             Ok::<_, Error>((name, objects))
         });
         Ok(Self(try_join_all(lists).await?.into_iter().collect()))
@@ -150,56 +143,62 @@ impl Namespaces {
     /// Adds `workload` and its problems to `release`.
     pub async fn inspect(
         &self,
-        api: &Api,
-        mut workload: LiveWorkload,
+        client: &Client,
+        mut workload: ReleaseWorkload,
         release: &mut ObservedRelease,
     ) -> Result<(), Error> {
-        let (pods, autoscalers) = &self.0[&workload.object.metadata.namespace];
+        let (pods, autoscalers) = &self.0[workload.live.namespace()];
+
         if let Some((state, subject)) = workload.fault(pods, Timestamp::now()) {
-            let events = warnings(api, subject).await?;
-            release.faults.push(WorkloadFault { workload: workload.id(), state: clean(&state), events });
+            let events = events(client, subject, ",type=Warning", MAX_EVENTS).await?;
+            release.faults.push(WorkloadFault { workload: workload.live.id(), state: clean(&state), events });
         }
+
         if let Some(scaled) = workload.scaled_down(autoscalers) {
-            workload.counts.desired = scaled.declared;
+            workload.live.counts.desired = scaled.declared;
             release.scaled_down.push(scaled);
         }
-        release.workloads.push(workload.counts);
+        release.workloads.push(workload.live.counts);
         Ok(())
     }
 }
 
-/// The last warning events of an object, the newest first.
-async fn warnings(api: &Api, object: &Metadata) -> Result<Vec<String>, Error> {
-    let path = format!("/api/v1/namespaces/{}/events", object.namespace);
-    let selector = format!("involvedObject.uid={},type=Warning", object.uid);
-    let mut events: Vec<Event> = api.list_as(&path, &[("fieldSelector", &selector)]).await?;
-    events.sort_by_key(|event| event.last_timestamp);
-    Ok(events
-        .iter()
-        .rev()
-        .take(MAX_EVENTS)
-        .map(|event| clean(&format!("{}: {}", event.reason, event.message)))
-        .collect())
+/// The last `count` events of an object as `REASON: MESSAGE`, the newest first. `filter` continues the field selector.
+pub(super) async fn events(
+    client: &Client,
+    object: &ObjectMeta,
+    filter: &str,
+    count: usize,
+) -> Result<Vec<String>, Error> {
+    let selector = format!("involvedObject.uid={}{filter}", object.uid.as_deref().unwrap_or_default());
+    let api = client.within::<Event>(object.namespace.as_deref().unwrap_or_default());
+    let mut events = api.list_with(ListParams::default().fields(&selector)).await?;
+    events.sort_by_key(|event| event.last_timestamp.clone());
+
+    let describe = |Event { reason, message, .. }| {
+        clean(&format!("{}: {}", reason.unwrap_or_default(), message.unwrap_or_default()))
+    };
+    Ok(events.into_iter().rev().take(count).map(describe).collect())
 }
 
-/// Castrum's name for the Node `name`.
-pub async fn node_of(api: &Api, name: &str) -> Result<NodeName, Error> {
-    let Node { metadata, .. } = parse(&api.get(&format!("/api/v1/nodes/{name}")).await?)?;
-    metadata
-        .labels
-        .get(NODE_LABEL)
-        .unwrap_or(&metadata.name)
-        .parse()
-        .map_err(|error| Error::from_error(&error))
+/// Castrum's name for the node that runs `pod`.
+pub async fn node_of(client: &Client, pod: &Pod) -> Result<NodeName, Error> {
+    let name = pods::node_name(pod).unwrap_or_default();
+    let Some(node) = client.all::<Meta<Node>>().find(name).await? else {
+        let text = format!("the Node `{name}` of the pod {}/{} is gone", pod.namespace_name(), pod.name());
+        return Err(Error::other(text).hint("run the command again once the pod has been replaced"));
+    };
+    node.label(NODE_LABEL).unwrap_or(name).parse().map_err(|error| Error::from_error(&error))
 }
 
 /// Deletes the Nodes that are not among Castrum's `nodes`, and returns their names.
-pub async fn delete_other_nodes(api: &Api, nodes: &[&NodeName]) -> Result<Vec<String>, Error> {
+pub async fn delete_other_nodes(client: &Client, nodes: &[&NodeName]) -> Result<Vec<String>, Error> {
+    let api = client.all::<Meta<Node>>();
     let mut deleted = Vec::new();
-    for Node { metadata, .. } in api.list_as("/api/v1/nodes", &[("labelSelector", NODE_LABEL)]).await? {
-        if nodes.iter().all(|node| node.as_str() != metadata.labels[NODE_LABEL]) {
-            api.delete(&format!("/api/v1/nodes/{}", metadata.name)).await?;
-            deleted.push(metadata.name);
+    for object in api.list_labeled(NODE_LABEL).await? {
+        if nodes.iter().all(|node| object.label(NODE_LABEL) != Some(node.as_str())) {
+            api.remove(object.name()).await?;
+            deleted.push(object.name().to_owned());
         }
     }
     Ok(deleted)
@@ -210,18 +209,17 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     use super::*;
+    use crate::kubernetes::workloads;
 
     const NOW: &str = "2026-01-01T12:00:00Z";
 
     /// A Deployment that declares two replicas.
-    fn deployment(ready: u64, replicas: u64) -> LiveWorkload {
+    fn deployment(ready: u64, replicas: u64) -> ReleaseWorkload {
         let spec = json!({ "replicas": replicas, "selector": { "matchLabels": { "app": "shop" } } });
         let refusal = json!({ "type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": "quota" });
-        let object =
-            json!({ "metadata": { "name": "shop" }, "spec": spec, "status": { "conditions": [refusal] } });
-        let counts =
-            Workload { kind: "Deployment".to_owned(), ready, desired: replicas, ..Workload::default() };
-        LiveWorkload { counts, object: from_value(object).unwrap(), declared: 2 }
+        let status = json!({ "readyReplicas": ready, "updatedReplicas": replicas, "conditions": [refusal] });
+        let object = json!({ "metadata": { "name": "shop" }, "spec": spec, "status": status });
+        ReleaseWorkload { live: workloads::deployment(from_value(object).unwrap()), declared: 2 }
     }
 
     fn fault(ready: u64, app: &str, status: &Value) -> Option<String> {

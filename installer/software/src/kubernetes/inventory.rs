@@ -2,46 +2,40 @@
 
 use std::collections::BTreeMap;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
+use castrum_kube_api::keys::{SYSTEM_NAMESPACE, owner_key};
+use castrum_kube_api::pods;
+use http::header::ACCEPT;
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use k8s_openapi::api::batch::v1::CronJob;
+use k8s_openapi::api::core::v1::{Namespace, Pod, PodSpec, Secret};
+use kube::api::{ApiResource, DynamicObject, ListParams};
+use kube::{Client, Resource as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::api::{Api, has_condition, list, parse, string};
-use super::objects::AnyObject;
+use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _, decode, list_json, resource, send};
+use super::workloads;
 use crate::Error;
-use crate::security::{NeededException, needed_exceptions};
-
-/// Each kind, the path of its collection, and the JSON pointer to its pod spec.
-const WORKLOADS: [(&str, &str, &str); 6] = [
-    ("Pod", "/api/v1/pods", "/spec"),
-    ("Deployment", "/apis/apps/v1/deployments", "/spec/template/spec"),
-    ("StatefulSet", "/apis/apps/v1/statefulsets", "/spec/template/spec"),
-    ("DaemonSet", "/apis/apps/v1/daemonsets", "/spec/template/spec"),
-    ("Job", "/apis/batch/v1/jobs", "/spec/template/spec"),
-    ("CronJob", "/apis/batch/v1/cronjobs", "/spec/jobTemplate/spec/template/spec"),
-];
+use crate::security::{self, NeededException, needed_exceptions};
 
 /// For each container image, one pod or workload that needs it, as `KIND NAMESPACE/NAME`.
-pub async fn image_users(api: &Api) -> Result<BTreeMap<String, String>, Error> {
+pub async fn image_users(client: &Client) -> Result<BTreeMap<String, String>, Error> {
     let mut users = BTreeMap::new();
-    for (kind, path, spec) in WORKLOADS {
-        for object in api.list(path, &[]).await? {
-            if matches!(string(&object, "/status/phase"), "Succeeded" | "Failed")
-                || ["Complete", "Failed"].iter().any(|end| has_condition(&object, end))
-            {
-                continue;
-            }
-            let user = format!(
-                "{kind} {}/{}",
-                string(&object, "/metadata/namespace"),
-                string(&object, "/metadata/name")
-            );
-            for container in ["containers", "initContainers"]
-                .iter()
-                .flat_map(|key| list(&object, &format!("{spec}/{key}")))
-            {
-                users.insert(string(container, "/image").to_owned(), user.clone());
+    let mut add = |user: String, spec: &PodSpec| {
+        let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+        users.extend(containers.filter_map(|container| Some((container.image.clone()?, user.clone()))));
+    };
+
+    for pod in client.all::<Pod>().list_all().await?.iter().filter(|pod| pods::is_live(pod)) {
+        if let Some(spec) = &pod.spec {
+            add(format!("Pod {}/{}", pod.namespace_name(), pod.name()), spec);
+        }
+    }
+
+    for kind in workloads::KINDS {
+        for workload in workloads::list(client, kind, "").await? {
+            if !workload.conditions.iter().any(|condition| condition.is_any_of(&["Complete", "Failed"])) {
+                add(format!("{kind} {}/{}", workload.namespace(), workload.counts.name), &workload.pod_spec);
             }
         }
     }
@@ -49,22 +43,21 @@ pub async fn image_users(api: &Api) -> Result<BTreeMap<String, String>, Error> {
 }
 
 /// The security exceptions that the cluster's workloads need to create new pods.
-pub async fn exceptions_in_use(api: &Api) -> Result<Vec<NeededException>, Error> {
+pub async fn exceptions_in_use(client: &Client) -> Result<Vec<NeededException>, Error> {
+    let params = ListParams::default().fields(&format!("metadata.namespace!={SYSTEM_NAMESPACE}"));
     let mut workloads = Vec::new();
-    for (kind, path, _) in WORKLOADS.into_iter().filter(|(kind, ..)| !matches!(*kind, "Pod" | "Job")) {
-        for mut object in api.list(path, &[("fieldSelector", "metadata.namespace!=castrum-system")]).await? {
-            // The items of a list have no kind.
-            object["kind"] = kind.into();
-            workloads.push(object);
-        }
+    for kind in
+        [resource::<Deployment>(), resource::<StatefulSet>(), resource::<DaemonSet>(), resource::<CronJob>()]
+    {
+        workloads.extend(list_json(client, &kind, params.clone()).await?);
     }
-    Ok(needed_exceptions(&workloads, "", &undeclared_namespaces(api).await?))
+    Ok(needed_exceptions(&workloads, "", &undeclared_namespaces(client).await?))
 }
 
 /// The Namespaces whose security labels do not come from the blueprint, so that no run changes them.
-pub(super) async fn undeclared_namespaces(api: &Api) -> Result<Vec<Value>, Error> {
-    api.list_metadata("/api/v1/namespaces", &[("labelSelector", "!castrum.internal/applied-by-security")])
-        .await
+pub(super) async fn undeclared_namespaces(client: &Client) -> Result<Vec<Value>, Error> {
+    let params = ListParams::default().labels(&format!("!{}", owner_key(security::COMPONENT)));
+    list_json(client, &resource::<Namespace>(), params).await
 }
 
 /// One line of `kubectl get --output wide`. It has no annotations and no environment, which may hold secrets.
@@ -93,32 +86,31 @@ struct Column {
 #[derive(Deserialize)]
 struct TableRow {
     cells: Vec<Value>,
-    object: AnyObject,
+    object: Meta<DynamicObject>,
 }
 
-/// The objects of the collection at `path`, such as `/api/v1/pods`.
-pub async fn rows(api: &Api, path: &str) -> Result<Vec<Row>, Error> {
-    let Table { column_definitions, rows } = parse(&api.table(path).await?)?;
-    let rows = rows.into_iter().flatten().map(|TableRow { cells, object: AnyObject { metadata } }| Row {
-        namespace: metadata.namespace,
-        name: metadata.name,
+/// The objects of a kind in all namespaces. `kube` has no call for tables.
+pub async fn rows(client: &Client, kind: &ApiResource) -> Result<Vec<Row>, Error> {
+    let request = http::Request::get(DynamicObject::url_path(kind, None))
+        .header(ACCEPT, "application/json;as=Table;g=meta.k8s.io;v=v1")
+        .body(Vec::new())
+        .map_err(kube::core::request::Error::BuildRequest);
+    let Table { column_definitions, rows } = decode(send(client, request).await?.unwrap_or_default())?;
+
+    let rows = rows.into_iter().flatten().map(|TableRow { cells, object }| Row {
+        namespace: object.namespace_name().to_owned(),
+        name: object.name().to_owned(),
         cells: column_definitions.iter().map(|column| column.name.clone()).zip(cells).collect(),
-        version: metadata.resource_version.parse().unwrap_or_default(),
+        version: object.metadata.resource_version.unwrap_or_default().parse().unwrap_or_default(),
     });
     Ok(rows.collect())
 }
 
 /// The values of all Secrets that are text, except certificates and Helm's release records.
-pub async fn secret_values(api: &Api) -> Result<Vec<String>, Error> {
-    #[derive(Deserialize)]
-    struct Secret {
-        #[serde(default)]
-        data: BTreeMap<String, String>,
-    }
-
-    let secrets: Vec<Secret> = api.list_as("/api/v1/secrets", &[("labelSelector", "owner!=helm")]).await?;
-    let values = secrets.iter().flat_map(|secret| secret.data.values());
-    let values = values.filter_map(|value| String::from_utf8(BASE64.decode(value).ok()?).ok());
+pub async fn secret_values(client: &Client) -> Result<Vec<String>, Error> {
+    let secrets = client.all::<Secret>().list_labeled("owner!=helm").await?;
+    let values = secrets.into_iter().filter_map(|secret| secret.data).flat_map(BTreeMap::into_values);
+    let values = values.filter_map(|value| String::from_utf8(value.0).ok());
     Ok(values
         .filter(|value| !value.starts_with("-----BEGIN CERTIFICATE") || value.contains("PRIVATE KEY"))
         .collect())

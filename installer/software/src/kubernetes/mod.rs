@@ -1,7 +1,6 @@
 //! Installs releases on Kubernetes with Helm.
 
 mod adoption;
-pub mod api;
 pub mod claim_access;
 mod claims;
 pub mod cloud;
@@ -15,7 +14,7 @@ mod guard;
 pub mod health;
 mod history;
 pub mod inventory;
-mod objects;
+pub(crate) mod manifest;
 mod ownership;
 mod pending;
 pub mod probe;
@@ -26,6 +25,7 @@ pub mod removed_apis;
 mod summary;
 pub mod volume_moves;
 mod volumes;
+mod workloads;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -41,7 +41,13 @@ use castrum_planner::software::{
     ObservedRelease, ReleaseAction, ReleaseChange, ReleaseStatus, ScaledDown, Volume,
 };
 use futures_util::future::try_join;
-use serde_json::Value;
+use k8s_openapi::api::admissionregistration::v1::{
+    MutatingWebhookConfiguration, ValidatingWebhookConfiguration,
+};
+use k8s_openapi::api::core::v1::Pod;
+use kube::Api;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams};
+use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::task::JoinSet;
@@ -53,14 +59,16 @@ use crate::secrets::KnownSecrets;
 use crate::security::needed_exceptions;
 use crate::{Deployment, Error, ErrorKind, Installer, Reporter, Review};
 use adoption::Adoption;
-use api::{Api, PatchType, string};
 use discovery::Discovery;
-use ext::ObjectExt as _;
+use ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _, optional, resource};
 use guard::Guard;
-use history::{DATA_FORMAT_LABEL, DIGEST_LABEL, History};
-use objects::AnyObject;
+use history::{
+    DATA_FORMAT_LABEL, DIGEST_LABEL, History, RELEASE_NAME_ANNOTATION, RELEASE_NAMESPACE_ANNOTATION,
+};
+use manifest::{name_of, string};
 use ownership::HELM;
 use releases::{LiveObjects, Revision};
+use volumes::ClaimMeta;
 
 pub use history::ReleaseId;
 
@@ -72,7 +80,6 @@ const MIN_ROLLBACK_SECONDS: u32 = 300;
 
 /// An administrator's connection to the Kubernetes API.
 pub struct Kubernetes {
-    pub api: Api,
     pub client: kube::Client,
     /// An inheritable file with the kubeconfig.
     pub kubeconfig: File,
@@ -98,24 +105,23 @@ impl Kubernetes {
 
     /// Decodes no record of another owner, unless the blueprint names its release.
     async fn observe_releases(&self, with_edits: bool) -> Result<Vec<ObservedRelease>, Error> {
-        let claims = self.api.list_metadata("/api/v1/persistentvolumeclaims", &[]);
-        let (histories, claims) = try_join(History::all(&self.client), claims).await?;
+        let claims = self.client.all::<ClaimMeta>();
+        let (histories, claims) = try_join(History::all(&self.client), claims.list_all()).await?;
         let (relevant, others) = histories.into_iter().partition(|history| self.concerns_blueprint(history));
 
         let revisions = Revision::read_all(&self.client, relevant).await?;
-        let live = LiveObjects::of(&self.api, &revisions).await?;
-        let workloads: Vec<_> =
-            revisions.iter().map(|revision| revision.workloads(&live)).collect::<Result<_, _>>()?;
-        let namespaces = health::Namespaces::of(&self.api, &workloads).await?;
+        let live = LiveObjects::of(&self.client, &revisions).await?;
+        let workloads: Vec<_> = revisions.iter().map(|revision| revision.workloads(&live)).collect();
+        let namespaces = health::Namespaces::of(&self.client, &workloads).await?;
 
         let mut releases = Vec::new();
         for (revision, workloads) in revisions.iter().zip(workloads) {
             let mut release = revision.observed(&live, &claims);
             for workload in workloads {
-                namespaces.inspect(&self.api, workload, &mut release).await?;
+                namespaces.inspect(&self.client, workload, &mut release).await?;
             }
             if with_edits && release.is_trusted() && release.status == ReleaseStatus::Deployed {
-                release.edits = diff::manual_edits(&self.api, revision).await;
+                release.edits = diff::manual_edits(&self.client, revision).await;
             }
             releases.push(release);
         }
@@ -165,7 +171,7 @@ impl Kubernetes {
     async fn prepare_upgrade(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<(), Error> {
         let history = self.trusted_history(change).await?;
         let Some(mut revision) = Revision::read(&self.client, history).await? else { return Ok(()) };
-        let handed_over = revision.handed_over(&self.api).await?;
+        let handed_over = revision.handed_over(&self.client).await?;
         revision.orphan(&self.client, &handed_over).await?;
 
         if change.action == ReleaseAction::Repair {
@@ -176,7 +182,7 @@ impl Kubernetes {
         }
         if !change.edited.is_empty() {
             let next = self.render(change, deployment).await?;
-            diff::revert_edits(&self.api, change, deployment, &next).await?;
+            diff::revert_edits(&self.client, change, deployment, &next).await?;
         }
         Ok(())
     }
@@ -193,9 +199,9 @@ impl Kubernetes {
 
     /// A `helm template` command for the cluster's version of Kubernetes.
     async fn template(&self, change: &ReleaseChange) -> Result<Command, Error> {
-        let version = self.api.get("/version").await?;
+        let version = self.client.apiserver_version().await?;
         let mut command = self.helm(&change.namespace).await?;
-        command.args(helm::template_args(change.name.as_str(), string(&version, "/gitVersion")));
+        command.args(helm::template_args(change.name.as_str(), &version.git_version));
         Ok(command)
     }
 
@@ -236,7 +242,7 @@ impl Kubernetes {
     /// Runs `helm uninstall`. A webhook without a server can reject that, so it is deleted first. A working one stays until
     /// Helm deletes it, because it may protect data.
     async fn run_uninstall(&self, change: &ReleaseChange, revisions: &[Revision]) -> Result<(), Error> {
-        let live = LiveObjects::of(&self.api, revisions).await?;
+        let live = LiveObjects::of(&self.client, revisions).await?;
         if revisions.iter().any(|revision| revision.has_stopped_workload(&live)) {
             self.delete_webhooks(change).await?;
         }
@@ -259,15 +265,15 @@ impl Kubernetes {
     }
 
     async fn delete_webhooks(&self, change: &ReleaseChange) -> Result<(), Error> {
-        for kind in ["mutating", "validating"] {
-            let path = format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations");
-            for AnyObject { metadata } in self.api.list_as(&path, &[]).await? {
-                let annotation = |key: &str| metadata.annotations.get(key).map(String::as_str);
-                if annotation("meta.helm.sh/release-name") == Some(change.name.as_str())
-                    && annotation("meta.helm.sh/release-namespace") == Some(change.namespace.as_str())
-                    && annotation("helm.sh/resource-policy") != Some("keep")
+        for kind in [resource::<MutatingWebhookConfiguration>(), resource::<ValidatingWebhookConfiguration>()]
+        {
+            let api = Api::<Meta<DynamicObject>>::all_with(self.client.clone(), &kind);
+            for webhook in api.list_all().await? {
+                if webhook.annotation(RELEASE_NAME_ANNOTATION) == Some(change.name.as_str())
+                    && webhook.annotation(RELEASE_NAMESPACE_ANNOTATION) == Some(change.namespace.as_str())
+                    && webhook.annotation("helm.sh/resource-policy") != Some("keep")
                 {
-                    self.api.delete(&format!("{path}/{}", metadata.name)).await?;
+                    api.remove(webhook.name()).await?;
                 }
             }
         }
@@ -277,21 +283,21 @@ impl Kubernetes {
     /// Helm restores the replicas only of a workload whose manifest states them.
     async fn restore_replicas(&self, workloads: &[ScaledDown]) -> Result<(), Error> {
         for ScaledDown { workload, declared, .. } in workloads {
-            let kind = workload.kind.to_lowercase();
-            let path =
-                format!("/apis/apps/v1/namespaces/{}/{kind}s/{}/scale", workload.namespace, workload.name);
-            let spec = Value::from_iter([("replicas", *declared)]);
-            self.api.patch(&path, &Value::from_iter([("spec", spec)])).await?;
+            let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("apps", "v1", &workload.kind));
+            let api = Api::<DynamicObject>::namespaced_with(self.client.clone(), &workload.namespace, &kind);
+            let patch = json!({ "spec": { "replicas": declared } });
+            optional(api.patch_scale(&workload.name, &PatchParams::default(), &Patch::Merge(&patch)).await)?;
         }
         Ok(())
     }
 
     /// Creates deleted Secrets again from the last revision. The chart would generate other passwords, or refuse to render.
     async fn restore_secrets(&self, change: &ReleaseChange, revision: &Revision) -> Result<(), Error> {
+        let discovery = Discovery::new(&self.client);
         for secret in revision.objects.iter().filter(|object| object["kind"] == "Secret") {
-            let Some(path) = self.api.path_of(secret, &change.namespace).await? else { continue };
-            if self.api.get(&path).await?.is_null() {
-                self.api.patch_as(&path, PatchType::Apply, &[("fieldManager", HELM)], secret).await?;
+            let Some(api) = discovery.api_of(secret, &change.namespace).await? else { continue };
+            if api.find(name_of(secret)).await?.is_none() {
+                api.apply(name_of(secret), HELM, secret).await?;
             }
         }
         Ok(())
@@ -309,6 +315,7 @@ impl Kubernetes {
         let namespace = change.namespace.as_str();
         let chart = StagedChart::new(&deployment.chart)?;
         self.apply_crds(change, deployment, report).await?;
+
         let mut command = self.helm(namespace).await?;
         if change.action == ReleaseAction::Install
             && History::of(&self.client, &change.into()).await?.is_new()
@@ -323,6 +330,7 @@ impl Kubernetes {
         if deployment.release.wait {
             command.args(["--wait", "--wait-for-jobs"]);
         }
+
         command.arg(self.origin_flag(revision));
         command.arg(format!("--labels={DIGEST_LABEL}={}", deployment.desired.digest.short()));
         command.args(
@@ -332,11 +340,12 @@ impl Kubernetes {
                 .iter()
                 .map(|format| format!("--labels={DATA_FORMAT_LABEL}={format}")),
         );
+
         let watch = async {
             let mut last = String::new();
             loop {
                 sleep(PROGRESS_INTERVAL).await;
-                let unready = diagnosis::unready(&self.api, namespace, name).await.unwrap_or_default();
+                let unready = diagnosis::unready(&self.client, namespace, name).await.unwrap_or_default();
                 let waiting =
                     unready.iter().map(|workload| workload.summary.as_str()).collect::<Vec<_>>().join(", ");
                 if deployment.release.wait && !waiting.is_empty() && waiting != last {
@@ -356,7 +365,7 @@ impl Kubernetes {
         &self,
         change: &ReleaseChange,
         release: &Release,
-        stuck_pods: &[String],
+        stuck_pods: &[&Pod],
     ) -> Result<String, Error> {
         let name = change.name.as_str();
         let namespace = change.namespace.as_str();
@@ -369,6 +378,7 @@ impl Kubernetes {
             self.uninstall(change, false).await?;
             return Ok("was uninstalled again".to_owned());
         };
+
         let mut command = self.helm(namespace).await?;
         command
             .args(["rollback", name, &revision.to_string(), "--cleanup-on-fail"])
@@ -377,8 +387,9 @@ impl Kubernetes {
         command.arg(format!("--timeout={seconds}s"));
         helm::run(command, &[]).await?;
         for pod in stuck_pods {
-            self.api.delete(pod).await?;
+            self.client.within::<Pod>(pod.namespace_name()).remove(pod.name()).await?;
         }
+
         if !release.wait {
             return Ok(format!("was rolled back to revision {revision}"));
         }
@@ -386,7 +397,7 @@ impl Kubernetes {
             // The first wait lets the controllers notice the rollback.
             loop {
                 sleep(Duration::from_secs(2)).await;
-                if diagnosis::unready(&self.api, namespace, name)
+                if diagnosis::unready(&self.client, namespace, name)
                     .await
                     .is_ok_and(|unready| unready.is_empty())
                 {
@@ -410,18 +421,19 @@ impl Kubernetes {
         error: &mut Error,
         report: Reporter<'_>,
     ) -> String {
-        let unready =
-            diagnosis::unready(&self.api, &change.namespace, change.name.as_str()).await.unwrap_or_default();
+        let unready = diagnosis::unready(&self.client, &change.namespace, change.name.as_str())
+            .await
+            .unwrap_or_default();
         error.kind = ErrorKind::Release;
         error.hints = self.failure_hints(change, &error.causes, unready.is_empty()).await;
         for workload in &unready {
             error
                 .causes
-                .extend(workload.explain(&self.api).await.unwrap_or_else(|error| vec![error.message]));
+                .extend(workload.explain(&self.client).await.unwrap_or_else(|error| vec![error.message]));
         }
 
         report("rolling back".to_owned());
-        let stuck_pods: Vec<String> = unready.iter().flat_map(diagnosis::Unready::stuck_pods).collect();
+        let stuck_pods: Vec<_> = unready.iter().flat_map(diagnosis::Unready::stuck_pods).collect();
         self.roll_back(change, &deployment.release, &stuck_pods).await.unwrap_or_else(|failure| {
             error.causes.extend(failure.lines().iter().map(|line| format!("rollback: {line}")));
             "could not be rolled back".to_owned()
@@ -451,11 +463,12 @@ impl Kubernetes {
                 "remove the object from `software.{name}`, or hand it over by setting the label and annotations that the error names"
             )];
         }
+
         let timed_out = causes.iter().any(|line| line.contains("context deadline exceeded"));
         // The claim of a pod that cannot be scheduled is unbound too.
         if timed_out
             && workloads_ready
-            && let Ok(claims) = diagnosis::unused_claims(&self.api, &change.namespace, name).await
+            && let Ok(claims) = diagnosis::unused_claims(&self.client, &change.namespace, name).await
             && !claims.is_empty()
         {
             return vec![format!(
@@ -465,6 +478,7 @@ impl Kubernetes {
                 claims.join(", ")
             )];
         }
+
         let or_wait = if timed_out { ", or raise its `timeout`," } else { "" };
         vec![format!("correct `software.{name}` in the blueprint{or_wait} and run `castrum apply` again")]
     }
@@ -529,7 +543,7 @@ impl Installer for Kubernetes {
         report: Reporter<'_>,
     ) -> Result<(), Error> {
         let (crds, _) = self.review_crds(change, deployment).await?;
-        pruning::refuse_unapproved(&self.api, change, &crds, approved).await?;
+        pruning::refuse_unapproved(&self.client, change, &crds, approved).await?;
 
         let adoption = self.secure_records(change, deployment).await?;
         let limit = Duration::from_secs(deployment.release.timeout_seconds.into());
@@ -572,7 +586,7 @@ impl Installer for Kubernetes {
         let history = self.trusted_history(change).await?;
         let mut revisions = Vec::from_iter(Revision::read(&self.client, history).await?);
         if let Some(revision) = revisions.first_mut() {
-            let kept = revision.kept_by_uninstall(&self.api, delete_volumes).await?;
+            let kept = revision.kept_by_uninstall(&self.client, delete_volumes).await?;
             revision.orphan(&self.client, &kept).await?;
         }
         self.run_uninstall(change, &revisions).await?;
@@ -585,7 +599,7 @@ impl Installer for Kubernetes {
         // Helm's own `--wait` sometimes fails at once on an object that is still terminating.
         let deleted = async {
             while let Some(revision) = revisions.first()
-                && revision.is_terminating(&LiveObjects::of(&self.api, &revisions).await?)
+                && revision.is_terminating(&LiveObjects::of(&self.client, &revisions).await?)
             {
                 sleep(POLL_INTERVAL).await;
             }
@@ -601,28 +615,26 @@ impl Installer for Kubernetes {
                 change.namespace
             ))
         })??;
-        for volume in change.volumes.iter().filter(|_| delete_volumes) {
-            self.api
-                .delete(&format!(
-                    "/api/v1/namespaces/{}/persistentvolumeclaims/{}",
-                    volume.namespace, volume.name
-                ))
-                .await?;
+
+        if delete_volumes {
+            for volume in &change.volumes {
+                self.client.within::<ClaimMeta>(&volume.namespace).remove(&volume.name).await?;
+            }
         }
         Ok(())
     }
 
     async fn volumes(&self) -> Result<Vec<ObservedVolume>, Error> {
-        volumes::observe(&self.api).await
+        volumes::observe(&self.client).await
     }
 
     async fn review(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<Review, Error> {
         let mut next = self.render(change, deployment).await?;
         let (crds, mut warnings) = self.review_crds(change, deployment).await?;
-        warnings.extend(diff::ownership_conflict(&self.api, change, &next).await?);
+        warnings.extend(diff::ownership_conflict(&self.client, change, &next).await?);
         next.extend(crds);
-        let objects = diff::object_changes(&self.api, change, Some(deployment), &next).await?;
-        warnings.extend(diff::rejections(&self.api, change, deployment, &next, &objects).await);
+        let objects = diff::object_changes(&self.client, change, Some(deployment), &next).await?;
+        warnings.extend(diff::rejections(&self.client, change, deployment, &next, &objects).await);
         if change.action == ReleaseAction::Adopt {
             warnings.push(adoption::WARNING.to_owned());
         }
@@ -634,12 +646,12 @@ impl Installer for Kubernetes {
         let summary =
             summary::summarize(Some(&Discovery::new(&self.client)), &change.namespace, &affected).await;
 
-        let namespaces = inventory::undeclared_namespaces(&self.api).await?;
+        let namespaces = inventory::undeclared_namespaces(&self.client).await?;
         Ok(Review {
             refusals: refusals::in_manifest(&next, &change.namespace),
             exceptions: needed_exceptions(&next, &change.namespace, &namespaces),
-            deleted_claims: claims::deleted_by(&self.api, change, &next).await?,
-            lost_fields: pruning::lost_fields(&self.api, change, &next).await?,
+            deleted_claims: claims::deleted_by(&self.client, change, &next).await?,
+            lost_fields: pruning::lost_fields(&self.client, change, &next).await?,
             objects,
             summary,
             warnings,
@@ -661,8 +673,8 @@ impl Installer for Kubernetes {
             let name = diff::display_name(secret);
             review.warnings.push(format!("{name} stays, because it may have the password for a kept volume"));
         }
-        review.deleted_claims = claims::deleted_by(&self.api, change, &kept).await?;
-        review.objects = diff::object_changes(&self.api, change, None, &kept).await?;
+        review.deleted_claims = claims::deleted_by(&self.client, change, &kept).await?;
+        review.objects = diff::object_changes(&self.client, change, None, &kept).await?;
         Ok(review)
     }
 
@@ -682,10 +694,10 @@ impl Installer for Kubernetes {
     }
 
     async fn protect(&self, volumes: &[&str]) -> Result<(), Error> {
-        volumes::protect(&self.api, volumes).await
+        volumes::protect(&self.client, volumes).await
     }
 
     async fn end_protection(&self) -> Result<Vec<Volume>, Error> {
-        volumes::end_protection(&self.api).await
+        volumes::end_protection(&self.client).await
     }
 }

@@ -4,7 +4,7 @@
 
 use serde_json::{Map, Value};
 
-use super::api::{list, string};
+use super::manifest::{list, string};
 
 /// The field manager of Helm, which is the name of its program.
 pub(super) const HELM: &str = "helm";
@@ -69,6 +69,7 @@ fn remove_fields(value: &mut Value, owned: &Value) {
                 else {
                     continue;
                 };
+
                 // `.` is the item itself.
                 if is_leaf || inner.get(".").is_some() {
                     items.remove(index);

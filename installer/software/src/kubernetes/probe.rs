@@ -2,41 +2,41 @@
 
 use std::collections::BTreeSet;
 
+use castrum_kube_api::keys::{NODE_LABEL, PROBE_REQUEST_LABEL, SYSTEM_NAMESPACE};
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::Event;
+use kube::Client;
 use serde_json::json;
 
-use super::api::Api;
-use super::health::NODE_LABEL;
-use super::objects::AnyObject;
+use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _};
 use crate::Error;
 
-const REQUEST_LABEL: &str = "castrum.internal/probe-request";
-const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/castrum-system/leases/pod-probe-request";
-const EVENTS: &str = "/api/v1/namespaces/castrum-system/events";
+const LEASE: &str = "pod-probe-request";
 
 pub struct ProbeRequest<'a> {
-    api: &'a Api,
+    client: &'a Client,
     id: String,
 }
 
 impl<'a> ProbeRequest<'a> {
     /// Replaces any earlier request.
-    pub async fn send(api: &'a Api) -> Result<Self, Error> {
+    pub async fn send(client: &'a Client) -> Result<Self, Error> {
         let id = jiff::Timestamp::now().as_microsecond().to_string();
-        let metadata = json!({ "name": "pod-probe-request", "labels": { REQUEST_LABEL: id } });
+        let metadata = json!({ "name": LEASE, "labels": { PROBE_REQUEST_LABEL: id } });
         let lease = json!({ "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata });
-        api.apply(LEASE, "castrum", &lease.to_string()).await?;
-        Ok(Self { api, id })
+        client.within::<Lease>(SYSTEM_NAMESPACE).apply(LEASE, "castrum", &lease).await?;
+        Ok(Self { client, id })
     }
 
     /// Castrum's names of the nodes whose probe has succeeded since the request.
     pub async fn succeeded(&self) -> Result<BTreeSet<String>, Error> {
-        let selector = format!("{REQUEST_LABEL}={}", self.id);
-        let events: Vec<AnyObject> = self.api.list_as(EVENTS, &[("labelSelector", &selector)]).await?;
-        Ok(events.into_iter().filter_map(|mut event| event.metadata.labels.remove(NODE_LABEL)).collect())
+        let selector = format!("{PROBE_REQUEST_LABEL}={}", self.id);
+        let events = self.client.within::<Event>(SYSTEM_NAMESPACE).list_labeled(&selector).await?;
+        Ok(events.iter().filter_map(|event| event.label(NODE_LABEL)).map(str::to_owned).collect())
     }
 
     /// Ignores a failure, because a leftover request only causes an Event whenever a probe starts.
     pub async fn withdraw(self) {
-        let _ = self.api.delete(LEASE).await;
+        let _ = self.client.within::<Lease>(SYSTEM_NAMESPACE).remove(LEASE).await;
     }
 }

@@ -7,10 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_planner::data_loss::{Data, DataLoss, DataLossPlan};
 use castrum_planner::software::ReleaseChange;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
+use kube::{Api, Client};
 use serde_json::Value;
 
-use super::api::{Api, list, parse, string};
-use super::objects::AnyObject;
+use super::crds::Crd;
+use super::ext::{ApiExt as _, list_json, resource};
+use super::history::RELEASE_NAME_ANNOTATION;
+use super::manifest::{annotation, list, name_of, string};
 use crate::{Error, ErrorKind};
 
 /// The top-level fields that are not the user's data.
@@ -19,14 +23,14 @@ const IGNORED_FIELDS: [&str; 4] = ["apiVersion", "kind", "metadata", "status"];
 /// The fields that are lost if the CRDs among `next` are applied. The release's own objects do not count, because its
 /// chart declares them.
 pub(super) async fn lost_fields(
-    api: &Api,
+    client: &Client,
     change: &ReleaseChange,
     next: &[Value],
 ) -> Result<Vec<DataLoss>, Error> {
     let mut losses = Vec::new();
     for definition in next.iter().filter(|object| object["kind"] == "CustomResourceDefinition") {
-        let resource = string(definition, "/metadata/name");
-        for (path, count) in count_users(api, change, definition).await? {
+        let resource = name_of(definition);
+        for (path, count) in count_users(client, change, definition).await? {
             losses.push(DataLoss {
                 data: Data::Field { resource: resource.to_owned(), path },
                 release: None,
@@ -42,12 +46,12 @@ pub(super) async fn lost_fields(
 
 /// Checks `definitions` again just before they are applied, because the plan may not have been able to render them.
 pub(super) async fn refuse_unapproved(
-    api: &Api,
+    client: &Client,
     change: &ReleaseChange,
     definitions: &[Value],
     approved: &DataLossPlan,
 ) -> Result<(), Error> {
-    let losses = lost_fields(api, change, definitions).await?;
+    let losses = lost_fields(client, change, definitions).await?;
     let Some(loss) = losses.iter().find(|loss| !approved.names(&loss.data)) else { return Ok(()) };
     let text =
         format!("`{}` was not changed, because the approved plan did not name {}", change.name, loss.data);
@@ -57,16 +61,18 @@ pub(super) async fn refuse_unapproved(
 
 /// The number of objects that set each field which `definition` no longer has.
 async fn count_users(
-    api: &Api,
+    client: &Client,
     change: &ReleaseChange,
     definition: &Value,
 ) -> Result<BTreeMap<String, usize>, Error> {
     let mut users = BTreeMap::new();
-    let Some(path) = api.path_of(definition, "").await? else { return Ok(users) };
-    let live = api.get(&path).await?;
+    // The live schema stays JSON, like the one that it is compared with.
+    let api = Api::<DynamicObject>::all_with(client.clone(), &resource::<Crd>());
+    let live = api.find(name_of(definition)).await?.map(|live| live.data).unwrap_or_default();
     let Some(stored) = list(&live, "/spec/versions").iter().find(|version| version["storage"] == true) else {
         return Ok(users);
     };
+
     // Without a conversion webhook, the next write stores an object unchanged under the new storage version.
     let is_converted = definition["spec"]["conversion"]["strategy"] == "Webhook";
     let next = list(definition, "/spec/versions").iter().find(|version| {
@@ -75,19 +81,14 @@ async fn count_users(
     let Some(next) = next.filter(|next| next["schema"] != stored["schema"]) else { return Ok(users) };
     let [old, new] = [stored, next].map(|version| &version["schema"]["openAPIV3Schema"]);
 
-    let collection = format!(
-        "/apis/{}/{}/{}",
+    let kind = GroupVersionKind::gvk(
         string(&live, "/spec/group"),
         string(stored, "/name"),
-        string(&live, "/spec/names/plural")
+        string(&live, "/spec/names/kind"),
     );
-    for object in api.list(&collection, &[]).await? {
-        let AnyObject { metadata } = parse(&object)?;
-        if metadata
-            .annotations
-            .get("meta.helm.sh/release-name")
-            .is_some_and(|name| name == change.name.as_str())
-        {
+    let kind = ApiResource::from_gvk_with_plural(&kind, string(&live, "/spec/names/plural"));
+    for object in list_json(client, &kind, ListParams::default()).await? {
+        if annotation(&object, RELEASE_NAME_ANNOTATION) == change.name.as_str() {
             continue;
         }
         for path in pruned("", &object, old, new) {
@@ -101,6 +102,7 @@ async fn count_users(
 fn pruned(path: &str, value: &Value, old: &Value, new: &Value) -> BTreeSet<String> {
     let keeps_unknown = new["x-kubernetes-preserve-unknown-fields"] == true;
     let is_resource = path.is_empty() || new["x-kubernetes-embedded-resource"] == true;
+
     let mut paths = BTreeSet::new();
     if let Some(items) = value.as_array()
         && !keeps_unknown
@@ -109,6 +111,7 @@ fn pruned(path: &str, value: &Value, old: &Value, new: &Value) -> BTreeSet<Strin
             paths.extend(pruned(&format!("{path}[]"), item, &old["items"], &new["items"]));
         }
     }
+
     for (key, value) in value.as_object().into_iter().flatten() {
         if is_resource && IGNORED_FIELDS.contains(&key.as_str()) {
             continue;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use castrum_model::names::Timestamp;
-use castrum_planner::software::{ObservedRelease, ReleaseStatus, ValueDigests, Volume, Workload};
+use castrum_planner::software::{ObservedRelease, ReleaseStatus, ValueDigests};
 use castrum_state::text::clean;
 use flate2::Compression;
 use flate2::read::GzDecoder;
@@ -17,21 +17,23 @@ use flate2::write::GzEncoder;
 use futures_util::future::{join_all, try_join_all};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use kube::Client;
+use kube::api::{DynamicObject, ObjectMeta};
+use kube::{Api, Client};
 use serde_json::{Value, json};
 
 use super::adoption::confirmed_objects;
-use super::api::{Api, list, parse, string, version_path};
+use super::discovery::Discovery;
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
-use super::health::LiveWorkload;
-use super::history::{History, ReleaseId, revision_number};
+use super::health::ReleaseWorkload;
+use super::history::{History, RELEASE_NAME_ANNOTATION, ReleaseId, revision_number};
+use super::manifest::{list, name_of, string};
+use super::volumes::{ClaimMeta, claim_name};
+use super::workloads::{self, LiveWorkload};
 use crate::Error;
 use crate::chart::{Chart, Files, documents, parse_document};
 
 /// The size limit of a decompressed revision. Anyone who may write Secrets can store 1 MiB that expands to almost 1 GiB.
 const MAX_REVISION_BYTES: u64 = 64 << 20;
-
-const WORKLOAD_KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob"];
 
 /// The latest revision of a release.
 pub struct Revision {
@@ -47,9 +49,14 @@ pub struct Revision {
 #[derive(Default)]
 pub struct LiveObjects {
     /// By kind, namespace and name.
-    objects: BTreeMap<(String, String, String), Value>,
+    objects: BTreeMap<(String, String, String), LiveObject>,
     /// The error of each API version that could not be listed.
     errors: BTreeMap<String, String>,
+}
+
+struct LiveObject {
+    metadata: ObjectMeta,
+    workload: Option<Box<LiveWorkload>>,
 }
 
 impl Revision {
@@ -179,11 +186,10 @@ impl Revision {
     }
 
     /// The objects that someone has given to another release, by changing Helm's annotation.
-    pub async fn handed_over(&self, api: &Api) -> Result<Vec<Value>, Error> {
-        let live = LiveObjects::of(api, std::slice::from_ref(self)).await?;
-        let owner = |object| {
-            self.find(object, &live)?["metadata"]["annotations"]["meta.helm.sh/release-name"].as_str()
-        };
+    pub async fn handed_over(&self, client: &Client) -> Result<Vec<Value>, Error> {
+        let live = LiveObjects::of(client, std::slice::from_ref(self)).await?;
+        let owner =
+            |object| self.find(object, &live)?.metadata.annotations.as_ref()?.get(RELEASE_NAME_ANNOTATION);
         Ok(self
             .objects
             .iter()
@@ -193,8 +199,12 @@ impl Revision {
     }
 
     /// The objects that an uninstall must leave in place, although Helm would delete them.
-    pub async fn kept_by_uninstall(&self, api: &Api, delete_volumes: bool) -> Result<Vec<Value>, Error> {
-        let mut kept = self.handed_over(api).await?;
+    pub async fn kept_by_uninstall(
+        &self,
+        client: &Client,
+        delete_volumes: bool,
+    ) -> Result<Vec<Value>, Error> {
+        let mut kept = self.handed_over(client).await?;
         if !delete_volumes {
             kept.extend(self.secrets_for_volumes().into_iter().cloned());
         }
@@ -233,9 +243,9 @@ impl Revision {
     }
 
     /// The live version of one of `objects`.
-    pub fn find<'a>(&self, object: &Value, live: &'a LiveObjects) -> Option<&'a Value> {
+    fn find<'a>(&self, object: &Value, live: &'a LiveObjects) -> Option<&'a LiveObject> {
         let kind = string(object, "/kind");
-        let name = string(object, "/metadata/name");
+        let name = name_of(object);
         // An object without a namespace may also be cluster-scoped.
         [self.namespace_of(object), ""]
             .iter()
@@ -246,10 +256,10 @@ impl Revision {
     pub fn has_stopped_workload(&self, live: &LiveObjects) -> bool {
         self.objects.iter().any(|object| {
             let kind = string(object, "/kind");
-            let counts = self.find(object, live).and_then(|found| workload(kind, found));
+            let counts = self.find(object, live).and_then(|found| Some(&found.workload.as_ref()?.counts));
             let should_run = match kind {
                 "Deployment" | "StatefulSet" => object["spec"]["replicas"] != 0,
-                "DaemonSet" => counts.as_ref().is_none_or(|counts| counts.desired > 0),
+                "DaemonSet" => counts.is_none_or(|counts| counts.desired > 0),
                 _ => false,
             };
             should_run && counts.is_none_or(|counts| counts.ready == 0)
@@ -261,7 +271,7 @@ impl Revision {
         self.objects
             .iter()
             .filter_map(|object| self.find(object, live))
-            .any(|found| !found["metadata"]["deletionTimestamp"].is_null())
+            .any(|found| found.metadata.deletion_timestamp.is_some())
     }
 
     pub fn namespace_of<'a>(&'a self, object: &'a Value) -> &'a str {
@@ -269,19 +279,17 @@ impl Revision {
     }
 
     /// The release's workloads that exist. Other API groups may have kinds with the same names.
-    pub fn workloads(&self, live: &LiveObjects) -> Result<Vec<LiveWorkload>, Error> {
-        let mut workloads = Vec::new();
-        for declared in self.objects.iter().filter(|object| !is_extension(string(object, "/apiVersion"))) {
-            let Some(found) = self.find(declared, live) else { continue };
-            let Some(counts) = workload(string(declared, "/kind"), found) else { continue };
-            let declared = declared.pointer("/spec/replicas").and_then(Value::as_u64).unwrap_or(1);
-            workloads.push(LiveWorkload { counts, object: parse(found)?, declared });
-        }
-        Ok(workloads)
+    pub fn workloads(&self, live: &LiveObjects) -> Vec<ReleaseWorkload> {
+        let built_in = self.objects.iter().filter(|object| !is_extension(string(object, "/apiVersion")));
+        let workloads = built_in.filter_map(|object| {
+            let live = self.find(object, live)?.workload.as_deref()?.clone();
+            Some(ReleaseWorkload { live, declared: object["spec"]["replicas"].as_u64().unwrap_or(1) })
+        });
+        workloads.collect()
     }
 
     /// The release without its workloads. `claims` are all `PersistentVolumeClaim`s of the cluster.
-    pub fn observed(&self, live: &LiveObjects, claims: &[Value]) -> ObservedRelease {
+    pub fn observed(&self, live: &LiveObjects, claims: &[ClaimMeta]) -> ObservedRelease {
         let ReleaseId { namespace, name } = self.history.id.clone();
         let mut release = ObservedRelease {
             name,
@@ -308,7 +316,7 @@ impl Revision {
 
         for object in &self.objects {
             let kind = string(object, "/kind");
-            let name = string(object, "/metadata/name");
+            let name = name_of(object);
             // Kubernetes itself deletes such a Job.
             let may_be_gone = object.pointer("/spec/ttlSecondsAfterFinished").is_some() || name.is_empty();
             if let Some(error) = live.errors.get(string(object, "/apiVersion")) {
@@ -316,13 +324,9 @@ impl Revision {
             } else if !may_be_gone && self.find(object, live).is_none() {
                 release.missing.push(format!("{kind}/{name}"));
             }
-            let namespace = self.namespace_of(object);
-            let names = claims.iter().filter(|claim| string(claim, "/metadata/namespace") == namespace);
-            let names =
-                names.map(|claim| string(claim, "/metadata/name")).filter(|claim| owns_claim(object, claim));
-            release
-                .volumes
-                .extend(names.map(|claim| Volume { namespace: namespace.into(), name: claim.into() }));
+
+            let nearby = claims.iter().filter(|claim| claim.namespace_name() == self.namespace_of(object));
+            release.volumes.extend(nearby.filter(|claim| owns_claim(object, claim.name())).map(claim_name));
             if kind == "Ingress" {
                 release.urls.extend(urls(object));
             }
@@ -333,12 +337,12 @@ impl Revision {
 
 impl LiveObjects {
     /// Sends one request for each API version and each kind in `revisions`, however many releases there are.
-    pub async fn of(api: &Api, revisions: &[Revision]) -> Result<Self, Error> {
+    pub async fn of(client: &Client, revisions: &[Revision]) -> Result<Self, Error> {
         let mut kinds: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for object in revisions.iter().flat_map(|revision| &revision.objects) {
             kinds.entry(string(object, "/apiVersion")).or_default().insert(string(object, "/kind"));
         }
-        let lists = join_all(kinds.iter().map(|(version, kinds)| list_kinds(api, version, kinds))).await;
+        let lists = join_all(kinds.iter().map(|(version, kinds)| list_kinds(client, version, kinds))).await;
 
         let mut live = Self::default();
         let mut found = Vec::new();
@@ -352,10 +356,11 @@ impl LiveObjects {
                 Err(error) => return Err(error),
             }
         }
+
         for (kind, objects) in found {
             for object in objects {
-                let [namespace, name] =
-                    ["/metadata/namespace", "/metadata/name"].map(|at| string(&object, at).to_owned());
+                let [namespace, name] = [&object.metadata.namespace, &object.metadata.name]
+                    .map(|part| part.clone().unwrap_or_default());
                 live.objects.insert((kind.clone(), namespace, name), object);
             }
         }
@@ -379,75 +384,44 @@ fn is_extension(version: &str) -> bool {
     version.contains('.')
 }
 
+/// Helm's objects of each of the `kinds`. Reads only the metadata of those that are not workloads.
 async fn list_kinds(
-    api: &Api,
+    client: &Client,
     version: &str,
     kinds: &BTreeSet<&str>,
-) -> Result<Vec<(String, Vec<Value>)>, Error> {
-    let base = &version_path(version);
-    let discovery = api.get(base).await?;
-    let resources = list(&discovery, "/resources")
-        .iter()
-        .map(|resource| (string(resource, "/kind"), string(resource, "/name")));
-    let lists = resources.filter(|(kind, name)| kinds.contains(kind) && !name.contains('/')).map(
-        |(kind, name)| async move {
-            let path = format!("{base}/{name}");
-            let query = [("labelSelector", "app.kubernetes.io/managed-by=Helm")];
-            let objects = if WORKLOAD_KINDS.contains(&kind) {
-                api.list(&path, &query).await
-            } else {
-                api.list_metadata(&path, &query).await
-            };
-            Ok((kind.to_owned(), objects?))
-        },
-    );
-    try_join_all(lists.collect::<Vec<_>>()).await
-}
+) -> Result<Vec<(String, Vec<LiveObject>)>, Error> {
+    const SELECTOR: &str = "app.kubernetes.io/managed-by=Helm";
+    let discovery = &Discovery::new(client);
 
-/// The status of a live object; `None` if it is not a workload.
-pub fn workload(kind: &str, object: &Value) -> Option<Workload> {
-    let count = |pointer: &str| object.pointer(pointer).and_then(Value::as_u64);
-    // With these strategies, pods of an older revision stay on purpose.
-    let keeps_old_pods = string(object, "/spec/updateStrategy/type") == "OnDelete"
-        || count("/spec/updateStrategy/rollingUpdate/partition") > Some(0);
-    let ready = |ready: &str, updated: &str| {
-        if keeps_old_pods { count(ready) } else { count(ready).min(count(updated)) }.unwrap_or(0)
-    };
-    let (ready, desired) = match kind {
-        "Deployment" | "StatefulSet" => {
-            (ready("/status/readyReplicas", "/status/updatedReplicas"), count("/spec/replicas"))
+    let lists = kinds.iter().map(|&kind| async move {
+        let mut objects = Vec::new();
+        if !is_extension(version) && workloads::KINDS.contains(&kind) {
+            for live in workloads::list(client, kind, SELECTOR).await? {
+                objects.push(LiveObject { metadata: live.metadata.clone(), workload: Some(live.into()) });
+            }
+        } else if let Some((resource, _)) = discovery.resource(version, kind).await? {
+            let api = Api::<Meta<DynamicObject>>::all_with(client.clone(), &resource);
+            for Meta { metadata, .. } in api.list_labeled(SELECTOR).await? {
+                objects.push(LiveObject { metadata, workload: None });
+            }
         }
-        "DaemonSet" => (
-            ready("/status/numberReady", "/status/updatedNumberScheduled"),
-            count("/status/desiredNumberScheduled"),
-        ),
-        "Job" => (count("/status/succeeded").unwrap_or(0), count("/spec/completions")),
-        "CronJob" => (0, Some(0)),
-        _ => return None,
-    };
-    Some(Workload {
-        kind: kind.to_owned(),
-        name: string(object, "/metadata/name").to_owned(),
-        ready,
-        desired: desired.unwrap_or(1),
-        schedule: object["spec"]["schedule"].as_str().map(str::to_owned),
-        last_success: timestamp(object, "/status/lastSuccessfulTime")
-            .or(timestamp(object, "/status/completionTime")),
-    })
+        Ok((kind.to_owned(), objects))
+    });
+    try_join_all(lists.collect::<Vec<_>>()).await
 }
 
 /// Whether `object` is the claim, or the `StatefulSet` that created it.
 fn owns_claim(object: &Value, claim: &str) -> bool {
-    (object["kind"] == "PersistentVolumeClaim" && string(object, "/metadata/name") == claim)
+    (object["kind"] == "PersistentVolumeClaim" && name_of(object) == claim)
         || (object["kind"] == "StatefulSet" && claim_ordinal(object, claim).is_some())
 }
 
 /// The ordinal of the pod for which the `StatefulSet` created the claim, whose name is `TEMPLATE-NAME-ORDINAL`.
 pub fn claim_ordinal(set: &Value, claim: &str) -> Option<u64> {
-    let name = string(set, "/metadata/name");
-    list(set, "/spec/volumeClaimTemplates").iter().find_map(|template| {
-        claim.strip_prefix(&format!("{}-{name}-", string(template, "/metadata/name")))?.parse().ok()
-    })
+    let name = name_of(set);
+    list(set, "/spec/volumeClaimTemplates")
+        .iter()
+        .find_map(|template| claim.strip_prefix(&format!("{}-{name}-", name_of(template)))?.parse().ok())
 }
 
 fn urls(ingress: &Value) -> impl Iterator<Item = String> {

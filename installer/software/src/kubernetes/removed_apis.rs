@@ -1,36 +1,44 @@
 //! Finds the users of APIs that the next version of Kubernetes no longer serves.
 //!
 //! An API server knows when each of its APIs will be removed, and has a metric for every such API that was requested since it
-//! started. See <https://kubernetes.io/docs/reference/using-api/deprecation-policy/#rest-resources-aka-api-objects>.
+//! started. See <https://kubernetes.io/docs/reference/using-api/deprecation-policy/#rest-resources-aka-client-objects>.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::stack::release_of;
+use kube::Client;
 
-use super::api::{Api, string};
+use super::connection;
+use super::discovery::Discovery;
+use super::ext::ApiExt as _;
 use super::history::History;
+use super::manifest::{name_of, string};
 use super::releases::Revision;
 use crate::Error;
 
 const METRIC: &str = "apiserver_requested_deprecated_apis{";
 
 /// One sentence for each resource that is in use, and that `version` does not serve.
-pub async fn removed_apis_in_use(api: &Api, version: &str) -> Result<Vec<String>, Error> {
-    let mut histories = History::all(&api.kube).await?;
+pub async fn removed_apis_in_use(client: &Client, version: &str) -> Result<Vec<String>, Error> {
+    let mut histories = History::all(client).await?;
     histories.retain(History::is_trusted);
-    let revisions = Revision::read_all(&api.kube, histories).await?;
+    let revisions = Revision::read_all(client, histories).await?;
+
+    let discovery = Discovery::new(client);
 
     let mut releases: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for revision in &revisions {
         for object in &revision.objects {
             let api_version = string(object, "/apiVersion");
             let is_prerelease = api_version.contains("alpha") || api_version.contains("beta");
-            if is_prerelease && let Some(path) = api.path_of(object, revision.namespace_of(object)).await? {
-                let resource = path.rsplit('/').nth(1).unwrap_or_default();
+            if is_prerelease
+                && let Some(api) = discovery.api_of(object, revision.namespace_of(object)).await?
+            {
+                let resource = api.resource_url().rsplit('/').next().unwrap_or_default();
                 let users = releases.entry(format!("{api_version} {resource}")).or_default();
                 if users.is_empty() {
                     // The request makes the resource appear in the metric.
-                    api.get(&path).await?;
+                    api.find(name_of(object)).await?;
                 }
                 users.insert(revision.release());
             }
@@ -38,7 +46,7 @@ pub async fn removed_apis_in_use(api: &Api, version: &str) -> Result<Vec<String>
     }
 
     let mut sentences = Vec::new();
-    for resource in removed_resources(&api.text("/metrics", &[]).await?, version) {
+    for resource in removed_resources(&connection::text(client, "/metrics").await?, version) {
         let removal = format!("Kubernetes {version} removes {resource}");
         match releases.get(&resource) {
             Some(names) => sentences

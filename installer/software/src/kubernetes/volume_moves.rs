@@ -2,73 +2,59 @@
 
 use std::time::Duration;
 
+use castrum_kube_api::keys::{DISK_ANNOTATION, NODE_LABEL, VOLUME_LABEL_PREFIX};
+use castrum_kube_api::moves::{MoveSpec, VolumeMove};
 use castrum_model::names::NodeName;
-use castrum_model::volumes::{MOVE_API_VERSION, MoveSpec, MoveStage, MoveStatus};
 use castrum_provider::poll::Poller;
-use serde::Deserialize;
+use k8s_openapi::Resource as _;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use kube::Client;
+use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
 use super::POLL_INTERVAL;
-use super::api::{Api, parse};
-use super::claim_access::VOLUME_LABEL_PREFIX;
-use super::health::NODE_LABEL;
-use super::objects::Metadata;
-use super::volumes::{DISK_ANNOTATION, VOLUMES};
+use super::ext::{ApiExt as _, ClientExt as _, Meta};
 use crate::Error;
 
 const LABEL_TIMEOUT: Duration = Duration::from_mins(3);
-const MOVES: &str = "/apis/castrum.internal/v1/volumemoves";
-
-#[derive(Deserialize)]
-pub struct VolumeMove {
-    metadata: Metadata,
-    pub spec: MoveSpec,
-    #[serde(default)]
-    pub status: MoveStatus,
-}
-
-impl VolumeMove {
-    pub fn name(&self) -> &str {
-        &self.metadata.name
-    }
-
-    pub fn stage(&self) -> MoveStage {
-        self.status.progress.stage
-    }
-}
 
 /// The unfinished moves and those of the last hour, oldest first.
-pub async fn list(api: &Api) -> Result<Vec<VolumeMove>, Error> {
-    let mut moves: Vec<VolumeMove> = api.list_as(MOVES, &[]).await?;
-    moves.sort_by_key(|listed| listed.metadata.creation_timestamp);
+pub async fn list(client: &Client) -> Result<Vec<VolumeMove>, Error> {
+    let mut moves: Vec<VolumeMove> = client.all().list_all().await?;
+    moves.sort_by_key(|listed| listed.metadata.creation_timestamp.clone());
     Ok(moves)
 }
 
-pub async fn get(api: &Api, name: &str) -> Result<Option<VolumeMove>, Error> {
-    parse(&api.get(&format!("{MOVES}/{name}")).await?)
+pub async fn get(client: &Client, name: &str) -> Result<Option<VolumeMove>, Error> {
+    client.all().find(name).await
 }
 
-pub async fn create(api: &Api, spec: &MoveSpec) -> Result<VolumeMove, Error> {
+pub async fn create(client: &Client, spec: &MoveSpec) -> Result<VolumeMove, Error> {
     let name = format!("{}-{:x}", spec.source, jiff::Timestamp::now().as_millisecond());
-    let object = json!({ "apiVersion": MOVE_API_VERSION, "kind": "VolumeMove", "metadata": { "name": name }, "spec": spec });
-    parse(&api.apply(&format!("{MOVES}/{name}"), "castrum", &object.to_string()).await?)
+    let object = json!({
+        "apiVersion": VolumeMove::API_VERSION,
+        "kind": VolumeMove::KIND,
+        "metadata": { "name": name },
+        "spec": spec,
+    });
+    Ok(client.all().patch(&name, &PatchParams::apply("castrum").force(), &Patch::Apply(&object)).await?)
 }
 
 /// The object stays until the cluster has ended the move.
-pub async fn cancel(api: &Api, name: &str) -> Result<(), Error> {
-    api.delete(&format!("{MOVES}/{name}")).await
+pub async fn cancel(client: &Client, name: &str) -> Result<(), Error> {
+    client.all::<VolumeMove>().remove(name).await
 }
 
 /// Makes a `PersistentVolume` name the node that already has its data. The kind of disk is then unknown.
 /// Returns once the scheduler can no longer send the volume's pods to another node.
-pub async fn reassign(api: &Api, volume: &str, node: &NodeName) -> Result<(), Error> {
+pub async fn reassign(client: &Client, volume: &str, node: &NodeName) -> Result<(), Error> {
     let patch =
         json!({ "metadata": { "labels": { NODE_LABEL: node }, "annotations": { DISK_ANNOTATION: "" } } });
-    api.patch(&format!("{VOLUMES}/{volume}"), &patch).await?;
+    client.all::<PersistentVolume>().merge(volume, &patch).await?;
 
     let elsewhere = format!("{VOLUME_LABEL_PREFIX}{volume},{NODE_LABEL}!={node}");
     let poller = Poller::new(POLL_INTERVAL, LABEL_TIMEOUT);
-    while !api.list_metadata("/api/v1/nodes", &[("labelSelector", &elsewhere)]).await?.is_empty() {
+    while !client.all::<Meta<Node>>().list_labeled(&elsewhere).await?.is_empty() {
         if !poller.wait().await {
             let text = format!("volume-provisioner has not moved the Node label of {volume} to {node}");
             return Err(

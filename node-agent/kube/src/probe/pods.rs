@@ -3,6 +3,7 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context as _, Result, anyhow};
+use castrum_kube_api::pods::is_ready;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{Event, Pod};
@@ -47,16 +48,10 @@ impl Peer {
 }
 
 fn ready_address(pod: &Pod) -> Option<Ipv4Addr> {
-    let status = pod.status.as_ref()?;
-    let is_ready = status
-        .conditions
-        .iter()
-        .flatten()
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
-    if !is_ready || pod.metadata.deletion_timestamp.is_some() {
+    if !is_ready(pod) {
         return None;
     }
-    status.pod_ip.as_ref()?.parse().ok()
+    pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()
 }
 
 /// The pod tolerates every taint and requests no resources, so only the node's limit on pods makes it unschedulable.

@@ -3,6 +3,7 @@
 //! A request is a Lease with an id in a label. The probe runs at once, and answers its next success with an Event that
 //! has the same label. A failure gets no answer: it reaches `apply` through the node agent's health check.
 
+use castrum_kube_api::keys::PROBE_REQUEST_LABEL;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Event, ObjectReference};
 use kube::api::{ObjectMeta, PostParams};
@@ -12,8 +13,6 @@ use super::NAMESPACE;
 use crate::api::{NODE_LABEL, ignore_race};
 use crate::controller::{Cache, Controller};
 use crate::status::describe;
-
-const REQUEST_LABEL: &str = "castrum.internal/probe-request";
 
 #[derive(Clone, PartialEq)]
 pub struct Request {
@@ -29,10 +28,16 @@ pub struct Requests {
 
 impl Requests {
     pub fn watch(controller: &Controller, client: &Client) -> Self {
-        let current =
-            controller.watch(Api::namespaced(client.clone(), NAMESPACE), REQUEST_LABEL, |lease: &Lease| {
-                Some(Request { id: lease.labels().get(REQUEST_LABEL)?.clone(), lease: lease.object_ref(&()) })
-            });
+        let current = controller.watch(
+            Api::namespaced(client.clone(), NAMESPACE),
+            PROBE_REQUEST_LABEL,
+            |lease: &Lease| {
+                Some(Request {
+                    id: lease.labels().get(PROBE_REQUEST_LABEL)?.clone(),
+                    lease: lease.object_ref(&()),
+                })
+            },
+        );
         Self { current, answered: None, events: Api::namespaced(client.clone(), NAMESPACE) }
     }
 
@@ -43,7 +48,7 @@ impl Requests {
     /// Reports a successful pass that began after `request`.
     pub async fn answer(&mut self, request: Request, node: &str) {
         let labels =
-            [(REQUEST_LABEL.to_owned(), request.id.clone()), (NODE_LABEL.to_owned(), node.to_owned())];
+            [(PROBE_REQUEST_LABEL.to_owned(), request.id.clone()), (NODE_LABEL.to_owned(), node.to_owned())];
         let event = Event {
             metadata: ObjectMeta {
                 name: Some(format!("{node}.{}", request.id)),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
+use castrum_kube_api::pods::{claim_names, is_ready, is_running};
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::{
@@ -31,28 +32,7 @@ pub fn bound_claim(volume: &PersistentVolume) -> Option<String> {
 
 /// The full names of the pod's claims, except those of ephemeral volumes.
 pub fn claims(pod: &Pod) -> impl Iterator<Item = String> {
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    volumes.filter_map(|volume| {
-        Some(format!("{}/{}", pod.namespace()?, volume.persistent_volume_claim.as_ref()?.claim_name))
-    })
-}
-
-pub fn node_name(pod: &Pod) -> Option<&str> {
-    pod.spec.as_ref()?.node_name.as_deref()
-}
-
-fn phase(pod: &Pod) -> Option<&str> {
-    pod.status.as_ref()?.phase.as_deref()
-}
-
-pub fn is_live(pod: &Pod) -> bool {
-    !matches!(phase(pod), Some("Succeeded" | "Failed"))
-}
-
-pub fn is_ready(pod: &Pod) -> bool {
-    let mut conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    pod.metadata.deletion_timestamp.is_none()
-        && conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    claim_names(pod).filter_map(|name| Some(format!("{}/{name}", pod.namespace()?)))
 }
 
 /// A missing selector matches nothing, and an empty one everything.
@@ -70,7 +50,7 @@ pub fn blocking_budget(budgets: &[PodDisruptionBudget], pods: &[&Pod]) -> Option
         let status = budget.status.clone().unwrap_or_default();
         let covered = pods.iter().filter(|pod| {
             pod.namespace() == budget.namespace()
-                && phase(pod) == Some("Running")
+                && is_running(pod)
                 && pod.metadata.deletion_timestamp.is_none()
                 && selects(spec.selector.as_ref(), pod.labels())
         });

@@ -4,8 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use castrum_kube_api::moves::VolumeMove;
+use castrum_kube_api::pods::{is_live, node_name};
+use castrum_kube_api::requests::{PlannedNode, StorageQuery};
 use castrum_model::names::NodeName;
-use castrum_model::volumes::{LocalVolume, PlannedNode, Resources, StorageQuery, StorageReport, VolumeGroup};
+use castrum_model::volumes::{LocalVolume, Resources, StorageReport, VolumeGroup};
 use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -13,8 +16,8 @@ use kube::{Api, ResourceExt as _};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::consumers::{blocking_budget, bound_claim, claims, full_name, is_live, node_name, pod_templates};
-use super::moves::VolumeMove;
+use super::consumers::{blocking_budget, bound_claim, claims, full_name, pod_templates};
+use super::moves;
 use super::scheduling::{Cluster, allocatable, is_temporary, matches_selector, requests};
 use super::server::{self, Request, Usage};
 use super::{STORAGE_NODE_LABEL, Volume, VolumeState};
@@ -52,7 +55,7 @@ pub async fn run(tls: &TlsFiles) -> Result<()> {
     let connector = tls.connector()?;
 
     let mut nodes: Vec<Node> = list(Api::all(client.clone())).await?;
-    let moves = VolumeMove::unfinished(&client).await?;
+    let moves = moves::unfinished(&client).await?;
     let named = nodes.iter().filter_map(|node| Some((castrum_name(node)?, node)));
     let answers = stream::iter(named).map(async |(name, node)| {
         let measure = query.measure_all || query.sources.contains(&name);

@@ -5,14 +5,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
+use castrum_kube_api::keys::{DISK_ANNOTATION, STAGE_ANNOTATION, STAGE_READY};
 use castrum_model::names::NodeName;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::Api;
 
 use super::disks::{self, CopyState, Inventory, Trash};
-use super::moves::VolumeMove;
+use super::moves;
 use super::moves::participant::Participant;
-use super::{DISK_ANNOTATION, STAGE_ANNOTATION, STAGE_READY, Volume, VolumeState, server};
+use super::{Volume, VolumeState, server};
 use crate::api::{self, MergePatch, ignore_race, node_selector, only};
 use crate::controller::{Controller, find};
 use crate::tls::TlsFiles;
@@ -92,7 +93,7 @@ pub async fn run(args: Args) -> Result<()> {
     let api = Api::all(client.clone());
     let controller = Controller::default();
     let volumes = controller.watch(api.clone(), &node_selector(args.node.as_str()), Volume::from_object);
-    let moves = VolumeMove::watch(&controller, &client);
+    let moves = moves::watch(&controller, &client);
     let mut participant = Participant::new(Arc::clone(&args), client.clone(), &controller);
     let mut trash = Trash::default();
 

@@ -5,6 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
+use castrum_kube_api::keys::{
+    DISK_ANNOTATION, PROVISIONED_BY_ANNOTATION, SELECTED_NODE_ANNOTATION, STAGE_ANNOTATION, STAGE_NEW,
+    VOLUME_LABEL_PREFIX,
+};
 use k8s_openapi::api::core::v1::{
     LocalVolumeSource, Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume,
     PersistentVolumeClaim, PersistentVolumeSpec, VolumeNodeAffinity,
@@ -13,21 +17,14 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 
-use super::moves::{VolumeMove, coordinator};
-use super::{
-    DATA_DIRECTORY, DISK_ANNOTATION, MOUNT_ROOT, NAME_PREFIX, PROVISIONED_BY_ANNOTATION, PROVISIONER,
-    STAGE_ANNOTATION, STAGE_NEW, STORAGE_NODE_LABEL, Volume,
-};
+use super::moves::{self, coordinator};
+use super::{DATA_DIRECTORY, MOUNT_ROOT, NAME_PREFIX, PROVISIONER, STORAGE_NODE_LABEL, Volume};
 use crate::api::{self, MergePatch, NODE_LABEL, ignore_race};
 use crate::controller::Controller;
 use crate::events::Warnings;
 use crate::status::describe;
 
-/// The scheduler sets this annotation on a claim, and chooses again if the provisioner removes it.
-const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
 const CLAIM_PROVISIONER_ANNOTATION: &str = "volume.kubernetes.io/storage-provisioner";
-/// A volume's Node label is this prefix and its name. Kubelets cannot set labels under `node-restriction.kubernetes.io`.
-const VOLUME_LABEL_PREFIX: &str = "node-restriction.kubernetes.io/castrum-volume-";
 
 #[derive(Debug, Clone, PartialEq)]
 struct StorageNode {
@@ -201,7 +198,7 @@ pub async fn run() -> Result<()> {
     let controller = Controller::default();
     let nodes = controller.watch(node_api.clone(), NODE_LABEL, StorageNode::from_node);
     let volumes = controller.watch(Api::all(client.clone()), NODE_LABEL, Volume::from_object);
-    let moves = VolumeMove::watch(&controller, &client);
+    let moves = moves::watch(&controller, &client);
     let claims = controller.watch(Api::all(client.clone()), "", pending_claim);
     let classes = controller.watch(Api::all(client.clone()), "", |class: &StorageClass| {
         (class.provisioner == PROVISIONER).then(|| class.clone())
@@ -225,7 +222,7 @@ pub async fn run() -> Result<()> {
         }
 
         let moves = moves.list()?;
-        volumes.retain(|volume| !moves.iter().any(|other| other.blocks_scheduling(volume)));
+        volumes.retain(|volume| !moves.iter().any(|other| moves::blocks_scheduling(other, volume)));
         let now = jiff::Timestamp::now().as_second();
         volumes.retain(|volume| volume.held_until.is_none_or(|end| end < now));
 

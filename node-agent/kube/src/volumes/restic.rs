@@ -18,8 +18,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use castrum_kube_api::requests::{FileLocation, ResticAction, ResticRequest};
 use castrum_model::names::Digest;
-use castrum_model::restic::{FileLocation, ResticAction, ResticRequest, ResticSnapshot};
+use castrum_model::restic::ResticSnapshot;
 use castrum_model::units::bytes;
 use rustix::mount::MountFlags;
 use serde::Deserialize;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use castrum_model::volumes::MoveStage;
+use castrum_kube_api::moves::{MoveStage, VolumeMove};
 use kube::Client;
 use rustix::net::sockopt;
 use serde::de::DeserializeOwned;
@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsConnector, client, server};
 
 use super::disks::{self, CopyState, Inventory};
-use super::moves::VolumeMove;
+use super::moves;
 use super::node::Args;
 use super::rsync;
 use crate::status::describe;
@@ -118,7 +118,7 @@ fn common_name(session: &rustls::ServerConnection) -> Option<String> {
 }
 
 async fn readable_directory(args: &Args, client: &Client, caller: &str, volume: &str) -> Result<PathBuf> {
-    let moves = VolumeMove::unfinished(client).await?;
+    let moves = moves::unfinished(client).await?;
     let granted = moves.iter().find(|other| {
         other.is_moving(volume)
             && other.spec.source == args.node

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use castrum_config::stack::KubernetesComponent;
+use castrum_kube_api::requests::{FileLocation, ResticAction, StorageQuery};
 use castrum_model::names::{Digest, NodeName};
-use castrum_model::restic::{FileLocation, ResticAction, ResticSnapshot};
+use castrum_model::restic::ResticSnapshot;
 use castrum_model::units::bytes;
-use castrum_model::volumes::StorageQuery;
 use castrum_planner::backup::{BackedUpVolume, Backup, BackupSubject, FileBackup, SnapshotSummary};
 use castrum_planner::software::{ObservedRelease, Volume};
 use castrum_provider::Clock as _;
@@ -72,7 +72,7 @@ pub(crate) async fn back_up_files(
     if !skipped.contains(&BackupSubject::Images) {
         results.extend(Box::pin(run.back_up_images()).await.transpose());
     }
-    let mut claims = claim_access::list(&run.cluster.api).await?;
+    let mut claims = claim_access::list(&run.cluster.client).await?;
     claims.retain(|claim| claim.is_bound() && !skipped.contains(&BackupSubject::Claim(claim.name.clone())));
     let mut stopped_together: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let mut has_live_backups = false;
@@ -104,7 +104,7 @@ pub(crate) async fn back_up_files(
             Err(error) => results.push(Err(failed(claims, error))),
         }
         // The next pod may be another replica of the same service.
-        if !claims[0].await_pods(&run.cluster.api, ready_timeout(&context.blueprint)).await? {
+        if !claims[0].await_pods(&run.cluster.client, ready_timeout(&context.blueprint)).await? {
             let text = format!(
                 "the pod of {} is not ready again after its backup, so no other pod of its namespace was stopped",
                 claims[0].name
@@ -196,17 +196,17 @@ impl Run<'_> {
     }
 
     async fn back_up_live(&self, claim: &Claim) -> Result<Backup, Error> {
-        let api = &self.cluster.api;
+        let client = &self.cluster.client;
         let snapshot = async {
             let mut draft = self.begin_claim(claim).await?;
             self.take_snapshot(&mut draft, false).await?;
             Ok::<_, Error>(draft)
         };
         let draft = snapshot.await;
-        claim_access::delete_helpers(api).await?;
+        claim_access::delete_helpers(client).await?;
 
         let is_unused = claim.user().is_none()
-            && claim_access::get(api, &claim.name).await?.is_some_and(|current| current.user().is_none());
+            && claim_access::get(client, &claim.name).await?.is_some_and(|current| current.user().is_none());
         self.finish(draft?, Some(self.describe(claim, is_unused))).await
     }
 
@@ -229,7 +229,7 @@ impl Run<'_> {
             Ok::<_, Error>(())
         };
         let options = StopOptions { evict: true, timeout: stop_timeout(&self.context.blueprint) };
-        claim_access::with_pods_stopped(&self.cluster.api, claims, options, Box::pin(take_snapshots))
+        claim_access::with_pods_stopped(&self.cluster.client, claims, options, Box::pin(take_snapshots))
             .await??;
 
         let mut backups = Vec::new();
@@ -264,10 +264,13 @@ impl Run<'_> {
     }
 
     async fn begin_claim(&self, claim: &Claim) -> Result<Draft, Error> {
-        let api = &self.cluster.api;
-        refuse_moving_volumes(api, claim).await?;
-        self.begin(Some(&claim.name), claim.mount(api, None, ready_timeout(&self.context.blueprint)).await?)
-            .await
+        let client = &self.cluster.client;
+        refuse_moving_volumes(client, claim).await?;
+        self.begin(
+            Some(&claim.name),
+            claim.mount(client, None, ready_timeout(&self.context.blueprint)).await?,
+        )
+        .await
     }
 
     /// Creates the repository if it does not exist.

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeSet;
 
+use castrum_kube_api::requests::{FileLocation, ResticAction, StorageQuery};
 use castrum_model::names::NodeName;
-use castrum_model::restic::{FileLocation, ResticAction};
-use castrum_model::volumes::{Resources, StorageQuery, StorageReport, VolumeGroup};
+use castrum_model::volumes::{Resources, StorageReport, VolumeGroup};
 use castrum_planner::backup::BackedUpVolume;
 use castrum_planner::software::Volume;
 use castrum_planner::volume_moves::choose_target;
@@ -66,12 +66,12 @@ impl<'a> VolumeRestorer<'a> {
 
     /// Fails if [`Self::restore`] would refuse the claim. Changes nothing.
     pub(crate) async fn check(&self, target: &Volume) -> Result<(), Error> {
-        let Some(claim) = claim_access::get(&self.cluster.api, target).await? else { return Ok(()) };
+        let Some(claim) = claim_access::get(&self.cluster.client, target).await? else { return Ok(()) };
         if let Some(obstacle) = claim.obstacle() {
             return Err(Error::refused(format!("cannot restore into {target}, because {obstacle}"))
                 .hint("restore into another claim with `--as`"));
         }
-        refuse_moving_volumes(&self.cluster.api, &claim).await?;
+        refuse_moving_volumes(&self.cluster.client, &claim).await?;
         if self.lost_group(&claim, &StorageQuery::default()).await?.is_none() {
             claim.check_stoppable()?;
         }
@@ -88,7 +88,7 @@ impl<'a> VolumeRestorer<'a> {
                 };
                 let node = staged.iter().find(shares_pod).map(|other| other.node.clone());
                 let prepared = Box::pin(self.stage(restore, node.as_ref())).await;
-                claim_access::delete_helpers(&self.cluster.api).await?;
+                claim_access::delete_helpers(&self.cluster.client).await?;
                 staged.extend(prepared?);
             }
             self.activate(&staged).await
@@ -111,16 +111,16 @@ impl<'a> VolumeRestorer<'a> {
         node: Option<&NodeName>,
     ) -> Result<Option<Staged<'r>>, Error> {
         let ClaimRestore { files, origin, target } = restore;
-        let api = &self.cluster.api;
-        claim_access::refuse_deleted(api, target).await?;
-        if claim_access::get(api, target).await?.is_none() {
+        let client = &self.cluster.client;
+        claim_access::refuse_deleted(client, target).await?;
+        if claim_access::get(client, target).await?.is_none() {
             self.notifier.note(&format!("{target}: creating the claim\n"));
-            claim_access::create(api, target, origin).await?;
+            claim_access::create(client, target, origin).await?;
         }
 
         let is_lost = self.place_if_lost(&self.claim(target).await?, files.snapshot.bytes).await?;
         let mount =
-            self.claim(target).await?.mount(api, node, ready_timeout(&self.context.blueprint)).await?;
+            self.claim(target).await?.mount(client, node, ready_timeout(&self.context.blueprint)).await?;
         let claim = self.claim(target).await?;
 
         let FileLocation::LocalVolume(volume) = mount.location.clone() else {
@@ -141,7 +141,7 @@ impl<'a> VolumeRestorer<'a> {
     }
 
     async fn claim(&self, name: &Volume) -> Result<Claim, Error> {
-        let claim = claim_access::get(&self.cluster.api, name).await?;
+        let claim = claim_access::get(&self.cluster.client, name).await?;
         claim.ok_or_else(|| Error::other(format!("the claim {name} was deleted during its restore")))
     }
 
@@ -154,12 +154,12 @@ impl<'a> VolumeRestorer<'a> {
     }
 
     async fn activate(&self, staged: &[Staged<'_>]) -> Result<(), Error> {
-        let api = &self.cluster.api;
+        let client = &self.cluster.client;
         let swap = async {
             for Staged { files, claim, volume, node, is_lost, .. } in staged {
                 self.restic.run(node, &files.repository, ResticAction::Activate(volume.clone())).await?;
                 if *is_lost {
-                    claim.assign(api, node).await?;
+                    claim.assign(client, node).await?;
                 }
                 self.notifier.note(&format!("{}: restored\n", claim.name));
             }
@@ -169,9 +169,9 @@ impl<'a> VolumeRestorer<'a> {
         // No pod runs on a lost volume.
         let in_use: Vec<_> = staged.iter().filter(|item| !item.is_lost).map(|item| &item.claim).collect();
         let options = StopOptions { evict: false, timeout: stop_timeout(&self.context.blueprint) };
-        claim_access::with_pods_stopped(api, &in_use, options, Box::pin(swap)).await??;
+        claim_access::with_pods_stopped(client, &in_use, options, Box::pin(swap)).await??;
         for item in staged.iter().filter(|item| item.is_lost) {
-            item.claim.restart_pods(api).await?;
+            item.claim.restart_pods(client).await?;
         }
         Ok(())
     }
@@ -181,8 +181,8 @@ impl<'a> VolumeRestorer<'a> {
         self.place_if_lost(&self.claim(name).await?, 0).await?;
         let claim = self.claim(name).await?;
         if let Some((_, node)) = claim.local_volume() {
-            claim.assign(&self.cluster.api, &node).await?;
-            claim.restart_pods(&self.cluster.api).await?;
+            claim.assign(&self.cluster.client, &node).await?;
+            claim.restart_pods(&self.cluster.client).await?;
         }
         Ok(())
     }
@@ -219,7 +219,7 @@ impl<'a> VolumeRestorer<'a> {
                 .hint("remove the cause, or add a node with `castrum scale`")
         })?;
         for volume in &group.volumes {
-            volume_moves::reassign(&self.cluster.api, &volume.name, &node).await?;
+            volume_moves::reassign(&self.cluster.client, &volume.name, &node).await?;
         }
         Ok(true)
     }

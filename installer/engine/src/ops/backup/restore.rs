@@ -15,9 +15,9 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use castrum_artifacts::atomic::directory_of;
+use castrum_kube_api::requests::StorageQuery;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ClusterId, ComponentName, ResourceKind, Timestamp};
-use castrum_model::volumes::StorageQuery;
 use castrum_planner::backup::{
     Backup, BackupSubject, RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable,
     lost_members,

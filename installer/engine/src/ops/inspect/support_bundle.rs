@@ -9,12 +9,15 @@ use std::time::Duration;
 
 use castrum_config::stack::{CommandKind, Stack};
 use castrum_model::names::NodeName;
+use castrum_software::kubernetes::ext::resource;
 use castrum_software::kubernetes::inventory::{rows, secret_values};
 use castrum_software::secrets::{KnownSecrets, MIN_INFERRED_BYTES};
 use castrum_transport::Limits;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures_util::{StreamExt as _, stream};
+use k8s_openapi::api::{admissionregistration, apps, core, networking};
+use kube::api::ApiResource;
 use schemars::JsonSchema;
 use serde::Serialize;
 use tempfile::NamedTempFile;
@@ -30,17 +33,21 @@ const CONCURRENT_NODES: usize = 16;
 const NODE_LIMITS: Limits = Limits { deadline: Duration::from_mins(3), stdout: 16 << 20, stderr: 4096 };
 /// The number of lines that the masters are asked for about a node that is down.
 const COLLECTED_LINES: &str = "10000";
-const COLLECTIONS: [(&str, &[&str]); 4] = [
-    (
-        "api/v1",
-        &["nodes", "namespaces", "pods", "services", "events", "persistentvolumes", "persistentvolumeclaims"],
-    ),
-    ("apis/apps/v1", &["deployments", "statefulsets", "daemonsets"]),
-    ("apis/networking.k8s.io/v1", &["ingresses", "networkpolicies"]),
-    (
-        "apis/admissionregistration.k8s.io/v1",
-        &["validatingwebhookconfigurations", "mutatingwebhookconfigurations"],
-    ),
+const KINDS: &[fn() -> ApiResource] = &[
+    resource::<core::v1::Node>,
+    resource::<core::v1::Namespace>,
+    resource::<core::v1::Pod>,
+    resource::<core::v1::Service>,
+    resource::<core::v1::Event>,
+    resource::<core::v1::PersistentVolume>,
+    resource::<core::v1::PersistentVolumeClaim>,
+    resource::<apps::v1::Deployment>,
+    resource::<apps::v1::StatefulSet>,
+    resource::<apps::v1::DaemonSet>,
+    resource::<networking::v1::Ingress>,
+    resource::<networking::v1::NetworkPolicy>,
+    resource::<admissionregistration::v1::ValidatingWebhookConfiguration>,
+    resource::<admissionregistration::v1::MutatingWebhookConfiguration>,
 ];
 
 #[derive(Debug, Serialize, JsonSchema)]
@@ -163,18 +170,14 @@ impl Collector<'_> {
         self.context.require_machines("have no Kubernetes API")?;
         self.notifier.note("collecting the Kubernetes objects\n");
         let cluster = Box::pin(kubernetes(self.context)).await?;
-        let values = secret_values(&cluster.api).await?;
+        let values = secret_values(&cluster.client).await?;
         let lines = values.iter().flat_map(|value| value.lines()).map(str::trim);
         self.secrets.extend(lines.filter(|line| line.len() >= MIN_INFERRED_BYTES).map(str::to_owned));
 
-        for (version, resources) in COLLECTIONS {
-            for resource in resources {
-                let listed = rows(&cluster.api, &format!("/{version}/{resource}")).await;
-                self.add(
-                    &format!("kubernetes/{resource}.json"),
-                    listed.map_err(Error::from).and_then(|rows| to_json(&rows)),
-                );
-            }
+        for kind in KINDS {
+            let kind = kind();
+            let listed = rows(&cluster.client, &kind).await.map_err(Error::from);
+            self.add(&format!("kubernetes/{}.json", kind.plural), listed.and_then(|rows| to_json(&rows)));
         }
         Ok(())
     }

@@ -5,21 +5,21 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
+use castrum_kube_api::keys::DISK_ANNOTATION;
+use castrum_kube_api::moves::{MoveStage, VolumeMove};
+use castrum_kube_api::pods::{is_live, is_ready, node_name};
 use castrum_model::names::NodeName;
-use castrum_model::volumes::MoveStage;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 
-use super::VolumeMove;
 use super::protocol::{NodeHealth, Observation, next_progress};
+use super::{unfinished, write_status};
 use crate::api::{MergePatch, NODE_LABEL, ignore_race, is_node_ready, node_selector, only};
 use crate::controller::{Controller, find, list, list_with};
 use crate::drain::evict;
-use crate::volumes::consumers::{
-    blocking_budget, bound_claim, claims, full_name, is_live, is_ready, node_name,
-};
-use crate::volumes::{DISK_ANNOTATION, Volume};
+use crate::volumes::Volume;
+use crate::volumes::consumers::{blocking_budget, bound_claim, claims, full_name};
 
 /// Turns the deletion of an unfinished move into a request to cancel it.
 const FINALIZER: &str = "castrum.internal/volume-move";
@@ -48,7 +48,7 @@ pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMo
     for name in &cached.spec.volumes {
         volumes.extend(find(Api::<PersistentVolume>::all(client.clone()), name).await?);
     }
-    let moves = VolumeMove::unfinished(client).await?;
+    let moves = unfinished(client).await?;
     let Some(current) = moves.iter().find(|other| *other == cached) else { return Ok(()) };
 
     let source = find_node(client, &current.spec.source).await?;
@@ -93,7 +93,7 @@ pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMo
             next.stage,
             next.message.as_deref().unwrap_or_default()
         );
-        current.write_status(client, "progress", &next).await?;
+        write_status(current, client, "progress", &next).await?;
     }
     Ok(())
 }

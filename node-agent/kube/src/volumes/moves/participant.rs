@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use castrum_model::volumes::{MoveStage, NodeReport};
+use castrum_kube_api::moves::{MoveStage, NodeReport, VolumeMove};
 use kube::{Api, Client, ResourceExt as _};
 use tokio::task::JoinSet;
 
-use super::VolumeMove;
 use super::protocol::{Side, copy_changes, settled_state};
+use super::{unfinished, write_status};
 use crate::controller::{Controller, find, list};
 use crate::status::describe;
 use crate::volumes::Volume;
@@ -67,7 +67,7 @@ impl<'a> Participant<'a> {
             return Ok(());
         }
 
-        let mut moves = VolumeMove::unfinished(&self.client).await?;
+        let mut moves = unfinished(&self.client).await?;
         moves.retain(|other| self.side(other).is_some());
         self.jobs.retain(|key, _| moves.iter().any(|other| job_key(other) == *key));
         for volume_move in &moves {
@@ -128,7 +128,7 @@ impl<'a> Participant<'a> {
             Err(error) => report.error = Some(describe(&error)),
         }
         if report != *previous {
-            volume_move.write_status(&self.client, field, &report).await?;
+            write_status(volume_move, &self.client, field, &report).await?;
         }
         Ok(())
     }

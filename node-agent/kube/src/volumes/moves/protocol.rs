@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod simulation;
 
-use castrum_model::volumes::{MoveProgress, MoveSpec, MoveStage, MoveStatus};
+use castrum_kube_api::moves::{MoveProgress, MoveSpec, MoveStage, MoveStatus};
 
 use crate::volumes::disks::CopyState;
 

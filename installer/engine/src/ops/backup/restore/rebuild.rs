@@ -9,8 +9,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use castrum_kube_api::requests::StorageQuery;
 use castrum_model::names::{NodeName, SiteName};
-use castrum_model::volumes::{LocalVolume, StorageQuery};
+use castrum_model::volumes::LocalVolume;
 use castrum_planner::backup::{Backup, BackupSubject};
 use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_planner::software::Volume;
@@ -190,10 +191,10 @@ impl Data<'_> {
         let Operation { context, frontend, .. } = *self.operation;
         let restorer = VolumeRestorer::connect(context, frontend).await?;
         // The pods have annotations for their claims, and are deleted with their Nodes.
-        let claims = claim_access::list(&restorer.cluster.api).await?;
+        let claims = claim_access::list(&restorer.cluster.client).await?;
         let (_, desired) = context.resolve(Some(context.existing_record()?)).await?;
         let declared: Vec<_> = desired.nodes.keys().collect();
-        for name in delete_other_nodes(&restorer.cluster.api, &declared).await? {
+        for name in delete_other_nodes(&restorer.cluster.client, &declared).await? {
             frontend.note(&format!("deleted the Node {name}, whose machine is lost\n"));
         }
 

@@ -29,7 +29,7 @@ impl WorkloadResources {
     pub(super) async fn observe(context: &Context, keep_all: bool) -> Result<Self, Error> {
         let observe = async {
             let cluster = Box::pin(kubernetes(context)).await?;
-            let all = cloud::list(&cluster.api).await?;
+            let all = cloud::list(&cluster.client).await?;
             let (kept, deleted) = all.into_iter().partition(|resource| keep_all || resource.is_retained());
             Ok(Self { cluster, deleted, kept })
         };
@@ -58,7 +58,7 @@ impl WorkloadResources {
         };
         let Err(mut error) = outcome else { return Ok(()) };
 
-        if let Err(cause) = cloud::allow_new(&self.cluster.api, &self.deleted).await {
+        if let Err(cause) = cloud::allow_new(&self.cluster.client, &self.deleted).await {
             notifier.note(&format!("warning: the ResourceQuotas `castrum-destroy` may remain: {cause}\n"));
         }
         error.causes.extend(remaining.iter().map(|resource| clean(&format!("{resource} still exists"))));
@@ -71,13 +71,13 @@ impl WorkloadResources {
         notifier: &dyn Notifier,
         remaining: &mut BTreeSet<WorkloadResource>,
     ) -> Result<(), Error> {
-        let api = &self.cluster.api;
+        let client = &self.cluster.client;
         if !remaining.is_empty() {
             notifier.note("Waiting for the cloud's controllers to delete their load balancers and disks.\n");
         }
-        cloud::forbid_new(api, &self.deleted).await?;
+        cloud::forbid_new(client, &self.deleted).await?;
         loop {
-            let current = &cloud::list(api).await? - &self.kept;
+            let current = &cloud::list(client).await? - &self.kept;
             if let Some(new) = current.difference(&self.deleted).next() {
                 return Err(Error::refused(clean(&format!(
                     "no machine was deleted, because the approval did not name {new}"
@@ -92,7 +92,7 @@ impl WorkloadResources {
             }
 
             for resource in remaining.iter() {
-                resource.request_deletion(api).await?;
+                resource.request_deletion(client).await?;
             }
             sleep(POLL_INTERVAL).await;
         }

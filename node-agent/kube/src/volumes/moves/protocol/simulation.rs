@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use castrum_model::volumes::NodeReport;
+use castrum_kube_api::moves::NodeReport;
 
 use super::*;
 

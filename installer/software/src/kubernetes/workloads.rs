@@ -1,0 +1,165 @@
+//! One view of the kinds that create pods.
+
+use std::collections::BTreeMap;
+
+use castrum_kube_api::pods;
+use castrum_model::names::Timestamp;
+use castrum_planner::software::{Workload, WorkloadId};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, Time};
+use kube::Client;
+
+use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _};
+use crate::Error;
+
+pub const KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob"];
+
+/// A workload that exists in the cluster.
+#[derive(Clone)]
+pub struct LiveWorkload {
+    pub metadata: ObjectMeta,
+    pub counts: Workload,
+    pub pod_spec: PodSpec,
+    pub conditions: Vec<Condition>,
+    pod_labels: BTreeMap<String, String>,
+}
+
+#[derive(Clone)]
+pub struct Condition {
+    kind: String,
+    is_true: bool,
+    /// `REASON: MESSAGE`.
+    pub text: String,
+}
+
+impl Condition {
+    fn new(kind: String, status: &str, reason: Option<String>, message: Option<String>) -> Self {
+        let text = format!("{}: {}", reason.unwrap_or_default(), message.unwrap_or_default());
+        Self { kind, is_true: status == "True", text }
+    }
+
+    /// Whether the condition is true, and is one of `kinds`.
+    pub fn is_any_of(&self, kinds: &[&str]) -> bool {
+        self.is_true && kinds.contains(&self.kind.as_str())
+    }
+}
+
+/// The workloads in all namespaces that match the label `selector`. Empty unless `kind` is one of [`KINDS`].
+pub async fn list(client: &Client, kind: &str, selector: &str) -> Result<Vec<LiveWorkload>, Error> {
+    Ok(match kind {
+        "Deployment" => client.all().list_labeled(selector).await?.into_iter().map(deployment).collect(),
+        "StatefulSet" => client.all().list_labeled(selector).await?.into_iter().map(stateful_set).collect(),
+        "DaemonSet" => client.all().list_labeled(selector).await?.into_iter().map(daemon_set).collect(),
+        "Job" => client.all().list_labeled(selector).await?.into_iter().map(job).collect(),
+        "CronJob" => client.all().list_labeled(selector).await?.into_iter().map(cron_job).collect(),
+        _ => Vec::new(),
+    })
+}
+
+impl LiveWorkload {
+    fn new(kind: &str, metadata: ObjectMeta, selector: LabelSelector, template: PodTemplateSpec) -> Self {
+        let name = metadata.name.clone().unwrap_or_default();
+        Self {
+            metadata,
+            counts: Workload { kind: kind.to_owned(), name, ..Workload::default() },
+            pod_spec: template.spec.unwrap_or_default(),
+            conditions: Vec::new(),
+            pod_labels: selector.match_labels.unwrap_or_default(),
+        }
+    }
+
+    fn with_counts(mut self, ready: Option<i32>, desired: Option<i32>) -> Self {
+        self.counts.ready = ready.unwrap_or(0).unsigned_abs().into();
+        self.counts.desired = desired.unwrap_or(1).unsigned_abs().into();
+        self
+    }
+
+    pub fn namespace(&self) -> &str {
+        self.metadata.namespace.as_deref().unwrap_or_default()
+    }
+
+    pub fn id(&self) -> WorkloadId {
+        let Workload { kind, name, .. } = self.counts.clone();
+        WorkloadId { kind, namespace: self.namespace().to_owned(), name }
+    }
+
+    /// The pods for which [`Self::needs`] is true.
+    pub async fn pods(&self, client: &Client) -> Result<Vec<Pod>, Error> {
+        let labels: Vec<_> = self.pod_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let pods = client.within(self.namespace()).list_labeled(&labels.join(",")).await?;
+        Ok(pods.into_iter().filter(|pod| self.needs(pod)).collect())
+    }
+
+    /// Whether a pod of the same namespace belongs to the workload, and should become or stay ready.
+    pub fn needs(&self, pod: &Pod) -> bool {
+        !self.pod_labels.is_empty()
+            && self.pod_labels.iter().all(|(key, value)| pod.label(key) == Some(value))
+            && !pod.is_terminating()
+            && pods::phase(pod) != "Succeeded"
+    }
+}
+
+pub(super) fn deployment(object: Deployment) -> LiveWorkload {
+    let spec = object.spec.unwrap_or_default();
+    let status = object.status.unwrap_or_default();
+
+    let mut live = LiveWorkload::new("Deployment", object.metadata, spec.selector, spec.template);
+    for each in status.conditions.into_iter().flatten() {
+        live.conditions.push(Condition::new(each.type_, &each.status, each.reason, each.message));
+    }
+    live.with_counts(status.ready_replicas.min(status.updated_replicas), spec.replicas)
+}
+
+fn stateful_set(object: StatefulSet) -> LiveWorkload {
+    let spec = object.spec.unwrap_or_default();
+    let status = object.status.unwrap_or_default();
+
+    let strategy = spec.update_strategy.unwrap_or_default();
+    let is_partitioned = strategy.rolling_update.is_some_and(|update| update.partition > Some(0));
+    let keeps_old_pods = is_partitioned || strategy.type_.as_deref() == Some("OnDelete");
+    let current = if keeps_old_pods { status.ready_replicas } else { status.updated_replicas };
+
+    LiveWorkload::new("StatefulSet", object.metadata, spec.selector, spec.template)
+        .with_counts(status.ready_replicas.min(current), spec.replicas)
+}
+
+fn daemon_set(object: DaemonSet) -> LiveWorkload {
+    let spec = object.spec.unwrap_or_default();
+    let status = object.status.unwrap_or_default();
+
+    let keeps_old_pods = spec.update_strategy.unwrap_or_default().type_.as_deref() == Some("OnDelete");
+    let ready = Some(status.number_ready);
+    let current = if keeps_old_pods { ready } else { status.updated_number_scheduled };
+
+    LiveWorkload::new("DaemonSet", object.metadata, spec.selector, spec.template)
+        .with_counts(ready.min(current), Some(status.desired_number_scheduled))
+}
+
+fn job(object: Job) -> LiveWorkload {
+    let spec = object.spec.unwrap_or_default();
+    let status = object.status.unwrap_or_default();
+
+    let mut live =
+        LiveWorkload::new("Job", object.metadata, spec.selector.unwrap_or_default(), spec.template);
+    live.counts.last_success = status.completion_time.and_then(timestamp);
+    for each in status.conditions.into_iter().flatten() {
+        live.conditions.push(Condition::new(each.type_, &each.status, each.reason, each.message));
+    }
+    live.with_counts(status.succeeded, spec.completions)
+}
+
+fn cron_job(object: CronJob) -> LiveWorkload {
+    let spec = object.spec.unwrap_or_default();
+    let template = spec.job_template.spec.unwrap_or_default().template;
+
+    let mut live = LiveWorkload::new("CronJob", object.metadata, LabelSelector::default(), template);
+    live.counts.schedule = Some(spec.schedule);
+    live.counts.last_success = object.status.and_then(|status| timestamp(status.last_successful_time?));
+    live
+}
+
+fn timestamp(Time(time): Time) -> Option<Timestamp> {
+    time.as_millisecond().try_into().ok().map(Timestamp)
+}
