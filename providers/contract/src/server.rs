@@ -216,14 +216,14 @@ impl<P: Provider + 'static> Dispatcher<P> {
     }
 
     fn call(&mut self, id: u64, message: Value) {
+        if self.calls.contains_key(&id) {
+            return self.respond(id, &Err(invalid(format!("call id {id} is already in use"))));
+        }
+
         let deadline = message["deadline_ms"].as_u64().map_or(Duration::MAX, Duration::from_millis);
-        let method = match serde_json::from_value::<Method>(message) {
-            _ if self.calls.contains_key(&id) => {
-                return self.respond(id, &Err(invalid(format!("call id {id} is already in use"))));
-            }
-            Ok(method) => method,
+        let Ok(method) = serde_json::from_value::<Method>(message) else {
             // Omit the serde error, which may quote user data.
-            Err(_) => return self.respond(id, &Err(invalid("failed to parse the call".to_owned()))),
+            return self.respond(id, &Err(invalid("failed to parse the call".to_owned())));
         };
 
         let provider = Arc::clone(&self.provider);

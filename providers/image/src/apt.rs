@@ -101,10 +101,12 @@ fn line_for_image(index: &Index) -> Option<String> {
 /// The indexes of `suite`. If the host has none, they are derived from the Debian archives of its own suite.
 fn select(mut indexes: Vec<Index>, suite: &str, host_suite: Option<&str>) -> Vec<Index> {
     let has_suite = indexes.iter().any(|index| belongs_to(&index.suite, suite));
-    let Some(own) = host_suite.filter(|_| !has_suite) else {
+    let derived_from = if has_suite { None } else { host_suite };
+    let Some(own) = derived_from else {
         indexes.retain(|index| belongs_to(&index.suite, suite));
         return indexes;
     };
+
     indexes.retain(|index| {
         belongs_to(&index.suite, own) && index.origin == "Debian" && index.component == "main"
     });

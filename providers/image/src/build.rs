@@ -63,11 +63,9 @@ impl Recipe {
             Some((_, suite)) => (*suite).to_owned(),
             None if release == "host" => apt::host_suite()?,
             None => {
-                return Err(Failure::new(
-                    FailureClass::Invalid,
-                    format!("cannot build an image of release `{release}`"),
-                )
-                .with_hint("use `debian-11`, `debian-12`, `debian-13` or `host`"));
+                let message = format!("cannot build an image of release `{release}`");
+                return Err(Failure::new(FailureClass::Invalid, message)
+                    .with_hint("use `debian-11`, `debian-12`, `debian-13` or `host`"));
             }
         };
 
@@ -90,11 +88,9 @@ impl Recipe {
                 (packages, vec![setup, include_str!("scripts/metal.sh"), bootable])
             }
             (Target::Metal, Architecture::Arm64) => {
-                return Err(Failure::new(
-                    FailureClass::Unsupported,
-                    "images for physical servers exist only for amd64",
-                )
-                .with_hint("install the server yourself, and add it with the provider `ssh`"));
+                let message = "images for physical servers exist only for amd64";
+                return Err(Failure::new(FailureClass::Unsupported, message)
+                    .with_hint("install the server yourself, and add it with the provider `ssh`"));
             }
         };
 
@@ -209,13 +205,9 @@ pub(crate) fn build(recipe: &Recipe, dir: &Path, report: Reporter<'_>) -> Result
     let architecture = recipe.architecture;
     let emulator = Path::new("/proc/sys/fs/binfmt_misc").join(format!("qemu-{}", architecture.machine()));
     if architecture != Architecture::HOST && !emulator.exists() {
-        return Err(Failure::new(
-            FailureClass::Unsupported,
-            format!("this machine cannot run {architecture} programs"),
-        )
-        .with_hint(
-            "install the package `qemu-user-static`, or set the group's `image` to a vendor's image",
-        ));
+        let message = format!("this machine cannot run {architecture} programs");
+        let hint = "install the package `qemu-user-static`, or set the group's `image` to a vendor's image";
+        return Err(Failure::new(FailureClass::Unsupported, message).with_hint(hint));
     }
 
     let image = BuiltImage { dir: dir.to_owned() };
@@ -252,16 +244,8 @@ fn bootstrap(recipe: &Recipe, dir: &Path, root: &Path) -> Result<(), Failure> {
     write_input("sources.list", &sources.for_image)?;
 
     let mut command = Command::new("setpriv");
-    command.args([
-        "--pdeathsig",
-        "KILL",
-        "unshare",
-        "--mount",
-        "--pid",
-        "--fork",
-        "--kill-child=KILL",
-        "--mount-proc",
-    ]);
+    command.args(["--pdeathsig", "KILL"]);
+    command.args(["unshare", "--mount", "--pid", "--fork", "--kill-child=KILL", "--mount-proc"]);
 
     // With `--quiet`, a failure would omit apt's errors.
     command.args(["mmdebstrap", "--variant=minbase", "--mode=root", "--format=directory"]);

@@ -73,12 +73,10 @@ impl ImageInfo {
 impl Default for ImageCache {
     /// `$CASTRUM_IMAGE_CACHE` if set, `/var/cache/castrum/images` for root, and `~/.cache/castrum/images` otherwise.
     fn default() -> Self {
-        let home = std::env::home_dir().filter(|_| !rustix::process::geteuid().is_root());
+        let home = if rustix::process::geteuid().is_root() { None } else { std::env::home_dir() };
         let base = home.map_or_else(|| "/var/cache".into(), |home| home.join(".cache"));
-        Self::new(
-            std::env::var_os("CASTRUM_IMAGE_CACHE")
-                .map_or_else(|| base.join("castrum/images"), PathBuf::from),
-        )
+        let configured = std::env::var_os("CASTRUM_IMAGE_CACHE");
+        Self::new(configured.map_or_else(|| base.join("castrum/images"), PathBuf::from))
     }
 }
 

@@ -144,12 +144,8 @@ async fn failures<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure>
         let is_replacement = demand.exists(ResourceKind::Machine, spec.node.as_str());
         match site.machine_type(cloud, spec).await {
             Ok(machine_type) => {
-                demand.machines.push(NewMachine {
-                    spec,
-                    options: site.options(spec),
-                    machine_type,
-                    is_replacement,
-                });
+                let options = site.options(spec);
+                demand.machines.push(NewMachine { spec, options, machine_type, is_replacement });
             }
             Err(failure) => failures.push(failure),
         }
@@ -190,21 +186,23 @@ fn check_admin_route<C: Cloud>(demand: &Demand<'_>) -> Option<Failure> {
 
 /// The failure if the site's `cidr` has too few addresses for its existing and new machines.
 fn check_addresses<C: Cloud>(demand: &Demand<'_>) -> Option<Failure> {
+    let additional = demand.additional().count();
+    if additional == 0 {
+        return None;
+    }
+
     let settings = &demand.site.settings;
-    let range = parse_cidr(settings.cidr.as_ref().filter(|_| demand.additional().next().is_some())?)?;
-    let zones: BTreeSet<_> = settings
-        .zones
-        .iter()
-        .chain(demand.machines.iter().filter_map(|new| new.spec.zone.as_ref()))
-        .collect();
-    let existing = demand.existing.iter().filter(|path| path.kind == ResourceKind::Machine).count();
-    let needed = existing + demand.additional().count();
+    let range = parse_cidr(settings.cidr.as_ref()?)?;
+    let machine_zones = demand.machines.iter().filter_map(|new| new.spec.zone.as_ref());
+    let zones: BTreeSet<_> = settings.zones.iter().chain(machine_zones).collect();
     let capacity = C::capacity(range, zones.len());
+
+    let existing = demand.existing.iter().filter(|path| path.kind == ResourceKind::Machine).count();
+    let needed = existing + additional;
     (needed > capacity).then(|| {
-        invalid(format!(
-            "the range {range} has room for at most {capacity} machines, but the site has {needed}"
-        ))
-        .with_hint("use fewer machines, or a larger `cidr` in a new site")
+        let message =
+            format!("the range {range} has room for at most {capacity} machines, but the site has {needed}");
+        invalid(message).with_hint("use fewer machines, or a larger `cidr` in a new site")
     })
 }
 

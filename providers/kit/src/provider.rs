@@ -170,11 +170,8 @@ impl<C: Cloud> Provider for CloudProvider<C> {
                 Err(failure) if has_failed => return Observation::failed(site, with_hint(failure), taken_at),
                 Err(failure) => {
                     let reason = with_hint(failure);
-                    observation.unobserved.push(UnobservedSite {
-                        site: site.clone(),
-                        kind: Some(kind),
-                        reason,
-                    });
+                    let unobserved = UnobservedSite { site: site.clone(), kind: Some(kind), reason };
+                    observation.unobserved.push(unobserved);
                 }
             }
         }

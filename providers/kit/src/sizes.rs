@@ -37,14 +37,14 @@ pub(crate) fn select<'a>(
         let memory = machine.size.memory_mib;
         let usable = offered.iter().filter(|known| runs_image(known) && known.preference.is_some());
         let fitting = usable.filter(|known| known.cpus >= cpus && known.memory_mib >= memory);
-        return fitting
-            .min_by_key(|known| (known.cpus, known.memory_mib, known.preference, &known.name))
-            .ok_or_else(|| {
-                invalid(format!(
-                    "no machine type in {place} has {cpus} CPUs and {memory} MiB of memory for {architecture}"
-                ))
-                .with_hint("reduce the group's `size`, or set `instanceType`")
-            });
+        let smallest =
+            fitting.min_by_key(|known| (known.cpus, known.memory_mib, known.preference, &known.name));
+        return smallest.ok_or_else(|| {
+            invalid(format!(
+                "no machine type in {place} has {cpus} CPUs and {memory} MiB of memory for {architecture}"
+            ))
+            .with_hint("reduce the group's `size`, or set `instanceType`")
+        });
     };
 
     let hint = "change `instanceType` or `zones` in the blueprint";

@@ -15,20 +15,19 @@ pub(crate) fn read(machine: &Machine<'_>) -> Result<BootLog> {
     let name = machine.host.owner.volume_name(&machine.record.path, &Content::Console);
     let log = machine.host.download_tail(&name, MAX_BYTES)?;
     // Each start truncates the log, and a machine whose first start failed is incomplete.
-    let started_at = machine.record.started_at.filter(|_| machine.record.complete);
+    let started_at = if machine.record.complete { machine.record.started_at } else { None };
     Ok(boot_log(&String::from_utf8_lossy(&log), started_at))
 }
 
 fn boot_log(log: &str, started_at: Option<Timestamp>) -> BootLog {
     let mut console: Vec<_> = log.lines().map(plain_text).filter(|line| !line.is_empty()).collect();
     let uptime = console.iter().find_map(|line| cloud_init_uptime_ms(line));
+    let cloud_init_at = started_at.zip(uptime).map(|(start, ms)| start.plus(ms));
     let stages = vec![
         StageTime { stage: BootStage::Power, at: started_at },
-        StageTime {
-            stage: BootStage::CloudInit,
-            at: started_at.zip(uptime).map(|(start, ms)| start.plus(ms)),
-        },
+        StageTime { stage: BootStage::CloudInit, at: cloud_init_at },
     ];
+
     console.drain(..console.len().saturating_sub(MAX_LINES));
     BootLog { stages, console }
 }

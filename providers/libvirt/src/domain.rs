@@ -99,10 +99,8 @@ pub(crate) fn domain_type(
         }
     };
     wanted.iter().copied().find(|kind| offered.contains(kind)).ok_or_else(|| {
-        invalid(
-            format!("{} cannot run {architecture} domains of type `{}`", host.label, wanted.join("` or `")),
-            hint,
-        )
+        let types = wanted.join("` or `");
+        invalid(format!("{} cannot run {architecture} domains of type `{types}`", host.label), hint)
     })
 }
 
@@ -172,6 +170,7 @@ impl Definition<'_> {
             Architecture::Arm64 => (ARM64_FIRMWARE, "none"),
         };
 
+        let mac = self.record.address.map(|address| format!("<mac address='{}'/>", mac(address)));
         Ok(format!(
             "<domain type='{domain_type}'>
                <name>{name}</name>{uuid}{metadata}
@@ -197,11 +196,7 @@ impl Definition<'_> {
             cpu = cpu(host, self.spec, domain_type)?,
             kind = self.link.kind,
             link = escape(&self.link.name),
-            mac = self
-                .record
-                .address
-                .map(|address| format!("<mac address='{}'/>", mac(address)))
-                .unwrap_or_default(),
+            mac = mac.unwrap_or_default(),
             console = file(path, Content::Console),
         ))
     }

@@ -85,11 +85,11 @@ impl Connector {
         let xml = pool.get_xml_desc(0).map_err(failed)?;
         let xml = parse(&xml)?;
         let has_files = matches!(xml.root_element().attribute("type"), Some("dir" | "fs" | "netfs"));
-        let directory = text(&xml, &["target", "path"]).filter(|_| has_files).ok_or_else(|| {
+        let directory = if has_files { text(&xml, &["target", "path"]) } else { None };
+        let Some(directory) = directory.map(str::to_owned) else {
             let message = format!("the storage pool `{pool_name}` on {label} cannot hold qcow2 files");
-            invalid(message, "set `pool` to a pool of type `dir`, `fs` or `netfs`")
-        })?;
-        let directory = directory.to_owned();
+            return Err(invalid(message, "set `pool` to a pool of type `dir`, `fs` or `netfs`"));
+        };
 
         let pool_uuid = pool.get_uuid_string().map_err(failed)?;
         Ok(Hypervisor { owner, endpoint: &self.endpoint, label, connection, pool, pool_uuid, directory })

@@ -61,6 +61,7 @@ impl<'a> Machine<'a> {
         };
         let network =
             element(&xml, &["devices", "interface", "source"]).and_then(|node| node.attribute("network"));
+
         Ok(Some(Self {
             is_stalled: power == PowerState::Paused && reason == sys::VIR_DOMAIN_PAUSED_IOERROR.cast_signed(),
             uuid: text(&xml, &["uuid"]).unwrap_or_default().to_owned(),
@@ -134,7 +135,8 @@ impl<'a> Machine<'a> {
                 self.domain.create().map_err(self.host.failed(&action))?;
             }
         }
-        (self.power, self.is_stalled) = (PowerState::On, false);
+        self.power = PowerState::On;
+        self.is_stalled = false;
         Ok(())
     }
 
@@ -264,10 +266,8 @@ pub(crate) fn ensure(
     }
 
     let resource = machine.status();
-    Ok(EnsureResponse {
-        change: if resource == before { Change::Unchanged } else { Change::Changed },
-        resource,
-    })
+    let change = if resource == before { Change::Unchanged } else { Change::Changed };
+    Ok(EnsureResponse { change, resource })
 }
 
 fn define(site: &Site<'_>, host: &Hypervisor<'_>, definition: &Definition<'_>) -> Result<Domain> {

@@ -158,11 +158,8 @@ impl RawSettings {
         else {
             let hint =
                 "set `cidr` to the range of the bridge's network, and `addresses` to an unused part of it";
-            problems.push(SettingProblem::new(
-                "bridge",
-                "`bridge` needs a valid `cidr` and `addresses`",
-                hint,
-            ));
+            let message = "`bridge` needs a valid `cidr` and `addresses`";
+            problems.push(SettingProblem::new("bridge", message, hint));
             return None;
         };
 
@@ -229,12 +226,8 @@ pub(crate) fn validate(request: &ValidationRequest) -> Validation {
     validation.ranges.extend(raw.cidr.as_deref().and_then(parse_cidr).map(|range| range.to_string()));
     if let Some(bridge) = settings.bridge {
         let (first, last) = bridge.addressing.addresses.into_inner();
-        validation.addresses.push(AssignedAddresses {
-            first,
-            last,
-            host: None,
-            path: vec!["addresses".to_owned()],
-        });
+        let path = vec!["addresses".to_owned()];
+        validation.addresses.push(AssignedAddresses { first, last, host: None, path });
     }
 
     if raw.bridge.is_none() {

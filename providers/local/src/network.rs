@@ -140,15 +140,12 @@ fn choose_range(
     }
 
     let seed = format!("{}\0{}", store.cluster, request.path);
-    (0..ATTEMPTS)
-        .map(|attempt| cidr::candidate(&seed, spec.nodes, attempt))
-        .find(|range| !routed.iter().any(|other| overlap(*range, *other)))
-        .ok_or_else(|| {
-            error::exhausted(
-                format!("no free range for {} nodes in 10.0.0.0/8", spec.nodes),
-                "give the site a `cidr` that this host does not route elsewhere",
-            )
-        })
+    let mut candidates = (0..ATTEMPTS).map(|attempt| cidr::candidate(&seed, spec.nodes, attempt));
+    let is_free = |range: &Ipv4Net| !routed.iter().any(|other| overlap(*range, *other));
+    candidates.find(is_free).ok_or_else(|| {
+        let message = format!("no free range for {} nodes in 10.0.0.0/8", spec.nodes);
+        error::exhausted(message, "give the site a `cidr` that this host does not route elsewhere")
+    })
 }
 
 fn validate_range(

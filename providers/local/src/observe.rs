@@ -53,8 +53,7 @@ pub(crate) fn observe(store: &Store) -> Observation {
         };
         for path in paths {
             match observe_resource(store, &path, &links) {
-                Ok(Some(resource)) => drop(observation.resources.insert(path, resource)),
-                Ok(None) => {}
+                Ok(found) => observation.resources.extend(found.map(|resource| (path, resource))),
                 Err(error) => observation.unobserved.push(unobserved(store, Some(kind), error)),
             }
         }
@@ -166,15 +165,13 @@ fn observe_resource(store: &Store, path: &ResourcePath, links: &[Link]) -> Resul
         incarnation: "unknown".to_owned(),
         instance: None,
     });
+    let note = "the provider's record of the resource is missing; remove the resource and create it again";
     Ok(Some(ObservedResource {
         path: path.clone(),
         id: path.to_string(),
         spec: None,
         ready: false,
-        note: Some(
-            "the provider's record of the resource is missing; remove the resource and create it again"
-                .to_owned(),
-        ),
+        note: Some(note.to_owned()),
         machine,
         address: None,
     }))

@@ -41,7 +41,9 @@ pub(crate) fn check(options: &LocalOptions) -> Vec<Failure> {
         .iter()
         .filter_map(|(release, _)| Recipe::new(release, Architecture::HOST, Target::Container).ok());
     let has_image = recipes.any(|recipe| options.images().locate(&recipe.digest()).exists());
-    let programs = PROGRAMS.iter().chain(BUILD_PROGRAMS.iter().filter(|_| !has_image));
+    let build_programs: &[_] = if has_image { &[] } else { &BUILD_PROGRAMS };
+    let programs = PROGRAMS.iter().chain(build_programs);
+
     let mut found: Vec<Failure> =
         programs.filter_map(|(name, package)| check_program(name, package)).collect();
     found.extend(NAMESPACES.iter().filter_map(|kind| check_namespace(kind)));
@@ -114,19 +116,16 @@ fn check_dir(dir: &Path) -> Result<()> {
     let stat_error = |errno: rustix::io::Errno| error::file("stat", existing)(errno.into());
     let kind = rustix::fs::statfs(existing).map_err(stat_error)?.f_type;
     if u64::try_from(kind).ok() == Some(OVERLAYFS_MAGIC) {
-        return Err(error::unsuitable_host(
-            format!("`{text}` is on an overlay file system, which cannot store node disks"),
-            format!("mount a real file system or a tmpfs at `{text}`"),
-        ));
+        let message = format!("`{text}` is on an overlay file system, which cannot store node disks");
+        let hint = format!("mount a real file system or a tmpfs at `{text}`");
+        return Err(error::unsuitable_host(message, hint));
     }
 
     let space = rustix::fs::statvfs(existing).map_err(stat_error)?;
     let free = space.f_bavail.saturating_mul(space.f_frsize) >> 30;
     if free < FREE_GIB {
-        return Err(error::unsuitable_host(
-            format!("`{text}` has {free} GiB of free space"),
-            format!("free at least {FREE_GIB} GiB there"),
-        ));
+        let message = format!("`{text}` has {free} GiB of free space");
+        return Err(error::unsuitable_host(message, format!("free at least {FREE_GIB} GiB there")));
     }
     Ok(())
 }

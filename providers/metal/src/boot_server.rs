@@ -153,13 +153,12 @@ impl Session {
         let network = &host.network;
         let pxe = host.boot == BootMethod::Pxe;
         let address = network.address.map(|address| address.0);
-        let lease = address.map(|address| address.addr()).filter(|_| pxe && site.dhcp == DhcpMode::Server);
+        let needs_lease = pxe && site.dhcp == DhcpMode::Server;
+        let lease = if needs_lease { address.map(|address| address.addr()) } else { None };
         if let Some(lease) = lease.filter(|lease| !server.address.contains(lease)) {
-            let message = format!(
-                "the address {lease} is not in the network of `{}`, {}",
-                site.interface,
-                server.address.trunc()
-            );
+            let range = server.address.trunc();
+            let message =
+                format!("the address {lease} is not in the network of `{}`, {range}", site.interface);
             return Err(Failure::new(FailureClass::Invalid, message)
                 .with_hint("correct `network.address`, or use `dhcp: proxy` or `boot: virtual-media`"));
         }
@@ -222,7 +221,8 @@ impl Session {
     pub fn end_imaging(&mut self) {
         self.signals.close();
         if let Some(client) = self.server.registry.lock().by_token.get_mut(&self.token) {
-            (client.script, client.seed) = (None, None);
+            client.script = None;
+            client.seed = None;
         }
     }
 }

@@ -161,11 +161,8 @@ async fn respond(registry: &Registry, request: Request<Body>) -> Result<Response
         (Method::GET | Method::HEAD, _) => {
             let file = file.ok_or(StatusCode::NOT_FOUND)?;
             if path != IMAGE_PATH {
-                let _ = signal(Signal::Reached(if path == "/initrd" {
-                    BootStage::Kernel
-                } else {
-                    BootStage::Http
-                }));
+                let stage = if path == "/initrd" { BootStage::Kernel } else { BootStage::Http };
+                let _ = signal(Signal::Reached(stage));
             }
             send_file(&file, &request.headers).await.map_err(|error| {
                 eprintln!("failed to serve `{}`: {error}", file.display());

@@ -58,6 +58,18 @@ pub fn at_stage(host: &str, stage: BootStage, failure: Failure) -> Failure {
     Failure { message: format!("host `{host}` failed at stage `{stage}`: {cause}"), ..failure }
 }
 
+fn imager_failure(task: Task<'_>, message: &str) -> Failure {
+    let message: String = message.chars().filter(|c| !c.is_control()).collect();
+    let hint = match task {
+        Task::Install(Payload { image, .. }) => format!(
+            "check the disk and the network; if the image is damaged, delete `{}` to rebuild it",
+            image.path.parent().unwrap_or(&image.path).display()
+        ),
+        Task::Erase => "set `eraseOnDestroy: false` to release the host without erasing".to_owned(),
+    };
+    Failure::new(FailureClass::Invalid, format!("the imager failed: {message}")).with_hint(hint)
+}
+
 impl Attempt<'_> {
     pub async fn install(mut self, imager: &BuiltImage, payload: Payload<'_>) -> Result<(), Failure> {
         let result = async {
@@ -157,7 +169,8 @@ impl Attempt<'_> {
             // Best effort: the first failure is the one to report. After a timeout, the host stays on for inspection.
             if self.record.phase == Phase::Claimed && self.next_stage() > Imager {
                 // A refused erase must fail again, instead of releasing the host with its data.
-                self.record.controls_power = self.stop_imager().await.is_err() || matches!(task, Task::Erase);
+                let stopped = self.stop_imager().await;
+                self.record.controls_power = stopped.is_err() || matches!(task, Task::Erase);
             } else if self.uses_virtual_media() {
                 let _ = self.bmc.eject_media().await;
             }
@@ -180,19 +193,7 @@ impl Attempt<'_> {
             match signal {
                 Signal::Reached(stage) => has_advanced = self.reach(stage, "booting the imager")?,
                 Signal::Hardware(hardware, reply) => {
-                    let cpus = hardware.cpus;
-                    let memory = hardware.memory_bytes >> 20;
-                    let summary =
-                        format!("{cpus} CPUs, {memory} MiB of memory, address {}", hardware.address);
-                    has_advanced = self.reach(BootStage::Imager, &summary)?;
-                    for disk in &hardware.disks {
-                        self.record.add_line(&format!(
-                            "disk {} holds {}",
-                            disks::describe(disk),
-                            disk.contents
-                        ));
-                    }
-
+                    has_advanced = self.record_hardware(&hardware)?;
                     let instruction = self.instruct(&hardware, task, session);
                     let abort = |failure: Failure| Instruction::Abort { reason: failure.message };
                     let _ = reply.send(instruction.clone().unwrap_or_else(abort));
@@ -204,7 +205,8 @@ impl Attempt<'_> {
                     self.save()?;
                 }
                 Signal::Imager(Event::Written { bytes, total }) => {
-                    has_advanced = bytes > std::mem::replace(&mut written, bytes);
+                    has_advanced = bytes > written;
+                    written = bytes;
                     let action =
                         if matches!(task, Task::Erase) { "erasing the disk" } else { "writing the image" };
                     self.progress.report(&format!("{action}: {} of {} MiB", bytes >> 20, total >> 20));
@@ -213,15 +215,7 @@ impl Attempt<'_> {
                     for line in dmesg.iter().chain([&message]) {
                         self.record.add_line(line);
                     }
-                    let message: String = message.chars().filter(|c| !c.is_control()).collect();
-                    return Err(Failure::new(FailureClass::Invalid, format!("the imager failed: {message}"))
-                        .with_hint(match task {
-                            Task::Install(Payload { image, .. }) => format!(
-                                "check the disk and the network; if the image is damaged, delete `{}` to rebuild it",
-                                image.path.parent().unwrap_or(&image.path).display()
-                            ),
-                            Task::Erase => "set `eraseOnDestroy: false` to release the host without erasing".to_owned(),
-                        }));
+                    return Err(imager_failure(task, &message));
                 }
                 Signal::Imager(Event::Done) if !is_instructed => {}
                 Signal::Imager(Event::Done) => {
@@ -237,6 +231,18 @@ impl Attempt<'_> {
                 deadline = Instant::now() + limit;
             }
         }
+    }
+
+    /// Adds the imager's report to the boot log. Returns whether the host has reached a new stage.
+    fn record_hardware(&mut self, hardware: &Hardware) -> Result<bool, Failure> {
+        let memory = hardware.memory_bytes >> 20;
+        let summary = format!("{} CPUs, {memory} MiB of memory, address {}", hardware.cpus, hardware.address);
+        let has_advanced = self.reach(BootStage::Imager, &summary)?;
+
+        for disk in &hardware.disks {
+            self.record.add_line(&format!("disk {} holds {}", disks::describe(disk), disk.contents));
+        }
+        Ok(has_advanced)
     }
 
     /// Chooses the disk, and records it before the imager may write to it.
@@ -288,7 +294,8 @@ impl Attempt<'_> {
         };
 
         record.add_line(&format!("root disk: {}", disks::describe(disk)));
-        (record.disk, record.phase) = (Some(disk.clone()), Phase::Writing);
+        record.disk = Some(disk.clone());
+        record.phase = Phase::Writing;
         self.save().map(|()| instruction)
     }
 

@@ -70,15 +70,8 @@ pub fn write_iso(
 
     let mut xorriso = Command::new("xorriso");
     xorriso.args(["-as", "mkisofs", "-quiet", "-r", "-V", "CASTRUM", "-graft-points", "-o"]).arg(path);
-    xorriso.args([
-        "-b",
-        "bios.img",
-        "-no-emul-boot",
-        "-boot-load-size",
-        "4",
-        "-boot-info-table",
-        "--grub2-boot-info",
-    ]);
+    xorriso.args(["-b", "bios.img", "-no-emul-boot", "-boot-load-size", "4"]);
+    xorriso.args(["-boot-info-table", "--grub2-boot-info"]);
     xorriso.args(["-eltorito-alt-boot", "-e", "efi.img", "-no-emul-boot"]);
     for (name, source) in [
         ("bios.img", image.cd_bios_loader()),

@@ -20,7 +20,8 @@ pub fn network_config(host: &Host) -> Value {
     let mut section = "ethernets";
     let mut device = port_name(0);
     if let Some(bond) = &network.bond {
-        (section, device) = ("bonds", "bond0".to_owned());
+        section = "bonds";
+        device = String::from("bond0");
         config[section][&device] = json!({
             "interfaces": (0..macs.len()).map(port_name).collect::<Vec<_>>(),
             // The imager's lease belongs to this address.

@@ -83,11 +83,9 @@ impl MetalProvider {
             ("xorriso", virtual_media && !has_program("xorriso")),
         ];
         let missing = missing.into_iter().filter(|(_, is_missing)| *is_missing).map(|(package, _)| {
-            Failure::new(
-                FailureClass::Unsupported,
-                format!("the site's hosts need `{package}` on this machine"),
-            )
-            .with_hint(format!("install the Debian package `{package}`"))
+            let message = format!("the site's hosts need `{package}` on this machine");
+            Failure::new(FailureClass::Unsupported, message)
+                .with_hint(format!("install the Debian package `{package}`"))
         });
         let mut failures: Vec<Failure> = missing.collect();
 

@@ -158,7 +158,8 @@ impl Rack {
         if let Some(mut record) = existing.clone().filter(keeps_disk) {
             check_installed_settings(&record, &host)?;
             let is_unchanged = record.spec == digest && power == PowerState::On;
-            (record.spec, record.host) = (digest, host.clone());
+            record.spec = digest;
+            record.host = host.clone();
             if record.phase != Phase::Installed {
                 Attempt { rack: self, bmc: &bmc, record: &mut record, progress }.resume().await?;
                 return Ok(response(

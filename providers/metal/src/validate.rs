@@ -90,20 +90,14 @@ fn host_problems(host: &Host, dhcp: DhcpMode) -> Vec<SettingProblem> {
     if dhcp == DhcpMode::Server && network.address.is_none() {
         let message =
             "the host needs a static address, because `dhcp: server` answers only during an installation";
-        problems.push(problem(
-            "network",
-            message,
-            "set `network.address`, or use `dhcp: proxy` with a DHCP server",
-        ));
+        let hint = "set `network.address`, or use `dhcp: proxy` with a DHCP server";
+        problems.push(problem("network", message, hint));
     }
 
     if let Some(mac) = host.macs().iter().find(|mac| mac.is_multicast()) {
         let path = if *mac == host.boot_mac { "bootMac" } else { "network.bond.macs" };
-        problems.push(problem(
-            path,
-            format!("{mac} is a multicast address"),
-            "use the address of a network port",
-        ));
+        let message = format!("{mac} is a multicast address");
+        problems.push(problem(path, message, "use the address of a network port"));
     }
 
     if let Some(gateway) = network.gateway
@@ -115,11 +109,8 @@ fn host_problems(host: &Host, dhcp: DhcpMode) -> Vec<SettingProblem> {
     }
 
     if network.bond.as_ref().is_some_and(|bond| !bond.macs.contains(&host.boot_mac)) {
-        problems.push(problem(
-            "network.bond.macs",
-            "the bond does not include `bootMac`",
-            "add `bootMac` to the list",
-        ));
+        let message = "the bond does not include `bootMac`";
+        problems.push(problem("network.bond.macs", message, "add `bootMac` to the list"));
     }
     problems
 }

@@ -138,7 +138,8 @@ impl NodeContext<'_> {
         }
         if let Action::Start { component, .. } | Action::Restart { component, .. } = action {
             let unit = self.node.set_unit(component, UnitState::Activating, self.now);
-            (unit.starts, unit.started_since_boot) = (unit.starts + 1, true);
+            unit.starts += 1;
+            unit.started_since_boot = true;
         }
         let run = &mut self.node.run;
         if action.starts() || matches!(action, Action::Stop { .. }) {
@@ -294,13 +295,17 @@ impl NodeContext<'_> {
             if step == DecommissionStep::Drain && self.node.is_reporting() {
                 self.set_availability(&component, Availability::Drained);
             }
-            let tasks = self.node.tasks.get(&component).cloned();
-            match tasks.filter(|_| step == DecommissionStep::Drain && self.node.system == OsState::Up) {
-                Some(RemainingWorkloads { count: count @ 1.., blocker }) => {
-                    (progress.members, progress.workload) = (progress.members + 1, progress.workload + count);
+
+            let waits_for_tasks = step == DecommissionStep::Drain && self.node.system == OsState::Up;
+            match self.node.tasks.get(&component).cloned() {
+                Some(RemainingWorkloads { count: count @ 1.., blocker }) if waits_for_tasks => {
+                    progress.members += 1;
+                    progress.workload += count;
                     progress.blocker = progress.blocker.or(blocker);
                 }
-                _ => drop(self.node.run.removed_from.insert(component)),
+                _ => {
+                    self.node.run.removed_from.insert(component);
+                }
             }
         }
         progress
@@ -338,16 +343,14 @@ impl NodeContext<'_> {
                 self.node.run.checks.entry(name.clone()).or_insert(previous.remove(name).unwrap_or_default());
             let healthy =
                 round.decision.phases.get(name).is_some_and(|progress| progress.phase == Phase::Healthy);
+            let has_gates = component.checks.iter().any(|check| check.upgrade_gate);
             // Skip a healthy component without upgrade gates: further check runs would change nothing.
-            if checks.next.is_some() || (healthy && !component.checks.iter().any(|check| check.upgrade_gate))
-            {
+            if checks.next.is_some() || (healthy && !has_gates) {
                 continue;
             }
 
-            let duration = self
-                .settings
-                .rng()
-                .within(self.settings.behavior(name).check, ("check", self.name, name, 0_u32));
+            let range = self.settings.behavior(name).check;
+            let duration = self.settings.rng().within(range, ("check", self.name, name, 0_u32));
             let millis = match round.facts.components.get(name).filter(|state| !state.checks.is_empty()) {
                 None => duration,
                 Some(_) if healthy => HEALTHY_CHECK_INTERVAL_MS,
@@ -387,13 +390,12 @@ impl NodeContext<'_> {
                 false if broken => (Verdict::Critical, "simulated: broken"),
                 _ => (Verdict::Ok, "ok"),
             };
-            let since = previous
-                .get(&check.name)
-                .filter(|result| result.verdict == verdict)
-                .map_or(at, |result| result.since);
+            let unchanged = previous.get(&check.name).filter(|result| result.verdict == verdict);
+            let since = unchanged.map_or(at, |result| result.since);
             (check.clone(), CheckResult { verdict, since, at, output: output.to_owned(), is_leader: false })
         });
-        (checks.next, checks.results) = (None, results.collect());
+        checks.results = results.collect();
+        checks.next = None;
 
         if !broken && !was_healthy {
             self.log_event(|| SimEventKind::Healthy(name.clone()));

@@ -297,7 +297,8 @@ impl Node {
         self.paused = false;
         self.hung = false;
         for unit in self.units.values_mut() {
-            (unit.state, unit.started_since_boot) = (UnitState::Inactive, false);
+            unit.state = UnitState::Inactive;
+            unit.started_since_boot = false;
         }
         self.tasks.values_mut().for_each(|tasks| *tasks = RemainingWorkloads::default());
         self.run.boot_count += 1;
@@ -346,7 +347,8 @@ impl Node {
     pub(crate) fn set_unit(&mut self, name: &ComponentName, state: UnitState, now: Timestamp) -> &mut Unit {
         let since = self.clock(now);
         let unit = self.units.entry(name.clone()).or_default();
-        (unit.state, unit.since) = (state, since);
+        unit.state = state;
+        unit.since = since;
         unit
     }
 

@@ -141,7 +141,8 @@ impl WorldFile {
         state.resources = saved.resources.into_owned();
         state.peers.quorums = saved.quorums;
         // The file is up to date, so loading counts as a save.
-        (self.save_duration, self.saved_at) = (start.elapsed(), Some(Instant::now()));
+        self.save_duration = start.elapsed();
+        self.saved_at = Some(Instant::now());
         Ok(true)
     }
 
@@ -184,9 +185,10 @@ impl WorldFile {
         let mut manifests = BTreeMap::new();
         for (name, stored) in &state.stored {
             let found = state.nodes.get(name).and_then(Node::settled);
-            match found.filter(|found| found.manifest == stored.id) {
-                Some(found) => drop(settled.insert(name.clone(), found)),
-                None => drop(manifests.insert(name.clone(), Arc::clone(&stored.manifest))),
+            if let Some(found) = found.filter(|found| found.manifest == stored.id) {
+                settled.insert(name.clone(), found);
+            } else {
+                manifests.insert(name.clone(), Arc::clone(&stored.manifest));
             }
         }
         let saved = SavedWorld {

@@ -225,9 +225,9 @@ impl ResourceHistory {
             let then = Timestamp(now.0.saturating_sub(age(path)));
             let state = states.iter().rfind(|(since, _)| *since <= then);
             match state.and_then(|(_, resource)| resource.as_ref()) {
-                Some(resource) => drop(observed.insert(path.clone(), resource.observe(path, then))),
-                None => drop(observed.remove(path)),
-            }
+                Some(resource) => observed.insert(path.clone(), resource.observe(path, then)),
+                None => observed.remove(path),
+            };
         }
         observed
     }

@@ -43,10 +43,10 @@ impl Node {
         run.settled.clone().or_else(|| {
             let state = self.core.state();
             let is_baking = state.last_good.is_some();
-            Some(Settled {
-                boot_count: run.boot_count,
-                manifest: state.manifest.as_ref().filter(|_| !is_baking)?.version(),
-            })
+            if is_baking {
+                return None;
+            }
+            Some(Settled { boot_count: run.boot_count, manifest: state.manifest.as_ref()?.version() })
         })
     }
 
@@ -78,13 +78,16 @@ impl WorldState {
     pub(crate) fn resume_settled(&mut self, name: &NodeName) -> bool {
         let Some(node) = self.nodes.get_mut(name) else { return false };
         let breaks_checks = self.sites[&node.machine.site].settings.breaks_checks();
-        let Some(settled) = node.run.settled.take().filter(|_| node.is_running() && !breaks_checks) else {
+        if breaks_checks || !node.is_running() {
+            node.run.settled = None;
+        }
+
+        let Some(settled) = &node.run.settled else {
             node.run.status = None.into();
             return false;
         };
         node.run.boot_count = settled.boot_count;
         node.run.reported_version = self.peers.record_update(name, 0);
-        node.run.settled = Some(settled);
         true
     }
 }

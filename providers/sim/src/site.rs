@@ -75,12 +75,12 @@ impl Sim {
         let verb = class.verb();
         let name = path.map_or("", |path| path.name.as_str());
 
-        let (nth, taken) = self.world.with_state(|state| {
+        let (nth, admission) = self.world.with_state(|state| {
             let nth = state.count_call(format!("{}/{verb}/{name}", self.site));
             let now = state.time;
             (nth, state.sites.get_mut(&self.site).map_or(Ok(()), |site| site.take_token(class, now)))
         });
-        if let Err(wait) = taken {
+        if let Err(wait) = admission {
             let failure = Failure::new(FailureClass::Throttled, "simulated: rate limit exceeded");
             return Err(Failure { retry_after_ms: Some(wait), ..failure });
         }
@@ -88,24 +88,27 @@ impl Sim {
 
         let faults = &self.settings.faults;
         let latency = self.settings.rng().within(self.settings.latency(class), (verb, name, nth));
-        self.world.clock.sleep(latency / 2).await;
+        let request_ms = latency / 2;
+        let response_ms = latency - request_ms;
+
+        self.world.clock.sleep(request_ms).await;
         if self.settings.rng().with_probability(faults.before, ("before", verb, name, nth)) {
             return Err(Failure::new(FailureClass::Transient, "simulated: the request failed"));
         }
 
-        let remembered = path.filter(|_| faults.stale > 0);
+        let remembered = if faults.stale > 0 { path } else { None };
         let result = self.world.change(|state| {
             if let Some(path) = remembered {
                 state.history.record_initial(&state.resources, path);
             }
-            let result = effect(state, latency - latency / 2);
+            let result = effect(state, response_ms);
             if let Some(path) = remembered {
                 state.history.record(&state.resources, path, state.time);
             }
             result
         });
 
-        self.world.clock.sleep(latency - latency / 2).await;
+        self.world.clock.sleep(response_ms).await;
         if self.settings.rng().with_probability(faults.after, ("after", verb, name, nth)) {
             return Err(Failure::new(FailureClass::Transient, "simulated: the response was lost"));
         }
@@ -183,8 +186,8 @@ impl Sim {
             if off {
                 state.set_power(path, PowerState::On);
             }
-            let changed = state.resources.update(request) || off;
-            return Ok(if changed { Change::Changed } else { Change::Unchanged });
+            let is_updated = state.resources.update(request);
+            return Ok(if is_updated || off { Change::Changed } else { Change::Unchanged });
         }
 
         if path.kind == ResourceKind::Machine && request.user_data.is_none() {

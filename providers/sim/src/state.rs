@@ -155,7 +155,10 @@ impl WorldState {
     /// Schedules the node's boot, starting in `after` milliseconds. A node in `never_boots` stays booting.
     pub(crate) fn boot(&mut self, name: &NodeName, after: u64) {
         let Some(node) = self.nodes.get_mut(name) else { return };
-        (node.system, node.powered_at, node.booted_at) = (OsState::Booting, self.time, None);
+        node.system = OsState::Booting;
+        node.powered_at = self.time;
+        node.booted_at = None;
+
         let Some(SiteState { settings, .. }) = self.sites.get(&node.machine.site) else { return };
         if !settings.faults.never_boots.contains(name) {
             let millis = settings.rng().within(settings.latency.boot, ("boot", name, node.run.boot_count));
@@ -164,8 +167,10 @@ impl WorldState {
     }
 
     fn booted(&mut self, name: &NodeName) {
-        let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
-        (node.system, node.booted_at) = (OsState::Up, Some(now));
+        let Some(node) = self.nodes.get_mut(name) else { return };
+        node.system = OsState::Up;
+        node.booted_at = Some(self.time);
+
         match node.agent {
             AgentState::Running => self.start_agent(name),
             AgentState::Absent if node.boot.is_none() => {}
@@ -174,7 +179,7 @@ impl WorldState {
                 let settings = &self.sites[&node.machine.site].settings;
                 let millis =
                     settings.rng().within(settings.latency.join, ("join", name, node.run.boot_count));
-                self.queue.add(now.plus(millis), name, node.run.boot_count, NodeEvent::RequestJoin);
+                self.queue.add(self.time.plus(millis), name, node.run.boot_count, NodeEvent::RequestJoin);
             }
         }
     }
@@ -183,13 +188,15 @@ impl WorldState {
     /// run is connected. Otherwise the request waits to be retried.
     fn request_join(&mut self, name: &NodeName) {
         let Some(node) = self.nodes.get_mut(name) else { return };
-        let Some(boot) = node.boot.as_ref().filter(|_| node.agent == AgentState::Joining) else { return };
+        let (AgentState::Joining, Some(boot)) = (node.agent, &node.boot) else { return };
+
         let reached = boot.masters.iter().any(|peer| self.peers.masters.contains_key(&peer.name));
         let served = boot.agent.as_ref().is_none_or(|agent| self.peers.serves(agent));
         if self.attached == 0 || !reached || !served || node.faults.cut_off {
             self.peers.waiting.insert(name.clone());
             return;
         }
+
         node.files.pinned.extend(boot.agent.clone());
         node.agent_binary.clone_from(&boot.agent);
         self.approve_join(name);
@@ -197,9 +204,9 @@ impl WorldState {
 
     /// Approves the node's join request and starts its node agent.
     pub(crate) fn approve_join(&mut self, name: &NodeName) {
-        let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
+        let Some(node) = self.nodes.get_mut(name) else { return };
         node.agent = AgentState::Running;
-        node.run.joined_at = now;
+        node.run.joined_at = self.time;
         self.peers.version += 1;
         self.peers.approved_joins.insert(self.peers.version, name.clone());
         self.peers.waiting.remove(name);
@@ -250,21 +257,30 @@ impl WorldState {
         if self.peers.masters.is_empty() || !self.nodes.get(name).is_some_and(reaches) {
             return;
         }
+
         let serves_bad_data =
             |name| self.nodes.get(name).is_some_and(|node: &Node| node.faults.serves_bad_data);
-        let replayed = self.replaced.get(name).filter(|_| self.peers.masters.keys().any(serves_bad_data));
-        if let Some(stored) = replayed {
+        if let Some(stored) = self.replaced.get(name)
+            && self.peers.masters.keys().any(serves_bad_data)
+        {
             self.offer(name, Arc::clone(&stored.manifest));
         }
+
         let Some(manifest) = self.stored.get(name).map(|stored| Arc::clone(&stored.manifest)) else { return };
         let is_older = self.nodes.get(name).is_none_or(|node| manifest.generation < node.generation());
-        if !is_older && !self.begin_agent_update(name) {
+        if is_older {
+            return;
+        }
+
+        let awaits_update = self.begin_agent_update(name);
+        if !awaits_update {
             self.offer(name, manifest);
         }
     }
 
     fn offer(&mut self, name: &NodeName, manifest: Arc<Manifest>) {
-        let (generation, Some(node)) = (manifest.generation, self.nodes.get_mut(name)) else { return };
+        let Some(node) = self.nodes.get_mut(name) else { return };
+        let generation = manifest.generation;
         node.wake();
         if matches!(node.core.accept(manifest, self.time), Ok(true)) {
             self.log_event(name, || SimEventKind::ManifestAccepted(generation));
@@ -327,9 +343,9 @@ impl WorldState {
 
     /// Applies `stop` (a hang, a pause or a power loss) to the node, and makes it unreachable for its peers.
     pub(crate) fn freeze(&mut self, name: &NodeName, stop: impl FnOnce(&mut Node)) {
-        let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
+        let Some(node) = self.nodes.get_mut(name) else { return };
         if node.is_reporting() {
-            node.last_heartbeat = now;
+            node.last_heartbeat = self.time;
         }
         stop(node);
         let frozen = node.is_frozen();
@@ -341,13 +357,13 @@ impl WorldState {
 
     /// Resumes a paused or hung node.
     pub(crate) fn thaw(&mut self, name: &NodeName) {
-        let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
+        let Some(node) = self.nodes.get_mut(name) else { return };
         let was_frozen = node.is_frozen();
-        (node.paused, node.hung) = (false, false);
-        let boot_count = node.run.boot_count;
-        let deferred = std::mem::take(&mut node.run.deferred);
-        for event in deferred {
-            self.queue.add(now, name, boot_count, event);
+        node.paused = false;
+        node.hung = false;
+
+        for event in std::mem::take(&mut node.run.deferred) {
+            self.queue.add(self.time, name, node.run.boot_count, event);
         }
         if was_frozen {
             self.log_event(name, || SimEventKind::Frozen(false));
@@ -394,13 +410,13 @@ impl WorldState {
     }
 
     pub(crate) fn change_faults(&mut self, name: &NodeName, change: impl FnOnce(&mut NodeFaults)) {
-        let (now, Some(node)) = (self.time, self.nodes.get_mut(name)) else { return };
+        let Some(node) = self.nodes.get_mut(name) else { return };
         let was_reporting = node.is_reporting();
         change(&mut node.faults);
         let is_reporting = node.is_reporting();
         let faults = node.faults;
         if was_reporting && !is_reporting {
-            node.last_heartbeat = now;
+            node.last_heartbeat = self.time;
         }
         self.log_event(name, || SimEventKind::FaultsChanged(faults));
         self.peers.forget(name);

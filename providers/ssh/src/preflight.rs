@@ -123,12 +123,12 @@ impl SshProvider {
             );
         }
         for (number, protocol) in output.values("port").filter_map(|port| port.split_once('/')) {
-            add(
-                &format!("another process already listens on port {number}/{protocol}, which the node needs"),
-                &format!(
-                    "find the process with `ss -lnp 'sport = :{number}'` and stop it, or use another machine"
-                ),
+            let problem =
+                format!("another process already listens on port {number}/{protocol}, which the node needs");
+            let hint = format!(
+                "find the process with `ss -lnp 'sport = :{number}'` and stop it, or use another machine"
             );
+            add(&problem, &hint);
         }
         failures
     }
@@ -171,7 +171,11 @@ fn unusable_address(
     output: &ScriptOutput,
     addresses: &[IpAddr],
 ) -> Option<Failure> {
-    let address = output.own_address.filter(|_| machine.private_address.is_none())?;
+    if machine.private_address.is_some() {
+        return None;
+    }
+
+    let address = output.own_address?;
     let problem = if addresses.iter().filter(|other| **other == address).count() > 1 {
         "another machine would use the same one"
     } else if address.is_loopback() && (addresses.len() > 1 || machine.address.parse() != Ok(address)) {

@@ -189,8 +189,8 @@ struct Login<'a, H: Handler> {
 }
 
 impl<H: Handler> Login<'_, H> {
-    /// Offers ssh-agent keys (those of key files first, the rest unless `only_listed`), then key files.
-    async fn offer_agent_keys_and_files(&mut self, auth: &Auth) -> bool {
+    /// Reads the key files, and records why any of them cannot be used.
+    fn read_key_files<'p>(&mut self, auth: &'p Auth) -> Vec<(&'p PathBuf, FileKey)> {
         let mut files = Vec::new();
         for path in &auth.files {
             match read_file(path) {
@@ -199,7 +199,11 @@ impl<H: Handler> Login<'_, H> {
                 Err(reason) => self.tried.push(format!("{}: {reason}", path.display())),
             }
         }
+        files
+    }
 
+    /// Reads the configured certificates, and those beside the key files.
+    fn read_certificates(&mut self, auth: &Auth) -> Vec<Certificate> {
         let mut certificates = Vec::new();
         let beside_keys = auth.files.iter().map(|path| with_suffix(path, "-cert.pub"));
         for path in auth.certificates.iter().cloned().chain(beside_keys.filter(|path| path.exists())) {
@@ -208,12 +212,17 @@ impl<H: Handler> Login<'_, H> {
                 Err(error) => self.tried.push(format!("{}: {error}", path.display())),
             }
         }
+        certificates
+    }
+
+    /// Offers ssh-agent keys (those of key files first, the rest unless `only_listed`), then key files.
+    async fn offer_agent_keys_and_files(&mut self, auth: &Auth) -> bool {
+        let files = self.read_key_files(auth);
+        let certificates = self.read_certificates(auth);
         let certificates_of = |key: &PublicKey| -> Vec<Certificate> {
-            certificates
-                .iter()
-                .filter(|certificate| certificate.public_key() == key.key_data())
-                .cloned()
-                .collect()
+            let matching =
+                certificates.iter().filter(|certificate| certificate.public_key() == key.key_data());
+            matching.cloned().collect()
         };
 
         let mut agent = None;
@@ -250,8 +259,10 @@ impl<H: Handler> Login<'_, H> {
         for (path, file) in files.iter().filter(|(_, file)| !in_agent(file.public())) {
             let name = path.display().to_string();
             match file {
-                FileKey::Usable(key) if self.offer_key(&name, key.clone()).await => return true,
                 FileKey::Usable(key) => {
+                    if self.offer_key(&name, key.clone()).await {
+                        return true;
+                    }
                     for certificate in certificates_of(key.public_key()) {
                         if self.offer_certificate(&name, key.clone(), certificate).await {
                             return true;

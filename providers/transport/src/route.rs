@@ -120,7 +120,8 @@ impl ClientConfig {
             // Follow only the first jump host's own proxy settings; the others are reached through it.
             if jumps.is_empty() {
                 let first = self.route_at_depth(&jump, depth)?;
-                (proxy_command, jumps) = (first.proxy_command, first.jumps);
+                proxy_command = first.proxy_command;
+                jumps = first.jumps;
                 jumps.push(first.last);
             } else {
                 jumps.push(self.hop(&jump, &self.host(&jump.name, jump.user.as_deref(), jump.port)?));

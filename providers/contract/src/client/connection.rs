@@ -261,9 +261,8 @@ impl Connection {
         let Ok(response) = timeout(limit, exchange).await else {
             handle.kill();
             let exit = handle.wait_for_exit().await;
-            return Err(
-                context.transient(&format!("did not complete the handshake within {limit:?}; it {exit}"))
-            );
+            let text = format!("did not complete the handshake within {limit:?}; it {exit}");
+            return Err(context.transient(&text));
         };
         let Some(response) = response? else {
             let exit = handle.wait_for_exit().await;

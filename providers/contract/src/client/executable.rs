@@ -155,20 +155,22 @@ async fn forward_log(stderr: ChildStderr, last_lines: watch::Sender<VecDeque<Str
         };
 
         let text = context.redactor.redact(&String::from_utf8_lossy(&read));
-        if !text.is_empty() {
-            if let Some(warning) = text.strip_prefix("warning: ") {
-                tracing::warn!(provider = &*context.name, "{warning}");
-            } else {
-                tracing::info!(provider = &*context.name, "{text}");
-            }
-
-            last_lines.send_modify(|lines| {
-                if lines.len() == LAST_LINES {
-                    lines.pop_front();
-                }
-                lines.push_back(text);
-            });
+        if text.is_empty() {
+            continue;
         }
+
+        if let Some(warning) = text.strip_prefix("warning: ") {
+            tracing::warn!(provider = &*context.name, "{warning}");
+        } else {
+            tracing::info!(provider = &*context.name, "{text}");
+        }
+
+        last_lines.send_modify(|lines| {
+            if lines.len() == LAST_LINES {
+                lines.pop_front();
+            }
+            lines.push_back(text);
+        });
     }
 }
 

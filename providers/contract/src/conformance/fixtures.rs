@@ -24,7 +24,7 @@ pub(super) fn one_of_each(
     source: Option<ImageSource>,
 ) -> Vec<(&'static str, ResourceSpec)> {
     let Attachments { network, firewall, .. } = attachments(kinds, false);
-    let zones: Vec<String> = zone.iter().filter(|_| firewall.is_some()).cloned().collect();
+    let zones = if firewall.is_some() { zone.as_slice().to_vec() } else { Vec::new() };
 
     let rule = |from, port: Port| FirewallRule { to: Role::PublicAgent, from, ports: port.into() };
     let rules = vec![
@@ -36,24 +36,22 @@ pub(super) fn one_of_each(
     let layout = NetworkSpec { nodes: 8, cidr: None, zones: zones.clone(), egress: firewall.is_some() };
     let role = Role::PublicAgent;
     let ports = vec![PORT];
+    let balancer = LoadBalancerSpec {
+        network: network.clone(),
+        firewall,
+        role,
+        zones,
+        ports,
+        health_checks: Vec::new(),
+    };
 
     vec![
         (RELEASE, ResourceSpec::Image(ImageSpec { source, ..ImageSpec::of_release(RELEASE) })),
         (NETWORK, ResourceSpec::Network(layout)),
         ("machine", ResourceSpec::Address),
-        ("nodes", ResourceSpec::Firewall(FirewallSpec { network: network.clone(), rules })),
+        ("nodes", ResourceSpec::Firewall(FirewallSpec { network, rules })),
         ("data", ResourceSpec::Volume(VolumeSpec { zone: zone.unwrap_or_default(), size_gib: VOLUME_GIB })),
-        (
-            "public",
-            ResourceSpec::LoadBalancer(LoadBalancerSpec {
-                network,
-                firewall,
-                role,
-                zones,
-                ports,
-                health_checks: Vec::new(),
-            }),
-        ),
+        ("public", ResourceSpec::LoadBalancer(balancer)),
     ]
 }
 
@@ -111,10 +109,11 @@ impl TestedProvider<'_> {
 
 fn attachments(kinds: &[ResourceKind], first: bool) -> Attachments {
     let shared = |kind, name: &str| kinds.contains(&kind).then(|| name.to_owned());
-    let first_only = |kind, name: &str| shared(kind, name).filter(|_| first);
+    let first_only = |kind, name: &str| if first { shared(kind, name) } else { None };
+    let firewall = shared(ResourceKind::Firewall, "nodes");
     Attachments {
-        network: shared(ResourceKind::Network, NETWORK).filter(|_| kinds.contains(&ResourceKind::Firewall)),
-        firewall: shared(ResourceKind::Firewall, "nodes"),
+        network: if firewall.is_some() { shared(ResourceKind::Network, NETWORK) } else { None },
+        firewall,
         address: first_only(ResourceKind::Address, "machine"),
         volumes: first_only(ResourceKind::Volume, "data").into_iter().collect(),
         balancer: shared(ResourceKind::LoadBalancer, "public"),

@@ -73,9 +73,9 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
             Err(failure) => {
                 // Some clouds keep an object whose creation failed. If it cannot be deleted now, the next run does that.
                 let objects = list_owned(self.api, self.path, desired.object_type).await.unwrap_or_default();
-                for object in
-                    objects.iter().filter(|object| object.name == desired.name && has_failed(object))
-                {
+                let remains =
+                    objects.iter().filter(|object| object.name == desired.name && has_failed(object));
+                for object in remains {
                     let _ = self.api.delete(object).await;
                 }
                 return Err(failure);
@@ -85,12 +85,17 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
         if let Phase::Failed(failure) = &created.phase {
             return Err(discard(self.api, self.path, &created, failure).await);
         }
-        if desired.object_type.is_unique() {
-            return Ok(created);
-        }
 
-        // A concurrent call may have created the object too. A call that sees both deletes its own unless that sorts first.
-        // A call that saw only its own keeps it, so the first one must give way too if the other does not disappear.
+        if desired.object_type.is_unique() { Ok(created) } else { self.resolve_race(desired, created).await }
+    }
+
+    /// A concurrent call may have created the object too. A call that sees both deletes its own unless that sorts first.
+    /// A call that saw only its own keeps it, so the first one must give way too if the other does not disappear.
+    async fn resolve_race(
+        &self,
+        desired: &DesiredObject<A::Type>,
+        created: Object<A::Type>,
+    ) -> Result<Object<A::Type>, Failure> {
         let mut backoff = Backoff::new();
         loop {
             let mut objects = list_owned(self.api, self.path, desired.object_type).await?;
@@ -98,6 +103,7 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
             if objects.iter().all(|object| object.id == created.id) {
                 return Ok(created);
             }
+
             let conflict = format!("another call is creating `{}`", self.path);
             if objects[0].id != created.id || backoff.spent() >= DUPLICATE_WAIT {
                 self.api.delete(&created).await?;
@@ -126,12 +132,10 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
         if let Phase::Failed(failure) = &updated.phase {
             return Err(invalid(format!("{subject} has failed: {failure}")).with_hint(hint));
         }
-        match difference(&updated, desired)? {
-            Some(difference) => {
-                Err(invalid(format!("cannot change {subject}: {difference}")).with_hint(hint))
-            }
-            None => Ok(updated),
+        if let Some(difference) = difference(&updated, desired)? {
+            return Err(invalid(format!("cannot change {subject}: {difference}")).with_hint(hint));
         }
+        Ok(updated)
     }
 
     /// Adds missing labels to an object, and `record` if it is the main one. Returns whether anything changed.

@@ -62,9 +62,8 @@ fn status<A: ObjectApi + Cloud>(
         // The planner must see that a machine is gone, because a new one is a different member of the cluster.
         let kind = if path.kind == ResourceKind::Machine { ResourceKind::Leftover } else { path.kind };
         let path = ResourcePath { kind, ..path.clone() };
-        return Ok(objects
-            .first()
-            .map(|first| StatusBuilder::remnant(&path, &first.id, first.object_type).build()));
+        let Some(first) = objects.first() else { return Ok(None) };
+        return Ok(Some(StatusBuilder::remnant(&path, &first.id, first.object_type).build()));
     };
 
     let site = api.site();
@@ -126,11 +125,11 @@ pub(super) fn state<T: ObjectType>(
         }
         digests.push(Digest::of_json(&configs));
     }
-    let admin = site
-        .settings
-        .admin
-        .iter()
-        .filter(|_| matches!(kind, ResourceKind::Firewall | ResourceKind::LoadBalancer));
-    digests.push(Digest::of_json(&admin.map(ToString::to_string).collect::<Vec<_>>()));
+
+    let uses_admin = matches!(kind, ResourceKind::Firewall | ResourceKind::LoadBalancer);
+    let admin =
+        if uses_admin { site.settings.admin.iter().map(ToString::to_string).collect() } else { Vec::new() };
+    digests.push(Digest::of_json(&admin));
+
     Ok(digests.iter().map(|digest| &digest.as_str()[..6]).collect::<Vec<_>>().join("-"))
 }

@@ -20,39 +20,26 @@ pub(super) fn site() -> Value {
         ],
     );
 
+    let cidr = text("The IPv4 range of machine addresses, from /8 to /24. Defaults to a part of 10.0.0.0/8.");
+    let components =
+        named("The behavior of single components, by name.", &component("The behavior of one component."));
+    let console = flag("Whether the site reports boot stages, has consoles, and can select boot devices.");
+    let fixed =
+        list("The properties that cannot change on an existing machine.", &json!({ "enum": properties }));
+
     object(
         "The timing, limits and faults of a simulated site.",
         [
             ("account", text("The identity that the site reports.")),
             ("bucket", bucket("The rate limit of all API calls.")),
             ("buckets", object("Additional rate limits for single classes of calls.", buckets)),
-            (
-                "cidr",
-                text(
-                    "The IPv4 range of machine addresses, from /8 to /24. Defaults to a part of 10.0.0.0/8.",
-                ),
-            ),
+            ("cidr", cidr),
             ("cloud", flag("Whether the site has load balancers, firewalls and other cloud resources.")),
             ("component", component("The behavior of all components.")),
-            (
-                "components",
-                named(
-                    "The behavior of single components, by name.",
-                    &component("The behavior of one component."),
-                ),
-            ),
-            (
-                "console",
-                flag("Whether the site reports boot stages, has consoles, and can select boot devices."),
-            ),
+            ("components", components),
+            ("console", console),
             ("faults", faults()),
-            (
-                "fixed",
-                list(
-                    "The properties that cannot change on an existing machine.",
-                    &json!({ "enum": properties }),
-                ),
-            ),
+            ("fixed", fixed),
             ("image", flag("Whether the site builds machine images as resources.")),
             ("instanceType", text("The instance type of new machines. A change replaces the machines.")),
             ("latency", latency()),

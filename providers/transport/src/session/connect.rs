@@ -233,7 +233,11 @@ impl Session {
             }
 
             // The logins to jump hosts are done, except for one that a `ProxyCommand` may make by itself.
-            let _permit = permit.filter(|_| route.jumps.is_empty());
+            let mut permit = permit;
+            if !route.jumps.is_empty() {
+                drop(permit.take());
+            }
+
             match (stream, last_hop) {
                 (None, LastHop::JumpHost) => open_jump_host(&route.last, via, deadline, &phase).await,
                 (stream, _) => open_hop(&route.last, stream, via, &phase).await,
