@@ -47,7 +47,7 @@ const RECHECK_MS: u64 = 30_000;
 pub struct Bake {
     since: Timestamp,
     /// When the bake last waited for the node to drain. If set, the ready timeout counts from here.
-    drained: Option<Timestamp>,
+    last_drain_wait: Option<Timestamp>,
     /// Since when all components have been healthy; `None` while one is not.
     healthy_since: Option<Timestamp>,
     /// When a component last turned unhealthy after all had been healthy.
@@ -140,17 +140,16 @@ impl Bake {
         if skipped == 0 {
             return;
         }
-        let times = [
-            Some(&mut self.since),
-            self.drained.as_mut(),
-            self.healthy_since.as_mut(),
-            self.relapsed.as_mut(),
-        ];
+
+        self.since = self.since.plus(skipped);
+        let times = [&mut self.last_drain_wait, &mut self.healthy_since, &mut self.relapsed];
         for time in times.into_iter().flatten() {
             *time = time.plus(skipped);
         }
-        let start = self.drained.as_mut().unwrap_or(&mut self.since);
-        if !std::mem::replace(&mut self.rechecked, true) {
+
+        if !self.rechecked {
+            self.rechecked = true;
+            let start = self.last_drain_wait.as_mut().unwrap_or(&mut self.since);
             let used = ready_timeout_ms.saturating_sub(RECHECK_MS).min(now.since(*start));
             *start = Timestamp(now.0 - used);
         }
@@ -179,7 +178,7 @@ impl Bake {
 
         if let Some(run) = facts.hooks.next() {
             let action = Action::RunHook { run: run.clone() };
-            if let Some(error) = facts.attempt(&action).and_then(|attempt| attempt.error.clone()) {
+            if let Some(error) = facts.error_of(&action) {
                 return BakeOutcome::Failed(RollbackReason::Hook { stage: run.stage, error });
             }
             if decision.actions.contains(&action) {
@@ -188,7 +187,7 @@ impl Bake {
         }
 
         if facts.os_update_pending
-            && let Some(error) = facts.attempt(&Action::UpdateOs).and_then(|attempt| attempt.error.clone())
+            && let Some(error) = facts.error_of(&Action::UpdateOs)
         {
             return BakeOutcome::Failed(RollbackReason::OsUpdate { error });
         }
@@ -217,12 +216,13 @@ impl Bake {
             return if end <= now { BakeOutcome::Passed } else { BakeOutcome::Pending(end) };
         };
 
-        if self.healthy_since.take().is_some() {
+        if self.healthy_since.is_some() {
+            self.healthy_since = None;
             self.relapsed = Some(now);
         }
-        if let Some(broken) =
-            watched().filter(unhealthy).find(|component| is_broken(&self.restarts, component, facts))
-        {
+        let broken =
+            watched().filter(unhealthy).find(|component| is_broken(&self.restarts, component, facts));
+        if let Some(broken) = broken {
             return failed(broken, decision);
         }
 
@@ -236,7 +236,7 @@ impl Bake {
     /// Starts the timers again, while an action with its own timeout runs.
     fn restart_timers(&mut self, now: Timestamp) -> BakeOutcome {
         self.since = now;
-        self.drained = None;
+        self.last_drain_wait = None;
         self.healthy_since = None;
         self.relapsed = None;
         BakeOutcome::Pending(now.plus(EVALUATION_INTERVAL_MS))
@@ -245,21 +245,24 @@ impl Bake {
     /// The time at which an unhealthy component fails the change. A relapse after all were healthy, as in a
     /// leader election, gets [`RECHECK_MS`], up to twice `min_healthy` past the ready timeout.
     fn deadline(&self, policy: &BakePolicy) -> Timestamp {
-        let ready_by = self.drained.unwrap_or(self.since).plus(u64::from(policy.ready_timeout) * 1000);
+        let ready_by =
+            self.last_drain_wait.unwrap_or(self.since).plus(u64::from(policy.ready_timeout) * 1000);
         let last = ready_by.plus(u64::from(policy.min_healthy) * 2000);
         ready_by.max(self.relapsed.map_or(ready_by, |at| at.plus(RECHECK_MS).min(last)))
     }
 
     /// The outcome while restarts wait for the node to drain: pending, or failed after `seconds`.
     fn await_drain(&mut self, seconds: u32, decision: &Decision, now: Timestamp) -> BakeOutcome {
-        (self.drained, self.healthy_since) = (Some(now), None);
+        self.last_drain_wait = Some(now);
+        self.healthy_since = None;
+
         let end = self.since.plus(u64::from(seconds) * 1000);
         if end > now {
             return BakeOutcome::Pending(end);
         }
-        let availability = decision.availability.as_ref();
-        let (workloads, note) = availability
-            .map_or((None, None), |availability| (availability.workload, availability.note.clone()));
+
+        let workloads = decision.availability.as_ref().and_then(|status| status.workload);
+        let note = decision.availability.as_ref().and_then(|status| status.note.clone());
         BakeOutcome::Failed(RollbackReason::DrainTimeout { seconds, workloads, note })
     }
 }

@@ -38,7 +38,11 @@ pub fn needs_pre_batch_manifest(
 /// Replaces the components that `manifest` rolls back with their versions from `pre_batch`. If `pre_batch`
 /// lacks any component's desired digest, `manifest` is returned unchanged. Live config is not rolled back.
 pub fn apply_batch_rollback(manifest: Arc<Manifest>, pre_batch: Option<&Manifest>) -> Arc<Manifest> {
-    let Some(pre_batch) = pre_batch.filter(|_| !manifest.batch_rollback.is_empty()) else { return manifest };
+    let Some(pre_batch) = pre_batch else { return manifest };
+    if manifest.batch_rollback.is_empty() {
+        return manifest;
+    }
+
     let pre_batch_version = |component: &Arc<ComponentManifest>| {
         let desired = manifest.desired_digest(component);
         pre_batch.components.iter().find(|previous| previous.digest == *desired).cloned()

@@ -59,8 +59,8 @@ impl Crashes {
             let mut history = previous.remove(name).unwrap_or_default();
             let crashed = units.get(name).is_some_and(|unit| history.observe(unit, now));
             let is_slow = units.get(name).is_some_and(|unit| history.is_slow_start(unit, now));
-            if is_slow || (crashed && (history.crashes <= LOOP_CRASHES || history.crashes.is_multiple_of(10)))
-            {
+            let is_log_due = history.crashes <= LOOP_CRASHES || history.crashes.is_multiple_of(10);
+            if is_slow || (crashed && is_log_due) {
                 history.log_read = now;
                 read_logs.push(name.clone());
             }

@@ -69,21 +69,26 @@ pub fn decide(manifest: &Manifest, facts: &NodeFacts, now: Timestamp) -> Decisio
     if facts.authorized_keys.as_ref().is_some_and(|keys| *keys != manifest.authorized_keys) {
         decider.schedule(Action::AuthorizeKeys);
     }
-    if decider.check_preflight() {
+    let is_blocked = decider.check_preflight();
+    if is_blocked {
         return decider.decision;
     }
 
-    let unprepared: BTreeSet<&ComponentName> =
-        manifest.components.iter().filter(|c| !decider.prepare(c)).map(|c| &c.name).collect();
+    let mut unprepared = BTreeSet::new();
+    for component in &manifest.components {
+        let is_prepared = decider.prepare(component);
+        if !is_prepared {
+            unprepared.insert(&component.name);
+        }
+    }
+
     let may_begin = unprepared.is_empty() && facts.hooks.before.is_none();
     let obsolete_removed = decider.remove_obsolete(may_begin);
+    let has_credentials = decider.install_credentials();
+    let may_switch = may_begin && obsolete_removed && has_credentials && !draining;
+    let is_os_updated = may_switch && decider.update_os();
     // Whether the node has switched to the manifest's credentials, files and units. No process starts before that.
-    let switched = decider.install_credentials()
-        && may_begin
-        && obsolete_removed
-        && !draining
-        && decider.update_os()
-        && decider.activate();
+    let switched = is_os_updated && decider.activate();
 
     for component in &manifest.components {
         if !unprepared.contains(&component.name) {
@@ -163,29 +168,20 @@ impl Decider<'_> {
         {
             due.push(Action::Configure { component: name.clone(), tree });
         }
-        match missing_account {
-            Some(account) => {
-                due.push(Action::CreateAccount { component: name.clone(), account: account.clone() });
-            }
+        if let Some(account) = missing_account {
+            due.push(Action::CreateAccount { component: name.clone(), account: account.clone() });
+        } else {
             // Directories are created after the account, which may own them.
-            None => {
-                for directory in component
-                    .directories
-                    .iter()
-                    .filter(|directory| !self.facts.directories.contains(&directory.path))
-                {
-                    due.push(Action::CreateDirectory {
-                        component: name.clone(),
-                        path: directory.path.clone(),
-                    });
-                }
+            let paths = component.directories.iter().map(|directory| &directory.path);
+            for path in paths.filter(|path| !self.facts.directories.contains(*path)) {
+                due.push(Action::CreateDirectory { component: name.clone(), path: path.clone() });
             }
         }
 
         if due.is_empty() {
             return true;
         }
-        let note = due.iter().find_map(|action| self.error_of(action));
+        let note = due.iter().find_map(|action| self.facts.error_of(action));
         for action in due {
             self.schedule(action);
         }
@@ -208,7 +204,7 @@ impl Decider<'_> {
     fn prefetch(&mut self) {
         for (component, blob) in &self.manifest.prefetch {
             if let Some(action) = self.bundle_action(component, blob)
-                && self.error_of(&action).is_none()
+                && self.facts.error_of(&action).is_none()
             {
                 self.schedule(action);
             }
@@ -300,7 +296,8 @@ impl Decider<'_> {
                 Some(other) => format!("waits for the files of `{other}`"),
                 None if self.draining => "waits for the node to drain".to_owned(),
                 None if self.facts.os_update_pending => {
-                    self.error_of(&Action::UpdateOs).unwrap_or_else(|| "waits for the OS update".to_owned())
+                    let error = self.facts.error_of(&Action::UpdateOs);
+                    error.unwrap_or_else(|| "waits for the OS update".to_owned())
                 }
                 None => "waits for its release to be activated".to_owned(),
             };
@@ -373,7 +370,7 @@ impl Decider<'_> {
         let was_healthy = state.healthy_with.is_some() && state.healthy_with == state.unit.started_with;
         let broken = failed || (state.unit.state == UnitState::Inactive && was_healthy && tried);
         let phase = if broken { Phase::Failing } else { Phase::Starting };
-        let note = self.error_of(&action).or_else(|| failed.then(|| "the unit failed".to_owned()));
+        let note = self.facts.error_of(&action).or_else(|| failed.then(|| "the unit failed".to_owned()));
         self.schedule(action);
         self.set_phase(&component.name, phase, note);
     }
@@ -480,10 +477,6 @@ impl Decider<'_> {
 
     fn wake(&mut self, at: Timestamp) {
         self.decision.wake_at = Some(self.decision.wake_at.map_or(at, |wake| wake.min(at)));
-    }
-
-    fn error_of(&self, action: &Action) -> Option<String> {
-        self.facts.attempt(action)?.error.clone()
     }
 
     fn set_phase(&mut self, component: &ComponentName, phase: Phase, note: Option<String>) {

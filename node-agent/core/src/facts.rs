@@ -65,6 +65,11 @@ impl NodeFacts {
         self.attempts.iter().find(|attempt| attempt.action == *action)
     }
 
+    /// The error of the last attempt at `action`, if it failed.
+    pub(crate) fn error_of(&self, action: &Action) -> Option<String> {
+        self.attempt(action)?.error.clone()
+    }
+
     /// Whether a matching action of `component` was attempted at least `times` times, and the last attempt failed.
     pub(crate) fn has_failed_repeatedly(
         &self,
@@ -310,7 +315,7 @@ impl Action {
                 | Self::CreateDirectory { .. }
                 | Self::Configure { .. }
         );
-        self.component().filter(|_| !only_files)
+        if only_files { None } else { self.component() }
     }
 
     /// The name used in logs.

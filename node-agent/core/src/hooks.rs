@@ -38,10 +38,11 @@ impl PendingHooks {
     /// `next`, so that the operator can correct or remove a failing hook.
     pub(crate) fn for_manifest(&self, current: Option<&Manifest>, next: &Manifest) -> Self {
         // A hook that needs a working cluster must not block a restore.
-        let restores = next.components.iter().any(|component| component.restore.is_some());
-        let Some((hooks, current)) = next.hooks.as_ref().zip(current).filter(|_| !restores) else {
+        if next.components.iter().any(|component| component.restore.is_some()) {
             return Self::default();
-        };
+        }
+
+        let Some((hooks, current)) = next.hooks.as_ref().zip(current) else { return Self::default() };
         let changed = affected_components(current, next);
         let unfinished = self.next().into_iter().flat_map(|run| run.components.split(' '));
         let names: BTreeSet<&str> = changed.iter().map(|name| name.as_str()).chain(unfinished).collect();
@@ -51,14 +52,14 @@ impl PendingHooks {
         let components = Vec::from_iter(names).join(" ");
         let runs_before = !changed.is_empty() || self.before.is_some();
         Self {
-            before: hooks.run(HookStage::Before, UPDATE, &components).filter(|_| runs_before),
+            before: if runs_before { hooks.run(HookStage::Before, UPDATE, &components) } else { None },
             after: hooks.run(HookStage::After, UPDATE, &components),
         }
     }
 
     /// The hooks that are pending after a rollback. `after` still runs if `before` has succeeded.
     pub(crate) fn for_rollback(&self) -> Self {
-        let after = self.after.clone().filter(|_| self.before.is_none());
+        let after = if self.before.is_none() { self.after.clone() } else { None };
         Self { before: None, after: after.map(|run| HookRun { change: ROLLBACK.to_owned(), ..run }) }
     }
 

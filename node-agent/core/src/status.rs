@@ -40,10 +40,12 @@ pub fn update_status(
     change(status);
     status.problem_since = problem.as_ref().map(|_| before.problem_since.unwrap_or(now));
     status.problem = problem;
-    (status.at, status.sequence) = (now, status.sequence + 1);
+    status.at = now;
+    status.sequence += 1;
 
     // Leave out of the comparison the fields that change even if nothing happens.
-    (before.at, before.sequence) = (status.at, status.sequence);
+    before.at = status.at;
+    before.sequence = status.sequence;
     for (old, new) in before.components.values_mut().zip(status.components.values()) {
         for (old, new) in old.checks.values_mut().zip(new.checks.values()) {
             old.at = new.at;

@@ -177,6 +177,7 @@ impl Context {
         });
         let artifact_store = ArtifactStore::with_cluster(&identity.root, Arc::clone(&cluster));
 
+        let joins = TokenBucket::new(limits.joins_per_second * 8, limits.joins_per_second, Instant::now());
         Ok(Arc::new(Self {
             artifact_store: Arc::new(artifact_store.map_err(ApiError::ArtifactStore)?),
             agents: AgentBinaries::open(identity.paths().state().join("agents")),
@@ -184,11 +185,7 @@ impl Context {
             blobs: Arc::new(Semaphore::new(limits.blobs)),
             anonymous_blobs: Arc::new(Semaphore::new(limits.anonymous_blobs)),
             probes: Semaphore::new(limits.probes),
-            joins: Mutex::new(TokenBucket::new(
-                limits.joins_per_second * 8,
-                limits.joins_per_second,
-                Instant::now(),
-            )),
+            joins: Mutex::new(joins),
             preflight: Mutex::default(),
             listeners: ProbeListeners::default(),
             identity,

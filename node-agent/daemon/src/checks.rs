@@ -140,7 +140,7 @@ impl CheckRunner {
         let fresh = checks.iter().filter_map(|check| {
             let running = self.running.get(&(component.clone(), check.name.clone()))?;
             let same = running.scheduled.check == *check && running.scheduled.invocations == *invocations;
-            Some((check.name.clone(), running.result.clone().filter(|_| same)?))
+            if same { Some((check.name.clone(), running.result.clone()?)) } else { None }
         });
         fresh.collect()
     }

@@ -84,7 +84,11 @@ impl Cluster {
     /// Joins the blob's download tree on the selected master, and returns the node to download from. `None` means
     /// the masters. A master joins no tree.
     pub(crate) async fn upstream(&self, digest: &Digest) -> Option<Peer> {
-        let master = self.masters.current().filter(|_| self.relay.is_none())?;
+        if self.relay.is_some() {
+            return None;
+        }
+
+        let master = self.masters.current()?;
         let path = format!("/v1/upstream/{digest}/{}", self.node);
         let call = Call::with_body(Method::PUT, &path, &(), UPSTREAM_TIMEOUT);
         self.client.json(&master, call).await.unwrap_or_else(|error| {

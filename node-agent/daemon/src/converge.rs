@@ -164,7 +164,8 @@ impl Converger {
                 () = systemd.changed() => {}
                 Some(finished) = self.finished.recv() => self.finish(finished),
                 event = agent_update::next_event(&mut self.pending_update) => {
-                    if self.handle_update_event(event) {
+                    let must_exit = self.handle_update_event(event);
+                    if must_exit {
                         return;
                     }
                 }
@@ -328,8 +329,7 @@ impl Converger {
     /// Starts a task that performs `action`. The state machine must already have recorded the action as begun.
     fn spawn(&self, manifest: &Arc<Manifest>, action: &Action) {
         // Close the preflight listeners first, so that the component can bind its ports.
-        let binds_ports = matches!(action, Action::Start { .. } | Action::Restart { .. });
-        if let Some(component) = action.component().filter(|_| binds_ports) {
+        if let Action::Start { component, .. } | Action::Restart { component, .. } = action {
             self.executor.context.listeners.close(component);
         }
         if matches!(action, Action::Activate { .. }) {

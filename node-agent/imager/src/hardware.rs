@@ -81,7 +81,8 @@ fn physical_disks() -> Result<Vec<Disk>, Error> {
     wait_for(DISKS_TIMEOUT, || {
         let current = list(Path::new(BLOCK_DEVICES), is_disk).ok()?;
         if current != names {
-            (names, changed) = (current, Instant::now());
+            names = current;
+            changed = Instant::now();
         }
         (!names.is_empty() && changed.elapsed() >= DISKS_STABLE).then_some(())
     });

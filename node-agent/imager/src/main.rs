@@ -93,6 +93,8 @@ fn follow_instruction(host: Host<'_>, client: &Client) -> Result<(), Error> {
     };
     // A simulated host must not change the boot order of the machine that it runs on.
     let is_physical = matches!(host, Host::Physical);
+    let has_boot_entries = is_physical && hardware.uefi;
+
     match client.instruction(&hardware)? {
         Instruction::Install(install) => {
             let disk = find(&install.disk)?;
@@ -105,10 +107,8 @@ fn follow_instruction(host: Host<'_>, client: &Client) -> Result<(), Error> {
 
             let efi_partition =
                 install::install(client, &Device::open_writable(host.disk_dir(), &disk.name)?, &install)?;
-            if is_physical
-                && hardware.uefi
-                && let Some(partition) = efi_partition
-            {
+
+            if has_boot_entries && let Some(partition) = efi_partition {
                 // Most firmware also boots the disk without an entry.
                 client.log(match boot_entry::replace(&host.disk_dir().join(&disk.name), partition) {
                     Ok(()) => "created the UEFI boot entry".to_owned(),
@@ -124,10 +124,7 @@ fn follow_instruction(host: Host<'_>, client: &Client) -> Result<(), Error> {
             client.log(format!("erasing disk {disk}"));
             client.with_progress(device.size, |erased| device.erase(erased))?;
 
-            if is_physical
-                && hardware.uefi
-                && let Err(error) = boot_entry::remove()
-            {
+            if has_boot_entries && let Err(error) = boot_entry::remove() {
                 client.log(format!("warning: {error}; remove the node's boot entry in the firmware"));
             }
             Ok(())

@@ -35,23 +35,23 @@ impl Decider<'_> {
         let desired = status.desired;
         let Some(state) = self.facts.components.get(name) else {
             if !desired.is_active() {
-                (status.reached, status.note) = (false, Some(format!("{name} is not installed yet")));
+                status.reached = false;
+                status.note = Some(format!("{name} is not installed yet"));
             }
             return;
         };
 
         let drained = desired == Availability::Drained;
-        if drained {
-            status.workload =
-                status.workload.into_iter().chain(state.workload).reduce(|total, count| total + count);
+        if drained && let Some(count) = state.workload {
+            *status.workload.get_or_insert(0) += count;
         }
 
         let is_confirmed = state.availability_request.confirms(desired);
         // A drained node counts again from time to time: an operator may have reactivated it outside Castrum.
         if !is_confirmed || (drained && (state.workload != Some(0) || state.recount_workload)) {
             let action = Action::SetAvailability { component: name.clone(), desired };
-            let blocker = state.drain_blocker.clone().filter(|_| drained);
-            status.note = status.note.take().or_else(|| self.error_of(&action)).or(blocker);
+            let blocker = if drained { state.drain_blocker.clone() } else { None };
+            status.note = status.note.take().or_else(|| self.facts.error_of(&action)).or(blocker);
             self.schedule(action);
         }
 

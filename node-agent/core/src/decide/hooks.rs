@@ -22,7 +22,7 @@ impl Decider<'_> {
         }
 
         let action = Action::RunHook { run: run.clone() };
-        let note = match self.error_of(&action) {
+        let note = match self.facts.error_of(&action) {
             Some(error) => format!("the `{}` hook failed: {error}", run.stage),
             None => format!("waits for the `{}` hook", run.stage),
         };

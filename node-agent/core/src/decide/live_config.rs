@@ -26,7 +26,8 @@ impl Decider<'_> {
         } else {
             return;
         };
-        let error = self.error_of(&action).map(|error| format!("failed to apply its live config: {error}"));
+        let error =
+            self.facts.error_of(&action).map(|error| format!("failed to apply its live config: {error}"));
         self.schedule(action);
         let Some(ComponentProgress { phase, note }) = self.decision.phases.get_mut(name) else { return };
         if *phase == Phase::Healthy {

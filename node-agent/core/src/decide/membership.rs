@@ -15,7 +15,7 @@ impl Decider<'_> {
             }
             let action = Action::ChangeMembers { component: name.clone(), serial: operation.serial };
             if let (Some(error), Some(progress)) =
-                (self.error_of(&action), self.decision.phases.get_mut(name))
+                (self.facts.error_of(&action), self.decision.phases.get_mut(name))
             {
                 progress.note = Some(error);
             }

@@ -39,23 +39,24 @@ impl Decider<'_> {
         switched: bool,
     ) {
         let name = &component.name;
+        if !switched {
+            let note = "waits for its release to be activated before the restore";
+            return self.set_phase(name, Phase::Waiting, Some(note.to_owned()));
+        }
+
         let action = Action::Restore { component: name.clone(), id: restore.id.clone() };
 
-        let (phase, note) = if !switched {
-            (Phase::Waiting, "waits for its release to be activated before the restore".to_owned())
-        } else if self.stop_dependents(name) {
-            (Phase::Starting, "stopping dependent components".to_owned())
-        } else {
-            let note = match state.unit.state {
-                UnitState::Active | UnitState::Activating => self
-                    .schedule_with_note(Action::Stop { component: name.clone() }, "stopping for the restore"),
-                UnitState::Deactivating => "the process is exiting for the restore".to_owned(),
-                UnitState::Unknown => "systemd does not respond".to_owned(),
-                UnitState::Inactive | UnitState::Failed => self.schedule_with_note(action, "restoring data"),
-            };
-            (Phase::Starting, note)
+        let has_running_dependents = self.stop_dependents(name);
+        let note = match state.unit.state {
+            _ if has_running_dependents => "stopping dependent components".to_owned(),
+            UnitState::Active | UnitState::Activating => {
+                self.schedule_with_note(Action::Stop { component: name.clone() }, "stopping for the restore")
+            }
+            UnitState::Deactivating => "the process is exiting for the restore".to_owned(),
+            UnitState::Unknown => "systemd does not respond".to_owned(),
+            UnitState::Inactive | UnitState::Failed => self.schedule_with_note(action, "restoring data"),
         };
-        self.set_phase(name, phase, Some(note));
+        self.set_phase(name, Phase::Starting, Some(note));
     }
 
     /// Schedules a stop of each running dependent. Returns whether any has not stopped yet.
@@ -65,7 +66,11 @@ impl Decider<'_> {
         let mut any_running = false;
         for dependent in manifest.dependents(dependency) {
             let has_unit = manifest.components.iter().any(|c| c.name == *dependent && c.unit.is_some());
-            let Some(state) = facts.components.get(dependent).filter(|_| has_unit) else { continue };
+            if !has_unit {
+                continue;
+            }
+
+            let Some(state) = facts.components.get(dependent) else { continue };
             match state.unit.state {
                 UnitState::Inactive | UnitState::Failed => {}
                 UnitState::Active | UnitState::Activating => {
@@ -80,7 +85,7 @@ impl Decider<'_> {
 
     /// Schedules `action`. Returns the error of its last attempt, or else `note`.
     fn schedule_with_note(&mut self, action: Action, note: &str) -> String {
-        let error = self.error_of(&action);
+        let error = self.facts.error_of(&action);
         self.schedule(action);
         error.unwrap_or_else(|| note.to_owned())
     }

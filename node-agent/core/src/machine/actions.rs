@@ -89,14 +89,16 @@ impl<B: Backend> NodeMachine<B> {
             Action::Activate { .. } => self.update(|state| {
                 for component in &round.manifest.components {
                     let state = state.components.entry(component.name.clone()).or_default();
-                    (state.wave, state.applied) = (component.wave, Some(component.digest.clone()));
+                    state.wave = component.wave;
+                    state.applied = Some(component.digest.clone());
                 }
             }),
             Action::Start { component, process } | Action::Restart { component, process } => {
                 let before = round.units.get(component).and_then(|unit| unit.invocation.clone());
                 let intent = StartIntent { process: process.clone(), before };
                 self.update_component(component, |state| {
-                    (state.intent, state.needs_reload) = (Some(intent), false);
+                    state.intent = Some(intent);
+                    state.needs_reload = false;
                 })
             }
             Action::WriteLiveConfig { component, .. } => {
@@ -165,7 +167,7 @@ impl<B: Backend> NodeMachine<B> {
         };
         let blocks = measurements.is_some_and(|measurements| measurements.is_fresh)
             && report.errors_excluding(&manifest.failed_peers).next().is_some();
-        let failure = report.summary().filter(|_| blocks);
+        let failure = if blocks { report.summary() } else { None };
         self.update(|state| state.preflight = Some(report)).map_err(|error| B::describe(&error))?;
         failure.map_or(Ok(()), Err)
     }

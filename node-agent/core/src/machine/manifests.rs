@@ -37,7 +37,7 @@ type Stored<B> = (<B as Backend>::Envelope, Arc<Manifest>);
 impl<B: Backend> NodeMachine<B> {
     /// The manifest that the node converges to: the accepted one, or the last good one after a rollback.
     pub fn manifest(&self) -> Option<&Arc<Manifest>> {
-        let before = self.last_good.as_ref().filter(|_| self.state.rolled_back.is_some());
+        let before = if self.state.rolled_back.is_some() { self.last_good.as_ref() } else { None };
         before.or(self.accepted.as_ref())
     }
 
@@ -128,7 +128,8 @@ impl<B: Backend> NodeMachine<B> {
     /// Makes the accepted manifest final, by dropping the one that a rollback would have returned to.
     pub(crate) fn end_bake(&mut self) -> Result<(), B::SaveError> {
         self.update(|state| state.last_good = None)?;
-        (self.last_good, self.bake) = (None, None);
+        self.last_good = None;
+        self.bake = None;
         Ok(())
     }
 
@@ -189,11 +190,17 @@ impl<B: Backend> NodeMachine<B> {
         let (stored_last_good, last_good) = last_good.unzip();
         let (stored_pre_batch, pre_batch) = pre_batch.unzip();
         self.update(|state| {
-            (state.manifest, state.rolled_back, state.hooks) = (Some(envelope), None, hooks);
-            (state.last_good, state.pre_batch) = (stored_last_good, stored_pre_batch);
+            state.manifest = Some(envelope);
+            state.rolled_back = None;
+            state.hooks = hooks;
+            state.last_good = stored_last_good;
+            state.pre_batch = stored_pre_batch;
             state.os_update_pending = os_update_pending;
         })?;
-        (self.accepted, self.last_good, self.pre_batch) = (Some(manifest), last_good, pre_batch);
+
+        self.accepted = Some(manifest);
+        self.last_good = last_good;
+        self.pre_batch = pre_batch;
         Ok(())
     }
 

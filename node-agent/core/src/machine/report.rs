@@ -83,7 +83,7 @@ impl<B: Backend> NodeMachine<B> {
         let unit = round.units.get(name);
 
         let checked = component.is_some_and(|component| self.runs_checks(round, component));
-        let installed = round.facts.components.get(name).filter(|_| checked);
+        let installed = if checked { round.facts.components.get(name) } else { None };
         let mut checks = installed.map(|installed| installed.checks.clone()).unwrap_or_default();
         if let (Some(unit), Some(_)) = (unit, state)
             && component.map_or(unit.invocation.is_some(), |component| component.unit.is_some())

@@ -78,7 +78,9 @@ pub(crate) fn activate(paths: &Paths, manifest: &Manifest, release: &str) -> Res
     }
     for component in &manifest.components {
         let link = unit_link(paths, &component.name);
-        if let Some(tree) = config_name(component).filter(|_| component.unit.is_some()) {
+        if component.unit.is_some()
+            && let Some(tree) = config_name(component)
+        {
             // The releases of older node agents lack this link.
             let name = component.unit_name();
             let config = Path::new("../../../config").join(tree);

@@ -69,7 +69,12 @@ async fn poll_other_masters(ctx: &Context, relay: &Relay, tx: &watch::Sender<Opt
     let mut connection = Connection::default();
     let mut unstored: Option<SignedManifest> = None;
     loop {
-        unstored = unstored.filter(|signed| matches!(relay.publish(signed), Err(PublishError::Store(_))));
+        if let Some(signed) = &unstored {
+            let retry = relay.publish(signed);
+            if !matches!(retry, Err(PublishError::Store(_))) {
+                unstored = None;
+            }
+        }
 
         for master in ctx.cluster.masters.all() {
             match poll_manifest(ctx, &mut connection, &master, current_generation(tx), Duration::ZERO).await {

@@ -212,7 +212,9 @@ async fn blob(
     let permit = Arc::clone(slots).try_acquire_owned();
     let permit = permit.map_err(|_| ErrorResponse::unavailable("too many concurrent blob downloads"))?;
 
-    if let Some(download) = ctx.artifact_store.download(&digest).filter(|_| query.follow) {
+    if query.follow
+        && let Some(download) = ctx.artifact_store.download(&digest)
+    {
         return Ok(body::forward(download, permit));
     }
     let response = File::open(ctx.artifact_store.path(&digest)).and_then(|file| body::stream(file, permit));

@@ -17,9 +17,8 @@ const FILE: &str = ".ssh/authorized_keys";
 
 /// Replaces the CLI's keys in `authorized_keys` with `logins`. Does nothing if either set is empty.
 pub(super) fn set_login_keys(paths: &Paths, cluster: &ClusterId, logins: &[String]) -> Result<(), FileError> {
-    edit(paths, |text| {
-        replace_marked_lines(text, &format!(" castrum-{cluster}"), logins).filter(|_| !logins.is_empty())
-    })
+    let marker = format!(" castrum-{cluster}");
+    edit(paths, |text| if logins.is_empty() { None } else { replace_marked_lines(text, &marker, logins) })
 }
 
 /// The installed keys from `access.authorizedKeys`; `None` if Castrum does not manage this host's logins.

@@ -117,7 +117,7 @@ async fn probe_ports(
     let tried: BTreeMap<Port, Reachability> = tried.into_iter().collect();
     // Report no MTU result if the port is blocked, because then no packet of any size arrives.
     let blocked = echoes.is_some_and(|(port, _)| matches!(tried.get(port), Some(Reachability::Blocked(_))));
-    (tried, mtu_ok.filter(|_| !blocked))
+    (tried, if blocked { None } else { mtu_ok })
 }
 
 /// Handles a probe from the node at `from`. With `listeners`, this node opens its component ports for the caller to test.
