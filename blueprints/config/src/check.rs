@@ -316,15 +316,15 @@ impl<'a> Validator<'a> {
     fn blueprint(&self) -> Option<Blueprint> {
         let raw = self.raw;
         let sites = raw.sites.iter().map(|site| {
-            let provider = site.provider.clone()?;
-            let image = site.image.clone();
-            let node_ranges = site.node_ranges.clone();
-            let settings = site.settings.clone();
-            let bastion = site.bastion.clone();
-            Some((
-                site.name.parse().ok()?,
-                Site { provider, os: site.os.clone(), image, node_ranges, bastion, settings },
-            ))
+            let built = Site {
+                provider: site.provider.clone()?,
+                os: site.os.clone(),
+                image: site.image.clone(),
+                node_ranges: site.node_ranges.clone(),
+                bastion: site.bastion.clone(),
+                settings: site.settings.clone(),
+            };
+            Some((site.name.parse().ok()?, built))
         });
         let groups =
             raw.groups.iter().map(|group| Some((group.name.parse().ok()?, self.build_group(group)?)));

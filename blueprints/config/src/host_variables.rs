@@ -17,7 +17,7 @@ const VXLAN_OVERHEAD: u32 = 50;
 pub(crate) fn lowest_mtu(groups: &BTreeMap<GroupName, Group>) -> Option<u32> {
     let mut mtus = groups.values().map(|group| group.host.mtu);
     let lowest = mtus.clone().map(|mtu| mtu.unwrap_or(ETHERNET_MTU)).min();
-    lowest.filter(|_| mtus.any(|mtu| mtu.is_some()))
+    if mtus.any(|mtu| mtu.is_some()) { lowest } else { None }
 }
 
 /// The template variable `node.host` of each group. The map is empty if no group has host settings.

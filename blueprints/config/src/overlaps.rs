@@ -82,8 +82,8 @@ fn why_unusable(
 ) -> Option<String> {
     let ip = IpAddr::V4(address);
     for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.count > 0) {
-        let site = blueprint.sites.get(&group.site).filter(|_| component.roles.contains(&group.role));
-        if let Some(cidr) = site.and_then(|site| site.common_settings().cidr)
+        if component.roles.contains(&group.role)
+            && let Some(cidr) = blueprint.sites.get(&group.site).and_then(|site| site.common_settings().cidr)
             && (address <= cidr.network() || address >= cidr.broadcast())
         {
             return Some(format!("is not a host address in the range {cidr} of site `{}`", group.site));

@@ -210,6 +210,47 @@ struct PreparedComponent {
     node_list_templates: Vec<String>,
 }
 
+impl PreparedComponent {
+    fn new(name: &ComponentName, stack: &Stack, blueprint: &Blueprint, inputs: &RenderInputs) -> Self {
+        let component = &stack.components[name];
+        let read = stack.variables(component);
+        let settings = stack.settings(name.as_str(), &blueprint.stack);
+        let references =
+            component.credentials.iter().flat_map(|credentials| credentials.secret_references(&settings));
+        let provided_secrets = references.map(|(name, reference)| {
+            (name, ProvidedSecret { fingerprint: inputs.secrets.get(&reference).cloned(), reference })
+        });
+
+        let is_shared = |path: &&String| !Variables::in_text(&stack.template_text(path)).differ_within_role();
+        let reads_nodes = |text: &str| Variables::in_text(text).contains("nodes");
+        let files = component.template_paths().filter(|path| reads_nodes(&stack.template_text(path)));
+        let inline = component.inline_templates().into_iter().filter(|text| reads_nodes(text));
+        let texts = component.template_paths().map(|path| stack.template_text(path));
+
+        let constants = Architecture::ALL.map(|architecture| {
+            (architecture, variables::constants(name, &read, stack, blueprint, inputs, architecture))
+        });
+
+        let mut prepared = Self {
+            is_per_class: texts.chain(component.inline_templates()).all(|text| only_prints_identity(&text)),
+            node_list_templates: files.cloned().chain(inline).collect(),
+            shared_templates: component.template_paths().filter(is_shared).cloned().collect(),
+            provided_secrets: provided_secrets.collect(),
+            component: component.clone(),
+            inputs: inputs.components[name].clone(),
+            wave: stack.waves[name],
+            file: stack.component_files.get(name).map_or("stack.yaml", String::as_str).to_owned(),
+            constants: constants.into(),
+            is_per_node: read.differ_within_role(),
+            read,
+        };
+        for check in &mut prepared.component.checks {
+            check.timeout = check.timeout.max(blueprint.limits.check_seconds.unwrap_or(0));
+        }
+        prepared
+    }
+}
+
 impl Renderer {
     /// Creates a renderer, and parses every template of the stack. Fails at the first syntax error.
     pub fn new(blueprint: &Blueprint, stack: &Stack, inputs: &RenderInputs) -> Result<Self, RenderError> {
@@ -226,58 +267,10 @@ impl Renderer {
             registered.map_err(|error| RenderError::Template { path, message: error.to_string() })?;
         }
 
-        let components = stack.components.iter().map(|(name, component)| {
-            let read = stack.variables(component);
-            let settings = stack.settings(name.as_str(), &blueprint.stack);
-            let references =
-                component.credentials.iter().flat_map(|credentials| credentials.secret_references(&settings));
-            let provided_secrets = references.map(|(name, reference)| {
-                (name, ProvidedSecret { fingerprint: inputs.secrets.get(&reference).cloned(), reference })
-            });
-
-            let is_shared =
-                |path: &&String| !Variables::in_text(&stack.template_text(path)).differ_within_role();
-            let reads_nodes = |text: &str| Variables::in_text(text).contains("nodes");
-            let files = component.template_paths().filter(|path| reads_nodes(&stack.template_text(path)));
-            let inline = component.inline_templates().into_iter().filter(|text| reads_nodes(text));
-            let texts = component.template_paths().map(|path| stack.template_text(path));
-
-            let mut prepared = PreparedComponent {
-                is_per_class: texts
-                    .chain(component.inline_templates())
-                    .all(|text| only_prints_identity(&text)),
-                node_list_templates: files.cloned().chain(inline).collect(),
-                shared_templates: component.template_paths().filter(is_shared).cloned().collect(),
-                provided_secrets: provided_secrets.collect(),
-                component: component.clone(),
-                inputs: inputs.components[name].clone(),
-                wave: stack.waves[name],
-                file: stack.component_files.get(name).map_or("stack.yaml", String::as_str).to_owned(),
-                constants: Architecture::ALL
-                    .map(|architecture| {
-                        (
-                            architecture,
-                            variables::constants(name, &read, stack, blueprint, inputs, architecture),
-                        )
-                    })
-                    .into(),
-                is_per_node: read.differ_within_role(),
-                read,
-            };
-            for check in &mut prepared.component.checks {
-                check.timeout = check.timeout.max(blueprint.limits.check_seconds.unwrap_or(0));
-            }
-            (name.clone(), prepared)
-        });
-
+        let prepare = |name| PreparedComponent::new(name, stack, blueprint, inputs);
+        let components = stack.components.keys().map(|name| (name.clone(), prepare(name))).collect();
         let hosts = crate::host_variables::variables(&blueprint.groups);
-        Ok(Self {
-            components: components.collect(),
-            templates,
-            hosts,
-            secrets: stack.secrets.clone(),
-            os_update: inputs.os_update,
-        })
+        Ok(Self { components, templates, hosts, secrets: stack.secrets.clone(), os_update: inputs.os_update })
     }
 
     /// The components that must be healthy before `name` is started.
@@ -366,7 +359,9 @@ impl Renderer {
     ) -> TemplateExpander<'a> {
         let prepared = &self.components[name];
         let mut variables = variables::for_node(name, prepared, node, cluster);
-        if let Some(host) = self.hosts.get(node.group).filter(|_| prepared.read.contains("node.host")) {
+        if let Some(host) = self.hosts.get(node.group)
+            && prepared.read.contains("node.host")
+        {
             variables["node"]["host"] = host.clone();
         }
         let context = Context::from(variables);
@@ -487,9 +482,9 @@ impl Session<'_> {
     pub fn render(&mut self, name: &ComponentName, node: &NodeContext<'_>) -> Result<Rendered, RenderError> {
         let prepared = &self.renderer.components[name];
         if prepared.is_per_node {
-            return match Identity::of(node).filter(|_| prepared.is_per_class) {
-                Some(identity) => self.render_in_class(name, node, identity),
-                None => self.render_one(name, node),
+            return match Identity::of(node) {
+                Some(identity) if prepared.is_per_class => self.render_in_class(name, node, identity),
+                _ => self.render_one(name, node),
             };
         }
         let key = (name.clone(), node.role, node.architecture);

@@ -61,9 +61,9 @@ pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
 /// Checks `stack.version`, `stack.channel` and `stack.sources`.
 fn check_sources(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
     let mut problems = check_projects(choice, stack);
-    let mut report = |parent: &[&str], key: &str, message: String, hint: Option<String>| {
+    let mut report = |parent: &[&str], key: &str, message: String, hint: &str| {
         let keys = parent.iter().copied().chain([key]).map(str::to_owned).collect();
-        problems.push(Problem { keys, code: Code::BadValue, message, hint });
+        problems.push(Problem { keys, code: Code::BadValue, message, hint: Some(hint.to_owned()) });
     };
 
     if let Some(version) = &choice.version
@@ -74,17 +74,13 @@ fn check_sources(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
             (None, []) => "this stack has no versions to select from; remove `stack.version`".to_owned(),
             (None, available) => format!("use one of {}", available.join(", ")),
         };
-        report(
-            &["stack"],
-            "version",
-            format!("the stack `{}` has no version {version}", stack.name),
-            Some(hint),
-        );
+        let message = format!("the stack `{}` has no version {version}", stack.name);
+        report(&["stack"], "version", message, &hint);
     }
 
     if choice.channel.is_some() && stack.packages.is_empty() && stack.versions.is_empty() {
         let message = format!("the stack `{}` has no conda packages", stack.name);
-        report(&["stack"], "channel", message, Some("remove `stack.channel`".to_owned()));
+        report(&["stack"], "channel", message, "remove `stack.channel`");
     }
 
     for (name, source) in &choice.sources {
@@ -93,23 +89,14 @@ fn check_sources(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
                 let known = stack.components.iter().filter(|(_, component)| component.source.is_some());
                 let known: Vec<&str> = known.map(|(name, _)| name.as_str()).collect();
                 let message = format!("the stack has no component `{name}` with a source");
-                report(
-                    &["stack", "sources"],
-                    name,
-                    message,
-                    Some(format!("use one of {}", known.join(", "))),
-                );
+                report(&["stack", "sources"], name, message, &format!("use one of {}", known.join(", ")));
             }
             Some(component) if component.changes.versions.is_some() && source.version.is_none() => {
                 let message = format!(
                     "the source of `{name}` needs a `version`, because the stack restricts its upgrades"
                 );
-                report(
-                    &["stack", "sources"],
-                    name,
-                    message,
-                    Some("add the version of the software in the archive".to_owned()),
-                );
+                let hint = "add the version of the software in the archive";
+                report(&["stack", "sources"], name, message, hint);
             }
             Some(_) => {}
         }

@@ -566,33 +566,7 @@ fn check_component(
         report(&format!("`requirements.cpus` is {cpus}, but must be from 0 to 1024"));
     }
 
-    let mut seen = BTreeSet::new();
-    for CheckTemplate { name, every, timeout, roles, assert, upgrade_gate, repaired_by, .. } in
-        &component.checks
-    {
-        if repaired_by
-            .as_ref()
-            .is_some_and(|setting| !upgrade_gate || !component.settings.contains_key(setting))
-        {
-            report(&format!(
-                "check `{name}`: `repairedBy` needs `upgradeGate`, and a setting of this component"
-            ));
-        }
-        if !seen.insert(name) || name == UNIT_CHECK {
-            report(&format!("two checks are named `{name}`"));
-        }
-        if *every == 0 || *timeout == 0 {
-            report(&format!("check `{name}`: `every` and `timeout` must be at least 1 second"));
-        }
-        if !roles.is_subset(&component.roles) {
-            report(&format!("check `{name}`: `roles` contains a role that does not run the component"));
-        }
-        if let Assertion::Http(http) = assert
-            && let Some(problem) = contradiction(http)
-        {
-            report(&format!("check `{name}`: {problem}"));
-        }
-    }
+    check_health_checks(component, report);
 
     for error in component.settings.iter().flat_map(|(name, setting)| setting.declaration_errors(name)) {
         report(&error);
@@ -620,6 +594,34 @@ fn check_component(
         }
         if u32::from_str_radix(&dir.mode, 8).is_err() {
             report(&format!("directory `{}`: mode `{}` is not octal", dir.path, dir.mode));
+        }
+    }
+}
+
+fn check_health_checks(component: &Component, report: &mut impl FnMut(&str)) {
+    let mut seen = BTreeSet::new();
+    for check in &component.checks {
+        let CheckTemplate { name, every, timeout, roles, assert, upgrade_gate, repaired_by, .. } = check;
+
+        let can_repair = |setting: &String| *upgrade_gate && component.settings.contains_key(setting);
+        if !repaired_by.as_ref().is_none_or(can_repair) {
+            report(&format!(
+                "check `{name}`: `repairedBy` needs `upgradeGate`, and a setting of this component"
+            ));
+        }
+        if !seen.insert(name) || name == UNIT_CHECK {
+            report(&format!("two checks are named `{name}`"));
+        }
+        if *every == 0 || *timeout == 0 {
+            report(&format!("check `{name}`: `every` and `timeout` must be at least 1 second"));
+        }
+        if !roles.is_subset(&component.roles) {
+            report(&format!("check `{name}`: `roles` contains a role that does not run the component"));
+        }
+        if let Assertion::Http(http) = assert
+            && let Some(problem) = contradiction(http)
+        {
+            report(&format!("check `{name}`: {problem}"));
         }
     }
 }

@@ -142,7 +142,8 @@ impl PublicKeys {
                 next.nodes.values_mut().for_each(|node| node.from_current_ca = false);
             }
             RotationStage::Reissue => {
-                (next.stage, next.rotated) = (RotationStage::Steady, true);
+                next.stage = RotationStage::Steady;
+                next.rotated = true;
                 next.authorities.truncate(1);
                 next.verify_keys.truncate(1);
                 next.login_keys.truncate(1);

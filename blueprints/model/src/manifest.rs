@@ -512,7 +512,7 @@ pub struct HttpAssertion {
     /// The expected value at `pointer`, or at `each` in every element of that list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub equals: Option<Value>,
-    /// The JSON pointer to the value in each element. `pointer` must then lead to a non-empty list.
+    /// The JSON pointer to the value to check in every element of the list at `pointer`. That list must not be empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<String>,
     /// With `each`: only elements that match are checked.

@@ -273,8 +273,9 @@ pub fn verify_host_key(token: &JoinToken, presented: &str, proofs: &str) -> Resu
     let kind = key.split(' ').next().unwrap_or_default().to_owned();
     let lines = if proofs.len() > MAX_PROOF_TEXT { "" } else { proofs };
     let mut claimed = false;
-    for (line_kind, proof) in lines.lines().take(MAX_HOST_KEYS).filter_map(|line| line.split_once(' ')) {
-        let Some(proof) = unhex::<32>(proof.trim()).filter(|_| line_kind == kind) else { continue };
+    let proofs = lines.lines().take(MAX_HOST_KEYS).filter_map(|line| line.split_once(' '));
+    for (_, proof) in proofs.filter(|(line_kind, _)| *line_kind == kind) {
+        let Some(proof) = unhex::<32>(proof.trim()) else { continue };
         claimed = true;
         if host_key_mac(token, &key).verify_slice(&proof).is_ok() {
             return Ok(());

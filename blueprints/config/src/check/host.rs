@@ -22,11 +22,8 @@ impl Validator<'_> {
             self.error(Code::BadValue, &path, message, hint);
         };
 
-        if host
-            .proxy
-            .as_ref()
-            .is_some_and(|p| p.http.is_empty() && p.https.is_empty() && !p.no_proxy.is_empty())
-        {
+        let unset_proxy = host.proxy.as_ref().filter(|proxy| proxy.http.is_empty() && proxy.https.is_empty());
+        if unset_proxy.is_some_and(|proxy| !proxy.no_proxy.is_empty()) {
             let hint = "add `http` or `https`; a group's `proxy` replaces the site's as a whole";
             error(&["proxy".into()], "`noProxy` has no effect without a proxy", hint);
         }
@@ -36,8 +33,8 @@ impl Validator<'_> {
             error(&["dns".into()], &message, "list their addresses under `servers`");
         }
         for (index, server) in host.dns.iter().flat_map(|dns| &dns.servers).enumerate() {
-            if server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback() || address.is_unspecified())
-            {
+            let is_local = |address: IpAddr| address.is_loopback() || address.is_unspecified();
+            if server.parse().is_ok_and(is_local) {
                 let message = format!("containers cannot reach the DNS server `{server}`");
                 let hint =
                     "list the upstream servers, which `resolvectl dns` shows on a host with systemd-resolved";
@@ -61,21 +58,14 @@ impl Validator<'_> {
 
         let is_line = |text: &str| !text.trim().is_empty() && !text.contains(char::is_control);
         for (key, value) in &host.sysctls {
+            let at = ["sysctls".into(), key.as_str().into()];
             if !key.contains('.') {
                 let message = format!("`{key}` is not the full name of a kernel parameter");
-                error(
-                    &["sysctls".into(), key.as_str().into()],
-                    &message,
-                    "write it as `sysctl -a` prints it, such as `vm.swappiness`",
-                );
+                error(&at, &message, "write it as `sysctl -a` prints it, such as `vm.swappiness`");
             }
             if !(value.is_i64() || value.is_u64() || value.as_str().is_some_and(is_line)) {
                 let message = format!("the value of `{key}` must be a whole number or one line of text");
-                error(
-                    &["sysctls".into(), key.as_str().into()],
-                    &message,
-                    "write it as `sysctl -n` prints it",
-                );
+                error(&at, &message, "write it as `sysctl -n` prints it");
             }
         }
     }

@@ -41,19 +41,14 @@ impl Validator<'_> {
             let (message, hint) = if is_master(group) && others.clone().any(is_master) {
                 ("all masters must have the same `architecture`", "set it on every group of masters")
             } else if site.is_some() && others.any(|other| shared_image_site(self, other) == site) {
-                (
-                    "the site's image cannot serve two architectures",
-                    "give this group its own `image` or its own site",
-                )
+                let hint = "give this group its own `image` or its own site";
+                ("the site's image cannot serve two architectures", hint)
             } else {
                 continue;
             };
-            self.key_error(
-                Code::Conflict,
-                steps!["groups", group.name.as_str(), "architecture"],
-                message,
-                hint,
-            );
+
+            let path = steps!["groups", group.name.as_str(), "architecture"];
+            self.key_error(Code::Conflict, path, message, hint);
         }
     }
 

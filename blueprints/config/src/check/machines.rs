@@ -36,20 +36,15 @@ impl Validator<'_> {
         }
 
         let first = machines.iter().find_map(FieldValue::valid);
+        let lists_ssh_hosts = first.is_some_and(|host| host.ssh().is_some());
         for (index, entry) in machines.iter().enumerate() {
             let path = steps!["groups", name, "machines", index];
             match entry {
                 FieldValue::Absent => {
-                    self.error(
-                        Code::MissingKey,
-                        path,
-                        "a machine needs an `address` or a `name`",
-                        KINDS_HINT,
-                    );
+                    let message = "a machine needs an `address` or a `name`";
+                    self.error(Code::MissingKey, path, message, KINDS_HINT);
                 }
-                FieldValue::Valid(host)
-                    if first.is_some_and(|first| first.ssh().is_some() != host.ssh().is_some()) =>
-                {
+                FieldValue::Valid(host) if host.ssh().is_some() != lists_ssh_hosts => {
                     let message = "a group cannot list both SSH hosts and inventory hosts";
                     self.error(Code::Conflict, path, message, "move this host to another group");
                 }

@@ -32,21 +32,13 @@ impl Validator<'_> {
         for (name, credentials) in &raw.repository_credentials {
             if !raw.repositories.get(name).is_some_and(|url| url.contains("://")) {
                 let message = format!("the blueprint has no remote repository {}", quote(name));
-                self.key_error(
-                    Code::UnknownReference,
-                    steps!["repositoryCredentials", name.as_str()],
-                    &message,
-                    "add its URL under `repositories`",
-                );
+                let path = steps!["repositoryCredentials", name.as_str()];
+                self.key_error(Code::UnknownReference, path, &message, "add its URL under `repositories`");
             }
             if matches!(credentials.password, SecretSource::Generated(_)) {
                 let message = "a repository's password cannot be generated";
-                self.error(
-                    Code::BadValue,
-                    steps!["repositoryCredentials", name.as_str(), "password"],
-                    message,
-                    "use `env:NAME` or `file:PATH`",
-                );
+                let path = steps!["repositoryCredentials", name.as_str(), "password"];
+                self.error(Code::BadValue, path, message, "use `env:NAME` or `file:PATH`");
             }
         }
 
@@ -141,12 +133,8 @@ impl Validator<'_> {
                     let cycle: Vec<String> = cycle.take(20).chain([next]).map(|name| quote(name)).collect();
                     let message = format!("`needs` forms a cycle: {}", cycle.join(" needs "));
                     let hint = "remove one of these dependencies";
-                    return self.error(
-                        Code::Conflict,
-                        steps!["software", next.as_str(), "needs"],
-                        &message,
-                        hint,
-                    );
+                    let at = steps!["software", next.as_str(), "needs"];
+                    return self.error(Code::Conflict, at, &message, hint);
                 }
                 _ => {}
             }

@@ -35,9 +35,10 @@ impl Validator<'_> {
     pub(super) fn unsupported_fields(&mut self, group: &RawGroup) {
         let Some(provider) = self.provider(group) else { return };
         let lists_hosts = group.machines != FieldValue::Absent;
-        let by_provider = UNSUPPORTED.into_iter().filter(|(name, ..)| *name == provider && !lists_hosts);
-        let on_hosts = UNSUPPORTED_ON_HOSTS.into_iter().filter(|_| lists_hosts);
-        for (field, reason) in by_provider.map(|(_, field, reason)| (field, reason)).chain(on_hosts) {
+        let by_provider = UNSUPPORTED.into_iter().filter(|(name, ..)| *name == provider);
+        let by_provider = by_provider.map(|(_, field, reason)| (field, reason));
+        let unsupported = if lists_hosts { UNSUPPORTED_ON_HOSTS.to_vec() } else { by_provider.collect() };
+        for (field, reason) in unsupported {
             let path = steps!["groups", group.name.as_str(), field];
             if self.document.contains(path) {
                 let message = format!("provider `{provider}` does not support `{field}`: {reason}");
@@ -56,10 +57,8 @@ impl Validator<'_> {
         }
 
         let has_firewall = !lists_hosts && provider != "local";
-        if has_firewall
-            && group.role == Some(Role::Agent)
-            && group.open_ports.iter().flatten().any(OpenPort::is_public)
-        {
+        let has_public_port = group.open_ports.iter().flatten().any(OpenPort::is_public);
+        if has_firewall && has_public_port && group.role == Some(Role::Agent) {
             self.warn(
                 steps!["groups", group.name.as_str(), "openPorts"],
                 "private agents have no public address, so these ports are only reachable inside the site",

@@ -99,22 +99,20 @@ impl Composer {
         }
 
         // The name in the lock file is the only thing that tells one environment's state from another's.
-        let inherits_name = base.entry("name").is_some_and(|name| !variables::has_reference(&name.value));
-        if let Some(span) = extends_at.filter(|_| inherits_name && !sets_name) {
+        let inherits_name =
+            !sets_name && base.entry("name").is_some_and(|name| !variables::has_reference(&name.value));
+        if inherits_name && let Some(span) = extends_at {
             let message = "an overlay is a separate cluster, so it needs its own `name`".to_owned();
-            self.error(
-                Code::MissingKey,
-                span,
-                message,
-                "add `name` to this file, or use a variable in the base's `name`",
-            );
+            let hint = "add `name` to this file, or use a variable in the base's `name`";
+            self.error(Code::MissingKey, span, message, hint);
         }
         Some(base)
     }
 
     /// Resolves the value of `extends` in the file at `path`, which is `depth` files below the first one.
     fn base_path(&mut self, path: &Path, extends: &Node, depth: usize) -> Option<PathBuf> {
-        let (message, hint) = match extends.text().filter(|_| !variables::has_reference(extends)) {
+        let literal = if variables::has_reference(extends) { None } else { extends.text() };
+        let (message, hint) = match literal {
             Some(base) if depth < MAX_BASES => return Some(path.parent().unwrap_or(path).join(base)),
             Some(_) => (
                 format!("`extends` forms a cycle, or a chain of more than {MAX_BASES} files"),

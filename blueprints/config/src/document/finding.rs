@@ -108,7 +108,9 @@ impl Findings {
             .filter(|finding| matches!(finding.code, Code::BadSecret | Code::PlaintextSecret));
         let lines: Vec<usize> = secrets.map(|finding| finding.line).collect();
         for finding in self.list.iter_mut().filter(|finding| lines.contains(&finding.line)) {
-            (finding.source, finding.caret, finding.width) = (HIDDEN_LINE.to_owned(), 0, 1);
+            HIDDEN_LINE.clone_into(&mut finding.source);
+            finding.caret = 0;
+            finding.width = 1;
         }
     }
 

@@ -13,8 +13,9 @@ pub(super) use emit::quoted;
 
 /// Returns the blueprint in canonical layout. The input must be valid YAML, but its fields may be invalid.
 pub fn format(document: &Document) -> Result<String, Findings> {
-    let Some(root) = document.root.as_ref().filter(|_| document.intact) else {
-        return Err(document.findings());
+    let root = match &document.root {
+        Some(root) if document.intact => root,
+        _ => return Err(document.findings()),
     };
     let comments = comments::comments(&document.source);
     let text = (comments.len() <= comments::MAX_COMMENTS).then(|| {

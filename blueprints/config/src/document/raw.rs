@@ -215,6 +215,9 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
     });
     let stack = view.record("stack");
     let sources = stack.named("sources").into_iter();
+    let logins = view.named("repositoryCredentials").into_iter();
+    let logins = logins.filter_map(|(name, login)| Some((name, read_credentials(login)?)));
+    let software = view.named("software").into_iter().map(|(name, release)| (name, read_release(release)));
     let ignored = view.record("preflight").list("ignore").filter_map(|node| preflight_category(node.text()?));
 
     let blueprint = RawBlueprint {
@@ -234,16 +237,8 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
             settings: stack.map("settings", |component| Some(read_map(component, value))),
         },
         repositories: view.map("repositories", |url| url.text().map(str::to_owned)),
-        repository_credentials: view
-            .named("repositoryCredentials")
-            .into_iter()
-            .filter_map(|(name, login)| Some((name, read_credentials(login)?)))
-            .collect(),
-        software: view
-            .named("software")
-            .into_iter()
-            .map(|(name, release)| (name, read_release(release)))
-            .collect(),
+        repository_credentials: logins.collect(),
+        software: software.collect(),
         bundle_images: view.record("bundle").texts("images"),
         bundle_signers: view.record("bundle").texts("signers"),
         checks: view.named("checks").into_iter().map(|(name, check)| (name, read_check(check))).collect(),

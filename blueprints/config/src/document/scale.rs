@@ -32,10 +32,8 @@ pub fn scaled(document: &Document, counts: &BTreeMap<String, u32>) -> Result<Str
     let mut edits = BTreeMap::new();
     for (name, count) in counts {
         let group = groups.iter().find(|entry| *entry.key == **name);
-        if are_groups_a_reference
-            || is_reference(group)
-            || is_reference(group.and_then(|group| group.value.entry("count")))
-        {
+        let count_entry = group.and_then(|group| group.value.entry("count"));
+        if are_groups_a_reference || is_reference(group) || is_reference(count_entry) {
             return Err(ScaleError::Variable { group: name.clone() });
         }
         if document.is_overlay() && group.is_none_or(|group| group.value.entries().is_empty()) {

@@ -130,7 +130,8 @@ impl<'a> Walker<'a> {
             }
             _ => None,
         };
-        if let Some(hint) = login_hint.filter(|_| text.contains(['@', '?'])) {
+        let may_hold_login = text.contains(['@', '?']);
+        if may_hold_login && let Some(hint) = login_hint {
             return self.report(|path| {
                 let message = format!("{path} must not contain credentials or a query");
                 SpanDiagnostic::new(Code::BadSecret, at, message).hint(hint)

@@ -108,19 +108,15 @@ impl Stack {
     }
 
     fn check_component_credentials(&self, component: &Component, report: &mut impl FnMut(&str)) {
-        let Some(ComponentCredentials { trust, signers, secrets, certificates, from_setting }) =
-            &component.credentials
-        else {
-            return;
-        };
+        let Some(credentials) = &component.credentials else { return };
+        let ComponentCredentials { trust, signers, secrets, certificates, from_setting } = credentials;
 
         if let Some(name) = from_setting.as_ref().filter(|name| !component.settings.contains_key(*name)) {
             report(&format!("`{name}` is not one of the component's `settings`"));
         }
         let issuers = certificates.values().map(|certificate| &certificate.authority);
-        for authority in
-            trust.iter().chain(signers).chain(issuers).filter(|name| !self.authorities.contains_key(*name))
-        {
+        let authorities = trust.iter().chain(signers).chain(issuers);
+        for authority in authorities.filter(|name| !self.authorities.contains_key(*name)) {
             report(&format!("`{authority}` is not in the stack's `authorities`"));
         }
         for secret in secrets.iter().filter(|name| !self.secrets.contains_key(*name)) {

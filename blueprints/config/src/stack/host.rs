@@ -79,7 +79,9 @@ impl Stack {
             ];
             let added: String =
                 additions.iter().filter(|(applies, _)| *applies).map(|(_, text)| *text).collect();
-            if let Some(unit) = component.unit.as_mut().filter(|_| !added.is_empty()) {
+            if !added.is_empty()
+                && let Some(unit) = &mut component.unit
+            {
                 let text = format!("{}\n{added}", self.templates[unit.as_str()].trim_end());
                 *unit = self.add_template(&format!("{name}/unit"), text);
             }

@@ -167,7 +167,8 @@ impl Stack {
         pinned: Option<&'a str>,
     ) -> Option<&'a str> {
         let pinned = pinned.filter(|pinned| requested.is_none_or(|requested| satisfies(pinned, requested)));
-        match pinned.filter(|_| !self.versions.is_empty()) {
+        let pinned = if self.versions.is_empty() { None } else { pinned };
+        match pinned {
             Some(pinned) if self.is_upstream_version(pinned) => Some(pinned),
             Some(pinned) => self.versions.get_key_value(pinned).map(|(version, _)| version.as_str()),
             None => self.newest_version(requested, None),

@@ -146,8 +146,9 @@ pub fn next_version(
     rule: Option<&VersionRule>,
     may_migrate: bool,
 ) -> Version {
-    let Some(rule) = rule.filter(|_| minor_of(&installed) < minor_of(&target)) else {
-        return installed.max(target);
+    let rule = match rule {
+        Some(rule) if minor_of(&installed) < minor_of(&target) => rule,
+        _ => return installed.max(target),
     };
     match rule.missing_patch(&installed) {
         Some(patch) => patch,

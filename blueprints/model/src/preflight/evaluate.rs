@@ -185,7 +185,7 @@ impl Evaluator<'_> {
         for Recommendation { kernel, warning } in &requirements.recommended {
             // Several features may share a warning, which is then reported once.
             let is_reported = self.failures.iter().any(|failure| failure.message.starts_with(warning));
-            if let Some((cause, hint)) = unmet_kernel_requirement(kernel, measured).filter(|_| !is_reported) {
+            if !is_reported && let Some((cause, hint)) = unmet_kernel_requirement(kernel, measured) {
                 self.warning(category, format!("{warning}: {cause}"), hint, None);
             }
         }

@@ -34,12 +34,11 @@ impl Platform {
 
         let architecture = self.architecture;
         if let Some(machine) = values("machine").find(|machine| *machine != architecture.machine()) {
-            unmet.push((
-                format!(
-                    "the CPU architecture is {machine}, but the group's `architecture` is {architecture}"
-                ),
-                "list the machine in a group with its `architecture`: `amd64` or `arm64`".to_owned(),
-            ));
+            let message = format!(
+                "the CPU architecture is {machine}, but the group's `architecture` is {architecture}"
+            );
+            let hint = "list the machine in a group with its `architecture`: `amd64` or `arm64`";
+            unmet.push((message, hint.to_owned()));
         }
 
         // A machine without systemd is refused elsewhere.

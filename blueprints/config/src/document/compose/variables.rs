@@ -64,21 +64,13 @@ pub(super) fn expand(
                 let hint = format!(
                     "pass `--var {name}=VALUE` or `--var-file`, set `{ENV_PREFIX}{name}`, or write `{name}: {{ default: VALUE }}`"
                 );
-                composer.error(
-                    Code::MissingKey,
-                    entry.key_span,
-                    format!("the variable {} has no value", quote(name)),
-                    &hint,
-                );
+                let message = format!("the variable {} has no value", quote(name));
+                composer.error(Code::MissingKey, entry.key_span, message, &hint);
             }
             Some(value) if has_reference(value) => {
                 let message = format!("the value of the variable {} refers to a variable", quote(name));
-                composer.error(
-                    Code::BadValue,
-                    value.span,
-                    message,
-                    "combine the variables where they are used",
-                );
+                let hint = "combine the variables where they are used";
+                composer.error(Code::BadValue, value.span, message, hint);
             }
             Some(_) => {}
         }
@@ -115,21 +107,13 @@ fn report_unused(
         if !composer.mentions(&format!("{OPENING}{name}}}")) {
             let hint = did_you_mean(name, used.iter().map(String::as_str))
                 .unwrap_or_else(|| format!("refer to it as `{OPENING}{name}}}`, or remove it"));
-            composer.error(
-                Code::UnknownReference,
-                *span,
-                format!("the variable {} is never used", quote(name)),
-                &hint,
-            );
+            let message = format!("the variable {} is never used", quote(name));
+            composer.error(Code::UnknownReference, *span, message, &hint);
         } else if inputs.arguments.iter().any(|(argument, _)| argument == name) {
             let message =
                 format!("`--var {name}` has no effect, because no reference to the variable remains");
-            composer.error(
-                Code::Conflict,
-                *span,
-                message,
-                "omit it, or remove the value that replaces the reference in the overlay",
-            );
+            let hint = "omit it, or remove the value that replaces the reference in the overlay";
+            composer.error(Code::Conflict, *span, message, hint);
         }
     }
 }
@@ -279,12 +263,8 @@ impl<'a> Expander<'a> {
 
             let Some((name, after)) = after.split_once('}') else {
                 let message = "a reference to a variable lacks its closing `}`".to_owned();
-                self.composer.error(
-                    Code::BadValue,
-                    span,
-                    message,
-                    "write `${var.NAME}`, or `$${var.` for the literal text",
-                );
+                let hint = "write `${var.NAME}`, or `$${var.` for the literal text";
+                self.composer.error(Code::BadValue, span, message, hint);
                 return None;
             };
 
