@@ -217,7 +217,7 @@ pub fn running_version(
 
     let status = observed.heartbeat(node).map(|heartbeat| &heartbeat.status);
     let manifest = observed.nodes.get(node).and_then(|observation| observation.manifest.as_ref());
-    let Some((status, manifest)) = status.zip(manifest).filter(|_| former != pinned) else { return pinned };
+    let Some((status, manifest)) = status.zip(manifest) else { return pinned };
 
     let engine = desired.renderer.backup(component).and_then(|scripts| scripts.engine.as_deref());
     let installs_engine = |(_, locked): &(&ComponentName, &LockedComponent)| {

@@ -48,9 +48,13 @@ pub fn check_clock_skew(observed: &Observed, ignored: bool) -> Vec<PreflightFail
 /// How many milliseconds the local clock is behind the majority of nodes. Returns 0 if no majority agrees on
 /// another time.
 fn local_skew(ahead: &BTreeMap<&NodeName, i64>) -> i64 {
+    if ahead.len() < 2 {
+        return 0;
+    }
+
     let mut all: Vec<i64> = ahead.values().copied().collect();
     all.sort_unstable();
-    let Some(median) = all.get(all.len() / 2).copied().filter(|_| all.len() > 1) else { return 0 };
+    let median = all[all.len() / 2];
     let agree =
         all.iter().filter(|offset| offset.saturating_sub(median).unsigned_abs() < CLOCK_WARNING_MS).count();
     if median.unsigned_abs() < CLOCK_WARNING_MS || agree * 2 <= all.len() { 0 } else { median }

@@ -59,24 +59,21 @@ fn compare(
     let is_before_bootstrap = is_before_bootstrap(desired, observed);
     for (name, node) in desired.nodes.iter() {
         let target = published.get(name).map(|manifest| Target::published(manifest));
-        match (status_of(name), target.or_else(|| pending.get(name).map(|content| Target::pending(content))))
-        {
+        let target = target.or_else(|| pending.get(name).map(|content| Target::pending(content)));
+        match (status_of(name), target) {
             (Some(status), Some(target)) => deployed.add_node(name, &node.group, status, &target),
-            (Some(status), None) => {
-                status.components.keys().for_each(|name| deployed.entry(name).unknown += 1);
-            }
+            (Some(status), None) => deployed.add_unknown(status.components.keys()),
             (None, _) if is_before_bootstrap => {}
             (None, _) if has_unobserved_site || observed.resources.contains_key(&node.machine) => {
-                desired.role_components[&node.role].iter().for_each(|name| deployed.entry(name).unknown += 1);
+                deployed.add_unknown(&desired.role_components[&node.role]);
             }
             (None, _) => {}
         }
     }
 
-    for status in
-        observed.nodes.keys().filter(|name| !desired.nodes.contains_key(*name)).filter_map(status_of)
-    {
-        status.components.keys().for_each(|name| deployed.entry(name).unknown += 1);
+    let undeclared = observed.nodes.keys().filter(|name| !desired.nodes.contains_key(*name));
+    for status in undeclared.filter_map(status_of) {
+        deployed.add_unknown(status.components.keys());
     }
     deployed
 }
@@ -130,6 +127,13 @@ impl DeployedVersions {
             });
             deployment.rekeyed += usize::from(is_rekeyed);
             deployment.differing.entry(group.clone()).or_default().insert(name.clone());
+        }
+    }
+
+    /// Counts one node whose version of `components` cannot be compared.
+    fn add_unknown<'a>(&mut self, components: impl IntoIterator<Item = &'a ComponentName>) {
+        for name in components {
+            self.entry(name).unknown += 1;
         }
     }
 

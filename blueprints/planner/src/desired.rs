@@ -255,9 +255,8 @@ impl Desired {
     /// The components that can cordon and drain `node`. A master has none unless it is schedulable.
     pub fn drainable_components(&self, node: &DesiredNode) -> impl Iterator<Item = &ComponentName> {
         let runs_workloads = node.role != Role::Master || node.schedulable;
-        let components =
-            self.role_components.get(&node.role).filter(|_| runs_workloads).into_iter().flatten();
-        components.filter(|name| self.renderer.has_availability(name))
+        let components = if runs_workloads { self.role_components.get(&node.role) } else { None };
+        components.into_iter().flatten().filter(|name| self.renderer.has_availability(name))
     }
 }
 

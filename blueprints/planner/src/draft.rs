@@ -104,7 +104,8 @@ impl<'a> Draft<'a> {
             node: step.action.node(),
             ..Wait::new(step.id.clone().into(), waits_for, failure.message.clone(), failure.first)
         };
-        match failure.retry_at.filter(|_| self.may_retry(failure)) {
+        let retry_at = if self.may_retry(failure) { failure.retry_at } else { None };
+        match retry_at {
             Some(at) if at <= self.now => self.add_step(step),
             Some(at) => {
                 self.wake(at);

@@ -20,7 +20,7 @@ use castrum_model::wire::ManifestVersion;
 use self::classes::NewAgents;
 use crate::desired::{Desired, DesiredNode};
 use crate::observed::{DecommissionStage, Observed};
-use crate::plan::{Action, Blocked, Condition, Forecast, Step, StepReason};
+use crate::plan::{Action, Blocked, Condition, Forecast, Plan, Step, StepReason};
 use crate::planner::Planner;
 use crate::rollout::manifests::{RenderCache, Sampling};
 
@@ -108,42 +108,43 @@ fn run(
     let desired = desired.clone();
     let observed = observed.clone();
     let mut cluster = SimulatedCluster { desired, observed, indices, now, before_first_wait: true };
+
     let mut rounds = Vec::new();
     let mut classes = BTreeMap::new();
-    loop {
-        let mut next = planner.plan(&cluster.desired, &cluster.observed, now)?;
-        let progress = next.progress();
-        let idle = next.steps.is_empty()
-            && !cluster.simulate_first_heartbeats()
-            && !(cluster.before_first_wait && next.blocked.iter().any(ends_with_time));
-        let last = idle || rounds.len() >= max_rounds;
-        if !rounds.is_empty() && !last {
-            next.blocked = Vec::new();
+    let progress = loop {
+        let plan = planner.plan(&cluster.desired, &cluster.observed, now)?;
+        let progress = plan.progress();
+
+        let outcome = cluster.assume_success(&plan);
+        if outcome == Round::Idle || rounds.len() >= max_rounds {
+            record(&mut rounds, plan);
+            break progress;
         }
-        for step in &mut next.steps {
-            cluster.assume(&step.action);
-            if !rounds.is_empty() {
-                drop_live_config(step);
-            }
+
+        // Only the first and the last round keep their waits.
+        if !plan.steps.is_empty() {
+            let blocked = if rounds.is_empty() { plan.blocked } else { Vec::new() };
+            record(&mut rounds, Plan { blocked, ..plan });
         }
-        if !next.steps.is_empty() || last {
-            next.steps.shrink_to_fit();
-            rounds.push(next);
-        }
-        if last {
-            let SimulatedCluster { desired, observed, .. } = cluster;
-            return Ok(ForecastOutcome {
-                forecast: Forecast { rounds, classes, progress },
-                desired,
-                observed,
-            });
-        }
+
         // The first round lists the waits of every node.
         if !rounds.is_empty() {
             classes.extend(new_agents.fold(&mut cluster.desired, &mut cluster.observed));
         }
         cluster.let_time_pass();
+    };
+
+    let forecast = Forecast { rounds, classes, progress };
+    Ok(ForecastOutcome { forecast, desired: cluster.desired, observed: cluster.observed })
+}
+
+/// Appends a round, in as little memory as possible.
+fn record(rounds: &mut Vec<Plan>, mut plan: Plan) {
+    if !rounds.is_empty() {
+        plan.steps.iter_mut().for_each(drop_live_config);
     }
+    plan.steps.shrink_to_fit();
+    rounds.push(plan);
 }
 
 fn max_rounds(nodes: usize) -> usize {
@@ -173,6 +174,13 @@ fn ends_with_time(wait: &Blocked) -> bool {
     )
 }
 
+/// Whether another round can plan anything new.
+#[derive(PartialEq)]
+enum Round {
+    Active,
+    Idle,
+}
+
 /// A simulated cluster in which every step succeeds.
 struct SimulatedCluster {
     desired: Desired,
@@ -185,6 +193,24 @@ struct SimulatedCluster {
 }
 
 impl SimulatedCluster {
+    /// Pretends that every step of `plan` has succeeded. If it has none, the running machines report instead.
+    fn assume_success(&mut self, plan: &Plan) -> Round {
+        if !plan.steps.is_empty() {
+            for step in &plan.steps {
+                self.assume(&step.action);
+            }
+            return Round::Active;
+        }
+
+        let silent = self.silent_nodes();
+        for node in &silent {
+            self.simulate_heartbeat(node);
+        }
+
+        let waits_for_time = self.before_first_wait && plan.blocked.iter().any(ends_with_time);
+        if silent.is_empty() && !waits_for_time { Round::Idle } else { Round::Active }
+    }
+
     /// Pretends that time has passed: healthy nodes have been healthy for long, and passing checks ran again.
     fn let_time_pass(&mut self) {
         self.before_first_wait = false;
@@ -286,19 +312,15 @@ impl SimulatedCluster {
         IpAddr::V4(Ipv4Addr::new(198, 18 + (second & 1), high, low))
     }
 
-    /// Simulates a heartbeat from every running machine that has sent none. Returns whether there was any.
-    fn simulate_first_heartbeats(&mut self) -> bool {
+    /// The nodes whose machine is running, but has sent no heartbeat.
+    fn silent_nodes(&self) -> Vec<NodeName> {
         let is_silent = |(name, node): &(&NodeName, &DesiredNode)| {
             let is_on =
                 self.observed.machine(&node.machine).is_some_and(|machine| machine.power == PowerState::On);
             is_on && self.observed.heartbeat(name).is_none()
         };
-        let nodes: Vec<_> =
-            self.desired.nodes.iter().filter(is_silent).map(|(name, _)| name.clone()).collect();
-        for node in &nodes {
-            self.simulate_heartbeat(node);
-        }
-        !nodes.is_empty()
+
+        self.desired.nodes.iter().filter(is_silent).map(|(name, _)| name.clone()).collect()
     }
 
     /// The status that the node reports next if nothing changes.
@@ -323,9 +345,8 @@ impl SimulatedCluster {
         }
 
         // The manifest replaces every component, so `next_status` need not copy them.
-        if let Some(heartbeat) =
-            self.observed.nodes.get_mut(&manifest.node).and_then(|node| node.heartbeat.as_mut())
-        {
+        let observation = self.observed.nodes.get_mut(&manifest.node);
+        if let Some(heartbeat) = observation.and_then(|node| node.heartbeat.as_mut()) {
             Arc::make_mut(&mut heartbeat.status).components.clear();
         }
 
@@ -358,14 +379,14 @@ fn healthy(component: &ComponentManifest, manifest: &Manifest, since: Timestamp)
     let ok =
         || CheckResult { verdict: Verdict::Ok, since, at: since, output: String::new(), is_leader: false };
     // The planner reads passing checks only on masters, and they would be the largest part of an agent's status.
-    let checks = component.checks.iter().filter(|_| manifest.role == Role::Master);
+    let checks = if manifest.role == Role::Master { component.checks.as_slice() } else { &[] };
     ComponentStatus {
         applied: manifest.desired_digest(component).clone(),
         live_config: component.live_config_digest(),
         phase: Phase::Healthy,
         since,
         note: None,
-        checks: checks.map(|check| (check.name.clone(), ok())).collect(),
+        checks: checks.iter().map(|check| (check.name.clone(), ok())).collect(),
         restarts: 0,
         crash_loop: false,
         failure_onset: None,

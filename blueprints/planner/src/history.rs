@@ -18,7 +18,7 @@ pub fn failures_from_journal(events: &[Event], in_progress: bool) -> BTreeMap<St
             EventKind::StepFailed { id, message, hint, retry_at, .. } => {
                 let message =
                     hint.as_ref().map_or_else(|| message.clone(), |hint| format!("{message}: {hint}"));
-                let retry_at = retry_at.filter(|_| in_progress);
+                let retry_at = if in_progress { *retry_at } else { None };
                 recovered.record_failure(id, FailedAttempt { message, call: None, retry_at }, event.at);
             }
             EventKind::StepDone { id, .. } => recovered.record_success(id),

@@ -214,40 +214,12 @@ impl Observed {
             entry.published_at = entry.published_at.map(|_| now);
         }
 
-        for (name, component) in &status.components {
-            let since = entry.since.entry(name.clone()).or_insert((component.phase, now));
-            if since.0 != component.phase {
-                *since = (component.phase, now);
-            }
-            if component.phase == Phase::Healthy {
-                entry.furthest_phase.remove(name);
-                continue;
-            }
-            let furthest = entry.furthest_phase.entry(name.clone()).or_insert((component.phase, now));
-            if component.phase > furthest.0 {
-                *furthest = (component.phase, now);
-            }
-        }
-        entry.since.retain(|name, _| status.components.contains_key(name));
-        entry.furthest_phase.retain(|name, _| status.components.contains_key(name));
-
+        entry.track_phases(&status, now);
+        entry.healthy_period = entry.next_healthy_period(&status, at, now);
         if entry.heartbeat.is_none() {
             let failing = status.components.iter().filter(|(_, component)| component.failure_onset.is_some());
             entry.initial_failures = failing.map(|(name, _)| name.clone()).collect();
         }
-
-        let is_healthy = status.failed_agent_update.is_none()
-            && status.components.values().all(|component| {
-                component.phase == Phase::Healthy
-                    || component.failure_onset == Some(FailureOnset::BeforeChange)
-            });
-        entry.healthy_period = status.content.clone().filter(|_| is_healthy).map(|content| {
-            let ongoing = entry.healthy_period.take().filter(|period| period.content == content);
-            // On a first report, backdate the period by the node's own timestamps: the CLI was not watching.
-            let is_first = entry.heartbeat.is_none();
-            let since = if is_first { Timestamp(at.0.saturating_sub(steady_for(&status))) } else { now };
-            ongoing.unwrap_or(HealthyPeriod { content, since })
-        });
 
         entry.uploaded.retain(|blob| !status.blobs.contains(blob));
         entry.problem_since = status.problem.as_ref().map(|_| entry.problem_since.unwrap_or(now));
@@ -298,7 +270,8 @@ impl Observed {
         let newest = |published: &ManifestVersion| {
             (published.generation, &published.content) == (manifest.generation, &manifest.content)
         };
-        if let Some(entry) = self.nodes.get_mut(&manifest.node).filter(|_| manifest.role == Role::Master)
+        if manifest.role == Role::Master
+            && let Some(entry) = self.nodes.get_mut(&manifest.node)
             && entry.published.as_ref().is_some_and(newest)
         {
             entry.manifest = Some(Arc::clone(manifest));
@@ -339,8 +312,11 @@ impl Observed {
     /// boot timeout.
     pub fn record_power_on(&mut self, node: &NodeName, now: Timestamp) {
         let entry = self.nodes.entry(node.clone()).or_default();
-        (entry.heartbeat, entry.healthy_period) = (None, None);
-        (entry.powered_on_at, entry.awaited_since) = (Some(now), Some(now));
+        entry.powered_on_at = Some(now);
+        entry.awaited_since = Some(now);
+
+        entry.heartbeat = None;
+        entry.healthy_period = None;
         entry.since.clear();
         entry.furthest_phase.clear();
         entry.uploaded.clear();
@@ -395,13 +371,59 @@ impl ObservedNode {
     /// supersedes earlier ones, is never pending.
     pub fn pending_manifest(&self) -> Option<&ManifestVersion> {
         let revoked = self.manifest.as_ref().is_some_and(|manifest| manifest.is_placeholder());
-        let published = self.published.as_ref().filter(|_| !revoked)?;
+        let published = self.published.as_ref()?;
         // Compare the generation too: the node may be about to apply different content that was published in
         // between.
         let applied = self.heartbeat.as_ref().is_some_and(|Heartbeat { status, .. }| {
             status.content.as_ref() == Some(&published.content) && status.generation >= published.generation
         });
-        (!applied).then_some(published)
+        (!revoked && !applied).then_some(published)
+    }
+
+    /// Records when each component entered its current phase, and the furthest phase of each unhealthy one.
+    fn track_phases(&mut self, status: &NodeStatus, now: Timestamp) {
+        for (name, component) in &status.components {
+            let since = self.since.entry(name.clone()).or_insert((component.phase, now));
+            if since.0 != component.phase {
+                *since = (component.phase, now);
+            }
+
+            if component.phase == Phase::Healthy {
+                self.furthest_phase.remove(name);
+                continue;
+            }
+            let furthest = self.furthest_phase.entry(name.clone()).or_insert((component.phase, now));
+            if component.phase > furthest.0 {
+                *furthest = (component.phase, now);
+            }
+        }
+
+        self.since.retain(|name, _| status.components.contains_key(name));
+        self.furthest_phase.retain(|name, _| status.components.contains_key(name));
+    }
+
+    /// The healthy period that `status`, reported `at`, begins or continues.
+    fn next_healthy_period(
+        &self,
+        status: &NodeStatus,
+        at: Timestamp,
+        now: Timestamp,
+    ) -> Option<HealthyPeriod> {
+        let mut unhealthy = status.components.values().filter(|component| component.phase != Phase::Healthy);
+        let has_new_failure =
+            unhealthy.any(|component| component.failure_onset != Some(FailureOnset::BeforeChange));
+        if has_new_failure || status.failed_agent_update.is_some() {
+            return None;
+        }
+
+        let content = status.content.clone()?;
+        let since = match &self.healthy_period {
+            Some(ongoing) if ongoing.content == content => ongoing.since,
+            // On a first report, backdate the period by the node's own timestamps: the CLI was not watching.
+            _ if self.heartbeat.is_none() => Timestamp(at.0.saturating_sub(steady_for(status))),
+            _ => now,
+        };
+        Some(HealthyPeriod { content, since })
     }
 
     fn reset_for_new_machine(&mut self) {

@@ -62,7 +62,7 @@ fn warning(step: &Step, desired: &Desired, observed: &Observed) -> Option<String
         Action::Ensure(EnsureStep { path, .. }) => {
             let is_ready = observed.resources.get(path).is_some_and(|machine| machine.ready);
             let creates = !is_ready && step.reason != StepReason::PoweredOff;
-            desired.warnings.get(path).filter(|_| creates)?.create.clone()
+            if creates { desired.warnings.get(path)?.create.clone() } else { None }
         }
         Action::Remove { path } => desired.warnings.get(path)?.remove.clone(),
         _ => None,

@@ -199,7 +199,9 @@ fn assess_existing(
     accepted_cas: &BTreeSet<Digest>,
 ) -> Assessment {
     let path = &existing.path;
-    if let (true, Some(note)) = (existing.ready, &existing.note) {
+    if existing.ready
+        && let Some(note) = &existing.note
+    {
         let hint = "remove the label from the wrong resource, or delete that resource";
         return (Confidence::Ambiguous, format!("two resources have this label: {note}"), Some(hint));
     }

@@ -54,10 +54,8 @@ pub(crate) fn plan(
             let nodes = NodeList::new(missing.iter().map(|(node, _)| *node));
             (WaitReason::RestoreOnNodes { component, nodes }, "is not restored there yet")
         } else {
-            (
-                WaitReason::RestoreSnapshot { component },
-                "is not on any master yet, and nothing has been changed",
-            )
+            let progress = "is not on any master yet, and nothing has been changed";
+            (WaitReason::RestoreSnapshot { component }, progress)
         };
         let last_seen = format!("the backup `{}` {progress}", restore.backup);
         let subject = Subject::Restore { component: name.clone() };

@@ -29,17 +29,18 @@ pub fn lost_members(
     desired: &Desired,
     observed: &Observed,
 ) -> Result<BTreeSet<NodeName>, RestoreRefusal> {
-    let mut missing = desired.masters().filter(|(_, node)| !observed.resources.contains_key(&node.machine));
-    if let (false, Some((node, _))) = (has_all_member_lists(desired), missing.next()) {
+    let missing = desired.masters().find(|(_, node)| !observed.resources.contains_key(&node.machine));
+    if !has_all_member_lists(desired)
+        && let Some((node, _)) = missing
+    {
         return Err(RestoreRefusal::NoMemberList { node: node.clone() });
     }
 
+    let is_master = |name: &NodeName| desired.nodes.get(name).is_some_and(|node| node.role == Role::Master);
     let mut lost = BTreeSet::new();
     for (component, list) in desired.state.members() {
         let restored = components.contains(component);
         let component = component.clone();
-        let is_master =
-            |name: &NodeName| desired.nodes.get(name).is_some_and(|node| node.role == Role::Master);
         if restored && let Some(node) = list.members.keys().find(|node| !is_master(node)) {
             return Err(RestoreRefusal::UndeclaredMember { component, node: node.clone() });
         }

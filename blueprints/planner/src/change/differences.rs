@@ -123,11 +123,8 @@ impl ComponentComparison<'_> {
             all.push(Difference::new(Attribute::LiveConfig, ChangeClass::Live, LIVE_FILE));
         }
         if before.kernel != self.desired.kernel {
-            all.push(Difference::new(
-                Attribute::Kernel,
-                ChangeClass::Restart,
-                "they are applied when the unit starts",
-            ));
+            let reason = "they are applied when the unit starts";
+            all.push(Difference::new(Attribute::Kernel, ChangeClass::Restart, reason));
         }
         if before.metadata != self.desired.metadata {
             all.push(Difference::new(Attribute::Checks, ChangeClass::Live, "no process reads them"));
@@ -179,8 +176,9 @@ impl ComponentComparison<'_> {
                 if step.class == ChangeClass::Forbidden {
                     difference.class = step.class;
                 }
-                (difference.reversibility, difference.reason, difference.hint) =
-                    (step.reversibility, step.reason, step.hint);
+                difference.reversibility = step.reversibility;
+                difference.reason = step.reason;
+                difference.hint = step.hint;
             } else if !self.desired.directories.is_empty() {
                 // Not fully reversible: the new version may write a newer format to the data directories.
                 difference.reversibility = Reversibility::Compensable;

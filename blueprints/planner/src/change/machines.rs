@@ -76,10 +76,8 @@ impl MachineDiff {
             if from.site == to.site {
                 let all_differ = role.is_some() || !comparison.creation_differences().is_empty();
                 let differs = |n: &u32| {
-                    all_differ
-                        || MachineProperty::ALL
-                            .into_iter()
-                            .any(|p| comparison.needs_replacement(p) && comparison.differs(p, *n))
+                    let forces_replacement = |p| comparison.needs_replacement(p) && comparison.differs(p, *n);
+                    all_differ || MachineProperty::ALL.into_iter().any(forces_replacement)
                 };
                 diff.differing.extend(comparison.ordinals().filter(differs).map(name));
             }

@@ -157,18 +157,12 @@ pub fn changes(
             }
             None => {
                 let is_disabled = stack.disabled.contains_key(name);
-                previous
-                    .last()
-                    .map(|last| differences::removal(name, last, is_disabled))
-                    .into_iter()
-                    .collect()
+                Vec::from_iter(previous.last().map(|last| differences::removal(name, last, is_disabled)))
             }
         };
 
-        let differences = differences
-            .into_iter()
-            .map(|difference| differences::with_enabling_rule(difference, name, stack));
-        let mut differences: Vec<_> = differences.collect();
+        let with_enabling_rule = |difference| differences::with_enabling_rule(difference, name, stack);
+        let mut differences: Vec<_> = differences.into_iter().map(with_enabling_rule).collect();
         differences.sort_by_key(|difference| Reverse((difference.class, difference.reversibility)));
 
         Some(Change {

@@ -247,18 +247,10 @@ pub(crate) fn unmet_upgrade_gate(
 
         for (check, description) in draft.desired.renderer.upgrade_gates(name) {
             let result = component_status(Some(heartbeat), name).and_then(|status| status.checks.get(check));
-            let Some((since, detail)) =
-                unmet_check(heartbeat, result, after, draft.observed.listening_since())
-            else {
-                continue;
-            };
+            let unmet = unmet_check(heartbeat, result, after, draft.observed.listening_since());
+            let Some((since, detail)) = unmet else { continue };
 
-            let gate = Box::new(UpgradeGate {
-                node: node.clone(),
-                component: name.clone(),
-                check: check.to_owned(),
-                description: description.to_owned(),
-            });
+            let gate = Box::new(UpgradeGate::new(node, name, check, description));
             return Some(UnmetUpgradeGate { since, gate, detail });
         }
     }

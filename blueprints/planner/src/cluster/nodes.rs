@@ -179,13 +179,14 @@ pub(crate) fn active_rollback<'a>(
     name: &NodeName,
     node_state: &NodeState<'a>,
 ) -> Option<&'a RolledBack> {
-    last_rollback(node_state).filter(|_| !is_retry_pending(desired, name, node_state))
+    let rollback = last_rollback(node_state)?;
+    (!is_retry_pending(desired, name, node_state)).then_some(rollback)
 }
 
 fn last_rollback<'a>(node_state: &NodeState<'a>) -> Option<&'a RolledBack> {
     let rollback = node_state.heartbeat?.status.rolled_back.as_ref()?;
-    let published = node_state.published();
-    Some(rollback).filter(|_| published.is_none_or(|published| published.generation <= rollback.generation))
+    let is_latest = node_state.published().is_none_or(|newest| newest.generation <= rollback.generation);
+    is_latest.then_some(rollback)
 }
 
 /// Whether the operator requested a retry of the rolled-back change, and it has not been published yet.

@@ -28,12 +28,18 @@ pub(crate) struct ClusterReadiness<'a> {
 
 #[derive(Default)]
 struct InstanceCounts {
-    /// The number of masters that should run the component: total, marked as failed, and healthy.
-    masters: (usize, usize, usize),
-    /// The number of agent nodes that should run the component: total, marked as failed, and healthy.
-    others: (usize, usize, usize),
+    masters: Instances,
+    others: Instances,
     /// When an instance last changed its phase.
     since: Timestamp,
+}
+
+/// The number of nodes that should run a component.
+#[derive(Default, Clone, Copy)]
+pub(crate) struct Instances {
+    pub(crate) total: usize,
+    pub(crate) failed: usize,
+    healthy: usize,
 }
 
 impl<'a> ClusterReadiness<'a> {
@@ -53,9 +59,9 @@ impl<'a> ClusterReadiness<'a> {
                 let counts = components.get_mut(name).expect("every component of a role is in the stack");
                 let healthy = members::is_healthy(node_state.heartbeat, name);
                 let count = if is_master { &mut counts.masters } else { &mut counts.others };
-                count.0 += 1;
-                count.1 += usize::from(node_state.failed);
-                count.2 += usize::from(healthy && !node_state.failed);
+                count.total += 1;
+                count.failed += usize::from(node_state.failed);
+                count.healthy += usize::from(healthy && !node_state.failed);
 
                 if let Some((_, since)) = node_state.observed.and_then(|node| node.since.get(name)) {
                     counts.since = counts.since.max(*since);
@@ -70,10 +76,10 @@ impl<'a> ClusterReadiness<'a> {
         Self { components, blobs, uploads_stalled, addresses_missing, restores }
     }
 
-    /// Whether masters run `name`, and its counts (total, failed, healthy) there, or else on agent nodes.
-    pub(crate) fn instance_counts(&self, name: &ComponentName) -> (bool, (usize, usize, usize)) {
+    /// Whether masters run `name`, and its instances there, or else on agent nodes.
+    pub(crate) fn instance_counts(&self, name: &ComponentName) -> (bool, Instances) {
         let counts = &self.components[name];
-        if counts.masters.0 > 0 { (true, counts.masters) } else { (false, counts.others) }
+        if counts.masters.total > 0 { (true, counts.masters) } else { (false, counts.others) }
     }
 
     /// How many instances must be healthy: a majority of a quorum store, else all non-failed (at least 1).
@@ -90,7 +96,7 @@ impl<'a> ClusterReadiness<'a> {
     /// Why dependents on other nodes must still wait for `name`. Returns `None` if enough instances are
     /// healthy.
     pub(crate) fn remote_wait_reason(&self, name: &ComponentName, quorum: bool) -> Option<WaitReason> {
-        let (on_masters, (total, failed, healthy)) = self.instance_counts(name);
+        let (on_masters, Instances { total, failed, healthy }) = self.instance_counts(name);
         let needed = Self::needed(total, failed, quorum);
         (healthy < needed).then(|| {
             let component = name.clone();

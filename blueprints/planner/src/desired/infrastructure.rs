@@ -337,14 +337,14 @@ impl<'a> Infrastructure<'a> {
         // detached.
         let suffix = zone.map(|zone| format!("-{zone}")).unwrap_or_default();
         let disks = (1..=group.disks.len()).map(|number| format!("{node}-{number}{suffix}"));
-        let volumes = disks.filter(|_| self.supports(ResourceKind::Volume)).collect();
+        let volumes = if self.supports(ResourceKind::Volume) { disks.collect() } else { Vec::new() };
+
         let firewall = self.reference(ResourceKind::Firewall, FIREWALL);
+        let is_master = group.role == Role::Master;
         Attachments {
-            network: self.reference(ResourceKind::Network, NETWORK).filter(|_| firewall.is_some()),
+            network: if firewall.is_some() { self.reference(ResourceKind::Network, NETWORK) } else { None },
             firewall,
-            address: self
-                .reference(ResourceKind::Address, node.as_str())
-                .filter(|_| group.role == Role::Master),
+            address: if is_master { self.reference(ResourceKind::Address, node.as_str()) } else { None },
             volumes,
             balancer: self.balancer(group.role).map(|(name, _)| name),
         }

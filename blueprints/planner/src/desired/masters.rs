@@ -36,15 +36,12 @@ pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeN
     let declared = desired.masters().next().map(|(_, node)| node);
     let former = voters.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(|name| {
         let machine = machines[name.as_str()].clone();
-        let group = group_of(name)?;
-        let role = Role::Master;
-        let next_site = machine.site.clone();
         let mut node = DesiredNode {
-            role,
-            next_role: role,
-            group,
+            role: Role::Master,
+            next_role: Role::Master,
+            group: group_of(name)?,
+            next_site: machine.site.clone(),
             machine,
-            next_site,
             user_data: true,
             ..declared?.clone()
         };

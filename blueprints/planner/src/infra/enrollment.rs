@@ -25,36 +25,35 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
     for (name, node) in desired.nodes.iter() {
         let machine = observed.machine(&node.machine);
         let observation = observed.nodes.get(name);
-        let mut heartbeat = observed.heartbeat(name);
-        let mut refused = false;
+        // An address or role conflict hides the address, so that no node looks for a master there.
+        let mut address = machine.and_then(|machine| machine.address);
 
-        if let Some(reason) = machine.and_then(|machine| address_conflict(draft, name, machine)) {
+        let conflict = machine.and_then(|machine| address_conflict(draft, name, machine));
+        let mut heartbeat = if let Some(reason) = conflict {
             draft.fail_node(name, reason, observed.taken_at, FailureArea::Preflight);
-            (heartbeat, refused) = (None, true);
+            address = None;
+            None
         } else if let Some(machine) = machine {
-            heartbeat = plan_node(draft, name, node, machine, observation);
+            plan_node(draft, name, node, machine, observation)
         } else {
             // No machine is listed, but use the last heartbeat until the heartbeat timeout has passed.
-            heartbeat = heartbeat
-                .filter(|heartbeat| !draft.overdue(heartbeat.at, draft.desired.limits.heartbeat_seconds));
-        }
+            observed.heartbeat(name).filter(|last| !draft.overdue(last.at, desired.limits.heartbeat_seconds))
+        };
 
         if let Some(reason) = heartbeat.and_then(|heartbeat| role_conflict(draft, &stores, node, heartbeat)) {
             let wait = agent_wait(name, WaitReason::DeclaredRole, &reason.to_string(), observed.taken_at);
             draft.fail_node(name, reason, observed.taken_at, FailureArea::Safety);
             draft.stall(Wait { subject: Subject::Change { node: name.clone() }, ..wait });
-            (heartbeat, refused) = (None, true);
+            address = None;
+            heartbeat = None;
         }
 
         let failed = draft.is_node_failed(name);
         let publishing = observed.publishing.contains(name);
-        // Hide the address after an address or role conflict, so that no node looks for a master there.
-        let address = machine.and_then(|machine| machine.address).filter(|_| !refused);
         let instance = machine.and_then(|machine| machine.instance.as_ref());
-        node_states.insert(
-            name,
-            NodeState { node, address, instance, heartbeat, observed: observation, publishing, failed },
-        );
+        let state =
+            NodeState { node, address, instance, heartbeat, observed: observation, publishing, failed };
+        node_states.insert(name, state);
     }
 
     preflight::evaluate(draft, &node_states);
@@ -66,7 +65,11 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
 
 /// The error for a machine whose address is in a container range. Some addresses are only known once the machine exists.
 fn address_conflict(draft: &Draft<'_>, name: &NodeName, machine: &ObservedMachine) -> Option<FailureReason> {
-    let address = machine.address.filter(|_| !draft.desired.state.is_replaced(name))?;
+    if draft.desired.state.is_replaced(name) {
+        return None;
+    }
+
+    let address = machine.address?;
     let range = draft.desired.container_ranges.iter().find(|range| range.contains(address))?;
     Some(FailureReason::AddressConflict { address, range: range.to_string(), hint: range.hint() })
 }
@@ -186,13 +189,13 @@ fn plan_unreachable_node(
     // An agent node reports through the masters, so restarting its node agent cannot help until a master reports.
     let can_report = node.role == Role::Master
         || draft.masters().any(|(master, _)| draft.observed.heartbeat(master).is_some());
-    let enroll = (node.is_enrolled_over_ssh() || predates_all_masters(draft, machine) || expired)
-        && !nodes::has_expired_certificate(draft, name)
-        && enrolled_at.is_none_or(|at| can_report && draft.overdue(at, ENROLL_AGAIN_SECONDS));
+    let needs_ssh = node.is_enrolled_over_ssh() || predates_all_masters(draft, machine) || expired;
+    let is_attempt_due = enrolled_at.is_none_or(|at| can_report && draft.overdue(at, ENROLL_AGAIN_SECONDS));
+    let awaits_renewal = nodes::has_expired_certificate(draft, name);
 
-    if !enroll {
+    if !needs_ssh || !is_attempt_due || awaits_renewal {
         let last_seen = match enrolled_at {
-            _ if nodes::has_expired_certificate(draft, name) => CERTIFICATE_EXPIRED,
+            _ if awaits_renewal => CERTIFICATE_EXPIRED,
             Some(_) => "the agent was started over SSH but has not reported yet",
             None => "the machine is running, but its agent has not reported yet",
         };

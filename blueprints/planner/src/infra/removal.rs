@@ -78,7 +78,11 @@ fn fail_removal(draft: &mut Draft<'_>, path: &ResourcePath, reason: FailureReaso
 
 /// The machine's node, if it is a member or is being added as one.
 fn member(draft: &Draft<'_>, path: &ResourcePath) -> Option<NodeName> {
-    let name = path.node().filter(|_| members::has_all_member_lists(draft.desired))?;
+    if !members::has_all_member_lists(draft.desired) {
+        return None;
+    }
+
+    let name = path.node()?;
     // If another machine has taken the node's name, that one is the member and this one may be deleted.
     let taken_over = has_replacement(draft.desired, path);
     let free = taken_over || members::is_safe_to_delete(draft.desired, &name);

@@ -75,21 +75,22 @@ impl<'a> Prerequisites<'a> {
         for (path, spec) in desired.resources.iter().filter(|(path, _)| path.kind != ResourceKind::Machine) {
             let observation = observed.resources.get(path);
             // A machine joins each port of its load balancer, so the ports must be up to date first.
+            let applied = observation.and_then(|observation| observation.spec.as_ref());
             let is_outdated = path.kind == ResourceKind::LoadBalancer
-                && observation
-                    .and_then(|found| found.spec.as_ref())
-                    .is_some_and(|applied| *applied != spec.digest());
-            if is_outdated || !observation.is_some_and(|observation| observation.ready) {
-                let note = observation.and_then(|observation| observation.note.clone());
-                let note = note.or_else(|| is_outdated.then(|| "not updated yet".to_owned()));
-                let unobserved = unobserved_reason(draft, path);
-                // If unobserved, give up for now: the site is only listed again once the run is idle.
-                let can_progress = unobserved.is_none() && !draft.has_failed_permanently(&ensure_id(path));
-                let last_seen = unobserved.or(note).unwrap_or_else(|| "not created yet".to_owned());
-                let site_wide = SITE_WIDE_KINDS.contains(&path.kind);
-                let awaited = PendingResource { path, last_seen, can_progress, site_wide };
-                missing.entry(&path.site).or_default().insert((path.kind, path.name.as_str()), awaited);
+                && applied.is_some_and(|applied| *applied != spec.digest());
+            if !is_outdated && observation.is_some_and(|observation| observation.ready) {
+                continue;
             }
+
+            let note = observation.and_then(|observation| observation.note.clone());
+            let note = note.or_else(|| is_outdated.then(|| "not updated yet".to_owned()));
+            let unobserved = unobserved_reason(draft, path);
+            // If unobserved, give up for now: the site is only listed again once the run is idle.
+            let can_progress = unobserved.is_none() && !draft.has_failed_permanently(&ensure_id(path));
+            let last_seen = unobserved.or(note).unwrap_or_else(|| "not created yet".to_owned());
+            let site_wide = SITE_WIDE_KINDS.contains(&path.kind);
+            let awaited = PendingResource { path, last_seen, can_progress, site_wide };
+            missing.entry(&path.site).or_default().insert((path.kind, path.name.as_str()), awaited);
         }
 
         for missing in missing.values_mut() {
@@ -185,12 +186,8 @@ fn plan_machine(
     if !exists && let Some(site) = may_be_elsewhere(draft, path) {
         // Do not risk a duplicate. Give up for now: the site is only listed again once the run is idle.
         let waits_for = WaitReason::OtherSite { site };
-        return draft.stall(resource_wait(
-            draft,
-            path,
-            waits_for,
-            "the node has joined before, so its machine may still exist",
-        ));
+        let last_seen = "the node has joined before, so its machine may still exist";
+        return draft.stall(resource_wait(draft, path, waits_for, last_seen));
     }
 
     if let (Some(reason), Some((name, _))) = (&prerequisites.refused, missing_master) {
@@ -212,12 +209,8 @@ fn plan_machine(
 
     if !exists && let Some(leftover) = pending_leftover(draft, path) {
         let waits_for = WaitReason::ResourceRemoval { path: leftover };
-        return draft.wait(resource_wait(
-            draft,
-            path,
-            waits_for,
-            "objects of an earlier machine still exist",
-        ));
+        let last_seen = "objects of an earlier machine still exist";
+        return draft.wait(resource_wait(draft, path, waits_for, last_seen));
     }
 
     ensure(draft, path, spec, joins);

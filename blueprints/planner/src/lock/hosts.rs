@@ -58,7 +58,7 @@ fn is_renamed(known: &ListedHost, host: &ListedHost) -> bool {
 
 fn ordinal_in(group: &GroupName, node: &NodeName) -> Option<u32> {
     let (prefix, number) = node.as_str().rsplit_once('-')?;
-    number.parse().ok().filter(|_| prefix == group.as_str())
+    if prefix == group.as_str() { number.parse().ok() } else { None }
 }
 
 /// The highest ordinal among the group's pinned hosts, or 0. It can exceed the number of hosts.

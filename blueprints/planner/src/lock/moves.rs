@@ -49,9 +49,11 @@ impl ClusterRecord {
         let mut has_moves = false;
         for (name, group) in &blueprint.groups {
             let Some(applied) = self.state.applied_machines().get(name) else { continue };
-            let Some(old_site) = sites.get_mut(&applied.site).filter(|_| applied.site != group.site) else {
+            if applied.site == group.site {
                 continue;
-            };
+            }
+
+            let Some(old_site) = sites.get_mut(&applied.site) else { continue };
             has_moves = true;
 
             let left = MovedGroup { role: applied.role.unwrap_or(group.role), offset: 0, count: 0 };

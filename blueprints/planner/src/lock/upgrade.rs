@@ -34,8 +34,11 @@ pub fn upgrade_pins(
             for (package, moved) in current.packages.iter_mut().zip(new.packages) {
                 package.path = moved.path;
             }
-            current.bundle.take_if(|_| current.source != new.source);
-            (current.source, current.release) = (new.source, new.release);
+            if current.source != new.source {
+                current.bundle = None;
+            }
+            current.source = new.source;
+            current.release = new.release;
             continue;
         }
 
@@ -56,20 +59,16 @@ pub fn roll_back_pins(
     chosen: &BTreeSet<ComponentName>,
     sources: &BTreeMap<ComponentName, Digest>,
 ) -> Result<(), PinRollbackError> {
-    let missing = chosen.iter().find(|name| !pins.previous_components.contains_key(*name));
     if pins.previous_components.is_empty() {
         return Err(PinRollbackError::NoUpgrade);
     }
-    if let Some(component) = missing {
+    if let Some(component) = chosen.iter().find(|name| !pins.previous_components.contains_key(*name)) {
         return Err(PinRollbackError::NotUpgraded { component: component.clone() });
     }
 
     let is_chosen = |name: &ComponentName| chosen.is_empty() || chosen.contains(name);
-    let changed_source = pins
-        .previous_components
-        .iter()
-        .find(|&(name, previous)| is_chosen(name) && previous.source.as_ref() != sources.get(name));
-    if let Some((component, _)) = changed_source {
+    let mut previous = pins.previous_components.iter().filter(|(name, _)| is_chosen(name));
+    if let Some((component, _)) = previous.find(|(name, old)| old.source.as_ref() != sources.get(*name)) {
         return Err(PinRollbackError::SourceChanged { component: component.clone() });
     }
 

@@ -136,8 +136,9 @@ fn continue_change(
     let dead = |entry| members::health(draft, node_states, name, executor, entry) == MemberHealth::Dead;
     let lost = node_state.is_none_or(|node_state| node_state.failed || node_state.address.is_none())
         || member_list.members.get(executor).is_some_and(dead);
+    let rolled_back = heartbeat.is_some_and(|heartbeat| heartbeat.status.rolled_back.is_some());
     // Reassign if the member that runs the operation is lost, or rolled back to a manifest without it.
-    if (lost || heartbeat.is_some_and(|heartbeat| heartbeat.status.rolled_back.is_some()))
+    if (lost || rolled_back)
         && let Some(other) = other_executor(node_states, name, member_list, pending)
     {
         let reason = StepReason::ExecutorReplaced { former: executor.clone(), executor: other.clone() };
@@ -242,7 +243,10 @@ fn substitute(
             let present = others.len() - missing.len();
             let keeps_majority = present > others.len() / 2;
             let has_majority_now = (present + 1) * 2 > others.len() + 1;
-            let (node, entry) = missing.first().filter(|_| !keeps_majority && has_majority_now)?;
+            if keeps_majority || !has_majority_now {
+                return None;
+            }
+            let (node, entry) = missing.first()?;
             ((*node).clone(), entry.address)
         }
         _ => return None,

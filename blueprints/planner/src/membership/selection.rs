@@ -184,7 +184,7 @@ impl<'a> ChangeSelector<'_, 'a> {
 
         // Ignore masters that are being replaced, since they cannot rejoin until they have left every
         // component.
-        let complete = !missing().any(|(_, node)| !desired.is_replaced(&node.machine));
+        let complete = missing().all(|(_, node)| desired.is_replaced(&node.machine));
         if !(complete || only_lost) {
             return None;
         }
@@ -205,10 +205,8 @@ impl<'a> ChangeSelector<'_, 'a> {
                 self.health(component, node, entry) != MemberHealth::Healthy
             };
             let lost = |member: &(&'a NodeName, &'a Member)| self.is_lost(member.0) && is_unhealthy(member);
-            let mut candidates = member_list
-                .members
-                .iter()
-                .filter(|member| is_leaving(member.0) && (!only_lost || lost(member)));
+            let leaving = member_list.members.iter().filter(|(node, _)| is_leaving(node));
+            let mut candidates = leaving.filter(|member| !only_lost || lost(member));
             let (node, entry) = candidates.clone().find(is_unhealthy).or_else(|| candidates.next_back())?;
 
             let operation = MemberChange::Remove;

@@ -460,6 +460,15 @@ pub struct UpgradeGate {
 }
 
 impl UpgradeGate {
+    pub(crate) fn new(node: &NodeName, component: &ComponentName, check: &str, description: &str) -> Self {
+        Self {
+            node: node.clone(),
+            component: component.clone(),
+            check: check.to_owned(),
+            description: description.to_owned(),
+        }
+    }
+
     fn describe(&self, node: &str) -> String {
         format!("check {} of {} to pass on {node}: {}", self.check, self.component, self.description)
     }

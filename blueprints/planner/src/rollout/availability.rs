@@ -25,7 +25,7 @@ pub(super) fn await_availability(draft: &mut Draft<'_>, live: &ReachableNode<'_>
     let pinned = draft.desired.state.cordons().get(live.name);
     let node = live.name;
     let want = reported.desired;
-    let workload = reported.workload.filter(|_| want == Availability::Drained);
+    let workload = if want == Availability::Drained { reported.workload } else { None };
     let last_seen = match (&reported.note, workload) {
         (Some(note), _) => note.clone(),
         (None, Some(count)) => format!("{count} workloads still run there"),

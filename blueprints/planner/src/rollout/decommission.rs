@@ -48,18 +48,20 @@ pub(super) fn plan<'a>(
 
     let mut unblocked = Vec::new();
     for departing in &departures {
-        let mut pending = departing.serves.and_then(|role| awaited.get_mut(&role));
-        if let Some(pending) = pending.as_deref().filter(|pending| !pending.is_empty() && !departing.cordoned)
+        let pending = departing.serves.and_then(|role| awaited.get_mut(&role));
+        if !departing.cordoned
+            && let Some(pending) = pending.as_deref().filter(|pending| !pending.is_empty())
         {
             let subject = StepId::Remove { path: departing.path.clone() }.into();
-            if !new_nodes.wait(draft, subject, pending) {
+            let can_progress = new_nodes.wait(draft, subject, pending);
+            if !can_progress {
                 let deletion = Condition::Resource { path: departing.path.clone() };
                 draft.stall_waits(|condition| *condition == deletion);
             }
             continue;
         }
 
-        if let Some(pending) = &mut pending {
+        if let Some(pending) = pending {
             pending.extend(departing.next_occupant);
         }
         unblocked.push(departing);
@@ -87,7 +89,7 @@ fn departing_nodes<'a>(draft: &mut Draft<'a>, machines: &[&'a ResourcePath]) -> 
             path,
             created_at: machine.map(|machine| machine.created_at).unwrap_or_default(),
             cordoned: observed.decommissioning.contains_key(&node),
-            serves: heartbeat.filter(|_| is_on).map(|heartbeat| desired.infer_role(heartbeat)),
+            serves: if is_on { heartbeat.map(|heartbeat| desired.infer_role(heartbeat)) } else { None },
             next_occupant: next_occupants.get(path).copied(),
             node,
         })

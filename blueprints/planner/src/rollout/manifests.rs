@@ -152,8 +152,11 @@ impl RenderCache {
             self.restores.clone_from(restores);
         }
 
+        if stale.is_empty() {
+            return;
+        }
         let is_stale = |rendered: &Rendered| stale.contains(&rendered.outline().name);
-        for cached in self.nodes.values_mut().filter(|_| !stale.is_empty()) {
+        for cached in self.nodes.values_mut() {
             if let Some(content) = cached.content.take_if(|content| content.components.iter().any(is_stale)) {
                 cached.reusable.clone_from(&content.components);
             }

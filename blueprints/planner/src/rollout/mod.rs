@@ -57,12 +57,11 @@ pub(crate) fn plan<'a>(
 
     let mut reachable_nodes = Vec::new();
     let mut updates = NodeUpdates::new();
-    for (name, node_state) in
-        node_states.iter().filter(|(name, state)| !replacement::is_removed_master(desired, name, state))
-    {
-        let Some(node) = context(desired, name, node_state).filter(|_| node_state.address.is_some()) else {
+    for (name, node_state) in node_states {
+        if node_state.address.is_none() || replacement::is_removed_master(desired, name, node_state) {
             continue;
-        };
+        }
+        let Some(node) = context(desired, name, node_state) else { continue };
 
         if has_stale_disruptive_manifest(desired, node_state) {
             let content = cache.content(desired, &mut session, &node, &[], NodeFields::default())?;

@@ -34,8 +34,6 @@ pub(super) fn publish(
     readiness: &ClusterReadiness<'_>,
 ) {
     let hold = schedule.holds.get(live.name);
-    let has_nothing_to_start =
-        nodes::latest_content(live.node_state).is_none() && content.components.is_empty();
     if let Some(rollback) = update.failed {
         return report_rollback(draft, live, rollback);
     }
@@ -49,9 +47,8 @@ pub(super) fn publish(
         return add_publish_step(draft, live.node_state, manifest.with_digest(), reason);
     }
 
-    let reported = &live.heartbeat.status.components;
-    let mut restored = content.outline.components.iter().filter(|component| component.restore.is_some());
-    let restore_due = restored.any(|component| restore::is_due(component, reported.get(&component.name)));
+    let has_nothing_to_start =
+        nodes::latest_content(live.node_state).is_none() && content.components.is_empty();
     if update.published || has_nothing_to_start {
         return;
     }
@@ -68,8 +65,12 @@ pub(super) fn publish(
         return await_upload(draft, live, WaitReason::Bundle { component: (**component).clone() }, readiness);
     }
 
+    let reported = &live.heartbeat.status.components;
+    let mut restored = content.outline.components.iter().filter(|component| component.restore.is_some());
+    let restore_due = restored.any(|component| restore::is_due(component, reported.get(&component.name)));
     let expired = keys::interrupts_nothing(draft.desired, live, &update.differing);
-    if let Some(hold) = hold.filter(|_| !restore_due && !expired) {
+    let must_await_turn = !restore_due && !expired;
+    if must_await_turn && let Some(hold) = hold {
         return match non_disruptive_update(live, content) {
             Some((manifest, reason)) => add_publish_step(draft, live.node_state, manifest, reason),
             None => await_turn(draft, live, hold, update),
@@ -78,7 +79,8 @@ pub(super) fn publish(
 
     let mut manifest =
         with_irreversible_components(draft.observed, draft.desired, live.name, content.manifest());
-    if let Some(policy) = manifest.bake.as_mut().filter(|_| live.node_state.node.role != Role::Master) {
+    let is_agent = live.node_state.node.role != Role::Master;
+    if is_agent && let Some(policy) = &mut manifest.bake {
         // A component whose own certificate has expired cannot take part in a drain.
         if expired && content.components.iter().any(|rendered| rendered.outline().secrets.is_some()) {
             policy.drain_timeout = 0;
@@ -126,23 +128,25 @@ fn reason(
     let starts_components =
         || manifest.components.iter().any(|component| !status.components.contains_key(&component.name));
 
-    let changes = (update.agent != AgentChange::None, update.differing.is_empty(), availability);
-    if changes == (false, true, None)
-        && let Some(operation) = manifest.member_operations.values().next()
-    {
-        return operation_reason(operation);
+    let components_change = !update.differing.is_empty();
+    if update.agent != AgentChange::None {
+        return if components_change {
+            StepReason::AgentAndComponentsChanged
+        } else {
+            StepReason::AgentChanged
+        };
+    }
+    if components_change {
+        return if keys_change { StepReason::KeysChangedWithRestart } else { StepReason::ComponentsChanged };
     }
 
-    match changes {
-        (true, true, _) => StepReason::AgentChanged,
-        (true, false, _) => StepReason::AgentAndComponentsChanged,
-        (false, false, _) if keys_change => StepReason::KeysChangedWithRestart,
-        (false, true, _) if keys_change => StepReason::KeysChanged,
-        (false, false, _) => StepReason::ComponentsChanged,
-        (false, true, Some(want)) => StepReason::Availability { want },
-        (false, true, None) if starts_components() => StepReason::ComponentsStarted,
-        (false, true, None) if update.changes_live_config => StepReason::LiveConfigChanged,
-        (false, true, None) => StepReason::NoRestart,
+    match (availability, manifest.member_operations.values().next()) {
+        (None, Some(operation)) => operation_reason(operation),
+        _ if keys_change => StepReason::KeysChanged,
+        (Some(want), _) => StepReason::Availability { want },
+        _ if starts_components() => StepReason::ComponentsStarted,
+        _ if update.changes_live_config => StepReason::LiveConfigChanged,
+        _ => StepReason::NoRestart,
     }
 }
 

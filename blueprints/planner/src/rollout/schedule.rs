@@ -116,24 +116,19 @@ impl<'a> ScheduleContext<'a> {
         updates: &'a NodeUpdates<'a>,
     ) -> Self {
         let desired = draft.desired;
-        let now = draft.now;
-        let departing = departing_nodes(draft);
         let replaced =
             desired.state.replaced_nodes().into_iter().filter(|name| node_states.contains_key(*name));
-        let stalled_replacements = replaced.filter(|name| is_replacement_stalled(draft, name)).collect();
-        let listening = draft.observed.listening_since();
-        let masters = nodes::masters(node_states).collect();
 
         Self {
             desired,
             node_states,
-            masters,
+            masters: nodes::masters(node_states).collect(),
             progress,
             updates,
-            now,
-            listening,
-            departing,
-            stalled_replacements,
+            now: draft.now,
+            listening: draft.observed.listening_since(),
+            departing: departing_nodes(draft),
+            stalled_replacements: replaced.filter(|name| is_replacement_stalled(draft, name)).collect(),
         }
     }
 

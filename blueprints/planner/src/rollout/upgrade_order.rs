@@ -44,13 +44,9 @@ impl<'a> UpgradeOrder<'a> {
 
         let mut holds = Vec::new();
         for component in desired.renderer.names() {
-            let mut listed = desired.renderer.upgrade_after(component);
-            let Some((after, behind)) = listed.find_map(|after| {
-                let behind = masters_behind(desired, node_states, after);
-                (!behind.is_empty()).then_some((after, behind))
-            }) else {
-                continue;
-            };
+            let listed = desired.renderer.upgrade_after(component);
+            let mut earlier = listed.map(|after| (after, masters_behind(desired, node_states, after)));
+            let Some((after, behind)) = earlier.find(|(_, behind)| !behind.is_empty()) else { continue };
             let waits_for = WaitReason::UpgradeOrder {
                 component: component.clone(),
                 after: after.clone(),
@@ -60,17 +56,16 @@ impl<'a> UpgradeOrder<'a> {
             let versions: Vec<_> = masters()
                 .filter_map(|(_, state)| ComponentVersion::of(manifest(state)?.component(component)?))
                 .collect();
+            let runs_unknown_version = |state: &NodeState<'_>| {
+                manifest(state).is_none() && nodes::component_status(state.heartbeat, component).is_some()
+            };
+
             if let Some(deployed) = versions.first().cloned() {
-                if desired
-                    .renderer
-                    .pinned_version(component, desired.architecture)
-                    .is_some_and(|pinned| !versions.contains(&pinned) && !deployed.is_undone_by(&pinned))
-                {
+                let is_upgrade = |pinned| !versions.contains(&pinned) && !deployed.is_undone_by(&pinned);
+                if desired.renderer.pinned_version(component, desired.architecture).is_some_and(is_upgrade) {
                     holds.push(Hold { component, deployed, waits_for, behind });
                 }
-            } else if let Some((node, _)) = masters().find(|(_, state)| {
-                manifest(state).is_none() && nodes::component_status(state.heartbeat, component).is_some()
-            }) {
+            } else if let Some((node, _)) = masters().find(|(_, state)| runs_unknown_version(state)) {
                 let last_seen = format!("the manifest of {node} has not been read");
                 let since = draft.observed.taken_at;
                 draft.wait(Wait::new(Subject::Change { node: node.clone() }, waits_for, last_seen, since));
@@ -94,10 +89,11 @@ impl<'a> UpgradeOrder<'a> {
     ) {
         for (&name, _) in updates.iter().filter(|(_, update)| update.is_due()) {
             let role = node_states[name].node.role;
-            if let Some(hold) = self.hold_on(role).filter(|_| role != Role::Master) {
-                schedule
-                    .holds
-                    .insert(name, ScheduleHold::new(hold.waits_for.clone(), hold.can_end(progress)));
+            if role != Role::Master
+                && let Some(hold) = self.hold_on(role)
+            {
+                let hold = ScheduleHold::new(hold.waits_for.clone(), hold.can_end(progress));
+                schedule.holds.insert(name, hold);
             }
         }
     }
@@ -110,8 +106,11 @@ impl<'a> UpgradeOrder<'a> {
         progress: &ProgressAnalysis<'_>,
         update: &NodeUpdate<'_>,
     ) {
-        let is_idle = update.published && update.failed.is_none();
-        let Some(hold) = self.hold_on(live.node_state.node.role).filter(|_| is_idle) else { return };
+        if !update.published || update.failed.is_some() {
+            return;
+        }
+
+        let Some(hold) = self.hold_on(live.node_state.node.role) else { return };
         let subject = Subject::Change { node: live.name.clone() };
         let since = draft.observed.taken_at;
         let wait = Wait::new(subject, hold.waits_for.clone(), describe_generation(live), since);
@@ -138,10 +137,11 @@ fn masters_behind<'a>(
 ) -> Vec<&'a NodeName> {
     let pinned = desired.renderer.pinned_version(name, desired.architecture);
     let mut applied = desired.state.applied_components().get(name).into_iter().flatten();
-    if applied.all(|config| {
+    let is_unchanged = applied.all(|config| {
         config.bundle.as_ref() == pinned.as_ref().map(|pinned| &pinned.bundle.digest)
             && config.emulation.as_ref() == desired.renderer.emulation(name)
-    }) {
+    });
+    if is_unchanged {
         return Vec::new();
     }
 

@@ -39,9 +39,7 @@ pub(crate) fn evaluate(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
     // Blame no node until every report is final, or the first to report would seem the most at fault.
     let still_checking =
         blocked.keys().any(|name| !conclusive.contains_key(name) && !draft.is_node_failed(name));
-    while let Some((name, failure)) =
-        likeliest_culprit(draft, node_states, &blocked).filter(|_| !still_checking)
-    {
+    while !still_checking && let Some((name, failure)) = likeliest_culprit(draft, node_states, &blocked) {
         let is_unexcused = |failure: &&PreflightFailure| {
             failure.peer.as_ref().is_none_or(|peer| !draft.is_node_failed(peer))
         };
@@ -103,10 +101,8 @@ fn likeliest_culprit<'a>(
     let mut failed_links: BTreeMap<&NodeName, (BTreeSet<&NodeName>, &PreflightFailure)> = BTreeMap::new();
     for (name, report) in blocked {
         for failure in report.errors() {
-            let Some((peer, _)) = failure.peer.as_ref().and_then(|peer| node_states.get_key_value(peer))
-            else {
-                continue;
-            };
+            let Some(peer) = &failure.peer else { continue };
+            let Some((peer, _)) = node_states.get_key_value(peer) else { continue };
             if draft.is_node_failed(name) || draft.is_node_failed(peer) {
                 continue;
             }

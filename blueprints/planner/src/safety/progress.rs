@@ -35,27 +35,8 @@ impl<'a> ProgressAnalysis<'a> {
         node_states: &NodeStates<'a>,
         readiness: &ClusterReadiness<'a>,
     ) -> Self {
-        let stuck = |(name, node_state): (&&'a NodeName, &NodeState<'a>)| {
-            let components = &draft.desired.role_components[&node_state.node.role];
-            let agent_update_failed = node_state
-                .heartbeat
-                .is_some_and(|heartbeat| failed_agent_update(draft.desired, heartbeat).is_some());
-            let overdue = || {
-                !all_enabled_healthy(node_state)
-                    && components
-                        .iter()
-                        .any(|c| is_overdue(draft, node_state, c) && !failed_before_change(node_state, c))
-            };
-            let rolled_back = || active_rollback(draft.desired, name, node_state).is_some();
-            let late = || {
-                manifest_is_overdue(draft, node_state)
-                    || uncordon_is_overdue(draft, node_state)
-                    || has_publish_failed(draft, name, node_state)
-            };
-            let stuck = node_state.failed || agent_update_failed || overdue() || late() || rolled_back();
-            stuck.then_some(*name)
-        };
-        let mut analysis = Self { stuck: node_states.iter().filter_map(stuck).collect(), ..Self::default() };
+        let stuck = node_states.iter().filter(|(name, state)| is_node_stuck(draft, name, state));
+        let mut analysis = Self { stuck: stuck.map(|(name, _)| *name).collect(), ..Self::default() };
 
         analysis.members_stuck = is_membership_stuck(draft, node_states, &analysis.stuck);
         if analysis.members_stuck {
@@ -68,11 +49,8 @@ impl<'a> ProgressAnalysis<'a> {
             analysis.stuck.extend(members.filter(is_gone).map(|(name, _)| *name));
         }
 
-        if analysis.stuck.is_empty()
-            && !analysis.members_stuck
-            && !readiness.uploads_stalled
-            && draft.observed.failures.is_empty()
-        {
+        let is_any_stuck = analysis.members_stuck || !analysis.stuck.is_empty() || readiness.uploads_stalled;
+        if !is_any_stuck && draft.observed.failures.is_empty() {
             return analysis;
         }
 
@@ -124,12 +102,10 @@ impl<'a> ProgressAnalysis<'a> {
         }
 
         let renderer = &draft.desired.renderer;
-        let lacks_bundle = || {
-            renderer
-                .bundle(name, node_state.node.architecture)
-                .is_some_and(|b| !readiness.blobs.contains(&b.digest))
-        };
-        if readiness.uploads_stalled && lacks_bundle() {
+        if readiness.uploads_stalled
+            && let Some(bundle) = renderer.bundle(name, node_state.node.architecture)
+            && !readiness.blobs.contains(&bundle.digest)
+        {
             return true;
         }
 
@@ -143,10 +119,26 @@ impl<'a> ProgressAnalysis<'a> {
 
     /// Whether enough instances of `name` can still become healthy for dependents on other nodes.
     fn can_suffice(&self, readiness: &ClusterReadiness<'a>, name: &ComponentName, quorum: bool) -> bool {
-        let (_, (total, failed, _)) = readiness.instance_counts(name);
+        let (_, counts) = readiness.instance_counts(name);
         let lost = self.stalled_components.get(name).map_or(0, BTreeSet::len);
-        total.saturating_sub(lost) >= ClusterReadiness::needed(total, failed, quorum)
+        counts.total.saturating_sub(lost) >= ClusterReadiness::needed(counts.total, counts.failed, quorum)
     }
+}
+
+/// Whether the node has failed, has rolled back, or has missed a deadline.
+fn is_node_stuck(draft: &Draft<'_>, name: &NodeName, node_state: &NodeState<'_>) -> bool {
+    let desired = draft.desired;
+    let components = &desired.role_components[&node_state.node.role];
+    let is_newly_overdue =
+        |name| is_overdue(draft, node_state, name) && !failed_before_change(node_state, name);
+
+    node_state.failed
+        || node_state.heartbeat.is_some_and(|heartbeat| failed_agent_update(desired, heartbeat).is_some())
+        || (!all_enabled_healthy(node_state) && components.iter().any(is_newly_overdue))
+        || manifest_is_overdue(draft, node_state)
+        || uncordon_is_overdue(draft, node_state)
+        || has_publish_failed(draft, name, node_state)
+        || active_rollback(desired, name, node_state).is_some()
 }
 
 /// Whether the node reports exactly its enabled components, all healthy. This common case needs no lookup by name.

@@ -327,8 +327,12 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
     /// Checks that another node of the group keeps serving in the zone, and that half of a private group
     /// does. Only waits if an unavailable node can still return.
     fn check_group_capacity(&self, node: &NodeName) -> Admission {
+        if !self.serving.contains(node) {
+            return Ok(());
+        }
+
         let private = self.context.node_states[node].node.role == Role::Agent;
-        for scope in self.scopes_of(node).into_iter().filter(|_| self.serving.contains(node)) {
+        for scope in self.scopes_of(node) {
             let capacity = &self.capacities[&scope];
             let minimum = match scope.1 {
                 None if private => {
@@ -457,7 +461,8 @@ fn canary_state_of<'a>(context: &ScheduleContext<'a>, name: &'a NodeName) -> Can
             CanaryState::Untried
         }
         Some(at) if at <= until => CanaryState::Passed,
-        at => CanaryState::Baking(name, at.filter(|_| node_state.heartbeat.is_some())),
+        _ if node_state.heartbeat.is_none() => CanaryState::Baking(name, None),
+        at => CanaryState::Baking(name, at),
     }
 }
 
@@ -470,7 +475,7 @@ fn replacement_canary_state<'a>(
 ) -> CanaryState<'a> {
     let node_state = &context.node_states[name];
     let healthy_period = node_state.observed.and_then(|observation| observation.healthy_period.as_ref());
-    let healthy_period = healthy_period.filter(|_| is_fully_ready(context, node_state));
+    let healthy_period = if is_fully_ready(context, node_state) { healthy_period } else { None };
     match healthy_period.map(|period| context.bake_end(period.since)) {
         _ if replaced.begun.contains(name) => CanaryState::Baking(name, None),
         _ if replaced.due.contains(name) => CanaryState::Untried,

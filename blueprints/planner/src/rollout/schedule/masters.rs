@@ -219,20 +219,14 @@ impl<'n, 'a> MasterScheduler<'n, 'a> {
                     continue;
                 }
 
-                let unmet = context.masters().filter(|(_, state)| is_healthy(state, name)).find_map(
-                    |(node, state)| {
-                        let result = state.heartbeat?.status.components.get(name)?.checks.get(check);
-                        Some((node, unmet_check(state.heartbeat?, result, last_change, context.listening)?))
-                    },
-                );
+                let mut healthy = context.masters().filter(|(_, state)| is_healthy(state, name));
+                let unmet = healthy.find_map(|(node, state)| {
+                    let result = component_status(state.heartbeat, name)?.checks.get(check);
+                    Some((node, unmet_check(state.heartbeat?, result, last_change, context.listening)?))
+                });
                 let Some((node, (since, detail))) = unmet else { continue };
 
-                let gate = Box::new(UpgradeGate {
-                    node: node.clone(),
-                    component: name.clone(),
-                    check: check.to_owned(),
-                    description: description.to_owned(),
-                });
+                let gate = Box::new(UpgradeGate::new(node, name, check, description));
                 let deadline = since.plus(u64::from(context.desired.limits.ready_seconds) * 1000);
                 return Err(ScheduleHold {
                     waits_for: WaitReason::UpgradeGate { gate },
@@ -262,9 +256,11 @@ pub(crate) fn with_irreversible_components(
     node: &NodeName,
     mut manifest: Manifest,
 ) -> Manifest {
-    let Some(policy) = manifest.bake.as_mut().filter(|_| desired.nodes[node].role == Role::Master) else {
+    let Some(policy) = &mut manifest.bake else { return manifest };
+    if desired.nodes[node].role != Role::Master {
         return manifest;
-    };
+    }
+
     let manifest_of = |other: &NodeName| observed.nodes.get(other)?.manifest.as_deref();
     // Include unchanged components too: the node may still roll back the previous manifest, which changed
     // them.

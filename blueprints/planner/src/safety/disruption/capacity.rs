@@ -99,12 +99,9 @@ impl<'a> ClusterCapacity<'a> {
             capacity.put(name, NodeCapacity { role: node.role, group, zone, down, components });
         }
 
-        for path in observed.machine_paths() {
+        for path in observed.machine_paths().filter(|path| !desired.nodes.contains_key(path.name.as_str())) {
             let Some((name, _)) = observed.nodes.get_key_value(path.name.as_str()) else { continue };
-            let Some(heartbeat) = observed.heartbeat(name).filter(|_| !desired.nodes.contains_key(name))
-            else {
-                continue;
-            };
+            let Some(heartbeat) = observed.heartbeat(name) else { continue };
 
             let down = down_reason(desired, observed, path, Some(heartbeat), now);
             let role = desired.infer_role(heartbeat);
@@ -242,7 +239,8 @@ impl<'a> NodeCapacity<'a> {
             let applied = manifest.desired_digest(component);
             (&component.name, ComponentState { applied, restored, phase: Phase::Healthy })
         };
-        (self.down, self.role) = (None, manifest.role);
+        self.down = None;
+        self.role = manifest.role;
         self.components = manifest.components.iter().map(|component| state(component)).collect();
     }
 

@@ -63,12 +63,8 @@ impl<'a> RuleChecker<'a> {
         let replicated = desired.role_components[&Role::Master].iter();
         let replicated = replicated
             .filter(|name| renderer.is_quorum(name) || renderer.upgrade_gates(name).next().is_some());
-        let masters = desired.masters().map(|(name, _)| name).collect();
-
         let count_next_role =
             |role: Role| desired.nodes.values().filter(|node| node.next_role == role).count();
-        let public = count_next_role(Role::PublicAgent);
-        let private = count_next_role(Role::Agent);
 
         let mut groups: BTreeMap<_, BTreeMap<_, usize>> = BTreeMap::new();
         let agents = capacity.nodes.values().filter(|entry| entry.role != Role::Master);
@@ -79,9 +75,9 @@ impl<'a> RuleChecker<'a> {
         Self {
             desired,
             replicated: replicated.collect(),
-            masters,
-            public,
-            private,
+            masters: desired.masters().map(|(name, _)| name).collect(),
+            public: count_next_role(Role::PublicAgent),
+            private: count_next_role(Role::Agent),
             groups,
             points_checked: 0,
             warnings: BTreeMap::new(),
@@ -233,9 +229,11 @@ impl<'a> RuleChecker<'a> {
         let mut touched: BTreeMap<_, BTreeMap<&'a str, BTreeSet<&'a NodeName>>> = BTreeMap::new();
         for node in taken_down {
             let Some(entry) = point.capacity.nodes.get(node).filter(|entry| entry.serves()) else { continue };
-            let Some((group, zone)) = entry.group_zone().filter(|_| entry.role != Role::Master) else {
+            if entry.role == Role::Master {
                 continue;
-            };
+            }
+
+            let Some((group, zone)) = entry.group_zone() else { continue };
             let key = (group, entry.role == Role::Agent);
             touched.entry(key).or_default().entry(zone).or_default().insert(node);
         }
@@ -263,16 +261,11 @@ impl<'a> RuleChecker<'a> {
         let together: BTreeSet<&NodeName> = taken_down.values().flatten().copied().collect();
         let left = serving - together.len();
 
+        let scope = Scope::Group(group);
         if left == 0 {
             let in_zones = if spread { " in any of its zones" } else { "" };
             let consequence = format!("no node of group {group} would be available{in_zones}");
-            return self.add_violation(
-                AvailabilityRule::Group,
-                Scope::Group(group),
-                point,
-                together,
-                consequence,
-            );
+            return self.add_violation(AvailabilityRule::Group, scope, point, together, consequence);
         }
 
         // This minimum does not apply to one node at a time, or a degraded group could never be changed.
@@ -283,7 +276,7 @@ impl<'a> RuleChecker<'a> {
                 "only {left} of {all} nodes of group {group} would be available, but the minimum is {minimum}{}",
                 margin_suffix(margin)
             );
-            self.add_violation(AvailabilityRule::Half, Scope::Group(group), point, together, consequence);
+            self.add_violation(AvailabilityRule::Half, scope, point, together, consequence);
         }
 
         for (zone, taken_down) in taken_down.iter().filter(|(_, taken_down)| taken_down.len() > 1) {
