@@ -364,6 +364,7 @@ impl Renderer {
         {
             variables["node"]["host"] = host.clone();
         }
+
         let context = Context::from(variables);
         TemplateExpander {
             templates: &self.templates,

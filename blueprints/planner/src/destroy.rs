@@ -66,6 +66,7 @@ fn needs(user: ResourceKind, used: ResourceKind) -> bool {
 fn add_removal(plan: &mut Plan, path: &ResourcePath, observed: &Observed, now: Timestamp) {
     let step = Step::new(Action::Remove { path: path.clone() }, StepReason::Destroy);
     let Some(failure) = observed.failures.get(&step.id) else { return plan.steps.push(step) };
+
     let retry_at = if has_exhausted_retries(failure, now) { None } else { failure.retry_at };
     match retry_at {
         Some(at) if at <= now => plan.steps.push(step),
