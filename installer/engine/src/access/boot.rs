@@ -105,7 +105,7 @@ pub(crate) async fn read_log(console: &dyn Console, machine: &ResourcePath) -> R
 pub(crate) fn diagnosis(log: BootLog, agent_at: Option<Timestamp>) -> BootDiagnosis {
     let BootLog { mut stages, mut console } = log;
     stages.push(StageTime { stage: BootStage::Agent, at: agent_at });
-    // Earlier gaps do not count: firmware that has iPXE built in skips TFTP, for example.
+    // The boot stopped after the last stage that it reached. It may skip earlier stages, such as TFTP if iPXE is built in.
     let stopped_at =
         stages.iter().rev().take_while(|stage| stage.at.is_none()).last().map(|stage| stage.stage);
     console.retain(|line| !line.is_empty());

@@ -80,37 +80,8 @@ impl Drop for MasterConnection {
 async fn watch_loop(handle: MasterHandle, attempted: watch::Sender<bool>, retry_now: Arc<Notify>) {
     let mut backoff = INITIAL_BACKOFF;
     loop {
-        let mut after = 0;
-        let error = loop {
-            let response = match handle.client.watch(after).await {
-                Ok(response) => response,
-                Err(error) => break error,
-            };
-            backoff = INITIAL_BACKOFF;
-
-            if after == 0 {
-                match handle.has_newer_state().await {
-                    Ok(false) => handle.catch_up(&response).await,
-                    Ok(true) => return handle.shared.found_newer_state.notify_one(),
-                    Err(error) => break error,
-                }
-            } else if !handle.up.swap(true, Ordering::Relaxed) {
-                // A publish to this master failed in the meantime. Restart the watch so that the master catches up.
-                after = 0;
-                continue;
-            }
-
-            handle.up.store(true, Ordering::Relaxed);
-            if after == 0 {
-                // The master counts as reachable by now, so it misses no later state either.
-                handle.send_state().await;
-            }
-
-            after = response.cursor;
-            if let Err(error) = handle.handle_watch_response(response).await {
-                break error;
-            }
-            attempted.send_replace(true);
+        let Err(error) = handle.watch_until_newer_state(&attempted, &mut backoff).await else {
+            return handle.shared.found_newer_state.notify_one();
         };
 
         tracing::debug!(master = %handle.client.node(), error = chain(&error), "watch failed");
@@ -124,6 +95,42 @@ async fn watch_loop(handle: MasterHandle, attempted: watch::Sender<bool>, retry_
 }
 
 impl MasterHandle {
+    /// Forwards the master's updates until a request fails, or the master turns out to have newer state than this run.
+    /// Each response resets `backoff`.
+    async fn watch_until_newer_state(
+        &self,
+        attempted: &watch::Sender<bool>,
+        backoff: &mut Duration,
+    ) -> Result<(), MasterApiError> {
+        let mut after = 0;
+        loop {
+            let response = self.client.watch(after).await?;
+            *backoff = INITIAL_BACKOFF;
+
+            let is_first = after == 0;
+            if is_first {
+                if self.has_newer_state().await? {
+                    return Ok(());
+                }
+                self.catch_up(&response).await;
+            }
+
+            let was_up = self.up.swap(true, Ordering::Relaxed);
+            if is_first {
+                // The master counts as reachable by now, so it misses no later state either.
+                self.send_state().await;
+            } else if !was_up {
+                // A publish to this master failed in the meantime. Restart the watch so that the master catches up.
+                after = 0;
+                continue;
+            }
+
+            after = response.cursor;
+            self.handle_watch_response(response).await?;
+            attempted.send_replace(true);
+        }
+    }
+
     async fn has_newer_state(&self) -> Result<bool, MasterApiError> {
         if !self.shared.compare_state {
             return Ok(false);

@@ -95,29 +95,18 @@ impl RealFleet {
     /// Creates a fleet without connecting to any node.
     pub fn new(options: FleetOptions) -> Self {
         let (updates_sender, updates_receiver) = mpsc::unbounded_channel();
-        let FleetOptions {
-            cluster,
-            trust,
-            blobs,
-            snapshots,
-            ssh,
-            bastions,
-            tls,
-            manifest_sync_scope,
-            compare_state,
-        } = options;
 
         let shared = FleetShared {
-            cluster,
-            trust,
-            blobs,
-            snapshots,
-            ssh,
-            bastions,
-            tls,
+            cluster: options.cluster,
+            trust: options.trust,
+            blobs: options.blobs,
+            snapshots: options.snapshots,
+            ssh: options.ssh,
+            bastions: options.bastions,
+            tls: options.tls,
             latest: Mutex::default(),
             state_copy: Mutex::default(),
-            compare_state,
+            compare_state: options.compare_state,
             found_newer_state: Notify::new(),
             distribution: Mutex::default(),
             sessions: AsyncMutex::default(),
@@ -128,7 +117,7 @@ impl RealFleet {
 
         Self {
             shared: Arc::new(shared),
-            manifest_sync_scope,
+            manifest_sync_scope: options.manifest_sync_scope,
             connections: Mutex::default(),
             updates_receiver: AsyncMutex::new(updates_receiver),
         }

@@ -73,8 +73,9 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     (problems, answers)
 }
 
-/// Whether `problem` is the warning that a site's provider could not validate its settings. Only `validate` prints it: the
-/// other commands start the provider, which then reports its own errors.
+/// Whether `problem` is the warning that a site's provider could not validate its settings.
+///
+/// Only `castrum validate` prints this warning. Other commands start the provider and report its error instead.
 pub(crate) fn is_unchecked_site(problem: &Problem) -> bool {
     problem.code == Code::Advice
         && matches!(problem.keys.as_slice(), [section, _, key] if section == "sites" && key == "provider")

@@ -135,8 +135,8 @@ pub(super) fn jobs<'e>(
             Action::Ensure(step) => {
                 let node = step.path.name.parse::<NodeName>().ok();
                 let user_data = node.and_then(|node| user_data_by_node.remove(&node));
-                reported(engine, id.clone(), ensure(engine, Arc::clone(rate_limiter), step, user_data))
-                    .boxed()
+                let work = ensure(engine, Arc::clone(rate_limiter), step, user_data);
+                reported(engine, id.clone(), work).boxed()
             }
             Action::Remove { path } => {
                 reported(engine, id.clone(), remove(engine, Arc::clone(rate_limiter), path, replaced)).boxed()
@@ -172,21 +172,18 @@ pub(super) fn jobs<'e>(
             Action::Decommission { node, stage } => {
                 let drain_timeout_ms = u64::from(desired.limits.drain_seconds) * 1000;
                 let deadline = STEP_DEADLINE + Duration::from_millis(drain_timeout_ms);
-                let hook = removal_hook(&node, desired, observed, engine.clock.now())
-                    .filter(|_| stage == DecommissionStep::Cordon);
+                let hook = removal_hook(&node, desired, observed, engine.clock.now());
                 let work = async move {
-                    if let Some((endpoint, run)) = &hook {
-                        let limit = STEP_DEADLINE + Duration::from_secs(run.timeout_seconds.into());
-                        with_deadline(limit, engine.fleet.run_hook(endpoint, run)).await?;
-                    }
                     if stage == DecommissionStep::Cordon {
+                        if let Some((endpoint, run)) = &hook {
+                            let limit = STEP_DEADLINE + Duration::from_secs(run.timeout_seconds.into());
+                            with_deadline(limit, engine.fleet.run_hook(endpoint, run)).await?;
+                        }
                         engine.evacuate(&node).await?;
                     }
-                    with_deadline(
-                        deadline,
-                        decommission(engine, node, stage, replaced.is_some(), drain_timeout_ms),
-                    )
-                    .await
+
+                    let request = decommission(engine, node, stage, replaced.is_some(), drain_timeout_ms);
+                    with_deadline(deadline, request).await
                 };
                 reported(engine, id.clone(), work).boxed()
             }
@@ -406,7 +403,9 @@ async fn decommission(
 
         let now = engine.clock.now();
         let timed_out = now.since(started_at) >= timeout_ms;
-        if let Some(blocker) = remaining.blocker.filter(|_| timeout_ms > 0) {
+        if timeout_ms > 0
+            && let Some(blocker) = remaining.blocker
+        {
             if timed_out {
                 let message = format!("{node} was not drained within {} s: {blocker}", timeout_ms / 1000);
                 let hint =

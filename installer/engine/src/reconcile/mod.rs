@@ -158,13 +158,17 @@ impl Engine {
             let now = self.clock.now();
             // Detect a suspend of the CLI's machine, which must not count towards heartbeat timeouts.
             let slept = u128::from(now.since(last)) > awake.elapsed().as_millis() + SUSPEND_THRESHOLD_MS;
-            observed.listening_since = observed.listening_since.map(|since| if slept { now } else { since });
-            (last, awake) = (now, Instant::now());
+            if slept && let Some(since) = &mut observed.listening_since {
+                *since = now;
+            }
+            last = now;
+            awake = Instant::now();
 
             forget_former_keys(&mut desired, &std::mem::take(&mut observed.admitted));
             let current = desired.adjusted_to(&observed);
             observed.await_agents(current.nodes.iter().map(|(name, node)| (name, &node.machine)), now);
-            if std::mem::take(&mut run.endpoints_changed) {
+            if run.endpoints_changed {
+                run.endpoints_changed = false;
                 self.fleet.set_endpoints(endpoints(&current, &observed));
             }
             observed.publishing = run.publishing().collect();
@@ -185,7 +189,8 @@ impl Engine {
                 }
                 if ended {
                     run.refresh(&mut observed, &desired).await;
-                    (confirmed, run.endpoints_changed) = (true, true);
+                    run.endpoints_changed = true;
+                    confirmed = true;
                     continue;
                 }
                 if run.is_stuck(&plan, &desired) {
@@ -230,36 +235,19 @@ impl Engine {
             match update {
                 FleetEvent::Status(status, age_ms) => {
                     let node = status.node.clone();
-                    let previous = observed.heartbeat(&node);
-                    let mut phase_changes = Vec::new();
-                    for (name, current) in &status.components {
-                        let known = previous.and_then(|heartbeat| heartbeat.status.components.get(name));
-                        if known.is_none_or(|known| known.phase != current.phase) {
-                            let node = node.clone();
-                            let component = name.clone();
-                            let note = current.note.clone();
-                            phase_changes.push(EventKind::ComponentPhase {
-                                node,
-                                component,
-                                phase: current.phase,
-                                note,
-                            });
-                        }
-                    }
-
-                    if desired.is_some_and(|desired| is_removed_member(desired, &status)) {
-                        phase_changes.clear();
-                    }
-                    if !observed.record_status(*status, age_ms, now) {
+                    let is_removed = desired.is_some_and(|desired| is_removed_member(desired, &status));
+                    let changes = if is_removed { Vec::new() } else { phase_changes(observed, &status) };
+                    let is_recorded = observed.record_status(*status, age_ms, now);
+                    if !is_recorded {
                         continue;
                     }
 
                     if reporting.insert(node.clone()) {
                         progressed = true;
-                        events.push(EventKind::NodeReachable { node: node.clone() });
+                        events.push(EventKind::NodeReachable { node });
                     }
-                    progressed |= !phase_changes.is_empty();
-                    events.extend(phase_changes);
+                    progressed |= !changes.is_empty();
+                    events.extend(changes);
                 }
                 FleetEvent::Published(node, published) => observed.record_published(&node, published, now),
                 FleetEvent::MasterManifest(manifest) => observed.record_master_manifest(&manifest),
@@ -274,6 +262,23 @@ impl Engine {
         self.events.emit_all(events);
         progressed
     }
+}
+
+/// An event for each component whose phase in `status` differs from the node's last recorded status.
+fn phase_changes(observed: &Observed, status: &NodeStatus) -> Vec<EventKind> {
+    let previous = observed.heartbeat(&status.node);
+    let changed = status.components.iter().filter(|(name, current)| {
+        let known = previous.and_then(|heartbeat| heartbeat.status.components.get(*name));
+        known.is_none_or(|known| known.phase != current.phase)
+    });
+
+    let events = changed.map(|(name, current)| EventKind::ComponentPhase {
+        node: status.node.clone(),
+        component: name.clone(),
+        phase: current.phase,
+        note: current.note.clone(),
+    });
+    events.collect()
 }
 
 /// Removes from `desired` the certificates of the nodes in `joining`, because a node's new machine has a new
@@ -527,14 +532,12 @@ impl<'e> Run<'e> {
 
     fn record_failure(&self, id: StepId, error: StepError, observed: &mut Observed, now: Timestamp) {
         let times = observed.failure_count(&id, error.failure.operation.as_deref());
-        let retry_at = retry::retry_at(&error.failure, times, now).filter(|_| !error.timed_out);
+        let retry_at = if error.timed_out { None } else { retry::retry_at(&error.failure, times, now) };
         let not_ready = error.failure.class == FailureClass::NotReady && retry_at.is_some();
         let Failure { message, hint, operation, .. } = error.failure;
-        observed.record_failure(
-            &id,
-            FailedAttempt { message: message.clone(), call: operation, retry_at },
-            now,
-        );
+
+        let attempt = FailedAttempt { message: message.clone(), call: operation, retry_at };
+        observed.record_failure(&id, attempt, now);
         let causes = Vec::new();
         self.engine.events.emit(EventKind::StepFailed { id, message, causes, hint, retry_at, not_ready });
     }
@@ -555,19 +558,9 @@ fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Ti
                     observed.record_power_on(&node, now);
                 }
 
-                // A node's boot timeout starts when the providers have finished its machine and that of the first master.
                 let was_ready = observed.resources.get(&resource.path).is_some_and(|known| known.ready);
-                let is_first_master = desired.nodes.get(&node).is_some_and(|node| node.role == Role::Master)
-                    && desired.masters().all(|(_, master)| observed.machine(&master.machine).is_none());
                 if resource.ready && !was_ready {
-                    let nodes = if is_first_master {
-                        observed.nodes.range_mut::<NodeName, _>(..)
-                    } else {
-                        observed.nodes.range_mut::<NodeName, _>(&node..=&node)
-                    };
-                    for (_, entry) in nodes {
-                        entry.awaited_since = entry.awaited_since.and(Some(now));
-                    }
+                    restart_boot_timeouts(&node, observed, desired, now);
                 }
             }
             observed.record_resource(*resource);
@@ -593,6 +586,22 @@ fn apply(effect: Effect, observed: &mut Observed, desired: &mut Desired, now: Ti
             observed.record_master_manifest(manifest);
             observed.record_enabled(manifest);
         }
+    }
+}
+
+/// Restarts the boot timeout of `node`, whose machine has just become ready. The first master restarts the timeouts of all
+/// nodes, because no node can report without a master.
+fn restart_boot_timeouts(node: &NodeName, observed: &mut Observed, desired: &Desired, now: Timestamp) {
+    let is_first_master = desired.nodes.get(node).is_some_and(|node| node.role == Role::Master)
+        && desired.masters().all(|(_, master)| observed.machine(&master.machine).is_none());
+    let nodes = if is_first_master {
+        observed.nodes.range_mut::<NodeName, _>(..)
+    } else {
+        observed.nodes.range_mut::<NodeName, _>(node..=node)
+    };
+
+    for (_, entry) in nodes {
+        entry.awaited_since = entry.awaited_since.and(Some(now));
     }
 }
 

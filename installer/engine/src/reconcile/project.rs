@@ -46,16 +46,15 @@ impl ProjectPort for TrustedProject {
         // For each machine that may be created: whether its user data includes the boot config.
         let mut creates = BTreeMap::new();
         for step in steps {
-            if let Action::Ensure(EnsureStep { create, joins, path, .. }) = &step.action
-                && let Some(node) = step.action.node()
-                && desired
-                    .nodes
-                    .get(&node)
-                    .is_some_and(|declared| declared.user_data && declared.machine == *path)
-                && (*create
-                    || is_lost(observed.resources.get(path))
-                    || self.trust.has_unused_token(&node).map_err(|error| denied(&error))?)
-            {
+            let Action::Ensure(EnsureStep { create, joins, path, .. }) = &step.action else { continue };
+            let Some(node) = step.action.node() else { continue };
+            let takes_user_data = |declared: &DesiredNode| declared.user_data && declared.machine == *path;
+            if !desired.nodes.get(&node).is_some_and(takes_user_data) {
+                continue;
+            }
+
+            let is_missing = *create || is_lost(observed.resources.get(path));
+            if is_missing || self.trust.has_unused_token(&node).map_err(|error| denied(&error))? {
                 creates.insert(node, *joins);
             }
         }

@@ -53,8 +53,10 @@ struct LaneState {
     spacing: u64,
     /// The earliest time for the next regular call.
     next: Timestamp,
-    /// The remaining and total calls of the current burst, while no limit is known.
-    burst: (u32, u32),
+    /// The number of calls in the current burst, while no limit is known.
+    burst_size: u32,
+    /// How many of those calls are left.
+    burst_left: u32,
     /// Incremented when `spacing` changes, so that results of earlier calls are ignored.
     epoch: u32,
     /// The number of accepted calls since the last probe.
@@ -140,7 +142,15 @@ impl Lane {
 
 impl LaneState {
     fn new(now: Timestamp) -> Self {
-        Self { spacing: 0, next: now, burst: (BURST, BURST), epoch: 0, accepted: 0, sent_at: Timestamp(0) }
+        Self {
+            spacing: 0,
+            next: now,
+            burst_size: BURST,
+            burst_left: BURST,
+            epoch: 0,
+            accepted: 0,
+            sent_at: Timestamp(0),
+        }
     }
 
     /// Returns a permit, or the time at which to try again.
@@ -162,13 +172,12 @@ impl LaneState {
             let latest = Timestamp(now.0.saturating_sub(self.spacing));
             self.next = self.next.max(latest).plus(self.spacing);
             self.sent_at = now;
+        } else if self.burst_left > 1 {
+            self.burst_left -= 1;
         } else {
-            let (left, total) = self.burst;
-            self.burst.0 = left.saturating_sub(1);
-            if left <= 1 {
-                (self.burst, self.next) =
-                    ((total.saturating_mul(2), total.saturating_mul(2)), now.plus(BURST_MS));
-            }
+            self.burst_size = self.burst_size.saturating_mul(2);
+            self.burst_left = self.burst_size;
+            self.next = now.plus(BURST_MS);
         }
         Ok(Permit { epoch: self.epoch, probe })
     }
@@ -181,7 +190,8 @@ impl LaneState {
         let retry_after = retry_after.unwrap_or_else(|| self.spacing.max(DEFAULT_RETRY_AFTER_MS)).max(1);
         self.spacing += retry_after;
         self.next = now.plus(retry_after);
-        (self.epoch, self.accepted) = (self.epoch + 1, 0);
+        self.epoch += 1;
+        self.accepted = 0;
     }
 
     fn accepted(&mut self, permit: Permit) {
