@@ -6,6 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use castrum_model::names::Timestamp;
 use castrum_planner::event::{Event, EventKind};
+use castrum_provider::Clock as _;
+use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
 use indicatif::ProgressDrawTarget;
 use rustix::termios::tcgetwinsize;
@@ -37,6 +39,14 @@ pub(super) fn write_error() -> Option<&'static io::Error> {
 /// Writes data as JSON or YAML.
 pub(super) fn print_json(value: &Value, format: Format) {
     print(&if format == Format::Yaml { style::yaml(value) } else { style::json_text(value) });
+}
+
+/// Writes `document` as JSON or YAML, or its `text` with table output.
+pub(super) fn print_document(document: &Document<'_>, global: &Global, text: impl FnOnce(&Opts) -> String) {
+    match global.output {
+        Format::Table => print(&text(&opts(global, SystemClock.now()))),
+        format => print_json(&document.to_value(), format),
+    }
 }
 
 /// With JSON or YAML output, writes the result of a command that has no other document.

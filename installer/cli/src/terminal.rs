@@ -199,10 +199,8 @@ impl Frontend for Terminal<'_> {
             Confirmation::ReassignVolumes(found) => {
                 let changes =
                     found.iter().map(|(volume, node)| format!("{} to {node}", volume.display_name()));
-                self.confirm_action(&format!(
-                    "This assigns {}, and restarts the pods.",
-                    style::comma_list(changes)
-                ))
+                let changes = style::comma_list(changes);
+                self.confirm_action(&format!("This assigns {changes}, and restarts the pods."))
             }
             Confirmation::Drain(node) => self.confirm_action(&format!("This stops the workloads on {node}.")),
             Confirmation::Power(options) => {

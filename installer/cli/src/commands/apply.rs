@@ -90,10 +90,8 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
         }
         if global.output != Format::Table {
             // Print a single line, because an upgrade that has work to do also prints one event per line.
-            print_lines(
-                &json_line(&Document::Result(json::CommandResult { changed: false }).to_value()),
-                global.output,
-            );
+            let unchanged = Document::Result(json::CommandResult { changed: false });
+            print_lines(&json_line(&unchanged.to_value()), global.output);
         }
         return Ok(exit::SUCCESS);
     }

@@ -5,9 +5,9 @@ use std::path::Path;
 use castrum_engine::ops::{self, BundleInfo, Error};
 
 use super::load;
-use crate::args::{BundleCreate, Format, Global};
+use crate::args::{BundleCreate, Global};
 use crate::exit;
-use crate::output::{note, opts, print, print_json};
+use crate::output::{note, print_document};
 use crate::terminal::Terminal;
 use crate::view::bundle::bundle_text;
 use crate::view::json::Document;
@@ -26,8 +26,5 @@ pub fn inspect(bundle: &Path, global: &Global) -> Result<u8, Error> {
 }
 
 fn show(bundle: &BundleInfo, global: &Global) {
-    match global.output {
-        Format::Table => print(&bundle_text(bundle, &opts(global, castrum_provider::now()))),
-        format => print_json(&Document::Bundle(bundle).to_value(), format),
-    }
+    print_document(&Document::Bundle(bundle), global, |opts| bundle_text(bundle, opts));
 }

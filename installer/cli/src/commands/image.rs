@@ -2,13 +2,11 @@
 
 use castrum_engine::ops::{self, Error, ImageDeletion, ImageOptions, StoredImage};
 use castrum_image::Target;
-use castrum_provider::Clock as _;
-use castrum_state::clock::SystemClock;
 
 use super::load_quietly;
 use crate::args::{Format, Global, ImageBuild, ImageDelete, ImagePush, ImageTarget};
 use crate::exit;
-use crate::output::{note, opts, print, print_json};
+use crate::output::{note, print, print_document, print_json};
 use crate::terminal::Terminal;
 use crate::view::image::{image_json, image_text, images_table};
 use crate::view::json::{Document, List};
@@ -43,10 +41,7 @@ pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
         &args.image,
     )
     .await?;
-    match global.output {
-        Format::Table => print(&format!("{}\n", pushed.reference)),
-        format => print_json(&Document::PushedImage(&pushed).to_value(), format),
-    }
+    print_document(&Document::PushedImage(&pushed), global, |_| format!("{}\n", pushed.reference));
     Ok(exit::SUCCESS)
 }
 
@@ -68,8 +63,6 @@ pub async fn delete(args: &ImageDelete, global: &Global) -> Result<u8, Error> {
 }
 
 fn show(images: &[StoredImage], global: &Global) {
-    match global.output {
-        Format::Table => print(&images_table(images, &opts(global, SystemClock.now()))),
-        format => print_json(&Document::Images(List { items: images.iter().collect() }).to_value(), format),
-    }
+    let document = Document::Images(List { items: images.iter().collect() });
+    print_document(&document, global, |opts| images_table(images, opts));
 }

@@ -47,36 +47,28 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
             .await
     };
 
-    match (only, global.output) {
-        (None, format) => {
-            if format == Format::Table {
-                print(&status_text(&cluster, &opts(global, now)));
-                print(&diagnosis_text(&diagnoses, &opts(global, now)));
-            } else {
-                let document = status_json(&cluster, &diagnoses, now);
-                print_json(&document, format);
-            }
+    let opts = opts(global, now);
+    let Some(node) = only else {
+        match global.output {
+            Format::Table => print(&(status_text(&cluster, &opts) + &diagnosis_text(&diagnoses, &opts))),
+            format => print_json(&status_json(&cluster, &diagnoses, now), format),
         }
-        (Some(node), format) => {
-            let unknown = || undeclared("node", node.as_str());
-            let boot = ops::diagnose_boot(&inspection, &node).await.unwrap_or_else(|error| {
-                note(&format!(
-                    "warning: failed to read the boot stages of {node}: {}\n",
-                    clean(&error.message)
-                ));
-                None
-            });
-            if format == Format::Table {
-                let opts = opts(global, now);
-                print(&node_text(&cluster, &node, &opts).ok_or_else(unknown)?);
-                print(&boot.map(|boot| boot_text(&node, &boot, &opts)).unwrap_or_default());
-                print(&diagnosis_text(&diagnoses, &opts));
-            } else {
-                let document =
-                    node_json(&cluster, &node, &diagnoses, boot.as_ref(), now).ok_or_else(unknown)?;
-                print_json(&document, format);
-            }
-        }
+        return Ok(exit::SUCCESS);
+    };
+
+    let boot = ops::diagnose_boot(&inspection, &node).await.unwrap_or_else(|error| {
+        note(&format!("warning: failed to read the boot stages of {node}: {}\n", clean(&error.message)));
+        None
+    });
+
+    let unknown = || undeclared("node", node.as_str());
+    if global.output == Format::Table {
+        print(&node_text(&cluster, &node, &opts).ok_or_else(unknown)?);
+        print(&boot.map(|boot| boot_text(&node, &boot, &opts)).unwrap_or_default());
+        print(&diagnosis_text(&diagnoses, &opts));
+    } else {
+        let document = node_json(&cluster, &node, &diagnoses, boot.as_ref(), now).ok_or_else(unknown)?;
+        print_json(&document, global.output);
     }
     Ok(exit::SUCCESS)
 }
@@ -209,7 +201,8 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
         let text = format!("{condition}: waiting for {pending}; last observed: {last_seen}\n");
         if !met && text != last_message {
             note(&text);
-            (last_message, awaited) = (text, pending);
+            last_message = text;
+            awaited = pending;
         }
         met
     };
@@ -219,10 +212,8 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
     }
 
     if global.output != Format::Table {
-        print_json(
-            &Document::WaitFor(json::MetCondition { condition: &args.condition, met: true }).to_value(),
-            global.output,
-        );
+        let fields = json::MetCondition { condition: &args.condition, met: true };
+        print_json(&Document::WaitFor(fields).to_value(), global.output);
     }
     Ok(exit::SUCCESS)
 }

@@ -32,19 +32,7 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
         Node::List(filter) => super::inspect::get(ListKind::Nodes, filter, global).await,
         Node::Ssh { node, command, .. } => ssh(&load_quietly(global)?, node, command).await,
         Node::Logs { node, component, follow, lines, .. } => {
-            let context = load_quietly(global)?;
-            let line = ops::log_command(&context, component.as_deref(), *lines, *follow)?;
-            let node = parse(node)?;
-            match ops::node_session(&context, &node).await {
-                Ok(session) => exit_code(shell::command(&session, &line).await),
-                Err(error) if *follow => Err(error),
-                Err(error) => {
-                    let node = Some(&node);
-                    let component = component.as_deref();
-                    let query = LogQuery { node, component, limit: (*lines).max(1), ..LogQuery::default() };
-                    collected_logs(&context, query, error, global).await
-                }
-            }
+            logs(node, component.as_deref(), *lines, *follow, global).await
         }
         Node::Console(args) => machine::console(args, global).await,
         Node::Power(args) => Box::pin(machine::power(args, global)).await,
@@ -58,13 +46,32 @@ pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
             set_availability(&options, Terminal::approving_plan(global, args.approval)).await
         }
         Node::Uncordon { node, dry_run, .. } => {
-            set_availability(
-                &options(node, Availability::Active, &None)?,
-                Terminal::approving(global, (*dry_run).into()),
-            )
-            .await
+            let options = options(node, Availability::Active, &None)?;
+            set_availability(&options, Terminal::approving(global, (*dry_run).into())).await
         }
         Node::Replace(args) => Box::pin(replace(args, global)).await,
+    }
+}
+
+/// Shows a node's log over SSH, or its collected logs if the node is unreachable.
+async fn logs(
+    node: &str,
+    component: Option<&str>,
+    lines: u32,
+    follow: bool,
+    global: &Global,
+) -> Result<u8, Error> {
+    let context = load_quietly(global)?;
+    let command = ops::log_command(&context, component, lines, follow)?;
+    let node = parse(node)?;
+
+    match ops::node_session(&context, &node).await {
+        Ok(session) => exit_code(shell::command(&session, &command).await),
+        Err(error) if follow => Err(error),
+        Err(error) => {
+            let query = LogQuery { node: Some(&node), component, limit: lines.max(1), ..LogQuery::default() };
+            collected_logs(&context, query, error, global).await
+        }
     }
 }
 

@@ -5,15 +5,13 @@ use std::path::Path;
 use castrum_engine::ops::{self, ApplyOptions, BlueprintEdit, Context, Error, NewRelease};
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
-use serde_json::Value;
 
 use super::apply::summarize;
 use super::{block_on, load, load_quietly, run_on};
 use crate::args::{Format, Global, Package, PackageInstall, PlanApproval};
 use crate::exit;
-use crate::output::{note, note_opts, opts, print, print_json};
+use crate::output::{note, note_opts, opts, print, print_document, print_json};
 use crate::terminal::Terminal;
-use crate::view::Opts;
 use crate::view::changes::Changes;
 use crate::view::json::{self, Document};
 use crate::view::package::{details_json, details_text, edit_text, packages_table};
@@ -27,16 +25,18 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
             let context = optional_context(global)?;
             let term = term.as_deref().unwrap_or_default();
             let packages = ops::search_packages(context.as_ref(), &Terminal::new(global), term).await?;
-            Ok(show(
-                global,
-                &Document::Charts(json::List { items: packages.iter().collect() }).to_value(),
-                |opts| packages_table(&packages, opts),
-            ))
+            let document = Document::Charts(json::List { items: packages.iter().collect() });
+            print_document(&document, global, |opts| packages_table(&packages, opts));
+            Ok(exit::SUCCESS)
         }),
         Package::Describe { chart, version } => run_on(ops::runtime_for_provider(None)?, async {
             let context = optional_context(global)?;
             let details = ops::describe_package(context.as_ref(), chart, version.as_deref()).await?;
-            Ok(show(global, &details_json(&details), |opts| details_text(&details, opts)))
+            match global.output {
+                Format::Table => print(&details_text(&details, &opts(global, SystemClock.now()))),
+                format => print_json(&details_json(&details), format),
+            }
+            Ok(exit::SUCCESS)
         }),
         Package::Install(args) => block_on(global, install(args, global)),
         Package::Uninstall { name, delete_volumes, approval } => block_on(global, async {
@@ -46,19 +46,15 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
         }),
         Package::List => block_on(global, async {
             let releases = ops::list_releases(&load(global)?, &Terminal::new(global)).await?;
-            Ok(show(
-                global,
-                &Document::Releases(json::List { items: releases.iter().collect() }).to_value(),
-                |opts| releases_table(&releases, opts),
-            ))
+            let document = Document::Releases(json::List { items: releases.iter().collect() });
+            print_document(&document, global, |opts| releases_table(&releases, opts));
+            Ok(exit::SUCCESS)
         }),
         Package::Password { name } => block_on(global, async {
             let password = ops::release_password(&load_quietly(global)?, name).await?;
-            Ok(show(
-                global,
-                &Document::Password(json::Password { name, password: &password }).to_value(),
-                |_| format!("{password}\n"),
-            ))
+            let document = Document::Password(json::Password { name, password: &password });
+            print_document(&document, global, |_| format!("{password}\n"));
+            Ok(exit::SUCCESS)
         }),
     }
 }
@@ -68,14 +64,6 @@ fn optional_context(global: &Global) -> Result<Option<Context>, Error> {
     (global.file != Path::new("cluster.yaml") || global.file.exists())
         .then(|| load_quietly(global))
         .transpose()
-}
-
-fn show(global: &Global, json: &Value, text: impl FnOnce(&Opts) -> String) -> u8 {
-    match global.output {
-        Format::Table => print(&text(&opts(global, SystemClock.now()))),
-        format => print_json(json, format),
-    }
-    exit::SUCCESS
 }
 
 async fn install(args: &PackageInstall, global: &Global) -> Result<u8, Error> {

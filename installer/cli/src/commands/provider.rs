@@ -44,13 +44,8 @@ pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Er
 
     if global.output != Format::Table {
         let cleanup_error = cleanup.as_ref().err().map(|error| &error.message);
-        let document = Document::ProviderCheck(json::ProviderCheck {
-            provider: &args.name,
-            checks: &outcomes,
-            cleanup_error,
-        })
-        .to_value();
-        print_json(&document, global.output);
+        let fields = json::ProviderCheck { provider: &args.name, checks: &outcomes, cleanup_error };
+        print_json(&Document::ProviderCheck(fields).to_value(), global.output);
     }
     note(&verdict_text(&args.name, &outcomes));
 

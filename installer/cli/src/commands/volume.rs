@@ -1,13 +1,11 @@
 //! `castrum volume`.
 
 use castrum_engine::ops::{self, Context, Error};
-use castrum_provider::Clock as _;
-use castrum_state::clock::SystemClock;
 
 use super::{load_quietly, parse};
-use crate::args::{Format, Global, Volume};
+use crate::args::{Global, Volume};
 use crate::exit;
-use crate::output::{opts, print, print_json, print_result};
+use crate::output::{print_document, print_result};
 use crate::terminal::Terminal;
 use crate::view::json::{Document, List};
 use crate::view::volume::volumes_table;
@@ -18,17 +16,12 @@ pub async fn run(args: &Volume, global: &Global) -> Result<u8, Error> {
         Volume::List => return list(&context, global).await,
         Volume::Move { claim, to, approval } => {
             let target = to.as_deref().map(parse).transpose()?;
-            Box::pin(ops::move_volume(
-                &context,
-                &Terminal::approving(global, *approval),
-                claim,
-                target.as_ref(),
-            ))
-            .await?
+            let terminal = Terminal::approving(global, *approval);
+            Box::pin(ops::move_volume(&context, &terminal, claim, target.as_ref())).await?
         }
         Volume::Cancel { claim, dry_run } => {
-            Box::pin(ops::cancel_move(&context, &Terminal::approving(global, (*dry_run).into()), claim))
-                .await?
+            let terminal = Terminal::approving(global, (*dry_run).into());
+            Box::pin(ops::cancel_move(&context, &terminal, claim)).await?
         }
         Volume::Repair(approval) => {
             ops::repair_volumes(&context, &Terminal::approving(global, *approval)).await?
@@ -41,9 +34,7 @@ pub async fn run(args: &Volume, global: &Global) -> Result<u8, Error> {
 
 async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
     let volumes = ops::list_volumes(context).await?;
-    match global.output {
-        Format::Table => print(&volumes_table(&volumes, &opts(global, SystemClock.now()))),
-        format => print_json(&Document::Volumes(List { items: volumes.iter().collect() }).to_value(), format),
-    }
+    let document = Document::Volumes(List { items: volumes.iter().collect() });
+    print_document(&document, global, |opts| volumes_table(&volumes, opts));
     Ok(exit::SUCCESS)
 }

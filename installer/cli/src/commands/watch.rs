@@ -10,7 +10,7 @@ use castrum_engine::ops::{
     self, Activity, Confirmation, Context, Error, ErrorClass, Frontend, Notifier, Report, Watch, WatchAlert,
     WatchOptions, WatchPass,
 };
-use castrum_model::names::ResourcePath;
+use castrum_model::names::{NodeName, ResourcePath};
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
@@ -65,6 +65,23 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
+/// Whether `pass` checked the cause of `alert` and no longer found it.
+fn is_resolved(alert: &WatchAlert, pass: &WatchPass) -> bool {
+    let is_firing = |alert: &WatchAlert| pass.alerts.contains_key(alert);
+    let is_down = |node: &NodeName| is_firing(&WatchAlert::NodeDown(node.clone()));
+    let was_checked = match alert {
+        // A pass that is paused or waiting attempts no repair.
+        WatchAlert::RepairFailed => !is_firing(&WatchAlert::Paused) && !is_firing(&WatchAlert::Waiting),
+        WatchAlert::NodeDown(_) | WatchAlert::ApiUnavailable => pass.has_checked_nodes,
+        WatchAlert::ReleaseUnhealthy(_) => pass.has_checked_api,
+        WatchAlert::NodeUnhealthy(node) => pass.has_checked_api && !is_down(node),
+        WatchAlert::ComponentUnhealthy(node, _) => pass.has_checked_nodes && !is_down(node),
+        _ => true,
+    };
+
+    pass.is_complete && was_checked && !is_firing(alert) && !pass.problems.contains(alert)
+}
+
 /// Runs `work` on a runtime of its own, so that none of its tasks and connections outlives it.
 fn in_new_runtime<T>(
     global: &Global,
@@ -96,28 +113,7 @@ impl Reporter<'_> {
             self.print("", action, json::WatchEvent::Action);
         }
 
-        // A pass that is paused or waiting attempts no repair.
-        let is_held = [WatchAlert::Paused, WatchAlert::Waiting].iter().any(|it| pass.alerts.contains_key(it));
-        let is_resolved = |alert: &WatchAlert, _: &mut String| {
-            let is_unknown = match alert {
-                WatchAlert::RepairFailed => is_held,
-                WatchAlert::NodeDown(_) | WatchAlert::ApiUnavailable => !pass.has_checked_nodes,
-                WatchAlert::ReleaseUnhealthy(_) => !pass.has_checked_api,
-                WatchAlert::NodeUnhealthy(node) => {
-                    !pass.has_checked_api || pass.alerts.contains_key(&WatchAlert::NodeDown(node.clone()))
-                }
-                WatchAlert::ComponentUnhealthy(node, _) => {
-                    !pass.has_checked_nodes || pass.alerts.contains_key(&WatchAlert::NodeDown(node.clone()))
-                }
-                _ => false,
-            };
-            pass.is_complete
-                && !is_unknown
-                && !pass.alerts.contains_key(alert)
-                && !pass.problems.contains(alert)
-        };
-
-        let resolved: Vec<_> = self.firing.extract_if(.., is_resolved).collect();
+        let resolved: Vec<_> = self.firing.extract_if(.., |alert, _| is_resolved(alert, &pass)).collect();
         for (alert, message) in resolved {
             self.alert(&alert, "resolved", &message).await;
         }

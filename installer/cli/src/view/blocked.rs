@@ -55,10 +55,11 @@ fn merge_waits(all: &[&Blocked], max_names: usize) -> WaitGroup {
     } else {
         format!("{subject} waits")
     };
+    let one_of_many = if many { longest.node.as_ref() } else { None };
     WaitGroup {
         subject,
         subject_and_verb,
-        waits_for: clean(&longest.waits_for.describe(longest.node.as_ref().filter(|_| many))),
+        waits_for: clean(&longest.waits_for.describe(one_of_many)),
         since: longest.since,
         last_seen,
         count: all.len(),
@@ -92,7 +93,7 @@ impl WaitGroup {
     /// Formats `X waits for Y (T so far), last observed: Z`.
     pub(crate) fn sentence(&self, now: Timestamp) -> String {
         let Self { subject_and_verb, waits_for, last_seen, .. } = self;
-        let elapsed = age(self.since, now).filter(|_| now.since(self.since) >= 1000);
+        let elapsed = if now.since(self.since) >= 1000 { age(self.since, now) } else { None };
         let elapsed = elapsed.map_or(String::new(), |age| format!(" ({age} so far)"));
         let label = if last_seen.is_empty() { "" } else { ", last observed: " };
         format!("{subject_and_verb} for {waits_for}{elapsed}{label}{last_seen}")

@@ -152,9 +152,8 @@ pub fn upgrade_text(pin_changes: &PinChanges, changes: Changes<'_>, opts: &Opts)
     let mut text = Text::new(opts);
     text.heading("Available upgrades");
     let components = pin_changes.packages.iter().map(|(name, packages)| (name.to_string(), packages));
-    for (component, packages) in
-        components.chain(pin_changes.software.iter().map(|(name, packages)| (clean(name), packages)))
-    {
+    let software = pin_changes.software.iter().map(|(name, packages)| (clean(name), packages));
+    for (component, packages) in components.chain(software) {
         for (package, (from, to)) in packages {
             let version = |version: &Option<String>| version.as_deref().map_or("none".to_owned(), clean);
             let line = format!("  {component}: {} {} -> {}", clean(package), version(from), version(to));

@@ -283,17 +283,13 @@ fn lines<'a>(steps: impl IntoIterator<Item = &'a Step>, tracker: &mut Tracker<'_
             _ => clean(&step.reason.describe()),
         };
 
-        let at = *indexes.entry((sign, kind.clone(), reason.clone(), &step.warning)).or_insert_with(|| {
-            order.push(Line {
-                sign,
-                kind,
-                subjects: Vec::new(),
-                reason,
-                warning: step.warning.as_deref().map(clean),
-                is_routine: is_routine(&step.reason),
-            });
-            order.len() - 1
-        });
+        let key = (sign, kind.clone(), reason.clone(), &step.warning);
+        let at = *indexes.entry(key).or_insert(order.len());
+        if at == order.len() {
+            let warning = step.warning.as_deref().map(clean);
+            let is_routine = is_routine(&step.reason);
+            order.push(Line { sign, kind, subjects: Vec::new(), reason, warning, is_routine });
+        }
         order[at].subjects.push(subject);
     }
     order
@@ -458,10 +454,8 @@ impl Totals {
 
         if rounds == 0 {
             let converged = forecast.progress == Progress::Converged;
-            return format!(
-                "{}: {end}.",
-                if converged { "Nothing to do" } else { "No step is possible now" }
-            );
+            let verdict = if converged { "Nothing to do" } else { "No step is possible now" };
+            return format!("{verdict}: {end}.");
         }
 
         let created = counted(self.created, "resource");

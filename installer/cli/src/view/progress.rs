@@ -106,9 +106,9 @@ impl Listener for HumanScreen {
         let opts = Opts { width, color: inner.color, verbose: inner.verbose, now: event.at };
 
         let mut lines = String::new();
+        let is_printed = !is_hidden && inner.should_print(&event.kind);
         let transfer = inner.transfer_activity(event);
-        if let Some(shown) =
-            transfer.as_ref().or((!is_hidden && inner.should_print(&event.kind)).then_some(event))
+        if let Some(shown) = transfer.as_ref().or(is_printed.then_some(event))
             && let Some(line) = event_line(shown, inner.state.started, &opts)
         {
             inner.printed_at = event.at;
@@ -116,10 +116,8 @@ impl Listener for HumanScreen {
             lines.push('\n');
         }
 
-        if let EventKind::Waiting { .. } = event.kind
-            && inner.bar.is_hidden()
-            && (inner.verbose || event.at.since(inner.printed_at) >= HEARTBEAT_QUIET_MS)
-        {
+        let is_heartbeat_due = inner.verbose || event.at.since(inner.printed_at) >= HEARTBEAT_QUIET_MS;
+        if matches!(event.kind, EventKind::Waiting { .. }) && inner.bar.is_hidden() && is_heartbeat_due {
             inner.printed_at = event.at;
             lines.push_str(&inner.state.heartbeat(&opts));
         }

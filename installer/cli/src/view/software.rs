@@ -61,7 +61,8 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, plan: &SoftwarePlan) {
     let chart = clean(format!("{} {}", change.chart, versions.join(" -> ")).trim_end());
     text.styled(tone, 4, &format!("  {sign} {} {} ({chart})", change.action.as_str(), change.name));
 
-    let status = match change.status.filter(|_| change.action != ReleaseAction::Uninstall) {
+    let status = match change.status {
+        _ if change.action == ReleaseAction::Uninstall => "",
         Some(ReleaseStatus::Failed) => "failed",
         Some(ReleaseStatus::Pending) => "did not finish",
         _ => "",

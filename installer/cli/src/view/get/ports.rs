@@ -142,14 +142,8 @@ pub(super) fn firewall<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<js
             let known =
                 same_port.any(|one| one.zones.get(&role).is_some_and(|zones| zones.contains(from.as_str())));
             if !known {
-                let purpose = "opened by the blueprint";
-                items.push(rule(
-                    json::Ports::One(port.number),
-                    port.protocol,
-                    from.as_str(),
-                    "group",
-                    purpose,
-                ));
+                let number = json::Ports::One(port.number);
+                items.push(rule(number, port.protocol, from.as_str(), "group", "opened by the blueprint"));
             }
         }
     }

@@ -39,7 +39,7 @@ pub(super) struct State {
     by_phase: BTreeMap<Phase, usize>,
     /// The components that were failing at some time of the run.
     failed_components: BTreeSet<(NodeName, ComponentName)>,
-    /// The waits of the last `Waiting` event.
+    /// The blocked work that the engine last reported, in an [`EventKind::Waiting`].
     blocked: Vec<Blocked>,
     /// The nodes that became reachable and the components that became healthy since then, which ends their waits.
     ended: BTreeSet<Subject>,
@@ -90,7 +90,9 @@ impl State {
 
         match &event.kind {
             EventKind::RunStarted { command: verb, .. } => {
-                (self.verb, self.started, self.running) = (clean(verb), event.at, true);
+                self.verb = clean(verb);
+                self.started = event.at;
+                self.running = true;
             }
             EventKind::StepStarted { id, reason } => {
                 self.steps.insert(id.clone(), (event.at, reason.clone()));
@@ -120,7 +122,10 @@ impl State {
                     self.ended.insert(subject);
                 }
             }
-            EventKind::Waiting { blocked } => (self.blocked, self.ended) = (blocked.clone(), BTreeSet::new()),
+            EventKind::Waiting { blocked } => {
+                self.blocked.clone_from(blocked);
+                self.ended.clear();
+            }
             EventKind::MarkedFailed { .. } => self.failures += 1,
             EventKind::RunFinished { .. } => self.running = false,
             _ => {}
@@ -185,7 +190,8 @@ impl State {
         }
         let began = self.steps.get(id).map_or(at, |(began, _)| *began);
         let transfer = self.transfers.entry(id.clone()).or_insert(Transfer { began, done: 0, total });
-        (transfer.done, transfer.total) = (done.min(total), total);
+        transfer.done = done.min(total);
+        transfer.total = total;
         if matches!(id, StepId::Transfer { .. }) && total > 0 && done >= total {
             self.transfers.remove(id);
         }

@@ -84,7 +84,9 @@ impl Reader {
     fn end(&mut self, id: &StepId, at: Timestamp, outcome: SpanOutcome) {
         let Some((lane, index)) = self.steps.remove(id) else { return };
         let Some(span) = self.lanes.get_mut(&lane).and_then(|spans| spans.get_mut(index)) else { return };
-        (span.end, span.outcome) = (at, outcome);
+        span.end = at;
+        span.outcome = outcome;
+
         let starts_boot = matches!(outcome, SpanOutcome::Done)
             && (span.kind == Kind::Machine || matches!(id, StepId::Enroll { .. }));
         if starts_boot && !lane.is_empty() {
@@ -96,7 +98,8 @@ impl Reader {
     fn end_boot(&mut self, node: &str, at: Timestamp) {
         let Some(boot_started) = self.boot_started.remove(node) else { return };
         let (_, span) = self.push(node, Kind::Boot, "boot".to_owned(), boot_started);
-        (span.end, span.outcome) = (at, SpanOutcome::Done);
+        span.end = at;
+        span.outcome = SpanOutcome::Done;
     }
 
     fn phase(&mut self, node: &str, component: &str, phase: Phase, at: Timestamp) {
