@@ -273,7 +273,9 @@ impl BundleJob {
             // Reports in steps of about 1%, not for every buffer.
             let changed = progress.stage != stage || done == total || done - progress.done > total / 100;
             if changed {
-                (progress.stage, progress.done, progress.total) = (stage, done, total);
+                progress.stage = stage;
+                progress.done = done;
+                progress.total = total;
             }
             changed
         });

@@ -233,7 +233,8 @@ impl Mirror {
 
     /// Reads the package lists of `release`, its updates and its security updates.
     async fn index(&self, cache: &Cache, release: &str, freshness: ListFreshness) -> Result<PackageIndex> {
-        let cached = self.cached_lists(cache, release).filter(|_| freshness == ListFreshness::Cached);
+        let cached =
+            if freshness == ListFreshness::Cached { self.cached_lists(cache, release) } else { None };
         let mut lists = cached.unwrap_or_default();
         if lists.is_empty() {
             for suffix in ["", "-updates", "-security"] {

@@ -122,8 +122,10 @@ impl ContainerImage {
 
         let mut written = BTreeSet::new();
         for image in self.platforms.values() {
-            for layer in image.lower_layers.iter().filter(|layer| written.insert(layer.blob.digest.clone())) {
-                add_blob(&mut tar, &layer.blob, File::open(&layer.path)?)?;
+            for layer in &image.lower_layers {
+                if written.insert(layer.blob.digest.clone()) {
+                    add_blob(&mut tar, &layer.blob, File::open(&layer.path)?)?;
+                }
             }
             for bytes in [&image.top_layer, &image.config, &image.manifest, &root] {
                 let blob = blob_of(bytes);
@@ -135,11 +137,8 @@ impl ContainerImage {
 
         let mut manifest = descriptor(media_type, &blob_of(&root));
         manifest["annotations"] = json!({ "io.containerd.image.name": name });
-        add_file(
-            &mut tar,
-            "index.json",
-            &json!({ "manifests": [manifest], "schemaVersion": 2 }).to_string(),
-        )?;
+        let index = json!({ "manifests": [manifest], "schemaVersion": 2 });
+        add_file(&mut tar, "index.json", &index.to_string())?;
         add_file(&mut tar, "oci-layout", r#"{"imageLayoutVersion":"1.0.0"}"#)?;
         tar.into_inner()
     }

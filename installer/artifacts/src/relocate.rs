@@ -152,8 +152,9 @@ fn move_program_headers(file: &mut Cursor<Vec<u8>>, page_size: u64) -> Result<()
     // The patcher put the headers into a loadable segment of their own, so two segments start there.
     let current = std::mem::replace(&mut elf.header.program_header_offset, offset);
     for segment in elf.segments.iter_mut().filter(|segment| segment.offset == current) {
-        (segment.offset, segment.virtual_address, segment.physical_address) =
-            (offset, base + offset, base + offset);
+        segment.offset = offset;
+        segment.virtual_address = base + offset;
+        segment.physical_address = base + offset;
     }
     elf.segments.finish();
     elf.write(file)

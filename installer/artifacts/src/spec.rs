@@ -169,13 +169,10 @@ pub fn artifact_specs(
         let Some(declared) = &component.source else { continue };
         let source = match (choice.sources.get(name.as_str()), declared) {
             (Some(archive), _) => ResolvedSource::Archive(override_archive(name, component, archive)),
-            (None, _) if stack.uses_upstream(name, choice, version) => ResolvedSource::Upstream(
-                component
-                    .upstream
-                    .iter()
-                    .map(|file| upstream_source(stack, choice, version, file, architecture))
-                    .collect(),
-            ),
+            (None, _) if stack.uses_upstream(name, choice, version) => {
+                let resolve = |file| upstream_source(stack, choice, version, file, architecture);
+                ResolvedSource::Upstream(component.upstream.iter().map(resolve).collect())
+            }
             (None, Source::Deb(deb)) => ResolvedSource::Deb(DebSource { release: None, ..deb.clone() }),
             (None, Source::Conda(conda)) => ResolvedSource::Archive(Archive {
                 keep: conda.keep.clone(),
@@ -202,27 +199,22 @@ pub fn artifact_specs(
         let mut extra = Vec::new();
         if matches!(source, ResolvedSource::Deb(_)) {
             for (package, files) in &component.conda_files {
-                extra.push(Archive {
-                    files: files.clone(),
-                    ..conda_archive(stack, choice, version, package)?
-                });
+                let archive = conda_archive(stack, choice, version, package)?;
+                extra.push(Archive { files: files.clone(), ..archive });
             }
         }
 
-        let image = component.image.clone();
-        specs.insert(
-            name.clone(),
-            ArtifactSpec {
-                source,
-                architecture,
-                extra,
-                provided,
-                self_contained,
-                image,
-                is_layer: false,
-                release,
-            },
-        );
+        let spec = ArtifactSpec {
+            source,
+            architecture,
+            extra,
+            provided,
+            self_contained,
+            image: component.image.clone(),
+            is_layer: false,
+            release,
+        };
+        specs.insert(name.clone(), spec);
     }
     Ok(specs)
 }

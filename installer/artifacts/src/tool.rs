@@ -82,26 +82,19 @@ impl Tool {
                     Architecture::Amd64 => "x86_64",
                     Architecture::Arm64 => "arm64",
                 };
-                let file =
-                    file("crane", "crane", format!("v{{version}}/go-containerregistry_{uname}_{cpu}.tar.gz"));
-                (
-                    "https://github.com/google/go-containerregistry/releases/download",
-                    "v{version}/checksums.txt",
-                    file,
-                )
+                let url = "https://github.com/google/go-containerregistry/releases/download";
+                let path = format!("v{{version}}/go-containerregistry_{uname}_{cpu}.tar.gz");
+                (url, "v{version}/checksums.txt", file("crane", "crane", path))
             }
             Self::Helm => {
                 let file = file("helm", "helm", format!("helm-v{{version}}-{os}-{architecture}.tar.gz"));
                 ("https://get.helm.sh", "{path}.sha256sum", UpstreamFile { strip: 1, ..file })
             }
             Self::Kubectl => {
-                let file =
-                    file("kubernetes", "kubectl", format!("v{{version}}/bin/{os}/{architecture}/kubectl"));
-                (
-                    "https://dl.k8s.io/release",
-                    "{path}.sha256",
-                    UpstreamFile { executable: Some("kubectl".to_owned()), ..file },
-                )
+                let path = format!("v{{version}}/bin/{os}/{architecture}/kubectl");
+                let executable = Some("kubectl".to_owned());
+                let file = UpstreamFile { executable, ..file("kubernetes", "kubectl", path) };
+                ("https://dl.k8s.io/release", "{path}.sha256", file)
             }
         };
 

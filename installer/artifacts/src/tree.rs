@@ -140,10 +140,9 @@ impl Tree {
         }
 
         self.parents.insert(paths::parent(&path).to_owned());
+        let library_dirs = Architecture::ALL.map(Architecture::library_dir);
         if let Some((dir, name)) = path.rsplit_once('/')
-            && Architecture::ALL
-                .map(Architecture::library_dir)
-                .contains(&dir.strip_prefix("usr/").unwrap_or(dir))
+            && library_dirs.contains(&dir.strip_prefix("usr/").unwrap_or(dir))
         {
             self.libraries.insert(name.to_owned(), node.clone());
         }

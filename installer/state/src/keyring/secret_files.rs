@@ -112,10 +112,8 @@ impl<'a> Sealer<'a> {
                 }
                 SecretType::EncryptionKey => {
                     let keys = seeds.all().map(|seed| seed.derive(&format!("encryption key {name}")));
-                    add(
-                        format!("{name}.keys"),
-                        keys.map(|key| STANDARD.encode(key.as_slice()) + "\n").collect(),
-                    );
+                    let lines = keys.map(|key| STANDARD.encode(key.as_slice()) + "\n");
+                    add(format!("{name}.keys"), lines.collect());
                 }
             }
         }

@@ -153,7 +153,8 @@ pub async fn acquire(
                 return Err(AcquireLeaseError::Held(Box::new(lease.clone())));
             }
             (LeaseVerdict::Unsure(until), Some(lease)) => {
-                if !std::mem::replace(&mut notified, true) {
+                if !notified {
+                    notified = true;
                     wait(lease);
                 }
                 let left = until.0.saturating_sub(answered.0).min(lease.length_ms / 6).max(1);
@@ -253,7 +254,8 @@ impl LeaseRenewer {
                     // Count from the first attempt, because that may be the one that succeeded.
                     self.term = self.term.renewed(sent);
                     self.guard.renewed(self.term);
-                    (self.record, self.version) = (next, version);
+                    self.record = next;
+                    self.version = version;
                     return Ok(());
                 }
                 Ok(WriteOutcome::Superseded(record)) => return Err(self.lose(self.loss_reason(&record))),

@@ -68,7 +68,8 @@ pub async fn write(
                     number += 1;
                 }
                 Err(error) => {
-                    if !std::mem::replace(&mut warned, true) {
+                    if !warned {
+                        warned = true;
                         tracing::warn!(%error, "failed to write the journal to the state backend");
                     }
                     break;
@@ -119,7 +120,7 @@ impl JournalChunks {
     ) -> Result<Vec<u8>, BackendError> {
         let mut names = backend.list("journal").await?;
         let run = |name: &str| name.rsplit_once('/').map(|(run, _)| run.to_owned());
-        if let Some(newest) = names.iter().max().filter(|_| last_run_only).and_then(|name| run(name)) {
+        if last_run_only && let Some(newest) = names.iter().max().and_then(|name| run(name)) {
             names.retain(|name| run(name).as_ref() == Some(&newest));
         }
         let new = names.into_iter().filter(|name| !self.0.contains_key(name));
