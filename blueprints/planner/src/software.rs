@@ -13,6 +13,9 @@ pub use crate::data_loss::{DeletedClaim, Volume};
 use crate::diff::ObjectChange;
 pub use crate::plan::ReleaseAction;
 
+/// A map with a longer path counts as one value. A forged record could otherwise repeat a huge key for each of its values.
+const MAX_PATH_BYTES: usize = 256;
+
 /// The digest of each scalar and list in a release's values, by dotted path. The values may be secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValueDigests(BTreeMap<String, Digest>);
@@ -29,7 +32,9 @@ impl ValueDigests {
         for (key, value) in values {
             match value {
                 Value::Null => {}
-                Value::Object(inner) => self.add(&format!("{prefix}{key}."), inner),
+                Value::Object(inner) if prefix.len() + key.len() < MAX_PATH_BYTES => {
+                    self.add(&format!("{prefix}{key}."), inner);
+                }
                 _ => drop(self.0.insert(format!("{prefix}{key}"), Digest::of_json(&with_floats(value)))),
             }
         }

@@ -293,10 +293,25 @@ pub fn documents(stream: &str) -> impl Iterator<Item = &str> {
 
 /// Parses one YAML document as leniently as Helm: a later duplicate key wins, and CRDs may be very large.
 pub fn parse_document<T: DeserializeOwned>(document: &str) -> Result<T, String> {
+    parse_within(document, None)
+}
+
+/// Like [`parse_document`], with limits on depth and size, and without aliases, which can expand to any size.
+pub(crate) fn parse_untrusted_document(document: &str) -> Result<Value, String> {
+    let mut budget = serde_saphyr::Budget::default();
+    budget.max_aliases = 0;
+    parse_within(document, Some(budget))
+}
+
+fn parse_within<T: DeserializeOwned>(
+    document: &str,
+    budget: Option<serde_saphyr::Budget>,
+) -> Result<T, String> {
     let mut options = serde_saphyr::Options::default();
     // Kubernetes and Helm read YAML 1.1, in which a file mode such as 0555 is octal.
     options.legacy_octal_numbers = true;
-    (options.budget, options.duplicate_keys) = (None, serde_saphyr::DuplicateKeyPolicy::LastWins);
+    options.budget = budget;
+    options.duplicate_keys = serde_saphyr::DuplicateKeyPolicy::LastWins;
     // A snippet could show a secret.
     options.with_snippet = false;
     serde_saphyr::from_str_with_options(document, options).map_err(|error| error.to_string())

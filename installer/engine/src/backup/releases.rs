@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use castrum_kube_api::pods;
 use castrum_model::names::{Digest, NodeName, ReleaseName};
@@ -125,18 +126,23 @@ impl<'a> Releases<'a> {
 
     /// Fails if [`Self::back_up_installed`] cannot work now.
     pub(crate) async fn check_installed(&self, name: &str) -> Result<(), Error> {
-        self.running(name, &self.installed_chart(name).await?).await.map(drop)
+        self.running(name, &*self.installed_chart(name).await?).await.map(drop)
     }
 
     /// Takes a verified backup with the hooks of the installed chart, which the blueprint may no longer declare.
     pub(crate) async fn back_up_installed(&self, name: &str) -> Result<Backup, Error> {
         let store = BackupStore::for_project(&self.context.project, None);
-        self.back_up(name, &self.installed_chart(name).await?, &store, true).await
+        self.back_up(name, &*self.installed_chart(name).await?, &store, true).await
     }
 
-    async fn installed_chart(&self, name: &str) -> Result<Chart, Error> {
+    async fn installed_chart(&self, name: &str) -> Result<Arc<Chart>, Error> {
         let missing = || Error::refused(format!("`{name}` is not installed"));
-        self.cluster.installed_chart(self.installed(name).ok_or_else(missing)?).await?.ok_or_else(missing)
+        let release = self.installed(name).ok_or_else(missing)?;
+        if !release.is_trusted() {
+            // A tenant could have written the stored hooks.
+            return charts(self.context).await?.remove(name).ok_or_else(missing);
+        }
+        self.cluster.installed_chart(release).await?.map(Arc::new).ok_or_else(missing)
     }
 
     async fn back_up(

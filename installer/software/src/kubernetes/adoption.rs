@@ -14,7 +14,9 @@ use tokio::time::sleep;
 use super::discovery::Discovery;
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
 use super::guard::{Guard, PROPAGATION_DELAY, end_reservation};
-use super::history::{DIGEST_LABEL, RELEASE_NAME_ANNOTATION, RELEASE_NAMESPACE_ANNOTATION, ReleaseId};
+use super::history::{
+    ADOPTED_FORMAT_LABEL, DIGEST_LABEL, RELEASE_NAME_ANNOTATION, RELEASE_NAMESPACE_ANNOTATION, ReleaseId,
+};
 use super::ownership::HELM;
 use super::releases::{Revision, encode};
 use crate::post_render::{KEPT_KINDS, POLICY};
@@ -54,8 +56,8 @@ impl<'a> Adoption<'a> {
         }
 
         let replaced = reserved_secrets(client, &id).await?;
-        let numbers = replaced.iter().filter_map(|secret| number_in_name(&id, secret));
-        let number = numbers.filter(|number| *number < MAX_REVISION).max().unwrap_or(0) + 1;
+        let number =
+            baseline_number(&replaced.iter().filter_map(|secret| number_in_name(&id, secret)).collect());
         let baseline = format!("{}{number}", id.record_prefix());
         let secret = baseline_secret(&id, number, deployment, revision.as_ref());
         client.within::<Meta<Secret>>(&id.namespace).apply(&baseline, HELM, &secret).await?;
@@ -115,6 +117,15 @@ pub(super) async fn delete_secrets(client: &Client, secrets: &[Meta<Secret>]) ->
         api.remove(secret.name()).await?;
     }
     Ok(())
+}
+
+/// Continues the release's numbers, and leaves the next one free for Helm.
+fn baseline_number(taken: &BTreeSet<u32>) -> u32 {
+    let mut number = taken.range(..MAX_REVISION).next_back().map_or(1, |last| last + 1);
+    while taken.contains(&number) || taken.contains(&(number + 1)) {
+        number += 1;
+    }
+    number
 }
 
 fn number_in_name(id: &ReleaseId, secret: &Meta<Secret>) -> Option<u32> {
@@ -209,13 +220,17 @@ fn baseline_secret(id: &ReleaseId, number: u32, deployment: &Deployment, old: Op
         "apply_method": if old.is_some_and(Revision::is_server_side) { "ssa" } else { "csa" },
     });
 
-    let labels = json!({
+    let mut labels = json!({
         "owner": HELM,
         "name": id.name,
         "version": number.to_string(),
         "status": "failed",
         DIGEST_LABEL: "baseline",
     });
+    if let Some(format) = old.and_then(Revision::data_format) {
+        labels[ADOPTED_FORMAT_LABEL] = format.into();
+    }
+
     json!({
         "apiVersion": "v1",
         "kind": "Secret",
@@ -223,4 +238,15 @@ fn baseline_secret(id: &ReleaseId, number: u32, deployment: &Deployment, old: Op
         "metadata": { "name": format!("{}{number}", id.record_prefix()), "labels": labels },
         "data": { "release": encode(&record) },
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forged_numbers_cause_no_overflow_and_no_collision() {
+        assert_eq!(baseline_number(&[1, 2, u32::MAX].into()), 3);
+        assert_eq!(baseline_number(&[MAX_REVISION - 1, MAX_REVISION + 1].into()), MAX_REVISION + 2);
+    }
 }

@@ -15,6 +15,8 @@ use crate::Error;
 /// The digest of the chart and the blueprint's values. Helm copies labels to later revisions.
 pub(super) const DIGEST_LABEL: &str = "castrum.internal/digest";
 pub(super) const DATA_FORMAT_LABEL: &str = "castrum.internal/data-format";
+/// The data format before an adoption, which hides the deployed revision.
+pub(super) const ADOPTED_FORMAT_LABEL: &str = "castrum.internal/adopted-data-format";
 /// Helm sets these two on every object of a release.
 pub(super) const RELEASE_NAME_ANNOTATION: &str = "meta.helm.sh/release-name";
 pub(super) const RELEASE_NAMESPACE_ANNOTATION: &str = "meta.helm.sh/release-namespace";
@@ -115,8 +117,10 @@ impl History {
 
     /// That of the deployed revision. A failed upgrade has not changed the data.
     pub fn data_format(&self) -> Option<&str> {
-        let mut deployed = self.records.iter().filter(|record| record.label("status") == Some("deployed"));
-        deployed.find_map(|record| record.label(DATA_FORMAT_LABEL))
+        match self.records.iter().find(|record| record.label("status") == Some("deployed")) {
+            Some(deployed) => deployed.label(DATA_FORMAT_LABEL),
+            None => self.latest()?.label(ADOPTED_FORMAT_LABEL),
+        }
     }
 }
 
@@ -155,6 +159,12 @@ mod tests {
             assert_eq!(history.latest().map(revision_number), Some(latest));
             assert_eq!(history.data_format(), expected);
         }
+    }
+
+    #[test]
+    fn failed_adoption_keeps_the_data_format() {
+        let failed = json!({ "version": "3", "status": "failed", DATA_FORMAT_LABEL: "17", ADOPTED_FORMAT_LABEL: "15" });
+        assert_eq!(history(&[failed], true).data_format(), Some("15"));
     }
 
     #[test]

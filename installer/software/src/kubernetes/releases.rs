@@ -30,10 +30,10 @@ use super::manifest::{list, name_of, string};
 use super::volumes::{ClaimMeta, claim_name};
 use super::workloads::{self, LiveWorkload};
 use crate::Error;
-use crate::chart::{Chart, Files, documents, parse_document};
+use crate::chart::{Chart, Files, documents, parse_document, parse_untrusted_document};
 
-/// The size limit of a decompressed revision. Anyone who may write Secrets can store 1 MiB that expands to almost 1 GiB.
-const MAX_REVISION_BYTES: u64 = 64 << 20;
+/// The size limit of an untrusted revision. Anyone who may write Secrets can store 1 MiB that expands to almost 1 GiB.
+const MAX_UNTRUSTED_BYTES: u64 = 8 << 20;
 
 /// The latest revision of a release.
 pub struct Revision {
@@ -66,11 +66,15 @@ impl Revision {
         let secrets = client.within::<Secret>(&history.id.namespace);
         let Some(Secret { metadata, data, .. }) = secrets.find(latest.name()).await? else { return Ok(None) };
 
-        let record = data.and_then(|data| decode(data.get("release")?)).unwrap_or_default();
-        let mut objects = parse_objects(string(&record, "/manifest"));
-        if !history.is_trusted() {
-            objects = confirmed_objects(client, &history.id, objects).await?;
-        }
+        let limit = if history.is_trusted() { u64::MAX } else { MAX_UNTRUSTED_BYTES };
+        let record = data.and_then(|data| decode(data.get("release")?, limit)).unwrap_or_default();
+
+        let manifest = string(&record, "/manifest");
+        let objects = if history.is_trusted() {
+            parse_objects(manifest)
+        } else {
+            confirmed_objects(client, &history.id, parse_with(manifest, parse_untrusted_document)).await?
+        };
 
         Ok(Some(Self { history, secret: Meta { metadata, ..Meta::default() }, record, objects }))
     }
@@ -87,6 +91,10 @@ impl Revision {
 
     pub fn is_trusted(&self) -> bool {
         self.history.is_trusted()
+    }
+
+    pub fn data_format(&self) -> Option<&str> {
+        self.history.data_format()
     }
 
     pub fn is_server_side(&self) -> bool {
@@ -301,8 +309,12 @@ impl Revision {
             owner: self.history.owner(true),
             values: self.record["config"].as_object().map(ValueDigests::of).unwrap_or_default(),
             defaults: self.record["chart"]["values"].as_object().map(ValueDigests::of).unwrap_or_default(),
-            data_format: self.history.data_format().map(str::to_owned),
-            has_backup_hooks: self.chart().is_some_and(|chart| chart.package.backup.is_some()),
+            data_format: self.data_format().map(str::to_owned),
+            has_backup_hooks: match self.chart() {
+                Some(chart) => chart.package.backup.is_some(),
+                // Only a package with hooks has a data format.
+                None => self.data_format().is_some(),
+            },
             installed_at: timestamp(&self.record, "/info/first_deployed"),
             ..ObservedRelease::default()
         };
@@ -370,7 +382,11 @@ impl LiveObjects {
 
 /// The objects in a manifest, including the items of a `List`.
 pub fn parse_objects(manifest: &str) -> Vec<Value> {
-    let objects = documents(manifest).filter_map(|text| parse_document(text).ok()).filter(Value::is_object);
+    parse_with(manifest, parse_document)
+}
+
+fn parse_with(manifest: &str, parse: fn(&str) -> Result<Value, String>) -> Vec<Value> {
+    let objects = documents(manifest).filter_map(|text| parse(text).ok()).filter(Value::is_object);
     objects
         .flat_map(
             |object| if object["kind"] == "List" { list(&object, "/items").to_vec() } else { vec![object] },
@@ -442,10 +458,10 @@ pub(super) fn encode(record: &Value) -> ByteString {
     ByteString(BASE64.encode(compressed.expect("writing to memory succeeds")).into_bytes())
 }
 
-fn decode(data: &ByteString) -> Option<Value> {
+fn decode(data: &ByteString, max_bytes: u64) -> Option<Value> {
     let compressed = BASE64.decode(&data.0).ok()?;
     let mut json = Vec::new();
-    GzDecoder::new(compressed.as_slice()).take(MAX_REVISION_BYTES).read_to_end(&mut json).ok()?;
+    GzDecoder::new(compressed.as_slice()).take(max_bytes).read_to_end(&mut json).ok()?;
     serde_json::from_slice(&json).ok()
 }
 
@@ -467,9 +483,18 @@ mod tests {
         let decode_padded = |padding: u64| {
             let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
             std::io::copy(&mut std::io::repeat(b' ').take(padding).chain(&b"1"[..]), &mut gzip).unwrap();
-            decode(&ByteString(BASE64.encode(gzip.finish().unwrap()).into_bytes()))
+            decode(&ByteString(BASE64.encode(gzip.finish().unwrap()).into_bytes()), MAX_UNTRUSTED_BYTES)
         };
         assert_eq!(decode_padded(1), Some(json!(1)));
-        assert_eq!(decode_padded(MAX_REVISION_BYTES), None);
+        assert_eq!(decode_padded(MAX_UNTRUSTED_BYTES), None);
+    }
+
+    #[test]
+    fn untrusted_manifest_can_exhaust_neither_the_memory_nor_the_stack() {
+        let aliases = "a: &a [x, x]\nb: [*a, *a]\n";
+        assert_eq!(parse_objects(aliases).len(), 1);
+
+        let manifest = format!("{aliases}---\na:\n{}x\n---\nkind: Plain\n", "- ".repeat(10_000));
+        assert_eq!(parse_with(&manifest, parse_untrusted_document), [json!({ "kind": "Plain" })]);
     }
 }
