@@ -87,8 +87,11 @@ async fn set_cordon(nodes: &Api<Node>, name: &str, availability: Availability) -
     let Some(node) = found.pop() else { return Ok(None) };
 
     if let Some(patch) = cordon_patch(&node, availability) {
-        ignore_race(patch.send(nodes, &node.name_any()).await)
-            .with_context(|| format!("failed to update the Node of {name}"))?;
+        match patch.send(nodes, &node.name_any()).await {
+            // The write has succeeded even if a kubelet has made the response undecodable.
+            Ok(_) | Err(kube::Error::SerdeError(_)) => {}
+            Err(error) => return Err(error).with_context(|| format!("failed to update the Node of {name}")),
+        }
     }
     Ok(Some(node))
 }

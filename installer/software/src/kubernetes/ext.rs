@@ -70,7 +70,8 @@ impl<K: Resource> ObjectExt for K {}
 
 #[expect(async_fn_in_trait, reason = "there is one implementation, and no caller is generic over the trait")]
 pub trait ApiExt<K> {
-    /// Reads all pages. Empty if the API does not serve the kind. Skips a namespaced object that cannot be decoded.
+    /// Reads all pages. Empty if the API does not serve the kind. Skips a namespaced object that cannot be decoded,
+    /// except a claim or a Secret.
     async fn list_with(&self, params: ListParams) -> Result<Vec<K>, Error>;
 
     async fn list_all(&self) -> Result<Vec<K>, Error> {
@@ -108,13 +109,16 @@ pub trait ApiExt<K> {
 impl<K: Resource + Clone + DeserializeOwned> ApiExt<K> for Api<K> {
     async fn list_with(&self, params: ListParams) -> Result<Vec<K>, Error> {
         let (client, collection) = parts(self);
+        // A missing claim would let its volume be deleted, and Helm would still read a record that we have missed.
+        let must_be_complete =
+            ["/persistentvolumeclaims", "/secrets"].iter().any(|kind| self.resource_url().ends_with(kind));
 
         let mut objects = Vec::new();
         for item in read_pages(&client, &collection, params, K::metadata_api()).await? {
             let is_namespaced = item["metadata"]["namespace"].is_string();
             match decode(item) {
                 Ok(object) => objects.push(object),
-                Err(error) if is_namespaced => tracing::warn!("{error}, and is ignored"),
+                Err(error) if is_namespaced && !must_be_complete => tracing::warn!("{error}, and is ignored"),
                 // A volume or a Node must never seem to be gone.
                 Err(error) => return Err(error),
             }
