@@ -1058,12 +1058,9 @@ mod tests {
     }
 
     #[test]
-    fn component_that_declines_the_restart_cannot_use_the_node_certificate() {
+    fn script_can_use_the_node_certificate_without_a_restart() {
         let check = |fields| check_templates(&small_stack(fields, &[("task", "cat {{pki}}/node.crt")]));
-        assert_eq!(check("restartOn: {dns: true}"), Ok(()));
-
-        let error = check("restartOn: {nodeCertificate: false}").unwrap_err().to_string();
-        assert!(error.contains("the variable `pki` is not defined"), "{error}");
+        assert_eq!(check("restartOn: {nodeCertificate: false}"), Ok(()));
     }
 
     #[test]

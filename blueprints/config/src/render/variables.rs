@@ -40,7 +40,7 @@ pub(super) fn constants(
         }
     }
 
-    let mut variables = json!({
+    json!({
         "cluster": { "id": inputs.cluster, "name": inputs.name },
         "component": name,
         "components": components,
@@ -51,12 +51,9 @@ pub(super) fn constants(
         "bootstrapConfig": format!("{BOOTSTRAP_CONFIG_DIR}/{name}"),
         "liveConfig": live_config(name),
         "secrets": format!("{ACTIVE_DIR}/{name}/{SECRETS_DIR}"),
+        "pki": PKI_DIR,
         "libraryDir": format!("usr/{}", architecture.library_dir()),
-    });
-    if stack.components[name].restart_on.node_certificate {
-        variables["pki"] = PKI_DIR.into();
-    }
-    variables
+    })
 }
 
 fn groups(blueprint: &Blueprint) -> Value {

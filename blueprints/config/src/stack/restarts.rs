@@ -9,7 +9,7 @@ use super::Component;
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct RestartTriggers {
     /// The files in `{{pki}}`. Defaults to `true`, so that no process keeps an expired certificate by omission. With
-    /// `false`, that variable is undefined. A component with `credentials` restarts in either case.
+    /// `false`, only scripts should read them. A component with `credentials` restarts in either case.
     pub node_certificate: bool,
     /// The resolvers of `host.dns`. Container runtimes restart in either case.
     pub dns: bool,
