@@ -1,16 +1,16 @@
 //! Helm charts in memory, and the optional `castrum.yaml` that makes a chart a package.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Component, Path};
-use std::{fs, str};
 
 use castrum_config::software::{Release, SecretSource};
 use castrum_config::stack::ServicePort;
 use castrum_config::value_path::{Segment, segments};
 use castrum_model::names::{Digest, ReleaseName, Role};
 use castrum_model::settings::Settings;
-use include_dir::{Dir, DirEntry, include_dir};
+use include_dir::{Dir, include_dir};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -106,10 +106,9 @@ pub struct BackupHooks {
 impl Chart {
     /// `origin` names the chart in errors.
     pub fn new(origin: &str, files: Files) -> Result<Self, Error> {
-        let invalid = |cause| Error::other(format!("the chart `{origin}` is not valid: {cause}"));
-        let metadata = parse_yaml(&files, "Chart.yaml").map_err(invalid)?;
-        let metadata = metadata.ok_or_else(|| invalid("it has no `Chart.yaml`".to_owned()))?;
-        let package = parse_yaml(&files, "castrum.yaml").map_err(invalid)?.unwrap_or_default();
+        let metadata = parse_yaml(origin, &files, "Chart.yaml")?;
+        let metadata = metadata.ok_or_else(|| invalid(origin, "it has no `Chart.yaml`"))?;
+        let package = parse_yaml(origin, &files, "castrum.yaml")?.unwrap_or_default();
         Ok(Self { files, metadata, package })
     }
 
@@ -124,19 +123,15 @@ impl Chart {
 
     /// The package `name` of the built-in catalog.
     pub fn built_in(name: &str) -> Option<Self> {
-        fn collect(dir: &Dir<'_>, root: &Path, files: &mut Files) {
-            for entry in dir.entries() {
-                match entry {
-                    DirEntry::Dir(inner) => collect(inner, root, files),
-                    DirEntry::File(file) => {
-                        drop(files.insert(relative(file.path(), root), file.contents().to_vec()));
-                    }
-                }
-            }
-        }
         let dir = CATALOG.get_dir(name).filter(|_| Self::built_in_names().any(|known| known == name))?;
         let mut files = Files::new();
-        collect(dir, dir.path(), &mut files);
+        let mut dirs = vec![dir];
+        while let Some(next) = dirs.pop() {
+            dirs.extend(next.dirs());
+            files.extend(
+                next.files().map(|file| (relative(file.path(), dir.path()), file.contents().to_vec())),
+            );
+        }
         Some(Self::new(name, files).expect("a test loads every package of the catalog"))
     }
 
@@ -147,12 +142,11 @@ impl Chart {
 
     /// Reads a chart directory, or an archive from `helm package`.
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let files = if path.is_dir() { read_directory(path) } else { read_archive(path) };
+        let files =
+            if path.is_dir() { read_directory(path) } else { File::open(path).and_then(read_archive) };
         let origin = path.display().to_string();
-        Self::new(
-            &origin,
-            files.map_err(|error| Error::other(format!("cannot read the chart `{origin}`: {error}")))?,
-        )
+        let unreadable = |error| Error::other(format!("cannot read the chart `{origin}`: {error}"));
+        Self::new(&origin, files.map_err(unreadable)?)
     }
 
     /// Wraps the YAML and JSON files of a directory in a chart that installs them unchanged.
@@ -208,9 +202,7 @@ impl Chart {
             }
         }
         let defaults: Option<Option<Map<_, _>>> =
-            parse_yaml(&self.files, "values.yaml").map_err(|cause| {
-                Error::other(format!("the chart `{}` is not valid: {cause}", self.metadata.name))
-            })?;
+            parse_yaml(&self.metadata.name, &self.files, "values.yaml")?;
         let mut merged = defaults.flatten().unwrap_or_default();
         merge(&mut merged, values);
         Ok(merged)
@@ -220,12 +212,7 @@ impl Chart {
     pub fn schema(&self) -> Result<Option<Value>, Error> {
         let parsed =
             self.files.get("values.schema.json").map(|bytes| serde_json::from_slice(bytes)).transpose();
-        parsed.map_err(|cause| {
-            Error::other(format!(
-                "the chart `{}` is not valid: `values.schema.json`: {cause}",
-                self.metadata.name
-            ))
-        })
+        parsed.map_err(|cause| invalid(&self.metadata.name, &format!("`values.schema.json`: {cause}")))
     }
 
     pub fn write_to(&self, dir: &Path) -> io::Result<()> {
@@ -323,9 +310,13 @@ pub fn kind_of(document: &str) -> Option<String> {
 }
 
 /// `None` if there is no such file.
-fn parse_yaml<T: DeserializeOwned>(files: &Files, path: &str) -> Result<Option<T>, String> {
+fn parse_yaml<T: DeserializeOwned>(chart: &str, files: &Files, path: &str) -> Result<Option<T>, Error> {
     let parse = |bytes: &Vec<u8>| parse_document(str::from_utf8(bytes).map_err(|error| error.to_string())?);
-    files.get(path).map(parse).transpose().map_err(|cause| format!("`{path}`: {cause}"))
+    files.get(path).map(parse).transpose().map_err(|cause| invalid(chart, &format!("`{path}`: {cause}")))
+}
+
+fn invalid(chart: &str, cause: &str) -> Error {
+    Error::other(format!("the chart `{chart}` is not valid: {cause}"))
 }
 
 fn relative(path: &Path, root: &Path) -> String {
@@ -354,9 +345,9 @@ fn read_directory(root: &Path) -> io::Result<Files> {
     Ok(files)
 }
 
-fn read_archive(path: &Path) -> io::Result<Files> {
+fn read_archive(archive: impl io::Read) -> io::Result<Files> {
     // The limit covers the headers too, because the `tar` crate reads a long name of any size into memory.
-    let mut tar = flate2::read::GzDecoder::new(fs::File::open(path)?).take(MAX_CHART_BYTES + 1);
+    let mut tar = flate2::read::GzDecoder::new(archive).take(MAX_CHART_BYTES + 1);
     let files = read_tar(&mut tar);
     check_size(MAX_CHART_BYTES + 1 - tar.limit())?;
     files
@@ -439,9 +430,7 @@ fn unpack_nested(files: Files, depth: u32, size: &mut u64) -> io::Result<Files> 
             unpacked.insert(path, content);
             continue;
         };
-        let archive = tempfile::NamedTempFile::new()?;
-        std::fs::write(&archive, content)?;
-        let inner = read_archive(archive.path())?;
+        let inner = read_archive(content.as_slice())?;
         *size += inner.iter().map(|(name, content)| (name.len() + content.len()) as u64).sum::<u64>();
         check_size(*size)?;
         let inner = unpack_nested(inner, depth + 1, size)?;
@@ -533,7 +522,10 @@ mod tests {
         builder.append_data(&mut header, "a/zeros", io::repeat(0).take(MAX_CHART_BYTES)).unwrap();
         builder.into_inner().unwrap().finish().unwrap();
 
-        assert_eq!(read_archive(file.path()).unwrap_err().to_string(), "it is larger than 100 MiB");
+        assert_eq!(
+            read_archive(file.reopen().unwrap()).unwrap_err().to_string(),
+            "it is larger than 100 MiB"
+        );
     }
 
     #[test]

@@ -16,11 +16,13 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 use crate::chart::Chart;
-use crate::{Error, post_render};
+use crate::{Error, ErrorKind, post_render};
 
 /// The name of the Helm plugin that runs [`post_render`].
 const POST_RENDERER: &str = "castrum-keep-data";
 const MAX_ERROR_LINES: usize = 12;
+/// The beginnings of the environment variables that Helm does not get.
+const HIDDEN_VARIABLES: [&str; 4] = ["CASTRUM_", "HELM_KUBE", "HELM_DRIVER", "HELM_DEBUG"];
 
 const VERSION: &str = "4.2.0";
 
@@ -81,6 +83,11 @@ impl StagedChart {
         self.0.path().join("plugins")
     }
 
+    /// Like [`Self::run`], for a command whose failure means that the chart does not render.
+    pub async fn render(&self, command: Command, values: &Map<String, Value>) -> Result<String, Error> {
+        self.run(command, values).await.map_err(|error| Error { kind: ErrorKind::Template, ..error })
+    }
+
     /// Runs `command`, which is `upgrade NAME` or `template NAME`, on this chart with `values`.
     pub async fn run(&self, mut command: Command, values: &Map<String, Value>) -> Result<String, Error> {
         command
@@ -95,10 +102,7 @@ impl StagedChart {
 pub fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
-        if ["CASTRUM_", "HELM_KUBE", "HELM_DRIVER", "HELM_DEBUG"]
-            .iter()
-            .any(|prefix| name.to_string_lossy().starts_with(prefix))
-        {
+        if HIDDEN_VARIABLES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             command.env_remove(name);
         }
     }

@@ -11,7 +11,7 @@ use castrum_model::names::Role;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::kubernetes::manifest::{list, string};
+use crate::kubernetes::manifest::{display_name, list, name_of, namespace_of, string};
 
 /// The component whose setting [`SETTING`] has the exceptions.
 pub const COMPONENT: &str = KubernetesComponent::Security.as_str();
@@ -233,11 +233,10 @@ pub fn needed_exceptions(
             features.push((Exception::ExternalIps, "externalIPs".to_owned()));
         }
 
-        let namespace = Some(string(object, "/metadata/namespace")).filter(|own| !own.is_empty());
         needed.extend(features.into_iter().map(|(exception, feature)| NeededException {
-            namespace: namespace.unwrap_or(default_namespace).to_owned(),
+            namespace: namespace_of(object, default_namespace).to_owned(),
             exception,
-            object: format!("{}/{}", string(object, "/kind"), string(object, "/metadata/name")),
+            object: display_name(object),
             feature,
         }));
     }
@@ -245,8 +244,7 @@ pub fn needed_exceptions(
     for namespace in objects.iter().filter(|object| object["kind"] == "Namespace").chain(live_namespaces) {
         needed.retain(|needed| {
             let [_, value, label] = needed.exception.declaration();
-            string(namespace, "/metadata/name") != needed.namespace
-                || namespace["metadata"]["labels"][label] != value
+            name_of(namespace) != needed.namespace || namespace["metadata"]["labels"][label] != value
         });
     }
     needed

@@ -17,6 +17,7 @@ use super::guard::{Guard, PROPAGATION_DELAY, end_reservation};
 use super::history::{
     ADOPTED_FORMAT_LABEL, DIGEST_LABEL, RELEASE_NAME_ANNOTATION, RELEASE_NAMESPACE_ANNOTATION, ReleaseId,
 };
+use super::manifest::{annotation, name_of, namespace_of};
 use super::ownership::HELM;
 use super::releases::{Revision, encode};
 use crate::post_render::{KEPT_KINDS, POLICY};
@@ -174,9 +175,8 @@ fn confirm(id: &ReleaseId, live: &Meta<DynamicObject>, claimed: &[Value]) -> Opt
     }
 
     let is_same = |object: &&Value| {
-        let stated = object["metadata"]["namespace"].as_str().filter(|namespace| !namespace.is_empty());
-        let namespaces = ["", stated.unwrap_or(&id.namespace)];
-        object["metadata"]["name"] == live.name() && namespaces.contains(&live.namespace_name())
+        name_of(object) == live.name()
+            && ["", namespace_of(object, &id.namespace)].contains(&live.namespace_name())
     };
     let mut object = claimed.iter().find(is_same)?.clone();
 
@@ -194,10 +194,9 @@ async fn mark_kept_objects(client: &Client, revision: &Revision) -> Result<(), E
     let discovery = Discovery::new(client);
     let patch = json!({ "metadata": { "annotations": { POLICY: "keep" } } });
 
-    for object in revision.objects.iter().filter(|object| object["metadata"]["annotations"][POLICY] == "keep")
-    {
+    for object in revision.objects.iter().filter(|object| annotation(object, POLICY) == "keep") {
         if let Some(api) = discovery.api_of(object, revision.namespace_of(object)).await? {
-            api.merge(object["metadata"]["name"].as_str().unwrap_or_default(), &patch).await?;
+            api.merge(name_of(object), &patch).await?;
         }
     }
     Ok(())
@@ -227,7 +226,7 @@ fn baseline_secret(id: &ReleaseId, number: u32, deployment: &Deployment, old: Op
         "status": "failed",
         DIGEST_LABEL: "baseline",
     });
-    if let Some(format) = old.and_then(Revision::data_format) {
+    if let Some(format) = old.and_then(|old| old.history.data_format()) {
         labels[ADOPTED_FORMAT_LABEL] = format.into();
     }
 

@@ -2,35 +2,32 @@
 //!
 //! A hook or an operator can delete claims in ways that no manifest shows. `volumes::protect` covers those.
 
-use castrum_planner::software::{DeletedClaim, ReleaseAction, ReleaseChange};
+use castrum_planner::software::{DeletedClaim, ReleaseAction};
 use k8s_openapi::api::apps::v1::StatefulSet;
+use kube::ResourceExt;
 use kube::api::ListParams;
-use kube::{Client, ResourceExt};
 use serde_json::Value;
 
+use super::diff::Comparison;
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _, decode, list_json, resource};
-use super::manifest::{annotation, name_of, string};
-use super::releases::{Revision, claim_ordinal};
+use super::manifest::{annotation, name_of, namespace_of, string};
+use super::releases::claim_ordinal;
 use super::volumes::{ClaimMeta, claim_name};
 use crate::Error;
 
 const CLAIM: &str = "PersistentVolumeClaim";
 
-/// `next` has the objects and hooks of the release after `change`.
-pub async fn deleted_by(
-    client: &Client,
-    change: &ReleaseChange,
-    next: &[Value],
-) -> Result<Vec<DeletedClaim>, Error> {
+pub(super) async fn deleted_by(comparison: &Comparison<'_>) -> Result<Vec<DeletedClaim>, Error> {
+    let Comparison { client, change, next, .. } = *comparison;
     let claims = client.all::<ClaimMeta>().list_all().await?;
     if claims.is_empty() {
         return Ok(Vec::new());
     }
-    let revision = Revision::latest(client, &change.into()).await?;
+
     let diff = ManifestDiff {
         namespace: &change.namespace,
         hook_event: if change.action == ReleaseAction::Install { "install" } else { "upgrade" },
-        current: &revision.map(|revision| revision.objects).unwrap_or_default(),
+        current: comparison.installed(),
         next,
         live_sets: &list_json(client, &resource::<StatefulSet>(), ListParams::default()).await?,
     };
@@ -129,8 +126,9 @@ impl ManifestDiff<'_> {
 
     fn find<'v>(&self, objects: &'v [Value], kind: &str, namespace: &str, name: &str) -> Option<&'v Value> {
         objects.iter().find(|object| {
-            let own = object["metadata"]["namespace"].as_str().filter(|own| !own.is_empty());
-            object["kind"] == kind && name_of(object) == name && own.unwrap_or(self.namespace) == namespace
+            object["kind"] == kind
+                && name_of(object) == name
+                && namespace_of(object, self.namespace) == namespace
         })
     }
 }

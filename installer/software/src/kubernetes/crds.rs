@@ -11,8 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
-use super::history::RELEASE_NAMESPACE_ANNOTATION;
-use super::history::{History, RELEASE_NAME_ANNOTATION};
+use super::history::{History, RELEASE_NAME_ANNOTATION, RELEASE_NAMESPACE_ANNOTATION};
 use super::manifest::name_of;
 use super::releases::parse_objects;
 use super::{Kubernetes, POLL_INTERVAL};

@@ -29,8 +29,8 @@ pub struct Unready {
 }
 
 /// The unready workloads of the latest revision of a release.
-pub async fn unready(client: &Client, namespace: &str, name: &str) -> Result<Vec<Unready>, Error> {
-    let revisions = Vec::from_iter(Revision::latest(client, &ReleaseId::new(namespace, name)).await?);
+pub async fn unready(client: &Client, id: &ReleaseId) -> Result<Vec<Unready>, Error> {
+    let revisions = Vec::from_iter(Revision::latest(client, id).await?);
     let live = LiveObjects::of(client, &revisions).await?;
     let mut found = Vec::new();
     let Some(revision) = revisions.first() else { return Ok(found) };
@@ -56,9 +56,9 @@ pub async fn unready(client: &Client, namespace: &str, name: &str) -> Result<Vec
 }
 
 /// The quoted names of the release's claims that stay unbound until a pod mounts them.
-pub async fn unused_claims(client: &Client, namespace: &str, name: &str) -> Result<Vec<String>, Error> {
+pub async fn unused_claims(client: &Client, id: &ReleaseId) -> Result<Vec<String>, Error> {
     let mut found = Vec::new();
-    let Some(revision) = Revision::latest(client, &ReleaseId::new(namespace, name)).await? else {
+    let Some(revision) = Revision::latest(client, id).await? else {
         return Ok(found);
     };
 

@@ -13,9 +13,10 @@ use serde_json::{Value, json};
 use super::discovery::Discovery;
 use super::ext::ApiExt as _;
 use super::history::RELEASE_NAME_ANNOTATION;
-use super::manifest::{annotation, name_of, string};
+use super::manifest::{annotation, display_name, name_of, namespace_of, string};
 use super::ownership::{HELM, Owner, has_client_side_fields, without_fields_of};
 use super::releases::Revision;
+use crate::post_render::POLICY;
 use crate::secrets::KnownSecrets;
 use crate::{Deployment, Error};
 
@@ -154,154 +155,125 @@ pub(super) async fn revert_edits(
     Ok(())
 }
 
-/// What happens to each object if a release gets the objects `next`. `deployment` is `None` for an uninstall.
-pub(super) async fn object_changes(
-    client: &Client,
-    change: &ReleaseChange,
-    deployment: Option<&Deployment>,
-    next: &[Value],
-) -> Result<Vec<ObjectChange>, Error> {
-    let namespace = change.namespace.as_str();
-    let revision = Revision::latest(client, &change.into()).await?;
-    let installed = revision.as_ref().map_or(&[][..], |revision| &revision.objects);
+/// A release before and after a change.
+pub(super) struct Comparison<'a> {
+    pub client: &'a Client,
+    pub discovery: &'a Discovery,
+    pub change: &'a ReleaseChange,
+    pub revision: Option<&'a Revision>,
+    /// The objects and hooks after the change.
+    pub next: &'a [Value],
+}
 
-    let mut changes = Vec::new();
-    if let Some(deployment) = deployment {
-        let values = revision.as_ref().map_or(&Value::Null, Revision::values);
-        let secrets = KnownSecrets::new(deployment, values, installed.iter().chain(next));
-        let discovery = &Discovery::new(client);
-        let applied = stream::iter(next.iter().filter(|object| !is_hook(object)));
-        let applied = applied.map(|declared| {
-            object_change(discovery, namespace, find(installed, declared, namespace), declared, &secrets)
+impl Comparison<'_> {
+    pub fn installed(&self) -> &[Value] {
+        self.revision.map_or(&[], |revision| &revision.objects)
+    }
+
+    /// The objects that the change creates or updates.
+    pub async fn writes(&self, deployment: &Deployment) -> Vec<ObjectChange> {
+        let values = self.revision.map_or(&Value::Null, Revision::values);
+        let secrets = KnownSecrets::new(deployment, values, self.installed().iter().chain(self.next));
+
+        let applied = without_hooks(self.next).map(|declared| self.object_change(declared, &secrets));
+        let mut changes: Vec<_> = stream::iter(applied).buffered(CONCURRENT_OBJECTS).collect().await;
+        changes.retain(|change| change.action != ObjectAction::Update || !change.fields.is_empty());
+        changes
+    }
+
+    pub async fn deletions(&self) -> Result<Vec<ObjectChange>, Error> {
+        let Some(revision) = self.revision else { return Ok(Vec::new()) };
+        let handed_over = revision.handed_over(self.client).await?;
+
+        let deleted = revision.objects.iter().filter(|object| {
+            let is_kept = handed_over.contains(object) || annotation(object, POLICY) == "keep";
+            !is_kept && find(self.next, object, &self.change.namespace).is_none()
         });
-        changes = applied.buffered(CONCURRENT_OBJECTS).collect().await;
-        changes.retain(|change: &ObjectChange| {
-            change.action != ObjectAction::Update || !change.fields.is_empty()
-        });
+        Ok(deleted.map(|object| whole_object(object, ObjectAction::Delete)).collect())
     }
 
-    let handed_over = match &revision {
-        Some(revision) => revision.handed_over(client).await?,
-        None => Vec::new(),
-    };
-    let is_kept = |object: &Value| {
-        handed_over.contains(object) || object["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
-    };
-    let deleted =
-        installed.iter().filter(|object| find(next, object, namespace).is_none() && !is_kept(object));
-    changes.extend(deleted.map(|object| whole_object(object, ObjectAction::Delete)));
-    Ok(changes)
-}
+    async fn object_change(&self, declared: &Value, secrets: &KnownSecrets) -> ObjectChange {
+        let namespace = &self.change.namespace;
+        let prediction = match LiveObject::find(self.discovery, namespace, declared).await {
+            Ok(None) => return whole_object(declared, ObjectAction::Create),
+            Ok(Some(object)) => object.predict().await.map(|predicted| [object.live, predicted]),
+            Err(_) => None,
+        };
 
-async fn object_change(
-    discovery: &Discovery,
-    namespace: &str,
-    installed: Option<&Value>,
-    declared: &Value,
-    secrets: &KnownSecrets,
-) -> ObjectChange {
-    let prediction = match LiveObject::find(discovery, namespace, declared).await {
-        Ok(None) => return whole_object(declared, ObjectAction::Create),
-        Ok(Some(object)) => object.predict().await.map(|predicted| [object.live, predicted]),
-        Err(_) => None,
-    };
-
-    // Without a prediction, for example until the same change has upgraded a CRD, compare the manifests.
-    let mut before = installed.map(visible_fields).unwrap_or_default();
-    let mut after = visible_fields(declared);
-    if let Some(objects) = prediction {
-        let [live, mut predicted] = objects.each_ref().map(visible_fields);
-        // Helm also removes the fields that an earlier client-side apply has set.
-        if has_client_side_fields(&objects[0]) {
-            predicted.retain(|path, value| after.contains_key(path) || before.get(path) != Some(value));
+        // Without a prediction, for example until the same change has upgraded a CRD, compare the manifests.
+        let mut before = find(self.installed(), declared, namespace).map(visible_fields).unwrap_or_default();
+        let mut after = visible_fields(declared);
+        if let Some(objects) = prediction {
+            let [live, mut predicted] = objects.each_ref().map(visible_fields);
+            // Helm also removes the fields that an earlier client-side apply has set.
+            if has_client_side_fields(&objects[0]) {
+                predicted.retain(|path, value| after.contains_key(path) || before.get(path) != Some(value));
+            }
+            before = live;
+            after = predicted;
         }
-        before = live;
-        after = predicted;
-    }
 
-    let is_sensitive = |path: &str, value: &Value| {
-        (declared["kind"] == "Secret" && !path.starts_with("metadata.")) || secrets.occur_in(value)
-    };
-    ObjectChange {
-        fields: compare(&before, &after, is_sensitive),
-        ..whole_object(declared, ObjectAction::Update)
-    }
-}
-
-/// A warning for each of the `changed` objects that the API rejects in a dry run. That is no error, because a hook may
-/// delete the object first.
-pub(super) async fn rejections(
-    client: &Client,
-    change: &ReleaseChange,
-    deployment: &Deployment,
-    next: &[Value],
-    changed: &[ObjectChange],
-) -> Vec<String> {
-    let secrets = KnownSecrets::new(deployment, &Value::Null, next.iter());
-    let discovery = &Discovery::new(client);
-
-    let mut warnings = Vec::new();
-    for declared in next {
-        let name = display_name(declared);
-        let is_updated =
-            changed.iter().any(|other| other.object == name && other.action == ObjectAction::Update);
-        // The run reverts edits and upgrades CRDs first.
-        let is_prepared = change.edited.contains(&name)
-            || next.iter().any(|definition| definition["spec"]["names"]["kind"] == declared["kind"]);
-
-        if is_updated
-            && !is_prepared
-            && let Ok(Some(object)) = LiveObject::find(discovery, &change.namespace, declared).await
-            && let Some(cause) = object.rejection(deployment.release.server_side_apply).await
-        {
-            let cause = secrets.redact(&cause);
-            // The rest quotes or compares whole objects.
-            let cause = cause.split('{').next().unwrap_or_default();
-            warnings.push(format!(
-                "the API rejects the change to {name}, so the upgrade is likely to fail: {cause}"
-            ));
-        }
-    }
-    warnings
-}
-
-/// A warning for the objects that `next` adds to the release, but that already exist. Helm refuses to take those over.
-pub(super) async fn ownership_conflict(
-    client: &Client,
-    change: &ReleaseChange,
-    next: &[Value],
-) -> Result<Option<String>, Error> {
-    let namespace = change.namespace.as_str();
-    let installed =
-        Revision::latest(client, &change.into()).await?.map(|revision| revision.objects).unwrap_or_default();
-    let discovery = &Discovery::new(client);
-
-    let mut taken = Vec::new();
-    for declared in
-        next.iter().filter(|object| !is_hook(object) && find(&installed, object, namespace).is_none())
-    {
-        if let Ok(Some(object)) = LiveObject::find(discovery, namespace, declared).await
-            && annotation(&object.live, RELEASE_NAME_ANNOTATION) != change.name.as_str()
-        {
-            taken.push(display_name(declared));
+        let is_sensitive = |path: &str, value: &Value| {
+            (declared["kind"] == "Secret" && !path.starts_with("metadata.")) || secrets.occur_in(value)
+        };
+        ObjectChange {
+            fields: compare(&before, &after, is_sensitive),
+            ..whole_object(declared, ObjectAction::Update)
         }
     }
 
-    Ok((!taken.is_empty()).then(|| {
-        format!(
-            "Helm fails if these objects still exist by then, because they are not the release's: {}",
-            taken.join(", ")
-        )
-    }))
+    /// A warning for each of the `changed` objects that the API rejects in a dry run. That is no error, because a hook may
+    /// delete the object first.
+    pub async fn rejections(&self, deployment: &Deployment, changed: &[ObjectChange]) -> Vec<String> {
+        let Self { discovery, change, next, .. } = *self;
+        let secrets = KnownSecrets::new(deployment, &Value::Null, next.iter());
+
+        let mut warnings = Vec::new();
+        for declared in next {
+            let name = display_name(declared);
+            let is_updated =
+                changed.iter().any(|other| other.object == name && other.action == ObjectAction::Update);
+            // The run reverts edits and upgrades CRDs first.
+            let is_prepared = change.edited.contains(&name)
+                || next.iter().any(|definition| definition["spec"]["names"]["kind"] == declared["kind"]);
+
+            if is_updated
+                && !is_prepared
+                && let Ok(Some(object)) = LiveObject::find(discovery, &change.namespace, declared).await
+                && let Some(cause) = object.rejection(deployment.release.server_side_apply).await
+            {
+                let cause = secrets.redact(&cause);
+                // The rest quotes or compares whole objects.
+                let cause = cause.split('{').next().unwrap_or_default();
+                warnings.push(format!(
+                    "the API rejects the change to {name}, so the upgrade is likely to fail: {cause}"
+                ));
+            }
+        }
+        warnings
+    }
+
+    /// A warning for the objects that `next` adds to the release, but that already exist. Helm refuses to take those over.
+    pub async fn ownership_conflict(&self) -> Option<String> {
+        let ReleaseChange { name, namespace, .. } = self.change;
+        let mut taken = Vec::new();
+        for declared in without_hooks(self.next) {
+            if find(self.installed(), declared, namespace).is_none()
+                && let Ok(Some(object)) = LiveObject::find(self.discovery, namespace, declared).await
+                && annotation(&object.live, RELEASE_NAME_ANNOTATION) != name.as_str()
+            {
+                taken.push(display_name(declared));
+            }
+        }
+
+        let warning = "Helm fails if these objects still exist by then, because they are not the release's";
+        (!taken.is_empty()).then(|| format!("{warning}: {}", taken.join(", ")))
+    }
 }
 
 /// The changes that install `objects` in an empty cluster.
 pub(super) fn creations(objects: &[Value]) -> Vec<ObjectChange> {
-    objects
-        .iter()
-        .filter(|object| !is_hook(object))
-        .map(|object| whole_object(object, ObjectAction::Create))
-        .collect()
+    without_hooks(objects).map(|object| whole_object(object, ObjectAction::Create)).collect()
 }
 
 fn whole_object(object: &Value, action: ObjectAction) -> ObjectChange {
@@ -318,19 +290,13 @@ fn visible_fields(object: &Value) -> Fields {
     all
 }
 
-pub(super) fn display_name(object: &Value) -> String {
-    format!("{}/{}", string(object, "/kind"), name_of(object))
-}
-
-fn is_hook(object: &Value) -> bool {
-    object["metadata"]["annotations"].get("helm.sh/hook").is_some()
+fn without_hooks(objects: &[Value]) -> impl Iterator<Item = &Value> {
+    objects.iter().filter(|object| object["metadata"]["annotations"].get("helm.sh/hook").is_none())
 }
 
 /// The version of `object` among `objects`. `namespace` is that of objects that name none.
 fn find<'a>(objects: &'a [Value], object: &Value, namespace: &str) -> Option<&'a Value> {
-    let key = |object: &Value| {
-        (display_name(object), object["metadata"]["namespace"].as_str().unwrap_or(namespace).to_owned())
-    };
+    let key = |object: &Value| (display_name(object), namespace_of(object, namespace).to_owned());
     let wanted = key(object);
     objects.iter().find(|other| key(other) == wanted)
 }

@@ -16,6 +16,15 @@ pub fn name_of(object: &Value) -> &str {
     string(object, "/metadata/name")
 }
 
+/// `default` is the namespace of an object that names none.
+pub fn namespace_of<'a>(object: &'a Value, default: &'a str) -> &'a str {
+    object["metadata"]["namespace"].as_str().filter(|own| !own.is_empty()).unwrap_or(default)
+}
+
+pub fn display_name(object: &Value) -> String {
+    format!("{}/{}", string(object, "/kind"), name_of(object))
+}
+
 /// Empty if the object lacks the annotation.
 pub fn annotation<'a>(object: &'a Value, key: &str) -> &'a str {
     object["metadata"]["annotations"][key].as_str().unwrap_or_default()

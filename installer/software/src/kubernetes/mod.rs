@@ -40,6 +40,7 @@ use castrum_planner::data_loss::{DataLossPlan, ObservedVolume};
 use castrum_planner::software::{
     ObservedRelease, ReleaseAction, ReleaseChange, ReleaseStatus, ScaledDown, Volume,
 };
+use castrum_provider::poll::Poller;
 use futures_util::future::try_join;
 use k8s_openapi::api::admissionregistration::v1::{
     MutatingWebhookConfiguration, ValidatingWebhookConfiguration,
@@ -51,7 +52,7 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::chart::Chart;
 use crate::helm::{self, StagedChart};
@@ -59,13 +60,14 @@ use crate::secrets::KnownSecrets;
 use crate::security::needed_exceptions;
 use crate::{Deployment, Error, ErrorKind, Installer, Reporter, Review};
 use adoption::Adoption;
+use diff::Comparison;
 use discovery::Discovery;
 use ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _, optional, resource};
 use guard::Guard;
 use history::{
     DATA_FORMAT_LABEL, DIGEST_LABEL, History, RELEASE_NAME_ANNOTATION, RELEASE_NAMESPACE_ANNOTATION,
 };
-use manifest::{name_of, string};
+use manifest::{display_name, name_of, string};
 use ownership::HELM;
 use releases::{LiveObjects, Revision};
 use volumes::ClaimMeta;
@@ -74,6 +76,7 @@ pub use history::ReleaseId;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const ROLLBACK_INTERVAL: Duration = Duration::from_secs(2);
 const DELETION_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long a rollback waits at least, because the release's own `timeout` may be why it failed.
 const MIN_ROLLBACK_SECONDS: u32 = 300;
@@ -101,6 +104,10 @@ pub struct Kubernetes {
 impl Kubernetes {
     fn concerns_blueprint(&self, history: &History) -> bool {
         history.is_trusted() || self.declared.contains(&history.id)
+    }
+
+    async fn latest(&self, change: &ReleaseChange) -> Result<Option<Revision>, Error> {
+        Revision::latest(&self.client, &change.into()).await
     }
 
     /// Decodes no record of another owner, unless the blueprint names its release.
@@ -154,7 +161,7 @@ impl Kubernetes {
         if let Some(secret) = adoption::reserved_secrets(&self.client, &id).await?.first() {
             guard::end_reservation(&self.client, &id).await?;
             return Err(
-                untrusted(&id).hint(format!("if nobody needs the Secret `{}`, delete it", secret.name()))
+                untrusted(&id).hint(format!("if the Secret `{}` is unused, delete it", secret.name()))
             );
         }
         guard.trust(&id).await?;
@@ -211,10 +218,7 @@ impl Kubernetes {
         let render = async |flags: &[&str]| {
             let mut command = self.template(change).await?;
             command.args(flags);
-            chart
-                .run(command, &deployment.values)
-                .await
-                .map_err(|error| Error { kind: ErrorKind::Template, ..error })
+            chart.render(command, &deployment.values).await
         };
 
         let mode = format!("--is-upgrade={}", change.action != ReleaseAction::Install);
@@ -312,11 +316,10 @@ impl Kubernetes {
         report: Reporter<'_>,
     ) -> Result<(), Error> {
         let name = change.name.as_str();
-        let namespace = change.namespace.as_str();
         let chart = StagedChart::new(&deployment.chart)?;
         self.apply_crds(change, deployment, report).await?;
 
-        let mut command = self.helm(namespace).await?;
+        let mut command = self.helm(&change.namespace).await?;
         if change.action == ReleaseAction::Install
             && History::of(&self.client, &change.into()).await?.is_new()
         {
@@ -333,19 +336,15 @@ impl Kubernetes {
 
         command.arg(self.origin_flag(revision));
         command.arg(format!("--labels={DIGEST_LABEL}={}", deployment.desired.digest.short()));
-        command.args(
-            deployment
-                .desired
-                .data_format
-                .iter()
-                .map(|format| format!("--labels={DATA_FORMAT_LABEL}={format}")),
-        );
+        if let Some(format) = &deployment.desired.data_format {
+            command.arg(format!("--labels={DATA_FORMAT_LABEL}={format}"));
+        }
 
         let watch = async {
             let mut last = String::new();
             loop {
                 sleep(PROGRESS_INTERVAL).await;
-                let unready = diagnosis::unready(&self.client, namespace, name).await.unwrap_or_default();
+                let unready = diagnosis::unready(&self.client, &change.into()).await.unwrap_or_default();
                 let waiting =
                     unready.iter().map(|workload| workload.summary.as_str()).collect::<Vec<_>>().join(", ");
                 if deployment.release.wait && !waiting.is_empty() && waiting != last {
@@ -368,7 +367,6 @@ impl Kubernetes {
         stuck_pods: &[&Pod],
     ) -> Result<String, Error> {
         let name = change.name.as_str();
-        let namespace = change.namespace.as_str();
         let history = self.trusted_history(change).await?;
         let Some(revision) = history.rollback_target() else {
             // The history of an adopted release starts later.
@@ -379,7 +377,7 @@ impl Kubernetes {
             return Ok("was uninstalled again".to_owned());
         };
 
-        let mut command = self.helm(namespace).await?;
+        let mut command = self.helm(&change.namespace).await?;
         command
             .args(["rollback", name, &revision.to_string(), "--cleanup-on-fail"])
             .args(apply_flags(release));
@@ -390,26 +388,19 @@ impl Kubernetes {
             self.client.within::<Pod>(pod.namespace_name()).remove(pod.name()).await?;
         }
 
+        let outcome = format!("was rolled back to revision {revision}");
         if !release.wait {
-            return Ok(format!("was rolled back to revision {revision}"));
+            return Ok(outcome);
         }
-        let settle = async {
-            // The first wait lets the controllers notice the rollback.
-            loop {
-                sleep(Duration::from_secs(2)).await;
-                if diagnosis::unready(&self.client, namespace, name)
-                    .await
-                    .is_ok_and(|unready| unready.is_empty())
-                {
-                    break;
-                }
+
+        // The first wait lets the controllers notice the rollback.
+        let poller = Poller::new(ROLLBACK_INTERVAL, Duration::from_secs(seconds.into()));
+        while poller.wait().await {
+            if diagnosis::unready(&self.client, &history.id).await.is_ok_and(|unready| unready.is_empty()) {
+                return Ok(outcome);
             }
-        };
-        let is_ready = timeout(Duration::from_secs(seconds.into()), settle).await.is_ok();
-        Ok(format!(
-            "was rolled back to revision {revision}{}",
-            if is_ready { "" } else { ", which is not ready either" }
-        ))
+        }
+        Ok(format!("{outcome}, which is not ready either"))
     }
 
     /// Adds the state of the release's pods to `error`, and then describes the rollback. Helm's own `--rollback-on-failure`
@@ -421,11 +412,9 @@ impl Kubernetes {
         error: &mut Error,
         report: Reporter<'_>,
     ) -> String {
-        let unready = diagnosis::unready(&self.client, &change.namespace, change.name.as_str())
-            .await
-            .unwrap_or_default();
+        let unready = diagnosis::unready(&self.client, &change.into()).await.unwrap_or_default();
         error.kind = ErrorKind::Release;
-        error.hints = self.failure_hints(change, &error.causes, unready.is_empty()).await;
+        error.hints = vec![self.failure_hint(change, error, unready.is_empty()).await];
         for workload in &unready {
             error
                 .causes
@@ -440,47 +429,42 @@ impl Kubernetes {
         })
     }
 
-    /// The next steps after Helm failed with `causes`. Must run before the rollback.
-    async fn failure_hints(
-        &self,
-        change: &ReleaseChange,
-        causes: &[String],
-        workloads_ready: bool,
-    ) -> Vec<String> {
+    /// The next step after Helm failed with `error`. Must run before the rollback.
+    async fn failure_hint(&self, change: &ReleaseChange, error: &Error, workloads_ready: bool) -> String {
         let name = change.name.as_str();
-        if causes.iter().any(|line| line.contains("failed to create typed patch object")) {
-            return vec![format!(
+        if error.mentions("failed to create typed patch object") {
+            return format!(
                 "the chart has a duplicate or unknown field; correct it, or set `software.{name}.serverSideApply: false`"
-            )];
+            );
         }
-        if causes.iter().any(|line| line.contains("rollingUpdate: Forbidden")) {
-            return vec![format!(
+        if error.mentions("rollingUpdate: Forbidden") {
+            return format!(
                 "server-side apply cannot remove a default; set `software.{name}.serverSideApply: false`"
-            )];
+            );
         }
-        if causes.iter().any(|line| line.contains("invalid ownership metadata")) {
-            return vec![format!(
+        if error.mentions("invalid ownership metadata") {
+            return format!(
                 "remove the object from `software.{name}`, or hand it over by setting the label and annotations that the error names"
-            )];
+            );
         }
 
-        let timed_out = causes.iter().any(|line| line.contains("context deadline exceeded"));
+        let timed_out = error.mentions("context deadline exceeded");
         // The claim of a pod that cannot be scheduled is unbound too.
         if timed_out
             && workloads_ready
-            && let Ok(claims) = diagnosis::unused_claims(&self.client, &change.namespace, name).await
+            && let Ok(claims) = diagnosis::unused_claims(&self.client, &change.into()).await
             && !claims.is_empty()
         {
-            return vec![format!(
+            return format!(
                 "Helm waits until every PersistentVolumeClaim is bound, but the StorageClass binds a claim only on first \
                  use, and no pod mounts {}. Mount each claim once, with `replicas: 1` or from a Job in `software.{name}`, \
                  or remove it from the release; then run `castrum apply` again",
                 claims.join(", ")
-            )];
+            );
         }
 
         let or_wait = if timed_out { ", or raise its `timeout`," } else { "" };
-        vec![format!("correct `software.{name}` in the blueprint{or_wait} and run `castrum apply` again")]
+        format!("correct `software.{name}` in the blueprint{or_wait} and run `castrum apply` again")
     }
 }
 
@@ -492,13 +476,10 @@ pub async fn review_without_cluster(
     deployment: &Deployment,
 ) -> Result<Review, Error> {
     let mut command = helm::command(program);
-    command.args(helm::template_args(change.name.as_str(), version)).args([
-        "--include-crds",
-        "--namespace",
-        &change.namespace,
-    ]);
-    let rendered = StagedChart::new(&deployment.chart)?.run(command, &deployment.values).await;
-    let text = rendered.map_err(|error| Error { kind: ErrorKind::Template, ..error })?;
+    command.args(helm::template_args(change.name.as_str(), version));
+    command.args(["--include-crds", "--namespace", &change.namespace]);
+    let text = StagedChart::new(&deployment.chart)?.render(command, &deployment.values).await?;
+
     let objects = releases::parse_objects(&text);
     Ok(Review {
         objects: diff::creations(&objects),
@@ -586,7 +567,10 @@ impl Installer for Kubernetes {
         let history = self.trusted_history(change).await?;
         let mut revisions = Vec::from_iter(Revision::read(&self.client, history).await?);
         if let Some(revision) = revisions.first_mut() {
-            let kept = revision.kept_by_uninstall(&self.client, delete_volumes).await?;
+            let mut kept = revision.handed_over(&self.client).await?;
+            if !delete_volumes {
+                kept.extend(revision.secrets_for_volumes());
+            }
             revision.orphan(&self.client, &kept).await?;
         }
         self.run_uninstall(change, &revisions).await?;
@@ -597,24 +581,18 @@ impl Installer for Kubernetes {
         guard::end_reservation(&self.client, &id).await?;
 
         // Helm's own `--wait` sometimes fails at once on an object that is still terminating.
-        let deleted = async {
-            while let Some(revision) = revisions.first()
-                && revision.is_terminating(&LiveObjects::of(&self.client, &revisions).await?)
-            {
-                sleep(POLL_INTERVAL).await;
+        let poller = Poller::new(POLL_INTERVAL, DELETION_TIMEOUT);
+        while let Some(revision) = revisions.first()
+            && revision.is_terminating(&LiveObjects::of(&self.client, &revisions).await?)
+        {
+            if !poller.wait().await {
+                let ReleaseId { namespace, name } = id;
+                let text = format!("`{name}` is uninstalled, but some of its objects are still terminating");
+                return Err(Error::new(ErrorKind::Release, text).hint(format!(
+                    "look for finalizers and unreachable nodes in the namespace `{namespace}`; no volume was deleted"
+                )));
             }
-            Ok::<(), Error>(())
-        };
-        timeout(DELETION_TIMEOUT, deleted).await.map_err(|_| {
-            Error::new(
-                ErrorKind::Release,
-                format!("`{}` is uninstalled, but some of its objects are still terminating", change.name),
-            )
-            .hint(format!(
-                "look for finalizers and unreachable nodes in the namespace `{}`; no volume was deleted",
-                change.namespace
-            ))
-        })??;
+        }
 
         if delete_volumes {
             for volume in &change.volumes {
@@ -629,68 +607,65 @@ impl Installer for Kubernetes {
     }
 
     async fn review(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<Review, Error> {
-        let mut next = self.render(change, deployment).await?;
+        let client = &self.client;
+        let discovery = &Discovery::new(client);
+        let revision = self.latest(change).await?;
+        let rendered = self.render(change, deployment).await?;
         let (crds, mut warnings) = self.review_crds(change, deployment).await?;
-        warnings.extend(diff::ownership_conflict(&self.client, change, &next).await?);
-        next.extend(crds);
-        let objects = diff::object_changes(&self.client, change, Some(deployment), &next).await?;
-        warnings.extend(diff::rejections(&self.client, change, deployment, &next, &objects).await);
+        let next = &[rendered.as_slice(), &crds].concat();
+
+        let comparison = Comparison { client, discovery, change, revision: revision.as_ref(), next };
+        let objects = [comparison.writes(deployment).await, comparison.deletions().await?].concat();
+        // Helm does not install the CRDs.
+        warnings.extend(Comparison { next: &rendered, ..comparison }.ownership_conflict().await);
+        warnings.extend(comparison.rejections(deployment, &objects).await);
         if change.action == ReleaseAction::Adopt {
             warnings.push(adoption::WARNING.to_owned());
         }
 
         // The summary also covers the objects that the change deletes.
-        let installed =
-            Revision::latest(&self.client, &change.into()).await?.map(|revision| revision.objects);
-        let affected = [installed.unwrap_or_default(), next.clone()].concat();
-        let summary =
-            summary::summarize(Some(&Discovery::new(&self.client)), &change.namespace, &affected).await;
-
-        let namespaces = inventory::undeclared_namespaces(&self.client).await?;
+        let affected = [comparison.installed(), next].concat();
+        let namespaces = inventory::undeclared_namespaces(client).await?;
         Ok(Review {
-            refusals: refusals::in_manifest(&next, &change.namespace),
-            exceptions: needed_exceptions(&next, &change.namespace, &namespaces),
-            deleted_claims: claims::deleted_by(&self.client, change, &next).await?,
-            lost_fields: pruning::lost_fields(&self.client, change, &next).await?,
+            summary: summary::summarize(Some(discovery), &change.namespace, &affected).await,
+            refusals: refusals::in_manifest(next, &change.namespace),
+            exceptions: needed_exceptions(next, &change.namespace, &namespaces),
+            deleted_claims: claims::deleted_by(&comparison).await?,
+            lost_fields: pruning::lost_fields(client, change, next).await?,
             objects,
-            summary,
             warnings,
         })
     }
 
     async fn review_uninstall(&self, change: &ReleaseChange, delete_volumes: bool) -> Result<Review, Error> {
+        let client = &self.client;
+        let discovery = &Discovery::new(client);
         let mut review = Review::default();
-        let Some(revision) = Revision::latest(&self.client, &change.into()).await? else { return Ok(review) };
+        let Some(revision) = self.latest(change).await? else { return Ok(review) };
         let affected = [revision.hooks(), revision.objects.clone()].concat();
-        review.summary =
-            summary::summarize(Some(&Discovery::new(&self.client)), &change.namespace, &affected).await;
+        review.summary = summary::summarize(Some(discovery), &change.namespace, &affected).await;
 
-        let mut kept = Vec::new();
-        if !delete_volumes {
-            kept.extend(revision.secrets_for_volumes().into_iter().cloned());
-        }
-        for secret in &kept {
-            let name = diff::display_name(secret);
+        let kept = if delete_volumes { Vec::new() } else { revision.secrets_for_volumes() };
+        for name in kept.iter().map(display_name) {
             review.warnings.push(format!("{name} stays, because it may have the password for a kept volume"));
         }
-        review.deleted_claims = claims::deleted_by(&self.client, change, &kept).await?;
-        review.objects = diff::object_changes(&self.client, change, None, &kept).await?;
+
+        let comparison = Comparison { client, discovery, change, revision: Some(&revision), next: &kept };
+        review.deleted_claims = claims::deleted_by(&comparison).await?;
+        review.objects = comparison.deletions().await?;
         Ok(review)
     }
 
     async fn notes(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<String, Error> {
-        let Some(revision) = Revision::latest(&self.client, &change.into()).await? else {
+        let Some(revision) = self.latest(change).await? else {
             return Ok(String::new());
         };
         Ok(KnownSecrets::new(deployment, revision.values(), revision.objects.iter()).redact(revision.notes()))
     }
 
     async fn has_webhook(&self, change: &ReleaseChange) -> Result<bool, Error> {
-        let latest = Revision::latest(&self.client, &change.into()).await?;
-        Ok(latest
-            .iter()
-            .flat_map(|revision| &revision.objects)
-            .any(|object| string(object, "/kind").ends_with("WebhookConfiguration")))
+        let Some(revision) = self.latest(change).await? else { return Ok(false) };
+        Ok(revision.objects.iter().any(|object| string(object, "/kind").ends_with("WebhookConfiguration")))
     }
 
     async fn protect(&self, volumes: &[&str]) -> Result<(), Error> {

@@ -50,7 +50,7 @@ impl Kubernetes {
     ) -> Result<u32, Error> {
         let mut waiting_since = None;
         loop {
-            let Some(latest) = Revision::latest(&self.client, &change.into()).await? else { return Ok(1) };
+            let Some(latest) = self.latest(change).await? else { return Ok(1) };
             let next = latest.number() + 1;
             if latest.status() != ReleaseStatus::Pending {
                 return Ok(next);
@@ -90,7 +90,7 @@ impl Kubernetes {
     pub(super) async fn end_own_revision(&self, change: &ReleaseChange, number: u32) -> Result<bool, Error> {
         let is_own =
             |revision: &Revision| revision.number() == number && origin(revision) == Some(&self.origin);
-        let Some(own) = Revision::latest(&self.client, &change.into()).await?.filter(is_own) else {
+        let Some(own) = self.latest(change).await?.filter(is_own) else {
             return Ok(false);
         };
         if own.status() == ReleaseStatus::Pending {

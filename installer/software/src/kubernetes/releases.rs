@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use castrum_model::names::Timestamp;
 use castrum_planner::software::{ObservedRelease, ReleaseStatus, ValueDigests};
 use castrum_state::text::clean;
 use flate2::Compression;
@@ -26,9 +25,9 @@ use super::discovery::Discovery;
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
 use super::health::ReleaseWorkload;
 use super::history::{History, RELEASE_NAME_ANNOTATION, ReleaseId, revision_number};
-use super::manifest::{list, name_of, string};
+use super::manifest::{list, name_of, namespace_of, string};
 use super::volumes::{ClaimMeta, claim_name};
-use super::workloads::{self, LiveWorkload};
+use super::workloads::{self, LiveWorkload, timestamp};
 use crate::Error;
 use crate::chart::{Chart, Files, documents, parse_document, parse_untrusted_document};
 
@@ -37,7 +36,7 @@ const MAX_UNTRUSTED_BYTES: u64 = 8 << 20;
 
 /// The latest revision of a release.
 pub struct Revision {
-    history: History,
+    pub(super) history: History,
     secret: Meta<Secret>,
     /// Helm's record. Null if it cannot be decoded.
     record: Value,
@@ -48,11 +47,13 @@ pub struct Revision {
 /// The objects in the cluster that Helm manages.
 #[derive(Default)]
 pub struct LiveObjects {
-    /// By kind, namespace and name.
-    objects: BTreeMap<(String, String, String), LiveObject>,
+    objects: ObjectsByName,
     /// The error of each API version that could not be listed.
     errors: BTreeMap<String, String>,
 }
+
+/// By kind, namespace and name.
+type ObjectsByName = BTreeMap<[String; 3], LiveObject>;
 
 struct LiveObject {
     metadata: ObjectMeta,
@@ -87,14 +88,6 @@ impl Revision {
 
     pub async fn latest(client: &Client, id: &ReleaseId) -> Result<Option<Self>, Error> {
         Self::read(client, History::of(client, id).await?).await
-    }
-
-    pub fn is_trusted(&self) -> bool {
-        self.history.is_trusted()
-    }
-
-    pub fn data_format(&self) -> Option<&str> {
-        self.history.data_format()
     }
 
     pub fn is_server_side(&self) -> bool {
@@ -146,7 +139,7 @@ impl Revision {
     /// The chart as Helm stored it, without its templates and values. `None` for an untrusted record, because Castrum runs a
     /// chart's backup hooks.
     pub fn chart(&self) -> Option<Chart> {
-        if !self.is_trusted() {
+        if !self.history.is_trusted() {
             return None;
         }
 
@@ -176,7 +169,7 @@ impl Revision {
 
     /// The Secrets without which the release's volumes may be useless, because the chart may have generated their
     /// passwords. The passwords of a package come from the keyring instead, and those of `manifests` from their files.
-    pub fn secrets_for_volumes(&self) -> Vec<&Value> {
+    pub fn secrets_for_volumes(&self) -> Vec<Value> {
         let has_claim = |object: &Value| {
             object["kind"] == "PersistentVolumeClaim"
                 || !list(object, "/spec/volumeClaimTemplates").is_empty()
@@ -190,7 +183,7 @@ impl Revision {
         if is_reproducible || !self.objects.iter().any(has_claim) {
             return Vec::new();
         }
-        self.objects.iter().filter(|object| object["kind"] == "Secret").collect()
+        self.objects.iter().filter(|object| object["kind"] == "Secret").cloned().collect()
     }
 
     /// The objects that someone has given to another release, by changing Helm's annotation.
@@ -198,25 +191,8 @@ impl Revision {
         let live = LiveObjects::of(client, std::slice::from_ref(self)).await?;
         let owner =
             |object| self.find(object, &live)?.metadata.annotations.as_ref()?.get(RELEASE_NAME_ANNOTATION);
-        Ok(self
-            .objects
-            .iter()
-            .filter(|object| owner(object).is_some_and(|owner| owner != self.release()))
-            .cloned()
-            .collect())
-    }
-
-    /// The objects that an uninstall must leave in place, although Helm would delete them.
-    pub async fn kept_by_uninstall(
-        &self,
-        client: &Client,
-        delete_volumes: bool,
-    ) -> Result<Vec<Value>, Error> {
-        let mut kept = self.handed_over(client).await?;
-        if !delete_volumes {
-            kept.extend(self.secrets_for_volumes().into_iter().cloned());
-        }
-        Ok(kept)
+        let has_other_owner = |object| owner(object).is_some_and(|owner| owner != self.release());
+        Ok(self.objects.iter().filter(|&object| has_other_owner(object)).cloned().collect())
     }
 
     /// Removes `objects` from the stored manifest, from which Helm reads what to delete. They keep Helm's annotations, so a
@@ -252,12 +228,9 @@ impl Revision {
 
     /// The live version of one of `objects`.
     fn find<'a>(&self, object: &Value, live: &'a LiveObjects) -> Option<&'a LiveObject> {
-        let kind = string(object, "/kind");
-        let name = name_of(object);
+        let key = |namespace| [string(object, "/kind"), namespace, name_of(object)].map(str::to_owned);
         // An object without a namespace may also be cluster-scoped.
-        [self.namespace_of(object), ""]
-            .iter()
-            .find_map(|namespace| live.objects.get(&(kind.into(), (*namespace).into(), name.into())))
+        live.objects.get(&key(self.namespace_of(object))).or_else(|| live.objects.get(&key("")))
     }
 
     /// Whether a workload that should keep running is gone or has no ready pod.
@@ -283,7 +256,7 @@ impl Revision {
     }
 
     pub fn namespace_of<'a>(&'a self, object: &'a Value) -> &'a str {
-        Some(string(object, "/metadata/namespace")).filter(|own| !own.is_empty()).unwrap_or(self.namespace())
+        namespace_of(object, self.namespace())
     }
 
     /// The release's workloads that exist. Other API groups may have kinds with the same names.
@@ -309,13 +282,13 @@ impl Revision {
             owner: self.history.owner(true),
             values: self.record["config"].as_object().map(ValueDigests::of).unwrap_or_default(),
             defaults: self.record["chart"]["values"].as_object().map(ValueDigests::of).unwrap_or_default(),
-            data_format: self.data_format().map(str::to_owned),
+            data_format: self.history.data_format().map(str::to_owned),
             has_backup_hooks: match self.chart() {
                 Some(chart) => chart.package.backup.is_some(),
                 // Only a package with hooks has a data format.
-                None => self.data_format().is_some(),
+                None => self.history.data_format().is_some(),
             },
-            installed_at: timestamp(&self.record, "/info/first_deployed"),
+            installed_at: string(&self.record, "/info/first_deployed").parse().ok().and_then(timestamp),
             ..ObservedRelease::default()
         };
         if self.record.is_null() {
@@ -357,23 +330,14 @@ impl LiveObjects {
         let lists = join_all(kinds.iter().map(|(version, kinds)| list_kinds(client, version, kinds))).await;
 
         let mut live = Self::default();
-        let mut found = Vec::new();
         for (version, list) in kinds.into_keys().zip(lists) {
             match list {
-                Ok(list) => found.extend(list),
+                Ok(list) => live.objects.extend(list.into_iter().flatten()),
                 // A broken release must not hide all releases, or nothing could repair or uninstall it.
                 Err(error) if is_extension(version) => {
                     live.errors.insert(version.to_owned(), error.message);
                 }
                 Err(error) => return Err(error),
-            }
-        }
-
-        for (kind, objects) in found {
-            for object in objects {
-                let [namespace, name] = [&object.metadata.namespace, &object.metadata.name]
-                    .map(|part| part.clone().unwrap_or_default());
-                live.objects.insert((kind.clone(), namespace, name), object);
             }
         }
         Ok(live)
@@ -405,23 +369,28 @@ async fn list_kinds(
     client: &Client,
     version: &str,
     kinds: &BTreeSet<&str>,
-) -> Result<Vec<(String, Vec<LiveObject>)>, Error> {
+) -> Result<Vec<ObjectsByName>, Error> {
     const SELECTOR: &str = "app.kubernetes.io/managed-by=Helm";
     let discovery = &Discovery::new(client);
 
     let lists = kinds.iter().map(|&kind| async move {
-        let mut objects = Vec::new();
+        let mut objects = ObjectsByName::new();
+        let mut add = |metadata: ObjectMeta, workload| {
+            let key = [Some(kind.to_owned()), metadata.namespace.clone(), metadata.name.clone()];
+            objects.insert(key.map(Option::unwrap_or_default), LiveObject { metadata, workload });
+        };
+
         if !is_extension(version) && workloads::KINDS.contains(&kind) {
             for live in workloads::list(client, kind, SELECTOR).await? {
-                objects.push(LiveObject { metadata: live.metadata.clone(), workload: Some(live.into()) });
+                add(live.metadata.clone(), Some(live.into()));
             }
         } else if let Some((resource, _)) = discovery.resource(version, kind).await? {
             let api = Api::<Meta<DynamicObject>>::all_with(client.clone(), &resource);
             for Meta { metadata, .. } in api.list_labeled(SELECTOR).await? {
-                objects.push(LiveObject { metadata, workload: None });
+                add(metadata, None);
             }
         }
-        Ok((kind.to_owned(), objects))
+        Ok(objects)
     });
     try_join_all(lists.collect::<Vec<_>>()).await
 }
@@ -446,10 +415,6 @@ fn urls(ingress: &Value) -> impl Iterator<Item = String> {
         let host = rule["host"].as_str().filter(|host| !host.is_empty()).unwrap_or("*");
         format!("{scheme}://{host}/{}", string(rule, "/http/paths/0/path").trim_start_matches('/'))
     })
-}
-
-fn timestamp(object: &Value, pointer: &str) -> Option<Timestamp> {
-    string(object, pointer).parse::<jiff::Timestamp>().ok()?.as_millisecond().try_into().ok().map(Timestamp)
 }
 
 pub(super) fn encode(record: &Value) -> ByteString {

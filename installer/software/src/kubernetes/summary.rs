@@ -4,8 +4,8 @@ use castrum_planner::software::ReleaseSummary;
 use kube::discovery::Scope;
 use serde_json::Value;
 
-use super::diff::display_name;
 use super::discovery::Discovery;
+use super::manifest::{display_name, namespace_of};
 
 /// The built-in kinds that charts create, from `kubectl api-resources --namespaced=false`.
 const CLUSTER_WIDE_KINDS: &str = "APIService CSIDriver ClusterRole ClusterRoleBinding ClusterTrustBundle \
@@ -27,10 +27,10 @@ pub(super) async fn summarize(
             summary.hooks.insert(format!("{name} ({events})"));
         }
 
-        let stated = object["metadata"]["namespace"].as_str().unwrap_or_default();
+        let stated = namespace_of(object, namespace);
         if is_cluster_wide(discovery, object, objects).await {
             summary.cluster_wide.insert(name);
-        } else if !stated.is_empty() && stated != namespace {
+        } else if stated != namespace {
             summary.other_namespaces.insert(format!("{name} in {stated}"));
         }
     }

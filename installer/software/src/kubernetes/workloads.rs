@@ -8,7 +8,7 @@ use castrum_planner::software::{Workload, WorkloadId};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use kube::Client;
 
 use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _};
@@ -143,7 +143,7 @@ fn job(object: Job) -> LiveWorkload {
 
     let mut live =
         LiveWorkload::new("Job", object.metadata, spec.selector.unwrap_or_default(), spec.template);
-    live.counts.last_success = status.completion_time.and_then(timestamp);
+    live.counts.last_success = status.completion_time.and_then(|time| timestamp(time.0));
     for each in status.conditions.into_iter().flatten() {
         live.conditions.push(Condition::new(each.type_, &each.status, each.reason, each.message));
     }
@@ -156,10 +156,10 @@ fn cron_job(object: CronJob) -> LiveWorkload {
 
     let mut live = LiveWorkload::new("CronJob", object.metadata, LabelSelector::default(), template);
     live.counts.schedule = Some(spec.schedule);
-    live.counts.last_success = object.status.and_then(|status| timestamp(status.last_successful_time?));
+    live.counts.last_success = object.status.and_then(|status| timestamp(status.last_successful_time?.0));
     live
 }
 
-fn timestamp(Time(time): Time) -> Option<Timestamp> {
+pub(super) fn timestamp(time: jiff::Timestamp) -> Option<Timestamp> {
     time.as_millisecond().try_into().ok().map(Timestamp)
 }
