@@ -282,7 +282,7 @@ fn add_review(plan: &mut SoftwarePlan, context: &Context, change: &ReleaseChange
     }
     review.warnings.extend(refusals::warnings(&review.refusals, &context.stack));
     if !review.warnings.is_empty() {
-        plan.warnings.insert(change.name.clone(), review.warnings);
+        plan.warnings.entry(change.name.clone()).or_default().extend(review.warnings);
     }
 }
 
@@ -292,7 +292,7 @@ fn add_render_failure(plan: &mut SoftwarePlan, change: &ReleaseChange, error: &E
     let cause = error.causes.join(" ");
     if may_pass && !cause.contains("parse error at") && change.action != ReleaseAction::Adopt {
         let warning = format!("its objects are unknown, because the chart does not render yet: {cause}");
-        plan.warnings.insert(name, vec![warning]);
+        plan.warnings.entry(name).or_default().push(warning);
     } else if matches!(change.action, ReleaseAction::Repair | ReleaseAction::Adopt) {
         // The blueprint may be unchanged, and a chart can look up objects that a tenant has edited.
         let conflict = ReleaseConflict::Template { name: name.clone(), cause };
