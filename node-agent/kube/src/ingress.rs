@@ -9,12 +9,12 @@ mod certificates;
 mod closed_paths;
 mod collections;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
-use castrum_kube_api::ingress::{backends, is_built_in};
+use castrum_kube_api::ingress::{backends, is_built_in, recorded_bytes};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, NodeStatus, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{
@@ -41,6 +41,8 @@ const SHARED_HOSTS_SELECTOR: &str = "castrum.internal/allow-shared-hosts=true";
 const RECORD_NAME: &str = "ingress-hosts";
 const HOSTS_KEY: &str = "owners.json";
 const CERTIFICATES_KEY: &str = "certificates.json";
+/// The API refuses a `ConfigMap` of more than 1 MiB.
+const MAX_RECORD_BYTES: usize = 1_000_000;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -82,6 +84,30 @@ fn recorded_owners(record: Option<&ConfigMap>, key: &str) -> Owners {
     record.and_then(|record| serde_json::from_str(record.data.as_ref()?.get(key)?).ok()).unwrap_or_default()
 }
 
+/// Removes the largest namespaces until the record fits, and returns them. If the write failed instead, an older Ingress
+/// could take the new hosts of every namespace.
+fn fit_record(parts: &mut [Owners; 2]) -> Vec<String> {
+    let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
+    for (name, namespace) in parts.iter().flatten() {
+        *sizes.entry(namespace.clone()).or_default() += recorded_bytes(name, namespace);
+    }
+
+    let mut total = 0;
+    let mut omitted = Vec::new();
+    let smallest_first: BTreeSet<_> = sizes.into_iter().map(|(namespace, size)| (size, namespace)).collect();
+    for (size, namespace) in smallest_first {
+        total += size;
+        if total > MAX_RECORD_BYTES {
+            omitted.push(namespace);
+        }
+    }
+
+    for owners in parts {
+        owners.retain(|_, namespace| !omitted.contains(namespace));
+    }
+    omitted
+}
+
 async fn publish_addresses(client: &Client, ingress: &Ingress, addresses: &[Address]) -> Result<()> {
     let entry = |Address { ip, hostname }: &Address| IngressLoadBalancerIngress {
         ip: ip.clone(),
@@ -102,16 +128,24 @@ async fn publish_addresses(client: &Client, ingress: &Ingress, addresses: &[Addr
 /// The decisions of one pass.
 struct Outcome {
     record: Option<ConfigMap>,
-    host_owners: Owners,
-    certificate_owners: Owners,
+    /// Of the hosts, and of the names in certificates.
+    owners: [Owners; 2],
     reviews: Vec<Review>,
 }
 
 impl Outcome {
     /// The write loses against that of another master, whose result the next pass then starts from.
-    async fn record_owners(&self, client: &Client, record: &ConfigMap) -> Result<()> {
+    async fn record_owners(&self, client: &Client, events: &Warnings, record: &ConfigMap) -> Result<()> {
+        let mut parts = self.owners.clone();
+        for namespace in fit_record(&mut parts) {
+            let note = format!(
+                "the record is full, so an older Ingress can take the hosts of the namespace {namespace}: use wildcards there"
+            );
+            events.send(record, "RecordFull", note).await;
+        }
+
         let mut updated = record.clone();
-        for (key, owners) in [(HOSTS_KEY, &self.host_owners), (CERTIFICATES_KEY, &self.certificate_owners)] {
+        for (key, owners) in [HOSTS_KEY, CERTIFICATES_KEY].into_iter().zip(&parts) {
             updated.data.get_or_insert_default().insert(key.to_owned(), serde_json::to_string(owners)?);
         }
         if updated == *record {
@@ -124,7 +158,7 @@ impl Outcome {
     /// Writes the owners, the status of each Ingress and its events.
     async fn write(&self, client: &Client, events: &Warnings, addresses: &[Address]) {
         if let Some(record) = &self.record
-            && let Err(error) = self.record_owners(client, record).await
+            && let Err(error) = self.record_owners(client, events, record).await
         {
             events.send(record, "UpdateFailed", describe(&error)).await;
         }
@@ -209,8 +243,7 @@ pub async fn run(args: Args) -> Result<()> {
             refusals.extend(named_secrets(ingress).filter_map(|key| selection.refusals.get(&key).cloned()));
         }
 
-        let outcome =
-            Outcome { record, host_owners: hosts.owners, certificate_owners: selection.owners, reviews };
+        let outcome = Outcome { record, owners: [hosts.owners, selection.owners], reviews };
         send_outcome.send_replace(Some(Arc::new(outcome)));
         writer.trigger().notify_one();
         Ok(())
@@ -233,5 +266,25 @@ pub async fn run(args: Args) -> Result<()> {
         result = reader.run(publish) => result,
         result = write => result,
         result = server::serve(&client, &args.tls, PORT, move |uri| served.respond(uri)) => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_record_omits_only_the_largest_namespace() {
+        let stored_bytes = |parts: &[Owners; 2]| serde_json::to_string(parts).unwrap().len();
+        // Each of six namespaces is just below its limits, and `big-0` has one more host.
+        let mut owners: Owners =
+            (0..=6 * 460).map(|index| (format!("{index:0200}"), format!("big-{}", index % 6))).collect();
+        owners.insert("shop.test".to_owned(), "shop".to_owned());
+        let mut parts = [owners.clone(), owners];
+        assert!(stored_bytes(&parts) > 1 << 20);
+
+        assert_eq!(fit_record(&mut parts), ["big-0"]);
+        assert!(stored_bytes(&parts) < 1 << 20);
+        assert!(parts.iter().all(|owners| owners.contains_key("shop.test")));
     }
 }
