@@ -35,10 +35,16 @@ pub enum ObservedApi {
     Answered {
         nodes: Vec<KubernetesNode>,
         releases: Vec<ReleaseInfo>,
+        /// One sentence for each object that breaks a rule of the platform. Only an inspection looks for them.
+        refusals: Vec<String>,
     },
 }
 
 impl ObservedApi {
+    pub fn refusals(&self) -> &[String] {
+        if let Self::Answered { refusals, .. } = self { refusals } else { &[] }
+    }
+
     /// Empty unless the API answered.
     pub fn releases(&self) -> &[ReleaseInfo] {
         match self {

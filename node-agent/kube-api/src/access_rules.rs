@@ -9,8 +9,18 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// Parts of the prefixes of ingress controllers. `ingress` also covers Traefik, Citrix, Pomerium, Cilium and the clouds.
-const CONTROLLERS: [&str; 11] = [
-    "apisix", "f5.com", "haproxy", "higress", "ingress", "konghq", "nginx", "ngrok", "contour", "traefik",
+const CONTROLLERS: [&str; 12] = [
+    "apisix",
+    "bunkerweb",
+    "f5.com",
+    "haproxy",
+    "higress",
+    "ingress",
+    "konghq",
+    "nginx",
+    "ngrok",
+    "contour",
+    "traefik",
     "zalando",
 ];
 
@@ -38,39 +48,48 @@ const OPAQUE_RULES: &[&str] = &[
     "middleware",
     "plugin",
     "policies",
+    "responder",
     "skipperfilter",
     "skipperpredicate",
     "skipperroutes",
     "snippet",
     "trafficpolicy",
 ];
-/// Client certificates and server-wide code. They also protect the paths that other Ingresses have on the same host.
+/// Client certificates, and lists and code for a whole server. They also protect the paths that other Ingresses have on the same host.
 const HOST_RULES: &[&str] = &[
     "authtls",
     "clientca",
     "configfrontend",
+    "domainblacklist",
+    "domainwhitelist",
     "frontendconfigsnippet",
     "mutualauth",
     "serversnippet",
     "tlsoption",
 ];
 
-/// The beginnings of keys whose names alone would be too common.
-const RESTRICTING_KEYS: [&str; 6] = [
+/// Parts of keys whose names or prefixes alone would be too common.
+const RESTRICTING_KEYS: [&str; 8] = [
     "alb.ingress.kubernetes.io/conditions.",
     "appgw.ingress.kubernetes.io/appgw-ssl-profile",
+    // It may turn on Identity-Aware Proxy or Cloud Armor.
+    "cloud.google.com/backend-config",
     "ingress.pomerium.io/policy",
     "konghq.com/headers.",
     "konghq.com/methods",
     "konghq.com/override",
+    "kubernetes.io/elb.acl-id",
 ];
 
 /// Parts of the keys for the clouds' load balancers, in lower case and without dashes.
 const LOAD_BALANCER_RULES: &[&str] = &[
+    "/internal",
+    "aclid",
     "allowedipranges",
     "allowedservicetags",
     "allowrules",
     "balancerinternal",
+    "balancerprivate",
     "denyrules",
     "disablepublicnetwork",
     "firewall",
@@ -100,13 +119,16 @@ impl AccessRule {
         let lowercase = key.to_lowercase();
         let (prefix, name) = lowercase.split_once('/')?;
         let name = name.replace(['-', '_', '.'], "");
-        if !contains_any(prefix, &CONTROLLERS) || is_harmless(&name, value) {
+        if is_harmless(&name, value) {
             return None;
         }
 
-        let restricts = RESTRICTIONS.iter().any(|parts| contains_any(&name, parts))
-            || RESTRICTING_KEYS.iter().any(|start| lowercase.starts_with(start))
-            || (name == "scheme" && value == "internal");
+        // On AWS, a fixed response is the usual way to block a path.
+        let is_rule = RESTRICTIONS.iter().any(|parts| contains_any(&name, parts))
+            || (name == "scheme" && value == "internal")
+            || (name.starts_with("actions") && value.contains("fixed-response"));
+        let restricts =
+            (is_rule && contains_any(prefix, &CONTROLLERS)) || contains_any(&lowercase, &RESTRICTING_KEYS);
         restricts.then(|| Self { key: key.to_owned(), covers_host: contains_any(&name, HOST_RULES) })
     }
 }
@@ -119,7 +141,7 @@ fn is_off(value: &str) -> bool {
     matches!(value.trim(), "" | "false" | "False" | "none" | "off")
 }
 
-/// Whether an annotation keeps nobody out, whatever its name suggests.
+/// Whether an annotation admits every client, whatever its name suggests.
 fn is_harmless(name: &str, value: &str) -> bool {
     // cert-manager puts such a list on the Ingress of each HTTP-01 challenge. In HAProxy, `!` starts an exception.
     let allows_all = contains_any(name, &["allowlist", "inboundcidrs", "whitelist"])
@@ -144,7 +166,7 @@ pub fn load_balancer_refusal(service: &Service) -> Option<String> {
         let name = key.to_lowercase().replace('-', "");
         let restricts = ["internal", "intranet", "private"].contains(&value.to_lowercase().as_str())
             || contains_any(&name, LOAD_BALANCER_RULES);
-        contains_any(&name, &["loadbalancer", "/azure"]) && restricts && !is_off(value)
+        contains_any(&name, &["loadbalancer", "/azure", "/elb."]) && restricts && !is_off(value)
     })?;
     Some(format!(
         "the public agents cannot enforce the annotation {key}: replace it with `loadBalancerSourceRanges`, or use the type ClusterIP"

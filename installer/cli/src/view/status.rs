@@ -316,6 +316,7 @@ pub fn status_json(cluster: &ClusterView<'_>, diagnoses: &[Diagnosis], now: Time
         components: components_json(cluster, &all),
         endpoints: endpoints_json(cluster),
         warnings: warnings(cluster, &all),
+        refusals: cluster.api.refusals(),
         steps: cluster.plan.steps.len(),
         failures: &cluster.plan.failures,
         waits: waits.collect(),

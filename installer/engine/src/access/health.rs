@@ -48,7 +48,7 @@ pub(crate) async fn observe_api(
             if has_software(&context.existing_record()?) { cluster.observe().await? } else { Vec::new() };
         let mut releases = release_infos(&context.blueprint, releases);
         resolve_urls(&mut releases, desired, observed);
-        Ok::<_, Error>(ObservedApi::Answered { nodes, releases })
+        Ok::<_, Error>(ObservedApi::Answered { nodes, releases, refusals: Vec::new() })
     };
     match timeout(API_TIMEOUT, Box::pin(read)).await {
         Ok(result) => result.unwrap_or_else(|error| ObservedApi::Failed(error.summary())),

@@ -6,20 +6,30 @@ use castrum_software::kubernetes::refusals;
 use tokio::time::timeout;
 
 use super::kubernetes::kubernetes;
+use super::preview::Preview;
 use crate::error::Error;
 use crate::project::context::Context;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One line for each refusal. Never fails, because a tenant's objects must not stop a command.
-pub(crate) async fn refusal_warnings(context: &Context) -> String {
-    let read = async { Ok::<_, Error>(refusals::in_cluster(&kubernetes(context).await?.client).await?) };
-    let unchecked = |cause: &str| vec![format!("the cluster's access rules were not checked: {cause}")];
+/// One sentence for each refusal. Never fails, because a tenant's objects must not stop a command.
+pub(crate) async fn find_refusals(context: &Context, preview: &Preview) -> Vec<String> {
+    let Preview { desired, observed, .. } = preview;
+    let addresses = desired.nodes.iter().filter_map(|(name, node)| {
+        Some((name.as_str(), observed.machine(&node.machine)?.address?.to_string()))
+    });
+    let addresses = addresses.collect();
 
-    let warnings = match timeout(TIMEOUT, Box::pin(read)).await {
-        Ok(Ok(found)) => refusals::warnings(&found, &context.stack),
-        Ok(Err(error)) => unchecked(&error.summary()),
-        Err(_) => unchecked("the Kubernetes API did not answer in time"),
+    let read = async {
+        let cluster = kubernetes(context).await?;
+        let mut found = refusals::forged_nodes(&cluster.client, &addresses).await?;
+        found.extend(refusals::warnings(&refusals::in_cluster(&cluster.client).await?, &context.stack));
+        Ok::<_, Error>(found)
     };
-    warnings.iter().flat_map(|warning| ["warning: ", warning, "\n"]).collect()
+    let cause = match timeout(TIMEOUT, Box::pin(read)).await {
+        Ok(Ok(found)) => return found,
+        Ok(Err(error)) => error.summary(),
+        Err(_) => "the Kubernetes API did not answer in time".to_owned(),
+    };
+    vec![format!("the cluster's access rules were not checked: {cause}")]
 }

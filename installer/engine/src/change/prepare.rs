@@ -19,7 +19,7 @@ use crate::access::environment::{check_other_architectures, record_with_local_pr
 use crate::access::kubernetes::kubernetes;
 use crate::access::moved_hosts::follow_moved_hosts;
 use crate::access::preview::{Preview, preview};
-use crate::access::refusals::refusal_warnings;
+use crate::access::refusals::find_refusals;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::access::sites::refuse_renamed;
 use crate::access::upstream::resolve_for_apply;
@@ -72,7 +72,11 @@ pub(crate) async fn prepare<'a>(
     report.billed = billed_items(&preview.sites, &report.forecast, notifier).await;
     Box::pin(plan_data_changes(context, notifier, &preview, &mut report)).await?;
     notifier.note(&context.platform().release_mismatch_notes(record.as_ref()));
-    warn_of_refused_rules(context, notifier, &report).await;
+    if may_refuse_more(&report) && context.has_kubernetes_api() {
+        for refusal in find_refusals(context, &preview).await {
+            notifier.note(&format!("warning: {refusal}\n"));
+        }
+    }
     Box::pin(warn_of_refused_workloads(context, notifier, &report)).await;
     if let Some(record) = &record {
         Box::pin(review_minor_upgrade(context, notifier, &record.pins)).await?;
@@ -81,12 +85,8 @@ pub(crate) async fn prepare<'a>(
 }
 
 /// A new version of a controller may refuse objects that the running one serves.
-async fn warn_of_refused_rules(context: &Context, notifier: &dyn Notifier, report: &PlanReport) {
-    let changes_controller =
-        report.changes.iter().any(|change| refusals::COMPONENTS.contains(&change.component.as_str()));
-    if changes_controller && context.has_kubernetes_api() {
-        notifier.note(&refusal_warnings(context).await);
-    }
+fn may_refuse_more(report: &PlanReport) -> bool {
+    report.changes.iter().any(|change| refusals::COMPONENTS.contains(&change.component.as_str()))
 }
 
 /// Stricter security settings spare running pods, so their workloads would fail only later, such as in the next drain.

@@ -1,21 +1,23 @@
 //! Explains which Ingresses, load balancers and network policies the platform refuses. Each refusal harms only its own
 //! namespace, so it is a warning and no problem of the cluster's health.
+//!
+//! Admission verifies only changes, so this also reports the Nodes and aliases that were forged before a policy existed.
 
 use std::collections::BTreeMap;
 
 use castrum_config::stack::{KubernetesComponent, Stack};
 use castrum_kube_api::access_rules::{AccessRule, load_balancer_refusal, uses_built_in_load_balancer};
 use castrum_kube_api::ingress;
-use castrum_kube_api::keys::{POLICY_REFUSALS, SYSTEM_NAMESPACE};
+use castrum_kube_api::keys::{NODE_LABEL, POLICY_REFUSALS, SYSTEM_NAMESPACE};
 use castrum_state::text::clean;
-use k8s_openapi::api::core::v1::{ConfigMap, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 use kube::{Client, Resource, ResourceExt as _};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::ext::{ApiExt as _, ClientExt as _};
-use crate::Error;
+use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _};
+use crate::{Error, security};
 
 const INGRESS: &str = KubernetesComponent::IngressGateway.as_str();
 const LOAD_BALANCER: &str = KubernetesComponent::LoadBalancerPorts.as_str();
@@ -25,6 +27,7 @@ pub const COMPONENTS: [&str; 4] =
     [INGRESS, LOAD_BALANCER, POLICIES, KubernetesComponent::CastrumKube.as_str()];
 /// One namespace must not bury the warnings about the others.
 const MAX_PER_NAMESPACE: usize = 20;
+const KUBELET_PORT: i32 = 10250;
 
 pub struct Refusal {
     /// The refusal applies only if the stack has this component.
@@ -46,6 +49,46 @@ pub async fn in_cluster(client: &Client) -> Result<Vec<Refusal>, Error> {
         text,
     }));
     Ok(refusals)
+}
+
+/// A warning for each Node that would get another's requests. `machines` has each node's address, from its provider.
+pub async fn forged_nodes(client: &Client, machines: &BTreeMap<&str, String>) -> Result<Vec<String>, Error> {
+    Ok(client.all().list_all().await?.iter().filter_map(|node| forgery(node, machines)).collect())
+}
+
+fn forgery(node: &Node, machines: &BTreeMap<&str, String>) -> Option<String> {
+    let (name, own) = machines.get_key_value(node.label(NODE_LABEL)?)?;
+    let status = node.status.as_ref()?;
+    let port = status.daemon_endpoints.as_ref().and_then(|all| Some(all.kubelet_endpoint.as_ref()?.port));
+
+    // The API server uses the first InternalIP. A cloud controller manager may add any number of other entries.
+    let entries = status.addresses.as_ref()?;
+    let used = entries.iter().find(|entry| entry.type_ == "InternalIP");
+    let of_cluster = entries.iter().filter(|entry| {
+        machines.iter().any(|(node, address)| entry.address == *node || entry.address == *address)
+    });
+    let foreign =
+        used.into_iter().chain(of_cluster).find(|entry| entry.address != *own && entry.address != *name);
+
+    let claim = match foreign {
+        Some(entry) => format!("{} {}", entry.type_, entry.address),
+        None => format!("port {}", port.filter(|port| ![0, KUBELET_PORT].contains(port))?),
+    };
+    Some(clean(&format!(
+        "node {name}: its Node has the {claim}, but its kubelet is at {own}:{KUBELET_PORT}; if that lasts, \
+         the node may be compromised: run `castrum node replace {name}`"
+    )))
+}
+
+/// Repeats the admission policy `castrum-dns-wildcards`.
+fn wildcard_alias(service: &Service) -> Option<Refusal> {
+    let target = service.spec.as_ref()?.external_name.as_ref()?;
+    let mut labels = target.trim_end_matches('.').strip_suffix(".cluster.local")?.split('.');
+    labels.any(|label| label == "any").then(|| Refusal {
+        component: security::COMPONENT,
+        namespace: service.namespace_name().to_owned(),
+        text: format!("Service/{} is an alias of the DNS wildcard {target}: delete it", service.name()),
+    })
 }
 
 /// The refusals of the objects of a release in `namespace`.
@@ -71,7 +114,7 @@ fn evaluate(mut ingresses: Vec<Ingress>, services: &[Service]) -> Vec<Refusal> {
         })
         .collect();
 
-    let mut refusals = Vec::new();
+    let mut refusals: Vec<_> = services.iter().filter_map(wildcard_alias).collect();
     for namespace in ingress::oversized_namespaces(&ingresses) {
         refusals.push(Refusal { component: INGRESS, namespace, text: ingress::OVERSIZED.to_owned() });
     }
@@ -130,12 +173,42 @@ mod tests {
             ingress("kong"),
             service("web", "konghq.com/plugins"),
             service("private", "service.beta.kubernetes.io/azure-load-balancer-internal"),
+            service("alibaba", "service.beta.kubernetes.io/alibaba-cloud-loadbalancer-acl-id"),
+            service("oracle", "oci-network-load-balancer.oraclecloud.com/internal"),
+            service("scaleway", "service.beta.kubernetes.io/scw-loadbalancer-private"),
             service("public", "service.beta.kubernetes.io/aws-load-balancer-access-log-enabled"),
         ];
 
         let refusals = in_manifest(&objects, "shop");
         let refused: Vec<_> = refusals.iter().filter_map(|refusal| refusal.text.split(' ').next()).collect();
-        assert_eq!(refused, ["Ingress/traefik", "Service/private"]);
+        assert_eq!(
+            refused,
+            ["Ingress/traefik", "Service/private", "Service/alibaba", "Service/oracle", "Service/scaleway"]
+        );
         assert_eq!(refusals[0].namespace, "shop");
+    }
+
+    #[test]
+    fn node_with_a_foreign_address_name_or_port_is_reported() {
+        let machines = [("a", "10.0.0.1".to_owned()), ("b", "10.0.0.2".to_owned())].into();
+        for (first, (kind, second), port, expected) in [
+            ("10.0.0.1", ("Hostname", "a"), 10250, None),
+            ("10.0.0.1", ("InternalIP", "10.0.0.9"), 10250, None),
+            ("10.0.0.2", ("InternalIP", "10.0.0.1"), 10250, Some("InternalIP 10.0.0.2")),
+            ("127.0.0.1", ("Hostname", "a"), 10250, Some("InternalIP 127.0.0.1")),
+            ("10.0.0.1", ("ExternalIP", "10.0.0.2"), 10250, Some("ExternalIP 10.0.0.2")),
+            ("10.0.0.1", ("Hostname", "b"), 10250, Some("Hostname b")),
+            ("10.0.0.1", ("Hostname", "a"), 6443, Some("port 6443")),
+        ] {
+            let status = json!({
+                "addresses": [{ "type": "InternalIP", "address": first }, { "type": kind, "address": second }],
+                "daemonEndpoints": { "kubeletEndpoint": { "Port": port } },
+            });
+            let node = json!({ "metadata": { "labels": { NODE_LABEL: "a" } }, "status": status });
+
+            let warning = forgery(&serde_json::from_value(node).unwrap(), &machines);
+            let expected = expected.map(|claim| format!("node a: its Node has the {claim}"));
+            assert_eq!(warning.as_deref().and_then(|text| text.split(',').next()), expected.as_deref());
+        }
     }
 }

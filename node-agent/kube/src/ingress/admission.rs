@@ -354,6 +354,11 @@ mod tests {
             "alb.ingress.kubernetes.io/scheme: internal",
             "alb.ingress.kubernetes.io/inbound-cidrs: 10.0.0.0/8",
             "alb.ingress.kubernetes.io/wafv2-acl-arn: arn",
+            r#"alb.ingress.kubernetes.io/actions.closed: '{"type":"fixed-response"}'"#,
+            r#"beta.cloud.google.com/backend-config: '{"default":"iap"}'"#,
+            "bunkerweb.io/USE_AUTH_BASIC: 'yes'",
+            "ingress.citrix.com/rewrite-responder_crd: block",
+            "kubernetes.io/elb.acl-id: office",
         ] {
             assert!(served("{}", &[annotated("shop", "/", annotation)]).is_empty(), "{annotation}");
         }
@@ -370,6 +375,7 @@ mod tests {
             "traefik.ingress.kubernetes.io/router.tls: 'true'",
             "projectcontour.io/response-timeout: 1s",
             "alb.ingress.kubernetes.io/scheme: internet-facing",
+            r#"alb.ingress.kubernetes.io/actions.secure: '{"type":"redirect"}'"#,
             "cert-manager.io/cluster-issuer: acme",
             "example.org/author: alice",
         ] {

@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn port_numbers_of_other_namespaces_cut_nobody_off() {
+    fn port_numbers_of_other_namespaces_cut_no_pod_off() {
         assert_eq!(compile_shop(5, 5000, |_| "ports: [{port: http}]".to_owned()).1, "");
     }
 

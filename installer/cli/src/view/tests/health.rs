@@ -22,7 +22,7 @@ pub(super) fn answers(
     edit(&mut nodes[0]);
     let release =
         ReleaseInfo { name: "db".to_owned(), source: Some("castrum/postgresql".to_owned()), observed };
-    ObservedApi::Answered { nodes, releases: vec![release] }
+    ObservedApi::Answered { nodes, releases: vec![release], refusals: Vec::new() }
 }
 
 #[test]

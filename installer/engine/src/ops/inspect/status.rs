@@ -21,7 +21,7 @@ use crate::access::health::{API_POLL_INTERVAL, observe_api};
 use crate::access::moved_hosts::find_moved_hosts;
 use crate::access::node::stop_times;
 use crate::access::preview::{Preview, preview};
-use crate::access::refusals::refusal_warnings;
+use crate::access::refusals::find_refusals;
 use crate::backup::cluster::rebuild_warning;
 use crate::backup::schedule::overdue_warning;
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -46,13 +46,16 @@ impl Inspection {
     pub async fn observe_api(&mut self, context: &Context) {
         let Preview { desired, observed, clock, .. } = &self.preview;
         self.api = observe_api(context, desired, observed, clock.now()).await;
+        if let ObservedApi::Answered { refusals, .. } = &mut self.api {
+            *refusals = find_refusals(context, &self.preview).await;
+        }
     }
 
     /// Lines that warn of an unfinished rebuild, refused objects or an overdue backup. Call it after [`Self::observe_api`].
     pub async fn warnings(&self, context: &Context) -> String {
         let mut text = rebuild_warning(&self.record);
-        if matches!(self.api, ObservedApi::Answered { .. }) {
-            text.push_str(&refusal_warnings(context).await);
+        if let ObservedApi::Answered { refusals, .. } = &self.api {
+            text.extend(refusals.iter().flat_map(|refusal| ["warning: ", refusal, "\n"]));
             match overdue_warning(context, self.preview.clock.now()).await {
                 Ok(warning) => text.extend(warning),
                 Err(error) => tracing::warn!("cannot read the time of the last backup: {}", error.summary()),
