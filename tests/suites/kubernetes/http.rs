@@ -9,6 +9,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 
 use crate::world::TestCluster;
 
+const OPTIONS: [&str; 6] = ["--silent", "--show-error", "--noproxy", "*", "--max-time", "30"];
+
 #[derive(Debug)]
 pub struct Response {
     /// 0 if there was no HTTP response.
@@ -41,13 +43,44 @@ pub fn through_ingress(world: &TestCluster, host: &str, path: &str) -> Result<St
 
 /// Sends one request from the network namespace of `node`.
 pub fn curl_from(world: &TestCluster, node: &str, args: &[&str]) -> Response {
+    send(curl_on(world, node), world, args)
+}
+
+/// Like `curl_from`, for several requests in sequence. They share one process and its connections, which is much cheaper.
+pub fn curl_each_from<const N: usize>(
+    world: &TestCluster,
+    node: &str,
+    requests: [Vec<String>; N],
+) -> [Response; N] {
+    const SEPARATOR: char = '\x1e';
+    let trailer = format!("%{{errormsg}}\n%{{http_code}}{SEPARATOR}");
+
+    let mut command = curl_on(world, node);
+    for (index, args) in requests.into_iter().enumerate() {
+        if index > 0 {
+            command.arg("--next");
+        }
+        // The API server closes an HTTP/2 connection after an unauthenticated request.
+        command.args(OPTIONS).args(["--http1.1", "--write-out", &trailer]).args(args);
+    }
+    let output = command.current_dir(world.dir()).output().expect("curl starts");
+
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let mut responses = stdout.split(SEPARATOR).filter_map(|text| text.rsplit_once('\n'));
+    std::array::from_fn(|_| {
+        let (body, status) = responses.next().unwrap_or_else(|| panic!("curl ended early: {output:?}"));
+        Response { status: status.parse().expect("a status code"), body: body.to_owned() }
+    })
+}
+
+fn curl_on(world: &TestCluster, node: &str) -> Command {
     let mut command = Command::new("nsenter");
     command.arg(format!("--net={}", world.root(node).with_file_name("ns/net").display())).arg("curl");
-    send(command, world, args)
+    command
 }
 
 fn send(mut command: Command, world: &TestCluster, args: &[&str]) -> Response {
-    command.args(["--silent", "--show-error", "--noproxy", "*", "--max-time", "30"]);
+    command.args(OPTIONS);
     command.args(["--write-out", "\n%{http_code}"]).args(args).current_dir(world.dir());
     let output = command.output().expect("curl starts");
     let stdout = String::from_utf8_lossy(&output.stdout);

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use serde_json::json;
 
-use crate::kubernetes::http::{admin_certificate, curl_from};
+use crate::kubernetes::http::{admin_certificate, curl_each_from};
 use crate::kubernetes::workloads::SECRET;
 use crate::world::TestCluster;
 
@@ -25,47 +25,77 @@ true
 /// Paths at which the stack's programs serve data or accept commands, and one health endpoint.
 const PATHS: &str = "/,/healthz,/metrics,/version,/api,/api/v1/secrets,/api/rawdata,/pods,/v2/,/v1/self,/v1/nodes,\
     /debug/pprof/,/alertmanager/api/v2/status,/prometheus/api/v1/targets";
+/// Exit codes of curl.
+const CONNECTION_FAILED: &str = "7";
+const TIMED_OUT: &str = "28";
+
+/// The outcome of a request without credentials.
+struct Probe {
+    url: String,
+    succeeded: bool,
+    /// The server refused the TCP connection or the TLS handshake, so the path made no difference.
+    refused: bool,
+}
 
 pub fn only_health_and_ingress_answer_without_credentials(world: &TestCluster) {
-    // Some servers delay anonymous clients, so all ports are probed at once.
-    let mut probes = Vec::new();
+    let mut answered = BTreeSet::new();
     for (node, (address, _)) in world.machines() {
-        let sockets = world.exec(&node, "ss -Htln");
-        let ports = sockets.lines().filter_map(|line| line.split_whitespace().nth(3)?.rsplit(':').next());
-        // sshd is not an HTTP server, and it throttles connections that do not log in.
-        let ports: BTreeSet<_> = ports.filter(|port| *port != "22").collect();
-        assert!(ports.contains("10250"), "{node} listens on {ports:?}");
-        for port in ports {
-            let mut curl = Command::new("curl");
-            curl.args("--silent --insecure --noproxy * --max-time 20 --output /dev/null".split(' '));
-            curl.args(["--parallel", "--parallel-immediate", "--parallel-max", "14"]);
-            curl.args(["--write-out", "%{http_code} %{url_effective}\n"]);
-            curl.arg(format!("{{http,https}}://{address}:{port}{{{PATHS}}}"));
-            let child = curl.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().expect("curl starts");
-            probes.push((format!("{node}:{port}"), child));
+        let roots =
+            probe(&format!("{{http,https}}://{address}:{{{}}}/", listening_ports(world, &node).join(",")));
+        let servers: Vec<_> =
+            roots.iter().filter(|root| !root.refused).map(|root| root.url.trim_end_matches('/')).collect();
+
+        let pages = probe(&format!("{{{}}}{{{PATHS}}}", servers.join(",")));
+        for page in pages.iter().filter(|page| page.succeeded) {
+            let (_, port_and_path) = page.url.rsplit_once(':').expect("a port");
+            answered.insert(format!("{node}:{port_and_path}"));
         }
     }
-    let mut answered = BTreeSet::new();
-    for (server, curl) in probes {
-        let lines = String::from_utf8(curl.wait_with_output().expect("curl ends").stdout).expect("text");
-        let successes = lines.lines().filter(|line| line.starts_with('2'));
-        let paths = successes.filter_map(|line| line.splitn(4, '/').nth(3));
-        answered.extend(paths.map(|path| format!("{server}/{path}")));
-    }
+
     assert!(answered.contains("masters-1:6443/healthz"), "{answered:#?}");
     answered.retain(|url| !url.ends_with("/healthz"));
     assert_eq!(Vec::from_iter(answered), ["public-1:443/", "public-1:80/"]);
+}
+
+fn listening_ports(world: &TestCluster, node: &str) -> Vec<String> {
+    let sockets = world.exec(node, "ss -Htln");
+    let ports = sockets.lines().filter_map(|line| line.split_whitespace().nth(3)?.rsplit(':').next());
+    // sshd is not an HTTP server, and it throttles connections that do not log in.
+    let ports: BTreeSet<_> = ports.filter(|port| *port != "22").collect();
+
+    assert!(ports.contains("10250"), "{node} listens on {ports:?}");
+    ports.into_iter().map(str::to_owned).collect()
+}
+
+/// Requests every URL of a curl glob. Panics after a timeout, which does not show whether the server would have answered.
+fn probe(urls: &str) -> Vec<Probe> {
+    let mut curl = Command::new("curl");
+    curl.args("--silent --insecure --noproxy * --max-time 120 --output /dev/null".split(' '));
+    // Some servers delay anonymous clients, so the requests overlap. With HTTP/2, they would share a connection, which
+    // the API server closes after the first anonymous request.
+    curl.args(["--http1.1", "--parallel", "--parallel-immediate", "--parallel-max", "14"]);
+    curl.args(["--write-out", "%{url} %{http_code} %{exitcode} %{errormsg}\n", urls]);
+    let output = curl.output().expect("curl starts");
+    assert!(!output.stdout.is_empty(), "curl sent no request to {urls}: {output:?}");
+
+    let parse = |line: &str| {
+        let fields: Vec<_> = line.splitn(4, ' ').collect();
+        let [url, status, code, error] = fields[..] else { panic!("curl printed `{line}`") };
+        assert_ne!(code, TIMED_OUT, "{url} neither answered nor refused: {error}");
+
+        Probe {
+            url: url.to_owned(),
+            succeeded: status.starts_with('2'),
+            refused: code == CONNECTION_FAILED || error.contains("alert certificate required"),
+        }
+    };
+    String::from_utf8_lossy(&output.stdout).lines().map(parse).collect()
 }
 
 pub fn root_on_the_public_agent_gains_nothing(world: &TestCluster) {
     let master = world.address("masters-1");
     let agent = world.address("agents-1");
     let [api, gateway, etcd, etcd_peer] = [6443, 6445, 2379, 2380].map(|port| SocketAddr::new(master, port));
-    let send = |credential: &[String], server: SocketAddr, path: &str, more: &[&str]| {
-        let url = format!("https://{server}{path}");
-        let credential: Vec<_> = credential.iter().map(String::as_str).collect();
-        curl_from(world, INTRUDER, &[&["--insecure", url.as_str()], credential.as_slice(), more].concat())
-    };
 
     let secret = format!("/api/v1/namespaces/default/secrets/{SECRET}");
     let binding = json!({
@@ -87,8 +117,8 @@ pub fn root_on_the_public_agent_gains_nothing(world: &TestCluster) {
     ];
     // The requests are valid, so only missing rights can make them fail below.
     let admin = ["--cert".to_owned(), admin_certificate(world).to_owned()];
-    for (path, more) in privileged {
-        let response = send(&admin, api, path, more);
+    let requests = privileged.map(|(path, more)| request(&admin, api, path, more));
+    for ((path, _), response) in privileged.iter().zip(curl_each_from(world, INTRUDER, requests)) {
         assert!(response.is_success(), "{path}: {response:?}");
     }
 
@@ -98,26 +128,42 @@ pub fn root_on_the_public_agent_gains_nothing(world: &TestCluster) {
     let mut reached_gateway = false;
     for (file, credential) in find_credentials(world) {
         for server in [api, gateway] {
-            for (path, more) in privileged {
-                let response = send(&credential, server, path, more);
+            let requests = privileged.map(|(path, more)| request(&credential, server, path, more));
+            for ((path, more), response) in privileged.iter().zip(curl_each_from(world, INTRUDER, requests)) {
                 assert!(!response.is_success(), "{file} opens {server}{path} {more:?}");
             }
-            for query in queries {
-                let response = send(&credential, server, &format!("/api/v1/secrets{query}"), &[]);
+
+            let requests =
+                queries.map(|query| request(&credential, server, &format!("/api/v1/secrets{query}"), &[]));
+            for (query, response) in queries.iter().zip(curl_each_from(world, INTRUDER, requests)) {
                 let list = response.into_result().unwrap_or_default();
                 assert!(!list.contains(SECRET), "{file} lists the Secret at {server} with `{query}`");
                 reached_gateway |= server == gateway && list.contains(TLS_SECRET);
             }
         }
-        for server in [etcd, etcd_peer] {
-            let response = send(&credential, server, "/version", &[]);
+
+        let requests = [
+            request(&credential, etcd, "/version", &[]),
+            request(&credential, etcd_peer, "/version", &[]),
+            request(&credential, SocketAddr::new(agent, 10250), "/pods", &[]),
+            request(&credential, api, &format!("/api/v1/nodes/{INTRUDER}"), &[]),
+        ];
+        let [as_client, as_peer, kubelet, own_node] = curl_each_from(world, INTRUDER, requests);
+        for (server, response) in [(etcd, as_client), (etcd_peer, as_peer)] {
             assert_eq!(response.status, 0, "{file} reaches etcd at {server}: {response:?}");
         }
-        let kubelet = send(&credential, SocketAddr::new(agent, 10250), "/pods", &[]);
         assert!(matches!(kubelet.status, 0 | 401 | 403), "{file} opens another kubelet: {kubelet:?}");
-        reached_api |= send(&credential, api, &format!("/api/v1/nodes/{INTRUDER}"), &[]).is_success();
+        reached_api |= own_node.is_success();
     }
     assert!(reached_api && reached_gateway, "the credentials of the kubelet or the ingress were not found");
+}
+
+/// The arguments of curl for one request.
+fn request(credential: &[String], server: SocketAddr, path: &str, more: &[&str]) -> Vec<String> {
+    let mut args = vec!["--insecure".to_owned(), format!("https://{server}{path}")];
+    args.extend_from_slice(credential);
+    args.extend(more.iter().copied().map(str::to_owned));
+    args
 }
 
 /// Every distinct credential on the intruder's node: its file, and the arguments with which curl presents it.
