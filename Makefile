@@ -321,9 +321,9 @@ run-docs: export CASTRUM_MODULES := docs layers
 run-sim run-docs:
 	$(CARGO_TEST) --test sim
 
-# A Kubernetes cluster needs all CPUs, but two clusters of the example stack fit beside each other.
+# The number of tests that run at once. Those that mostly wait for timers and rollouts leave room for a second cluster.
 CLUSTERS := 1
-run-e2e: CLUSTERS := 2
+run-e2e run-kubernetes run-resilience run-ssh run-software run-volumes run-boot-aws: CLUSTERS := 2
 # The programs that a suite takes from the release build: to check the agent's size and memory use, or for emulated machines.
 run-e2e run-kubernetes: OPTIMIZED := agent
 run-vm: OPTIMIZED := agent kube imager
@@ -353,7 +353,7 @@ $(CLOUDS:%=run-provider-%): run-provider-%: lint-%
 	CASTRUM_MODULES="$* only_$*" $(WITH_TESTBED) $(CARGO_TEST) --test clouds -- --test-threads 3
 
 $(CLOUDS:%=run-boot-%): run-boot-%: lint-%
-	CASTRUM_MODULES=clouds_boot $(WITH_TESTBED) $(CARGO_TEST) --test e2e -- --test-threads 1 ::$*_
+	CASTRUM_MODULES=clouds_boot $(WITH_TESTBED) $(CARGO_TEST) --test e2e -- --test-threads $(CLUSTERS) ::$*_
 
 # The tests that only `aws` has, such as those for stale reads and client tokens.
 run-aws-faults: lint-aws

@@ -1,6 +1,7 @@
 //! Helpers to start and kill child processes, and to poll with a timeout.
 
 use std::fs::{self, File};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,11 +14,13 @@ use rustix::process::{Pid, Signal, kill_process};
 const FAST_POLL: Duration = Duration::from_millis(20);
 /// The poll interval for a state that stays once reached. A poll can cost the nodes 100 ms of CPU time.
 const SLOW_POLL: Duration = Duration::from_millis(400);
+/// The longest pause after an expensive poll.
+const SLOWEST_POLL: Duration = Duration::from_secs(2);
 
 /// Polls `probe` until it returns `Ok`. Panics with the last `Err` after `within`.
 #[track_caller]
 pub fn poll_until<T>(within: Duration, description: &str, probe: impl FnMut() -> Result<T, String>) -> T {
-    poll_every(SLOW_POLL, within, description, probe)
+    poll_every(SLOW_POLL..=SLOWEST_POLL, within, description, probe)
 }
 
 /// Like `poll_until`, but polls often enough to catch a short-lived condition.
@@ -27,25 +30,29 @@ pub fn poll_fast_until<T>(
     description: &str,
     probe: impl FnMut() -> Result<T, String>,
 ) -> T {
-    poll_every(FAST_POLL, within, description, probe)
+    poll_every(FAST_POLL..=FAST_POLL, within, description, probe)
 }
 
 #[track_caller]
 fn poll_every<T>(
-    pause: Duration,
+    pauses: RangeInclusive<Duration>,
     within: Duration,
     description: &str,
     mut probe: impl FnMut() -> Result<T, String>,
 ) -> T {
-    let deadline = Instant::now() + within;
+    let started = Instant::now();
     loop {
+        let probed = Instant::now();
         match probe() {
             Ok(found) => return found,
             Err(seen) => {
-                assert!(Instant::now() < deadline, "waited {within:?} for {description}; last seen: {seen}");
+                assert!(started.elapsed() < within, "waited {within:?} for {description}; last seen: {seen}");
             }
         }
-        sleep(pause);
+
+        // A probe that runs the CLI takes CPU time from the nodes. It backs off, by at most a tenth of the wait so far.
+        let pause = (probed.elapsed() * 4).min(started.elapsed() / 10);
+        sleep(pause.clamp(*pauses.start(), *pauses.end()));
     }
 }
 

@@ -16,6 +16,7 @@ use std::os::fd::AsFd as _;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -216,9 +217,13 @@ impl Drop for BootedCloud {
 }
 
 fn example_project(account: &Account) -> TestCluster {
+    // Concurrent tests of one cloud need separate directories.
+    static NUMBER: AtomicU32 = AtomicU32::new(0);
+    let project = format!("{}-{}", account.cloud.name(), NUMBER.fetch_add(1, Ordering::Relaxed));
+
     let example = fs::read_to_string(account.cloud.example()).expect("the example is readable");
     let example: Value = serde_saphyr::from_str(&example).expect("the example is YAML");
-    let mut world = TestCluster::with_blueprint(account.cloud.name(), &format!("{example:#}"));
+    let mut world = TestCluster::with_blueprint(&project, &format!("{example:#}"));
     for (name, value) in account.settings.iter().filter(|(name, _)| *name != "zones") {
         world.set(&format!("sites.cloud.settings.{name}"), value.clone());
     }

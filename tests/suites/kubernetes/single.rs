@@ -50,7 +50,7 @@ fn backend_none_leaves_the_pod_network_to_the_user() {
     world.set("stack.settings.security.namespaces.default.level", json!("privileged"));
     world.set("stack.settings.security.namespaces.trusted.metadata", json!(true));
     world.set("stack.settings.pod-network.backend", json!("none"));
-    run_scenarios("single", &world, SCENARIOS);
+    run_scenarios("backend_none", &world, SCENARIOS);
 }
 
 fn oidc_user_has_the_rights_of_their_group(world: &TestCluster) {

@@ -37,13 +37,10 @@ pub fn job(name: &str, image: &str, script: &str) -> Value {
 pub fn run_job(world: &TestCluster, job: &Value) -> String {
     world.apply_object(job);
     let name = format!("job/{}", job["metadata"]["name"].as_str().expect("a name"));
-    let conditions = poll_until(SETTLE_TIMEOUT, &format!("the end of {name}"), || {
-        let types = world.try_kubectl(&["get", &name, "--output=jsonpath={.status.conditions[*].type}"])?;
-        if types.contains("Complete") || types.contains("Failed") {
-            return Ok(types);
-        }
-        Err(world.try_kubectl(&["get", "pods,events", "--output=wide"])?)
-    });
+    let types = ["get", &name, "--output=jsonpath={.status.conditions[*].type}"];
+    let conditions =
+        world.await_kubectl(&types, |types| types.contains("Complete") || types.contains("Failed"));
+
     let log = world.kubectl(&["logs", &name]);
     assert!(conditions.contains("Complete"), "{name} failed\n{log}");
     log
