@@ -3,12 +3,14 @@
 use std::fs;
 use std::time::Duration;
 
-use castrum_tests::cloud::{Cloud, Instance};
+use castrum_tests::cloud::{Cloud, Instance, Inventory};
 use serde_json::json;
 
 use super::harness::BootedCloud;
 use crate::kubernetes::printed;
-use crate::world::{APPLY_TIMEOUT, RunningProcess, castrum_binary, ok_if, poll_until};
+use crate::world::{
+    APPLY_TIMEOUT, RunningProcess, castrum_binary, ok_if, poll_until, run_scenarios, scenario,
+};
 
 const TIMEOUT: Duration = Duration::from_mins(40);
 
@@ -25,27 +27,43 @@ fn aws_live_test_asks_first_and_always_cleans_up() {
     settings["cidr"] = json!("10.115.0.0/16");
     fs::write(cloud.world.dir().join("site.yaml"), settings.to_string()).expect("a file");
 
-    let ran = start(&cloud, &[]).wait(TIMEOUT);
+    run_scenarios(
+        "live",
+        &cloud.world,
+        &[
+            scenario("no approval", &|_| nothing_is_created_without_approval(&cloud, &before)),
+            scenario("Ctrl-C", &|_| interrupted_run_cleans_up(&cloud, &before)),
+            scenario("whole run", &|_| whole_run_passes_and_cleans_up(&cloud, &before)),
+        ],
+    );
+}
+
+fn nothing_is_created_without_approval(cloud: &BootedCloud, before: &Inventory) {
+    let ran = start(cloud, &[]).wait(TIMEOUT);
     assert!(
         ran.code == 1 && printed(&ran, "Type `yes`") && printed(&ran, "Nothing was created"),
         "{}",
         ran.tail()
     );
-    cloud.inventory().assert_eq(&before, "without approval");
+    cloud.inventory().assert_eq(before, "without approval");
+}
 
-    let interrupted = start(&cloud, &["--yes"]);
+fn interrupted_run_cleans_up(cloud: &BootedCloud, before: &Inventory) {
+    let interrupted = start(cloud, &["--yes"]);
     poll_until(APPLY_TIMEOUT, "an instance", || {
         ok_if(!cloud.ask::<Vec<Instance>>("instances", json!({})).is_empty())
     });
     interrupted.interrupt();
     assert_eq!(interrupted.wait(TIMEOUT).code, 1);
-    assert_reported(&cloud, &["create | FAILED", "leftovers | passed"]);
-    cloud.inventory().assert_eq(&before, "after Ctrl-C");
+    assert_reported(cloud, &["create | FAILED", "leftovers | passed"]);
+    cloud.inventory().assert_eq(before, "after Ctrl-C");
+}
 
-    let ran = start(&cloud, &["--yes"]).wait(TIMEOUT);
+fn whole_run_passes_and_cleans_up(cloud: &BootedCloud, before: &Inventory) {
+    let ran = start(cloud, &["--yes"]).wait(TIMEOUT);
     assert_eq!(ran.code, 0, "{}", ran.tail());
-    assert_reported(&cloud, &["workload | passed", "upgrade | passed", "leftovers | passed"]);
-    cloud.inventory().assert_eq(&before, "after the test");
+    assert_reported(cloud, &["workload | passed", "upgrade | passed", "leftovers | passed"]);
+    cloud.inventory().assert_eq(before, "after the test");
 }
 
 fn start(cloud: &BootedCloud, args: &[&str]) -> RunningProcess {

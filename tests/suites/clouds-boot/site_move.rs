@@ -9,7 +9,9 @@ use super::harness::{BootedCloud, PEERED_RANGE};
 use crate::kubernetes::http::curl;
 use crate::kubernetes::{apply, await_ready_nodes, printed};
 use crate::volumes::{assert_keeps_acknowledged_rows, disable_monitoring};
-use crate::world::{ExistingHosts, SETTLE_TIMEOUT, poll_until};
+use crate::world::{
+    ExistingHosts, SETTLE_TIMEOUT, TestCluster, poll_until, run_scenarios, scenario, setup, teardown,
+};
 
 const DEMO: &str = include_str!("../../../blueprints/examples/demo.yaml");
 const GROUPS: [(&str, &str); 3] = [("masters", "master"), ("agents", "agent"), ("public", "public-agent")];
@@ -34,14 +36,28 @@ fn gcp_move_from_existing_hosts_keeps_all_data() {
         hosts.add_default_route(number);
         world.set(&format!("groups.{group}"), hosts.group(role, "rack", number));
     }
-    apply(world);
-    let visit = |address: &str| {
-        poll_until(SETTLE_TIMEOUT, "the app", || {
-            curl(world, &["--max-time", "5", &format!("http://{address}/")]).into_result()
-        })
-    };
-    assert!(visit(&hosts.address(3).to_string()).contains("visit 1."));
 
+    run_scenarios(
+        "site_move",
+        world,
+        &[
+            setup("apply", &|world| app_runs_on_the_hosts(world, &hosts)),
+            setup("move", &|world| move_keeps_acknowledged_rows(world, &hosts, &in_cloud)),
+            scenario("app", &|world| app_remembers_the_first_visit(world, &cloud)),
+            scenario("old hosts", &|_| old_hosts_run_nothing(&hosts)),
+            scenario("firewall", &|_| firewall_forgets_the_old_site(&cloud)),
+            scenario("second apply", &TestCluster::assert_converged),
+            teardown("destroy", &TestCluster::destroy_ok),
+        ],
+    );
+}
+
+fn app_runs_on_the_hosts(world: &TestCluster, hosts: &ExistingHosts) {
+    apply(world);
+    assert!(visit(world, &hosts.address(3).to_string()).contains("visit 1."));
+}
+
+fn move_keeps_acknowledged_rows(world: &TestCluster, hosts: &ExistingHosts, in_cloud: &Value) {
     world.set("sites", in_cloud["sites"].clone());
     world.set("groups", in_cloud["groups"].clone());
     assert_keeps_acknowledged_rows(world, || {
@@ -51,12 +67,25 @@ fn gcp_move_from_existing_hosts_keeps_all_data() {
     });
 
     await_ready_nodes(world, 3);
-    assert!(visit(&cloud.balancer(80)).contains("visit 2."));
+}
+
+fn app_remembers_the_first_visit(world: &TestCluster, cloud: &BootedCloud) {
+    assert!(visit(world, &cloud.balancer(80)).contains("visit 2."));
+}
+
+fn old_hosts_run_nothing(hosts: &ExistingHosts) {
     for number in 1..=3 {
         assert_eq!(hosts.exec(number, "pgrep -c 'castrum|kube|etcd|postgres' || true"), "0\n");
     }
+}
+
+fn firewall_forgets_the_old_site(cloud: &BootedCloud) {
     let network: Value = cloud.ask("network", json!({}));
     assert!(!network.to_string().contains("10.77.0."), "the firewall still admits the old site: {network}");
-    world.assert_converged();
-    world.destroy_ok();
+}
+
+fn visit(world: &TestCluster, address: &str) -> String {
+    poll_until(SETTLE_TIMEOUT, "the app", || {
+        curl(world, &["--max-time", "5", &format!("http://{address}/")]).into_result()
+    })
 }

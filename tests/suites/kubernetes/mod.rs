@@ -14,16 +14,10 @@ mod tenants;
 mod upgrade;
 pub(crate) mod workloads;
 
-use crate::world::{RunOutput, SETTLE_TIMEOUT, TestCluster, poll_until, run_scenarios, scenario, setup};
+use crate::world::{RunOutput, SETTLE_TIMEOUT, TestCluster, poll_until, run_scenarios, scenario};
 
 /// The name and the function of a scenario, for a list whose scenarios are all of one kind.
 pub(crate) type Step = (&'static str, fn(&TestCluster));
-
-/// Runs scenarios of which each needs all earlier ones.
-pub(crate) fn run_steps(label: &str, world: &TestCluster, steps: &[Step]) {
-    let scenarios: Vec<_> = steps.iter().map(|(name, run)| setup(name, run)).collect();
-    run_scenarios(label, world, &scenarios);
-}
 
 /// Runs scenarios of which none needs another.
 pub(crate) fn run_independent_steps(label: &str, world: &TestCluster, steps: &[Step]) {

@@ -5,8 +5,9 @@ use std::fs;
 use castrum_tests::testbed::Testbed;
 use serde_json::json;
 
+use crate::kubernetes::apply;
 use crate::kubernetes::workloads::{job, run_job};
-use crate::world::TestCluster;
+use crate::world::{TestCluster, run_scenarios, scenario, setup, teardown};
 
 /// The namespace `neighbor` plays the internet: it has the testbed's DNS server, a registry and a metadata address. It has no
 /// route to the nodes, so it can answer them only through NAT. The testbed drops packets as Docker and ufw do.
@@ -35,40 +36,68 @@ fn pod_pulls_its_image_through_nat_beside_a_firewall() {
     fill_caches(&world, &testbed);
     testbed.shell(SET_UP);
 
-    world.run_ok(&["apply", "--yes"]);
-    world.assert_converged();
+    run_scenarios(
+        "outbound",
+        &world,
+        &[
+            setup("apply", &apply),
+            scenario("second apply", &TestCluster::assert_converged),
+            scenario("forwarding", &|_| host_does_not_route_for_its_neighbors(&testbed)),
+            scenario("idle nodes", &|_| idle_nodes_send_nothing(&testbed)),
+            scenario("image", &|world| pod_pulls_its_image(world, &testbed)),
+            scenario("metadata", &|world| metadata_address_is_closed(world, &testbed)),
+            scenario("new resolver", &|world| nodes_follow_the_host_to_another_network(world, &testbed)),
+            teardown("destroy", &|world| destroy_restores_the_firewall(world, &testbed)),
+        ],
+    );
+}
+
+fn host_does_not_route_for_its_neighbors(testbed: &Testbed) {
     assert!(
         testbed.shell("iptables -S FORWARD | tail -n 1").ends_with("-j DROP"),
         "the host routes for its neighbors"
     );
-    let packets_sent = || testbed.shell("iptables -t mangle -nvxL POSTROUTING | awk '/br0/ { print $1 }'");
-    assert_eq!(packets_sent(), "0", "the nodes sent packets by themselves");
+}
+
+fn idle_nodes_send_nothing(testbed: &Testbed) {
+    assert_eq!(packets_sent(testbed), "0", "the nodes sent packets by themselves");
     // The health check of cluster DNS asks the host's own resolver for the root zone.
     assert_eq!(testbed.shell("awk '/query/ { print $6 }' logs/dns.log | sort -u"), ".");
+}
 
+fn pod_pulls_its_image(world: &TestCluster, testbed: &Testbed) {
     testbed.shell(include_str!("../kubernetes/image.sh"));
     fs::copy(testbed.dir.join("image.tar"), world.root("masters-1").join("image.tar")).expect("a copy");
     world.exec(
         "masters-1",
         "/opt/castrum/active/crane/store/bin/crane push --insecure /image.tar registry.test:5000/library/web",
     );
-    let log = run_job(&world, &job("pulled", "web", "busybox wget -qO- registry.test:5000/v2/_catalog"));
+    let log = run_job(world, &job("pulled", "web", "busybox wget -qO- registry.test:5000/v2/_catalog"));
     assert!(log.contains("library/web"), "{log}");
-    assert_ne!(packets_sent(), "0");
+    assert_ne!(packets_sent(testbed), "0");
+}
 
+fn metadata_address_is_closed(world: &TestCluster, testbed: &Testbed) {
     let connect = "timeout 5 bash -c '</dev/tcp/169.254.169.254/5000' && echo open || echo closed";
     assert_eq!(testbed.shell(connect), "open");
     assert_eq!(world.exec("masters-1", connect).trim(), "closed");
+}
 
-    // The host moves to another network.
+fn nodes_follow_the_host_to_another_network(world: &TestCluster, testbed: &Testbed) {
     testbed
         .shell("ip -n neighbor address delete 10.0.2.3/32 dev eth0; echo nameserver 10.0.2.4 >resolv.conf");
     world.run_ok(&["apply", "--yes"]);
     world.exec("public-1", "getent hosts registry.test");
+}
 
+fn destroy_restores_the_firewall(world: &TestCluster, testbed: &Testbed) {
     world.destroy_ok();
     assert!(!testbed.shell("iptables-save").contains("castrum"));
     assert_eq!(testbed.shell("cat /proc/sys/net/ipv4/ip_forward"), "0");
+}
+
+fn packets_sent(testbed: &Testbed) -> String {
+    testbed.shell("iptables -t mangle -nvxL POSTROUTING | awk '/br0/ { print $1 }'")
 }
 
 /// Creating an offline bundle downloads everything, and starts no node.

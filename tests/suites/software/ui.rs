@@ -8,7 +8,10 @@ use castrum_tests::print_uncaptured;
 use serde_json::{Value, json};
 
 use super::install;
-use crate::world::{APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, SMALL, TestCluster, ok_if, poll_until};
+use crate::world::{
+    APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, SMALL, TestCluster, ok_if, poll_until, run_scenarios,
+    scenario,
+};
 use browser::{Browser, ENTER, ESCAPE};
 
 const IMAGE: &str = "castrum.internal/system:1";
@@ -57,15 +60,23 @@ fn dashboard_shows_a_real_cluster() {
     world.run_ok(&["backup", "create"]);
 
     let (_server, browser) = open(&world);
-    every_page_shows_data(&browser);
-    links_and_fields_work_with_the_keyboard(&browser);
-    logs_hide_the_logins_of_the_dashboard(&world, &browser);
-    form_previews_a_change(&world, &browser);
-    pages_follow_an_apply(&world, &browser);
+    browser.await_text(&["Overview"]);
+
+    run_scenarios(
+        "ui",
+        &world,
+        &[
+            scenario("pages", &|_| every_page_shows_data(&browser)),
+            scenario("keyboard", &|_| links_and_fields_work_with_the_keyboard(&browser)),
+            scenario("logs", &|world| logs_hide_the_logins_of_the_dashboard(world, &browser))
+                .needs(&["pages"]),
+            scenario("form", &|world| form_previews_a_change(world, &browser)),
+            scenario("run in progress", &|world| pages_follow_an_apply(world, &browser)),
+        ],
+    );
 }
 
 fn every_page_shows_data(browser: &Browser) {
-    browser.await_text(&["Overview"]);
     let pages: [(&str, &str, &[&str]); 12] = [
         ("gn", "nodes", &["3 of 3 nodes", "public-1 healthy public-agent", "Memory"]),
         ("gc", "components", &["Wave 1", "kube-apiserver", "3/3"]),

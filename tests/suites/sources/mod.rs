@@ -6,37 +6,40 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::kubernetes::{Step, apply, await_ready_nodes, printed, run_steps, workloads};
-use crate::world::{APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, TestCluster, poll_until};
+use crate::kubernetes::{apply, await_ready_nodes, printed, workloads};
+use crate::world::{
+    APPLY_TIMEOUT, RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, poll_until, run_scenarios,
+    scenario, setup, teardown,
+};
 
 const PROJECTS: [&str; 8] =
     ["cni-plugins", "containerd", "coredns", "crane", "etcd", "kubernetes", "runc", "traefik"];
 
 #[test]
 fn upstream_releases_upgrade_a_packaged_cluster_and_create_a_new_one() {
-    const STEPS: &[Step] = &[
-        ("apply", apply),
-        ("deploy app", workloads::deploy_app),
-        ("deploy StatefulSet", workloads::deploy_store),
-        ("write to volume", workloads::write_to_volume),
-        ("fill mirror", fill_mirror),
-        ("wrong checksum", damaged_download_changes_nothing),
-        ("upgrade Kubernetes", upgrade_kubernetes),
-        ("commit", commit_upgrades_the_nodes_and_then_etcd),
-        ("workloads", assert_workloads_run_on_containerd_2),
-        ("volume", workloads::assert_volume_has_data),
-        ("destroy", TestCluster::destroy_ok),
-        ("new cluster", apply),
-        ("new app", workloads::deploy_app),
-        ("new workloads", assert_workloads_run_on_containerd_2),
-        ("second destroy", TestCluster::destroy_ok),
+    const SCENARIOS: &[Scenario] = &[
+        setup("apply", &apply),
+        setup("deploy app", &workloads::deploy_app),
+        setup("deploy StatefulSet", &workloads::deploy_store),
+        setup("write to volume", &workloads::write_to_volume),
+        setup("fill mirror", &fill_mirror),
+        scenario("wrong checksum", &damaged_download_changes_nothing),
+        setup("upgrade Kubernetes", &upgrade_kubernetes),
+        setup("commit", &commit_upgrades_the_nodes_and_then_etcd),
+        scenario("workloads", &assert_workloads_run_on_containerd_2),
+        scenario("volume", &workloads::assert_volume_has_data),
+        setup("destroy", &TestCluster::destroy_ok),
+        setup("new cluster", &apply),
+        setup("new app", &workloads::deploy_app),
+        scenario("new workloads", &assert_workloads_run_on_containerd_2),
+        teardown("second destroy", &TestCluster::destroy_ok),
     ];
     let world =
         TestCluster::kubernetes("upstream", &[("masters", "master", 1), ("public", "public-agent", 1)]);
     world.set("groups.masters.schedulable", json!(true));
     world.set("sites.here.os", json!("debian-13"));
     let _server = serve_mirror(&world);
-    run_steps("upstream", &world, STEPS);
+    run_scenarios("upstream", &world, SCENARIOS);
 }
 
 fn serve_mirror(world: &TestCluster) -> RunningProcess {
@@ -79,6 +82,7 @@ fn damaged_download_changes_nothing(world: &TestCluster) {
 }
 
 fn upgrade_kubernetes(world: &TestCluster) {
+    world.set("stack.version", json!("1.35"));
     apply(world);
     assert_has_package(world, "pkg:golang/k8s.io/kubernetes@v1.35.2");
 }
@@ -109,24 +113,44 @@ fn assert_has_package(world: &TestCluster, part_of_url: &str) {
 fn lock_file_works_with_an_empty_cache_and_an_empty_mirror() {
     let world = TestCluster::kubernetes("stale", &[("masters", "master", 1), ("agents", "agent", 1)]);
     world.set("software.db.chart", json!("castrum/postgresql"));
-    apply(&world);
-    assert_has_package(&world, "?arch=amd64&distro=debian-13&upstream=postgresql-17");
-    assert_has_package(&world, "pkg:golang/github.com/opencontainers/runc@v1.4.");
 
-    world.set("stack.debianMirror", json!("file:///nowhere/debian"));
-    let run_on_another_machine = |args: &[&str]| {
-        let mut command = world.castrum_in(world.dir());
-        command.env("XDG_CACHE_HOME", world.dir().join("cache")).args(args);
-        let ran = RunningProcess::start(command, world.dir()).wait(APPLY_TIMEOUT);
-        assert_eq!(ran.code, 0, "{args:?}: {}", ran.tail());
-    };
-    run_on_another_machine(&["apply", "--yes"]);
+    run_scenarios(
+        "stale",
+        &world,
+        &[
+            setup("apply", &apply),
+            scenario("SBOM", &sbom_lists_the_sources),
+            setup("empty mirror", &|world| world.set("stack.debianMirror", json!("file:///nowhere/debian"))),
+            scenario("second apply", &another_machine_finds_no_change),
+            scenario("new nodes", &another_machine_adds_nodes),
+            teardown("destroy", &TestCluster::destroy_ok),
+        ],
+    );
+}
+
+fn sbom_lists_the_sources(world: &TestCluster) {
+    assert_has_package(world, "?arch=amd64&distro=debian-13&upstream=postgresql-17");
+    assert_has_package(world, "pkg:golang/github.com/opencontainers/runc@v1.4.");
+}
+
+fn another_machine_finds_no_change(world: &TestCluster) {
+    run_on_another_machine(world, &["apply", "--yes"]);
     assert_eq!(world.journal().last_steps(), Vec::<String>::new());
-    run_on_another_machine(&["kubectl", "--", "get", "nodes"]);
+    run_on_another_machine(world, &["kubectl", "--", "get", "nodes"]);
+}
 
+fn another_machine_adds_nodes(world: &TestCluster) {
     world.set("groups.agents.count", json!(2));
     world.set("groups.masters.count", json!(3));
-    run_on_another_machine(&["apply", "--yes"]);
-    await_ready_nodes(&world, 5);
-    world.destroy_ok();
+    run_on_another_machine(world, &["apply", "--yes"]);
+    await_ready_nodes(world, 5);
+}
+
+/// Runs `castrum` with a cache of its own, which is empty at first.
+#[track_caller]
+fn run_on_another_machine(world: &TestCluster, args: &[&str]) {
+    let mut command = world.castrum_in(world.dir());
+    command.env("XDG_CACHE_HOME", world.dir().join("cache")).args(args);
+    let ran = RunningProcess::start(command, world.dir()).wait(APPLY_TIMEOUT);
+    assert_eq!(ran.code, 0, "{args:?}: {}", ran.tail());
 }

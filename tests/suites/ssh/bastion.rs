@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::world::{
     APPLY_TIMEOUT, ExistingHosts, RunOutput, RunningProcess, TestCluster, is_node_event, poll_fast_until,
+    run_scenarios, scenario, setup, teardown,
 };
 
 const PAIR: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
@@ -25,37 +26,65 @@ fn created_machines_are_managed_through_the_bastion() {
     fs::create_dir(world.dir().join(".ssh")).expect("a directory");
     fs::copy(world.dir().join("id_ed25519"), world.dir().join(".ssh/id_ed25519")).expect("a copy");
     world.edit("provider: local", &format!("provider: local, bastion: {}", gate.blueprint_entries(1..=1)));
-    assert_wrong_host_key_is_reported(&world, &gate, &["apply", "--yes"], PREFLIGHT_FAILED);
-    assert!(!world.dir().join("castrum.lock").exists());
 
+    run_scenarios(
+        "bastion",
+        &world,
+        &[
+            scenario("wrong host key at first", &|world| wrong_host_key_creates_nothing(world, &gate)),
+            setup("apply", &|world| apply_reconnects_to_the_bastion(world, &gate)),
+            scenario("node ssh", &nodes_answer_only_through_the_bastion),
+            scenario("backup", &|world| backup_uses_one_session(world, &gate)),
+            scenario("preflight", &|world| drop(run(world, &["preflight"], 0))),
+            scenario("changed host key", &|world| changed_host_key_is_reported(world, &gate)),
+            scenario("recover", &state_is_recovered),
+            teardown("destroy", &TestCluster::destroy_ok),
+        ],
+    );
+}
+
+fn wrong_host_key_creates_nothing(world: &TestCluster, gate: &ExistingHosts) {
+    assert_wrong_host_key_is_reported(world, gate, &["apply", "--yes"], PREFLIGHT_FAILED);
+    assert!(!world.dir().join("castrum.lock").exists());
+}
+
+fn apply_reconnects_to_the_bastion(world: &TestCluster, gate: &ExistingHosts) {
     let mut apply = world.follow(&["apply", "--yes"]);
-    move_route_to_bastion(&world, &gate);
+    move_route_to_bastion(world, gate);
     apply.wait_for_event("the master to report", |event| is_node_event(event, "node-reachable", "masters-1"));
     gate.exec(1, "loginctl kill-user --signal=KILL deploy");
     let applied = apply.run.wait(APPLY_TIMEOUT);
     assert_eq!(applied.code, 0, "{}", applied.tail());
-    assert!(logins(&gate) >= 2, "`apply` should have reconnected");
+    assert!(logins(gate) >= 2, "`apply` should have reconnected");
+}
+
+fn nodes_answer_only_through_the_bastion(world: &TestCluster) {
     for node in world.nodes() {
         assert_unreachable(world.address(node));
         assert_eq!(world.ssh(node, "hostname").trim(), node);
     }
+}
 
-    let before = logins(&gate);
-    run(&world, &["backup", "create"], 0);
-    assert_eq!(logins(&gate), before + 1, "the master's API and SSH should share one session");
-    run(&world, &["preflight"], 0);
-    assert_wrong_host_key_is_reported(&world, &gate, &["status"], 0);
+fn backup_uses_one_session(world: &TestCluster, gate: &ExistingHosts) {
+    let before = logins(gate);
+    run(world, &["backup", "create"], 0);
+    assert_eq!(logins(gate), before + 1, "the master's API and SSH should share one session");
+}
+
+fn changed_host_key_is_reported(world: &TestCluster, gate: &ExistingHosts) {
+    assert_wrong_host_key_is_reported(world, gate, &["status"], 0);
     assert_wrong_host_key_is_reported(
-        &world,
-        &gate,
+        world,
+        gate,
         &["node", "ssh", "masters-1", "--", "true"],
         PREFLIGHT_FAILED,
     );
+}
 
+fn state_is_recovered(world: &TestCluster) {
     fs::remove_dir_all(world.dir().join(".castrum")).expect("the directory is removed");
-    run(&world, &["state", "recover", "--yes", "--accept-host-keys"], 0);
+    run(world, &["state", "recover", "--yes", "--accept-host-keys"], 0);
     assert_eq!(world.journal().last_steps(), ["re-enroll masters-1", "re-enroll agents-1"]);
-    world.destroy_ok();
 }
 
 #[test]

@@ -8,7 +8,8 @@ use castrum_artifacts::Cache;
 use serde_json::Value;
 
 use crate::e2e::watch::await_output;
-use crate::world::{ExistingHosts, SMALL, TestCluster, poll_until};
+use crate::kubernetes::apply;
+use crate::world::{ExistingHosts, SMALL, TestCluster, poll_until, run_scenarios, scenario, setup};
 
 const TIMEOUT: Duration = Duration::from_mins(2);
 
@@ -18,11 +19,17 @@ fn dead_and_moved_hosts_are_diagnosed_and_only_agents_may_move() {
     world.use_kubernetes();
     world.edit("heartbeat: 2m", "heartbeat: 30s, drain: 15s");
     list_by_name(&mut world, hosts.address(3));
-    world.apply_ok();
 
-    moved_agent_is_reinstalled(&world, &hosts);
-    dead_host_that_is_listed_by_name_keeps_its_address(&world, &hosts);
-    moved_master_is_refused(&world, &hosts);
+    run_scenarios(
+        "moved_host",
+        &world,
+        &[
+            setup("apply", &apply),
+            scenario("moved agent", &|world| moved_agent_is_reinstalled(world, &hosts)),
+            scenario("dead host", &|world| dead_host_that_is_listed_by_name_keeps_its_address(world, &hosts)),
+            scenario("moved master", &|world| moved_master_is_refused(world, &hosts)),
+        ],
+    );
 }
 
 fn moved_agent_is_reinstalled(world: &TestCluster, hosts: &ExistingHosts) {

@@ -7,7 +7,9 @@ use castrum_model::network::AGENT_PORT;
 use crate::e2e::existing::assert_removed_host_is_released;
 use crate::kubernetes::printed;
 use crate::kubernetes::workloads::{SYSTEM_IMAGE, job, run_job};
-use crate::world::{APPLY_TIMEOUT, ExistingHosts, SMALL, TestCluster};
+use crate::world::{
+    APPLY_TIMEOUT, ExistingHosts, SMALL, TestCluster, run_scenarios, scenario, setup, teardown,
+};
 
 /// The address of the DNS server behind the stub resolver of `agents-1` (RFC 5737).
 const HOST_DNS: &str = "198.51.100.53";
@@ -30,9 +32,27 @@ const GATEWAY: Ipv4Addr = Ipv4Addr::new(127, 0, 22, 1);
 fn unusual_hosts_are_installed_backed_up_and_released() {
     let (world, hosts) = TestCluster::on_existing_hosts("forwarded", SMALL);
     world.use_kubernetes();
-    assert_host_with_containerd_is_refused(&world, &hosts);
 
-    use_stub_resolver(&hosts);
+    run_scenarios(
+        "unusual_hosts",
+        &world,
+        &[
+            scenario("containerd", &|world| assert_host_with_containerd_is_refused(world, &hosts)),
+            setup("apply", &|world| install_on_unusual_hosts(world, &hosts)),
+            scenario("wrong node", &|world| wrong_node_at_the_gateway_changes_nothing(world, &hosts)),
+            scenario("backup", &backup_is_created_and_verified).needs(&["wrong node"]),
+            scenario("node ssh", &greetings_are_not_part_of_the_output),
+            setup("forward the API", &|_| forward_the_api(&hosts)),
+            scenario("resolvers", &assert_pods_use_the_host_resolvers),
+            scenario("firewall rules", &|_| hosts_have_kubernetes_rules(&hosts)),
+            scenario("removed host", &|world| assert_removed_host_is_released(world, &hosts)),
+            teardown("destroy", &|world| destroy_removes_all_rules(world, &hosts)).needs(&["firewall rules"]),
+        ],
+    );
+}
+
+fn install_on_unusual_hosts(world: &TestCluster, hosts: &ExistingHosts) {
+    use_stub_resolver(hosts);
     hosts.install_fish(1);
     hosts.exec(1, "mkdir -p /etc/fish && echo 'printf Welcome' >/etc/fish/config.fish");
     hosts.exec(1, "usermod --shell /usr/bin/fish deploy");
@@ -44,27 +64,40 @@ fn unusual_hosts_are_installed_backed_up_and_released() {
         world.edit(&format!("address: {address},"), &forwarded);
     }
     world.apply_ok();
+}
 
+fn wrong_node_at_the_gateway_changes_nothing(world: &TestCluster, hosts: &ExistingHosts) {
     // The gateway has refused the node agent's port so far. Now the wrong node answers there.
     forward(AGENT_PORT, hosts.address(2), AGENT_PORT);
     world.assert_converged();
+}
+
+fn backup_is_created_and_verified(world: &TestCluster) {
     for args in [&["backup", "create"][..], &["backup", "verify"]] {
         let ran = world.start(args).wait(APPLY_TIMEOUT);
         assert_eq!(ran.code, 0, "{args:?}\n{}", ran.tail());
     }
+}
+
+fn greetings_are_not_part_of_the_output(world: &TestCluster) {
     for node in world.nodes() {
         assert_eq!(world.ssh(node, "word=quiet; echo $word"), "quiet\n");
     }
+}
 
+fn forward_the_api(hosts: &ExistingHosts) {
     // `castrum kubectl` connects to the API directly.
     forward(6443, hosts.address(1), 6443);
-    assert_pods_use_the_host_resolvers(&world);
+}
 
+fn hosts_have_kubernetes_rules(hosts: &ExistingHosts) {
     for number in 1..=3 {
         hosts.save_iptables_binary(number);
         assert!(hosts.firewall_rules(number).iter().any(|rule| rule.contains("KUBE-")), "rack-{number}");
     }
-    assert_removed_host_is_released(&world, &hosts);
+}
+
+fn destroy_removes_all_rules(world: &TestCluster, hosts: &ExistingHosts) {
     world.destroy_ok();
     for number in 1..=3 {
         let rules = hosts.firewall_rules(number);
