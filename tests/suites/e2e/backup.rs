@@ -1,7 +1,9 @@
 //! Tests backups of etcd: downloading them, rejecting tampered ones, and restoring them on all
 //! masters.
 
+use std::cell::LazyCell;
 use std::fs::File;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -9,10 +11,15 @@ use castrum_model::names::Digest;
 use castrum_planner::backup::Backup;
 use castrum_provider::PowerState;
 use castrum_state::backup::BackupWriter;
+use castrum_state::keyring::trust::unix_seconds;
 use serde_json::Value;
 
 use super::full::assert_workload_runs;
-use crate::world::{APPLY_TIMEOUT, LARGE, RunOutput, TestCluster, is_step_event, ok_if, poll_until};
+use super::{APPLY, DESTROY, PAIR, concurrent_apply, frozen, with_edit};
+use crate::world::{
+    APPLY_TIMEOUT, LARGE, RunOutput, TestCluster, is_step_event, ok_if, poll_fast_until, poll_until,
+    run_scenarios, scenario, setup,
+};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(2);
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
@@ -20,15 +27,55 @@ const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
 #[test]
 fn etcd_is_backed_up_and_restored() {
     let world = TestCluster::new("backup", LARGE, "timeouts: { heartbeat: 10s }\n");
-    world.apply_ok();
-    assert_workload_runs(&world);
-    put(&world, "legion", "tenth");
-    let backups = take_backup(&world, &[]);
-    let item = backup_for(&backups, "etcd");
-    let name = item["name"].as_str().expect("the name is a string").to_owned();
-    let path = world.dir().join(format!(".castrum/backups/{name}.castrum-backup"));
+    let backup = LazyCell::new(|| back_up_then_overwrite(&world));
+
+    run_scenarios(
+        "backup",
+        &world,
+        &[
+            APPLY,
+            scenario("workload", &assert_workload_runs),
+            setup("create", &|_| _ = LazyCell::force(&backup)),
+            scenario("encryption", &|world| backup_is_encrypted(world, &backup)),
+            scenario("verify", &|world| verify_rejects_a_tampered_backup(world, name_of(&backup))),
+            scenario("retention", &|world| only_the_newest_backup_is_kept(world, &backup)),
+            scenario("restore", &|world| assert_etcd_restore(world, name_of(&backup))),
+            scenario("killed restore", &|world| {
+                assert_apply_completes_killed_restore(world, name_of(&backup));
+            }),
+            scenario("lost masters", &|world| {
+                assert_restore_after_losing_all_masters(world, name_of(&backup));
+            }),
+            scenario("lost masters and state", &|world| {
+                std::fs::remove_file(world.dir().join(".castrum/state.json")).expect("the state");
+                assert_restore_after_losing_all_masters(world, name_of(&backup));
+            }),
+            DESTROY,
+        ],
+    );
+}
+
+/// Returns a backup in which `legion` is `tenth`, and leaves another value in etcd.
+fn back_up_then_overwrite(world: &TestCluster) -> Value {
+    put(world, "legion", "tenth");
+    let backups = take_backup(world, &[]);
+    put(world, "legion", "ninth");
+    backup_for(&backups, "etcd").clone()
+}
+
+fn name_of(backup: &Value) -> &str {
+    backup["name"].as_str().expect("the name is a string")
+}
+
+fn backup_path(world: &TestCluster, name: &str) -> PathBuf {
+    world.dir().join(format!(".castrum/backups/{name}.castrum-backup"))
+}
+
+fn backup_is_encrypted(world: &TestCluster, item: &Value) {
+    let path = backup_path(world, name_of(item));
     let encrypted = std::fs::read(&path).expect("the backup");
     assert!(!encrypted.windows(6).any(|window| window == b"legion"), "the backup is not encrypted");
+
     let key = world.dir().join("config/castrum/keys").join(world.id().as_str());
     let snapshot = Command::new("age").args(["-d", "-i"]).args([&key, &path]).output().expect("`age` runs");
     assert_eq!(
@@ -36,88 +83,127 @@ fn etcd_is_backed_up_and_restored() {
         Digest::of(&snapshot.stdout).as_str(),
         "`age` should decrypt the backup to the original snapshot"
     );
-    assert_no_scratch_left(&world);
+    assert_no_scratch_left(world);
+}
 
-    put(&world, "legion", "ninth");
-    let verified = run(&world, &["backup", "verify"]);
+fn verify_rejects_a_tampered_backup(world: &TestCluster, name: &str) {
+    let verified = run(world, &["backup", "verify"]);
     assert_eq!(verified.code, 0, "{}", verified.tail());
+
+    let path = backup_path(world, name);
+    let encrypted = std::fs::read(&path).expect("the backup");
     let mut tampered = encrypted.clone();
     let middle = tampered.len() / 2;
     tampered[middle] ^= 1;
     std::fs::write(&path, &tampered).expect("the file is written");
-    let refused = run(&world, &["backup", "verify", &name]);
+    let refused = run(world, &["backup", "verify", name]);
+    std::fs::write(&path, &encrypted).expect("the file is written");
+
     assert_eq!(refused.code, 1, "{}", refused.tail());
     assert!(refused.stderr.contains("modified or truncated"), "{}", refused.tail());
-    std::fs::write(&path, &encrypted).expect("the file is written");
-    assert_no_scratch_left(&world);
+    assert_no_scratch_left(world);
+}
 
+fn only_the_newest_backup_is_kept(world: &TestCluster, item: &Value) {
     let elsewhere = world.dir().join("elsewhere");
     let elsewhere = elsewhere.to_str().expect("a path");
-    for _ in 0..2 {
-        self::take_backup(&world, &["--to", elsewhere, "--keep", "1", "--no-verify"]);
-        std::thread::sleep(Duration::from_secs(1));
-    }
-    let listed = json(&run(&world, &["backup", "list", "--from", elsewhere, "-o", "json"]));
+    let options = ["--to", elsewhere, "--keep", "1", "--no-verify"];
+    take_backup(world, &options);
+    // The name of a backup contains its time in seconds.
+    let taken = unix_seconds();
+    poll_fast_until(COMMAND_TIMEOUT, "the next second", || ok_if(unix_seconds() > taken));
+    take_backup(world, &options);
+
+    let listed = json(&run(world, &["backup", "list", "--from", elsewhere, "-o", "json"]));
     let items = listed["items"].as_array().expect("a list");
     assert!(items.len() == 1 && items[0]["verified"] == false, "{listed}");
     let revision = |value: &Value| value["content"]["revision"].as_u64().expect("a revision");
     assert!(revision(backup_for(&listed, "etcd")) > revision(item), "{listed}");
-    assert_etcd_restore(&world, &name);
-    assert_apply_completes_killed_restore(&world, &name);
-    assert_restore_after_losing_all_masters(&world, &name);
-    std::fs::remove_file(world.dir().join(".castrum/state.json")).expect("the state");
-    assert_restore_after_losing_all_masters(&world, &name);
-    world.destroy_ok();
 }
 
 #[test]
-fn restore_supersedes_a_failed_one_and_needs_only_one_master() {
+fn frozen_stopped_and_lost_masters_are_recovered() {
     let world = TestCluster::new("restore", LARGE, "timeouts: { heartbeat: 10s }\n");
-    world.apply_ok();
-    put(&world, "legion", "tenth");
-    let backups = take_backup(&world, &[]);
-    let backup = backup_for(&backups, "etcd");
-    let name = backup["name"].as_str().expect("the name is a string");
-    put(&world, "cohort", "first");
+    let backup = LazyCell::new(|| back_up_then_overwrite(&world));
 
-    start_and_kill_invalid_restore(&world, backup);
+    run_scenarios(
+        "backup",
+        &world,
+        &[
+            scenario("frozen master", &|world| {
+                with_edit(world, "heartbeat: 10s", "heartbeat: 15s", || {
+                    frozen::frozen_master_catches_up_on_manifests(world);
+                });
+            }),
+            APPLY,
+            setup("create", &|_| _ = LazyCell::force(&backup)),
+            scenario("failed restore", &|world| restore_supersedes_a_failed_one(world, &backup)),
+            scenario("one surviving master", &|world| {
+                assert_restore_with_one_surviving_master(world, name_of(&backup));
+            }),
+            DESTROY,
+        ],
+    );
+}
+
+fn restore_supersedes_a_failed_one(world: &TestCluster, backup: &Value) {
+    put(world, "cohort", "first");
+
+    start_and_kill_invalid_restore(world, backup);
     // The restore must power on the master that took the backup.
     world.set_power(&["masters-1"], PowerState::Off);
-    world.run_ok(&["backup", "restore", name, "--yes"]);
-    assert_etcd_matches_backup(&world);
+    world.run_ok(&["backup", "restore", name_of(backup), "--yes"]);
+    assert_etcd_matches_backup(world);
     world.assert_converged();
+}
 
-    assert_restore_with_one_surviving_master(&world, name);
-    world.destroy_ok();
+#[test]
+fn stale_state_and_a_deleted_cluster_are_recovered() {
+    let world = TestCluster::new("new-cluster", PAIR, "");
+
+    run_scenarios(
+        "backup",
+        &world,
+        &[
+            APPLY,
+            scenario(
+                "stale state",
+                &concurrent_apply::run_with_stale_state_stops_when_it_has_started_the_master,
+            ),
+            scenario("new cluster", &backup_restores_into_a_new_cluster),
+            DESTROY,
+        ],
+    );
 }
 
 /// Deletes a cluster and its project state, then restores its backups into a new cluster with
 /// `--from-cluster`.
-#[test]
-fn backup_restores_into_a_new_cluster() {
-    let world = TestCluster::new("new-cluster", &[("masters", "master", 1), ("agents", "agent", 1)], "");
-    world.apply_ok();
-    put(&world, "legion", "tenth");
+fn backup_restores_into_a_new_cluster(world: &TestCluster) {
+    // An earlier scenario may have restarted the master.
+    world.await_healthy(COMMAND_TIMEOUT, &["masters-1", "agents-1"], |_| true);
+    put(world, "legion", "tenth");
     let backup_dir = world.dir().join("kept");
-    let backups = take_backup(&world, &["--to", backup_dir.to_str().expect("a path")]);
-    let name = backup_for(&backups, "etcd")["name"].as_str().expect("the name is a string");
+    let backups = take_backup(world, &["--to", backup_dir.to_str().expect("a path")]);
+    let name = name_of(backup_for(&backups, "etcd"));
     let store = format!("{}/{name}.castrum-backup", backup_dir.display());
+
     let old_cluster_id = world.id().to_string();
     world.destroy_ok();
     std::fs::remove_file(world.dir().join("castrum.lock")).expect("the lock file");
     std::fs::remove_dir_all(world.dir().join(".castrum")).expect("the state directory");
     world.apply_ok();
     assert_ne!(world.id().as_str(), old_cluster_id);
-    let refused = run(&world, &["backup", "restore", &store, "--yes"]);
+
+    let refused = run(world, &["backup", "restore", &store, "--yes"]);
     assert_eq!(refused.code, 24, "{}", refused.tail());
     assert!(refused.stderr.contains(&format!("--from-cluster {old_cluster_id}")), "{}", refused.tail());
-    assert_eq!(get(&world, "masters-1", "legion"), "");
+    assert_eq!(get(world, "masters-1", "legion"), "");
+
     let restoring = world.start(&["backup", "restore", &store, "--from-cluster", &old_cluster_id, "--yes"]);
     let restored = restoring.wait(APPLY_TIMEOUT);
     assert_eq!(restored.code, 0, "{}", restored.tail());
-    assert_eq!(get(&world, "masters-1", "legion"), "tenth");
+    assert_eq!(get(world, "masters-1", "legion"), "tenth");
     world.assert_converged();
-    world.destroy_ok();
 }
 
 /// Restores a validly encrypted backup that contains no etcd data, and kills the CLI once a master
@@ -128,7 +214,7 @@ fn start_and_kill_invalid_restore(world: &TestCluster, template: &Value) {
     let name = "etcd-20200101T000000Z".to_owned();
     let size = bytes.len() as u64;
     let metadata = Backup { name, size, sha256: Digest::of(bytes), ..metadata };
-    let path = world.dir().join(format!(".castrum/backups/{}.castrum-backup", metadata.name));
+    let path = backup_path(world, &metadata.name);
     let out = File::create_new(&path).expect("a file");
     let mut writer = BackupWriter::new(&world.keyring(), &metadata, &path, out).expect("a writer");
     writer.write(bytes).expect("encrypted");
@@ -172,8 +258,7 @@ fn assert_etcd_restore(world: &TestCluster, name: &str) {
     assert_eq!(get(world, "masters-2", "legion"), "ninth");
     // Passes the backup by path, like one stored outside the project.
     let elsewhere = world.dir().join("elsewhere.castrum-backup");
-    std::fs::copy(world.dir().join(format!(".castrum/backups/{name}.castrum-backup")), &elsewhere)
-        .expect("copied");
+    std::fs::copy(backup_path(world, name), &elsewhere).expect("copied");
     let restored = run(world, &["backup", "restore", elsewhere.to_str().expect("a path"), "--yes"]);
     assert_eq!(restored.code, 0, "{}", restored.tail());
     eprintln!("a restore took {:?}", restored.took);

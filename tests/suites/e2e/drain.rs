@@ -1,6 +1,8 @@
 //! Sends continuous requests to the public agents while every web server restarts. Agents must be drained first,
 //! also during a rollback.
 
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
@@ -9,7 +11,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::full::assert_workload_runs;
-use crate::world::{APPLY_TIMEOUT, TestCluster};
+use super::{APPLY, DESTROY, with_cleanup};
+use crate::world::{APPLY_TIMEOUT, TestCluster, run_scenarios, scenario, setup};
 
 const GROUPS: &[(&str, &str, u32)] =
     &[("masters", "master", 1), ("agents", "agent", 2), ("public", "public-agent", 2)];
@@ -33,19 +36,44 @@ struct ProbeStats {
 #[test]
 fn service_stays_available_while_all_web_servers_restart() {
     let world = TestCluster::new("drain", GROUPS, "rollout: { minReady: 3s }\n");
-    eprintln!("created in {:?}", world.apply_ok().took);
-    assert_workload_runs(&world);
-    let before = world.units();
-    world.configure_stack("settings: { web: { greeting: welcome } }");
+    let before = LazyCell::new(|| world.units());
 
-    let edges = ["public-1", "public-2"].map(|node| address(&world, node));
+    run_scenarios(
+        "drain",
+        &world,
+        &[
+            APPLY,
+            scenario("workload", &assert_workload_runs),
+            setup("edit", &|world| {
+                LazyCell::force(&before);
+                world.configure_stack("settings: { web: { greeting: welcome } }");
+            }),
+            scenario("batch rollback", &|world| {
+                assert_available_during(world, || assert_batch_rolls_back(world));
+            }),
+            scenario("retry", &|world| retry_drains_and_restarts_every_server(world, &before))
+                .needs(&["batch rollback"]),
+            DESTROY,
+        ],
+    );
+}
+
+fn assert_available_during(world: &TestCluster, rollout: impl FnOnce()) {
+    let edges = ["public-1", "public-2"].map(|node| address(world, node));
     let (stop, prober) = start_probing(edges);
-    assert_batch_rolls_back(&world);
-    let changed = world.start(&["apply", "--yes", "--retry"]).wait(APPLY_TIMEOUT);
-    assert_eq!(changed.code, 0, "{}", changed.tail());
-    stop.store(true, Ordering::Relaxed);
+    with_cleanup(rollout, || stop.store(true, Ordering::Relaxed));
+
     let stats = prober.join().expect("the probe thread does not panic");
-    eprintln!("changed in {:?}; {stats:?}", changed.took);
+    eprintln!("{stats:?}");
+    // The request count depends on how fast the rollout is, so the main criterion is the longest outage.
+    assert!(stats.answered > MIN_RESPONSES && stats.longest_outage < MAX_OUTAGE, "{stats:?}");
+}
+
+fn retry_drains_and_restarts_every_server(world: &TestCluster, before: &BTreeMap<(String, String), String>) {
+    assert_available_during(world, || {
+        let changed = world.start(&["apply", "--yes", "--retry"]).wait(APPLY_TIMEOUT);
+        assert_eq!(changed.code, 0, "{}", changed.tail());
+    });
 
     let after = world.units();
     for node in world.nodes() {
@@ -58,10 +86,7 @@ fn service_stays_available_while_all_web_servers_restart() {
     }
     let states = world.etcdctl("masters-1", "get --prefix availability/ --print-value-only");
     assert_eq!(states.lines().collect::<Vec<_>>(), ["active"; 4]);
-    // The request count depends on how fast the rollout is, so the main criterion is the longest outage.
-    assert!(stats.answered > MIN_RESPONSES && stats.longest_outage < MAX_OUTAGE, "{stats:?}");
     world.assert_converged();
-    world.destroy_ok();
 }
 
 /// Makes a new setting break the web server on the first public agent that gets it. The private agent in the same

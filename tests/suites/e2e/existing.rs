@@ -4,39 +4,51 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::world::{ExistingHosts, SMALL, TestCluster, poll_until};
+use super::APPLY;
+use crate::world::{ExistingHosts, SMALL, TestCluster, poll_until, run_scenarios, scenario, teardown};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(2);
 
 #[test]
 fn destroy_returns_existing_hosts_to_their_state_before_apply() {
     let (world, hosts) = TestCluster::on_existing_hosts("existing", SMALL);
-    let machines = 1..=world.nodes().len();
-    let before: Vec<_> = machines.clone().map(|number| stable_inventory(&hosts, number)).collect();
+    let before: Vec<_> = (1..=world.nodes().len()).map(|number| stable_inventory(&hosts, number)).collect();
 
     world.edit("stack:", "timeouts: { boot: 10m, ready: 8m, heartbeat: 2m }\nstack:");
-    let created = world.apply_ok();
-    println!("healthy after {:?}", created.took);
-    let nodes: Vec<&str> = world.nodes().iter().map(String::as_str).collect();
-    assert!(hosts.exec(1, "cat /etc/castrum/owner").contains(world.id().as_str()));
 
-    world.assert_converged();
+    run_scenarios(
+        "existing",
+        &world,
+        &[
+            APPLY,
+            scenario("owner", &|world| {
+                assert!(hosts.exec(1, "cat /etc/castrum/owner").contains(world.id().as_str()));
+            }),
+            scenario("second apply", &TestCluster::assert_converged),
+            scenario("status", &status_lists_every_node),
+            scenario("removed host", &|world| assert_removed_host_is_released(world, &hosts)),
+            teardown("destroy", &|world| destroy_restores_the_hosts(world, &hosts, &before)),
+        ],
+    );
+}
 
+fn status_lists_every_node(world: &TestCluster) {
     let status = world.start(&["status", "-o", "json"]).wait(COMMAND_TIMEOUT);
     assert_eq!(status.code, 0, "{}", status.tail());
     let output: serde_json::Value = serde_json::from_str(&status.stdout).expect("JSON");
-    for node in nodes {
+    for node in world.nodes() {
         assert!(status.stdout.contains(node), "{output:#}");
     }
+}
 
-    assert_removed_host_is_released(&world, &hosts);
+fn destroy_restores_the_hosts(world: &TestCluster, hosts: &ExistingHosts, before: &[BTreeSet<String>]) {
     world.destroy_ok();
-    for (number, before) in machines.zip(before) {
-        let after = stable_inventory(&hosts, number);
+    for (number, before) in (1..).zip(before) {
+        let after = stable_inventory(hosts, number);
         let differences: Vec<_> = before
             .difference(&after)
             .map(|fact| format!("- {fact}"))
-            .chain(after.difference(&before).map(|fact| format!("+ {fact}")))
+            .chain(after.difference(before).map(|fact| format!("+ {fact}")))
             .collect();
         assert!(differences.is_empty(), "rack-{number} was not restored: {differences:#?}");
     }

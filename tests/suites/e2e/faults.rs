@@ -4,10 +4,11 @@
 //! A monitor probes the cluster and writes to etcd throughout. No more nodes may be down than the rollout
 //! limits allow, and the next `apply` must finish the rollout.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use castrum_model::manifest::Manifest;
 use castrum_model::names::NodeName;
@@ -18,9 +19,10 @@ use castrum_provider::{PowerState, Publication};
 use castrum_tests::print_uncaptured;
 
 use super::killed::{KillPoint, kill_when};
+use super::{APPLY, DESTROY};
 use crate::world::{
     APPLY_TIMEOUT, AvailabilityMonitor, FollowedRun, Partition, RunOutput, RunningProcess, TestCluster,
-    block_on, is_component_phase, is_event, is_step_event,
+    block_on, is_component_phase, is_event, is_step_event, run_scenarios, scenario, setup,
 };
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 3), ("public", "public-agent", 2)];
@@ -37,56 +39,68 @@ const HEALTH: i32 = 23;
 const PARTIAL: i32 = 30;
 
 #[test]
+#[expect(clippy::redundant_closure_for_method_calls, reason = "a method path has one fixed lifetime")]
 fn faults_during_rollouts_stay_within_availability_limits() {
     let world = TestCluster::new("faults", GROUPS, "");
-    eprintln!("created in {:?}", world.apply_ok().took);
     let blueprint = fs::read_to_string(world.blueprint()).expect("a blueprint");
-    let faults = FaultTest { blueprint, monitor: AvailabilityMonitor::start(&world), world: &world };
-    faults.run_scenario("CLI killed during a rollout", FaultTest::kill_cli_at_each_step);
-    faults.run_scenario("power loss and frozen canary", FaultTest::power_loss_and_frozen_canary);
-    faults.run_scenario("network partitions and a full disk on the CLI's machine", |faults| {
-        faults.partition_masters();
-        faults.fill_cli_disk();
-    });
-    faults.run_scenario("clock skew", FaultTest::skew_cli_clock);
-    let (written, found) = faults.monitor.finish();
+    let monitor = RefCell::new(None);
+    let monitored = |world: &TestCluster, inject: fn(&FaultTest)| {
+        let monitor = monitor.borrow();
+        let monitor = monitor.as_ref().expect("the monitor runs");
+        FaultTest { world, monitor, blueprint: &blueprint }.assert_available_during(inject);
+    };
+
+    run_scenarios(
+        "faults",
+        &world,
+        &[
+            APPLY,
+            setup("monitor", &|world| *monitor.borrow_mut() = Some(AvailabilityMonitor::start(world))),
+            scenario("killed CLI", &|world| monitored(world, |faults| faults.kill_cli_at_each_step())),
+            scenario("power loss and frozen canary", &|world| {
+                monitored(world, |faults| faults.power_loss_and_frozen_canary());
+            }),
+            // The runs with the full disk finish the rollout that the partitions have stopped.
+            scenario("partitions and full disk", &|world| {
+                monitored(world, |faults| {
+                    faults.partition_masters();
+                    faults.fill_cli_disk();
+                });
+            }),
+            scenario("clock skew", &|world| monitored(world, |faults| faults.skew_cli_clock())),
+            scenario("no lost write", &|_| assert_no_write_lost(monitor.take().expect("the monitor runs")))
+                .needs(&["killed CLI"]),
+            DESTROY,
+        ],
+    );
+}
+
+fn assert_no_write_lost(monitor: AvailabilityMonitor) {
+    let (written, found) = monitor.finish();
     print_uncaptured(format!(
         "{written} writes were acknowledged, and the masters have these key counts: {found:?}"
     ));
     assert!(written > 100 && found.len() == 3 && found.values().all(|found| *found >= written), "{found:?}");
-    world.destroy_ok();
 }
 
 struct FaultTest<'w> {
     world: &'w TestCluster,
-    monitor: AvailabilityMonitor,
+    monitor: &'w AvailabilityMonitor,
     /// The blueprint that the cluster was created from.
-    blueprint: String,
+    blueprint: &'w str,
 }
 
 impl FaultTest<'_> {
     /// Runs `inject`, then asserts that the cluster stayed available and has converged.
-    fn run_scenario(&self, scenario: &str, inject: fn(&Self)) {
+    fn assert_available_during(&self, inject: fn(&FaultTest)) {
         let samples = self.monitor.samples();
-        let begun = Instant::now();
         inject(self);
-        let stats = self.monitor.since(samples);
-        print_uncaptured(format!("{scenario}: {:?}; {stats}", begun.elapsed()));
-        assert!(
-            stats.samples > 10 && stats.min_masters() >= 2 && stats.min_public() >= 1,
-            "{scenario}: {stats}"
-        );
-        assert!(stats.longest_write_gap < MAX_WRITE_GAP, "{scenario}: {stats}");
-        self.assert_converged(scenario);
-    }
 
-    fn assert_converged(&self, scenario: &str) {
-        self.world.apply_ok();
-        assert_eq!(
-            self.world.journal().last_steps(),
-            Vec::<String>::new(),
-            "{scenario}: a second `apply` changed something"
-        );
+        let stats = self.monitor.since(samples);
+        print_uncaptured(format!("faults: {stats}"));
+        assert!(stats.samples > 10 && stats.min_masters() >= 2 && stats.min_public() >= 1, "{stats}");
+        assert!(stats.longest_write_gap < MAX_WRITE_GAP, "{stats}");
+        self.world.assert_converged();
     }
 
     /// Writes a blueprint with a new etcd quota, which restarts etcd, and a new greeting, which restarts
@@ -211,7 +225,7 @@ impl FaultTest<'_> {
             assert!(ran.stderr.contains(&master), "the output does not name the master\n{}", ran.tail());
             let others = |(node, start): (&String, &String)| *node == master || after[node] == *start;
             assert!(before.iter().all(others), "etcd was restarted on another master: {before:?} {after:?}");
-            // Ignores the public agents, which may miss a probe on a busy machine. `run_scenario` checks that
+            // Ignores the public agents, which may miss a probe on a busy machine. The caller checks that
             // at least one public agent always serves.
             let mut others = stats.unavailable.iter().filter(|node| node.starts_with("masters-"));
             assert!(others.all(|node| *node == master), "{stats}");
@@ -280,7 +294,7 @@ impl FaultTest<'_> {
             let ran = self.run_with_clock_offset(offset, &["apply", "--yes"]);
             assert_eq!(ran.code, 0, "{}", ran.tail());
             eprintln!("  changed at {offset} after {:?}", ran.took);
-            self.assert_converged(offset);
+            self.world.assert_converged();
         }
         self.world.await_healthy(RECOVERY_TIMEOUT, &["agents-1"], |_| true);
     }

@@ -1,5 +1,7 @@
 //! Tests the main path end to end: create, re-apply, run workload, inject faults, power-cycle and destroy.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -7,7 +9,11 @@ use std::time::Duration;
 use castrum_provider::PowerState;
 
 use super::secret_leaks::{ClusterSecrets, CommandLineRecorder};
-use crate::world::{LARGE, RunningProcess, TestCluster, castrum_binary, is_step_event};
+use super::with_cleanup;
+use crate::world::{
+    LARGE, RunOutput, RunningProcess, TestCluster, castrum_binary, is_step_event, run_scenarios, scenario,
+    setup, teardown,
+};
 
 const READY_TIMEOUT: Duration = Duration::from_mins(3);
 /// Exit code of a command that a safety check refused.
@@ -16,36 +22,73 @@ const REFUSED: i32 = 24;
 #[test]
 fn cluster_is_created_runs_workload_survives_faults_and_is_destroyed() {
     let world = TestCluster::new("full", LARGE, CUSTOM_CHECK);
-    std::fs::create_dir(world.dir().join("checks")).expect("a directory");
-    std::fs::write(world.dir().join("checks/own.sh"), CUSTOM_CHECK_SCRIPT).expect("a script");
+    world.write("checks/own.sh", CUSTOM_CHECK_SCRIPT);
+    let install = LazyCell::new(|| observe_install(&world));
+
+    run_scenarios(
+        "full",
+        &world,
+        &[
+            setup("apply", &|_| _ = LazyCell::force(&install)),
+            scenario("wait-for", &|_| assert_wait_for_saw_the_install(&install.waited)),
+            scenario("manifests", &assert_no_manifest_was_refused),
+            scenario("health", &assert_all_healthy),
+            scenario("no duplicates", &TestCluster::assert_no_duplicates),
+            scenario("footprint", &assert_agent_footprint),
+            scenario("secrets", &|world| {
+                ClusterSecrets::collect(world).assert_not_leaked(world, &install.created, &install.argv);
+            }),
+            scenario("second apply", &assert_second_apply_changes_nothing),
+            scenario("custom check", &|world| {
+                with_cleanup(
+                    || assert_custom_check_affects_health(world),
+                    || drop(world.exec("agents-1", "rm -f /tmp/fail /tmp/slow")),
+                );
+            }),
+            scenario("workload", &assert_workload_runs),
+            scenario("killed agent", &assert_killed_agent_restarts_without_its_components),
+            scenario("reboot", &assert_cluster_recovers_from_reboot_unaided),
+            scenario("workload after reboot", &assert_workload_runs).needs(&["reboot"]),
+            scenario("stopped node", &assert_apply_powers_on_a_stopped_node),
+            scenario("missing keyring", &assert_apply_refuses_without_keyring),
+            teardown("destroy", &assert_destroy_can_be_repeated),
+        ],
+    );
+}
+
+/// The first `apply`, a concurrent `wait-for`, and the command lines of all processes during that time.
+struct Install {
+    created: RunOutput,
+    waited: RunOutput,
+    argv: BTreeSet<String>,
+}
+
+fn observe_install(world: &TestCluster) -> Install {
     let argv = CommandLineRecorder::start();
     let waiting = world.start(&["wait-for", "healthy"]);
     let created = world.start(&["-vv", "apply", "--yes"]).wait(crate::world::APPLY_TIMEOUT);
     let argv = argv.finish();
     assert_eq!(created.code, 0, "`apply` failed\n{}", created.tail());
-    eprintln!("healthy after {:?}", created.took);
-    let waited = waiting.wait(READY_TIMEOUT);
+
+    Install { created, waited: waiting.wait(READY_TIMEOUT), argv }
+}
+
+fn assert_wait_for_saw_the_install(waited: &RunOutput) {
     assert_eq!(
         waited.code,
         0,
         "`wait-for` missed the end of the concurrent first `apply`\n{}",
         waited.tail()
     );
+}
+
+fn assert_no_manifest_was_refused(world: &TestCluster) {
     let journal = world.journal();
     let refused = journal.0.iter().find(|event| is_step_event(event, "step-failed", "publish "));
     assert!(refused.is_none(), "a manifest was refused: {refused:?}");
-    assert_all_healthy(&world);
-    world.assert_no_duplicates();
-    assert_agent_footprint(&world);
-    ClusterSecrets::collect(&world).assert_not_leaked(&world, &created, &argv);
-    assert_second_apply_changes_nothing(&world);
-    assert_custom_check_affects_health(&world);
-    assert_workload_runs(&world);
-    assert_killed_agent_restarts_without_its_components(&world);
-    assert_cluster_recovers_from_reboot_unaided(&world);
-    assert_workload_runs(&world);
-    assert_apply_powers_on_a_stopped_node(&world);
-    assert_apply_refuses_without_keyring(&world);
+}
+
+fn assert_destroy_can_be_repeated(world: &TestCluster) {
     world.destroy_ok();
     let again = world.start(&["destroy", "--yes"]).wait(READY_TIMEOUT);
     assert_eq!(again.code, 0, "a second `destroy` failed\n{}", again.tail());

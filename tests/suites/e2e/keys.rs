@@ -8,10 +8,10 @@ use ring::rand::SystemRandom;
 use serde_json::Value;
 
 use super::recover::KeyringCopy;
-use super::releases::{READER, copy_master_key_to_agent, python, start_writing, stop_writing};
+use super::releases::{assert_no_write_lost, copy_master_key_to_agent, python, start_writing, stop_writing};
+use super::with_cleanup;
 use crate::world::{APPLY_TIMEOUT, Partition, TestCluster};
 
-const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 3), ("agents", "agent", 1)];
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 /// The units that read the node's certificate at startup, in the example stack and in Kubernetes.
 const CERTIFICATE_READERS: &str = "castrum-etcd castrum-admin-router";
@@ -28,29 +28,30 @@ except OSError as error:
     print("refused: %s" % error)
 "#;
 
-#[test]
-fn keys_rotate_under_writes_and_expired_certificates_are_renewed() {
-    let world = TestCluster::new("keys", GROUPS, "rollout: { minReady: 1s }\n");
-    eprintln!("created in {:?}", world.apply_ok().took);
-    let old = KeyringCopy::capture(&world);
-    copy_master_key_to_agent(&world, "/run/old.pem");
-    let masters = start_writing(&world);
+/// Returns the number of acknowledged writes.
+pub(super) fn rotate_under_writes(world: &TestCluster) -> u64 {
+    let old = KeyringCopy::capture(world);
+    copy_master_key_to_agent(world, "/run/old.pem");
+
+    let masters = start_writing(world);
     let rotated = world.start(&["keys", "rotate", "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(rotated.code, 0, "{}", rotated.tail());
-    let (written, gap) = stop_writing(&world);
+    let (written, gap) = stop_writing(world);
     eprintln!("rotated in {:?}; {written} writes, longest gap {gap} ms", rotated.took);
-    assert_no_write_lost(&world, &masters, written);
-    old.assert_rejected(&world);
-    assert!(KeyringCopy::capture(&world).logs_in(&world, "masters-2"), "SSH should accept the new keyring");
-    let response = python(&world, QUERY_WITH_OLD_CERTIFICATE, &masters[0]);
-    assert!(response.contains("refused"), "etcd accepts a certificate from the old CA: {response}");
-    assert_key_list_shows_new_ca(&world);
-    world.assert_converged();
+    assert_no_write_lost(world, written);
 
-    assert_expired_certificates_are_renewed(&world);
-    assert_no_write_lost(&world, &masters, written);
+    old.assert_rejected(world);
+    assert!(KeyringCopy::capture(world).logs_in(world, "masters-2"), "SSH should accept the new keyring");
+    let response = python(world, QUERY_WITH_OLD_CERTIFICATE, &masters[0]);
+    assert!(response.contains("refused"), "etcd accepts a certificate from the old CA: {response}");
     world.assert_converged();
-    world.destroy_ok();
+    written
+}
+
+pub(super) fn renewal_loses_no_write(world: &TestCluster, written: u64) {
+    assert_expired_certificates_are_renewed(world);
+    assert_no_write_lost(world, written);
+    world.assert_converged();
 }
 
 /// Lets the certificates of all nodes expire. `status` must say so, and `apply` must renew them.
@@ -65,21 +66,17 @@ pub(crate) fn assert_expired_certificates_are_renewed(world: &TestCluster) {
     assert!(world.statuses().is_empty(), "a heartbeat with an expired certificate was accepted");
     // Blocks direct access, so that the CLI must reach the private agent through a master.
     world.partition("agents-1", Partition::Outside);
-    let renewal = world.apply_ok();
-    let logged_in = world.start(&["node", "ssh", "agents-1", "--", "hostname"]).wait(COMMAND_TIMEOUT);
-    assert_eq!((logged_in.code, logged_in.stdout.trim()), (0, "agents-1"), "{}", logged_in.tail());
-    world.heal_partitions();
+    let renew = || {
+        let renewal = world.apply_ok();
+        let logged_in = world.start(&["node", "ssh", "agents-1", "--", "hostname"]).wait(COMMAND_TIMEOUT);
+        assert_eq!((logged_in.code, logged_in.stdout.trim()), (0, "agents-1"), "{}", logged_in.tail());
+        renewal
+    };
+    let renewal = with_cleanup(renew, || world.heal_partitions());
     eprintln!("renewed the expired certificates in {:?}", renewal.took);
 }
 
-fn assert_no_write_lost(world: &TestCluster, masters: &[String], written: u64) {
-    for master in masters {
-        let found: u64 = python(world, READER, master).trim().parse().expect("a number");
-        assert!(written > 10 && found >= written, "{master} has {found} of {written} written keys");
-    }
-}
-
-fn assert_key_list_shows_new_ca(world: &TestCluster) {
+pub(super) fn assert_key_list_shows_new_ca(world: &TestCluster) {
     let listed = world.start(&["keys", "list", "--output", "json"]).wait(COMMAND_TIMEOUT);
     assert_eq!(listed.code, 0, "{}", listed.tail());
     let listed: Value = serde_json::from_str(&listed.stdout).expect("json");

@@ -8,15 +8,14 @@ use super::backup::{backup_for, get, put, take_backup};
 use super::full::assert_workload_runs;
 use super::killed::kill_when;
 use super::members::{machine_id, members};
-use super::rollback::assert_first_node_rolls_back;
-use super::{access, user_data};
+use super::{DESTROY, access, rollback, user_data};
 use crate::world::{
     APPLY_TIMEOUT, LARGE, Scenario, TestCluster, is_component_phase, is_step_event, run_scenarios, scenario,
-    setup, teardown,
+    setup,
 };
 
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
-/// Blueprint timeouts that are long enough for a busy machine. No scenario waits for a timeout to expire.
+/// Blueprint timeouts that are long enough for a busy machine.
 const LIMITS: &str = "timeouts: { boot: 10m, ready: 8m, heartbeat: 2m }\n";
 
 const SCENARIOS: &[Scenario] = &[
@@ -25,16 +24,18 @@ const SCENARIOS: &[Scenario] = &[
     scenario("workload", &assert_workload_runs),
     scenario("agent key", &access::assert_agent_key_opens_only_its_own_api),
     scenario("authorized keys", &super::recover::assert_authorized_keys_reach_existing_nodes),
-    scenario("failed change", &failed_change_rolls_back),
-    scenario("change", &change_survives_kill_9_and_restarts_only_its_component).needs(&["failed change"]),
+    scenario("failed change", &rollback::crashing_change_rolls_back),
+    scenario("failed custom check", &rollback::change_that_fails_a_custom_check_rolls_back),
+    scenario("change", &change_survives_kill_9_and_restarts_only_its_component),
     scenario("replace", &replaced_master_rejoins),
     scenario("backup and restore", &restore_returns_to_the_backup),
-    teardown("destroy", &TestCluster::destroy_ok),
+    DESTROY,
 ];
 
 #[test]
 fn cluster_with_three_masters_survives_its_whole_life_cycle() {
-    let world = TestCluster::new("lifecycle", LARGE, LIMITS);
+    let world = TestCluster::new("lifecycle", LARGE, &[LIMITS, rollback::CUSTOM_CHECK].concat());
+    world.write("checks/kept.sh", rollback::CUSTOM_CHECK_SCRIPT);
     run_scenarios("lifecycle", &world, SCENARIOS);
 }
 
@@ -49,14 +50,10 @@ fn install_survives_kill_9(world: &TestCluster) {
     assert_converged(world);
 }
 
-fn failed_change_rolls_back(world: &TestCluster) {
-    world.configure_stack("settings: { web: { directives: broken; } }");
-    assert_first_node_rolls_back(world, "unknown directive");
-}
-
 fn change_survives_kill_9_and_restarts_only_its_component(world: &TestCluster) {
     let before = world.units();
-    world.edit("directives: broken;", "greeting: welcome");
+    world.configure_stack("settings: { web: { greeting: welcome } }");
+    world.edit("timeouts:", "rollout: { minReady: 1s }\ntimeouts:");
     kill_when(world, "the first master has the change", |event| {
         is_step_event(event, "step-done", "publish masters-")
     });

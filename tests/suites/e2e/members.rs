@@ -1,84 +1,118 @@
 //! Adds, loses, replaces and removes masters during continuous etcd writes. No acknowledged write may be
 //! lost.
 
+use std::cell::LazyCell;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::world::{APPLY_TIMEOUT, ETCDCTL, TestCluster, poll_until};
+use super::{APPLY, DESTROY, PAIR, frozen};
+use crate::world::{APPLY_TIMEOUT, ETCDCTL, LARGE, TestCluster, poll_until, run_scenarios, scenario, setup};
 
-const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
 /// A member whose machine is gone is removed after this heartbeat timeout.
 const LIMITS: &str = "timeouts: { heartbeat: 10s }\n";
 
 #[test]
 fn master_membership_changes_lose_no_etcd_writes() {
-    let world = TestCluster::new("members", GROUPS, LIMITS);
-    let created = world.apply_ok();
-    let store = etcd_invocation_id(&world);
-    start_writer(&world);
+    let world = TestCluster::new("members", PAIR, LIMITS);
+    let first_etcd = LazyCell::new(|| etcd_invocation_id(&world));
 
-    set_master_count(&world, 1, 3);
-    let grown = world.apply_ok();
-    assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
-    assert_etcd_leader_is_reported(&world);
+    run_scenarios(
+        "members",
+        &world,
+        &[
+            APPLY,
+            setup("writer", &|world| {
+                LazyCell::force(&first_etcd);
+                start_writer(world);
+            }),
+            setup("three masters", &one_master_grows_to_three),
+            scenario("leader", &assert_etcd_leader_is_reported),
+            scenario("lost master", &lost_master_is_replaced),
+            scenario("replace", &healthy_master_is_replaced),
+            scenario("five masters", &three_masters_grow_to_five),
+            scenario("shrink", &five_masters_shrink_to_three).needs(&["lost master", "five masters"]),
+            scenario("no restart", &|world| assert_etcd_was_not_restarted(world, &first_etcd)),
+            scenario("no lost write", &assert_no_write_lost).needs(&["five masters"]),
+            DESTROY,
+        ],
+    );
+}
 
+fn one_master_grows_to_three(world: &TestCluster) {
+    set_master_count(world, 1, 3);
+    world.apply_ok();
+    assert_eq!(members(world), ["masters-1", "masters-2", "masters-3"]);
+}
+
+fn lost_master_is_replaced(world: &TestCluster) {
     // Provoke address reuse: agent nodes are created before the lost master is removed from etcd, so one of
     // them gets that master's address.
     let before = world.address("masters-2");
     world.delete_machines(&["masters-2", "agents-1"]);
     world.edit("agents: { role: agent, count: 1 }", "agents: { role: agent, count: 2 }");
-    let replaced = world.apply_ok();
+    world.apply_ok();
     assert_ne!(world.address("masters-2"), before, "the new machine is at the address of the old one");
-    assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
-    assert_converged(&world);
+    assert_eq!(members(world), ["masters-1", "masters-2", "masters-3"]);
+    assert_converged(world);
+}
 
-    // Replaces a healthy master while the writes continue.
-    let identity = || machine_id(&world, "masters-3");
+fn healthy_master_is_replaced(world: &TestCluster) {
+    let identity = || machine_id(world, "masters-3");
     let before = identity();
     let recreated = world.start(&["node", "replace", "masters-3", "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(recreated.code, 0, "{}", recreated.tail());
     assert_ne!(identity(), before, "the machine was not replaced");
-    assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
-    assert_converged(&world);
+    assert_eq!(members(world), ["masters-1", "masters-2", "masters-3"]);
+    assert_converged(world);
+}
 
-    set_master_count(&world, 3, 5);
-    let five = world.apply_ok();
-    assert_eq!(members(&world).len(), 5);
+fn three_masters_grow_to_five(world: &TestCluster) {
+    set_master_count(world, 3, 5);
+    world.apply_ok();
+    assert_eq!(members(world).len(), 5);
+}
 
-    set_master_count(&world, 5, 3);
-    let shrunk = world.apply_ok();
-    assert_eq!(members(&world), ["masters-1", "masters-2", "masters-3"]);
+fn five_masters_shrink_to_three(world: &TestCluster) {
+    set_master_count(world, 5, 3);
+    world.apply_ok();
+    assert_eq!(members(world), ["masters-1", "masters-2", "masters-3"]);
     assert_eq!(world.machines().len(), 5, "three masters and two agents");
-    assert_eq!(etcd_invocation_id(&world), store, "etcd was restarted on a master that did not change");
-    assert_no_write_lost(&world);
-    assert_converged(&world);
-    let growth = [("created", created), ("1 to 3", grown), ("3 to 5", five), ("5 to 3", shrunk)];
-    let losses = [("lost", replaced), ("replaced", recreated)];
-    eprintln!(
-        "{:?} {:?}",
-        growth.map(|(label, ran)| (label, ran.took)),
-        losses.map(|(label, ran)| (label, ran.took))
-    );
-    world.destroy_ok();
+    assert_converged(world);
+}
+
+fn assert_etcd_was_not_restarted(world: &TestCluster, before: &str) {
+    assert_eq!(etcd_invocation_id(world), before, "etcd was restarted on a master that did not change");
 }
 
 #[test]
-fn renaming_the_master_group_preserves_etcd() {
-    let world = TestCluster::new("renamed", &[("masters", "master", 3), ("agents", "agent", 1)], "");
-    world.apply_ok();
+fn frozen_nodes_join_late_and_masters_are_renamed() {
+    let world = TestCluster::new("renamed", LARGE, "");
+
+    run_scenarios(
+        "members",
+        &world,
+        &[
+            scenario("frozen at boot", &frozen::nodes_frozen_at_boot_are_skipped),
+            APPLY,
+            scenario("renamed group", &renaming_the_master_group_preserves_etcd),
+            DESTROY,
+        ],
+    );
+}
+
+fn renaming_the_master_group_preserves_etcd(world: &TestCluster) {
     world.ssh("masters-1", &format!("sudo {ETCDCTL} put kept yes"));
-    let cluster_id = |node: &str| etcd_status(&world, node)["header"]["cluster_id"].as_u64().expect("an ID");
+    let cluster_id = |node: &str| etcd_status(world, node)["header"]["cluster_id"].as_u64().expect("an ID");
     let before = cluster_id("masters-1");
     world.edit(" masters:", " heads:");
-    let ran = world.apply_ok();
-    eprintln!("renamed in {:?}", ran.took);
+    world.apply_ok();
+
     let value = world.ssh("heads-2", &format!("sudo {ETCDCTL} get kept --print-value-only"));
     assert_eq!((value.trim(), cluster_id("heads-3")), ("yes", before));
-    assert_eq!(members_listed_by(&world, "heads-1"), ["heads-1", "heads-2", "heads-3"]);
-    assert_eq!(world.machines().len(), 4, "three masters and an agent");
-    assert_converged(&world);
-    world.destroy_ok();
+    assert_eq!(members_listed_by(world, "heads-1"), ["heads-1", "heads-2", "heads-3"]);
+    assert_eq!(world.machines().len(), 5, "three masters and two agents");
+    assert_converged(world);
 }
 
 /// Changes the number of masters in the blueprint.

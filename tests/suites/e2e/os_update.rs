@@ -1,6 +1,9 @@
 //! `upgrade --os` with the real apt, and a repository on each node's own disk.
 
-use crate::world::{APPLY_TIMEOUT, SETTLE_TIMEOUT, TestCluster, poll_until};
+use std::cell::LazyCell;
+
+use super::{DESTROY, PAIR, host_settings};
+use crate::world::{APPLY_TIMEOUT, SETTLE_TIMEOUT, TestCluster, poll_until, run_scenarios, scenario, setup};
 
 /// Installs version 1 of a package, and offers version 2, which asks agent nodes to reboot.
 pub const OFFER_UPDATE: &str = r#"set -e
@@ -18,14 +21,38 @@ printf 'Filename: ./probe.deb\nSize: %s\nSHA256: %.64s\n' $(stat -c %s probe.deb
 echo 'deb [trusted=yes] file:/srv/repository ./' >/etc/apt/sources.list"#;
 
 #[test]
-fn updates_are_installed_and_only_the_nodes_that_need_it_reboot() {
-    let groups = [("masters", "master", 1), ("agents", "agent", 1)];
-    let world = TestCluster::new("os-update", &groups, "rollout: { minReady: 2s }\n");
-    world.apply_ok();
-    let boot_ids =
-        || ["masters-1", "agents-1"].map(|node| world.exec(node, "cat /proc/sys/kernel/random/boot_id"));
-    let first = boot_ids();
+fn os_updates_and_host_settings_reach_the_nodes() {
+    let world = TestCluster::new("os-update", PAIR, "rollout: { minReady: 2s }\n");
+    // Only container runtimes get the proxy variables of the host settings.
+    world.edit_stack("web/component.yaml", "category: networking", "category: container-runtimes");
+    let first_boot = LazyCell::new(|| boot_ids(&world));
 
+    run_scenarios(
+        "os_update",
+        &world,
+        &[
+            setup("apply", &|world| {
+                world.apply_ok();
+                LazyCell::force(&first_boot);
+            }),
+            scenario("failed update", &failed_update_is_rolled_back),
+            scenario("update", &|world| only_the_nodes_that_need_it_reboot(world, &first_boot)),
+            scenario("pending reboot", &pending_reboot_is_reported_and_done).needs(&["update"]),
+            scenario("host settings", &host_settings::settings_are_applied),
+            scenario("host drift", &host_settings::drift_is_repaired).needs(&["host settings"]),
+            scenario("changed host settings", &host_settings::sysctl_is_changed).needs(&["host settings"]),
+            scenario("removed host settings", &host_settings::settings_are_undone)
+                .needs(&["changed host settings"]),
+            DESTROY,
+        ],
+    );
+}
+
+fn boot_ids(world: &TestCluster) -> [String; 2] {
+    ["masters-1", "agents-1"].map(|node| world.exec(node, "cat /proc/sys/kernel/random/boot_id"))
+}
+
+fn failed_update_is_rolled_back(world: &TestCluster) {
     // The image has Debian's sources, which these nodes cannot reach.
     assert!(world.exec("masters-1", "cat /etc/apt/sources.list").contains(" trixie-security main"));
     world.exec("masters-1", "echo 'Acquire::Retries 0;' >/etc/apt/apt.conf.d/test");
@@ -33,7 +60,9 @@ fn updates_are_installed_and_only_the_nodes_that_need_it_reboot() {
     assert!(failed.code != 0 && failed.tail().contains("Failed to fetch"), "{}", failed.tail());
     world.run_ok(&["rollback", "--os", "--yes"]);
     world.assert_converged();
+}
 
+fn only_the_nodes_that_need_it_reboot(world: &TestCluster, first: &[String; 2]) {
     for node in world.nodes() {
         world.exec(node, OFFER_UPDATE);
     }
@@ -41,18 +70,20 @@ fn updates_are_installed_and_only_the_nodes_that_need_it_reboot() {
     for node in world.nodes() {
         assert_eq!(world.exec(node, "dpkg-query --show probe").trim(), "probe\t2");
     }
-    let second = boot_ids();
+    let second = boot_ids(world);
     assert!(second[0] == first[0] && second[1] != first[1], "{first:?} {second:?}");
+}
 
+fn pending_reboot_is_reported_and_done(world: &TestCluster) {
+    let before = boot_ids(world);
     world.exec("masters-1", "touch /run/reboot-required");
     poll_until(SETTLE_TIMEOUT, "the pending reboot", || {
         let status = world.run_ok(&["status"]).stdout;
         if status.contains("OS updates (on masters-1)") { Ok(()) } else { Err(status) }
     });
     world.run_ok(&["upgrade", "--os", "--yes"]);
-    let third = boot_ids();
-    assert!(third[0] != second[0] && third[1] == second[1], "{second:?} {third:?}");
+    let after = boot_ids(world);
+    assert!(after[0] != before[0] && after[1] == before[1], "{before:?} {after:?}");
     assert!(!world.run_ok(&["status"]).stdout.contains("reboot"));
     world.assert_converged();
-    world.destroy_ok();
 }

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use castrum_model::preflight::PreflightCategory;
 use serde_json::Value;
 
-use crate::world::{APPLY_TIMEOUT, TestCluster, poll_fast_until};
+use super::DESTROY;
+use crate::world::{APPLY_TIMEOUT, TestCluster, poll_fast_until, run_scenarios, scenario, setup};
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 4)];
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(2);
@@ -29,24 +30,49 @@ fn machines_that_fail_preflight_get_no_components_until_they_are_fixed() {
     let with_udp = "ports:\n  - {number: 443, protocol: udp, from: cluster, purpose: QUIC}";
     world.edit_stack("web/component.yaml", "ports:", with_udp);
 
+    run_scenarios(
+        "preflight",
+        &world,
+        &[
+            setup("apply", &apply_fails_on_broken_machines),
+            scenario("status", &only_suitable_machines_get_components),
+            scenario("report", &report_names_every_failure),
+            scenario("fix", &fixed_machines_are_completed),
+            DESTROY,
+        ],
+    );
+}
+
+fn apply_fails_on_broken_machines(world: &TestCluster) {
     let applying = world.start(&["apply", "--yes"]);
-    let machines = Machines::await_created(&world);
-    let unreachable = machines.break_requirements(&world);
+    Machines::await_created(world).break_requirements(world);
     let ran = applying.wait(APPLY_TIMEOUT);
-    println!("preflight failures found after {:?}", ran.took);
     assert_eq!(ran.code, 11, "{}", ran.tail());
-    let nodes = by_name(&run_json(&world, &["status", "-o", "json"])["nodes"]);
-    // Accept either outcome: of two nodes that cannot reach each other, the first one checked passes.
-    let is_first = nodes["agents-2"]["healthy"] == true;
-    let (first, unreachable_peer) =
-        if is_first { ("agents-2", "agents-3") } else { ("agents-3", "agents-2") };
+}
+
+fn node_statuses(world: &TestCluster) -> BTreeMap<String, Value> {
+    by_name(&run_json(world, &["status", "-o", "json"])["nodes"])
+}
+
+/// Of the two nodes that cannot reach each other, the first one checked passes. Returns that node, then the other.
+fn separated_peers(nodes: &BTreeMap<String, Value>) -> (&'static str, &'static str) {
+    if nodes["agents-2"]["healthy"] == true { ("agents-2", "agents-3") } else { ("agents-3", "agents-2") }
+}
+
+fn only_suitable_machines_get_components(world: &TestCluster) {
+    let nodes = node_statuses(world);
+    let (first, unreachable_peer) = separated_peers(&nodes);
     for node in ["masters-1", first] {
         assert_eq!(nodes[node]["healthy"], true, "{node} should meet all requirements");
     }
     for node in ["agents-1", unreachable_peer, "agents-4"] {
         assert_eq!(nodes[node]["components"]["healthy"], 0, "nothing should be installed on {node}");
     }
-    let reports = by_name(&run_json(&world, &["preflight", "-o", "json"])["nodes"]);
+}
+
+fn report_names_every_failure(world: &TestCluster) {
+    let (first, unreachable_peer) = separated_peers(&node_statuses(world));
+    let reports = by_name(&run_json(world, &["preflight", "-o", "json"])["nodes"]);
     let assert_failure = |node: &str, subject: PreflightCategory, expected_texts: &[&str]| {
         let failure = reports[node]["failures"].as_array().expect("a list").iter().find(|failure| {
             let text = failure["message"].as_str().unwrap_or_default();
@@ -61,19 +87,19 @@ fn machines_that_fail_preflight_get_no_components_until_they_are_fixed() {
     assert_failure("agents-1", PreflightCategory::Disk, &[SMALL_MOUNT]);
     assert_failure(unreachable_peer, PreflightCategory::Reach, &[first]);
     assert_failure("agents-4", PreflightCategory::Mtu, &["1500", "masters-1"]);
+}
 
-    machines.fix(&unreachable);
-    let fixed = world.apply_ok();
-    println!("healthy after the fixes in {:?}", fixed.took);
+fn fixed_machines_are_completed(world: &TestCluster) {
+    Machines::await_created(world).fix(world);
+    world.apply_ok();
     assert_eq!(world.start(&["preflight"]).wait(COMMAND_TIMEOUT).code, 0);
-    world.destroy_ok();
 }
 
 /// The PID 1 of each machine.
 struct Machines(BTreeMap<String, u64>);
 
 impl Machines {
-    /// Waits until all machines are created. They are still booting when this returns.
+    /// Waits until all machines are created. They may still be booting when this returns.
     fn await_created(world: &TestCluster) -> Self {
         poll_fast_until(CREATE_TIMEOUT, "a lock file", || {
             let exists = world.dir().join("castrum.lock").is_file();
@@ -113,10 +139,9 @@ impl Machines {
         });
     }
 
-    /// Breaks a requirement on every agent but one. Returns the address of `agents-3`, which `agents-2` can
-    /// no longer reach.
-    fn break_requirements(&self, world: &TestCluster) -> String {
-        let unreachable_peer = world.address("agents-3").to_string();
+    /// Breaks a requirement on every agent but one. `agents-2` can no longer reach `agents-3`.
+    fn break_requirements(&self, world: &TestCluster) {
+        let unreachable_peer = world.address("agents-3");
         // When systemd-networkd starts, it deletes all foreign routes but the kernel's.
         self.network("agents-2", &format!("ip route replace unreachable {unreachable_peer} proto kernel"));
         self.network("agents-4", &format!("ip link set dev {LINK} mtu 1300"));
@@ -135,10 +160,10 @@ impl Machines {
                 std::thread::sleep(Duration::from_millis(200));
             }
         });
-        unreachable_peer
     }
 
-    fn fix(&self, unreachable_peer: &str) {
+    fn fix(&self, world: &TestCluster) {
+        let unreachable_peer = world.address("agents-3");
         self.network("agents-2", &format!("ip route del unreachable {unreachable_peer}"));
         self.network("agents-4", &format!("ip link set dev {LINK} mtu 1500"));
         let free = format!("pkill -f 'http.server 8[0]'; umount {SMALL_MOUNT}");

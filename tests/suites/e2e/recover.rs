@@ -1,6 +1,7 @@
 //! Tests `castrum state recover` after `.castrum/` and the keyring's key are lost. The cluster gets new keys, and
 //! no component restarts.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
@@ -16,11 +17,12 @@ use castrum_state::keyring::tls::ClientTls;
 use castrum_state::keyring::trust::Trust;
 use castrum_state::keyring::{KeyringFile, Unlock};
 
+use super::{APPLY, DESTROY, PAIR};
 use crate::world::{
     APPLY_TIMEOUT, RunOutput, RunningProcess, TestCluster, block_on, is_step_event, ok_if, poll_fast_until,
+    run_scenarios, scenario, setup,
 };
 
-const PAIR: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
 const REFUSED: i32 = 24;
 const READY_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -29,51 +31,84 @@ fn recover_replaces_a_lost_keyring_without_restarting_components() {
     let key = UserSshKey::new();
     let access = format!("access: {{ authorizedKeys: [\"{}\"] }}\n", key.public);
     let world = TestCluster::new("recover", PAIR, &access);
-    world.apply_ok();
-    let units = world.units();
-    let generations = generations(&world);
-    let old = KeyringCopy::capture(&world);
-    delete_local_state(&world);
-    assert_missing_keyring_is_reported(&world);
-    assert_recover_requires_confirmation(&world, &key);
-    assert_mislabelled_machine_is_refused(&world, &key);
+    let before = LazyCell::new(|| BeforeLoss {
+        units: world.units(),
+        generations: generations(&world),
+        keyring: KeyringCopy::capture(&world),
+    });
 
-    kill_during_recover(&world, &key);
-    let ran = recover(&world, &key, &["--yes", "--accept-host-keys"]);
+    run_scenarios(
+        "recover",
+        &world,
+        &[
+            APPLY,
+            setup("lose keyring", &|world| {
+                LazyCell::force(&before);
+                delete_local_state(world);
+            }),
+            scenario("missing keyring", &assert_missing_keyring_is_reported),
+            scenario("confirmation", &|world| assert_recover_requires_confirmation(world, &key)),
+            scenario("mislabelled machine", &|world| assert_mislabelled_machine_is_refused(world, &key)),
+            setup("killed recover", &|world| killed_recover_is_completed(world, &key)),
+            scenario("no restart", &|world| only_node_agents_have_restarted(world, &before)),
+            scenario("old keyring", &|world| before.keyring.assert_rejected(world)),
+            scenario("second recover", &|world| assert_second_recover_changes_nothing(world, &key)),
+            scenario("reboot", &assert_healthy_after_reboot),
+            DESTROY,
+        ],
+    );
+}
+
+/// The cluster before its keyring was lost.
+struct BeforeLoss {
+    units: BTreeMap<(String, String), String>,
+    generations: BTreeMap<String, u64>,
+    keyring: KeyringCopy,
+}
+
+fn killed_recover_is_completed(world: &TestCluster, key: &UserSshKey) {
+    kill_during_recover(world, key);
+    let ran = recover(world, key, &["--yes", "--accept-host-keys"]);
     assert_eq!(ran.code, 0, "{}", ran.tail());
     eprintln!("recovered after {:?}", ran.took);
     let steps = world.journal().last_steps();
     assert!(steps.iter().all(|step| step.starts_with("re-enroll ")), "{steps:?}");
     world.assert_converged();
-    assert_eq!(self::generations(&world), generations);
+}
+
+fn only_node_agents_have_restarted(world: &TestCluster, before: &BeforeLoss) {
+    assert_eq!(generations(world), before.generations);
     let agents = |unit: &(String, String)| unit.1 == "castrum-agent.service";
     for (unit, start) in world.units() {
-        assert_eq!(units[&unit] == start, !agents(&unit), "{unit:?}");
+        assert_eq!(before.units[&unit] == start, !agents(&unit), "{unit:?}");
     }
-    old.assert_rejected(&world);
-    assert_second_recover_changes_nothing(&world, &key);
-    assert_healthy_after_reboot(&world);
-    world.destroy_ok();
 }
 
 #[test]
 fn recover_uses_the_blueprint_login_on_existing_hosts() {
     let three = &[("masters", "master", 3), ("agents", "agent", 1)];
     let (world, _hosts) = TestCluster::on_existing_hosts("recover-ssh", three);
-    world.apply_ok();
+    run_scenarios(
+        "recover",
+        &world,
+        &[APPLY, scenario("existing hosts", &existing_hosts_are_recovered_in_order), DESTROY],
+    );
+}
+
+fn existing_hosts_are_recovered_in_order(world: &TestCluster) {
     let units = world.units();
-    delete_local_state(&world);
+    delete_local_state(world);
     let ran = world.start(&["state", "recover", "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(ran.code, 0, "{}", ran.tail());
     eprintln!("recovered after {:?}", ran.took);
+
     let order = ["masters-1", "masters-2", "masters-3", "agents-1"].map(|node| format!("re-enroll {node}"));
     assert_eq!(world.journal().last_steps(), order);
-    assert!(steps_were_sequential(&world), "two masters were changed at the same time");
+    assert!(steps_were_sequential(world), "two masters were changed at the same time");
     world.assert_converged();
     for (unit, start) in world.units() {
         assert_eq!(units[&unit] == start, unit.1 != "castrum-agent.service", "{unit:?}");
     }
-    world.destroy_ok();
 }
 
 /// Whether each re-enrollment step ended before the next one started.
@@ -149,11 +184,12 @@ fn assert_mislabelled_machine_is_refused(world: &TestCluster, key: &UserSshKey) 
     };
     swap("agents-1", "masters-1");
     let ran = recover(world, key, &["--yes", "--accept-host-keys"]);
+    swap("masters-1", "agents-1");
+
     assert_eq!(ran.code, REFUSED, "{}", ran.tail());
     assert!(ran.stdout.contains("ambiguous"), "{}", ran.tail());
     assert!(ran.stderr.contains("its label says agents-1, but its agent says masters-1"), "{}", ran.tail());
     assert!(!has_keyring(world));
-    swap("masters-1", "agents-1");
 }
 
 fn kill_during_recover(world: &TestCluster, key: &UserSshKey) {

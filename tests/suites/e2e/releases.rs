@@ -1,14 +1,17 @@
 //! Upgrades components between two real Debian releases during continuous etcd writes, and rolls back those
 //! that are reversible.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_artifacts::atomic;
 use castrum_model::names::Digest;
 use castrum_state::store::Project;
 
+use super::{APPLY, DESTROY, keys, with_edit};
 use crate::world::{
-    APPLY_TIMEOUT, RunOutput, TestCluster, is_step_event, ok_if, poll_fast_until, poll_until,
+    APPLY_TIMEOUT, RunOutput, TestCluster, is_step_event, ok_if, poll_fast_until, poll_until, run_scenarios,
+    scenario, setup,
 };
 
 const GROUPS: &[(&str, &str, u32)] = &[("masters", "master", 3), ("agents", "agent", 1)];
@@ -50,7 +53,7 @@ while True:
     time.sleep(0.02)
 "#;
 
-pub(super) const READER: &str = r#"
+const READER: &str = r#"
 import base64, json, ssl, sys, urllib.request
 context = ssl.create_default_context(cafile="/var/lib/castrum/pki/ca.crt")
 context.load_cert_chain("/run/client.pem")
@@ -71,50 +74,78 @@ urllib.request.urlopen(request, timeout=5, context=context).read()
 "#;
 
 #[test]
-fn upgrade_loses_no_writes_and_only_reversible_components_roll_back() {
-    let world = TestCluster::new("upgrade", GROUPS, "");
-    eprintln!("created in {:?}", world.apply_ok().took);
-    world.configure_stack(RELEASES);
+fn key_rotation_and_upgrades_lose_no_writes() {
+    let world = TestCluster::new("upgrade", GROUPS, "rollout: { minReady: 1s }\n");
+    let written = Cell::new(0);
 
+    run_scenarios(
+        "releases",
+        &world,
+        &[
+            APPLY,
+            scenario("key rotation", &|world| written.set(keys::rotate_under_writes(world))),
+            scenario("key list", &keys::assert_key_list_shows_new_ca).needs(&["key rotation"]),
+            scenario("expired certificates", &|world| keys::renewal_loses_no_write(world, written.get()))
+                .needs(&["key rotation"]),
+            setup("select releases", &|world| world.configure_stack(RELEASES)),
+            scenario("upgrade check", &assert_upgrade_check_changes_nothing),
+            scenario("upgrade", &|world| with_long_bake(world, || upgrade_loses_no_write(world))),
+            scenario("refused rollback", &irreversible_rollback_is_refused).needs(&["upgrade"]),
+            scenario("rollback", &reversible_component_rolls_back).needs(&["upgrade"]),
+            scenario("etcd alarm", &assert_etcd_alarm_blocks_rollout).needs(&["upgrade"]),
+            scenario("failed upgrade", &assert_failed_upgrade_stops_at_first_master)
+                .needs(&["rollback", "etcd alarm"]),
+            DESTROY,
+        ],
+    );
+}
+
+/// Slows the rollouts of `work` down, so that a fault takes effect before the next node changes.
+fn with_long_bake<T>(world: &TestCluster, work: impl FnOnce() -> T) -> T {
+    with_edit(world, "minReady: 1s", "minReady: 10s", work)
+}
+
+fn upgrade_loses_no_write(world: &TestCluster) {
     let before = world.units();
-    assert!(version(&world, "etcd").contains("3.4."), "{}", version(&world, "etcd"));
-    assert_upgrade_check_changes_nothing(&world);
-    let masters = start_writing(&world);
-    let previous = bundle(&world, "web");
+    assert!(version(world, "etcd").contains("3.4."), "{}", version(world, "etcd"));
+
+    start_writing(world);
+    let previous = bundle(world, "web");
     let upgrading = world.start(&[&["upgrade", "--yes"][..], &UPGRADED].concat());
-    assert_corrupt_bundle_is_rejected(&world, &previous);
+    assert_corrupt_bundle_is_rejected(world, &previous);
     let upgraded = upgrading.wait(APPLY_TIMEOUT);
     assert_eq!(upgraded.code, 0, "{}", upgraded.tail());
-    let (written, gap) = stop_writing(&world);
+    let (written, gap) = stop_writing(world);
     eprintln!("upgraded in {:?}; {written} writes, longest gap {gap} ms", upgraded.took);
+
     assert!(upgraded.stderr.contains("irreversible change to `etcd`"), "{}", upgraded.tail());
     let reports_backup = |line: &str| line.contains("created backup ") && line.contains("before the change");
     assert!(upgraded.stderr.lines().any(reports_backup), "{}", upgraded.tail());
-    assert_backed_up_first(&world);
+    assert_backed_up_first(world);
     for (component, next) in [("web", "1.26."), ("etcd", "3.5.")] {
-        assert!(version(&world, component).contains(next), "{}", version(&world, component));
+        assert!(version(world, component).contains(next), "{}", version(world, component));
     }
-    for master in &masters {
-        let found: u64 = python(&world, READER, master).trim().parse().expect("a number");
-        assert!(written > 10 && found >= written, "{master} has {found} of {written} written keys");
-    }
-    assert_eq!(restarted(&before, &world), names(&UPGRADED));
+    assert_no_write_lost(world, written);
+    assert_eq!(restarted(&before, world), names(&UPGRADED));
+}
 
+fn irreversible_rollback_is_refused(world: &TestCluster) {
     let before = world.units();
-    let refused = run(&world, &["rollback", "--yes"], &["etcd"]);
+    let refused = run(world, &["rollback", "--yes"], &["etcd"]);
     assert_eq!(refused.code, REFUSED, "{}", refused.tail());
     let message = refused.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(message.contains("this downgrade is not supported"), "{}", refused.tail());
     assert_eq!(world.units(), before, "a refused rollback restarted a unit");
-    let back = run(&world, &["rollback", "--yes"], &["web"]);
+}
+
+fn reversible_component_rolls_back(world: &TestCluster) {
+    let before = world.units();
+    let back = run(world, &["rollback", "--yes"], &["web"]);
     assert_eq!(back.code, 0, "{}", back.tail());
     eprintln!("rolled back in {:?}", back.took);
-    assert_eq!(restarted(&before, &world), names(&["web"]));
-    assert!(version(&world, "web").contains("1.22."));
+    assert_eq!(restarted(&before, world), names(&["web"]));
+    assert!(version(world, "web").contains("1.22."));
     world.assert_converged();
-    assert_etcd_alarm_blocks_rollout(&world, &masters[0]);
-    assert_failed_upgrade_stops_at_first_master(&world);
-    world.destroy_ok();
 }
 
 /// Corrupts the masters' copies of a new bundle before the agent downloads it. The agent must reject them and
@@ -143,7 +174,8 @@ fn assert_corrupt_bundle_is_rejected(world: &TestCluster, previous: &Digest) {
 }
 
 /// An etcd alarm blocks the rollout of an etcd change. The same run continues once the alarm is cleared.
-fn assert_etcd_alarm_blocks_rollout(world: &TestCluster, master: &str) {
+fn assert_etcd_alarm_blocks_rollout(world: &TestCluster) {
+    let master = world.address("masters-1");
     let before = world.units();
     python(world, ALARM, &format!("{master} ACTIVATE"));
     poll_until(APPLY_TIMEOUT, "every master to see the alarm", || {
@@ -178,7 +210,7 @@ fn assert_failed_upgrade_stops_at_first_master(world: &TestCluster) {
     let before = world.units();
     let previous = versions(world, "web");
     world.edit(QUOTA, &format!("{QUOTA}, web: {{ directives: broken; }}"));
-    let failed = run(world, &["upgrade", "--yes"], &["web"]);
+    let failed = with_long_bake(world, || run(world, &["upgrade", "--yes"], &["web"]));
     assert_eq!(failed.code, HEALTH, "{}", failed.tail());
     assert_eq!(versions(world, "web"), previous, "a master does not run the previous version");
     let after = world.units();
@@ -240,12 +272,11 @@ fn assert_upgrade_check_changes_nothing(world: &TestCluster) {
 
 /// Starts the etcd writer on `agents-1`, and returns the masters' addresses.
 pub(super) fn start_writing(world: &TestCluster) -> Vec<String> {
-    let statuses = world.statuses();
-    let masters: Vec<String> = statuses
-        .keys()
-        .filter(|node| node.starts_with("masters-"))
-        .map(|node| address(world, node))
-        .collect();
+    // An earlier scenario may have left its writer, and its keys would make up for lost writes.
+    world.exec("agents-1", "systemctl stop writer; rm -f /run/written");
+    world.etcdctl("masters-1", "del --prefix test/");
+
+    let masters = master_addresses(world);
     copy_master_key_to_agent(world, "/run/client.pem");
     world.ssh("agents-1", &format!("sudo tee /run/writer.py >/dev/null <<'END'\n{WRITER}\nEND"));
     let all = masters.join(" ");
@@ -261,6 +292,13 @@ pub(super) fn stop_writing(world: &TestCluster) -> (u64, u64) {
     (numbers.next().expect("a count"), numbers.next().expect("a time"))
 }
 
+pub(super) fn assert_no_write_lost(world: &TestCluster, written: u64) {
+    for master in &master_addresses(world) {
+        let found: u64 = python(world, READER, master).trim().parse().expect("a number");
+        assert!(written > 10 && found >= written, "{master} has {found} of {written} written keys");
+    }
+}
+
 pub(super) fn python(world: &TestCluster, script: &str, arg: &str) -> String {
     copy_master_key_to_agent(world, "/run/client.pem");
     world.ssh("agents-1", &format!("sudo python3 - {arg} <<'END'\n{script}\nEND"))
@@ -274,9 +312,9 @@ pub(super) fn copy_master_key_to_agent(world: &TestCluster, path: &str) {
     atomic::write(&path, pair.as_bytes(), 0o600).expect("the file is written");
 }
 
-fn address(world: &TestCluster, node: &str) -> String {
-    let shown = world.ssh(node, "hostname -I");
-    shown.split_whitespace().next().expect("an address").to_owned()
+fn master_addresses(world: &TestCluster) -> Vec<String> {
+    let masters = world.nodes().iter().filter(|node| node.starts_with("masters-"));
+    masters.map(|master| world.address(master).to_string()).collect()
 }
 
 /// The version of a component's binary on `masters-1`.

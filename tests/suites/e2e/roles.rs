@@ -1,20 +1,19 @@
 //! Changing an agent's role replaces its machine. Key rotation and `apply` must still work afterwards.
 
-use crate::world::{APPLY_TIMEOUT, SMALL, TestCluster};
+use crate::world::{APPLY_TIMEOUT, TestCluster};
 
 /// Exit code of a command that a safety check refused.
 const REFUSED: i32 = 24;
 
-#[test]
-fn private_and_public_agents_swap_roles() {
-    let world = TestCluster::new("roles", SMALL, "rollout: { minReady: 1s }\n");
-    world.edit_stack("web/index.html.hbs", "settings.greeting", "node.role");
-    world.apply_ok();
+/// The page of the stack must show the role of its node.
+pub(super) fn private_and_public_agents_swap_roles(world: &TestCluster) {
     assert_eq!(world.page("public-1"), "public-agent from public-1");
+
     world.edit("public: { role: public-agent", "public: { role: agent");
     world.edit("agents: { role: agent", "agents: { role: public-agent");
     let ran = world.apply_ok();
     eprintln!("the roles were changed in {:?}", ran.took);
+
     let steps = world.journal().last_steps();
     let at = |step: &str| steps.iter().position(|done| done == step).expect(step);
     assert!(
@@ -22,13 +21,10 @@ fn private_and_public_agents_swap_roles() {
         "a public agent should be serving at all times: {steps:#?}"
     );
     assert_eq!(world.page("agents-1"), "public-agent from agents-1");
-    // The rotated certificates must carry the nodes' new roles.
-    assert_started_rotation_blocks_another_and_apply_finishes_it(&world);
-    world.assert_converged();
-    world.destroy_ok();
 }
 
-fn assert_started_rotation_blocks_another_and_apply_finishes_it(world: &TestCluster) {
+/// The rotated certificates must carry the nodes' new roles.
+pub(super) fn started_rotation_blocks_another_and_apply_finishes_it(world: &TestCluster) {
     world.trust().begin_rotation().expect("begun");
     let ran = world.start(&["keys", "rotate", "--yes"]).wait(APPLY_TIMEOUT);
     assert_eq!(ran.code, REFUSED, "{}", ran.tail());
@@ -40,4 +36,5 @@ fn assert_started_rotation_blocks_another_and_apply_finishes_it(world: &TestClus
     world.apply_ok();
     let ended = world.trust().keys().expect("keys");
     assert_eq!((ended.authorities.len(), ended.rotated), (1, true));
+    world.assert_converged();
 }

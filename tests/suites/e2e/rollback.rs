@@ -1,42 +1,39 @@
 //! A change that fails on the first node makes that node roll back by itself, and reaches no other node.
 
-use std::fs;
 use std::time::Duration;
 
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::StepId;
 
+use super::with_edit;
 use crate::world::{APPLY_TIMEOUT, TestCluster};
 
-const MASTERS: &[(&str, &str, u32)] = &[("masters", "master", 3)];
 /// Exit code of a rollout that stopped at a failed health check.
 const HEALTH: i32 = 23;
 /// A custom check that fails for a setting that the stack's own checks accept.
-const CUSTOM_CHECK: &str = "checks:
+pub(super) const CUSTOM_CHECK: &str = "checks:
   kept: { description: The greeting is polite., run: checks/kept.sh, roles: [master], every: 2s }
 ";
-const CUSTOM_CHECK_SCRIPT: &str = "#!/bin/sh
+pub(super) const CUSTOM_CHECK_SCRIPT: &str = "#!/bin/sh
 grep -q rude /opt/castrum/active/web/config/index.html && { echo forbidden greeting; exit 2; }
 exit 0
 ";
 
-#[test]
-fn failing_change_rolls_back_on_the_first_node() {
-    let world = TestCluster::new("rollback", MASTERS, CUSTOM_CHECK);
-    fs::create_dir(world.dir().join("checks")).expect("a directory");
-    fs::write(world.dir().join("checks/kept.sh"), CUSTOM_CHECK_SCRIPT).expect("a script");
-    world.apply_ok();
-    world.configure_stack("settings: { web: { directives: broken; } }");
-    assert_first_node_rolls_back(&world, "unknown directive");
-    // Only the custom check fails for this value. The process keeps running, so the node waits for the ready
-    // timeout before it rolls back.
-    world.edit("directives: broken;", "greeting: rude");
-    world.edit("checks:", "timeouts: { ready: 45s }\nchecks:");
-    assert_first_node_rolls_back(&world, "forbidden greeting");
-    world.destroy_ok();
+pub(super) fn crashing_change_rolls_back(world: &TestCluster) {
+    with_edit(world, "stack: {", "stack: { settings: { web: { directives: broken; } },", || {
+        assert_first_node_rolls_back(world, "unknown directive");
+    });
 }
 
-pub(crate) fn assert_first_node_rolls_back(world: &TestCluster, why: &str) {
+/// Only the custom check fails. The process keeps running, so the node waits for the ready timeout before it rolls back.
+pub(super) fn change_that_fails_a_custom_check_rolls_back(world: &TestCluster) {
+    with_edit(world, "ready: 8m", "ready: 30s", || {
+        world.configure_stack("settings: { web: { greeting: rude } }");
+        assert_first_node_rolls_back(world, "forbidden greeting");
+    });
+}
+
+fn assert_first_node_rolls_back(world: &TestCluster, why: &str) {
     let before = world.units();
     let ran = world.apply();
     assert_eq!(ran.code, HEALTH, "{}", ran.tail());

@@ -4,15 +4,17 @@
 #[path = "../../../installer/cli/tests/state/s3.rs"]
 pub(crate) mod s3;
 
+use std::cell::LazyCell;
 use std::fs;
 use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::world::{APPLY_TIMEOUT, ETCDCTL, RunOutput, RunningProcess, TestCluster};
+use super::PAIR;
+use crate::world::{
+    APPLY_TIMEOUT, ETCDCTL, RunOutput, RunningProcess, TestCluster, run_scenarios, scenario, setup, teardown,
+};
 use s3::S3Emulator;
-
-const PAIR: &[(&str, &str, u32)] = &[("masters", "master", 1), ("agents", "agent", 1)];
 
 /// A user with a separate checkout and configuration directory.
 struct Operator<'a> {
@@ -73,23 +75,39 @@ fn fresh_checkout_restores_a_lost_master_from_s3() {
         format!("url: \"s3://clusters/small\", endpoint: \"http://127.0.0.1:{}\", lease: 6s", s3.port);
     let world = TestCluster::new("team", PAIR, &format!("state: {{ {backend} }}\n"));
     let ada = Operator::new(&world, world.dir().to_owned());
-    ada.run(0, &["apply", "--yes"]);
-    world.exec("masters-1", &format!("{ETCDCTL} put legion tenth"));
+    let ben = LazyCell::new(|| Operator::new(&world, world.dir().join("ben")));
 
-    // Kills the backup after its first chunk is uploaded. The partial backup is not listed, and the next
-    // backup deletes it.
+    run_scenarios(
+        "team",
+        &world,
+        &[
+            setup("apply", &|world| {
+                ada.run(0, &["apply", "--yes"]);
+                world.exec("masters-1", &format!("{ETCDCTL} put legion tenth"));
+            }),
+            scenario("killed backup", &|_| killed_backup_leaves_nothing(&s3, &ada)),
+            scenario("restore", &|world| other_operator_restores(world, &s3, &ben, &ada.backups()))
+                .needs(&["killed backup"]),
+            teardown("destroy", &|_| drop(ben.run(0, &["destroy", "--yes"]))),
+        ],
+    );
+}
+
+/// Kills the backup after its first chunk is uploaded. The partial backup is not listed, and the next backup deletes it.
+fn killed_backup_leaves_nothing(s3: &S3Emulator, ada: &Operator) {
     s3.control("rule?part=/backup/&do=after");
     let cut_off = ada.spawn(&["backup", "create"]);
     s3.wait_for_held_request();
     cut_off.kill();
     s3.control("open");
-    assert_eq!((backup_chunks(&s3), ada.backups()), (1, vec![]));
+    assert_eq!((backup_chunks(s3), ada.backups()), (1, vec![]));
     ada.run(0, &["backup", "create"]);
     let backups = ada.backups();
-    assert_eq!((backup_chunks(&s3), backups.len()), (1, 1), "{backups:?}");
+    assert_eq!((backup_chunks(s3), backups.len()), (1, 1), "{backups:?}");
+}
 
+fn other_operator_restores(world: &TestCluster, s3: &S3Emulator, ben: &Operator, backups: &[String]) {
     world.delete_machines(&["masters-1"]);
-    let ben = Operator::new(&world, world.dir().join("ben"));
     assert_eq!(ben.backups(), backups);
     ben.run(24, &["apply", "--yes"]);
     let restored = ben.run(0, &["backup", "restore", &backups[0], "--yes"]);
@@ -98,5 +116,4 @@ fn fresh_checkout_restores_a_lost_master_from_s3() {
     assert_eq!(legion.trim(), "tenth");
     ben.run(0, &["plan", "--detailed-exitcode"]);
     assert!(s3.lease_json()["lease"].is_null(), "the lease should be released");
-    ben.run(0, &["destroy", "--yes"]);
 }

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::sync::Arc;
-use std::thread::sleep;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -14,7 +13,11 @@ use castrum_provider::Publication;
 use castrum_state::keyring::trust::unix_seconds;
 
 use super::unauthorized_node::RogueNode;
-use crate::world::{APPLY_TIMEOUT, RunningProcess, SMALL, TestCluster, block_on, ok_if, poll_until};
+use super::{APPLY, DESTROY, concurrent_apply};
+use crate::world::{
+    APPLY_TIMEOUT, RunningProcess, SMALL, TestCluster, block_on, ok_if, poll_fast_until, poll_until,
+    run_scenarios, scenario,
+};
 
 const NODE: &str = "agents-1";
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -22,13 +25,21 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 #[test]
 fn invalid_tokens_manifests_blobs_and_host_keys_are_rejected() {
     let world = TestCluster::new("trust", SMALL, "");
-    world.apply_ok();
-    wrong_and_spent_tokens_are_refused(&world);
-    an_expired_token_is_refused(&world);
-    manifests_that_are_old_or_forged_are_refused(&world);
-    a_corrupted_blob_is_not_unpacked(&world);
-    changed_host_key_is_refused(&world);
-    world.destroy_ok();
+
+    run_scenarios(
+        "trust",
+        &world,
+        &[
+            scenario("concurrent applies", &concurrent_apply::applies_in_one_directory_create_one_cluster),
+            APPLY,
+            scenario("wrong and spent tokens", &wrong_and_spent_tokens_are_refused),
+            scenario("expired token", &an_expired_token_is_refused),
+            scenario("manifests", &manifests_that_are_old_or_forged_are_refused),
+            scenario("corrupt blob", &a_corrupted_blob_is_not_unpacked),
+            scenario("host key", &changed_host_key_is_refused),
+            DESTROY,
+        ],
+    );
 }
 
 fn boot_config(world: &TestCluster) -> BootConfig {
@@ -63,7 +74,8 @@ fn an_expired_token_is_refused(world: &TestCluster) {
     let offered =
         keyring.update(|keyring| keyring.offer_token(&boot.node, boot.incarnation, boot.expires, now));
     let rogue = RogueNode::new(world, "expired", &boot, &offered.expect("a token").expose());
-    sleep(Duration::from_secs(2));
+    poll_fast_until(TIMEOUT, "the token to expire", || ok_if(unix_seconds() > boot.expires));
+
     let pending_join = rogue.request_join();
     let reason = pending_join.await_refusal(|| {
         let mut command = world.castrum_in(&copy);
@@ -126,11 +138,15 @@ fn a_corrupted_blob_is_not_unpacked(world: &TestCluster) {
         "sudo systemctl stop castrum-agent && sudo test -d {store} && sudo rm -rf {store} {blob} && sudo systemctl start castrum-agent"
     );
     world.ssh(NODE, &forget);
-    let refused =
-        || world.ssh(NODE, "sudo journalctl --no-pager --output=cat --unit=castrum-agent --since=-60s");
-    poll_until(TIMEOUT, "the agent to refuse the blob", || ok_if(refused().contains(&bundle.as_str()[..12])));
-    sleep(Duration::from_secs(3));
+
+    // The second report shows that the agent has finished with the first corrupt copy.
+    let mismatch = format!("expected {}", bundle.short());
+    poll_until(TIMEOUT, "the agent to refuse the blob", || {
+        let log = world.exec(NODE, "journalctl --no-pager --output=cat --unit=castrum-agent");
+        if log.matches(&mismatch).count() >= 2 { Ok(()) } else { Err(log) }
+    });
     world.ssh(NODE, &format!("sudo test ! -e {store} && sudo test ! -e {blob}"));
+
     for node in ["masters-1", "public-1"] {
         world.toggle_blob_corruption(node, &bundle);
     }

@@ -4,13 +4,17 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::world::{ExistingHosts, RunningProcess, TestCluster, castrum_binary, poll_until};
+use super::APPLY;
+use crate::world::{
+    ExistingHosts, RunningProcess, TestCluster, castrum_binary, poll_until, run_scenarios, scenario, setup,
+};
+
+const MASTER: usize = 1;
+const OPERATOR: usize = 2;
 
 /// Follows "Run under systemd" in `docs/guides/unattended.md`, with a keyring passphrase and a relative path to the SSH key.
 #[test]
 fn example_unit_takes_a_backup_and_stops_cleanly() {
-    const MASTER: usize = 1;
-    const OPERATOR: usize = 2;
     let mut world = TestCluster::with_blueprint("unit", "");
     let hosts = ExistingHosts::create(world.dir(), 2);
     let dir = world.dir().display().to_string();
@@ -24,15 +28,28 @@ fn example_unit_takes_a_backup_and_stops_cleanly() {
     // The operator's host reaches no mirror, so this machine fills a cache for it.
     world.environment.insert("XDG_CACHE_HOME".to_owned(), format!("{dir}/.cache"));
     world.environment.insert("CASTRUM_KEYRING_PASSPHRASE".to_owned(), "correct horse battery".to_owned());
-    world.apply_ok();
 
+    run_scenarios(
+        "watch",
+        &world,
+        &[
+            APPLY,
+            setup("install unit", &|world| install_unit(world, &hosts)),
+            scenario("backup", &|_| unit_takes_a_backup(&hosts)),
+            scenario("stop", &|_| unit_stops_cleanly(&hosts)).needs(&["backup"]),
+        ],
+    );
+}
+
+fn install_unit(world: &TestCluster, hosts: &ExistingHosts) {
     let copy = r#"set -eo pipefail
         copy() { tar -c -C "$1" . | tar -x -C "$root/$2" --no-same-owner; }
         root=$1 && mkdir "$root/srv/castrum" && copy "$2" srv/castrum
         for program in "$3" "$3-agent"; do install -t "$root/usr/local/bin" "$program"; done"#;
     let mut command = Command::new("bash");
-    command.args(["-c", copy, "bash"]).arg(hosts.root(OPERATOR)).arg(&dir).arg(castrum_binary());
+    command.args(["-c", copy, "bash"]).arg(hosts.root(OPERATOR)).arg(world.dir()).arg(castrum_binary());
     assert!(command.status().expect("`bash` starts").success());
+
     let unit = include_str!("../../../blueprints/examples/castrum-watch.service");
     hosts.exec(
         OPERATOR,
@@ -49,10 +66,16 @@ fn example_unit_takes_a_backup_and_stops_cleanly() {
             systemctl enable --now castrum-watch"
         ),
     );
+}
+
+fn unit_takes_a_backup(hosts: &ExistingHosts) {
     poll_until(Duration::from_mins(4), "the unit to take a backup", || {
         let log = hosts.exec(OPERATOR, "journalctl --unit castrum-watch");
         if log.contains("created backup") { Ok(()) } else { Err(log) }
     });
+}
+
+fn unit_stops_cleanly(hosts: &ExistingHosts) {
     let stop =
         "systemctl stop castrum-watch && ! systemctl is-failed castrum-watch && journalctl -u castrum-watch";
     let log = hosts.exec(OPERATOR, stop);
