@@ -1,53 +1,33 @@
-//! Exponential backoff with jitter, and the random numbers for spreading load.
+//! The delays between retries, and the random numbers for spreading load.
 
 use std::time::Duration;
 
-use ring::rand::{SecureRandom as _, SystemRandom};
+use backon::ExponentialBuilder;
+use ring::rand::{SystemRandom, generate};
 
-const FIRST: Duration = Duration::from_millis(200);
-const LONGEST: Duration = Duration::from_secs(3);
+/// Endless delays from 0.1 to 3 seconds. The jitter adds up to 100 percent, so that nodes that failed together do not
+/// retry together.
+pub(crate) const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(100))
+    .with_max_delay(Duration::from_millis(1500))
+    .with_jitter()
+    .without_max_times();
 
-/// Delays from 0.2 to 3 seconds, with jitter so that nodes that failed together do not retry together.
-#[derive(Debug, Default)]
-pub(crate) struct Backoff {
-    tries: u32,
-}
-
-impl Backoff {
-    pub(crate) fn next(&mut self) -> Duration {
-        let full = FIRST.saturating_mul(1 << self.tries.min(4)).min(LONGEST);
-        self.tries += 1;
-        // The jitter shortens the delay to between 70 and 100 percent.
-        full.mul_f64(0.7 + 0.3 * f64::from(random()) / f64::from(u32::MAX))
-    }
-
-    pub(crate) fn reset(&mut self) {
-        self.tries = 0;
-    }
-}
-
-/// Returns a random number below `bound`, or 0 if `bound` is 0.
+/// Returns a random number below `bound`. Returns 0 if `bound` is 0 or the system RNG fails.
 pub(crate) fn random_below(bound: usize) -> usize {
-    usize::try_from(random()).unwrap_or_default() % bound.max(1)
-}
-
-/// Returns a random number, or 0 if the system RNG fails, which is acceptable for spreading load.
-fn random() -> u32 {
-    let mut bytes = [0; 4];
-    SystemRandom::new().fill(&mut bytes).map_or(0, |()| u32::from_be_bytes(bytes))
+    generate(&SystemRandom::new()).map_or(0, |bytes| usize::from_ne_bytes(bytes.expose())) % bound.max(1)
 }
 
 #[cfg(test)]
 mod tests {
+    use backon::BackoffBuilder as _;
+
     use super::*;
 
     #[test]
-    fn delays_grow_to_a_limit_and_reset() {
-        let mut backoff = Backoff::default();
-        let waits: Vec<Duration> = (0..8).map(|_| backoff.next()).collect();
-        assert!(waits[0] >= Duration::from_millis(140) && waits[0] <= FIRST, "{waits:?}");
-        assert!(waits[7] >= Duration::from_millis(2100) && waits[7] <= LONGEST, "{waits:?}");
-        backoff.reset();
-        assert!(backoff.next() <= FIRST);
+    fn delays_with_jitter_grow_to_three_seconds_and_do_not_end() {
+        let millis: Vec<_> = BACKOFF.build().take(100).map(|delay| delay.as_millis()).collect();
+        assert!((100..=200).contains(&millis[0]), "{millis:?}");
+        assert!(millis[4..100].iter().all(|delay| (1500..=3000).contains(delay)), "{millis:?}");
     }
 }

@@ -159,6 +159,7 @@ fn describe_watch_error(error: watcher::Error) -> String {
 }
 
 /// The last known summaries of the watched objects. They stay available while the API is down.
+#[derive(Clone)]
 pub struct Cache<T>(watch::Receiver<Store<T>>);
 
 impl<T: Clone> Cache<T> {

@@ -261,11 +261,10 @@ pub async fn run(args: Args) -> Result<()> {
         }
     };
 
-    let served = Arc::clone(&collections);
     tokio::select! {
         result = reader.run(publish) => result,
         result = write => result,
-        result = server::serve(&client, &args.tls, PORT, move |uri| served.respond(uri)) => result,
+        result = server::serve(&client, &args.tls, PORT, collections.router()) => result,
     }
 }
 

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use axum::Router;
 use castrum_kube_api::keys::LAST_BACKUP_ANNOTATION;
 use futures_util::{StreamExt as _, stream};
 use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Response};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
 use kube::{Api, ResourceExt as _};
 use reqwest::Certificate;
@@ -100,13 +100,10 @@ pub async fn run(args: Args) -> Result<()> {
         publish.send_replace(text);
         Ok(())
     };
-    let serve = server::serve(&client, &args.tls, PORT, move |_| {
-        let mut response = Response::new(page.borrow().clone().into());
-        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
-        response
-    });
+
+    let metrics = || async move { ([(CONTENT_TYPE, "text/plain; version=0.0.4")], page.borrow().clone()) };
     tokio::select! {
         result = controller.run(reconcile) => result,
-        result = serve => result,
+        result = server::serve(&client, &args.tls, PORT, Router::new().fallback(metrics)) => result,
     }
 }

@@ -1,19 +1,16 @@
 //! Tells load balancers whether this node should get requests. Traefik asks here before it passes their health check.
 
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
+use axum::Router;
 use http::StatusCode;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
+use http::header::CONNECTION;
 use k8s_openapi::api::core::v1::Node;
 use kube::ResourceExt as _;
-use tokio::net::TcpListener;
 
 use crate::api::conditions;
-use crate::server::empty;
+use crate::server::listen;
 
 const PORT: u16 = 6449;
 /// Marks a Node that is about to be deleted.
@@ -27,15 +24,12 @@ pub fn accepts_traffic(node: &Node) -> bool {
 }
 
 /// Answers each request on the loopback address with status 200 or 503.
-pub async fn serve(is_ready: impl Fn() -> bool) -> Result<()> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT)).await;
-    let listener = listener.with_context(|| format!("failed to listen on port {PORT}"))?;
-    loop {
-        let (socket, _) = listener.accept().await.context("failed to accept a health check")?;
+pub async fn serve(is_ready: impl Fn() -> bool + Clone + Send + Sync + 'static) -> Result<()> {
+    let router = Router::new().fallback(|| async move {
         let status = if is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-        let service = service_fn(move |_| std::future::ready(Ok::<_, Infallible>(empty(status))));
-        tokio::spawn(http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), service));
-    }
+        (status, [(CONNECTION, "close")])
+    });
+    Ok(axum::serve(listen(Ipv4Addr::LOCALHOST, PORT).await?, router).await?)
 }
 
 #[cfg(test)]

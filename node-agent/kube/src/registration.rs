@@ -79,8 +79,9 @@ pub async fn run(args: Args) -> Result<()> {
         Ok(())
     };
 
+    let nodes = nodes.clone();
     // A restart during an outage of the API must not take the node out of its load balancer.
-    let is_ready = || matches!(nodes.list().as_deref(), Ok([(_, true)]) | Err(_));
+    let is_ready = move || matches!(nodes.list().as_deref(), Ok([(_, true)]) | Err(_));
     tokio::select! {
         result = controller.run(reconcile) => result,
         result = readiness::serve(is_ready) => result,

@@ -2,17 +2,24 @@
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use castrum_provider::Failure;
 
 use crate::failure::not_ready;
 
 /// The longest total wait for one operation, unless the caller's deadline ends it earlier. Load balancers take several minutes.
 const MAX_WAIT: Duration = Duration::from_mins(10);
+const DELAYS: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(100))
+    .with_factor(1.5)
+    .with_max_delay(Duration::from_secs(5))
+    .without_max_times()
+    .with_total_delay(Some(MAX_WAIT));
 
 /// Exponential backoff between polls, from 100 ms to at most 5 s.
 #[derive(Debug)]
 pub struct Backoff {
-    next: Duration,
+    delays: ExponentialBackoff,
     spent: Duration,
 }
 
@@ -24,7 +31,7 @@ impl Default for Backoff {
 
 impl Backoff {
     pub fn new() -> Self {
-        Self { next: Duration::from_millis(100), spent: Duration::ZERO }
+        Self { delays: DELAYS.build(), spent: Duration::ZERO }
     }
 
     /// The total time slept so far.
@@ -34,12 +41,9 @@ impl Backoff {
 
     /// Sleeps for the next delay. After ten minutes in total, fails with `NotReady` and the message from `awaited`.
     pub async fn wait(&mut self, awaited: impl FnOnce() -> String) -> Result<(), Failure> {
-        if self.spent >= MAX_WAIT {
-            return Err(not_ready(awaited()));
-        }
-        tokio::time::sleep(self.next).await;
-        self.spent += self.next;
-        self.next = (self.next * 3 / 2).min(Duration::from_secs(5));
+        let delay = self.delays.next().ok_or_else(|| not_ready(awaited()))?;
+        tokio::time::sleep(delay).await;
+        self.spent += delay;
         Ok(())
     }
 }

@@ -7,7 +7,6 @@
 //! | `/TOKEN/...` | The protocol of [`castrum_imager`] |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io::{self, SeekFrom};
 use std::net::Ipv4Addr;
 use std::ops::Range;
@@ -16,14 +15,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
+use axum::extract::{self, State};
 use axum::http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HOST, RANGE};
-use axum::http::{HeaderMap, Method, Request, StatusCode};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
 use castrum_imager::{EVENTS_PATH, Event, HARDWARE_PATH, Hardware, IMAGE_PATH, Instruction, SEED_PATH};
 use castrum_provider::BootStage;
 use hyper::server::conn::http1;
-use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 use tokio::net::TcpListener;
@@ -89,8 +91,12 @@ impl Registry {
         }
     }
 
+    fn with_client<T>(&self, token: &str, read: impl FnOnce(&Client) -> T) -> Result<T, StatusCode> {
+        self.lock().by_token.get(token).map(read).ok_or(StatusCode::NOT_FOUND)
+    }
+
     fn script(&self, mac: &str) -> String {
-        let Ok(mac) = mac.to_ascii_lowercase().replace("%3a", ":").parse::<Mac>() else {
+        let Ok(mac) = mac.to_ascii_lowercase().parse::<Mac>() else {
             return LOCAL_BOOT_SCRIPT.to_owned();
         };
         self.reached(&mac, BootStage::Http);
@@ -100,8 +106,13 @@ impl Registry {
     }
 }
 
-/// Serves until the future is dropped, which also closes all connections.
+/// Serves until the future is dropped, which also closes all connections. `axum::serve` has none of the settings below.
 pub async fn serve(listener: TcpListener, registry: Registry) {
+    let service = TowerToHyperService::new(router(registry));
+    let mut server = http1::Builder::new();
+    // The HTTP clients of some BMCs compare header names by case.
+    server.timer(TokioTimer::new()).title_case_headers(true).max_buf_size(2 * CHUNK_BYTES);
+
     let mut connections = JoinSet::new();
     loop {
         let Ok((stream, _)) = listener.accept().await else {
@@ -109,76 +120,69 @@ pub async fn serve(listener: TcpListener, registry: Registry) {
             continue;
         };
         while connections.try_join_next().is_some() {}
-        let registry = registry.clone();
-        let service = service_fn(move |request: Request<hyper::body::Incoming>| {
-            let registry = registry.clone();
-            async move {
-                let response = respond(&registry, request.map(Body::new)).await;
-                Ok::<_, Infallible>(response.unwrap_or_else(StatusCode::into_response))
-            }
-        });
-        let mut server = http1::Builder::new();
-        // The HTTP clients of some BMCs compare header names by case.
-        server.timer(TokioTimer::new()).title_case_headers(true).max_buf_size(2 * CHUNK_BYTES);
-        connections.spawn(server.serve_connection(TokioIo::new(stream), service));
+        connections.spawn(server.serve_connection(TokioIo::new(stream), service.clone()));
     }
 }
 
-async fn respond(registry: &Registry, request: Request<Body>) -> Result<Response, StatusCode> {
-    let (request, body) = request.into_parts();
-    let path = request.uri.path();
+type Segment = extract::Path<String>;
 
-    if path == SCRIPT_PATH {
-        let authority = request.headers.get(HOST).and_then(|value| value.to_str().ok());
-        return Ok(chain_script(authority.ok_or(StatusCode::BAD_REQUEST)?).into_response());
-    }
-    if let Some(mac) = path.strip_prefix("/boot/") {
-        return Ok(registry.script(mac).into_response());
-    }
+fn router(registry: Registry) -> Router {
+    Router::new()
+        .route(SCRIPT_PATH, get(first_script))
+        .route("/boot/{mac}", get(async |registry: State<Registry>, mac: Segment| registry.script(&mac)))
+        .route(&format!("/{{token}}{HARDWARE_PATH}"), post(hardware))
+        .route(&format!("/{{token}}{EVENTS_PATH}"), post(event))
+        .route(&format!("/{{token}}{SEED_PATH}"), get(seed))
+        .fallback(get(file))
+        .with_state(registry)
+}
 
-    let path = path.trim_start_matches('/');
+async fn first_script(headers: HeaderMap) -> Result<String, StatusCode> {
+    let authority = headers.get(HOST).and_then(|value| value.to_str().ok());
+    authority.map(chain_script).ok_or(StatusCode::BAD_REQUEST)
+}
+
+async fn hardware(registry: State<Registry>, token: Segment, body: Body) -> Result<Response, StatusCode> {
+    let signals = registry.with_client(&token, |client| client.signals.clone())?;
+    let (reply, instruction) = oneshot::channel();
+    signals.send(Signal::Hardware(read_json(body).await?, reply)).map_err(|_| StatusCode::GONE)?;
+    Ok(Json(instruction.await.map_err(|_| StatusCode::GONE)?).into_response())
+}
+
+async fn event(registry: State<Registry>, token: Segment, body: Body) -> Result<(), StatusCode> {
+    let signals = registry.with_client(&token, |client| client.signals.clone())?;
+    signals.send(Signal::Imager(read_json(body).await?)).map_err(|_| StatusCode::GONE)
+}
+
+async fn seed(registry: State<Registry>, token: Segment) -> Result<Bytes, StatusCode> {
+    registry.with_client(&token, |client| client.seed.clone())?.ok_or(StatusCode::NOT_FOUND)
+}
+
+/// Unlike a route, this also accepts a path that starts with several slashes.
+async fn file(registry: State<Registry>, uri: Uri, headers: HeaderMap) -> Result<Response, StatusCode> {
+    let path = uri.path().trim_start_matches('/');
     let (token, path) = path.split_at(path.find('/').ok_or(StatusCode::NOT_FOUND)?);
-    let (signals, file, seed) = {
-        let clients = registry.lock();
-        let client = clients.by_token.get(token).ok_or(StatusCode::NOT_FOUND)?;
-        (client.signals.clone(), client.files.get(path).cloned(), client.seed.clone())
-    };
-    let signal = |signal| signals.send(signal).map_err(|_| StatusCode::GONE);
+    let file = registry.with_client(token, |client| client.files.get(path).cloned())?;
+    let file = file.ok_or(StatusCode::NOT_FOUND)?;
 
-    match (request.method, path) {
-        (Method::POST, HARDWARE_PATH) => {
-            let (reply, instruction) = oneshot::channel();
-            signal(Signal::Hardware(read_json(body).await?, reply))?;
-            let instruction = instruction.await.map_err(|_| StatusCode::GONE)?;
-            let json = serde_json::to_vec(&instruction).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?;
-            Ok(([(CONTENT_TYPE, "application/json")], json).into_response())
-        }
-        (Method::POST, EVENTS_PATH) => {
-            signal(Signal::Imager(read_json(body).await?))?;
-            Ok(StatusCode::OK.into_response())
-        }
-        (Method::GET, SEED_PATH) => Ok(seed.ok_or(StatusCode::NOT_FOUND)?.into_response()),
-        (Method::GET | Method::HEAD, _) => {
-            let file = file.ok_or(StatusCode::NOT_FOUND)?;
-            if path != IMAGE_PATH {
-                let stage = if path == "/initrd" { BootStage::Kernel } else { BootStage::Http };
-                let _ = signal(Signal::Reached(stage));
-            }
-            send_file(&file, &request.headers).await.map_err(|error| {
-                eprintln!("failed to serve `{}`: {error}", file.display());
-                StatusCode::INTERNAL_SERVER_ERROR
-            })
-        }
-        _ => Err(StatusCode::METHOD_NOT_ALLOWED),
+    if path != IMAGE_PATH {
+        let stage = if path == "/initrd" { BootStage::Kernel } else { BootStage::Http };
+        registry.with_client(token, |client| drop(client.signals.send(Signal::Reached(stage))))?;
     }
+
+    send_file(&file, &headers).await.map_err(|error| {
+        eprintln!("failed to serve `{}`: {error}", file.display());
+        StatusCode::INTERNAL_SERVER_ERROR
+    })
 }
 
+/// The `Json` extractor would read the body before the token is checked.
 async fn read_json<T: DeserializeOwned>(body: Body) -> Result<T, StatusCode> {
     let bytes = to_bytes(body, MAX_REQUEST_BYTES).await.map_err(|_| StatusCode::BAD_REQUEST)?;
     serde_json::from_slice(&bytes).map_err(|_| StatusCode::BAD_REQUEST)
 }
 
-/// Streams the file, or the requested range of it. Hyper omits the body of a response to `HEAD`.
+/// Streams the file, or the requested range of it. The router omits the body of a response to `HEAD`.
 async fn send_file(path: &Path, headers: &HeaderMap) -> io::Result<Response> {
     let mut file = tokio::fs::File::open(path).await?;
     let size = file.metadata().await?.len();
@@ -220,6 +224,9 @@ fn parse_range(header: &str, size: u64) -> Option<Range<u64>> {
 
 #[cfg(test)]
 mod tests {
+    use axum::http::Request;
+    use hyper::service::Service as _;
+
     use super::*;
 
     const MAC: &str = "52:54:00:00:00:0a";
@@ -241,7 +248,7 @@ mod tests {
 
     async fn get(registry: &Registry, path: &str, range: &str) -> (u16, String) {
         let request = Request::get(path).header(RANGE, range).body(Body::empty()).unwrap();
-        let response = respond(registry, request).await.unwrap_or_else(StatusCode::into_response);
+        let response = TowerToHyperService::new(router(registry.clone())).call(request).await.unwrap();
         let status = response.status().as_u16();
         (status, String::from_utf8_lossy(&to_bytes(response.into_body(), 1024).await.unwrap()).into_owned())
     }

@@ -11,12 +11,13 @@ use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
+use backon::Retryable as _;
 use castrum_model::hooks::HookRun;
 use castrum_model::manifest::{MemberOperation, RestoreManifest};
 use castrum_model::names::{ComponentName, NodeName};
 use rustix::process::{Signal, kill_process_group};
 use tokio::process::{Child, Command};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::paths::Paths;
 use crate::sync::process_group;
@@ -132,13 +133,10 @@ pub(super) fn failure(stderr: &[u8], status: ExitStatus) -> ScriptError {
 async fn acquire_lock(path: &Path) -> io::Result<File> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
-    loop {
-        match file.try_lock() {
-            Ok(()) => return file.set_len(0).map(|()| file),
-            Err(TryLockError::WouldBlock) => sleep(POLL_INTERVAL).await,
-            Err(TryLockError::Error(error)) => return Err(error),
-        }
-    }
+
+    let attempts = (|| async { file.try_lock() }).retry(std::iter::repeat(POLL_INTERVAL));
+    attempts.when(|error| matches!(error, TryLockError::WouldBlock)).await?;
+    file.set_len(0).map(|()| file)
 }
 
 /// Sends SIGTERM to a script's process group, then SIGKILL once the script exits or [`GRACE_PERIOD`] ends.

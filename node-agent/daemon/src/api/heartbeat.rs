@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::BackoffBuilder as _;
 use castrum_model::manifest::Peer;
 use castrum_model::status::NodeStatus;
 use hyper::Method;
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::Context;
-use crate::backoff::Backoff;
+use crate::backoff::BACKOFF;
 use crate::client::{self, Call, Connection};
 use crate::clock::wall_clock;
 use crate::error::chain;
@@ -40,9 +41,8 @@ pub async fn report(ctx: Arc<Context>) {
 /// this, because it bypasses the API.
 pub async fn wait_until_serving(ctx: &Context) {
     let mut connection = Connection::default();
-    let mut backoff = Backoff::default();
     let path = format!("/v1/manifest/{}?after={}&wait=0", ctx.identity.node, u64::MAX);
-    loop {
+    for delay in BACKOFF.build() {
         let attempt = async {
             let address = ctx.identity.address().map_err(|error| chain(&error))?;
             let this_node = Peer { name: ctx.identity.node.clone(), address };
@@ -52,7 +52,7 @@ pub async fn wait_until_serving(ctx: &Context) {
         };
         let Err(error) = attempt.await else { return };
         warn!(error, "this agent's API is not responding");
-        tokio::time::sleep(backoff.next()).await;
+        tokio::time::sleep(delay).await;
     }
 }
 
@@ -73,25 +73,21 @@ async fn send_status(ctx: &Context, connection: &mut Connection, status: &mut wa
         return;
     }
 
-    let mut backoff = Backoff::default();
-    let mut untried = ctx.cluster.masters.all().len();
-    loop {
-        let master = ctx.cluster.masters.wait_for_master().await;
-        let current = timestamped_status(status);
-        let call = Call::with_body(Method::PUT, "/v1/status", &current, CALL_TIMEOUT);
-        let response = connection.call(&ctx.cluster.client, &master, call).await;
-        let result = response.and_then(|response| client::check_status(master.name.as_str(), &response));
-        let Err(error) = result else {
-            ctx.acknowledged.send_replace(current.sequence);
-            return;
-        };
+    for delay in BACKOFF.build() {
+        for _ in 0..ctx.cluster.masters.all().len().max(1) {
+            let master = ctx.cluster.masters.wait_for_master().await;
+            let current = timestamped_status(status);
+            let call = Call::with_body(Method::PUT, "/v1/status", &current, CALL_TIMEOUT);
+            let response = connection.call(&ctx.cluster.client, &master, call).await;
+            let result = response.and_then(|response| client::check_status(master.name.as_str(), &response));
+            let Err(error) = result else {
+                ctx.acknowledged.send_replace(current.sequence);
+                return;
+            };
 
-        warn!(master = %master.name, error = chain(&error), "failed to send this node's status to a master");
-        ctx.cluster.masters.mark_failed(&master);
-        untried = untried.saturating_sub(1);
-        if untried == 0 {
-            tokio::time::sleep(backoff.next()).await;
-            untried = ctx.cluster.masters.all().len();
+            warn!(master = %master.name, error = chain(&error), "failed to send this node's status to a master");
+            ctx.cluster.masters.mark_failed(&master);
         }
+        tokio::time::sleep(delay).await;
     }
 }

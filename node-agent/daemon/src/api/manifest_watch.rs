@@ -5,12 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, Retryable as _};
 use castrum_model::manifest::{Peer, SignedManifest};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::Context;
-use crate::backoff::Backoff;
+use crate::backoff::BACKOFF;
 use crate::client::{self, Call, Connection};
 use crate::error::chain;
 use crate::http::HttpError;
@@ -47,19 +48,16 @@ fn send_if_newer(tx: &watch::Sender<Option<SignedManifest>>, signed: SignedManif
 }
 
 async fn follow_local_relay(ctx: &Context, relay: &Relay, tx: &watch::Sender<Option<SignedManifest>>) {
-    let mut backoff = Backoff::default();
+    let poll = || async {
+        let after = current_generation(tx);
+        relay.wait_for_manifest(&ctx.identity.node, after, ctx.limits.long_poll).await.transpose()
+    };
     loop {
-        match relay.wait_for_manifest(&ctx.identity.node, current_generation(tx), ctx.limits.long_poll).await
-        {
-            Some(Ok(signed)) => {
-                backoff.reset();
-                send_if_newer(tx, signed);
-            }
-            None => {}
-            Some(Err(error)) => {
-                warn!(error = chain(&error), "failed to read the manifest from the local relay");
-                tokio::time::sleep(backoff.next()).await;
-            }
+        let polled = poll.retry(BACKOFF).notify(|error, _| {
+            warn!(error = chain(error), "failed to read the manifest from the local relay");
+        });
+        if let Ok(Some(signed)) = polled.await {
+            send_if_newer(tx, signed);
         }
     }
 }
@@ -105,7 +103,7 @@ async fn poll_other_masters(ctx: &Context, relay: &Relay, tx: &watch::Sender<Opt
 
 async fn follow_masters(ctx: &Context, tx: &watch::Sender<Option<SignedManifest>>) {
     let mut connection = Connection::default();
-    let mut backoff = Backoff::default();
+    let mut backoff = BACKOFF.build();
     let mut empty_polls = 0;
     loop {
         let master = ctx.cluster.masters.wait_for_master().await;
@@ -118,12 +116,12 @@ async fn follow_masters(ctx: &Context, tx: &watch::Sender<Option<SignedManifest>
         match result {
             Ok(Some(signed)) => {
                 empty_polls = 0;
-                backoff.reset();
+                backoff = BACKOFF.build();
                 send_if_newer(tx, signed);
             }
             Ok(None) => {
                 empty_polls += 1;
-                backoff.reset();
+                backoff = BACKOFF.build();
                 if empty_polls % MAX_EMPTY_POLLS == 0 {
                     ctx.cluster.masters.mark_failed(&master);
                 }
@@ -131,7 +129,7 @@ async fn follow_masters(ctx: &Context, tx: &watch::Sender<Option<SignedManifest>
             Err(error) => {
                 warn!(master = %master.name, error = chain(&error), "failed to poll for the manifest");
                 ctx.cluster.masters.mark_failed(&master);
-                tokio::time::sleep(backoff.next()).await;
+                tokio::time::sleep(backoff.next().unwrap_or(PEER_POLL_INTERVAL)).await;
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Accepts connections and applies TLS, timeouts and connection limits. A connection counts as anonymous
 //! until it presents a certificate. Anonymous connections are limited separately and per address, so that
-//! they cannot lock out members.
+//! they cannot lock out members. `axum::serve` can limit neither the time nor the memory for headers.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

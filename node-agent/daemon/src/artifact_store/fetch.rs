@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use backon::BackoffBuilder as _;
 use castrum_model::manifest::{Blob, Peer};
 use castrum_model::names::Digest;
 use http_body_util::BodyExt as _;
@@ -16,7 +17,7 @@ use tracing::warn;
 
 use super::download::Progress;
 use super::{ArtifactStore, ArtifactStoreError, BlobWriter};
-use crate::backoff::Backoff;
+use crate::backoff::BACKOFF;
 use crate::cluster::Cluster;
 use crate::error::chain;
 use crate::http::{HttpConnection, HttpError, with_timeout};
@@ -92,9 +93,8 @@ pub(super) async fn fetch(
         return Err(FetchError::Stopped { digest });
     };
 
-    let mut backoff = Backoff::default();
     let mut errors = Vec::new();
-    for round in 0..ROUNDS {
+    for (round, delay) in (0..ROUNDS).zip(BACKOFF.build()) {
         errors.clear();
         let mut any_busy = false;
         for kind in [SourceKind::Upstream, SourceKind::Master, SourceKind::Holder] {
@@ -124,7 +124,7 @@ pub(super) async fn fetch(
         if !any_busy {
             break;
         }
-        tokio::time::sleep(backoff.next()).await;
+        tokio::time::sleep(delay).await;
     }
 
     let tried = if errors.is_empty() { "no known sources".to_owned() } else { errors.join("; ") };

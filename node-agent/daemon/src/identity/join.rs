@@ -13,6 +13,7 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
+use backon::{BackoffBuilder as _, ExponentialBackoff};
 use castrum_model::manifest::Peer;
 use castrum_model::names::Role;
 use castrum_model::trust::{JoinRequest, JoinStatement, JoinToken, Nonce, host_key, node_dns, role_dns};
@@ -26,7 +27,7 @@ use zeroize::Zeroizing;
 
 use super::pki_files::{read_or_create, write_certificates};
 use super::{Identity, IdentityError, Tls, trust_store};
-use crate::backoff::Backoff;
+use crate::backoff::BACKOFF;
 use crate::client::{Call, Client, MasterSelector};
 use crate::error::chain;
 use crate::host::files::{FileError, make_dir, remove};
@@ -79,7 +80,7 @@ pub fn accept(identity: &Identity, pem: &str) -> Result<(), IdentityError> {
 /// problem, such as an unusable stored certificate, is an error.
 pub async fn wait_for_certificate(identity: &Identity) -> Result<Tls, IdentityError> {
     let masters = MasterSelector::new(&identity.node, &identity.masters);
-    let mut backoff = Backoff::default();
+    let mut backoff = BACKOFF.build();
     loop {
         if let Some(tls) = identity.tls()? {
             delete_token(identity)?;
@@ -121,7 +122,11 @@ async fn certificate_appears(identity: &Identity) {
 }
 
 /// Sends one join request to the selected master, and returns the delay before the next attempt.
-async fn try_join(identity: &Identity, masters: &MasterSelector, backoff: &mut Backoff) -> Duration {
+async fn try_join(
+    identity: &Identity,
+    masters: &MasterSelector,
+    backoff: &mut ExponentialBackoff,
+) -> Duration {
     let request = match prepare(identity) {
         Ok(request) => request,
         Err(error) => {
@@ -130,7 +135,7 @@ async fn try_join(identity: &Identity, masters: &MasterSelector, backoff: &mut B
         }
     };
 
-    let Some(master) = masters.current() else { return backoff.next() };
+    let Some(master) = masters.current() else { return backoff.next().unwrap_or(REJECTION_DELAY) };
     match send_join_request(identity, &master, &request).await {
         Ok(JoinResponse::Approved { certificate }) => match accept(identity, &certificate) {
             Ok(()) => {
@@ -146,14 +151,14 @@ async fn try_join(identity: &Identity, masters: &MasterSelector, backoff: &mut B
             return REJECTION_DELAY;
         }
         Ok(JoinResponse::Pending) => {
-            backoff.reset();
-            return backoff.next();
+            *backoff = BACKOFF.build();
+            return backoff.next().unwrap_or(REJECTION_DELAY);
         }
         Err(error) => warn!(master = %master.name, error = chain(&error), "failed to send the join request"),
     }
 
     masters.mark_failed(&master);
-    backoff.next()
+    backoff.next().unwrap_or(REJECTION_DELAY)
 }
 
 async fn send_join_request(

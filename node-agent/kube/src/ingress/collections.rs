@@ -6,11 +6,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::{Arc, Mutex};
 
-use http::{Response, StatusCode, Uri};
+use axum::extract::{Query, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::{Json, Router};
+use http::{StatusCode, Uri};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
 use kube::core::TypeMeta;
 use kube::{Resource, ResourceExt as _};
-use reqwest::Body;
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::sync::watch;
@@ -97,7 +99,7 @@ struct Collection {
 }
 
 impl Collection {
-    fn list(&mut self) -> Response<Body> {
+    fn list(&mut self) -> Response {
         let snapshot = self.current.borrow().clone();
         self.listed.push_front(Arc::clone(&snapshot));
         self.listed.truncate(LISTED_VERSIONS);
@@ -107,16 +109,15 @@ impl Collection {
             metadata: ListMeta { resource_version: Some(snapshot.version.clone()), ..ListMeta::default() },
             items: snapshot.items.values().map(|item| &*item.json).collect(),
         };
-        serde_json::to_vec(&list)
-            .map_or_else(|_| server::empty(StatusCode::INTERNAL_SERVER_ERROR), server::json)
+        Json(list).into_response()
     }
 
-    fn watch(&self, version: &str) -> Response<Body> {
+    fn watch(&self, version: &str) -> Response {
         let current = self.current.borrow().clone();
         let Some(mut sent) =
             self.listed.iter().chain([&current]).find(|known| known.version == version).cloned()
         else {
-            return server::empty(StatusCode::GONE);
+            return StatusCode::GONE.into_response();
         };
         server::stream_changes(self.current.subscribe(), move |current| {
             let previous = std::mem::replace(&mut sent, Arc::clone(current));
@@ -143,26 +144,31 @@ impl Collections {
         }
     }
 
+    /// The paths depend on the published kinds, so one handler serves them all.
+    pub fn router(self: &Arc<Self>) -> Router {
+        let respond =
+            async |State(this): State<Arc<Self>>, uri: Uri, Query(query)| this.respond(uri.path(), &query);
+        Router::new().fallback(respond).with_state(Arc::clone(self))
+    }
+
     /// Ignores selectors and page sizes.
-    pub fn respond(&self, uri: &Uri) -> Response<Body> {
+    fn respond(&self, path: &str, query: &BTreeMap<String, String>) -> Response {
         let mut collections = self.0.lock().expect("no thread panics");
         if collections.is_empty() {
-            return server::empty(StatusCode::SERVICE_UNAVAILABLE);
+            return StatusCode::SERVICE_UNAVAILABLE.into_response();
         }
-        if uri.path() == "/readyz" {
-            return server::empty(StatusCode::OK);
+        if path == "/readyz" {
+            return StatusCode::OK.into_response();
         }
-        let Some(collection) = collections.get_mut(uri.path()) else {
-            return server::empty(StatusCode::FORBIDDEN);
+        let Some(collection) = collections.get_mut(path) else {
+            return StatusCode::FORBIDDEN.into_response();
         };
 
-        let query: BTreeMap<_, _> =
-            uri.query().unwrap_or_default().split('&').filter_map(|pair| pair.split_once('=')).collect();
         if query.contains_key("sendInitialEvents") {
             // An API server without streaming lists answers the same, and the client then sends a plain list request.
-            server::empty(StatusCode::UNPROCESSABLE_ENTITY)
+            StatusCode::UNPROCESSABLE_ENTITY.into_response()
         } else if query.contains_key("watch") {
-            collection.watch(query.get("resourceVersion").unwrap_or(&""))
+            collection.watch(query.get("resourceVersion").map_or("", String::as_str))
         } else {
             collection.list()
         }
@@ -173,28 +179,34 @@ impl Collections {
 mod tests {
     use k8s_openapi::api::core::v1::Service;
     use kube::api::{ObjectList, WatchEvent};
+    use tower::ServiceExt as _;
 
     use super::*;
     use crate::api::from_yaml;
 
     #[tokio::test]
     async fn watch_has_the_changes_since_its_list() {
-        let collections = Collections::default();
+        let collections = Arc::new(Collections::default());
         let publish = |services: &[(&str, &str)]| {
             let service = |(name, uid): &(&str, &str)| {
                 from_yaml::<Service>(&format!("metadata: {{name: {name}, uid: {uid}}}"))
             };
             collections.publish::<Service>(services.iter().filter_map(|entry| Item::new(&service(entry))));
         };
-        let get = |uri: &str| reqwest::Response::from(collections.respond(&uri.parse().unwrap()));
+        let get = async |uri: &str| {
+            let request = http::Request::get(uri).body(String::new()).unwrap();
+            let response = collections.router().oneshot(request).await.unwrap();
+            reqwest::Response::from(response.map(|body| reqwest::Body::wrap_stream(body.into_data_stream())))
+        };
 
         publish(&[("changed", "a"), ("deleted", "a"), ("same", "a")]);
-        let list: ObjectList<Service> = get("/api/v1/services").json().await.unwrap();
+        let list: ObjectList<Service> = get("/api/v1/services").await.json().await.unwrap();
         assert_eq!(list.items.len(), 3);
         publish(&[("added", "a"), ("changed", "b"), ("same", "a")]);
 
         let version = list.metadata.resource_version.unwrap();
         let lines = get(&format!("/api/v1/services?watch=true&resourceVersion={version}"))
+            .await
             .chunk()
             .await
             .unwrap()
@@ -208,7 +220,7 @@ mod tests {
         };
         assert_eq!([added, changed, deleted].map(Service::name_any), ["added", "changed", "deleted"]);
 
-        assert_eq!(get("/api/v1/services?watch=true&resourceVersion=1").status(), StatusCode::GONE);
-        assert_eq!(get("/api/v1/pods").status(), StatusCode::FORBIDDEN);
+        assert_eq!(get("/api/v1/services?watch=true&resourceVersion=1").await.status(), StatusCode::GONE);
+        assert_eq!(get("/api/v1/pods").await.status(), StatusCode::FORBIDDEN);
     }
 }

@@ -5,13 +5,16 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use anyhow::Result;
+use axum::Router;
+use axum::extract::{Path, State};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
 use castrum_kube_api::keys::{POLICY_REFUSALS, SYSTEM_NAMESPACE};
-use http::{Response, StatusCode, Uri};
+use http::StatusCode;
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node};
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client, ResourceExt as _};
-use reqwest::Body;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -42,16 +45,16 @@ pub struct Args {
 /// The rules by Node name. `None` until all objects are listed.
 type Published = Option<BTreeMap<String, Arc<NodeRules>>>;
 
-fn respond(uri: &Uri, compiled: &watch::Receiver<Published>) -> Response<Body> {
-    let Some(node) = uri.path().strip_prefix("/nodes/").map(str::to_owned) else {
-        return server::empty(StatusCode::NOT_FOUND);
-    };
+async fn node_rules(
+    Path(node): Path<String>,
+    State(compiled): State<watch::Receiver<Published>>,
+) -> Response {
     if compiled.borrow().is_none() {
-        return server::empty(StatusCode::SERVICE_UNAVAILABLE);
+        return StatusCode::SERVICE_UNAVAILABLE.into_response();
     }
 
     let mut sent = None;
-    server::stream_changes(compiled.clone(), move |compiled| {
+    server::stream_changes(compiled, move |compiled| {
         let rules = compiled.as_ref().and_then(|nodes| nodes.get(&node)).cloned().unwrap_or_default();
         let previous = sent.replace(Arc::clone(&rules));
         if previous == sent { Ok(String::new()) } else { serde_json::to_string(&rules) }
@@ -143,10 +146,11 @@ pub async fn run(args: Args) -> Result<()> {
         }
     };
 
+    let router = Router::new().route("/nodes/{node}", get(node_rules)).with_state(compiled);
     tokio::select! {
         result = report => result,
         result = controller.run(reconcile) => result,
-        result = server::serve(&client, &args.tls, PORT, move |uri| respond(uri, &compiled)) => result,
+        result = server::serve(&client, &args.tls, PORT, router) => result,
     }
 }
 

@@ -2,18 +2,17 @@
 //! certificate or use a Unix socket.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Result, anyhow};
+use axum::Router;
+use axum::body::HttpBody as _;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use http::StatusCode;
 use http::header::{AUTHORIZATION, HOST, WWW_AUTHENTICATE};
-use http::{HeaderValue, Request, Response, StatusCode};
-use hyper::body::Incoming;
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper_util::rt::TokioIo;
 use oci_client::secrets::RegistryAuth;
 use reqwest::Body;
 use ring::digest::{SHA256, digest};
@@ -29,7 +28,7 @@ const USER: &str = "castrum";
 pub struct Gateway {
     pub address: SocketAddr,
     password: String,
-    _server: JoinSet<()>,
+    _server: JoinSet<std::io::Result<()>>,
 }
 
 impl Gateway {
@@ -44,14 +43,8 @@ impl Gateway {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let mut server = JoinSet::new();
-        server.spawn(async move {
-            let mut connections = JoinSet::new();
-            while let Ok((stream, _)) = listener.accept().await {
-                let upstream = upstream.clone();
-                let service = service_fn(move |request| upstream.clone().forward(request));
-                connections.spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
-            }
-        });
+        server
+            .spawn(axum::serve(listener, Router::new().fallback(forward).with_state(upstream)).into_future());
         Ok(Self { address, password, _server: server })
     }
 
@@ -87,32 +80,23 @@ struct Upstream {
     authorization: String,
 }
 
-impl Upstream {
-    async fn forward(self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-        let (mut head, body) = request.into_parts();
+async fn forward(State(upstream): State<Upstream>, request: Request) -> Response {
+    let (mut head, body) = request.into_parts();
 
-        // Comparing digests keeps the time of the comparison from revealing the password.
-        let expected = digest(&SHA256, self.authorization.as_bytes());
-        let presented = head.headers.remove(AUTHORIZATION).map(|header| digest(&SHA256, header.as_bytes()));
-        if presented.is_none_or(|presented| presented.as_ref() != expected.as_ref()) {
-            let mut response = failure(StatusCode::UNAUTHORIZED, String::new());
-            response
-                .headers_mut()
-                .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"castrum\""));
-            return Ok(response);
-        }
-
-        head.headers.remove(HOST);
-        let request = self.http.request(head.method, format!("{}{}", self.url, head.uri));
-        Ok(match request.headers(head.headers).body(Body::wrap(body)).send().await {
-            Ok(response) => response.into(),
-            Err(error) => failure(StatusCode::BAD_GATEWAY, describe(&error.into())),
-        })
+    // Comparing digests keeps the time of the comparison from revealing the password.
+    let expected = digest(&SHA256, upstream.authorization.as_bytes());
+    let presented = head.headers.remove(AUTHORIZATION).map(|header| digest(&SHA256, header.as_bytes()));
+    if presented.is_none_or(|presented| presented.as_ref() != expected.as_ref()) {
+        return (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Basic realm=\"castrum\"")]).into_response();
     }
-}
 
-fn failure(status: StatusCode, message: String) -> Response<Body> {
-    let mut response = Response::new(message.into());
-    *response.status_mut() = status;
-    response
+    head.headers.remove(HOST);
+    // An empty stream would be sent with chunked encoding.
+    let body =
+        if body.is_end_stream() { Body::default() } else { Body::wrap_stream(body.into_data_stream()) };
+    let request = upstream.http.request(head.method, format!("{}{}", upstream.url, head.uri));
+    match request.headers(head.headers).body(body).send().await {
+        Ok(response) => Response::<Body>::from(response).into_response(),
+        Err(error) => (StatusCode::BAD_GATEWAY, describe(&error.into())).into_response(),
+    }
 }

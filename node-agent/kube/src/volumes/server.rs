@@ -3,7 +3,7 @@
 //! A connection has mutual TLS, and starts with one line of JSON in each direction. Rsync's protocol may follow.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,15 +17,16 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{
     AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
 };
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::process::Command;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, client, server};
 
 use super::disks::{self, CopyState, Inventory};
 use super::moves;
 use super::node::Args;
 use super::rsync;
+use crate::server::accept_tls;
 use crate::status::describe;
 
 const PORT: u16 = 6450;
@@ -77,19 +78,7 @@ pub async fn call<T: DeserializeOwned>(
 
 pub async fn serve(args: Arc<Args>, client: Client) -> Result<()> {
     let acceptor = args.tls.acceptor()?;
-    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await;
-    let listener = listener.with_context(|| format!("failed to listen on port {PORT}"))?;
-    loop {
-        let Ok((socket, _)) = listener.accept().await else {
-            sleep(Duration::from_millis(100)).await;
-            continue;
-        };
-        let handshake = timeout(CONNECT_TIMEOUT, acceptor.accept(socket));
-        let args = Arc::clone(&args);
-        let client = client.clone();
-        // The caller reports a failure.
-        tokio::spawn(async move { respond(&args, &client, handshake.await??).await });
-    }
+    accept_tls(&acceptor, PORT, |stream| async move { respond(&args, &client, stream).await }).await
 }
 
 async fn respond(args: &Args, client: &Client, stream: server::TlsStream<TcpStream>) -> Result<()> {

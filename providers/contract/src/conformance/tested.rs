@@ -4,6 +4,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backon::Retryable as _;
 use castrum_model::names::{ResourceKind, ResourcePath};
 use tokio::time::{Instant, sleep};
 
@@ -84,15 +85,12 @@ impl<'a> TestedProvider<'a> {
     ) -> Result<T, Failure> {
         let started = Instant::now();
         let limit = self.suite.config.timeout / 4;
-        loop {
-            let delay_ms = match self.record(call().await) {
-                Err(failure) if failure.class.is_retryable() && started.elapsed() < limit => {
-                    failure.retry_after_ms
-                }
-                response => return response,
-            };
-            sleep(Duration::from_millis(delay_ms.unwrap_or(0)).max(RETRY_DELAY)).await;
-        }
+        let attempt = || async { self.record(call().await) };
+        attempt
+            .retry(std::iter::repeat(RETRY_DELAY))
+            .when(|failure| failure.class.is_retryable() && started.elapsed() < limit)
+            .adjust(|failure, delay| delay.max(failure.retry_after_ms.map(Duration::from_millis)))
+            .await
     }
 
     /// Records a response for the user data leak check.

@@ -2,21 +2,23 @@
 //! See <https://restic.readthedocs.io/en/stable/100_references.html#rest-backend>.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use axum::extract::{DefaultBodyLimit, Path, State};
+use axum::http::request::Parts;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{any, get, post};
+use axum::{Json, Router};
 use bytes::Bytes;
 use castrum_model::names::Digest;
 use castrum_state::backup::{BackupFileError, Repository, RepositoryFile};
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::body::Incoming;
-use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, RANGE};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE};
 use hyper::server::conn::http2;
-use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::service::TowerToHyperService;
 use serde::Serialize;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
@@ -53,8 +55,6 @@ struct ListedFile {
     size: u64,
 }
 
-type Answer = Response<Full<Bytes>>;
-
 impl Server {
     pub(super) fn new(repository: Arc<Repository>, permission: Permission) -> Self {
         Self { repository, permission, locks: Mutex::default(), read_bytes: 0.into(), added_bytes: 0.into() }
@@ -74,20 +74,7 @@ impl Server {
         connection: DuplexStream,
     ) -> BackupFileError {
         let (failed, mut failures) = mpsc::unbounded_channel();
-        let service = service_fn(|request: Request<Incoming>| {
-            let server = Arc::clone(&self);
-            let failed = failed.clone();
-            async move {
-                let (head, body) = request.into_parts();
-                let Ok(body) = Limited::new(body, MAX_FILE_BYTES).collect().await else {
-                    return Ok::<_, Infallible>(status(StatusCode::BAD_REQUEST));
-                };
-                Ok(server.answer(Request::from_parts(head, body.to_bytes())).await.unwrap_or_else(|error| {
-                    let _ = failed.send(error);
-                    status(StatusCode::INTERNAL_SERVER_ERROR)
-                }))
-            }
-        });
+        let service = TowerToHyperService::new(self.router(failed.clone()));
         let serving = http2::Builder::new(TokioExecutor::new())
             .initial_connection_window_size(WINDOW_BYTES)
             .initial_stream_window_size(WINDOW_BYTES)
@@ -102,101 +89,109 @@ impl Server {
         failure.expect("this function has a sender")
     }
 
-    async fn answer(&self, request: Request<Bytes>) -> Result<Answer, BackupFileError> {
-        let path = request.uri().path().trim_start_matches('/');
-        if let Some(name) = path.strip_prefix("locks/") {
-            return Ok(self.answer_for_lock(name, &request));
-        }
+    fn router(self: Arc<Self>, failed: mpsc::UnboundedSender<BackupFileError>) -> Router {
+        let lock = async |server: State<Arc<Self>>, Path(name), method, body| {
+            server.answer_for_lock(name, &method, body)
+        };
+        let file = |server: State<Arc<Self>>, request: Parts, body: Bytes| async move {
+            server.answer(&request, body).await.map_err(|error| {
+                let _ = failed.send(error);
+                StatusCode::INTERNAL_SERVER_ERROR
+            })
+        };
+
+        Router::new()
+            // Restic asks to create the repository's directories.
+            .route("/", post(StatusCode::OK))
+            .route("/locks/", get(async |server: State<Arc<Self>>| server.list_locks()))
+            .route("/locks/{name}", any(lock))
+            .fallback(file)
+            .layer(DefaultBodyLimit::max(MAX_FILE_BYTES))
+            .with_state(self)
+    }
+
+    async fn answer(&self, request: &Parts, bytes: Bytes) -> Result<Response, BackupFileError> {
+        let path = request.uri.path().trim_start_matches('/');
         let Some(file) = RepositoryFile::parse(path) else {
-            return Ok(match (request.method(), path.strip_suffix('/')) {
+            return Ok(match (&request.method, path.strip_suffix('/')) {
                 (&Method::GET, Some(directory)) => listing(self.repository.list(directory).await?),
-                // Restic asks to create the repository's directories.
-                (&Method::POST, None) if path.is_empty() => status(StatusCode::OK),
-                _ => status(StatusCode::NOT_FOUND),
+                _ => StatusCode::NOT_FOUND.into_response(),
             });
         };
 
-        Ok(match *request.method() {
+        Ok(match request.method {
             Method::HEAD => size(self.repository.size(&file).await?),
             Method::GET => {
-                let range = requested_range(&request);
+                let range = requested_range(request);
                 let found = self.repository.read(&file, range).await?;
                 self.read_bytes
                     .fetch_add(found.as_ref().map_or(0, |bytes| bytes.len() as u64), Ordering::Relaxed);
                 content(found)
             }
             Method::POST if self.permission >= Permission::Append => {
-                let bytes = request.into_body();
                 if !file.matches(&bytes) {
-                    return Ok(status(StatusCode::BAD_REQUEST));
+                    return Ok(StatusCode::BAD_REQUEST.into_response());
                 }
                 self.added_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 self.repository.create(&file, bytes).await?;
-                status(StatusCode::OK)
+                StatusCode::OK.into_response()
             }
             Method::DELETE if self.permission == Permission::Delete => {
                 self.repository.remove(&file).await?;
-                status(StatusCode::OK)
+                StatusCode::OK.into_response()
             }
-            _ => status(StatusCode::FORBIDDEN),
+            _ => StatusCode::FORBIDDEN.into_response(),
         })
     }
 
-    fn answer_for_lock(&self, name: &str, request: &Request<Bytes>) -> Answer {
+    fn list_locks(&self) -> Response {
+        let locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        listing(locks.iter().map(|(name, lock)| (name.clone(), lock.len() as u64)).collect())
+    }
+
+    fn answer_for_lock(&self, name: Digest, method: &Method, body: Bytes) -> Response {
         let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
-        let Ok(name) = name.parse() else {
-            return listing(locks.iter().map(|(name, lock)| (name.clone(), lock.len() as u64)).collect());
-        };
-        match *request.method() {
+        match *method {
             Method::HEAD => size(locks.get(&name).map(|lock| lock.len() as u64)),
             Method::GET => content(locks.get(&name).cloned()),
             Method::POST if locks.len() < MAX_LOCKS => {
-                locks.insert(name, request.body().clone());
-                status(StatusCode::OK)
+                locks.insert(name, body);
+                StatusCode::OK.into_response()
             }
             Method::DELETE => {
                 locks.remove(&name);
-                status(StatusCode::OK)
+                StatusCode::OK.into_response()
             }
-            _ => status(StatusCode::FORBIDDEN),
+            _ => StatusCode::FORBIDDEN.into_response(),
         }
     }
 }
 
 /// Parses `bytes=FIRST-LAST`. For a whole file, restic sends `bytes=0-`.
-fn requested_range(request: &Request<Bytes>) -> Option<Range<u64>> {
-    let (first, last) =
-        request.headers().get(RANGE)?.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;
+fn requested_range(request: &Parts) -> Option<Range<u64>> {
+    let (first, last) = request.headers.get(RANGE)?.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;
     Some(first.parse().ok()?..last.parse::<u64>().ok()?.saturating_add(1))
 }
 
-fn status(code: StatusCode) -> Answer {
-    let mut answer = Answer::default();
-    *answer.status_mut() = code;
-    answer
+fn content(bytes: Option<Bytes>) -> Response {
+    bytes.ok_or(StatusCode::NOT_FOUND).into_response()
 }
 
-fn content(bytes: Option<Bytes>) -> Answer {
-    bytes.map_or_else(|| status(StatusCode::NOT_FOUND), |bytes| Response::new(bytes.into()))
+fn size(bytes: Option<u64>) -> Response {
+    bytes.map(|bytes| [(CONTENT_LENGTH, bytes)]).ok_or(StatusCode::NOT_FOUND).into_response()
 }
 
-fn size(bytes: Option<u64>) -> Answer {
-    let Some(bytes) = bytes else { return status(StatusCode::NOT_FOUND) };
-    let mut answer = status(StatusCode::OK);
-    answer.headers_mut().insert(CONTENT_LENGTH, bytes.into());
-    answer
-}
-
-fn listing(sizes: BTreeMap<Digest, u64>) -> Answer {
+fn listing(sizes: BTreeMap<Digest, u64>) -> Response {
     let files: Vec<_> = sizes.into_iter().map(|(name, size)| ListedFile { name, size }).collect();
-    let mut answer = content(Some(serde_json::to_vec(&files).expect("a list of plain data").into()));
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(LIST_TYPE));
-    answer
+    ([(CONTENT_TYPE, LIST_TYPE)], Json(files)).into_response()
 }
 
 #[cfg(test)]
 mod tests {
     use castrum_state::backup::BackupStore;
+    use http_body_util::BodyExt as _;
+    use hyper::Request;
+    use hyper::service::Service as _;
 
     use super::*;
 
@@ -207,8 +202,10 @@ mod tests {
         let repository =
             Arc::new(Repository::open(&store, None, &"0123456789ab".parse().unwrap(), None).unwrap());
         let send = async |permission, method: &str, path: &str, body: &'static str| {
-            let request = Request::builder().method(method).uri(path).body(Bytes::from(body)).unwrap();
-            let answer = Server::new(Arc::clone(&repository), permission).answer(request).await.unwrap();
+            let request = Request::builder().method(method).uri(path).body(body.to_owned()).unwrap();
+            let server = Arc::new(Server::new(Arc::clone(&repository), permission));
+            let service = TowerToHyperService::new(server.router(mpsc::unbounded_channel().0));
+            let answer = service.call(request).await.unwrap();
             (answer.status().as_u16(), answer.into_body().collect().await.unwrap().to_bytes())
         };
         let pack = format!("/data/{}", Digest::of(b"pack"));
@@ -219,6 +216,11 @@ mod tests {
         assert_eq!(send(Permission::Append, "DELETE", &pack, "").await.0, 403);
         assert_eq!(send(Permission::Read, "GET", &pack, "").await.1, "pack");
 
+        let lock = format!("/locks/{}", Digest::of(b"lock"));
+        assert_eq!(send(Permission::Read, "POST", &lock, "lock").await.0, 200);
+        assert_eq!(send(Permission::Read, "GET", "/locks/", "").await.1, "[]");
+
+        assert_eq!(send(Permission::Append, "POST", "/?create=true", "").await.0, 200);
         send(Permission::Append, "POST", "/config", "first").await;
         send(Permission::Append, "POST", "/config", "second").await;
         assert_eq!(send(Permission::Read, "GET", "/config", "").await.1, "first");
