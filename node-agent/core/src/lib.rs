@@ -43,6 +43,6 @@ pub use facts::{
 pub use generation::{Envelope, Offer, compare_offer};
 pub use hooks::PendingHooks;
 pub use machine::{Backend, ComponentObservation, NodeMachine, Now, Observation, Rejection, Round};
-pub use self_update::{AgentUpdate, check_agent_update};
+pub use self_update::needs_agent_update;
 pub use state::{ComponentState, NodeState, STATE_FORMAT, StartIntent};
 pub use status::{resume_status, update_status};

@@ -218,9 +218,7 @@ impl Identity {
     }
 
     pub(crate) fn tls_from(&self, certificate: &[u8], key: &[u8]) -> Result<Tls, IdentityError> {
-        let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(certificate)
-            .collect::<Result<_, _>>()
-            .map_err(|source| IdentityError::Pem { kind: "node's certificate", source })?;
+        let chain = parse_chain("node's certificate", certificate)?;
         let key = PrivateKeyDer::from_pem_slice(key)
             .map_err(|source| IdentityError::Pem { kind: "node's key", source })?;
 
@@ -230,14 +228,10 @@ impl Identity {
             client.resumption = Resumption::in_memory_sessions(SESSION_CACHE_SIZE);
             Ok::<_, IdentityError>(Arc::new(client))
         };
-        let mut component_roots = self.roots()?;
-        for former in &self.former {
-            component_roots.add(former.clone()).map_err(IdentityError::Tls)?;
-        }
-        let components = client(component_roots)?;
-        let client = client(self.roots()?)?;
+        let components = client(root_store(&[&self.authorities[..], &self.former].concat())?)?;
+        let client = client(root_store(&self.authorities)?)?;
 
-        let verifier = Arc::new(verifier::CallerVerifier::new(self.roots()?)?);
+        let verifier = Arc::new(verifier::CallerVerifier::new(root_store(&self.authorities)?)?);
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(IdentityError::Tls)?
@@ -251,15 +245,7 @@ impl Identity {
 
     /// Returns the TLS client configuration for a node that has no certificate yet.
     fn anonymous_tls(&self) -> Result<Arc<ClientConfig>, IdentityError> {
-        Ok(Arc::new(client_builder(self.roots()?)?.with_no_client_auth()))
-    }
-
-    fn roots(&self) -> Result<RootCertStore, IdentityError> {
-        let mut roots = RootCertStore::empty();
-        for authority in &self.authorities {
-            roots.add(authority.clone()).map_err(IdentityError::Tls)?;
-        }
-        Ok(roots)
+        Ok(Arc::new(client_builder(root_store(&self.authorities)?)?.with_no_client_auth()))
     }
 
     /// Verifies a manifest's signature, envelope and cluster. Does not check that it is for this node, and
@@ -304,19 +290,13 @@ fn certificates(kind: &'static str, all: &[String]) -> Result<Vec<CertificateDer
 pub(crate) fn client_from_files(files: &TlsFiles) -> Result<Arc<ClientConfig>, IdentityError> {
     let read =
         |path: &str| fs::read(path).map(Zeroizing::new).map_err(FileError::context("read", Path::new(path)));
-    let read_certificates = |kind, path: &str| -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-        let all: Result<_, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
-        all.map_err(|source| IdentityError::Pem { kind, source })
-    };
-    let mut roots = RootCertStore::empty();
-    for authority in read_certificates("CA certificate", &files.ca)? {
-        roots.add(authority).map_err(IdentityError::Tls)?;
-    }
-    let builder = client_builder(roots)?;
+
+    let authorities = parse_chain("CA certificate", &read(&files.ca)?)?;
+    let builder = client_builder(root_store(&authorities)?)?;
     let Some((certificate, key)) = files.certificate.as_ref().zip(files.key.as_ref()) else {
         return Ok(Arc::new(builder.with_no_client_auth()));
     };
-    let chain = read_certificates("client certificate", certificate)?;
+    let chain = parse_chain("client certificate", &read(certificate)?)?;
     let key = PrivateKeyDer::from_pem_slice(&read(key)?)
         .map_err(|source| IdentityError::Pem { kind: "client key", source })?;
     Ok(Arc::new(builder.with_client_auth_cert(chain, key).map_err(IdentityError::Tls)?))
@@ -331,4 +311,17 @@ fn client_builder(
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
+}
+
+fn parse_chain(kind: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
+    let chain: Result<_, _> = CertificateDer::pem_slice_iter(pem).collect();
+    chain.map_err(|source| IdentityError::Pem { kind, source })
+}
+
+fn root_store(authorities: &[CertificateDer<'static>]) -> Result<RootCertStore, IdentityError> {
+    let mut roots = RootCertStore::empty();
+    for authority in authorities {
+        roots.add(authority.clone()).map_err(IdentityError::Tls)?;
+    }
+    Ok(roots)
 }

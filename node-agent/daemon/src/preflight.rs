@@ -11,7 +11,7 @@ mod ports;
 mod reachability;
 pub(crate) mod sites;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -43,13 +43,9 @@ pub fn measure(
         is_fresh,
         millicpus: std::thread::available_parallelism().ok().map(|cpus| cpus.get() as u64 * 1000),
         memory_mib: memory(paths),
-        disks: BTreeMap::new(),
         kernel: kernel::measure_kernel(paths, &features),
-        ports: BTreeMap::new(),
-        conflicts: None,
         platform: requirements.platform.as_ref().and_then(describe_platform),
-        peers: BTreeMap::new(),
-        paths: Vec::new(),
+        ..Measurements::default()
     };
 
     if is_fresh {

@@ -28,7 +28,7 @@ use crate::paths::Paths;
 use crate::sync::lock;
 use change_log::ChangeLog;
 use download_trees::DownloadTrees;
-use joins::{JoinRequestState, Joins};
+use joins::Joins;
 use manifests::Manifests;
 use statuses::Statuses;
 
@@ -189,22 +189,19 @@ impl Relay {
         from: IpAddr,
         max_wait: Duration,
     ) -> Result<JoinResponse, JoinQueueError> {
-        let state_of_request = {
+        let mut answer = {
             let mut state = lock(&self.state);
             state.expire();
             let node = request.statement.node.clone();
             let csr = Digest::of(&request.statement.csr);
-            let state_of_request = state.joins.submit(request, from, Instant::now())?;
-            if matches!(state_of_request, JoinRequestState::Wait(_)) {
+            let answer = state.joins.submit(request, from, Instant::now())?;
+            if answer.borrow().is_none() {
                 self.changed(&mut state, ChangeKey::Join(node, csr));
             }
-            state_of_request
+            answer
         };
-        let mut wait = match state_of_request {
-            JoinRequestState::Decided(answer) => return Ok(answer),
-            JoinRequestState::Wait(wait) => wait,
-        };
-        let decided = tokio::time::timeout(max_wait, wait.wait_for(Option::is_some)).await;
+
+        let decided = tokio::time::timeout(max_wait, answer.wait_for(Option::is_some)).await;
         Ok(decided.ok().and_then(|decision| decision.ok()?.clone()).unwrap_or(JoinResponse::Pending))
     }
 

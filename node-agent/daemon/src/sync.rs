@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, kill_process_group};
 
 /// A background task that is aborted when this handle is dropped.
 #[derive(Debug)]
@@ -23,6 +23,16 @@ impl Drop for Task {
 /// The process group of a child that was spawned with `process_group(0)`, or `None` once the child is reaped.
 pub(crate) fn process_group(child: &tokio::process::Child) -> Option<Pid> {
     Pid::from_raw(i32::try_from(child.id()?).ok()?)
+}
+
+/// Kills a process group when it is dropped, which includes the cancellation of its task.
+pub(crate) struct KillOnDrop(pub(crate) Option<Pid>);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        // An error only means that the processes have already exited.
+        let _: Option<rustix::io::Result<()>> = self.0.map(|group| kill_process_group(group, Signal::KILL));
+    }
 }
 
 /// Runs blocking work on a short-lived thread. Returns `None` if the thread cannot be started or panics.

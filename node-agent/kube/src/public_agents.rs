@@ -66,8 +66,7 @@ impl PublicAgents {
             Some(PublicAgent {
                 name: node.labels().get(NODE_LABEL)?.clone(),
                 external_address: api::address(node, "ExternalIP").map(|address| address.to_string()),
-                is_ready: api::conditions(node)
-                    .any(|condition| condition.type_ == "Ready" && condition.status == "True"),
+                is_ready: api::is_node_ready(node),
             })
         }))
     }

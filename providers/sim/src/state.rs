@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_agent_core::{AgentUpdate, Envelope as _, check_agent_update};
+use castrum_agent_core::{Envelope as _, needs_agent_update};
 use castrum_model::manifest::Manifest;
 use castrum_model::names::{ClusterId, Digest, NodeName, ResourcePath, Role, SiteName, Timestamp};
 use castrum_model::resource::PowerState;
@@ -304,17 +304,15 @@ impl WorldState {
         let desired = &stored.manifest.agent;
         node.failed_agent_update.take_if(|failed| failed.agent != desired.digest);
         let Some(running) = &node.agent_binary else { return false };
-        let AgentUpdate::Required(blob) =
-            check_agent_update(desired, running, node.failed_agent_update.as_ref())
-        else {
+        if !needs_agent_update(desired, running, node.failed_agent_update.as_ref()) {
             return false;
-        };
-        if node.run.pending_agent.as_ref() == Some(&blob.digest) {
+        }
+        if node.run.pending_agent.as_ref() == Some(&desired.digest) {
             return true;
         }
-        node.run.pending_agent = Some(blob.digest.clone());
-        let millis = if self.peers.serves(&blob.digest) { AGENT_UPDATE_MS } else { AGENT_FETCH_RETRY_MS };
-        let event = NodeEvent::UpdateAgent(blob.digest.clone());
+        node.run.pending_agent = Some(desired.digest.clone());
+        let millis = if self.peers.serves(&desired.digest) { AGENT_UPDATE_MS } else { AGENT_FETCH_RETRY_MS };
+        let event = NodeEvent::UpdateAgent(desired.digest.clone());
         self.queue.add(self.time.plus(millis), name, node.run.boot_count, event);
         true
     }

@@ -7,12 +7,11 @@ use castrum_model::availability::{
     Availability, AvailabilityScripts, DecommissionProgress, DecommissionStep, RemainingWorkloads,
 };
 use castrum_model::names::NodeName;
-use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::script::{ScriptError, failure};
-use crate::sync::process_group;
+use crate::sync::{KillOnDrop, process_group};
 
 /// The timeout of one script. The timeouts of the requests that run scripts must be longer.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(45);
@@ -117,16 +116,6 @@ async fn run_availability_script(script: &str, args: &[&str]) -> Result<String, 
         return Err(failure(&output.stderr, output.status));
     }
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
-/// Kills a process group when it is dropped.
-struct KillOnDrop(Option<Pid>);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        // An error only means that the processes have already exited.
-        let _: Option<rustix::io::Result<()>> = self.0.map(|group| kill_process_group(group, Signal::KILL));
-    }
 }
 
 #[cfg(test)]

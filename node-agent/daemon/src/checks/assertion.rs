@@ -12,7 +12,6 @@ use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::status::Verdict;
 use futures_util::future::join;
 use rustix::fs::{Mode, OFlags};
-use rustix::process::{Pid, Signal, kill_process_group};
 use rustls::ClientConfig;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
@@ -24,7 +23,7 @@ use crate::error::chain;
 use crate::host::net::parse_host;
 use crate::http::{HttpError, HttpRequestOptions, HttpResponse, request};
 use crate::identity::client_from_files;
-use crate::sync::process_group;
+use crate::sync::{KillOnDrop, process_group};
 
 const MAX_RESPONSE_BYTES: usize = 256 * 1024;
 const MAX_OUTPUT_BYTES: usize = 4096;
@@ -225,7 +224,7 @@ async fn check_exec(command: &[String], time_limit: Duration) -> (Verdict, Strin
         Ok(child) => child,
         Err(error) => return (Verdict::Unknown, format!("failed to run `{program}`: {error}")),
     };
-    let _group = ProcessGroupGuard(process_group(&child));
+    let _group = KillOnDrop(process_group(&child));
 
     match timeout(time_limit, wait_for_exit(&mut child)).await {
         Ok(Ok((status, output))) => {
@@ -279,18 +278,6 @@ fn verdict_of(status: ExitStatus) -> Verdict {
         Some(1) => Verdict::Warning,
         Some(2) => Verdict::Critical,
         _ => Verdict::Unknown,
-    }
-}
-
-/// Kills a command's process group on drop, including when the check is cancelled.
-struct ProcessGroupGuard(Option<Pid>);
-
-impl Drop for ProcessGroupGuard {
-    fn drop(&mut self) {
-        if let Some(group) = self.0 {
-            // Ignore the error, which only means that the process group has already exited.
-            let _: rustix::io::Result<()> = kill_process_group(group, Signal::KILL);
-        }
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use castrum_model::availability::{
     Availability, AvailabilityScripts, DecommissionProgress, DecommissionStep, RemainingWorkloads,
 };
-use castrum_model::manifest::{ComponentManifest, Manifest};
+use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, NodeName};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, watch};
 
@@ -28,13 +28,9 @@ impl PeerHandler {
         Self { accepted, node_locks: Mutex::default() }
     }
 
-    fn component(&self, name: &ComponentName) -> Option<Arc<ComponentManifest>> {
-        let manifest = self.accepted.borrow().clone()?;
-        manifest.components.iter().find(|c| c.name == *name).cloned()
-    }
-
     fn scripts(&self, component: &ComponentName) -> Result<AvailabilityScripts, String> {
-        let scripts = self.component(component).and_then(|component| component.availability.clone());
+        let manifest = self.accepted.borrow().clone();
+        let scripts = manifest.and_then(|manifest| manifest.component(component)?.availability.clone());
         scripts.ok_or_else(|| format!("{component} is not installed on this node"))
     }
 

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -26,25 +25,17 @@ const TICK: Duration = Duration::from_millis(500);
 pub(super) const NONCE_BYTES: usize = 8;
 
 /// Temporary listeners on the ports of components that are not installed yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ProbeListeners {
-    created: Instant,
-    /// When the listeners close, in milliseconds since `created`.
-    until: Arc<AtomicU64>,
+    /// The time at which the ports close.
+    until: Arc<Mutex<Option<Instant>>>,
     open: Mutex<BTreeMap<Port, (ComponentName, AbortHandle)>>,
-}
-
-impl Default for ProbeListeners {
-    fn default() -> Self {
-        Self { created: Instant::now(), until: Arc::default(), open: Mutex::default() }
-    }
 }
 
 impl ProbeListeners {
     /// Listens on each free port of `ports` for the next `LINGER`, and returns those that have a listener.
     pub async fn open(&self, ports: &[ServedPort]) -> BTreeSet<Port> {
-        let until = self.created.elapsed() + LINGER;
-        self.until.store(u64::try_from(until.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        *lock(&self.until) = Some(Instant::now() + LINGER);
         let listening = self.open_ports();
         for served in ports.iter().filter(|served| !listening.contains(&served.port)) {
             match self.listen(served.port).await {
@@ -75,9 +66,8 @@ impl ProbeListeners {
     }
 
     async fn listen(&self, port: Port) -> io::Result<AbortHandle> {
-        let created = self.created;
         let until = Arc::clone(&self.until);
-        let expired = move || created.elapsed() >= Duration::from_millis(until.load(Ordering::Relaxed));
+        let expired = move || lock(&until).is_none_or(|until| Instant::now() >= until);
         let task = match port.protocol {
             Protocol::Tcp => tokio::spawn(accept(bind_any(port.number, TcpListener::bind).await?, expired)),
             Protocol::Udp => tokio::spawn(echo(bind_any(port.number, UdpSocket::bind).await?, expired)),

@@ -48,13 +48,6 @@ struct Pending {
     answer: watch::Sender<Option<JoinResponse>>,
 }
 
-/// The state of a join request: decided, or pending with a channel for the decision.
-#[derive(Debug)]
-pub(super) enum JoinRequestState {
-    Decided(JoinResponse),
-    Wait(watch::Receiver<Option<JoinResponse>>),
-}
-
 impl Joins {
     pub(super) fn new(max_pending: usize, max_per_node: usize) -> Self {
         Self { pending: BTreeMap::new(), decided: BTreeMap::new(), max_pending, max_per_node }
@@ -65,7 +58,7 @@ impl Joins {
         request: JoinRequest,
         from: IpAddr,
         now: Instant,
-    ) -> Result<JoinRequestState, JoinQueueError> {
+    ) -> Result<watch::Receiver<Option<JoinResponse>>, JoinQueueError> {
         let node = request.statement.node.clone();
         let key = (node.clone(), Digest::of(&request.statement.csr));
         if let Some((answer, _)) = self.decided.get(&key) {
@@ -74,13 +67,13 @@ impl Joins {
             if matches!(answer, JoinResponse::Refused { .. }) {
                 self.decided.remove(&key);
             }
-            return Ok(JoinRequestState::Decided(answer));
+            return Ok(watch::channel(Some(answer)).1);
         }
 
         if let Some(existing) = self.pending.get_mut(&key) {
             existing.request = request;
             existing.polled_at = now;
-            return Ok(JoinRequestState::Wait(existing.answer.subscribe()));
+            return Ok(existing.answer.subscribe());
         }
 
         let same_node = || self.pending.iter().filter(|((other, _), _)| *other == node);
@@ -94,7 +87,7 @@ impl Joins {
 
         let (answer, wait) = watch::channel(None);
         self.pending.insert(key, Pending { request, from, polled_at: now, answer });
-        Ok(JoinRequestState::Wait(wait))
+        Ok(wait)
     }
 
     pub(super) fn decide(&mut self, decision: JoinDecision, now: Instant) {

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::Path;
 
-use castrum_agent_core::{AgentUpdate, check_agent_update};
+use castrum_agent_core::needs_agent_update;
 use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
 use castrum_model::status::FailedAgentUpdate;
@@ -81,10 +81,7 @@ impl SelfUpdateState {
             remove(&self.paths.failed_update())?;
             self.failed_update = None;
         }
-        Ok(match check_agent_update(desired, &self.own, self.failed_update.as_ref()) {
-            AgentUpdate::Required(blob) => Some(blob.clone()),
-            AgentUpdate::UpToDate | AgentUpdate::Failed(_) => None,
-        })
+        Ok(needs_agent_update(desired, &self.own, self.failed_update.as_ref()).then(|| desired.clone()))
     }
 
     pub fn record_failure(&mut self, failed_update: FailedAgentUpdate) -> Result<(), FileError> {

@@ -72,6 +72,7 @@ struct Refusal {
 #[serde(untagged)]
 enum Request<'a> {
     Empty {},
+    Defragment {},
     Member {
         #[serde(rename = "ID")]
         id: &'a str,
@@ -125,7 +126,7 @@ impl Etcd {
     }
 
     pub async fn status(&self) -> Result<Status> {
-        self.call("maintenance/status", Request::Empty {}, TIMEOUT).await
+        self.call("maintenance/status", Request::Empty {}).await
     }
 
     /// Whether `member` responds and has a leader.
@@ -135,45 +136,40 @@ impl Etcd {
     }
 
     pub async fn members(&self) -> Result<Vec<Member>> {
-        Ok(self.call::<Lists>("cluster/member/list", Request::Empty {}, TIMEOUT).await?.members)
+        Ok(self.call::<Lists>("cluster/member/list", Request::Empty {}).await?.members)
     }
 
     pub async fn add_learner(&self, address: IpAddr) -> Result<()> {
-        self.send(
-            "cluster/member/add",
-            Request::Add { peer_urls: [peer_url(address)], is_learner: true },
-            TIMEOUT,
-        )
-        .await
+        self.send("cluster/member/add", Request::Add { peer_urls: [peer_url(address)], is_learner: true })
+            .await
     }
 
     pub async fn promote(&self, id: &str) -> Result<()> {
-        self.send("cluster/member/promote", Request::Member { id }, TIMEOUT).await
+        self.send("cluster/member/promote", Request::Member { id }).await
     }
 
     pub async fn remove(&self, id: &str) -> Result<()> {
-        self.send("cluster/member/remove", Request::Member { id }, TIMEOUT).await
+        self.send("cluster/member/remove", Request::Member { id }).await
     }
 
     pub async fn transfer_leadership(&self, target_id: &str) -> Result<()> {
-        self.send("maintenance/transfer-leadership", Request::Transfer { target_id }, TIMEOUT).await
+        self.send("maintenance/transfer-leadership", Request::Transfer { target_id }).await
     }
 
     pub async fn alarms(&self) -> Result<Vec<Alarm>> {
         Ok(self
-            .call::<Lists>("maintenance/alarm", Request::Alarm { action: "GET", alarm: None }, TIMEOUT)
+            .call::<Lists>("maintenance/alarm", Request::Alarm { action: "GET", alarm: None })
             .await?
             .alarms)
     }
 
     pub async fn disarm(&self, alarm: &Alarm) -> Result<()> {
-        self.send("maintenance/alarm", Request::Alarm { action: "DEACTIVATE", alarm: Some(alarm) }, TIMEOUT)
-            .await
+        self.send("maintenance/alarm", Request::Alarm { action: "DEACTIVATE", alarm: Some(alarm) }).await
     }
 
     /// Drops the history before `revision` on all members.
     pub async fn compact(&self, revision: &str) -> Result<()> {
-        match self.send("kv/compaction", Request::Compact { revision, physical: true }, LONG_TIMEOUT).await {
+        match self.send("kv/compaction", Request::Compact { revision, physical: true }).await {
             Err(error)
                 if error.downcast_ref().is_some_and(|refusal: &Refusal| refusal.code == OUT_OF_RANGE) =>
             {
@@ -184,27 +180,19 @@ impl Etcd {
     }
 
     pub async fn defragment(&self) -> Result<()> {
-        self.send("maintenance/defragment", Request::Empty {}, LONG_TIMEOUT).await
+        self.send("maintenance/defragment", Request::Defragment {}).await
     }
 
-    async fn send(&self, path: &str, request: Request<'_>, timeout: Duration) -> Result<()> {
-        self.call::<IgnoredAny>(path, request, timeout).await.map(drop)
+    async fn send(&self, path: &str, request: Request<'_>) -> Result<()> {
+        self.call::<IgnoredAny>(path, request).await.map(drop)
     }
 
-    async fn call<T: DeserializeOwned>(
-        &self,
-        path: &str,
-        request: Request<'_>,
-        timeout: Duration,
-    ) -> Result<T> {
+    async fn call<T: DeserializeOwned>(&self, path: &str, request: Request<'_>) -> Result<T> {
+        let is_slow = matches!(request, Request::Compact { .. } | Request::Defragment {});
+        let request = self.http.post(format!("{}/v3/{path}", self.url)).json(&request);
+
         let exchange = async {
-            let response = self
-                .http
-                .post(format!("{}/v3/{path}", self.url))
-                .json(&request)
-                .timeout(timeout)
-                .send()
-                .await?;
+            let response = request.timeout(if is_slow { LONG_TIMEOUT } else { TIMEOUT }).send().await?;
             if !response.status().is_success() {
                 bail!(response.json::<Refusal>().await?);
             }
