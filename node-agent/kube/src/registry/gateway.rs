@@ -100,3 +100,37 @@ async fn forward(State(upstream): State<Upstream>, request: Request) -> Response
         Err(error) => (StatusCode::BAD_GATEWAY, describe(&error.into())).into_response(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
+
+    use super::*;
+    use crate::tls::{direct_client, install_crypto_provider};
+
+    #[tokio::test]
+    async fn requests_with_the_password_are_forwarded_with_their_length() {
+        let registry = Router::new().fallback(async |request: Request| {
+            assert!(!request.headers().contains_key(AUTHORIZATION));
+            assert!(!request.headers().contains_key(TRANSFER_ENCODING));
+            axum::body::to_bytes(request.into_body(), usize::MAX).await.unwrap().len().to_string()
+        });
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let upstream = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(axum::serve(listener, registry).into_future());
+
+        install_crypto_provider();
+        let http = direct_client().build().unwrap();
+        let gateway = Gateway::open(http.clone(), upstream).await.unwrap();
+        let url = format!("http://{}/v2/", gateway.address);
+        let send =
+            |request: reqwest::RequestBuilder| request.basic_auth(USER, Some(&gateway.password)).send();
+
+        assert_eq!(http.get(&url).send().await.unwrap().status(), StatusCode::UNAUTHORIZED);
+        assert_eq!(send(http.head(&url)).await.unwrap().headers()[CONTENT_LENGTH], "1");
+        for size in [0, 3 << 20] {
+            let response = send(http.post(&url).body(vec![0_u8; size])).await.unwrap();
+            assert_eq!(response.text().await.unwrap(), size.to_string());
+        }
+    }
+}
