@@ -1,6 +1,7 @@
 //! Tests the `kubernetes` stack on `local` nodes. A cluster is expensive, so each test runs many steps on one.
 
 mod basics;
+mod commands;
 mod controllers;
 pub(crate) mod forgery;
 mod health;

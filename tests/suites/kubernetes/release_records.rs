@@ -1,20 +1,17 @@
 //! A hostile tenant forges Helm's records. After each attack, the administrator runs every command that reads them.
 
-use std::net::{TcpListener, TcpStream};
-use std::process::{Command, Stdio};
-
 use serde_json::{Value, json};
 
+use super::commands::{declare_shop, install, run_every_command};
 use super::forgery::{
-    assert_no_harm, declare_tenant, forged_secret, prepare_attack, tampered_secret, tenant_is_administrator,
-    try_as_tenant, undecodable, without_castrum_label,
+    assert_no_harm, declare_tenant, forged_secret, tampered_secret, tenant_is_administrator, try_as_tenant,
+    undecodable, without_castrum_label,
 };
 use super::{apply, assert_printed, printed};
 use crate::e2e::watch::await_output;
-use crate::world::{
-    RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, ok_if, poll_until, run_scenarios, scenario, setup,
-    teardown,
-};
+use crate::world::{Scenario, TestCluster, run_scenarios, scenario, setup, teardown};
+
+const BACKUPS: &[&str] = &["etcd-", "db-"];
 
 const SCENARIOS: &[Scenario] = &[
     setup("apply", &install),
@@ -39,74 +36,9 @@ fn hostile_tenant_cannot_steer_helm() {
     }
     declare_tenant(&world);
 
-    let _repository = serve_repository(&world);
-    world.set("software.shop", json!({ "chart": "acme/shop", "namespace": "tenant" }));
+    let _repository = declare_shop(&world);
     world.set("software.db", json!({ "chart": "castrum/postgresql" }));
     run_scenarios("records", &world, SCENARIOS);
-}
-
-fn serve_repository(world: &TestCluster) -> RunningProcess {
-    publish(world, "1.0.0");
-    let address =
-        TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port");
-    world.set("repositories.acme", json!(format!("http://{address}")));
-
-    let mut command = Command::new("python3");
-    command.args(["-m", "http.server", "--bind=127.0.0.1", &address.port().to_string()]);
-    command.current_dir(world.dir().join("repository")).stdin(Stdio::null());
-    let server = RunningProcess::start(command, world.dir());
-    poll_until(SETTLE_TIMEOUT, "the repository", || ok_if(TcpStream::connect(address).is_ok()));
-    server
-}
-
-fn publish(world: &TestCluster, version: &str) {
-    let object = "apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: {{ .Release.Name }}\ndata:\n  version: {{ .Chart.Version }}\n";
-    world.write("shop/Chart.yaml", &format!("{{apiVersion: v2, name: shop, version: {version}}}"));
-    world.write("shop/templates/all.yaml", object);
-
-    let entry =
-        json!({ "apiVersion": "v2", "name": "shop", "version": version, "urls": [format!("{version}.tgz")] });
-    world.write(
-        "repository/index.yaml",
-        &json!({ "apiVersion": "v1", "entries": { "shop": [entry] } }).to_string(),
-    );
-    let mut pack = Command::new("tar");
-    pack.args(["-czf", &format!("repository/{version}.tgz"), "shop"]).current_dir(world.dir());
-    assert!(pack.status().expect("tar").success());
-}
-
-fn install(world: &TestCluster) {
-    apply(world);
-    prepare_attack(world);
-    publish(world, "1.1.0");
-}
-
-/// Each command must do its work, and none may do the tenant's.
-fn run_every_command(world: &TestCluster) {
-    let run = |args: &[&str]| {
-        let ran = world.run_ok(args);
-        assert_no_harm(world);
-        ran
-    };
-    let version = || world.kubectl_line("get -n tenant configmap/shop --output=jsonpath={.data.version}");
-
-    assert!(!printed(&run(&["plan"]), "the releases are unknown"));
-    run(&["apply", "--yes"]);
-    run(&["status"]);
-
-    world.kubectl_line("delete --kubeconfig=mallory.yaml -n tenant configmap/shop");
-    let watch = world.start(&["watch"]);
-    await_output(&watch, "repaired the software");
-    watch.kill();
-    assert_no_harm(world);
-
-    run(&["upgrade", "shop", "--yes"]);
-    assert_eq!(version(), "1.1.0");
-    run(&["rollback", "--yes"]);
-    assert_eq!(version(), "1.0.0");
-
-    assert_printed(&run(&["backup", "create", "--no-verify"]), &["etcd-", "db-"]);
-    run(&["destroy", "--dry-run"]);
 }
 
 fn plain_helm_falls_for_the_forgery(world: &TestCluster) {
@@ -126,7 +58,7 @@ fn forged_release_is_not_uninstalled(world: &TestCluster) {
     // It may also be older than the policy.
     world.apply_object(&forged_secret("older-cache", 1));
 
-    run_every_command(world);
+    run_every_command(world, BACKUPS);
     assert!(attempt.is_err_and(|error| error.contains("only an administrator")));
     assert_printed(&world.run_ok(&["plan"]), &["left alone", "tenant/older-cache"]);
 }
@@ -143,7 +75,7 @@ fn records_of_a_declared_release_cannot_be_changed(world: &TestCluster) {
     found_by_name["metadata"]["labels"] = Value::Null;
 
     let attempt = try_as_tenant(world, "replace", &tampered);
-    run_every_command(world);
+    run_every_command(world, BACKUPS);
 
     let attempts = [
         attempt,
@@ -181,7 +113,7 @@ fn undecodable_record_stops_nothing(world: &TestCluster) {
         world.kubectl_line("get -n tenant secret/sh.helm.release.v1.odd.v1 --show-managed-fields -o json");
     assert_eq!(stored.matches("\"f:a\"").count(), 300);
 
-    run_every_command(world);
+    run_every_command(world, BACKUPS);
 }
 
 fn tenant_can_use_helm(world: &TestCluster) {

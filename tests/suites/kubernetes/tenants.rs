@@ -11,6 +11,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
+use super::commands::{declare_shop, install};
 use super::http::{create_server_certificate, curl, curl_from, through_ingress};
 use super::workloads::{CHANGE_TIMEOUT, await_event, await_page, start_pod, web_pod};
 use super::{Step, apply, printed, run_independent_steps};
@@ -18,6 +19,8 @@ use crate::world::{TestCluster, ok_if, poll_until};
 
 const GROUPS: &[(&str, &str, u32)] =
     &[("masters", "master", 1), ("agents", "agent", 2), ("public", "public-agent", 1)];
+
+const BACKUPS: &[&str] = &["etcd-"];
 
 const STEPS: &[Step] = &[
     ("pods", dangerous_pods_are_refused),
@@ -63,11 +66,10 @@ fn hostile_tenant_gains_nothing() {
         "stack.settings.security.namespaces.trusted",
         json!({ "level": "privileged", "placement": "any", "metadata": true, "externalIPs": true, "sharedHosts": true }),
     );
-    apply(&world);
+    let _repository = declare_shop(&world);
+    install(&world);
 
-    world.run_ok(&["kubeconfig", "--user", "mallory", "--out", "mallory.yaml"]);
     world.run_ok(&["keys", "admin-cert", "--out", "admin"]);
-    world.kubectl_line("create namespace victim");
     for (namespace, name, node) in
         [("tenant", "near", 1), ("tenant", "web", 2), ("trusted", "web", 2), ("victim", "web", 1)]
     {
@@ -88,6 +90,12 @@ fn hostile_tenant_gains_nothing() {
 
     run_independent_steps("tenants", &world, STEPS);
     world.destroy_ok();
+}
+
+/// The sentences under `refusals` in the JSON of `status`.
+fn reported_refusals(world: &TestCluster) -> String {
+    let status = world.run_ok(&["status", "-o", "json"]).stdout;
+    serde_json::from_str::<Value>(&status).expect("JSON")["refusals"].to_string()
 }
 
 fn try_create(world: &TestCluster, namespace: &str, mut object: Value) -> Result<String, String> {

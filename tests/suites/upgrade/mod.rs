@@ -20,6 +20,7 @@ const SCENARIOS: &[Scenario] = &[
     setup("old version", &create_with_old_version),
     setup("attack", &forge_releases),
     scenario("plan", &plan_names_what_is_no_longer_trusted),
+    scenario("changed namespace", &plan_warns_of_a_release_that_would_stay_behind),
     setup("upgrade", &|world| assert_keeps_acknowledged_rows(world, || apply(world))),
     scenario("workloads", &workloads_answer),
     scenario("second apply", &second_apply_changes_nothing),
@@ -81,12 +82,27 @@ fn forge_releases(world: &TestCluster) {
     for (verb, secret) in attacks {
         try_as_tenant(world, verb, &secret).expect("the old version has no guard");
     }
+    world.kubectl_line("create -n tenant service externalname all --external-name=any.any.svc.cluster.local");
 }
 
 fn plan_names_what_is_no_longer_trusted(world: &TestCluster) {
-    let expected =
-        ["adopt db", "adopt site", "adopt web", "tenant/junk, tenant/old-cache", "whitelist-source-range"];
+    let expected = [
+        "adopt db",
+        "adopt site",
+        "adopt web",
+        "tenant/junk, tenant/old-cache",
+        "whitelist-source-range",
+        "namespace tenant: Service/all is an alias",
+    ];
     assert_printed(&world.run_ok(&["plan"]), &expected);
+}
+
+fn plan_warns_of_a_release_that_would_stay_behind(world: &TestCluster) {
+    world.set("software.site.namespace", json!("victim"));
+    let plan = world.start(&["plan"]).wait(APPLY_TIMEOUT);
+    world.set("software.site.namespace", json!("tenant"));
+
+    assert_printed(&plan, &["may have installed `site` in the namespace `tenant`"]);
 }
 
 fn workloads_answer(world: &TestCluster) {

@@ -6,6 +6,8 @@ use std::fs;
 
 use serde_json::{Value, json};
 
+use super::{BACKUPS, reported_refusals};
+use crate::kubernetes::commands::run_every_command;
 use crate::kubernetes::http::{curl, curl_from, through_ingress};
 use crate::kubernetes::printed;
 use crate::kubernetes::workloads::{CHANGE_TIMEOUT, await_event, await_page, fetch, start_pod, web_pod};
@@ -68,6 +70,12 @@ pub fn protected_path_is_closed_and_reported(world: &TestCluster) {
         annotate(&format!("{key}-"));
         await_page(page, || get("/admin"));
     }
+
+    // The refused Ingress stays until the cluster is destroyed.
+    annotate(&format!("{ALLOW_LIST}=192.0.2.0/24 {PASSWORD}=basic"));
+    assert!(reported_refusals(world).contains("namespace guarded: Ingress/admin is not served"));
+    run_every_command(world, BACKUPS);
+    assert!(get("/admin").is_err_and(|error| error.contains("404")));
 }
 
 pub fn plan_warns_of_a_release_with_an_access_rule(world: &TestCluster) {
@@ -163,6 +171,7 @@ pub fn policies_over_the_limit_cut_off_only_their_namespace(world: &TestCluster)
     await_page(Some("greedy/web"), || fetch(world, "modest/web", &greedy));
     await_event(world, warning);
     await_status_warning(world, warning, true);
+    run_every_command(world, BACKUPS);
 
     allow_egress(world, "greedy", &peers[..50]);
     await_page(Some("modest/web"), || fetch(world, "greedy/web", &modest));

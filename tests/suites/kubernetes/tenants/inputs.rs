@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::as_component;
+use super::{BACKUPS, as_component, reported_refusals};
+use crate::kubernetes::commands::run_every_command;
 use crate::kubernetes::printed;
 use crate::kubernetes::workloads::CHANGE_TIMEOUT;
-use crate::world::{TestCluster, poll_until};
+use crate::world::{TestCluster, ok_if, poll_until};
 
 /// The API server accepts this date, but `jiff` does not.
 const LAST_DATE: &str = "9999-12-31T23:59:59Z";
@@ -45,6 +46,18 @@ pub fn kubelet_reports_only_its_own_address(world: &TestCluster) {
     let provider = json!({ "spec": { "providerID": "aws:///zone/other" } });
     world.kubectl_line(&format!("patch node/public-1 --dry-run=server --patch={provider}"));
     assert_refused(patch_own_node(world, "?dryRun=All", &provider), "only the provider ID");
+
+    // An administrator's write stands for one that is older than the policy. The honest kubelet soon undoes it.
+    assert!(!reported_refusals(world).contains("its Node has"));
+    let addresses = [&own, &other].map(|address| json!({ "type": "InternalIP", "address": address }));
+    let forged = json!({ "status": { "addresses": addresses } });
+    let warning = format!("node public-1: its Node has the InternalIP {other}");
+    poll_until(CHANGE_TIMEOUT, &warning, || {
+        world
+            .kubectl_line(&format!("patch node/public-1 --subresource=status --type=merge --patch={forged}"));
+        ok_if(reported_refusals(world).contains(&warning))
+    });
+    run_every_command(world, BACKUPS);
 }
 
 pub fn dns_wildcards_list_no_services(world: &TestCluster) {
@@ -71,6 +84,7 @@ pub fn dns_wildcards_list_no_services(world: &TestCluster) {
     };
     assert_eq!(alias("web.victim").err(), None);
     assert_refused(alias("any.any"), "is a wildcard");
+    run_every_command(world, BACKUPS);
 }
 
 pub fn role_binding_cannot_be_hidden_from_the_blueprint(world: &TestCluster) {
