@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 const EXAMPLE: &str = include_str!("../../../providers/examples/provider.py");
-const CLOUD_SCHEMA: &str = include_str!("../../../providers/kit/src/site.schema.json");
 
 fn object(properties: &Value, required: &[&str]) -> Value {
     json!({ "type": "object", "additionalProperties": false, "properties": properties, "required": required })
@@ -15,7 +14,7 @@ fn object(properties: &Value, required: &[&str]) -> Value {
 
 /// The verdict of a provider with an inventory, which finds a problem in the host `bad`.
 fn rack_verdict() -> Value {
-    let password = castrum_provider::SecretRef::schema("The BMC's password.");
+    let password = castrum_provider::settings::schema::<castrum_provider::SecretRef>();
     let url =
         json!({ "type": "string", "description": "The BMC's address.", "examples": ["ipmi://10.0.1.7"] });
     let host = json!({
@@ -168,8 +167,8 @@ fn invalid_schema_gives_a_warning() {
 
 #[test]
 fn cloud_schema_reports_every_invalid_setting() {
-    let schema: Value = serde_json::from_str(CLOUD_SCHEMA).expect("JSON");
-    let project = Project::new(&json!({ "schema": { "site": schema }, "problems": [] }));
+    let schema = castrum_kit::settings::schemas(json!({}), "{}");
+    let project = Project::new(&json!({ "schema": schema, "problems": [] }));
     let valid = "admin: [203.0.113.7/32], cidr: 10.1.0.0/16, endpoint: 'http://[::1]:5000', identity: nodes, \
                  instanceType: { master: m7i-flex.large }, region: us-gov-west-1, spot: true, tags: { team: web }, zones: [us-gov-west-1a]";
     assert_eq!(project.errors(&format!("rack, settings: {{ {valid} }}"), "count: 1"), [""; 0]);

@@ -11,12 +11,12 @@ use base64::prelude::BASE64_STANDARD;
 use castrum_kit::cidr;
 use castrum_kit::failure::invalid;
 use castrum_kit::preflight::Demand;
-use castrum_kit::settings::{CloudSettings, parse};
+use castrum_kit::settings::CloudSettings;
 use castrum_kit::sizes::MachineType;
 use castrum_kit::{Cloud, PowerAction, Site};
 use castrum_model::network::Ipv4Net;
 use castrum_model::os::Architecture;
-use castrum_model::settings::{SettingProblem, Settings};
+use castrum_model::settings::SettingProblem;
 use castrum_provider::{Capabilities, Failure, ObservedResource, StorageCredentials};
 use tokio::sync::OnceCell;
 
@@ -86,8 +86,10 @@ fn machine_type(info: &InstanceTypeInfo) -> Option<MachineType> {
 
 #[async_trait]
 impl Cloud for Aws {
+    type Settings = AwsSettings;
+
     const NAME: &'static str = "aws";
-    const SCHEMA: &'static str = include_str!("site.schema.json");
+    const SCHEMA_PATCH: &'static str = include_str!("schema-patch.json");
     const MAX_DISK_GIB: u64 = 65_536;
     const NETWORK_SETTINGS: &'static [&'static str] = &["gateways"];
 
@@ -95,7 +97,7 @@ impl Cloud for Aws {
         settings::validate(settings, zones)
     }
 
-    async fn open(site: Site, settings: &Settings) -> Result<Self, Failure> {
+    async fn open(site: Site, settings: AwsSettings) -> Result<Self, Failure> {
         let mut loader = session::loader()?;
         if let Some(region) = &site.settings.region {
             loader = loader.region(Region::new(region.clone()));
@@ -110,7 +112,7 @@ impl Cloud for Aws {
         }
         Ok(Self {
             site,
-            settings: parse(Self::NAME, settings)?,
+            settings,
             ec2: aws_sdk_ec2::Client::new(&config),
             elb: aws_sdk_elasticloadbalancingv2::Client::new(&config),
             sts: aws_sdk_sts::Client::new(&config),

@@ -2,17 +2,22 @@
 
 use castrum_kit::settings::CloudSettings;
 use castrum_model::settings::SettingProblem;
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use crate::controllers::CLUSTER_TAG_PREFIX;
 use crate::labels::NAME;
 
-/// The settings in addition to [`CloudSettings`]. `site.schema.json` describes each one.
-#[derive(Debug, Deserialize)]
+/// The settings of an `aws` site.
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(crate) struct AwsSettings {
+    /// The NAT gateways for machines without a public address: `single` or `per-zone`.
     pub(crate) gateways: Gateways,
+    /// Selects the AMI, which is then pinned in the lock file. Defaults to the newest official image of each group's
+    /// `os`.
     pub(crate) image: Option<ImageName>,
+    /// How long a listing may miss a new resource, in milliseconds.
     #[serde(rename = "stale")]
     pub(crate) stale_ms: u64,
 }
@@ -24,7 +29,7 @@ impl Default for AwsSettings {
 }
 
 /// The number of NAT gateways.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Gateways {
     Single,
@@ -32,11 +37,13 @@ pub(crate) enum Gateways {
 }
 
 /// Selects AMIs by owner and name.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 pub(crate) struct ImageName {
-    /// The account that owns the image.
+    /// The owner of the image: a 12-digit account ID in quotes, `self`, `amazon` or `aws-marketplace`.
+    #[schemars(pattern("^([0-9]{12}|self|amazon|aws-marketplace)$"))]
     pub(crate) owner: String,
     /// The image name, in which `*` matches any text.
+    #[schemars(length(min = 1), extend("examples" = ["base-*"]))]
     pub(crate) name: String,
 }
 

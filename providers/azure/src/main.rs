@@ -22,15 +22,16 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use castrum_kit::cidr;
 use castrum_kit::preflight::Demand;
-use castrum_kit::settings::{self, CloudSettings};
+use castrum_kit::settings::CloudSettings;
 use castrum_kit::sizes::MachineType;
 use castrum_kit::{Cloud, NODES, PowerAction, Site};
 use castrum_model::names::ResourceKind;
 use castrum_model::network::Ipv4Net;
 use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
-use castrum_model::settings::{SettingProblem, Settings};
+use castrum_model::settings::SettingProblem;
 use castrum_provider::{Capabilities, Failure, ObservedResource, StorageCredentials};
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use tokio::sync::OnceCell;
@@ -48,13 +49,24 @@ fn main() -> ExitCode {
     castrum_kit::run::<Azure>()
 }
 
-/// The site settings in addition to [`CloudSettings`]. `site.schema.json` describes each one.
-#[derive(Deserialize)]
+/// The settings of an `azure` site.
+#[derive(Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 struct AzureSettings {
+    /// The subscription ID, which `az account show --query id` prints.
+    #[schemars(pattern("^[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}$"))]
     subscription: String,
+    /// The name of an existing resource group for the cluster's objects. Castrum never creates or deletes a resource
+    /// group.
+    #[schemars(pattern("^[A-Za-z0-9_().-]{0,89}[A-Za-z0-9_()-]$"))]
     resource_group: String,
+    /// The region's name, in lower case and without spaces.
+    #[schemars(pattern("^[a-z0-9]+$"), extend("examples" = ["germanywestcentral"]))]
     region: String,
+    /// A marketplace image as `PUBLISHER:OFFER:SKU` with an optional `:VERSION`, or the resource ID of a managed image
+    /// or of a gallery image version. Defaults to the newest official image of each group's `os`.
+    #[schemars(pattern(r"^([\w.-]+(:[\w.-]+){2}(:[0-9.]+)?|/subscriptions/[0-9A-Fa-f-]+/resource[Gg]roups/[\w().-]+/providers/Microsoft\.Compute/(images/[\w.-]+|galleries/[\w.]+/images/[\w.-]+/versions/[0-9.]+))$"))]
+    #[schemars(extend("examples" = ["Debian:debian-12:12-gen2"]))]
     image: Option<String>,
 }
 
@@ -91,8 +103,10 @@ impl Azure {
 
 #[async_trait]
 impl Cloud for Azure {
+    type Settings = AzureSettings;
+
     const NAME: &'static str = "azure";
-    const SCHEMA: &'static str = include_str!("site.schema.json");
+    const SCHEMA_PATCH: &'static str = include_str!("schema-patch.json");
     const MAX_DISK_GIB: u64 = 32_767;
     const MIN_ROOT_GIB: u64 = 30;
 
@@ -132,8 +146,7 @@ impl Cloud for Azure {
         problems
     }
 
-    async fn open(site: Site, settings: &Settings) -> Result<Self, Failure> {
-        let settings: AzureSettings = settings::parse(Self::NAME, settings)?;
+    async fn open(site: Site, settings: AzureSettings) -> Result<Self, Failure> {
         let arm = Arc::new(Arm::new(site.settings.endpoint.as_deref(), &settings.subscription)?);
         Ok(Self { site, settings, arm, sizes: OnceCell::new() })
     }

@@ -17,6 +17,7 @@ mod protocol;
 mod resource;
 mod secret;
 mod server;
+pub mod settings;
 mod storage;
 
 use std::time::SystemTime;

@@ -3,14 +3,15 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::{Failure, FailureClass};
 
-/// Where to read a secret: `env:NAME` or `file:PATH`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// Where to read a secret: `env:NAME` or `file:PATH`. Castrum never prints the value of such a setting.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
+#[schemars(extend("pattern" = "^(env|file):.+$", "writeOnly" = true))]
 pub enum SecretRef {
     Env(String),
     /// A relative path starts at the blueprint's directory.
@@ -34,12 +35,6 @@ impl fmt::Debug for Secret {
 }
 
 impl SecretRef {
-    /// The JSON Schema of a setting that holds a reference. Castrum never prints the value of a `writeOnly` setting.
-    pub fn schema(description: &str) -> Value {
-        let description = format!("{description} Written as `env:NAME` or `file:PATH`.");
-        json!({ "type": "string", "pattern": "^(env|file):.+$", "writeOnly": true, "description": description })
-    }
-
     /// Reads the secret. A final line break in a file is not part of the secret.
     pub fn resolve(&self, base_dir: &Path) -> Result<Secret, Failure> {
         let (value, hint) = match self {

@@ -3,13 +3,14 @@
 use async_trait::async_trait;
 use castrum_kit::failure::invalid;
 use castrum_kit::preflight::Demand;
-use castrum_kit::settings::{self, CloudSettings};
+use castrum_kit::settings::CloudSettings;
 use castrum_kit::sizes::MachineType;
 use castrum_kit::{Cloud, NODES, PowerAction, Site};
 use castrum_model::names::Role;
 use castrum_model::os::Architecture;
-use castrum_model::settings::{SettingProblem, Settings};
+use castrum_model::settings::SettingProblem;
 use castrum_provider::{Capabilities, Failure, ObservedResource, PowerState, StorageCredentials};
+use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::sync::OnceCell;
 
@@ -22,15 +23,28 @@ use crate::{link, preflight};
 /// The machine series that are selected by size, cheapest first. All of them support Persistent Disk.
 const GENERAL_PURPOSE: [&str; 4] = ["e2", "n2d", "n2", "t2a"];
 
-/// The site settings that only this provider has, or requires.
-#[derive(Debug, Deserialize)]
+/// The settings of a `gcp` site.
+#[derive(Debug, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct GcpSettings {
+    /// The ID of the project, not its name or number.
+    #[schemars(pattern("^([a-z0-9.-]+:)?[a-z][a-z0-9-]{4,28}[a-z0-9]$"))]
+    #[schemars(extend("examples" = ["my-project"]))]
     pub project: String,
+    /// The region, such as `europe-west3`.
+    #[schemars(pattern("^[a-z]+-[a-z]+[0-9]+$"), extend("examples" = ["europe-west3"]))]
     pub region: String,
+    /// An image as `projects/PROJECT/global/images/NAME`, or a family as `projects/PROJECT/global/images/family/NAME`.
+    /// Defaults to the public image of each group's `os`.
+    #[schemars(pattern("^projects/[a-z0-9.:-]+/global/images/(family/)?[a-z0-9-]+$"))]
+    #[schemars(extend("examples" = ["projects/my-images/global/images/family/debian-12-hardened"]))]
     image: Option<String>,
+    /// The type of new root disks and data volumes. Machine series from the fourth generation on need
+    /// `hyperdisk-balanced`.
     #[serde(default = "default_disk_type")]
+    #[schemars(extend("enum" = ["pd-balanced", "pd-ssd", "pd-standard", "hyperdisk-balanced"]))]
     pub disk_type: String,
+    /// Whether machines are Shielded VMs with Secure Boot, which load only signed kernel modules.
     #[serde(default)]
     pub secure_boot: bool,
 }
@@ -155,8 +169,10 @@ fn is_valid_label(key: &str, value: &str) -> bool {
 
 #[async_trait]
 impl Cloud for Gcp {
+    type Settings = GcpSettings;
+
     const NAME: &'static str = "gcp";
-    const SCHEMA: &'static str = include_str!("site.schema.json");
+    const SCHEMA_PATCH: &'static str = include_str!("schema-patch.json");
     const MAX_DISK_GIB: u64 = 65_536;
     const MIN_ROOT_GIB: u64 = 10;
 
@@ -188,8 +204,8 @@ impl Cloud for Gcp {
         problems
     }
 
-    async fn open(site: Site, settings: &Settings) -> Result<Self, Failure> {
-        Ok(Self { site, settings: settings::parse(Self::NAME, settings)?, api: OnceCell::new() })
+    async fn open(site: Site, settings: GcpSettings) -> Result<Self, Failure> {
+        Ok(Self { site, settings, api: OnceCell::new() })
     }
 
     fn adjust_capabilities(&self, capabilities: &mut Capabilities) {

@@ -4,10 +4,12 @@ use async_trait::async_trait;
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_model::network::Ipv4Net;
 use castrum_model::os::Architecture;
-use castrum_model::settings::{SettingProblem, Settings};
+use castrum_model::settings::SettingProblem;
 use castrum_provider::{
     Capabilities, Change, EnsureRequest, Failure, FailureClass, ObservedResource, StorageCredentials,
 };
+use schemars::JsonSchema;
+use serde::de::DeserializeOwned;
 
 use crate::cidr;
 use crate::preflight::Demand;
@@ -18,11 +20,14 @@ use crate::sizes::MachineType;
 /// One region of one cloud account.
 #[async_trait]
 pub trait Cloud: Resources + Sized + 'static {
+    /// The site settings in addition to [`CloudSettings`]. Repeat a common setting here to require it.
+    type Settings: DeserializeOwned + JsonSchema + Send;
+
     /// The provider's name, as in `castrum-provider-NAME`.
     const NAME: &'static str;
-    /// A JSON merge patch (RFC 7386) for the schema of the common site settings, `site.schema.json`. It adds the cloud's own
-    /// settings, refines descriptions and patterns, and removes unsupported settings with `null`.
-    const SCHEMA: &'static str;
+    /// A JSON merge patch (RFC 7386) for the schema of [`CloudSettings`]. It refines descriptions and patterns, and removes
+    /// unsupported settings with `null`.
+    const SCHEMA_PATCH: &'static str;
     /// The cloud's own settings for the network that Castrum creates. A site with an existing network must not have them.
     const NETWORK_SETTINGS: &'static [&'static str] = &[];
     /// The size of the largest disk, in GiB.
@@ -36,7 +41,7 @@ pub trait Cloud: Resources + Sized + 'static {
     fn validate(settings: &CloudSettings, zones: &[String]) -> Vec<SettingProblem>;
 
     /// Creates the API clients. Must succeed while the API is unreachable.
-    async fn open(site: Site, settings: &Settings) -> Result<Self, Failure>;
+    async fn open(site: Site, settings: Self::Settings) -> Result<Self, Failure>;
 
     /// Credentials for the cloud's object store, from the same source as those for its API.
     async fn storage_credentials() -> Result<StorageCredentials, Failure> {

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
 use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
+use castrum_provider::settings::parse;
 use castrum_provider::{
     BootLog, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello,
     ImageLookup, MachineSpec, Observation, ObservedResource, PowerControl, PowerState, Provider,
@@ -45,9 +46,9 @@ pub fn run<C: Cloud>() -> ExitCode {
             )
             .with_hint(hint));
         }
-        let mut site = Site::new(cluster, site, settings::parse(C::NAME, &settings)?);
+        let mut site = Site::new(cluster, site, parse("the site", &settings)?);
         site.container_ranges = container_ranges;
-        let cloud = C::open(site, &settings).await?;
+        let cloud = C::open(site, parse("the site", &settings)?).await?;
         Ok(CloudProvider { cloud, identity: OnceCell::new(), locks: Mutex::default() })
     })
 }

@@ -5,67 +5,118 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::names::Role;
 use castrum_model::network::{Ipv4Net, parse_cidr};
 use castrum_model::resource::{INSTANCE_TYPE, MachineSettings};
-use castrum_model::settings::{SettingProblem, Settings, check_prefix};
-use castrum_provider::{Failure, SettingsSchema, Validation, ValidationRequest};
-use serde::de::DeserializeOwned;
+use castrum_model::settings::{SettingProblem, check_prefix};
+use castrum_provider::settings::{parse, schema};
+use castrum_provider::{SettingsSchema, Validation, ValidationRequest};
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
 use crate::cloud::Cloud;
-use crate::failure::invalid;
 
-const SITE_SCHEMA: &str = include_str!("site.schema.json");
-
-/// The common site settings. `site.schema.json` describes each one.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+/// The settings of a cloud site.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
+#[schemars(extend("required" = ["admin"]))]
 pub struct CloudSettings {
-    /// Sorted, without duplicates, and with the host bits cleared.
+    /// The IPv4 ranges of the operators, including the host that runs Castrum or its bastion. The machines are
+    /// unreachable without one.
     #[serde(deserialize_with = "admin_ranges")]
+    #[schemars(with = "Vec<String>", length(min = 1), extend("examples" = [["203.0.113.7/32"]]))]
     pub admin: Vec<Ipv4Net>,
+    /// The IPv4 range of the network that Castrum creates, from /16 to /24. Defaults to `10.N.0.0/16`, where N derives
+    /// from the cluster id.
+    #[schemars(extend("examples" = ["10.20.0.0/16"]))]
     pub cidr: Option<String>,
+    /// Another API endpoint, as a URL that begins with `https://` or `http://`.
+    #[schemars(pattern(r"^https?://[A-Za-z0-9._:/\[\]-]+$"))]
     pub endpoint: Option<String>,
+    /// An existing cloud identity whose credentials the machines get. By default, they get none.
+    #[schemars(length(min = 1))]
     pub identity: Option<String>,
+    /// One machine type, or a map from `master`, `agent` or `public-agent` to a machine type. Defaults to the smallest
+    /// type that fits a group's `size`.
     pub instance_type: InstanceTypes,
+    /// Whether the masters and the public agents get load balancers. Without them, clients use the machines' own
+    /// addresses.
+    #[schemars(extend("default" = true))]
     pub load_balancers: Option<bool>,
+    /// An existing network. Castrum never changes or deletes it, so it must already give machines outbound access.
     pub network: Option<ExistingNetwork>,
+    /// Whether machines and load balancers have only private addresses. Castrum then needs a route to the network, or
+    /// the site's `bastion`.
     pub private: bool,
+    /// The region.
+    #[schemars(length(min = 1))]
     pub region: Option<String>,
+    /// Whether agents and public agents run on spot machines. Masters never do.
     pub spot: bool,
+    /// Your own tags for every object that Castrum creates.
+    #[schemars(extend("examples" = [{"team": "platform"}]))]
     pub tags: BTreeMap<String, String>,
+    /// The zones over which machines are spread, unless their group lists its own.
     pub zones: Vec<String>,
 }
 
 /// A network that Castrum uses, but never changes or deletes.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ExistingNetwork {
+    /// The network.
+    #[schemars(length(min = 1))]
     pub id: String,
-    /// One subnet, or one per zone in a cloud with zonal subnets.
+    /// The subnet for the machines.
+    #[schemars(length(min = 1, max = 1), inner(length(min = 1)))]
     pub subnets: Vec<String>,
     /// The subnets for machines and load balancers with public addresses, in a cloud that needs separate ones.
     #[serde(default)]
+    #[schemars(skip)]
     pub public_subnets: Vec<String>,
 }
 
 /// The `instanceType` setting, which overrides the choice by machine size.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum InstanceTypes {
     #[default]
+    #[schemars(skip)]
     BySize,
-    All(String),
-    ByRole(BTreeMap<Role, String>),
+    All(TypeName),
+    #[serde(rename_all = "kebab-case")]
+    ByRole {
+        master: Option<TypeName>,
+        agent: Option<TypeName>,
+        public_agent: Option<TypeName>,
+    },
 }
+
+// The reference lets a cloud refine all uses at once.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+#[schemars(extend("$ref" = "#/$defs/instanceType"))]
+pub struct TypeName(String);
 
 impl InstanceTypes {
     pub fn for_role(&self, role: Role) -> Option<&str> {
-        match self {
-            Self::BySize => None,
-            Self::All(name) => Some(name),
-            Self::ByRole(names) => names.get(&role).map(String::as_str),
-        }
+        let name = match (self, role) {
+            (Self::BySize, _) => return None,
+            (Self::All(name), _) => name,
+            (Self::ByRole { master, .. }, Role::Master) => master.as_ref()?,
+            (Self::ByRole { agent, .. }, Role::Agent) => agent.as_ref()?,
+            (Self::ByRole { public_agent, .. }, Role::PublicAgent) => public_agent.as_ref()?,
+        };
+        Some(&name.0)
     }
+}
+
+/// The settings in which a group's machines differ from the site's.
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct GroupSettings<'a> {
+    /// The name of the machine type. It overrides `size.cpus` and `size.memory`.
+    #[schemars(length(min = 1))]
+    pub instance_type: Option<&'a str>,
+    pub identity: Option<&'a str>,
+    pub spot: Option<bool>,
 }
 
 impl CloudSettings {
@@ -80,19 +131,12 @@ impl CloudSettings {
     }
 }
 
-/// Parses a site's settings into [`CloudSettings`], or into a provider's own type. Ignores unknown keys.
-pub fn parse<T: DeserializeOwned>(provider: &str, settings: &Settings) -> Result<T, Failure> {
-    serde_json::from_value(json!(settings)).map_err(|error| {
-        invalid(format!("the settings of provider `{provider}` are not valid: {error}"))
-            .with_hint("run `castrum validate` for details")
-    })
-}
-
 fn admin_range(text: &str) -> Result<Ipv4Net, String> {
     let range = parse_cidr(text).map(|range| range.trunc());
     range.ok_or_else(|| format!("`{text}` in `admin` is not a valid IPv4 address range"))
 }
 
+/// Sorts the ranges, clears their host bits and drops duplicates.
 fn admin_ranges<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Ipv4Net>, D::Error> {
     let ranges: Result<BTreeSet<_>, _> =
         Vec::<String>::deserialize(deserializer)?.iter().map(|text| admin_range(text)).collect();
@@ -123,7 +167,7 @@ pub(crate) fn validate<C: Cloud>(request: &ValidationRequest) -> Validation {
     }
 
     // The schema reports the settings that cannot be parsed.
-    if let Ok(parsed) = parse::<CloudSettings>(C::NAME, &settings) {
+    if let Ok(parsed) = parse::<CloudSettings>("the site", &settings) {
         let reserved = parsed.tags.keys().filter(|key| key.to_ascii_lowercase().starts_with("castrum-"));
         let problem = |key| format!("the tag `{key}` begins with `castrum-`, which is reserved");
         problems.extend(reserved.map(|key| SettingProblem::new("tags", problem(key), "rename the tag")));
@@ -131,7 +175,7 @@ pub(crate) fn validate<C: Cloud>(request: &ValidationRequest) -> Validation {
     }
 
     Validation {
-        schema: schema(C::SCHEMA),
+        schema: schemas(schema::<C::Settings>(), C::SCHEMA_PATCH),
         problems,
         ranges: cidr.and_then(Value::as_str).map(str::to_owned).into_iter().collect(),
         firewalls: true,
@@ -141,18 +185,24 @@ pub(crate) fn validate<C: Cloud>(request: &ValidationRequest) -> Validation {
     }
 }
 
-/// The common schema with a cloud's `patch`. A group has the site's machine settings.
-fn schema(patch: &str) -> SettingsSchema {
-    let [mut site, patch] = [SITE_SCHEMA, patch]
-        .map(|text| serde_json::from_str::<Value>(text).expect("the schema is valid JSON"));
-    merge_patch(&mut site, patch);
-    let mut properties = json!({ INSTANCE_TYPE: site["$defs"]["instanceType"] });
-    for name in ["identity", "spot"] {
-        if let Some(property) = site["properties"].get(name) {
-            properties[name] = property.clone();
-        }
-    }
-    let group = json!({ "type": "object", "additionalProperties": false, "properties": properties });
+/// Combines the schemas of the common settings with that of a cloud's `own` settings and its [`Cloud::SCHEMA_PATCH`].
+pub fn schemas(mut own: Value, patch: &str) -> SettingsSchema {
+    let mut site = schema::<CloudSettings>();
+    let mut group = schema::<GroupSettings<'_>>();
+    site["$defs"][INSTANCE_TYPE] = group["properties"][INSTANCE_TYPE].clone();
+
+    let required = [&site, &own].into_iter().filter_map(|schema| schema["required"].as_array());
+    own["required"] = required.flatten().cloned().collect();
+    merge_patch(&mut site, own);
+    merge_patch(&mut site, serde_json::from_str(patch).expect("the patch is valid JSON"));
+
+    // A group's settings follow the site's, also where the cloud has refined or removed them.
+    let inherited = json!({
+        INSTANCE_TYPE: site["$defs"][INSTANCE_TYPE],
+        "identity": site["properties"]["identity"],
+        "spot": site["properties"]["spot"],
+    });
+    merge_patch(&mut group["properties"], inherited);
     SettingsSchema { site: Some(site), group: Some(group), host: None }
 }
 
@@ -174,6 +224,8 @@ fn merge_patch(target: &mut Value, patch: Value) {
 
 #[cfg(test)]
 mod tests {
+    use castrum_provider::Failure;
+
     use super::*;
 
     fn read(value: Value) -> Result<CloudSettings, Failure> {
@@ -201,7 +253,8 @@ mod tests {
 
     #[test]
     fn setting_that_a_cloud_removes_is_missing_from_the_site_and_group_schemas() {
-        let patched = schema(r#"{ "properties": { "spot": null, "project": { "type": "string" } } }"#);
+        let own = json!({ "properties": { "project": { "type": "string" } } });
+        let patched = schemas(own, r#"{ "properties": { "spot": null } }"#);
         let site = patched.site.expect("a schema");
         let group = patched.group.expect("a schema");
         let has = |schema: &Value| {

@@ -5,14 +5,12 @@ use std::collections::BTreeMap;
 use castrum_model::boot::USER_DATA_LIMIT;
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::network::{overlap, parse_cidr};
-use castrum_model::resource::INSTANCE_TYPE;
-use castrum_provider::{EnsureRequest, Failure, MachineSpec, UserData};
-use serde_json::Value;
+use castrum_provider::{EnsureRequest, Failure, MachineSpec, UserData, settings};
 use tokio::sync::Mutex;
 
 use crate::cloud::Cloud;
 use crate::failure::{invalid, not_ready};
-use crate::settings::CloudSettings;
+use crate::settings::{CloudSettings, GroupSettings};
 use crate::sizes::{self, MachineType};
 
 /// The longest object name, and label value, that Compute Engine accepts. The other clouds accept more.
@@ -77,13 +75,13 @@ impl Site {
 
     pub fn options<'a>(&'a self, machine: &'a MachineSpec) -> MachineOptions<'a> {
         let site = &self.settings;
-        let group = &machine.group_settings;
-        let text = |name| group.get(name).and_then(Value::as_str);
-        let spot = group.get("spot").and_then(Value::as_bool).unwrap_or(site.spot);
+        // Castrum has checked the settings against the schema.
+        let group: GroupSettings<'a> =
+            settings::parse("the group", &machine.group_settings).unwrap_or_default();
         MachineOptions {
-            instance_type: text(INSTANCE_TYPE).or(site.instance_type.for_role(machine.role)),
-            spot: spot && machine.role != Role::Master,
-            identity: text("identity").or(site.identity.as_deref()),
+            instance_type: group.instance_type.or(site.instance_type.for_role(machine.role)),
+            spot: group.spot.unwrap_or(site.spot) && machine.role != Role::Master,
+            identity: group.identity.or(site.identity.as_deref()),
             is_public: !site.private && machine.role != Role::Agent,
         }
     }

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use castrum_model::names::ResourceKind;
 use castrum_model::os::Architecture;
-use castrum_provider::{Failure, FailureClass, MachineSpec};
+use castrum_provider::{Failure, FailureClass, MachineSpec, settings};
 use quick_xml::escape::escape;
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ use crate::hypervisor::Hypervisor;
 use crate::names::Content;
 use crate::network;
 use crate::record::{Record, parse};
-use crate::settings::{Accelerator, Addressing, Settings};
+use crate::settings::{Accelerator, Addressing, GroupSettings, Settings};
 
 /// An x86-64-v2 CPU. `qemu64` has AMD's vendor id, so guests skip page-table isolation, which is slow to emulate.
 const EMULATED_CPU: &str = "<cpu mode='custom' check='none'><model>qemu64</model>\
@@ -105,7 +105,8 @@ pub(crate) fn domain_type(
 }
 
 fn cpu(host: &Hypervisor<'_>, spec: &MachineSpec, domain_type: &str) -> Result<String> {
-    match (spec.group_settings.get("cpuModel").and_then(Value::as_str), domain_type) {
+    let group: GroupSettings<'_> = settings::parse("the group", &spec.group_settings)?;
+    match (group.cpu_model, domain_type) {
         (None | Some("host-passthrough"), "kvm") => Ok("<cpu mode='host-passthrough'/>".to_owned()),
         (None, _) if spec.architecture == Architecture::Arm64 => Ok(EMULATED_ARM64_CPU.to_owned()),
         (None, _) => Ok(EMULATED_CPU.to_owned()),

@@ -1,4 +1,4 @@
-//! The settings of a site. `site.schema.json` describes each one.
+//! The settings of a site and its groups.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -8,17 +8,22 @@ use std::time::Duration;
 use castrum_model::network::parse_cidr;
 use castrum_model::resource::MachineSettings;
 use castrum_model::settings::{self, SettingProblem, check_prefix};
+use castrum_provider::settings::{parse, schema};
 use castrum_provider::{AssignedAddresses, SettingsSchema, Validation, ValidationRequest};
 use ipnet::Ipv4Net;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::error::{Result, invalid};
 
+const DEFAULT_URI: &str = "qemu:///system";
+const DEFAULT_POOL: &str = "default";
+const DEFAULT_SHUTDOWN_SECONDS: u64 = 60;
 /// The settings that take effect only when a machine is created.
 const MACHINE_SETTINGS: [&str; 4] = ["accelerator", "bridge", "dns", "gateway"];
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Accelerator {
     #[default]
@@ -27,27 +32,57 @@ pub(crate) enum Accelerator {
     Emulation,
 }
 
-/// The settings as written.
-#[derive(Default, Deserialize)]
+/// The hypervisors and the network of a site.
+#[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 struct RawSettings {
+    /// The libvirt URI of the site's only hypervisor, such as `qemu+ssh://admin@kvm1/system`.
+    #[schemars(extend("default" = DEFAULT_URI))]
     uri: Option<String>,
+    /// Several hypervisors, by zone name. Replaces `uri`, and needs `bridge`.
+    #[schemars(extend("minProperties" = 1, "propertyNames" = {"pattern": "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$"}))]
     hypervisors: BTreeMap<String, RawHypervisor>,
+    /// The existing storage pool for all disks. Its type must be `dir`, `fs` or `netfs`.
+    #[schemars(length(min = 1), extend("default" = DEFAULT_POOL))]
     pool: Option<String>,
+    /// How guests run. `auto` uses KVM if the hypervisor has it, and the much slower emulation otherwise.
     accelerator: Accelerator,
+    /// The IPv4 range of the nodes' network. Required with `bridge`. For a NAT network, the default is a free range in
+    /// 10.0.0.0/8.
     cidr: Option<String>,
+    /// An existing bridge on each hypervisor to attach the machines to. By default, Castrum creates a NAT network.
+    #[schemars(pattern("^[A-Za-z0-9_.-]{1,15}$"))]
     bridge: Option<String>,
+    /// The addresses in `cidr` that are reserved for nodes, as in `10.90.0.100-10.90.0.149`. Required with `bridge`.
     addresses: Option<String>,
+    /// The default gateway on `bridge`. Without it, nodes reach only `cidr`.
     gateway: Option<String>,
+    /// The IPv4 addresses of the nodes' DNS servers. On a NAT network, the default is the hypervisor.
     dns: Vec<String>,
+    /// How long a machine may take to shut down before its power is cut.
+    #[schemars(range(max = 100), extend("default" = DEFAULT_SHUTDOWN_SECONDS))]
     shutdown_seconds: Option<u64>,
 }
 
-#[derive(Deserialize)]
+/// One hypervisor.
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct RawHypervisor {
+    /// The hypervisor's libvirt URI.
     uri: String,
+    /// The hypervisor's storage pool, if it differs from the site's `pool`.
+    #[schemars(length(min = 1))]
     pool: Option<String>,
+}
+
+/// The settings of a group's machines.
+#[derive(Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct GroupSettings<'a> {
+    /// `host-passthrough`, `host-model`, or a model from `virsh cpu-models x86_64`. The default is `host-passthrough` with
+    /// KVM, and a generic x86-64-v2 CPU with emulation.
+    #[schemars(pattern("^[A-Za-z0-9_.-]+$"))]
+    pub cpu_model: Option<&'a str>,
 }
 
 /// Where to find a hypervisor and its storage.
@@ -87,9 +122,7 @@ pub(crate) struct Settings {
 
 impl Settings {
     pub(crate) fn parse(values: &settings::Settings) -> Result<Self> {
-        let raw = RawSettings::deserialize(json!(values)).map_err(|error| {
-            invalid(format!("invalid settings for provider `libvirt`: {error}"), "run `castrum validate`")
-        })?;
+        let raw: RawSettings = parse("the site", values)?;
         let mut problems = Vec::new();
         let settings = raw.resolve(values, &mut problems);
         match problems.into_iter().next() {
@@ -113,7 +146,7 @@ impl RawSettings {
             accelerator: self.accelerator,
             bridge: self.bridge(problems),
             dns: self.dns.iter().filter_map(|server| address("dns", server, problems)).collect(),
-            shutdown_timeout: Duration::from_secs(self.shutdown_seconds.unwrap_or(60)),
+            shutdown_timeout: Duration::from_secs(self.shutdown_seconds.unwrap_or(DEFAULT_SHUTDOWN_SECONDS)),
             for_new_machines: machine_settings.collect(),
         }
     }
@@ -129,11 +162,11 @@ impl RawSettings {
                 }
                 problems.push(problem);
             }
-            let pool = pool.or(self.pool.as_deref()).unwrap_or("default");
+            let pool = pool.or(self.pool.as_deref()).unwrap_or(DEFAULT_POOL);
             Endpoint { zone: zone.to_owned(), uri: uri.to_owned(), pool: pool.to_owned() }
         };
         if self.hypervisors.is_empty() {
-            return vec![endpoint("", self.uri.as_deref().unwrap_or("qemu:///system"), None)];
+            return vec![endpoint("", self.uri.as_deref().unwrap_or(DEFAULT_URI), None)];
         }
         self.hypervisors.iter().map(|(zone, host)| endpoint(zone, &host.uri, host.pool.as_deref())).collect()
     }
@@ -206,16 +239,15 @@ fn address(name: &str, text: &str, problems: &mut Vec<SettingProblem>) -> Option
 
 /// Publishes the schemas, and reports the problems that they cannot express.
 pub(crate) fn validate(request: &ValidationRequest) -> Validation {
-    let schema = |text| Some(serde_json::from_str(text).expect("the embedded schema is JSON"));
-    let site = schema(include_str!("site.schema.json"));
-    let group = schema(include_str!("group.schema.json"));
+    let site = Some(schema::<RawSettings>());
+    let group = Some(schema::<GroupSettings<'_>>());
     let mut validation = Validation {
         schema: SettingsSchema { site, group, host: None },
         image_sources: true,
         ..Validation::default()
     };
 
-    let Ok(raw) = RawSettings::deserialize(json!(request.settings)) else { return validation };
+    let Ok(raw) = parse::<RawSettings>("the site", &request.settings) else { return validation };
     let settings = raw.resolve(&request.settings, &mut validation.problems);
     let zones = settings.zones();
     for zone in request.zones.iter().filter(|zone| !zones.contains(zone)) {
@@ -244,6 +276,8 @@ pub(crate) fn validate(request: &ValidationRequest) -> Validation {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn problems(settings: Value, zones: &[&str]) -> Vec<String> {

@@ -37,34 +37,32 @@ use std::path::PathBuf;
 use castrum_image::ImageCache;
 use castrum_model::names::NodeName;
 use castrum_model::settings::{SettingProblem, check_prefix};
-use castrum_provider::{SettingsSchema, Validation, ValidationRequest};
+use castrum_provider::{SettingsSchema, Validation, ValidationRequest, settings};
 pub use init::maybe_run_node_init;
 pub use observe::leftovers;
 pub use provider::LocalProvider;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+/// The settings of a `local` site.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub struct SiteSettings {
+    /// The IPv4 range of the nodes, from /9 to /24. Defaults to a free range in 10.0.0.0/8.
+    #[schemars(extend("examples" = ["10.20.0.0/24"]))]
+    pub cidr: Option<String>,
+    /// Whether nodes reach other networks through NAT, and use this machine's DNS server. Defaults to true, unless
+    /// `CASTRUM_LOCAL_OUTBOUND` is 0. A change replaces the machines.
+    pub outbound: Option<bool>,
+}
 
 /// Returns the schema of a `local` site's settings, and the problems that the schema cannot express.
 pub fn validate(request: &ValidationRequest) -> Validation {
-    let site = json!({
-        "type": "object",
-        "additionalProperties": false,
-        "properties": {
-            "cidr": {
-                "type": "string",
-                "description": "The IPv4 range of the nodes, from /9 to /24. Defaults to a free range in 10.0.0.0/8.",
-                "examples": ["10.20.0.0/24"],
-            },
-            "outbound": {
-                "type": "boolean",
-                "description": "Whether nodes reach other networks through NAT, and use this machine's DNS server. \
-                    Defaults to true, unless `CASTRUM_LOCAL_OUTBOUND` is 0. A change replaces the machines.",
-            },
-        },
-    });
-
     let cidr = request.settings.get("cidr");
     Validation {
-        schema: SettingsSchema { site: Some(site), ..SettingsSchema::default() },
+        schema: SettingsSchema {
+            site: Some(settings::schema::<SiteSettings>()),
+            ..SettingsSchema::default()
+        },
         problems: cidr.and_then(|cidr| check_prefix("cidr", cidr, 9..=24)).into_iter().collect(),
         ranges: cidr.and_then(serde_json::Value::as_str).map(str::to_owned).into_iter().collect(),
         creates_network: true,

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use castrum_provider::ProviderMetadata;
-use castrum_provider_local::{LocalOptions, LocalProvider, maybe_run_node_init, validate};
+use castrum_provider::{ProviderMetadata, settings};
+use castrum_provider_local::{LocalOptions, LocalProvider, SiteSettings, maybe_run_node_init, validate};
 
 fn main() -> ExitCode {
     // The provider re-executes this binary to start a node.
@@ -13,13 +13,10 @@ fn main() -> ExitCode {
 
     let metadata = ProviderMetadata { name: "local", version: env!("CARGO_PKG_VERSION"), validate };
     castrum_provider::run(metadata, async |hello| {
+        let site: SiteSettings = settings::parse("the site", &hello.settings)?;
         let by_default = !std::env::var("CASTRUM_LOCAL_OUTBOUND").is_ok_and(|value| value == "0");
-        let outbound =
-            hello.settings.get("outbound").and_then(serde_json::Value::as_bool).unwrap_or(by_default);
-        Ok(LocalProvider::new(
-            hello.cluster,
-            hello.site,
-            LocalOptions { outbound, ..LocalOptions::default() },
-        ))
+        let options =
+            LocalOptions { outbound: site.outbound.unwrap_or(by_default), ..LocalOptions::default() };
+        Ok(LocalProvider::new(hello.cluster, hello.site, options))
     })
 }

@@ -15,8 +15,8 @@ use castrum_provider::poll::Poller;
 use castrum_provider::{BootDevice, Failure, FailureClass, PowerState, SecretRef};
 use hyper_util::client::proxy::matcher::Matcher;
 use reqwest::Url;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 const DEFAULT_TIMEOUT_SECONDS: u16 = 30;
@@ -27,55 +27,31 @@ const JOB_TIMEOUT: Duration = Duration::from_mins(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The `bmc` setting of a host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct BmcSettings {
+    /// `https://HOST/redfish/v1/Systems/ID` for Redfish, or `ipmi://HOST[:PORT]`. The path is optional if the BMC
+    /// manages one system.
+    #[schemars(pattern("^(https?|ipmi)://.+$"))]
     pub url: String,
+    /// The BMC user.
+    #[schemars(length(min = 1))]
     pub username: String,
+    /// The BMC user's password. Written as `env:NAME` or `file:PATH`.
     pub password: SecretRef,
+    /// Redfish only. The SHA-256 fingerprint of the BMC's certificate. Without it, the certificate must be signed by a
+    /// CA that this machine trusts.
+    #[schemars(pattern("^([0-9A-Fa-f]{2}:?){32}$"))]
     pub certificate_sha256: Option<String>,
+    /// IPMI only. The cipher suite. By default, `ipmitool` asks the BMC.
+    #[schemars(extend("enum" = [3, 8, 12, 17]))]
     pub cipher_suite: Option<u8>,
+    /// How long to wait for the BMC's answer to one command.
+    #[schemars(range(min = 1, max = 600), extend("default" = DEFAULT_TIMEOUT_SECONDS))]
     pub timeout_seconds: Option<u16>,
 }
 
 impl BmcSettings {
-    pub fn schema() -> Value {
-        json!({
-            "type": "object",
-            "description": "The server's baseboard management controller (BMC).",
-            "additionalProperties": false,
-            "required": ["url", "username", "password"],
-            "properties": {
-                "url": {
-                    "type": "string",
-                    "pattern": "^(https?|ipmi)://.+$",
-                    "description": "`https://HOST/redfish/v1/Systems/ID` for Redfish, or `ipmi://HOST[:PORT]`. \
-                        The path is optional if the BMC manages one system.",
-                },
-                "username": { "type": "string", "minLength": 1, "description": "The BMC user." },
-                "password": SecretRef::schema("The BMC user's password."),
-                "certificateSha256": {
-                    "type": "string",
-                    "pattern": "^([0-9A-Fa-f]{2}:?){32}$",
-                    "description": "Redfish only. The SHA-256 fingerprint of the BMC's certificate. \
-                        Without it, the certificate must be signed by a CA that this machine trusts.",
-                },
-                "cipherSuite": {
-                    "type": "integer",
-                    "enum": [3, 8, 12, 17],
-                    "description": "IPMI only. The cipher suite. By default, `ipmitool` asks the BMC.",
-                },
-                "timeoutSeconds": {
-                    "type": "integer",
-                    "minimum": 1,
-                    "maximum": 600,
-                    "default": DEFAULT_TIMEOUT_SECONDS,
-                    "description": "How long to wait for the BMC's answer to one command.",
-                },
-            },
-        })
-    }
-
     /// Checks the rules that the schema cannot express. The error is a message for the blueprint's author.
     pub fn check(&self) -> Result<(), String> {
         self.checked_url().and(self.fingerprint()).map(drop)
@@ -145,7 +121,7 @@ fn proxy_for(url: &Url) -> Option<String> {
 }
 
 /// The firmware interface through which a server boots.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Firmware {
     Bios,

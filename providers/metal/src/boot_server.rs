@@ -83,11 +83,13 @@ impl BootServer {
         let _ = fs::remove_dir_all(&dir);
         create_private_dir(&dir)?;
 
+        // Port 0 picks a free port.
+        let port = site.http_port.unwrap_or(0);
         let listen_error = |error| {
-            let message = format!("failed to listen on {}:{}: {error}", address.addr(), site.http_port);
+            let message = format!("failed to listen on {}:{port}: {error}", address.addr());
             Failure::new(FailureClass::Invalid, message).with_hint("set the site's `httpPort` to a free port")
         };
-        let listener = TcpListener::bind((address.addr(), site.http_port)).await.map_err(listen_error)?;
+        let listener = TcpListener::bind((address.addr(), port)).await.map_err(listen_error)?;
         let endpoint = listener.local_addr().map_err(listen_error)?;
         let registry = Registry::default();
         let http = tokio::spawn(http::serve(listener, registry.clone())).abort_handle();

@@ -1,4 +1,4 @@
-//! The typed settings of a site and its hosts. [`crate::validate`] has their schemas.
+//! The settings of a site and its hosts.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -7,28 +7,41 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use castrum_model::settings::Settings;
-use castrum_provider::{Failure, FailureClass, InventoryHost};
+use castrum_provider::settings::parse;
+use castrum_provider::{Failure, InventoryHost};
 use ipnet::Ipv4Net;
-use serde::de::DeserializeOwned;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::bmc::{BmcSettings, Firmware};
 
-pub const DEFAULT_STATE_DIR: &str = "/var/lib/castrum/metal";
 /// The firmware of a large server can take several minutes to start.
-pub const DEFAULT_TIMEOUT: Timeout = Timeout(Duration::from_mins(10));
+const DEFAULT_TIMEOUT: Timeout = Timeout(Duration::from_mins(10));
 
-#[derive(Debug, Clone, Deserialize)]
+/// A network of physical servers.
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+#[schemars(extend("required" = ["interface"]))]
 pub struct Site {
+    /// This machine's network interface on the hosts' network. It must have an IPv4 address.
+    #[schemars(pattern("^[A-Za-z0-9][A-Za-z0-9_.-]{0,14}$"))]
     pub interface: String,
+    /// `proxy` adds boot information beside the network's DHCP server. `server` is for a network without one, and needs
+    /// a static address for each host.
     pub dhcp: DhcpMode,
-    /// 0 picks a free port.
-    pub http_port: u16,
+    /// The port on which hosts and BMCs download boot files. By default, any free port.
+    #[schemars(range(min = 1))]
+    pub http_port: Option<u16>,
+    /// The directory that records which cluster owns each host. Do not change it later.
+    #[schemars(length(min = 1))]
     pub state_dir: PathBuf,
+    /// A directory from `castrum image build --target metal`, whose kernel boots the imager. By default, Castrum builds
+    /// Debian 13.
+    #[schemars(length(min = 1))]
     pub imager: Option<PathBuf>,
+    /// How long a host may take to reach the next boot stage, such as `90s` or `10m`.
     pub stage_timeout: Timeout,
+    /// How long the installed system may take to answer on its SSH port.
     pub boot_timeout: Timeout,
 }
 
@@ -37,8 +50,8 @@ impl Default for Site {
         Self {
             interface: String::new(),
             dhcp: DhcpMode::Proxy,
-            http_port: 0,
-            state_dir: DEFAULT_STATE_DIR.into(),
+            http_port: None,
+            state_dir: "/var/lib/castrum/metal".into(),
             imager: None,
             stage_timeout: DEFAULT_TIMEOUT,
             boot_timeout: DEFAULT_TIMEOUT,
@@ -48,41 +61,51 @@ impl Default for Site {
 
 impl Site {
     pub fn parse(settings: &Settings) -> Result<Self, Failure> {
-        parse(settings, "the site")
+        parse("the site", settings)
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum DhcpMode {
     Proxy,
     Server,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A physical server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Host {
     /// The host's name in the inventory. Not a setting.
     #[serde(default)]
+    #[schemars(skip)]
     pub name: String,
+    /// The server's baseboard management controller (BMC).
     pub bmc: BmcSettings,
+    /// The MAC address of the port that the host boots from and uses as a node.
     pub boot_mac: Mac,
+    /// How the host boots the imager. `virtual-media` needs Redfish.
     #[serde(default)]
     pub boot: BootMethod,
+    /// The boot mode to request from the BMC. By default, the current mode with Redfish, and `uefi` with IPMI.
     pub firmware: Option<Firmware>,
+    /// Hints that together match exactly one disk. By default, the only fixed disk.
     #[serde(default)]
     pub root_disk: DiskHints,
+    /// The node's network configuration. By default, DHCP on `bootMac`.
     #[serde(default)]
     pub network: Network,
+    /// Installs even if the host is running or its root disk holds data.
     #[serde(default)]
     pub overwrite_disk: bool,
+    /// Erases the root disk when the node is removed or replaced.
     #[serde(default)]
     pub erase_on_destroy: bool,
 }
 
 impl Host {
     pub fn parse(host: &InventoryHost) -> Result<Self, Failure> {
-        Ok(Self { name: host.name.clone(), ..parse(&host.settings, &format!("host `{}`", host.name))? })
+        Ok(Self { name: host.name.clone(), ..parse(&format!("host `{}`", host.name), &host.settings)? })
     }
 
     /// Whether both entries describe one physical server. One of its two addresses may have changed.
@@ -96,7 +119,7 @@ impl Host {
     }
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum BootMethod {
     #[default]
@@ -104,38 +127,59 @@ pub enum BootMethod {
     VirtualMedia,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DiskHints {
+    /// The serial number.
+    #[schemars(length(min = 1))]
     pub serial: Option<String>,
+    /// The World Wide Name, as `lsblk` prints it.
+    #[schemars(length(min = 1))]
     pub wwn: Option<String>,
+    /// The complete model name.
+    #[schemars(length(min = 1))]
     pub model: Option<String>,
+    /// The name in `/dev/disk/by-path`.
+    #[schemars(length(min = 1))]
     pub path: Option<String>,
+    /// The minimum size.
     #[serde(rename = "minSizeGiB")]
+    #[schemars(range(min = 1))]
     pub min_size_gib: Option<u64>,
+    /// True for a hard disk, false for an SSD.
     pub rotational: Option<bool>,
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Network {
-    /// `None` uses DHCP.
+    /// A static IPv4 address with its prefix length, such as `10.0.0.11/24`. By default, DHCP.
     pub address: Option<Address>,
+    /// The default gateway for a static address.
     pub gateway: Option<Ipv4Addr>,
+    /// The DNS servers.
     pub dns: Vec<IpAddr>,
+    /// The VLAN ID for tagged traffic.
+    #[schemars(range(min = 1, max = 4094))]
     pub vlan: Option<u16>,
+    /// Combines several ports.
     pub bond: Option<Bond>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Bond {
+    /// The bond's ports, including `bootMac`.
+    #[schemars(length(min = 1), extend("uniqueItems" = true))]
     pub macs: Vec<Mac>,
+    /// The Linux bonding mode.
+    #[schemars(extend("enum" = ["802.3ad", "active-backup", "balance-alb", "balance-rr", "balance-tlb", "balance-xor"]))]
     pub mode: String,
 }
 
 /// A MAC address, in lower case with colons.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[schemars(extend("pattern" = "^([0-9A-Fa-f]{2}:){5}[0-9A-Fa-f]{2}$"))]
 #[serde(try_from = "String")]
 pub struct Mac(String);
 
@@ -170,7 +214,7 @@ impl fmt::Display for Mac {
 }
 
 /// An IPv4 address with its prefix length.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct Address(pub Ipv4Net);
 
@@ -189,7 +233,8 @@ impl From<Address> for String {
 }
 
 /// A duration, written as `90s` or `10m`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[schemars(extend("pattern" = "^[1-9][0-9]{0,3}[sm]$", "default" = DEFAULT_TIMEOUT.to_string()))]
 #[serde(try_from = "String")]
 pub struct Timeout(pub Duration);
 
@@ -212,17 +257,9 @@ impl fmt::Display for Timeout {
     }
 }
 
-fn parse<T: DeserializeOwned>(settings: &Settings, owner: &str) -> Result<T, Failure> {
-    // The cause is omitted, because it can quote a password that was written in the wrong place.
-    serde_json::from_value(json!(settings)).map_err(|_| {
-        Failure::new(FailureClass::Invalid, format!("the settings of {owner} are invalid"))
-            .with_hint("run `castrum validate` for the details")
-    })
-}
-
 #[cfg(test)]
 pub mod tests {
-    use serde_json::Value;
+    use serde_json::{Value, json};
 
     use super::*;
 

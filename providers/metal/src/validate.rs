@@ -1,17 +1,17 @@
-//! The schemas of the settings, and the rules that a schema cannot express.
+//! The rules for the settings that their schemas cannot express.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use castrum_model::settings::{SettingProblem, check_range};
+use castrum_provider::settings::schema;
 use castrum_provider::{AssignedAddresses, InventoryHost, SettingsSchema, Validation, ValidationRequest};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::bmc::BmcSettings;
-use crate::settings::{BootMethod, DEFAULT_STATE_DIR, DEFAULT_TIMEOUT, DhcpMode, Host, Site};
+use crate::settings::{BootMethod, DhcpMode, Host, Site};
 
 pub fn validate(request: &ValidationRequest) -> Validation {
-    let schema = SettingsSchema { site: Some(site_schema()), group: None, host: Some(host_schema()) };
+    let schema = SettingsSchema { site: Some(schema::<Site>()), group: None, host: Some(schema::<Host>()) };
     let mut validation = Validation { schema, image_sources: true, ..Validation::default() };
     let dhcp = Site::parse(&request.settings).unwrap_or_default().dhcp;
 
@@ -140,120 +140,10 @@ fn duplicate(host: &Host, other: &Host) -> Option<SettingProblem> {
     ))
 }
 
-fn object(description: &str, required: &[&str], properties: &Value) -> Value {
-    json!({
-        "type": "object",
-        "description": description,
-        "additionalProperties": false,
-        "required": required,
-        "properties": properties,
-    })
-}
-
-fn text(description: &str) -> Value {
-    json!({ "type": "string", "minLength": 1, "description": description })
-}
-
-fn site_schema() -> Value {
-    let timeout = |description: &str| {
-        let default = DEFAULT_TIMEOUT.to_string();
-        json!({ "type": "string", "pattern": "^[1-9][0-9]{0,3}[sm]$", "default": default, "description": description })
-    };
-
-    let properties = json!({
-        "interface": {
-            "type": "string",
-            "pattern": "^[A-Za-z0-9][A-Za-z0-9_.-]{0,14}$",
-            "description": "This machine's network interface on the hosts' network. It must have an IPv4 address.",
-        },
-        "dhcp": {
-            "type": "string",
-            "enum": ["proxy", "server"],
-            "default": "proxy",
-            "description": "`proxy` adds boot information beside the network's DHCP server. `server` is for a network \
-                without one, and needs a static address for each host.",
-        },
-        "httpPort": {
-            "type": "integer",
-            "minimum": 1,
-            "maximum": 65535,
-            "description": "The port on which hosts and BMCs download boot files. By default, any free port.",
-        },
-        "stateDir": {
-            "type": "string",
-            "minLength": 1,
-            "default": DEFAULT_STATE_DIR,
-            "description": "The directory that records which cluster owns each host. Do not change it later.",
-        },
-        "imager": text("A directory from `castrum image build --target metal`, whose kernel boots the imager. By \
-            default, Castrum builds Debian 13."),
-        "stageTimeout": timeout("How long a host may take to reach the next boot stage, such as `90s` or `10m`."),
-        "bootTimeout": timeout("How long the installed system may take to answer on its SSH port."),
-    });
-    object("A network of physical servers.", &["interface"], &properties)
-}
-
-fn host_schema() -> Value {
-    let mac = |description: &str| json!({ "type": "string", "pattern": "^([0-9A-Fa-f]{2}:){5}[0-9A-Fa-f]{2}$", "description": description });
-    let flag = |description: &str| json!({ "type": "boolean", "default": false, "description": description });
-
-    let root_disk = json!({
-        "serial": text("The serial number."),
-        "wwn": text("The World Wide Name, as `lsblk` prints it."),
-        "model": text("The complete model name."),
-        "path": text("The name in `/dev/disk/by-path`."),
-        "minSizeGiB": { "type": "integer", "minimum": 1, "description": "The minimum size." },
-        "rotational": { "type": "boolean", "description": "True for a hard disk, false for an SSD." },
-    });
-
-    let bond = json!({
-        "macs": {
-            "type": "array",
-            "minItems": 1,
-            "uniqueItems": true,
-            "items": mac("A port's MAC address."),
-            "description": "The bond's ports, including `bootMac`.",
-        },
-        "mode": {
-            "type": "string",
-            "enum": ["802.3ad", "active-backup", "balance-alb", "balance-rr", "balance-tlb", "balance-xor"],
-            "description": "The Linux bonding mode.",
-        },
-    });
-
-    let network = json!({
-        "address": text("A static IPv4 address with its prefix length, such as `10.0.0.11/24`. By default, DHCP."),
-        "gateway": text("The default gateway for a static address."),
-        "dns": { "type": "array", "items": text("An IP address."), "description": "The DNS servers." },
-        "vlan": { "type": "integer", "minimum": 1, "maximum": 4094, "description": "The VLAN ID for tagged traffic." },
-        "bond": object("Combines several ports.", &["macs", "mode"], &bond),
-    });
-
-    let properties = json!({
-        "bmc": BmcSettings::schema(),
-        "bootMac": mac("The MAC address of the port that the host boots from and uses as a node."),
-        "boot": {
-            "type": "string",
-            "enum": ["pxe", "virtual-media"],
-            "default": "pxe",
-            "description": "How the host boots the imager. `virtual-media` needs Redfish.",
-        },
-        "firmware": {
-            "type": "string",
-            "enum": ["bios", "uefi"],
-            "description": "The boot mode to request from the BMC. By default, the current mode with Redfish, \
-                and `uefi` with IPMI.",
-        },
-        "rootDisk": object("Hints that together match exactly one disk. By default, the only fixed disk.", &[], &root_disk),
-        "network": object("The node's network configuration. By default, DHCP on `bootMac`.", &[], &network),
-        "overwriteDisk": flag("Installs even if the host is running or its root disk holds data."),
-        "eraseOnDestroy": flag("Erases the root disk when the node is removed or replaced."),
-    });
-    object("A physical server.", &["bmc", "bootMac"], &properties)
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::settings::tests::inventory_host;
 

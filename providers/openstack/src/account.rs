@@ -6,16 +6,17 @@ use async_trait::async_trait;
 use castrum_kit::failure::invalid;
 use castrum_kit::json::parse;
 use castrum_kit::preflight::Demand;
-use castrum_kit::settings::{self, CloudSettings};
+use castrum_kit::settings::CloudSettings;
 use castrum_kit::sizes::MachineType;
 use castrum_kit::{Cloud, PowerAction, Site};
 use castrum_model::names::ResourceKind;
 use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
-use castrum_model::settings::{SettingProblem, Settings};
+use castrum_model::settings::SettingProblem;
 use castrum_provider::{Capabilities, Failure, ObservedResource};
 use http::Method;
-use serde::Deserialize;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::model::{ConsoleOutput, Flavor, Image, ImageProperties, OctaviaProviders, SubnetState, Zones};
@@ -27,19 +28,31 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(20);
 /// The prefixes of the extra specs that give a flavor special hardware.
 const SPECIAL_SPECS: [&str; 4] = ["pci_passthrough:", "resources:", "accel:", "baremetal"];
 
-/// The settings that `site.schema.json` adds to the common ones.
-#[derive(Debug, Default, Deserialize)]
+/// The settings of an `openstack` site.
+#[derive(Debug, Default, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 pub struct OwnSettings {
+    /// The entry of `clouds.yaml`. Defaults to `OS_CLOUD`, or else to the other `OS_*` variables.
+    #[schemars(length(min = 1))]
     cloud: Option<String>,
+    /// Whether new machines get their user data on a drive. Networks without DHCP or a metadata service need this.
     pub config_drive: bool,
+    /// The DNS servers of the subnet that Castrum creates. Defaults to those of the cloud.
+    #[schemars(length(max = 5))]
+    #[schemars(inner(pattern(r"^([0-9]{1,3}\.){3}[0-9]{1,3}$")))]
+    #[schemars(extend("examples" = [["192.0.2.53"]], "uniqueItems" = true))]
     pub dns_servers: Vec<String>,
+    /// The name or id of the network for floating IPs and outbound traffic. Required if the cloud has several.
+    #[schemars(length(min = 1))]
     external_network: Option<String>,
+    /// The name or id of the Glance image. Defaults to the newest image of each group's `os`.
+    #[schemars(length(min = 1))]
     image: Option<String>,
+    /// Whether machines boot from a Cinder volume of `size.disk`, or from the flavor's own disk.
     pub root_disk: RootDisk,
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum RootDisk {
     #[default]
@@ -178,8 +191,10 @@ impl OpenStack {
 
 #[async_trait]
 impl Cloud for OpenStack {
+    type Settings = OwnSettings;
+
     const NAME: &'static str = "openstack";
-    const SCHEMA: &'static str = include_str!("site.schema.json");
+    const SCHEMA_PATCH: &'static str = include_str!("schema-patch.json");
     const MAX_DISK_GIB: u64 = u64::MAX;
     const NETWORK_SETTINGS: &'static [&'static str] = &["dnsServers"];
     const IS_PUBLIC_CLOUD: bool = false;
@@ -188,8 +203,7 @@ impl Cloud for OpenStack {
         Vec::new()
     }
 
-    async fn open(site: Site, settings: &Settings) -> Result<Self, Failure> {
-        let settings: OwnSettings = settings::parse(Self::NAME, settings)?;
+    async fn open(site: Site, settings: OwnSettings) -> Result<Self, Failure> {
         let session = Session::new(settings.cloud.clone(), site.settings.region.clone());
         // Without the catalog, assume Octavia: the opposite guess could plan the removal of existing load balancers.
         let has_load_balancers = site.settings.load_balancers != Some(false)

@@ -37,6 +37,8 @@ pub use audit::{Audit, SimEvent, SimEventKind};
 pub use clock::{EPOCH, runtime};
 pub use node::NodeFaults;
 pub use persistence::WorldError;
-pub use settings::{CallClass, ComponentBehavior, Faults, Latencies, Range, RateLimit, Settings, validate};
+pub use settings::{
+    CallClass, ComponentBehavior, Faults, Freeze, Latencies, Range, RateLimit, Settings, validate,
+};
 pub use site::{Sim, SimError};
 pub use world::World;

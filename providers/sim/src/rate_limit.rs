@@ -1,42 +1,35 @@
 //! The API rate limit of a simulated site: a token bucket.
 
 use castrum_model::names::Timestamp;
+use schemars::JsonSchema;
+use serde::Deserialize;
 
 /// The parameters of a token bucket for API calls.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct RateLimit {
     /// The burst size.
+    #[schemars(range(min = 1, max = u32::MAX))]
     pub capacity: u32,
     /// The sustained rate, in calls per second.
+    #[schemars(extend("exclusiveMinimum" = 0))]
     pub refill_per_second: f64,
 }
 
-/// A class of API calls that share a token bucket.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// A class of API calls that share a token bucket. `Network` creates or changes any resource but an image or a machine.
+// A doc comment on a variant would keep `schemars` from listing the keys of the `buckets` setting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
 pub enum CallClass {
     Observe,
-    /// Creating or changing an image.
     Image,
-    /// Creating or changing any resource other than an image or a machine, such as a network.
     Network,
-    /// Creating or changing a machine.
     Machine,
-    /// Deleting any resource.
     Remove,
     Power,
 }
 
 impl CallClass {
-    /// Every class, with its key in the `buckets` setting.
-    pub(crate) const ALL: [(Self, &str); 6] = [
-        (Self::Observe, "observe"),
-        (Self::Image, "image"),
-        (Self::Network, "network"),
-        (Self::Machine, "machine"),
-        (Self::Remove, "remove"),
-        (Self::Power, "power"),
-    ];
-
     /// The name of the provider operation for this class.
     pub(crate) fn verb(self) -> &'static str {
         match self {

@@ -3,20 +3,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, NodeName};
-use castrum_model::network::{Ipv4Net, parse_cidr};
 use castrum_model::resource::{MachineProperty, MachineWarnings};
 use castrum_model::settings::{SettingProblem, check_prefix};
-use castrum_provider::{SettingsSchema, Validation, ValidationRequest};
+use castrum_provider::settings::{parse, schema};
+use castrum_provider::{Failure, SettingsSchema, Validation, ValidationRequest};
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 pub use crate::rate_limit::{CallClass, RateLimit};
-use read::Reader;
 
-mod read;
-mod schema;
+/// The pattern of node and component names.
+const NAME: &str = "^[a-z]([a-z0-9-]*[a-z0-9])?$";
+/// The keys that an entry of `components` inherits from `component`.
+const INHERITED: [&str; 7] = ["check", "end", "failingStarts", "fetch", "join", "start", "tasks"];
 
 /// The range from which a latency is drawn, in milliseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(from = "RangeSetting", into = "[u64; 2]")]
 pub struct Range {
     pub low: u64,
     /// The maximum, inclusive.
@@ -33,82 +37,139 @@ impl Range {
     }
 }
 
-/// One simulated site, as its settings describe it.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Deserialize, JsonSchema)]
+#[serde(untagged)]
+enum RangeSetting {
+    Exactly(u64),
+    Between([u64; 2]),
+}
+
+impl From<RangeSetting> for Range {
+    fn from(setting: RangeSetting) -> Self {
+        match setting {
+            RangeSetting::Exactly(millis) => Self::exactly(millis),
+            RangeSetting::Between([one, other]) => Self::between(one.min(other), one.max(other)),
+        }
+    }
+}
+
+impl From<Range> for [u64; 2] {
+    fn from(range: Range) -> Self {
+        [range.low, range.high]
+    }
+}
+
+/// The timing, limits and faults of a simulated site.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
 pub struct Settings {
     /// The seed of all random values.
     pub seed: u64,
     /// Whether the site builds machine images as resources.
     pub image: bool,
-    /// The newest provider image that machines boot from; `None` if the site offers no images.
+    /// The newest provider image that machines boot from. By default, the site offers no images.
     pub newest_image: Option<String>,
     /// The cloud account that the site's observations report as their `identity`, if any.
     pub account: Option<String>,
     /// The instance type of new machines. Changing it replaces them.
     pub instance_type: Option<String>,
     /// The properties that cannot be changed on an existing machine.
+    #[schemars(extend("items" = { "enum": MachineProperty::ALL }))]
     pub fixed: BTreeSet<MachineProperty>,
     /// Whether the site supports cloud resources such as load balancers, firewalls and addresses, which must exist
     /// before their dependents.
     pub cloud: bool,
-    /// The zones of a cloud site, sorted.
+    /// The site's zones. Needs `cloud`.
     pub zones: Vec<String>,
     /// Whether the site reports boot stages, has consoles, and can select boot devices.
     pub console: bool,
     /// The warnings that a plan shows for creating, updating or removing each node's machine.
+    #[schemars(extend("propertyNames" = { "pattern": NAME }))]
     pub warnings: BTreeMap<NodeName, MachineWarnings>,
-    /// The file in which the world is saved between processes; `None` keeps it in memory only.
+    /// The file in which the world is saved between commands. By default, it is only in memory.
     pub state: Option<String>,
-    /// The range that machine addresses start in. `None`: a part of 10.0.0.0/8.
-    pub cidr: Option<Ipv4Net>,
+    /// The IPv4 range of machine addresses, from /8 to /24. Defaults to a part of 10.0.0.0/8.
+    pub cidr: Option<String>,
+    /// The duration of every operation, or a map of durations by operation. Milliseconds, or `[min, max]`.
+    #[serde(deserialize_with = "latencies")]
+    #[schemars(with = "LatencySetting")]
     pub latency: Latencies,
-    /// The token bucket that rate-limits all API calls; `None` for no limit.
+    /// The token bucket that rate-limits all API calls.
     pub bucket: Option<RateLimit>,
     /// Additional token buckets, each of which rate-limits one class of API calls.
     pub buckets: BTreeMap<CallClass, RateLimit>,
-    /// The machine quota; `None` for no limit.
+    /// The machine quota.
     pub machines: Option<u64>,
+    /// The faults to inject.
     pub faults: Faults,
+    /// The behavior of single components, by name.
+    #[schemars(extend("propertyNames" = { "pattern": NAME }))]
     pub components: BTreeMap<ComponentName, ComponentBehavior>,
     /// The behavior of components that are not in `components`, and the default timings of those that are.
     pub component: ComponentBehavior,
 }
 
 /// The latency of each simulated operation, in milliseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
 pub struct Latencies {
+    /// Listing the resources. Milliseconds, or `[min, max]`.
     pub observe: Range,
+    /// Building an image. Milliseconds, or `[min, max]`.
     pub image: Range,
+    /// Creating or changing any resource other than an image or a machine. Milliseconds, or `[min, max]`.
     pub network: Range,
-    /// Creating or changing a machine.
+    /// Creating or changing a machine. Milliseconds, or `[min, max]`.
     pub machine: Range,
-    /// Deleting any resource.
+    /// Deleting any resource. Milliseconds, or `[min, max]`.
     pub remove: Range,
+    /// Changing a machine's power state. Milliseconds, or `[min, max]`.
     pub power: Range,
-    /// From power-on until the machine accepts logins and reads its user data.
+    /// From power-on until the machine accepts logins and reads its user data. Milliseconds, or `[min, max]`.
     pub boot: Range,
-    /// Installing the node agent over SSH.
+    /// Installing the node agent over SSH. Milliseconds, or `[min, max]`.
     pub enroll: Range,
-    /// Joining with the token from the user data.
+    /// Joining with the token from the user data. Milliseconds, or `[min, max]`.
     pub join: Range,
-    /// Uploading one blob to a node's artifact store.
+    /// Uploading one blob to a node's artifact store. Milliseconds, or `[min, max]`.
     pub upload: Range,
-    /// Publishing manifests to the masters.
+    /// Publishing manifests to the masters. Milliseconds, or `[min, max]`.
     pub publish: Range,
-    /// Delivering a manifest from the masters to its node.
+    /// Delivering a manifest from the masters to its node. Milliseconds, or `[min, max]`.
     pub deliver: Range,
-    /// Delivering a node's status to the masters.
+    /// Delivering a node's status to the masters. Milliseconds, or `[min, max]`.
     pub report: Range,
 }
 
+// The first two forms repeat `RangeSetting`, because `castrum explain` shows only one level of alternatives.
+#[derive(Deserialize, JsonSchema)]
+#[serde(untagged)]
+enum LatencySetting {
+    Exactly(u64),
+    Between([u64; 2]),
+    ByOperation(Box<Latencies>),
+}
+
+fn latencies<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Latencies, D::Error> {
+    Ok(match LatencySetting::deserialize(deserializer)? {
+        LatencySetting::Exactly(millis) => Latencies::all(Range::exactly(millis)),
+        LatencySetting::Between(bounds) => Latencies::all(RangeSetting::Between(bounds).into()),
+        LatencySetting::ByOperation(latencies) => *latencies,
+    })
+}
+
 /// The faults to inject into a site.
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
 pub struct Faults {
     /// The probability that a call fails before it takes effect.
+    #[schemars(range(min = 0, max = 1))]
     pub before: f64,
     /// The probability that a call takes effect but its response is lost.
+    #[schemars(range(min = 0, max = 1))]
     pub after: f64,
     /// The probability that an observation of the site fails.
+    #[schemars(range(min = 0, max = 1))]
     pub unobserved: f64,
     /// Names of resources whose calls fail with a permission error.
     pub denied: BTreeSet<String>,
@@ -128,71 +189,85 @@ pub struct Faults {
     /// Images that no longer exist: no machine can be created from them.
     pub missing_images: BTreeSet<String>,
     /// Nodes whose machines never boot.
+    #[schemars(inner(pattern(NAME)))]
     pub never_boots: BTreeSet<NodeName>,
     /// Nodes on which every update of the node agent fails.
+    #[schemars(inner(pattern(NAME)))]
     pub bad_agents: BTreeSet<NodeName>,
-    /// Nodes that hang this many milliseconds after their machine is created. The provider still reports them
-    /// as running.
-    pub freezes: BTreeMap<NodeName, u64>,
+    /// Nodes that hang while the provider still reports their machines as running, by name.
+    #[schemars(extend("propertyNames" = { "pattern": NAME }))]
+    pub freezes: BTreeMap<NodeName, Freeze>,
+}
+
+/// When a node hangs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+pub struct Freeze {
+    /// Milliseconds after the machine's creation.
+    pub after: u64,
 }
 
 /// The simulated timing and faults of one component. Times are in milliseconds.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
+#[serde(default, rename_all = "camelCase")]
 pub struct ComponentBehavior {
-    /// The time to fetch the component's bundle.
+    /// The time to fetch the component's bundle. Milliseconds, or `[min, max]`.
     pub fetch: Range,
-    /// The time to start the component's systemd unit.
+    /// The time to start the component's systemd unit. Milliseconds, or `[min, max]`.
     pub start: Range,
-    /// The time from the component's start until its checks first return a result.
+    /// The time from the component's start until its checks first return a result. Milliseconds, or `[min, max]`.
     pub check: Range,
-    /// The time to change the component's members or set a node's availability.
+    /// The time to change the component's members or set a node's availability. Milliseconds, or `[min, max]`.
     pub join: Range,
     /// The number of the component's tasks on each node.
     pub tasks: u32,
-    /// The time that each task takes to end once the node is drained.
+    /// The time that each task takes to end once the node is drained. Milliseconds, or `[min, max]`.
     pub end: Range,
     /// How many starts of the component fail on each node before one succeeds.
     pub failing_starts: u32,
     /// Nodes on which the component's health checks never pass.
+    #[schemars(inner(pattern(NAME)))]
     pub broken_on: BTreeSet<NodeName>,
     /// Nodes on which the component's upgrade gates (checks that only block upgrades) never pass.
+    #[schemars(inner(pattern(NAME)))]
     pub alarmed_on: BTreeSet<NodeName>,
     /// Strings that make the component unhealthy if one of its config files or its systemd unit contains them.
     pub breaks_with: BTreeSet<String>,
     /// Nodes on which restoring the component's data fails.
+    #[schemars(inner(pattern(NAME)))]
     pub unrestorable_on: BTreeSet<NodeName>,
     /// Nodes on which a drain is blocked, so that no task ends.
+    #[schemars(inner(pattern(NAME)))]
     pub undrainable_on: BTreeSet<NodeName>,
 }
 
 impl Default for Latencies {
     fn default() -> Self {
-        Self::from_fn(|_, default| default)
+        Self::from_fn(|default| default)
     }
 }
 
 impl Latencies {
     /// The same latency for every operation.
     pub fn all(range: Range) -> Self {
-        Self::from_fn(|_, _| range)
+        Self::from_fn(|_| range)
     }
 
-    /// Calls `latency` with each operation's key in the `latency` setting and its default.
-    fn from_fn(mut latency: impl FnMut(&'static str, Range) -> Range) -> Self {
+    /// Calls `latency` with each operation's default.
+    fn from_fn(latency: impl Fn(Range) -> Range) -> Self {
         Self {
-            observe: latency("observe", Range::between(100, 300)),
-            image: latency("image", Range::between(40_000, 80_000)),
-            network: latency("network", Range::between(500, 1_500)),
-            machine: latency("machine", Range::between(2_000, 5_000)),
-            remove: latency("remove", Range::between(500, 2_000)),
-            power: latency("power", Range::between(500, 1_000)),
-            boot: latency("boot", Range::between(8_000, 15_000)),
-            enroll: latency("enroll", Range::between(1_000, 2_000)),
-            join: latency("join", Range::between(500, 1_000)),
-            upload: latency("upload", Range::between(300, 900)),
-            publish: latency("publish", Range::between(20, 60)),
-            deliver: latency("deliver", Range::between(5, 30)),
-            report: latency("report", Range::between(5, 30)),
+            observe: latency(Range::between(100, 300)),
+            image: latency(Range::between(40_000, 80_000)),
+            network: latency(Range::between(500, 1_500)),
+            machine: latency(Range::between(2_000, 5_000)),
+            remove: latency(Range::between(500, 2_000)),
+            power: latency(Range::between(500, 1_000)),
+            boot: latency(Range::between(8_000, 15_000)),
+            enroll: latency(Range::between(1_000, 2_000)),
+            join: latency(Range::between(500, 1_000)),
+            upload: latency(Range::between(300, 900)),
+            publish: latency(Range::between(20, 60)),
+            deliver: latency(Range::between(5, 30)),
+            report: latency(Range::between(5, 30)),
         }
     }
 }
@@ -226,8 +301,22 @@ impl ComponentBehavior {
 
 impl Settings {
     /// Reads a site's settings, which must match the schema that [`validate`] returns.
-    pub fn read(settings: &BTreeMap<String, Value>) -> Self {
-        read_all(Reader(&serde_json::json!(settings)))
+    pub fn read(settings: &BTreeMap<String, Value>) -> Result<Self, Failure> {
+        let mut values = settings.clone();
+        if let Some(Value::Object(common)) = settings.get("component")
+            && let Some(Value::Object(components)) = values.get_mut("components")
+        {
+            for component in components.values_mut().filter_map(Value::as_object_mut) {
+                for (key, value) in INHERITED.into_iter().filter_map(|key| common.get_key_value(key)) {
+                    component.entry(key).or_insert_with(|| value.clone());
+                }
+            }
+        }
+
+        let mut settings: Self = parse("the site", &values)?;
+        settings.zones.sort();
+        settings.zones.dedup();
+        Ok(settings)
     }
 
     /// A site where nothing takes time and nothing fails.
@@ -262,99 +351,24 @@ impl Settings {
 pub fn validate(request: &ValidationRequest) -> Validation {
     let cidr = request.settings.get("cidr");
     let mut problems: Vec<_> = cidr.and_then(|cidr| check_prefix("cidr", cidr, 8..=24)).into_iter().collect();
-    let settings = Settings::read(&request.settings);
-    if request.settings.contains_key("zones") && !settings.cloud {
+
+    // The schema reports the settings that cannot be parsed.
+    let settings = Settings::read(&request.settings).ok();
+    if request.settings.contains_key("zones") && settings.as_ref().is_some_and(|site| !site.cloud) {
         let message = "`zones` has no effect on a simulated site that is not a cloud";
         problems.push(SettingProblem::new("zones", message, "remove it, or add `cloud: true`"));
     }
-    let schema = SettingsSchema { site: Some(schema::site()), ..SettingsSchema::default() };
+
+    let schema = SettingsSchema { site: Some(schema::<Settings>()), ..SettingsSchema::default() };
     let ranges = cidr.and_then(serde_json::Value::as_str).map(str::to_owned).into_iter().collect();
     Validation {
         schema,
         problems,
         ranges,
-        fixed_os: !settings.image && settings.newest_image.is_none(),
-        firewalls: settings.cloud,
+        fixed_os: settings.as_ref().is_some_and(|site| !site.image && site.newest_image.is_none()),
+        firewalls: settings.is_some_and(|site| site.cloud),
         creates_network: true,
         ..Validation::default()
-    }
-}
-
-fn read_all(top: Reader<'_>) -> Settings {
-    let component = read_component(top.nested("component"), &ComponentBehavior::default());
-    let class_bucket = |(class, key)| Some((class, read_bucket(top.nested("buckets").nested(key))?));
-    let latency =
-        |key, default| top.range("latency").or_else(|| top.nested("latency").range(key)).unwrap_or(default);
-
-    Settings {
-        components: top.named("components", |reader| Some(read_component(reader, &component))),
-        component,
-        seed: top.integer("seed").unwrap_or(0),
-        image: top.flag("image"),
-        newest_image: top.text("newestImage"),
-        account: top.text("account"),
-        instance_type: top.text("instanceType"),
-        fixed: top.list("fixed"),
-        cloud: top.flag("cloud"),
-        zones: top.list("zones").into_iter().collect(),
-        console: top.flag("console"),
-        warnings: top.named("warnings", |node| {
-            Some(MachineWarnings {
-                create: node.text("create"),
-                remove: node.text("remove"),
-                refusal: node.text("refusal"),
-            })
-        }),
-        state: top.text("state"),
-        cidr: top.text("cidr").as_deref().and_then(parse_cidr),
-        latency: Latencies::from_fn(latency),
-        bucket: read_bucket(top.nested("bucket")),
-        buckets: CallClass::ALL.into_iter().filter_map(class_bucket).collect(),
-        machines: top.integer("machines"),
-        faults: read_faults(top.nested("faults")),
-    }
-}
-
-fn read_bucket(reader: Reader<'_>) -> Option<RateLimit> {
-    Some(RateLimit {
-        capacity: reader.integer("capacity")?,
-        refill_per_second: reader.number("refillPerSecond")?,
-    })
-}
-
-fn read_faults(reader: Reader<'_>) -> Faults {
-    Faults {
-        freezes: reader.named("freezes", |freeze| freeze.integer("after")),
-        before: reader.number("before").unwrap_or(0.0),
-        after: reader.number("after").unwrap_or(0.0),
-        unobserved: reader.number("unobserved").unwrap_or(0.0),
-        denied: reader.list("denied"),
-        stale: reader.integer("stale").unwrap_or(0),
-        hangs: reader.list("hangs"),
-        dead: reader.list("dead"),
-        foreign: reader.list("foreign"),
-        held: reader.list("held"),
-        lingers: reader.list("lingers"),
-        missing_images: reader.list("missingImages"),
-        never_boots: reader.list("neverBoots"),
-        bad_agents: reader.list("badAgents"),
-    }
-}
-
-fn read_component(reader: Reader<'_>, defaults: &ComponentBehavior) -> ComponentBehavior {
-    ComponentBehavior {
-        failing_starts: reader.integer("failingStarts").unwrap_or(defaults.failing_starts),
-        tasks: reader.integer("tasks").unwrap_or(defaults.tasks),
-        fetch: reader.range("fetch").unwrap_or(defaults.fetch),
-        start: reader.range("start").unwrap_or(defaults.start),
-        check: reader.range("check").unwrap_or(defaults.check),
-        join: reader.range("join").unwrap_or(defaults.join),
-        end: reader.range("end").unwrap_or(defaults.end),
-        broken_on: reader.list("brokenOn"),
-        alarmed_on: reader.list("alarmedOn"),
-        breaks_with: reader.list("breaksWith"),
-        unrestorable_on: reader.list("unrestorableOn"),
-        undrainable_on: reader.list("undrainableOn"),
     }
 }
 
@@ -363,7 +377,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Settings {
-        Settings::read(&serde_json::from_str(text).expect("JSON"))
+        Settings::read(&serde_json::from_str(text).expect("JSON")).expect("valid settings")
     }
 
     #[test]
@@ -388,7 +402,7 @@ mod tests {
         assert_eq!(settings.buckets, [(CallClass::Machine, machine)].into());
         let Faults { stale, hangs, dead, foreign, held, lingers, .. } = &settings.faults;
         assert_eq!((*stale, [hangs, dead, foreign, held, lingers].map(BTreeSet::len)), (60_000, [1; 5]));
-        assert_eq!(settings.faults.freezes.values().copied().collect::<Vec<_>>(), [9000]);
+        assert_eq!(settings.faults.freezes.values().copied().collect::<Vec<_>>(), [Freeze { after: 9000 }]);
         let etcd = settings.behavior(&"etcd".parse().expect("a name"));
         assert_eq!(
             (etcd.start, etcd.check, etcd.failing_starts),

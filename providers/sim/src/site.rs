@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use castrum_model::names::{NodeName, ResourceKind, ResourcePath, Role, SiteName};
+use castrum_model::network::parse_cidr;
 use castrum_model::os::Architecture;
 use castrum_model::resource::{MachineSpec, ObservedResource, ResourceSpec};
 use castrum_provider::{
@@ -28,6 +29,8 @@ use crate::world::World;
 /// Why a simulated site cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum SimError {
+    #[error(transparent)]
+    Settings(#[from] Failure),
     /// The file that the `state` setting names cannot be used.
     #[error("failed to load the simulation state")]
     World(#[from] WorldError),
@@ -48,7 +51,7 @@ impl Sim {
         site: SiteName,
         settings: &BTreeMap<String, Value>,
     ) -> Result<Self, SimError> {
-        Self::with(world, site, Settings::read(settings))
+        Self::with(world, site, Settings::read(settings)?)
     }
 
     /// Opens `site` with parsed settings. If the site already exists, its settings are replaced.
@@ -59,7 +62,7 @@ impl Sim {
         let settings = Arc::new(settings);
         world.with_state(|state| {
             state.sites.insert(site.clone(), SiteState::new(Arc::clone(&settings), state.time));
-            state.resources.add_site(&site, settings.cidr);
+            state.resources.add_site(&site, settings.cidr.as_deref().and_then(parse_cidr));
             resume(state, &site);
         });
         Ok(Self { world: Arc::clone(world), site, settings })
@@ -211,8 +214,8 @@ impl Sim {
             let mut node = Node::new(name.clone(), path.clone(), machine.role, id, user_data);
             // Start with a new boot count, so that events for an earlier machine with this name are dropped.
             node.run.boot_count = state.resources.created;
-            if let Some(after) = self.settings.faults.freezes.get(name) {
-                state.queue.add(now.plus(*after), name, node.run.boot_count, NodeEvent::Hang);
+            if let Some(freeze) = self.settings.faults.freezes.get(name) {
+                state.queue.add(now.plus(freeze.after), name, node.run.boot_count, NodeEvent::Hang);
             }
             state.nodes.insert(name.clone(), node);
             state.log_event(name, || SimEventKind::Created);

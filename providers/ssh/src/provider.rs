@@ -12,10 +12,11 @@ use castrum_model::resource::{ExistingMachine, FirewallRule};
 use castrum_provider::{
     Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, MachineSpec, Observation,
     ObservedMachine, ObservedResource, PowerState, Provider, RemoveOutcome, ResourceSpec, SettingsSchema,
-    Validation, ValidationRequest, now,
+    Validation, ValidationRequest, now, settings,
 };
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
+use schemars::JsonSchema;
 
 use crate::machine::{ScriptOutput, SshOptions, run_script};
 use crate::owner::Owner;
@@ -59,15 +60,18 @@ pub struct ExistingHosts {
     pub ignored: BTreeSet<PreflightCategory>,
 }
 
+/// Set connection options under `machines` or in `~/.ssh/config`, and a jump host as the site's `bastion`.
+#[derive(JsonSchema)]
+#[schemars(deny_unknown_fields)]
+struct SiteSettings {}
+
 /// Returns the schema of an `ssh` site, which allows no settings.
 pub fn validate(_: &ValidationRequest) -> Validation {
-    let site = serde_json::json!({
-        "type": "object",
-        "additionalProperties": false,
-        "description": "Set connection options under `machines` or in `~/.ssh/config`, and a jump host as the site's `bastion`.",
-    });
     Validation {
-        schema: SettingsSchema { site: Some(site), ..SettingsSchema::default() },
+        schema: SettingsSchema {
+            site: Some(settings::schema::<SiteSettings>()),
+            ..SettingsSchema::default()
+        },
         ..Validation::default()
     }
 }

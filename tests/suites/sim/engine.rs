@@ -6,7 +6,7 @@ use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath};
 use castrum_planner::event::EventKind;
 use castrum_planner::plan::{FailureArea, Progress};
 use castrum_provider::{PowerControl as _, PowerState};
-use castrum_provider_sim::{ComponentBehavior, Faults, Range, RateLimit, Settings, SimEventKind};
+use castrum_provider_sim::{ComponentBehavior, Faults, Freeze, Range, RateLimit, Settings, SimEventKind};
 use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::{site, small};
 use castrum_tests::fixture::PlanFixture;
@@ -117,7 +117,7 @@ fn node_that_never_boots_fails_and_the_others_come_up() {
 fn frozen_node_fails_and_converges_after_it_thaws() {
     for (frozen, after) in [("agents-1", 14_000), ("masters-2", 9_000), ("masters-1", 16_000)] {
         on_sim(async {
-            let faults = Faults { freezes: [(node(frozen), after)].into(), ..Faults::default() };
+            let faults = Faults { freezes: [(node(frozen), Freeze { after })].into(), ..Faults::default() };
             let harness = Harness::new(small(3), Settings { faults, ..Settings::default() });
             let (outcome, _) = harness.apply().await.expect("manifests render");
             assert_eq!(outcome.progress, Some(Progress::Partial), "{frozen} {:#?}", outcome.plan);

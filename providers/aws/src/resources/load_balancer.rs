@@ -353,7 +353,8 @@ mod tests {
     async fn target_groups_are_cached_only_from_a_complete_listing() {
         let settings = CloudSettings { region: Some("eu-central-1".to_owned()), ..CloudSettings::default() };
         let site = Site::new(ClusterId::from_bytes([7; 6]), "here".parse().expect("a name"), settings);
-        let aws = Aws::open(site, &BTreeMap::new()).await.expect("opening needs no network");
+        let aws =
+            Aws::open(site, crate::settings::AwsSettings::default()).await.expect("opening needs no network");
         let path = aws.site.path(ResourceKind::LoadBalancer, "public");
         let tags = with_state(aws.tags(&path, BALANCER), &ports_digest(["t443".to_owned()].into_iter()));
         let label = OwnerTags::read(&aws.site.cluster, tags).expect("ours");
