@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use castrum_kit::Resources as _;
-use castrum_kit::failure::not_ready;
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::Failure;
 
@@ -48,7 +47,7 @@ impl Aws {
             // Observing a resource caches its IDs.
             self.observe_one(&path).await?;
         }
-        let missing = || not_ready(format!("waiting for `{path}`, whose {part} does not exist yet"));
+        let missing = || Failure::not_ready(format!("waiting for `{path}`, whose {part} does not exist yet"));
         self.cached_id(&path, part).ok_or_else(missing)
     }
 

@@ -9,7 +9,6 @@ use aws_sdk_ec2::types::{ArchitectureType, InstanceTypeInfo, LocationType, Subne
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use castrum_kit::cidr;
-use castrum_kit::failure::invalid;
 use castrum_kit::preflight::Demand;
 use castrum_kit::settings::CloudSettings;
 use castrum_kit::sizes::MachineType;
@@ -107,7 +106,7 @@ impl Cloud for Aws {
         }
         let config = loader.load().await;
         if config.region().is_none() {
-            return Err(invalid("no region is configured for provider `aws`".to_owned())
+            return Err(Failure::invalid("no region is configured for provider `aws`")
                 .with_hint("set `region` for the site, as in `region: eu-central-1`, or set `AWS_REGION`"));
         }
         Ok(Self {
@@ -154,7 +153,7 @@ impl Cloud for Aws {
         let caller = self.sts.get_caller_identity().send().await.classify("GetCallerIdentity")?;
         match (caller.account(), self.ec2.config().region()) {
             (Some(account), Some(region)) => Ok(format!("account {account}, region {region}")),
-            _ => Err(invalid("GetCallerIdentity returned no account".to_owned())),
+            _ => Err(Failure::invalid("GetCallerIdentity returned no account")),
         }
     }
 
@@ -171,7 +170,7 @@ impl Cloud for Aws {
     async fn machine_types(&self, zone: Option<&str>) -> Result<Vec<MachineType>, Failure> {
         let all = self.instance_types.get_or_try_init(|| self.list_instance_types()).await?;
         let no_zone =
-            || invalid("a group has no zone".to_owned()).with_hint("set `zones` for the site or the group");
+            || Failure::invalid("a group has no zone").with_hint("set `zones` for the site or the group");
         let zone = zone.ok_or_else(no_zone)?;
         let call = self.ec2.describe_instance_type_offerings().location_type(LocationType::AvailabilityZone);
         let pages = call.filters(filter("location", zone)).into_paginator().items().send();
@@ -194,9 +193,9 @@ impl Cloud for Aws {
             None => call.send().await.classify("GetConsoleOutput")?,
         };
         let encoded = response.output().unwrap_or_default().replace(char::is_whitespace, "");
-        let bytes = BASE64_STANDARD
-            .decode(encoded)
-            .map_err(|error| invalid(format!("GetConsoleOutput returned invalid Base64: {error}")))?;
+        let bytes = BASE64_STANDARD.decode(encoded).map_err(|error| {
+            Failure::invalid(format!("GetConsoleOutput returned invalid Base64: {error}"))
+        })?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 

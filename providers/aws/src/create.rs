@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use castrum_kit::failure::{not_owned, not_ready};
 use castrum_kit::status::StatusBuilder;
 use castrum_kit::wait::Backoff;
 use castrum_model::names::{Digest, ResourcePath};
@@ -83,7 +82,9 @@ impl Aws {
                 }
             }
         }
-        Err(not_ready(format!("the {part} of `{path}` was recently created and deleted too many times")))
+        Err(Failure::not_ready(format!(
+            "the {part} of `{path}` was recently created and deleted too many times"
+        )))
     }
 }
 
@@ -110,7 +111,8 @@ pub(crate) fn require_disposable<T>(duplicate: &OwnedObject<T>) -> Result<(), Fa
         return Ok(());
     }
     let text = format!("`{}` has the duplicate {}, which may hold data", duplicate.label.path, duplicate.id);
-    Err(not_owned(text).with_hint("delete the one that you do not need, or remove its `castrum-id` tag"))
+    Err(Failure::not_owned(text)
+        .with_hint("delete the one that you do not need, or remove its `castrum-id` tag"))
 }
 
 /// The results of concurrent calls, or their first failure. `try_join_all` would instead abandon calls in flight, which a

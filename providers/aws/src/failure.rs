@@ -6,7 +6,7 @@ use std::error::Error;
 use FailureClass::{Denied, Exhausted, NotReady, Throttled, Transient, Unsupported};
 use aws_credential_types::provider::error::CredentialsError;
 use aws_sdk_ec2::error::{ConnectorError, ProvideErrorMetadata, SdkError};
-use castrum_kit::failure::{ErrorResponse, ErrorRule, matches, no_response, not_ready};
+use castrum_kit::failure::{ErrorResponse, ErrorRule, matches, no_response};
 use castrum_model::names::ResourcePath;
 use castrum_provider::{Failure, FailureClass};
 
@@ -246,7 +246,7 @@ impl<T, E: ProvideErrorMetadata + Error + 'static> SdkResult<T> for Result<T, Sd
 
 /// The retryable `NotReady` failure for an object that was created but is missing from listings.
 pub(crate) fn not_listed(object: &str, path: &ResourcePath) -> Failure {
-    not_ready(format!("the {object} of `{path}` is not yet listed by AWS"))
+    Failure::not_ready(format!("the {object} of `{path}` is not yet listed by AWS"))
 }
 
 #[cfg(test)]

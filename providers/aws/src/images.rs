@@ -1,7 +1,6 @@
 //! Finds the newest AMI of a release and reads an AMI's root volume.
 
 use aws_sdk_ec2::types::{Image, ImageState};
-use castrum_kit::failure::invalid;
 use castrum_kit::images::vendor_image;
 use castrum_model::os::{Architecture, RELEASE};
 use castrum_provider::{Failure, MachineSpec};
@@ -32,8 +31,10 @@ pub(crate) async fn find(aws: &Aws, release: &str, architecture: Architecture) -
     let call = call.filters(filter("state", "available")).filters(filter("architecture", processor));
     let found = call.into_paginator().items().send().try_collect().await.classify("DescribeImages")?;
     newest(&found).ok_or_else(|| {
-        invalid(format!("found no {release} image named `{name}` and owned by {owner} for {architecture}"))
-            .with_hint("set `image: {owner: ACCOUNT, name: PATTERN}` for the site")
+        Failure::invalid(format!(
+            "found no {release} image named `{name}` and owned by {owner} for {architecture}"
+        ))
+        .with_hint("set `image: {owner: ACCOUNT, name: PATTERN}` for the site")
     })
 }
 
@@ -60,7 +61,7 @@ pub(crate) async fn root_volume_of(aws: &Aws, id: &str) -> Result<RootVolume, Fa
     let images = found.and_then(|found| found.images).unwrap_or_default();
     let available = images.into_iter().find(|image| image.state() == Some(&ImageState::Available));
     let image = available.ok_or_else(|| {
-        invalid(format!("image `{id}` does not exist in the region"))
+        Failure::invalid(format!("image `{id}` does not exist in the region"))
             .with_hint("run `castrum upgrade --images` to pin the newest image")
     })?;
     let root = root(&image);

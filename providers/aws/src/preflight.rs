@@ -3,11 +3,10 @@
 
 mod dry_run;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use aws_sdk_ec2::types::AccountAttribute;
 use castrum_kit::Cloud as _;
-use castrum_kit::failure::invalid;
 use castrum_kit::preflight::{Demand, Quota};
 use castrum_model::names::ResourceKind;
 use castrum_provider::Failure;
@@ -52,7 +51,7 @@ async fn check_existing_network(aws: &Aws, demand: &Demand<'_>) -> Result<(), Fa
         let free = subnet.available_ip_address_count().unwrap_or_default();
         aws.site.check_subnet(id, subnet.cidr_block().unwrap_or_default())?;
         if machines > free {
-            return Err(invalid(format!(
+            return Err(Failure::invalid(format!(
                 "the plan needs {machines} addresses in the subnet {id}, but {free} are free"
             ))
             .with_hint("list a larger subnet in `network`"));
@@ -61,11 +60,13 @@ async fn check_existing_network(aws: &Aws, demand: &Demand<'_>) -> Result<(), Fa
         let table = tables.iter().find(|table| is_associated(table, id)).or(main);
         let has_gateway = table.and_then(default_route).is_some_and(|(target, _)| target.starts_with("igw-"));
         if is_public && !has_gateway {
-            return Err(invalid(format!("the subnet {id} has no default route to an internet gateway"))
-                .with_hint("list a public subnet in `network.publicSubnets`, or set `private: true`"));
+            return Err(Failure::invalid(format!(
+                "the subnet {id} has no default route to an internet gateway"
+            ))
+            .with_hint("list a public subnet in `network.publicSubnets`, or set `private: true`"));
         }
         if !is_public && has_gateway {
-            return Err(invalid(format!(
+            return Err(Failure::invalid(format!(
                 "the subnet {id} gives no outbound access to machines without a public address"
             ))
             .with_hint("list a subnet whose default route leads to a NAT gateway in `network.subnets`"));
@@ -76,12 +77,9 @@ async fn check_existing_network(aws: &Aws, demand: &Demand<'_>) -> Result<(), Fa
 
 /// Checks that the quota allows the Elastic IPs of new masters and of the NAT gateways of a new network.
 async fn check_elastic_ip_quota(aws: &Aws, demand: &Demand<'_>) -> Result<(), Failure> {
-    let zones =
-        aws.site.settings.zones.iter().chain(demand.machines.iter().filter_map(|new| new.spec.zone.as_ref()));
-    let zones = zones.collect::<BTreeSet<_>>().len();
     let needs_nat = demand.machines.iter().any(|machine| !machine.options.is_public);
     let is_new = !demand.missing(ResourceKind::Network).is_empty();
-    let gateways = if needs_nat && is_new { aws.nat_gateway_count(zones) } else { 0 };
+    let gateways = if needs_nat && is_new { aws.nat_gateway_count(demand.zone_count()) } else { 0 };
     let needed = gateways + demand.missing(ResourceKind::Address).len();
     if needed == 0 {
         return Ok(());

@@ -13,7 +13,6 @@ use aws_smithy_http_client::proxy::ProxyConfig;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{self, TlsContext, TrustStore};
 use aws_smithy_http_client::{Builder, Connector};
-use castrum_kit::failure::invalid;
 use castrum_provider::{Failure, StorageCredentials};
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
@@ -54,7 +53,7 @@ pub(crate) async fn storage_credentials() -> Result<StorageCredentials, Failure>
 fn http_client() -> Result<SharedHttpClient, Failure> {
     let proxy = proxy()?;
     let tls = tls_context().map_err(|error| {
-        invalid(format!("cannot use the file in `AWS_CA_BUNDLE`: {error}"))
+        Failure::invalid(format!("cannot use the file in `AWS_CA_BUNDLE`: {error}"))
             .with_hint("set it to the path of a file with PEM certificates, or unset it")
     })?;
     Ok(Builder::new().build_with_connector_fn(move |settings, components| {
@@ -83,7 +82,7 @@ fn proxy() -> Result<ProxyConfig, Failure> {
     }
     // The cause may quote the URL, with its password.
     let proxy = ProxyConfig::https(url).map_err(|_| {
-        invalid("the proxy in the environment is not an HTTP or HTTPS URL".to_owned())
+        Failure::invalid("the proxy in the environment is not an HTTP or HTTPS URL")
             .with_hint("set `HTTPS_PROXY=http://HOST:PORT`")
     })?;
     Ok(proxy.no_proxy(variable(&["NO_PROXY", "no_proxy"]).unwrap_or_default()))

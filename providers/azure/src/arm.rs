@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use castrum_kit::failure::{ErrorResponse, ErrorRule, invalid, no_response, not_ready};
+use castrum_kit::failure::{ErrorResponse, ErrorRule, no_response};
 use castrum_kit::json::{parse, parse_response};
 use castrum_provider::Failure;
 use castrum_provider::FailureClass::{Denied, Exhausted, Invalid, NotReady, Transient};
@@ -146,7 +146,7 @@ pub struct Arm {
 impl Arm {
     pub fn new(endpoint: Option<&str>, subscription: &str) -> Result<Self, Failure> {
         let endpoint = Url::parse(endpoint.unwrap_or(PUBLIC_CLOUD))
-            .map_err(|error| invalid(format!("`endpoint` is not a valid URL: {error}")))?;
+            .map_err(|error| Failure::invalid(format!("`endpoint` is not a valid URL: {error}")))?;
         let http = http_client(ClientBuilder::new())?;
         let direct = http_client(ClientBuilder::new().no_proxy())?;
         let scope = format!("{}/.default", endpoint.origin().ascii_serialization());
@@ -264,14 +264,16 @@ impl Arm {
                 "Succeeded" => return Ok(()),
                 "Failed" => return Err(classify(operation, StatusCode::BAD_REQUEST, &poll.error())),
                 "Canceled" => {
-                    return Err(not_ready(format!("{operation} was superseded by another operation")));
+                    return Err(Failure::not_ready(format!(
+                        "{operation} was superseded by another operation"
+                    )));
                 }
                 _ if status_link.is_none() && poll.status != StatusCode::ACCEPTED => return Ok(()),
                 _ => delay = poll.retry_after(),
             }
         }
 
-        Err(not_ready(format!("{operation} is still in progress")))
+        Err(Failure::not_ready(format!("{operation} is still in progress")))
     }
 
     /// Gets a link from a response. Ignores the link's host, so that the token reaches only the endpoint.
@@ -306,7 +308,7 @@ fn http_client(builder: ClientBuilder) -> Result<reqwest::Client, Failure> {
         .timeout(Duration::from_mins(2))
         .build()
         .map_err(|error| {
-            invalid(format!("cannot create an HTTPS client: {error}"))
+            Failure::invalid(format!("cannot create an HTTPS client: {error}"))
                 .with_hint("install CA certificates, or correct `SSL_CERT_FILE`")
         })
 }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_kit::failure::invalid;
 use castrum_kit::json::parse;
 use castrum_kit::preflight::Quota;
 use castrum_kit::sizes::MachineType;
@@ -132,7 +131,7 @@ impl<'a> Image<'a> {
 }
 
 fn missing_image(id: &str) -> Failure {
-    invalid(format!("the image `{id}` does not exist in the region"))
+    Failure::invalid(format!("the image `{id}` does not exist in the region"))
         .with_hint("correct the site's `image` setting, or pin a newer image with `castrum upgrade --images`")
 }
 
@@ -152,7 +151,7 @@ impl Azure {
                 }
             }
             if sizes.is_empty() {
-                return Err(invalid(format!(
+                return Err(Failure::invalid(format!(
                     "the subscription has no machine sizes in the region `{region}`"
                 ))
                 .with_hint("choose a `region` that `az account list-locations` lists"));
@@ -194,7 +193,8 @@ impl Azure {
     ) -> Result<String, Failure> {
         let official = castrum_kit::images::vendor_image(release, architecture)?.azure.map(str::to_owned);
         let unknown = || {
-            invalid(format!("no Azure image is known for `{release}`")).with_hint("set the site's `image`")
+            Failure::invalid(format!("no Azure image is known for `{release}`"))
+                .with_hint("set the site's `image`")
         };
         let image = self.settings.image.clone().or(official).ok_or_else(unknown)?;
         let [publisher, offer, sku] = image.split(':').collect::<Vec<_>>()[..] else {

@@ -13,7 +13,6 @@ use azure_legacy_core::{
 };
 use azure_mgmt_compute::{Client, models};
 use castrum_kit::PowerAction;
-use castrum_kit::failure::invalid;
 use castrum_provider::{Failure, ObservedResource, PowerState};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -73,12 +72,13 @@ impl TokenCredential for Transport {
 
 fn model<T: DeserializeOwned>(body: Value) -> Result<T, Failure> {
     serde_json::from_value(body)
-        .map_err(|error| invalid(format!("the Azure SDK rejects the request: {error}")))
+        .map_err(|error| Failure::invalid(format!("the Azure SDK rejects the request: {error}")))
 }
 
 /// Recovers the failure that the transport reported.
 fn outcome<T>(result: azure_legacy_core::Result<T>) -> Result<(), Failure> {
-    let unwrap = |error: Error| error.into_downcast().unwrap_or_else(|error| invalid(error.to_string()));
+    let unwrap =
+        |error: Error| error.into_downcast().unwrap_or_else(|error| Failure::invalid(error.to_string()));
     result.map(drop).map_err(unwrap)
 }
 

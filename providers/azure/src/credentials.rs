@@ -15,7 +15,7 @@ use azure_identity::{
     WorkloadIdentityCredentialOptions,
 };
 use castrum_kit::failure::no_response;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use tokio::sync::Mutex;
 
 /// A token is renewed this long before it expires.
@@ -41,7 +41,7 @@ fn variable(name: &str) -> Option<String> {
 }
 
 fn denied(cause: &str) -> Failure {
-    Failure::new(FailureClass::Denied, format!("cannot get Azure credentials: {cause}")).with_hint(HINT)
+    Failure::denied(format!("cannot get Azure credentials: {cause}")).with_hint(HINT)
 }
 
 /// The first line of the error, because `azure_identity` appends troubleshooting links.
@@ -63,10 +63,7 @@ fn expiry(error: &azure_core::Error) -> Option<Failure> {
         "7000222" => ("client secret", "create a new one with `az ad app credential reset --append`"),
         _ => return None,
     };
-    Some(
-        Failure::new(FailureClass::Denied, format!("the Azure {subject} has expired (AADSTS{code})"))
-            .with_hint(hint),
-    )
+    Some(Failure::denied(format!("the Azure {subject} has expired (AADSTS{code})")).with_hint(hint))
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "an argument for `map_err`")]
@@ -81,7 +78,7 @@ fn classify(error: azure_core::Error) -> Failure {
         matches!(status, Some(408 | 429 | 500..))
     });
     let failure = expiry(&error).unwrap_or_else(|| denied(&summary(&error)));
-    if is_temporary { Failure::new(FailureClass::Transient, failure.message) } else { failure }
+    if is_temporary { Failure::transient(failure.message) } else { failure }
 }
 
 impl Credentials {

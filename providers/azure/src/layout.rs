@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use castrum_kit::failure::{invalid, not_ready};
 use castrum_kit::objects::{Builder, ObjectApi, find};
 use castrum_kit::{Cloud as _, cidr, health, user_data};
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
@@ -46,7 +45,7 @@ pub async fn build(
         ResourceSpec::Volume(spec) => layout.volume(spec).await,
         ResourceSpec::LoadBalancer(spec) => layout.load_balancer(spec).await,
         ResourceSpec::Machine(spec) => layout.machine(request, spec).await,
-        ResourceSpec::Image(_) => Err(invalid("provider `azure` does not create images".to_owned())),
+        ResourceSpec::Image(_) => Err(Failure::invalid("provider `azure` does not create images")),
     }
 }
 
@@ -100,7 +99,9 @@ impl Layout<'_> {
         let (network, subnet) = match (&self.azure.site.settings.network, network) {
             (Some(existing), _) => (existing.id.clone(), existing.subnets.first().map_or("", String::as_str)),
             (None, Some(name)) => (self.dependency(ResourceKind::Network, name, Type::Network).await?, CHILD),
-            (None, None) => return Err(invalid(format!("the spec of `{}` names no network", self.path))),
+            (None, None) => {
+                return Err(Failure::invalid(format!("the spec of `{}` names no network", self.path)));
+            }
         };
         Ok(reference(&format!("{network}/subnets/{subnet}")))
     }
@@ -117,7 +118,8 @@ impl Layout<'_> {
         let range = cidr::of_network(&site.cluster, spec);
         let half =
             range.split_once('/').and_then(|(start, length)| Some((start, length.parse::<u8>().ok()? + 1)));
-        let (start, length) = half.ok_or_else(|| invalid(format!("`{range}` is not an address range")))?;
+        let (start, length) =
+            half.ok_or_else(|| Failure::invalid(format!("`{range}` is not an address range")))?;
         let mut gateway = Value::Null;
         if spec.egress || site.settings.private {
             let properties = json!({ "publicIpAddresses": [self.public_ip().await?] });
@@ -277,13 +279,13 @@ impl Layout<'_> {
         if disk.parse::<Resource>()?.managed_by.is_none() {
             self.azure.delete(disk).await?;
         }
-        Err(not_ready(format!("waiting for the deletion of the old OS disk `{}`", disk.name)))
+        Err(Failure::not_ready(format!("waiting for the deletion of the old OS disk `{}`", disk.name)))
     }
 
     async fn interface(&self, spec: &MachineSpec) -> Result<Value, Failure> {
         let site = &self.azure.site;
         let attached = &spec.attached;
-        let no_firewall = || invalid(format!("the spec of `{}` names no firewall", self.path));
+        let no_firewall = || Failure::invalid(format!("the spec of `{}` names no firewall", self.path));
         let firewall = attached.firewall.as_deref().ok_or_else(no_firewall)?;
         let security_group = self.dependency(ResourceKind::Firewall, firewall, Type::SecurityGroup).await?;
         let subnet = self.subnet(attached.network.as_deref()).await?;
@@ -320,7 +322,7 @@ impl Layout<'_> {
         let image = spec
             .image
             .as_deref()
-            .ok_or_else(|| invalid(format!("the spec of `{}` names no image", self.path)))?;
+            .ok_or_else(|| Failure::invalid(format!("the spec of `{}` names no image", self.path)))?;
         let key =
             json!({ "path": format!("/home/{ADMINISTRATOR}/.ssh/authorized_keys"), "keyData": UNUSABLE_KEY });
 

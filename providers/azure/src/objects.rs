@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use azure_core::time::parse_rfc3339;
-use castrum_kit::failure::{invalid, name_conflict, not_ready};
+use castrum_kit::failure::name_conflict;
 use castrum_kit::json::parse;
 use castrum_kit::labels::Labels;
 use castrum_kit::objects::{Builder, DesiredObject, Object, ObjectApi, Phase, parse_first};
@@ -81,7 +81,7 @@ impl Azure {
     }
 
     async fn get_existing(&self, object_type: Type, name: &str) -> Result<Object<Type>, Failure> {
-        let missing = || not_ready(format!("the {object_type} `{name}` does not exist"));
+        let missing = || Failure::not_ready(format!("the {object_type} `{name}` does not exist"));
         self.get(object_type, name).await?.ok_or_else(missing)
     }
 
@@ -198,7 +198,9 @@ impl Azure {
         match self.get(object_type, name).await? {
             None => {}
             Some(found) if self.site.owner(name, &found.labels).is_some() => {
-                return Err(not_ready(format!("another call is creating the {object_type} `{name}`")));
+                return Err(Failure::not_ready(format!(
+                    "another call is creating the {object_type} `{name}`"
+                )));
             }
             Some(_) => return Err(name_conflict(object_type, name)),
         }
@@ -392,7 +394,7 @@ fn phase(state: &State) -> Phase {
                     };
                     classify("provisioning", StatusCode::BAD_REQUEST, &error)
                 }
-                None => invalid("its last operation failed".to_owned())
+                None => Failure::invalid("its last operation failed")
                     .with_hint("see the resource group's activity log for the reason"),
             })
         }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use castrum_kit::failure::{invalid, matches};
+use castrum_kit::failure::matches;
 use castrum_kit::preflight::{Demand, NewMachine, Quota};
 use castrum_model::names::ResourceKind;
 use castrum_model::os::Architecture;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use serde::de::IgnoredAny;
 
 use crate::Azure;
@@ -48,7 +48,8 @@ async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
             }
         };
         let unusable = |problem: &str| {
-            invalid(format!("the image `{id}` {problem}")).with_hint("change the site's `image` setting")
+            Failure::invalid(format!("the image `{id}` {problem}"))
+                .with_hint("change the site's `image` setting")
         };
         if image.plan.is_some() {
             failures.push(unusable("needs a purchase plan, which Castrum does not support"));
@@ -59,11 +60,7 @@ async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
             Some("x64") => Some(Architecture::Amd64),
             _ => None,
         };
-        let mut specs = demand
-            .machines
-            .iter()
-            .map(|machine| machine.spec)
-            .filter(|spec| spec.image.as_deref() == Some(id));
+        let mut specs = demand.users_of(id);
         if let Some(spec) = specs.find(|spec| architecture.is_some_and(|own| own != spec.architecture)) {
             failures.push(unusable(&format!("is not for {}", spec.architecture)));
         }
@@ -87,7 +84,7 @@ async fn machines(azure: &Azure, demand: &Demand<'_>) -> Findings {
             (spec.disks.len() > max_disks, "this many data disks"),
         ];
         failures.extend(problems.into_iter().filter(|(applies, _)| *applies).map(|(_, feature)| {
-            invalid(format!("the machine type `{}` does not support {feature}", size.name))
+            Failure::invalid(format!("the machine type `{}` does not support {feature}", size.name))
                 .with_hint("set `instanceType` to a size that does")
         }));
     }
@@ -98,7 +95,8 @@ async fn identities(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let mut failures = Vec::new();
     for id in demand.identities() {
         let hint = "create it with `az identity create`, or correct `identity`";
-        let missing = || invalid(format!("the managed identity `{id}` does not exist")).with_hint(hint);
+        let missing =
+            || Failure::invalid(format!("the managed identity `{id}` does not exist")).with_hint(hint);
         let found = azure.arm.get::<IgnoredAny>(id, IDENTITY_API).await;
         failures.extend(found.and_then(|found| found.ok_or_else(missing)).err());
     }
@@ -110,7 +108,7 @@ async fn existing_network(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let id = &existing.id;
     let name = existing.subnets.first().map_or("", String::as_str);
     let wrong = |problem: &str| {
-        invalid(format!("the virtual network `{id}` {problem}"))
+        Failure::invalid(format!("the virtual network `{id}` {problem}"))
             .with_hint("correct the site's `network` setting")
     };
 
@@ -132,7 +130,8 @@ async fn existing_network(azure: &Azure, demand: &Demand<'_>) -> Findings {
         || subnet.route_table.is_some();
     if !has_egress && demand.machines.iter().any(|machine| !machine.options.is_public) {
         let text = format!("the subnet `{name}` gives machines without a public address no outbound access");
-        failures.push(invalid(text).with_hint("attach a NAT gateway or a route table to the subnet"));
+        failures
+            .push(Failure::invalid(text).with_hint("attach a NAT gateway or a route table to the subnet"));
     }
 
     let size = |range: &String| 1u64.checked_shl(32u32.checked_sub(range.split_once('/')?.1.parse().ok()?)?);
@@ -178,7 +177,7 @@ async fn permissions(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let group = &azure.settings.resource_group;
     let missing = missing.join(", ");
     let text = format!("the credentials lack these permissions on the resource group `{group}`: {missing}");
-    Ok(vec![Failure::new(FailureClass::Denied, text).with_hint(ROLE_HINT)])
+    Ok(vec![Failure::denied(text).with_hint(ROLE_HINT)])
 }
 
 async fn quotas(azure: &Azure, demand: &Demand<'_>) -> Findings {
@@ -199,8 +198,7 @@ async fn quotas(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let balancers = demand.missing(ResourceKind::LoadBalancer);
     let has_gateway = demand.machines.iter().any(|machine| !machine.options.is_public);
     let gateways = if has_gateway { networks.len() } else { 0 };
-    let frontends = if azure.site.settings.private { 0 } else { balancers.len() };
-    let addresses = (demand.machine_addresses() + gateways + frontends) as u64;
+    let addresses = (demand.public_addresses() + gateways) as u64;
     add("PublicIPAddresses", addresses);
     // Azure has reported this quota under both names.
     add("StandardSkuPublicIpAddresses", addresses);

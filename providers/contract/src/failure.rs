@@ -54,9 +54,45 @@ impl Failure {
         Self { class, message: message.into(), hint: None, retry_after_ms: None, operation: None }
     }
 
+    pub fn transient(message: impl Into<String>) -> Self {
+        Self::new(FailureClass::Transient, message)
+    }
+
+    pub fn not_ready(message: impl Into<String>) -> Self {
+        Self::new(FailureClass::NotReady, message)
+    }
+
+    pub fn exhausted(message: impl Into<String>) -> Self {
+        Self::new(FailureClass::Exhausted, message)
+    }
+
+    pub fn denied(message: impl Into<String>) -> Self {
+        Self::new(FailureClass::Denied, message)
+    }
+
+    pub fn invalid(message: impl Into<String>) -> Self {
+        Self::new(FailureClass::Invalid, message)
+    }
+
+    pub fn not_owned(message: impl Into<String>) -> Self {
+        Self::new(FailureClass::NotOwned, message)
+    }
+
+    pub fn unsupported(message: impl Into<String>) -> Self {
+        Self::new(FailureClass::Unsupported, message)
+    }
+
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
+    }
+
+    /// The message and the hint as one line, for a field that has no separate hint.
+    pub fn into_line(self) -> String {
+        match self.hint {
+            Some(hint) => format!("{}; {hint}", self.message),
+            None => self.message,
+        }
     }
 }

@@ -17,7 +17,7 @@ use castrum_model::resource::ExistingMachine;
 use castrum_model::status::NodeStatus;
 use castrum_model::wire::{ManifestVersion, StateCopy};
 
-use crate::{Failure, FailureClass};
+use crate::Failure;
 
 /// The fleet and the clock of a simulated site. See [`Provider::simulation`](crate::Provider::simulation).
 pub struct SimulatedSite {
@@ -43,7 +43,7 @@ pub trait Fleet: Send + Sync {
     /// workloads and its generation.
     async fn readmit(&self, enrollment: &Enrollment) -> Result<(), Failure> {
         let message = format!("{} does not support replacing its credentials", enrollment.endpoint.peer.name);
-        Err(Failure::new(FailureClass::Unsupported, message))
+        Err(Failure::unsupported(message))
     }
 
     /// Uploads blobs to a master's artifact store, skipping those that it has. Calls `on_progress` with byte

@@ -42,7 +42,7 @@ pub use resource::{
     FirewallRule, FirewallSpec, HealthCheck, HttpCheck, ImageSource, ImageSpec, InventoryHost,
     LoadBalancerSpec, MachineSpec, MachineWarnings, NetworkSpec, Observation, ObservedMachine,
     ObservedResource, PortHealthCheck, PowerState, RemoveOutcome, ResourceSpec, TrafficSource,
-    UnobservedSite, UserData, VolumeSpec,
+    UnobservedSite, UserData, VolumeSpec, resource_status,
 };
 pub use secret::{Secret, SecretRef};
 pub use server::{ProviderMetadata, ServeError, run, serve};
@@ -101,7 +101,7 @@ pub trait Provider: Send + Sync {
     /// For each of the new `resources`, in order, the items that the account pays for, such as
     /// `machine of type t3.medium`. Only providers with [`Provider::images`] are asked.
     async fn billing(&self, _resources: &[ResourceSpec]) -> Result<Vec<Vec<String>>, Failure> {
-        Err(Failure::new(FailureClass::Unsupported, "this provider does not list billed items"))
+        Err(Failure::unsupported("this provider does not list billed items"))
     }
 }
 
@@ -116,7 +116,7 @@ pub trait PowerControl: Send + Sync {
     async fn kill(&self, machine: &ResourcePath) -> Result<(), Failure>;
     /// Selects the device for the machine's next boot. Required if [`Capabilities::boot_device`] is set.
     async fn set_boot_device(&self, _machine: &ResourcePath, _device: BootDevice) -> Result<(), Failure> {
-        Err(Failure::new(FailureClass::Unsupported, "this provider cannot select a boot device"))
+        Err(Failure::unsupported("this provider cannot select a boot device"))
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_model::names::{ResourcePath, SiteName, Timestamp};
+use castrum_model::names::{Digest, ResourcePath, SiteName, Timestamp};
 pub use castrum_model::resource::{
     Attachments, Capabilities, CloudInstance, FirewallRule, FirewallSpec, HealthCheck, HttpCheck,
     ImageSource, ImageSpec, InventoryHost, LoadBalancerSpec, MachineSpec, MachineWarnings, NetworkSpec,
@@ -36,6 +36,16 @@ impl Observation {
         let unobserved = vec![UnobservedSite { site: site.clone(), kind: None, reason }];
         Self { unobserved, taken_at, ..Self::default() }
     }
+}
+
+/// The status of a resource, without a machine or an address. The resource is ready unless it has a `problem`.
+pub fn resource_status(
+    path: ResourcePath,
+    id: String,
+    spec: Option<Digest>,
+    problem: Option<String>,
+) -> ObservedResource {
+    ObservedResource { path, id, spec, ready: problem.is_none(), note: problem, machine: None, address: None }
 }
 
 /// The desired state of one resource. Not serializable: the protocol has its own type for it.

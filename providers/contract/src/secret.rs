@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Failure, FailureClass};
+use crate::Failure;
 
 /// Where to read a secret: `env:NAME` or `file:PATH`. Castrum never prints the value of such a setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -49,8 +49,7 @@ impl SecretRef {
             }
         };
         value.map(Secret).map_err(|cause| {
-            Failure::new(FailureClass::Denied, format!("failed to read the secret `{self}`: {cause}"))
-                .with_hint(hint)
+            Failure::denied(format!("failed to read the secret `{self}`: {cause}")).with_hint(hint)
         })
     }
 }

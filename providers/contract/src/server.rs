@@ -21,7 +21,7 @@ use crate::protocol::{
     CONTRACT_VERSION, Hello, HelloResponse, Method, ServerMessage, VERSION_HINT, WireCapabilities,
     WireValidationRequest, describe_json_error, encode,
 };
-use crate::{Failure, FailureClass, Progress, ProgressUpdate, Provider, Validation, ValidationRequest};
+use crate::{Failure, Progress, ProgressUpdate, Provider, Validation, ValidationRequest};
 
 /// The name, version and settings validator of a provider executable.
 #[derive(Debug, Clone, Copy)]
@@ -178,7 +178,7 @@ fn version_mismatch(info: ProviderMetadata, version: u32) -> Failure {
         "provider `{}` {} implements contract version {CONTRACT_VERSION}, but the client requested version {version}",
         info.name, info.version
     );
-    Failure::new(FailureClass::Unsupported, text).with_hint(VERSION_HINT)
+    Failure::unsupported(text).with_hint(VERSION_HINT)
 }
 
 type CallResult = (u64, Result<Value, Failure>);
@@ -217,13 +217,13 @@ impl<P: Provider + 'static> Dispatcher<P> {
 
     fn call(&mut self, id: u64, message: Value) {
         if self.calls.contains_key(&id) {
-            return self.respond(id, &Err(invalid(format!("call id {id} is already in use"))));
+            return self.respond(id, &Err(Failure::invalid(format!("call id {id} is already in use"))));
         }
 
         let deadline = message["deadline_ms"].as_u64().map_or(Duration::MAX, Duration::from_millis);
         let Ok(method) = serde_json::from_value::<Method>(message) else {
             // Omit the serde error, which may quote user data.
-            return self.respond(id, &Err(invalid("failed to parse the call".to_owned())));
+            return self.respond(id, &Err(Failure::invalid("failed to parse the call")));
         };
 
         let provider = Arc::clone(&self.provider);
@@ -237,7 +237,7 @@ impl<P: Provider + 'static> Dispatcher<P> {
 
         let work = async move {
             let done = timeout(deadline, Progress::scope(report, perform(&*provider, method))).await;
-            let late = || Failure::new(FailureClass::Transient, "the call exceeded its deadline");
+            let late = || Failure::transient("the call exceeded its deadline");
             (id, done.unwrap_or_else(|_| Err(late())))
         };
         self.calls.insert(id, self.running.spawn(work));
@@ -248,7 +248,7 @@ impl<P: Provider + 'static> Dispatcher<P> {
             Ok(finished) => finished,
             Err(error) if error.is_cancelled() => return,
             Err(error) => match self.calls.iter().find(|(_, call)| call.id() == error.id()) {
-                Some((id, _)) => (*id, Err(invalid("the provider panicked, which is a bug".to_owned()))),
+                Some((id, _)) => (*id, Err(Failure::invalid("the provider panicked, which is a bug"))),
                 None => return,
             },
         };
@@ -262,7 +262,7 @@ impl<P: Provider + 'static> Dispatcher<P> {
             Err(failure) => ServerMessage::Failure { id, failure },
         });
         if line.len() > LINE_LIMIT {
-            let failure = invalid(format!("the response is longer than {LINE_LIMIT} bytes"));
+            let failure = Failure::invalid(format!("the response is longer than {LINE_LIMIT} bytes"));
             line = encode(&ServerMessage::Failure { id, failure: &failure });
         }
         // Ignore a failed send: the client has exited, so the input ends too and the server stops.
@@ -270,26 +270,21 @@ impl<P: Provider + 'static> Dispatcher<P> {
     }
 }
 
-fn invalid(text: String) -> Failure {
-    Failure::new(FailureClass::Invalid, text)
-}
-
-fn unsupported(text: &str) -> Failure {
-    Failure::new(FailureClass::Unsupported, text)
-}
-
 async fn perform(provider: &impl Provider, method: Method) -> Result<Value, Failure> {
-    let power =
-        || provider.power().ok_or_else(|| unsupported("this provider does not support power control"));
-    let images =
-        || provider.images().ok_or_else(|| unsupported("this provider does not support image lookup"));
-    let console = || provider.console().ok_or_else(|| unsupported("this provider cannot read a console"));
+    let power = || {
+        provider.power().ok_or_else(|| Failure::unsupported("this provider does not support power control"))
+    };
+    let images = || {
+        provider.images().ok_or_else(|| Failure::unsupported("this provider does not support image lookup"))
+    };
+    let console =
+        || provider.console().ok_or_else(|| Failure::unsupported("this provider cannot read a console"));
 
     match method {
         Method::Observe => value(provider.observe().await),
         Method::Ensure { request } => {
             let text = "the resource has properties that this version of the provider does not support";
-            let outdated = || unsupported(text).with_hint("upgrade the provider");
+            let outdated = || Failure::unsupported(text).with_hint("upgrade the provider");
             value(provider.ensure(&request.into_request().ok_or_else(outdated)?).await?)
         }
         Method::Remove { path } => value(provider.remove(&path).await?),
@@ -301,11 +296,11 @@ async fn perform(provider: &impl Provider, method: Method) -> Result<Value, Fail
         Method::Preflight { machines } => value(provider.preflight(&machines).await),
         Method::Billing { resources } => value(provider.billing(&resources).await?),
         Method::FindImage { release, architecture } => value(images()?.find(&release, architecture).await?),
-        Method::Unknown => Err(unsupported("unknown method")),
+        Method::Unknown => Err(Failure::unsupported("unknown method")),
     }
 }
 
 fn value(response: impl Serialize) -> Result<Value, Failure> {
     serde_json::to_value(response)
-        .map_err(|error| invalid(format!("failed to serialize the response: {error}")))
+        .map_err(|error| Failure::invalid(format!("failed to serialize the response: {error}")))
 }

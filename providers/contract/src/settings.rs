@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::value::MapDeserializer;
 use serde_json::{Value, json};
 
-use crate::{Failure, FailureClass};
+use crate::Failure;
 
 /// Reads the settings of `owner`, such as "the site". If `T` has a secret, the failure omits the cause, which could quote
 /// a password that was written in the wrong place.
@@ -20,7 +20,7 @@ pub fn parse<'a, T: Deserialize<'a> + JsonSchema>(owner: &str, settings: &'a Set
     T::deserialize(MapDeserializer::new(entries)).map_err(|error: serde_json::Error| {
         let has_secret = schema::<T>().to_string().contains(r#""writeOnly":true"#);
         let cause = if has_secret { String::new() } else { format!(": {error}") };
-        Failure::new(FailureClass::Invalid, format!("the settings of {owner} are not valid{cause}"))
+        Failure::invalid(format!("the settings of {owner} are not valid{cause}"))
             .with_hint("run `castrum validate` for details")
     })
 }

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use castrum_kit::PowerAction;
-use castrum_kit::failure::{invalid, no_response};
+use castrum_kit::failure::no_response;
 use castrum_kit::json::{parse, parse_response};
 use castrum_kit::labels::Labels;
 use castrum_kit::wait::Backoff;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use google_cloud_auth::credentials::{self, CacheableResource, Credentials};
@@ -46,8 +46,9 @@ macro_rules! at {
 
 /// Converts JSON to one of the SDK's models. The error omits the cause, which may quote user data.
 fn to_model<T: DeserializeOwned>(body: Value) -> Result<T, Failure> {
-    serde_json::from_value(body)
-        .map_err(|_| invalid(format!("the provider built an invalid `{}`", std::any::type_name::<T>())))
+    serde_json::from_value(body).map_err(|_| {
+        Failure::invalid(format!("the provider built an invalid `{}`", std::any::type_name::<T>()))
+    })
 }
 
 /// The methods that the clients of all object types have, under different signatures.
@@ -153,7 +154,9 @@ impl Api {
                     .with_attempt_timeout($timeout)
                     .build()
                     .await
-                    .map_err(|error| invalid(format!("cannot create the Compute Engine client: {error}")))?
+                    .map_err(|error| {
+                        Failure::invalid(format!("cannot create the Compute Engine client: {error}"))
+                    })?
             };
         }
 
@@ -239,7 +242,7 @@ impl Api {
             let zones = format!("{}-", link::name(region));
             if let Some(zone) = page.unreachables.iter().find(|zone| zone.contains(&zones)) {
                 let message = format!("{method} could not reach `{zone}`");
-                return Err(Failure::new(FailureClass::Transient, message));
+                return Err(Failure::transient(message));
             }
             objects.extend(page.items.into_values().flat_map(|zone| zone.objects));
         }
@@ -277,7 +280,7 @@ impl Api {
             Type::BackendService => {
                 update!(backend_services, BackendService, set_backend_service, set_region)
             }
-            _ => return Err(invalid(format!("the {object_type} `{link}` cannot be updated")).into()),
+            _ => return Err(Failure::invalid(format!("the {object_type} `{link}` cannot be updated")).into()),
         };
         self.change(&format!("{}.update", object_type.collection()), start).await
     }
@@ -305,7 +308,9 @@ impl Api {
             }
             Type::Disk => set_labels!(disks, ZoneSetLabelsRequest, set_resource, set_zone),
             Type::Instance => set_labels!(instances, InstancesSetLabelsRequest, set_instance, set_zone),
-            _ => return Err(invalid(format!("the {object_type} `{link}` cannot have labels")).into()),
+            _ => {
+                return Err(Failure::invalid(format!("the {object_type} `{link}` cannot have labels")).into());
+            }
         };
 
         self.change(&format!("{}.setLabels", object_type.collection()), start).await

@@ -1,7 +1,6 @@
 //! One region of one project: its settings, zones, machine types and images.
 
 use async_trait::async_trait;
-use castrum_kit::failure::invalid;
 use castrum_kit::preflight::Demand;
 use castrum_kit::settings::CloudSettings;
 use castrum_kit::sizes::MachineType;
@@ -121,14 +120,14 @@ impl Gcp {
         let GcpSettings { project, region, .. } = &self.settings;
         let found = optional(self.api().await?.region(&self.region_link(Type::Instance)).await)?;
         found.ok_or_else(|| {
-            invalid(format!("the project `{project}` or its region `{region}` does not exist"))
+            Failure::invalid(format!("the project `{project}` or its region `{region}` does not exist"))
                 .with_hint("check the site's `project` and `region` settings")
         })
     }
 
     pub async fn image(&self, link: &str) -> Result<Image, Failure> {
         optional(self.api().await?.image(link).await)?.ok_or_else(|| {
-            invalid(format!("the image `{link}` does not exist")).with_hint(
+            Failure::invalid(format!("the image `{link}` does not exist")).with_hint(
                 "check the site's `image` setting, or run `castrum upgrade --images` to pin a newer image",
             )
         })
@@ -283,7 +282,7 @@ impl Cloud for Gcp {
 
 pub fn require_zone(zone: Option<&str>) -> Result<&str, Failure> {
     zone.filter(|zone| !zone.is_empty()).ok_or_else(|| {
-        invalid("machines and volumes need a zone".to_owned()).with_hint("set `zones` in the site's settings")
+        Failure::invalid("machines and volumes need a zone").with_hint("set `zones` in the site's settings")
     })
 }
 

@@ -1,6 +1,6 @@
 //! Classifies the errors of calls and of long-running operations.
 
-use castrum_kit::failure::{ErrorResponse, ErrorRule, invalid, no_response};
+use castrum_kit::failure::{ErrorResponse, ErrorRule, no_response};
 use castrum_provider::Failure;
 use castrum_provider::FailureClass::{Denied, Exhausted, NotReady, Throttled, Transient};
 use google_cloud_gax::error::rpc::{Status, StatusDetails};
@@ -89,7 +89,7 @@ impl ApiError {
         }
         let Some(status) = error.http_status_code().filter(|status| *status >= 300) else {
             if error.is_binding() || error.is_serialization() {
-                return invalid(format!("cannot build the request for {operation}: {error}")).into();
+                return Failure::invalid(format!("cannot build the request for {operation}: {error}")).into();
             }
             return no_response(operation, error).into();
         };

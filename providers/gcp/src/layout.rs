@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_kit::failure::invalid;
 use castrum_kit::json::overlay;
 use castrum_kit::objects::{self, Builder};
 use castrum_kit::{cidr, health};
@@ -36,7 +35,7 @@ impl Gcp {
     pub async fn placement(&self, name: Option<&str>) -> Result<Placement, Failure> {
         let Some(name) = name else {
             let missing =
-                || invalid("the spec names no network, and the site has no `network` setting".to_owned());
+                || Failure::invalid("the spec names no network, and the site has no `network` setting");
             return self.existing_network().ok_or_else(missing);
         };
         let subnet = objects::find(self, &self.site.path(ResourceKind::Network, name), Type::Subnet).await?;

@@ -1,6 +1,5 @@
 //! Machines: an instance with its root disk, and its membership in a load balancer's instance group.
 
-use castrum_kit::failure::{invalid, not_ready};
 use castrum_kit::json::{overlay, parse};
 use castrum_kit::labels::Labels;
 use castrum_kit::objects::{self, Builder, Config, Object, Phase};
@@ -81,7 +80,7 @@ impl Gcp {
     }
 
     fn new_root_disk(&self, path: &ResourcePath, spec: &MachineSpec, zone: &str) -> Result<Value, Failure> {
-        let image = spec.image.as_ref().ok_or_else(|| invalid(format!("`{path}` has no image")))?;
+        let image = spec.image.as_ref().ok_or_else(|| Failure::invalid(format!("`{path}` has no image")))?;
         Ok(json!({
             "boot": true,
             "autoDelete": true,
@@ -248,7 +247,7 @@ impl Gcp {
             .map(|body| Type::InstanceGroup.object(&self.site, body))
             .transpose()?;
         if found.is_none_or(|found| self.site.owner(&found.name, &found.labels).is_none()) {
-            return Err(not_ready(format!(
+            return Err(Failure::not_ready(format!(
                 "waiting for the load balancer's instance group `{}`",
                 link::name(group)
             )));

@@ -1,7 +1,7 @@
 //! Lists, creates, updates and deletes single objects for the kit.
 
 use async_trait::async_trait;
-use castrum_kit::failure::{Dependent, invalid, name_conflict, not_ready, require_unused};
+use castrum_kit::failure::{Dependent, name_conflict, require_unused};
 use castrum_kit::json::{overlay, parse};
 use castrum_kit::labels::Labels;
 use castrum_kit::objects::{Builder, DesiredObject, Object, ObjectApi, Phase};
@@ -47,7 +47,8 @@ impl Gcp {
 
     async fn get(&self, object_type: Type, link: &str) -> Result<Object<Type>, Failure> {
         let body = optional(self.api().await?.get(object_type, link).await)?;
-        let body = body.ok_or_else(|| not_ready(format!("the {object_type} `{link}` has disappeared")))?;
+        let body =
+            body.ok_or_else(|| Failure::not_ready(format!("the {object_type} `{link}` has disappeared")))?;
         object_type.object(&self.site, body)
     }
 
@@ -59,7 +60,7 @@ impl Gcp {
         }
         match self.get(object_type, link).await {
             Ok(Object { name, labels, .. }) if self.site.owner(&name, &labels).is_some() => {
-                not_ready(format!("another call is creating the {object_type} `{name}`"))
+                Failure::not_ready(format!("another call is creating the {object_type} `{name}`"))
             }
             Ok(other) => name_conflict(object_type, &other.name),
             Err(failure) => failure,
@@ -183,7 +184,7 @@ impl ObjectApi for Gcp {
             ResourceSpec::Volume(spec) => self.build_volume(name, spec, builder).await,
             ResourceSpec::LoadBalancer(spec) => self.build_balancer(name, spec, builder).await,
             ResourceSpec::Machine(spec) => self.build_machine(request, spec, builder).await,
-            ResourceSpec::Image(_) => Err(invalid("provider `gcp` does not create images".to_owned())),
+            ResourceSpec::Image(_) => Err(Failure::invalid("provider `gcp` does not create images")),
         }
     }
 

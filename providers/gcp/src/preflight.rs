@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use castrum_kit::failure::invalid;
 use castrum_kit::preflight::{Demand, NewMachine, Quota};
 use castrum_model::names::ResourceKind;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 
@@ -74,19 +73,18 @@ async fn permissions(gcp: &Gcp) -> Result<(), Failure> {
     }
     let message =
         format!("the credentials lack permissions in the project `{project}`: {}", missing.join(", "));
-    Err(Failure::new(FailureClass::Denied, message).with_hint(ROLE_HINT))
+    Err(Failure::denied(message).with_hint(ROLE_HINT))
 }
 
 async fn service_account(gcp: &Gcp, email: &str) -> Result<(), Failure> {
     let account = format!("projects/-/serviceAccounts/{email}");
     match optional(gcp.api().await?.granted("iam", &account, &["iam.serviceAccounts.actAs"]).await) {
-        Ok(None) => Err(invalid(format!("the service account `{email}` does not exist"))
+        Ok(None) => Err(Failure::invalid(format!("the service account `{email}` does not exist"))
             .with_hint("create it, or change `identity` in the blueprint")),
-        Ok(Some(granted)) if granted.is_empty() => Err(Failure::new(
-            FailureClass::Denied,
-            format!("the credentials may not use the service account `{email}`"),
-        )
-        .with_hint("grant them `roles/iam.serviceAccountUser` on the service account")),
+        Ok(Some(granted)) if granted.is_empty() => {
+            Err(Failure::denied(format!("the credentials may not use the service account `{email}`"))
+                .with_hint("grant them `roles/iam.serviceAccountUser` on the service account"))
+        }
         Err(error) => skip_if_unavailable(&format!("the service account `{email}`"), error),
         Ok(Some(_)) => Ok(()),
     }
@@ -104,29 +102,30 @@ async fn existing_network(gcp: &Gcp) -> Result<(), Failure> {
             purpose => format!("has the purpose {purpose}, so it cannot hold machines"),
         },
     };
-    Err(invalid(format!("the subnet `{subnet}` {problem}")).with_hint("check the site's `network` setting"))
+    Err(Failure::invalid(format!("the subnet `{subnet}` {problem}"))
+        .with_hint("check the site's `network` setting"))
 }
 
 async fn image(gcp: &Gcp, link: &str, demand: &Demand<'_>) -> Result<(), Failure> {
     let image = gcp.image(link).await?;
     let unusable = |problem: &str| {
-        invalid(format!("the image `{link}` {problem}"))
+        Failure::invalid(format!("the image `{link}` {problem}"))
             .with_hint("change the site's `image` setting if it has one, then run `castrum upgrade --images`")
     };
     if image.deprecated.is_some_and(|status| matches!(status.state.as_str(), "OBSOLETE" | "DELETED")) {
         return Err(unusable("is obsolete"));
     }
-    let mut specs =
-        demand.machines.iter().map(|machine| machine.spec).filter(|spec| spec.image.as_deref() == Some(link));
     if let Some(spec) =
-        specs.clone().find(|spec| spec.architecture != architecture_of(image.architecture.as_deref()))
+        demand.users_of(link).find(|spec| spec.architecture != architecture_of(image.architecture.as_deref()))
     {
         return Err(unusable(&format!("is not for {}", spec.architecture)));
     }
     let Gib(size) = image.disk_size_gb;
-    match specs.find(|spec| root_gib(spec) < size) {
-        Some(spec) => Err(invalid(format!("the image `{link}` does not fit the root disk of {}", spec.node))
-            .with_hint(format!("set the group's `size.disk` to at least {size}GiB"))),
+    match demand.users_of(link).find(|spec| root_gib(spec) < size) {
+        Some(spec) => {
+            Err(Failure::invalid(format!("the image `{link}` does not fit the root disk of {}", spec.node))
+                .with_hint(format!("set the group's `size.disk` to at least {size}GiB")))
+        }
         None => Ok(()),
     }
 }
@@ -135,7 +134,7 @@ async fn image(gcp: &Gcp, link: &str, demand: &Demand<'_>) -> Result<(), Failure
 fn internal_ports(gcp: &Gcp, NewMachine { spec, .. }: &NewMachine<'_>) -> Result<(), Failure> {
     let ports = spec.open_ports.len();
     match &spec.attached.balancer {
-        Some(name) if gcp.site.settings.private && ports > 10 => Err(invalid(format!(
+        Some(name) if gcp.site.settings.private && ports > 10 => Err(Failure::invalid(format!(
             "the internal load balancer `{name}` needs {ports} ports, but can forward at most ten"
         ))
         .with_hint("list fewer `openPorts`")),
@@ -152,7 +151,7 @@ fn disk_type(gcp: &Gcp, machine: &NewMachine<'_>) -> Result<(), Failure> {
     if is_supported {
         return Ok(());
     }
-    Err(invalid(format!("the machine type `{name}` does not support disks of type `{disk_type}`"))
+    Err(Failure::invalid(format!("the machine type `{name}` does not support disks of type `{disk_type}`"))
         .with_hint("change `diskType` or `instanceType`; from the fourth generation on, machines need `hyperdisk-balanced`"))
 }
 
@@ -188,12 +187,10 @@ async fn quotas(gcp: &Gcp, demand: &Demand<'_>) -> Result<Vec<Failure>, Failure>
     }
     need(disk_metric, demand.volume_gib());
 
-    let missing = |kind| demand.missing(kind).len() as u64;
-    let public_balancers = if gcp.site.settings.private { 0 } else { missing(ResourceKind::LoadBalancer) };
-    need("STATIC_ADDRESSES", missing(ResourceKind::Address) + public_balancers);
-    need("IN_USE_ADDRESSES", demand.machine_addresses() as u64 + public_balancers);
+    need("STATIC_ADDRESSES", demand.static_addresses() as u64);
+    need("IN_USE_ADDRESSES", demand.public_addresses() as u64);
     for metric in ["NETWORKS", "SUBNETWORKS", "ROUTERS"] {
-        need(metric, missing(ResourceKind::Network));
+        need(metric, demand.missing(ResourceKind::Network).len() as u64);
     }
 
     // The project's address quotas have the same names as the region's, but count global addresses.

@@ -3,7 +3,6 @@
 use std::fmt;
 
 use castrum_kit::Site;
-use castrum_kit::failure::invalid;
 use castrum_kit::json::parse;
 use castrum_kit::labels::Labels;
 use castrum_kit::objects::{Config, Object, ObjectType, Phase};
@@ -111,9 +110,9 @@ impl Type {
         let phase = match resource.status.as_deref().unwrap_or_default() {
             "CREATING" | "DELETING" | "DEPROVISIONING" | "PENDING" | "PENDING_STOP" | "PROVISIONING"
             | "RESERVING" | "RESTORING" | "STAGING" | "STOPPING" | "SUSPENDING" => Phase::Busy,
-            "FAILED" => {
-                Phase::Failed(invalid(format!("Compute Engine could not create the {self} `{name}`")))
-            }
+            "FAILED" => Phase::Failed(Failure::invalid(format!(
+                "Compute Engine could not create the {self} `{name}`"
+            ))),
             _ => Phase::Ready,
         };
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 
 use crate::host::{file_error, run};
 
@@ -43,11 +43,9 @@ pub(crate) fn host_sources(suite: &str, extra_components: &[&str]) -> Result<Sou
     let named = std::env::var("CASTRUM_DEBIAN_MIRROR").ok().filter(|url| !url.is_empty());
     if named.is_some() || indexes.is_empty() {
         let mirror = named.as_deref().or(DEFAULT_MIRROR).filter(|url| !url.is_empty()).ok_or_else(|| {
-            Failure::new(
-                FailureClass::Invalid,
-                format!("apt on this host has no source for Debian `{suite}`"),
+            Failure::invalid(format!("apt on this host has no source for Debian `{suite}`")).with_hint(
+                "run `apt-get update`, or set `CASTRUM_DEBIAN_MIRROR` to the URL of a Debian mirror",
             )
-            .with_hint("run `apt-get update`, or set `CASTRUM_DEBIAN_MIRROR` to the URL of a Debian mirror")
         })?;
         indexes = indexes_on(mirror.trim_end_matches('/'), suite);
     }
@@ -121,7 +119,7 @@ pub(crate) fn host_suite() -> Result<String, Failure> {
     let path = Path::new("/etc/os-release");
     let text = fs::read_to_string(path).map_err(file_error("read", path))?;
     castrum_model::os::suite_in(&text).map(str::to_owned).ok_or_else(|| {
-        Failure::new(FailureClass::Unsupported, "failed to determine this host's Debian release")
+        Failure::unsupported("failed to determine this host's Debian release")
             .with_hint("name a release, as in `debian-12`")
     })
 }

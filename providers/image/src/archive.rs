@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 
 use crate::host::{file_error, run};
 use crate::{ImageCache, Recipe, Reporter};
@@ -55,6 +55,5 @@ fn require_root() -> Result<(), Failure> {
     if rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    Err(Failure::new(FailureClass::Denied, "copying the node image needs root")
-        .with_hint("run the same command with `sudo`"))
+    Err(Failure::denied("copying the node image needs root").with_hint("run the same command with `sudo`"))
 }

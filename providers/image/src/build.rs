@@ -9,7 +9,7 @@ use std::process::Command;
 
 use castrum_model::names::Digest;
 use castrum_model::os::{Architecture, BUILDABLE};
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -64,7 +64,7 @@ impl Recipe {
             None if release == "host" => apt::host_suite()?,
             None => {
                 let message = format!("cannot build an image of release `{release}`");
-                return Err(Failure::new(FailureClass::Invalid, message)
+                return Err(Failure::invalid(message)
                     .with_hint("use `debian-11`, `debian-12`, `debian-13` or `host`"));
             }
         };
@@ -89,7 +89,7 @@ impl Recipe {
             }
             (Target::Metal, Architecture::Arm64) => {
                 let message = "images for physical servers exist only for amd64";
-                return Err(Failure::new(FailureClass::Unsupported, message)
+                return Err(Failure::unsupported(message)
                     .with_hint("install the server yourself, and add it with the provider `ssh`"));
             }
         };
@@ -141,7 +141,7 @@ impl BuiltImage {
         if let Some(missing) = image.boot_files().into_iter().find(|file| !file.is_file()) {
             let message = format!("the imager's boot file `{}` does not exist", missing.display());
             let hint = format!("run `sudo castrum image build --target metal --out {}`", dir.display());
-            return Err(Failure::new(FailureClass::Invalid, message).with_hint(hint));
+            return Err(Failure::invalid(message).with_hint(hint));
         }
         Ok(image)
     }
@@ -194,11 +194,11 @@ impl BuiltImage {
 pub(crate) fn build(recipe: &Recipe, dir: &Path, report: Reporter<'_>) -> Result<(), Failure> {
     let bootable = recipe.target != Target::Container;
     if !cfg!(target_os = "linux") {
-        return Err(Failure::new(FailureClass::Unsupported, "node images can be built only on Linux")
+        return Err(Failure::unsupported("node images can be built only on Linux")
             .with_hint("run `castrum image build` on a Debian or Ubuntu machine, or use a vendor's image"));
     }
     if !rustix::process::geteuid().is_root() {
-        return Err(Failure::new(FailureClass::Denied, "building the node image needs root")
+        return Err(Failure::denied("building the node image needs root")
             .with_hint("run as root, or set the site's `image` to a file from `sudo castrum image build`"));
     }
 
@@ -207,7 +207,7 @@ pub(crate) fn build(recipe: &Recipe, dir: &Path, report: Reporter<'_>) -> Result
     if architecture != Architecture::HOST && !emulator.exists() {
         let message = format!("this machine cannot run {architecture} programs");
         let hint = "install the package `qemu-user-static`, or set the group's `image` to a vendor's image";
-        return Err(Failure::new(FailureClass::Unsupported, message).with_hint(hint));
+        return Err(Failure::unsupported(message).with_hint(hint));
     }
 
     let image = BuiltImage { dir: dir.to_owned() };

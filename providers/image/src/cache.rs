@@ -268,6 +268,6 @@ fn detect_format(path: &Path) -> Result<&'static str, Failure> {
 }
 
 fn unusable(path: &Path, problem: &str) -> Failure {
-    Failure::new(FailureClass::Invalid, format!("the image `{}` {problem}", path.display()))
+    Failure::invalid(format!("the image `{}` {problem}", path.display()))
         .with_hint("use a standalone qcow2 or raw file; unpack compressed files and archives first")
 }

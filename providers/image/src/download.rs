@@ -31,7 +31,7 @@ pub(crate) fn verify(path: &Path, source: &ImageSource) -> Result<(), Failure> {
         display_name(source),
         source.sha256
     );
-    Err(Failure::new(FailureClass::Invalid, message).with_hint(
+    Err(Failure::invalid(message).with_hint(
         "the file is corrupt or was replaced; compare `sha256` with the checksum that the vendor publishes",
     ))
 }

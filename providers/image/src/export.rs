@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use castrum_model::names::Digest;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 
 use crate::host::{file_error, run, sha256_of};
 use crate::{BuiltImage, ImageCache, Recipe, Reporter, Target};
@@ -97,7 +97,7 @@ fn earlier_export(image: &BuiltImage) -> Result<Vec<PathBuf>, Failure> {
     if let Some(other) = paths.iter().find(|path| !is_export || !own.contains(path)) {
         let message =
             format!("the output directory holds `{}`, which is not from an image build", other.display());
-        return Err(Failure::new(FailureClass::Invalid, message).with_hint("choose a new or empty directory"));
+        return Err(Failure::invalid(message).with_hint("choose a new or empty directory"));
     }
     Ok(paths)
 }

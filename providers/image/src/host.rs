@@ -29,7 +29,7 @@ pub fn file_error(action: &'static str, path: &Path) -> impl Fn(io::Error) -> Fa
 pub fn run(command: &mut Command, input: &str) -> Result<String, Failure> {
     let program = command.get_program().to_string_lossy().into_owned();
     let spawn_error = |error: io::Error| {
-        Failure::new(FailureClass::Unsupported, format!("failed to run `{program}`: {error}"))
+        Failure::unsupported(format!("failed to run `{program}`: {error}"))
             .with_hint(format!("install {}", package_of(&program)))
     };
     command.env("LC_ALL", "C").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -45,7 +45,7 @@ pub fn run(command: &mut Command, input: &str) -> Result<String, Failure> {
     let stderr = String::from_utf8_lossy(&output.stderr);
     let lines: Vec<&str> = stderr.lines().filter(|line| !line.trim().is_empty()).collect();
     let cause = lines[lines.len().saturating_sub(ERROR_LINES)..].join("; ");
-    Err(Failure::new(FailureClass::Transient, format!("`{program}` failed: {cause}")))
+    Err(Failure::transient(format!("`{program}` failed: {cause}")))
 }
 
 fn package_of(program: &str) -> String {
@@ -65,5 +65,22 @@ pub fn sha256_of(path: &Path) -> Result<Digest, Failure> {
             0 => return Ok(Digest::from_bytes(hasher.finalize().into())),
             length => hasher.update(&buffer[..length]),
         }
+    }
+}
+
+/// Turns a `NotFound` error into `None`.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Identifies this host by a hash of its machine ID (machine-id(5) forbids exposing the ID), or else by its host name.
+pub fn host_identity() -> String {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
+    match read("/etc/machine-id") {
+        id if id.is_empty() => format!("host {}", read("/proc/sys/kernel/hostname")),
+        id => format!("host {}", Digest::of(format!("castrum\0{id}").as_bytes()).short()),
     }
 }

@@ -19,7 +19,7 @@ mod seed;
 pub use build::{BuiltImage, Recipe, Target};
 pub use cache::{DiskFile, DiskFormat, ImageCache};
 pub use export::ExportedImage;
-pub use host::{file_error, run, sha256_of};
+pub use host::{file_error, host_identity, if_exists, run, sha256_of};
 pub use seed::Seed;
 
 /// Receives a description of the current step of a long operation, such as `downloading the image: 120 of 330 MiB`.

@@ -1,6 +1,6 @@
 //! The seed of cloud-init's `NoCloud` data source: a file system with the label `CIDATA`.
 
-use castrum_provider::{Failure, FailureClass, UserData};
+use castrum_provider::{Failure, UserData};
 use serde_json::{Value, json};
 
 use crate::fat;
@@ -40,8 +40,7 @@ impl Seed<'_> {
             ("user-data", self.user_data.map_or("", UserData::expose).as_bytes()),
             ("vendor-data", VENDOR_DATA.as_bytes()),
         ];
-        fat::volume(*b"CIDATA     ", Self::VOLUME_BYTES, &files).map_err(|error| {
-            Failure::new(FailureClass::Invalid, format!("failed to create the cloud-init seed: {error}"))
-        })
+        fat::volume(*b"CIDATA     ", Self::VOLUME_BYTES, &files)
+            .map_err(|error| Failure::invalid(format!("failed to create the cloud-init seed: {error}")))
     }
 }

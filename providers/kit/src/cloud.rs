@@ -5,9 +5,7 @@ use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_model::network::Ipv4Net;
 use castrum_model::os::Architecture;
 use castrum_model::settings::SettingProblem;
-use castrum_provider::{
-    Capabilities, Change, EnsureRequest, Failure, FailureClass, ObservedResource, StorageCredentials,
-};
+use castrum_provider::{Capabilities, Change, EnsureRequest, Failure, ObservedResource, StorageCredentials};
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 
@@ -45,7 +43,7 @@ pub trait Cloud: Resources + Sized + 'static {
 
     /// Credentials for the cloud's object store, from the same source as those for its API.
     async fn storage_credentials() -> Result<StorageCredentials, Failure> {
-        Err(Failure::new(FailureClass::Unsupported, format!("`{}` has no state backend", Self::NAME)))
+        Err(Failure::unsupported(format!("`{}` has no state backend", Self::NAME)))
     }
 
     fn site(&self) -> &Site;

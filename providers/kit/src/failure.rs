@@ -52,7 +52,7 @@ pub fn no_response(operation: &str, mut error: &dyn std::error::Error) -> Failur
     while let Some(source) = error.source() {
         error = source;
     }
-    let failure = Failure::new(FailureClass::Transient, format!("{operation} received no response: {error}"));
+    let failure = Failure::transient(format!("{operation} received no response: {error}"));
     let failure = Failure { operation: Some(operation.to_owned()), ..failure };
     if failure.message.contains("UnknownIssuer") {
         return failure.with_hint("set `SSL_CERT_FILE` to a file with the CA of the API or of your proxy");
@@ -60,22 +60,12 @@ pub fn no_response(operation: &str, mut error: &dyn std::error::Error) -> Failur
     failure
 }
 
-pub fn not_ready(message: String) -> Failure {
-    Failure::new(FailureClass::NotReady, message)
-}
-
-pub fn invalid(message: String) -> Failure {
-    Failure::new(FailureClass::Invalid, message)
-}
-
-pub fn not_owned(message: String) -> Failure {
-    Failure::new(FailureClass::NotOwned, message)
-}
-
 /// The failure for a name that an object of another owner has.
 pub fn name_conflict(object_type: impl std::fmt::Display, name: &str) -> Failure {
-    not_owned(format!("the {object_type} `{name}` already exists and does not belong to this cluster"))
-        .with_hint("delete it if it is no longer needed")
+    Failure::not_owned(format!(
+        "the {object_type} `{name}` already exists and does not belong to this cluster"
+    ))
+    .with_hint("delete it if it is no longer needed")
 }
 
 /// An object that keeps a resource from being deleted.
@@ -95,14 +85,14 @@ pub fn require_unused(
     let (owned, foreign): (Vec<_>, Vec<_>) = dependents.into_iter().partition(|dependent| dependent.is_owned);
     if !foreign.is_empty() {
         let names = foreign.into_iter().map(|dependent| dependent.description).collect::<Vec<_>>().join(", ");
-        return Err(not_owned(format!(
+        return Err(Failure::not_owned(format!(
             "`{path}` is in use by objects that do not belong to this cluster: {names}"
         ))
         .with_hint("delete or detach these objects, then run the command again"));
     }
-    owned
-        .first()
-        .map_or(Ok(()), |first| Err(not_ready(format!("`{path}` is in use by {}", first.description))))
+    owned.first().map_or(Ok(()), |first| {
+        Err(Failure::not_ready(format!("`{path}` is in use by {}", first.description)))
+    })
 }
 
 #[cfg(test)]

@@ -3,8 +3,6 @@
 use castrum_model::os::Architecture;
 use castrum_provider::Failure;
 
-use crate::failure::invalid;
-
 /// The names of one release's image.
 #[derive(Debug, Clone, Copy)]
 pub struct VendorImage {
@@ -71,7 +69,7 @@ pub fn vendor_image(release: &str, architecture: Architecture) -> Result<VendorI
             Some("Canonical:ubuntu-24_04-lts:server-arm64"),
         ),
         ("rocky-9", Arm64) => image(rocky, "Rocky-9-EC2-Base-9.*", "rocky-linux-9-arm64", None),
-        _ => Err(invalid(format!("no official {architecture} image is known for `{release}`"))
+        _ => Err(Failure::invalid(format!("no official {architecture} image is known for `{release}`"))
             .with_hint("set the site's `image`")),
     }
 }

@@ -4,7 +4,7 @@
 //! only through [`parse`], with a struct from the provider's `model` module. A field that the API always returns is
 //! required there, so that a wrong name is an error.
 
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -23,10 +23,9 @@ pub fn parse_response<T: DeserializeOwned>(operation: &str, body: &Value) -> Res
 pub(crate) fn parse_from<T: DeserializeOwned>(subject: &str, body: &Value) -> Result<T, Failure> {
     serde_json::from_value(without_nulls(body)).map_err(|error| {
         let model = std::any::type_name::<T>().rsplit("::").next().unwrap_or_default().trim_end_matches('>');
-        Failure::new(FailureClass::Transient, format!("cannot read {subject} as `{model}`: {error}"))
-            .with_hint(
-                "if this persists, and no proxy changes the API's responses, report it as a bug in Castrum",
-            )
+        Failure::transient(format!("cannot read {subject} as `{model}`: {error}")).with_hint(
+            "if this persists, and no proxy changes the API's responses, report it as a bug in Castrum",
+        )
     })
 }
 

@@ -169,7 +169,7 @@ pub async fn find<A: ObjectApi + Cloud>(
     object_type: A::Type,
 ) -> Result<Object<A::Type>, Failure> {
     let missing =
-        || crate::failure::not_ready(format!("waiting for `{path}`, whose {object_type} does not exist yet"));
+        || Failure::not_ready(format!("waiting for `{path}`, whose {object_type} does not exist yet"));
     list_owned(api, path, object_type).await?.into_iter().next().ok_or_else(missing)
 }
 

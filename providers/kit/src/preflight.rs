@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
 use castrum_model::network::parse_cidr;
-use castrum_provider::{Failure, FailureClass, MachineSpec};
+use castrum_provider::{Failure, MachineSpec};
 use futures_util::future::try_join;
 
 use crate::cloud::Cloud;
-use crate::failure::invalid;
 use crate::site::{MachineOptions, Site};
 use crate::sizes::MachineType;
 
@@ -43,11 +42,18 @@ impl<'a> Demand<'a> {
         missing.map(|(_, name)| name).collect()
     }
 
-    /// The number of new public addresses for machines, static or not. Gateways and load balancers need more.
-    pub fn machine_addresses(&self) -> usize {
+    /// The number of new public addresses for machines, static or not, and for load balancers. Gateways need more.
+    pub fn public_addresses(&self) -> usize {
         let own =
             self.additional().filter(|new| new.options.is_public && new.spec.attached.address.is_none());
-        own.count() + self.missing(ResourceKind::Address).len()
+        own.count() + self.static_addresses()
+    }
+
+    /// The number of new static public addresses, for machines and load balancers.
+    pub fn static_addresses(&self) -> usize {
+        let balancers =
+            if self.site.settings.private { 0 } else { self.missing(ResourceKind::LoadBalancer).len() };
+        self.missing(ResourceKind::Address).len() + balancers
     }
 
     /// The total size of the new data volumes, in GiB.
@@ -63,6 +69,17 @@ impl<'a> Demand<'a> {
     /// The distinct images of the machines.
     pub fn images(&self) -> BTreeSet<&'a str> {
         self.machines.iter().filter_map(|machine| machine.spec.image.as_deref()).collect()
+    }
+
+    /// The machines that boot from `image`.
+    pub fn users_of(&self, image: &str) -> impl Iterator<Item = &'a MachineSpec> {
+        self.machines.iter().map(|new| new.spec).filter(move |spec| spec.image.as_deref() == Some(image))
+    }
+
+    /// The number of distinct zones of the site and the machines.
+    pub fn zone_count(&self) -> usize {
+        let machine_zones = self.machines.iter().filter_map(|new| new.spec.zone.as_ref());
+        self.site.settings.zones.iter().chain(machine_zones).collect::<BTreeSet<_>>().len()
     }
 
     /// The distinct cloud identities of the machines.
@@ -92,7 +109,7 @@ impl Quota {
             let text = format!(
                 "the plan needs {needed} more of the quota `{name}`, but {used} of {limit} are in use"
             );
-            Failure::new(FailureClass::Exhausted, text).with_hint(hint)
+            Failure::exhausted(text).with_hint(hint)
         })
     }
 }
@@ -127,7 +144,7 @@ async fn failures<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure>
     };
     let unknown = zones.filter(|zone| !offered.contains(zone));
     let mut failures: Vec<_> = unknown
-        .map(|zone| invalid(format!("zone `{zone}` does not exist in the region")).with_hint(&hint))
+        .map(|zone| Failure::invalid(format!("zone `{zone}` does not exist in the region")).with_hint(&hint))
         .collect();
 
     let mut demand = Demand { machines: Vec::new(), site, existing: BTreeSet::new() };
@@ -162,8 +179,10 @@ async fn failures<C: Cloud>(cloud: &C, machines: &[MachineSpec]) -> Vec<Failure>
 fn check_admin(site: &Site) -> Option<Failure> {
     let range = site.settings.admin.iter().find(|range| range.addr().is_documentation())?;
     Some(
-        invalid(format!("`admin` has the placeholder {range}, a range that is reserved for documentation"))
-            .with_hint("replace it with the public address from which you run Castrum, followed by `/32`"),
+        Failure::invalid(format!(
+            "`admin` has the placeholder {range}, a range that is reserved for documentation"
+        ))
+        .with_hint("replace it with the public address from which you run Castrum, followed by `/32`"),
     )
 }
 
@@ -176,9 +195,8 @@ fn check_admin_route<C: Cloud>(demand: &Demand<'_>) -> Option<Failure> {
     let is_private = !admin.is_empty()
         && admin.iter().all(|range| range.addr().is_private() && range.broadcast().is_private());
     (is_internet_only && is_private).then(|| {
-        invalid(
-            "`admin` has only private ranges, but Castrum reaches the new masters over the internet"
-                .to_owned(),
+        Failure::invalid(
+            "`admin` has only private ranges, but Castrum reaches the new masters over the internet",
         )
         .with_hint("add the public address from which you run Castrum, followed by `/32`")
     })
@@ -191,25 +209,24 @@ fn check_addresses<C: Cloud>(demand: &Demand<'_>) -> Option<Failure> {
         return None;
     }
 
-    let settings = &demand.site.settings;
-    let range = parse_cidr(settings.cidr.as_ref()?)?;
-    let machine_zones = demand.machines.iter().filter_map(|new| new.spec.zone.as_ref());
-    let zones: BTreeSet<_> = settings.zones.iter().chain(machine_zones).collect();
-    let capacity = C::capacity(range, zones.len());
-
+    let range = parse_cidr(demand.site.settings.cidr.as_ref()?)?;
+    let capacity = C::capacity(range, demand.zone_count());
     let existing = demand.existing.iter().filter(|path| path.kind == ResourceKind::Machine).count();
     let needed = existing + additional;
     (needed > capacity).then(|| {
         let message =
             format!("the range {range} has room for at most {capacity} machines, but the site has {needed}");
-        invalid(message).with_hint("use fewer machines, or a larger `cidr` in a new site")
+        Failure::invalid(message).with_hint("use fewer machines, or a larger `cidr` in a new site")
     })
 }
 
 fn check_disk_sizes<C: Cloud>(machine: &MachineSpec) -> Option<Failure> {
     let largest = machine.disks.iter().map(|disk| disk.size_gib).fold(machine.size.disk_gib, u64::max);
     (largest > C::MAX_DISK_GIB).then(|| {
-        invalid(format!("a disk of {largest} GiB exceeds the cloud's limit of {} GiB", C::MAX_DISK_GIB))
-            .with_hint("use several smaller `disks`")
+        Failure::invalid(format!(
+            "a disk of {largest} GiB exceeds the cloud's limit of {} GiB",
+            C::MAX_DISK_GIB
+        ))
+        .with_hint("use several smaller `disks`")
     })
 }

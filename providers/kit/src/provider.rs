@@ -10,15 +10,14 @@ use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
 use castrum_provider::settings::parse;
 use castrum_provider::{
-    BootLog, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello,
-    ImageLookup, MachineSpec, Observation, ObservedResource, PowerControl, PowerState, Provider,
-    ProviderMetadata, RemoveOutcome, ResourceSpec, StorageCredentials, UnobservedSite, now,
+    BootLog, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure, Hello, ImageLookup,
+    MachineSpec, Observation, ObservedResource, PowerControl, PowerState, Provider, ProviderMetadata,
+    RemoveOutcome, ResourceSpec, StorageCredentials, UnobservedSite, now,
 };
 use futures_util::future::try_join_all;
 use tokio::sync::{Mutex, OnceCell, OwnedMutexGuard};
 
 use crate::cloud::{Cloud, PowerAction};
-use crate::failure::invalid;
 use crate::site::Site;
 use crate::wait::Backoff;
 use crate::{billing, preflight, settings};
@@ -41,8 +40,8 @@ pub fn run<C: Cloud>() -> ExitCode {
     castrum_provider::run(metadata, async |Hello { cluster, site, settings, container_ranges, .. }| {
         if settings.is_empty() {
             let hint = format!("run `castrum explain sites.settings --provider {}`", C::NAME);
-            return Err(invalid(
-                "this cloud's capabilities depend on the site's settings, and none were given".to_owned(),
+            return Err(Failure::invalid(
+                "this cloud's capabilities depend on the site's settings, and none were given",
             )
             .with_hint(hint));
         }
@@ -99,8 +98,10 @@ impl<C: Cloud> CloudProvider<C> {
     }
 
     async fn machine(&self, path: &ResourcePath) -> Result<ObservedResource, Failure> {
-        let missing =
-            || invalid(format!("machine `{path}` does not exist")).with_hint("apply the blueprint first");
+        let missing = || {
+            Failure::invalid(format!("machine `{path}` does not exist"))
+                .with_hint("apply the blueprint first")
+        };
         self.cloud.observe_one(path).await?.ok_or_else(missing)
     }
 
@@ -183,11 +184,13 @@ impl<C: Cloud> Provider for CloudProvider<C> {
         let path = &request.path;
         let kind = request.spec.kind();
         if path.kind != kind {
-            return Err(invalid(format!("`{path}` does not match its spec, which is of kind {kind}")));
+            return Err(Failure::invalid(format!(
+                "`{path}` does not match its spec, which is of kind {kind}"
+            )));
         }
         if !self.capabilities().kinds.contains(&kind) {
             let text = format!("provider `{}` cannot create `{path}` with this site's settings", C::NAME);
-            return Err(Failure::new(FailureClass::Unsupported, text));
+            return Err(Failure::unsupported(text));
         }
         let _guard = self.lock(path).await;
         let mut change = self.cloud.ensure(request).await?;
@@ -250,7 +253,7 @@ impl<C: Cloud> PowerControl for CloudProvider<C> {
             PowerState::Off => self.set_power(machine, PowerAction::Stop).await,
             PowerState::Paused | PowerState::Unknown => {
                 let text = format!("provider `{}` can only power `{machine}` on or off", C::NAME);
-                Err(Failure::new(FailureClass::Unsupported, text))
+                Err(Failure::unsupported(text))
             }
         }
     }

@@ -9,7 +9,6 @@ use castrum_provider::{EnsureRequest, Failure, MachineSpec, UserData, settings};
 use tokio::sync::Mutex;
 
 use crate::cloud::Cloud;
-use crate::failure::{invalid, not_ready};
 use crate::settings::{CloudSettings, GroupSettings};
 use crate::sizes::{self, MachineType};
 
@@ -92,7 +91,7 @@ impl Site {
         for (setting, range) in &self.container_ranges {
             if parse_cidr(range).is_some_and(|range| overlap(range, subnet)) {
                 let text = format!("the subnet `{name}` ({cidr}) overlaps the container range {range}");
-                return Err(invalid(text)
+                return Err(Failure::invalid(text)
                     .with_hint(format!("set `{setting}` to a range that your networks do not use")));
             }
         }
@@ -120,12 +119,14 @@ pub fn user_data(request: &EnsureRequest) -> Result<&str, Failure> {
     let path = &request.path;
     let Some(text) = request.user_data.as_ref().map(UserData::expose) else {
         let text = format!("`{path}` does not exist, and the request has no user data to create it with");
-        return Err(not_ready(text).with_hint("the next refresh detects the missing machine and creates it"));
+        return Err(
+            Failure::not_ready(text).with_hint("the next refresh detects the missing machine and creates it")
+        );
     };
     if text.len() > USER_DATA_LIMIT {
         let text =
             format!("the user data of `{path}` has {} bytes, but the limit is {USER_DATA_LIMIT}", text.len());
-        return Err(invalid(text).with_hint("list fewer `authorizedKeys` or `disks`"));
+        return Err(Failure::invalid(text).with_hint("list fewer `authorizedKeys` or `disks`"));
     }
     Ok(text)
 }

@@ -4,8 +4,6 @@ use castrum_model::diagnostic::did_you_mean;
 use castrum_model::os::Architecture;
 use castrum_provider::{Failure, MachineSpec};
 
-use crate::failure::invalid;
-
 /// A machine type that a zone offers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineType {
@@ -40,7 +38,7 @@ pub(crate) fn select<'a>(
         let smallest =
             fitting.min_by_key(|known| (known.cpus, known.memory_mib, known.preference, &known.name));
         return smallest.ok_or_else(|| {
-            invalid(format!(
+            Failure::invalid(format!(
                 "no machine type in {place} has {cpus} CPUs and {memory} MiB of memory for {architecture}"
             ))
             .with_hint("reduce the group's `size`, or set `instanceType`")
@@ -50,11 +48,13 @@ pub(crate) fn select<'a>(
     let hint = "change `instanceType` or `zones` in the blueprint";
     match offered.iter().find(|known| known.name == name) {
         Some(known) if runs_image(known) => Ok(known),
-        Some(_) => Err(invalid(format!("the machine type `{name}` cannot run {architecture} images"))
-            .with_hint("change `instanceType`, or the group's `architecture`")),
+        Some(_) => {
+            Err(Failure::invalid(format!("the machine type `{name}` cannot run {architecture} images"))
+                .with_hint("change `instanceType`, or the group's `architecture`"))
+        }
         None => {
             let similar = did_you_mean(name, offered.iter().map(|known| known.name.as_str()));
-            Err(invalid(format!("the machine type `{name}` is not offered in {place}"))
+            Err(Failure::invalid(format!("the machine type `{name}` is not offered in {place}"))
                 .with_hint(similar.as_deref().unwrap_or(hint)))
         }
     }

@@ -1,7 +1,7 @@
 //! Builds the results of `observe` and `ensure`.
 
 use castrum_model::names::{Digest, ResourcePath};
-use castrum_provider::{Change, ObservedResource};
+use castrum_provider::{Change, ObservedResource, resource_status};
 
 /// The `Change` to report for an `ensure` call.
 pub fn change_of(created: bool, changed: bool) -> Change {
@@ -54,7 +54,6 @@ impl StatusBuilder {
     /// Builds the status. The resource is ready if no problem was recorded.
     pub fn build(self) -> ObservedResource {
         let Self { path, id, spec, problems } = self;
-        let note = (!problems.is_empty()).then(|| problems.join("; "));
-        ObservedResource { path, id, spec, ready: problems.is_empty(), note, machine: None, address: None }
+        resource_status(path, id, spec, (!problems.is_empty()).then(|| problems.join("; ")))
     }
 }

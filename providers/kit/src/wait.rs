@@ -5,8 +5,6 @@ use std::time::Duration;
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use castrum_provider::Failure;
 
-use crate::failure::not_ready;
-
 /// The longest total wait for one operation, unless the caller's deadline ends it earlier. Load balancers take several minutes.
 const MAX_WAIT: Duration = Duration::from_mins(10);
 const DELAYS: ExponentialBuilder = ExponentialBuilder::new()
@@ -41,7 +39,7 @@ impl Backoff {
 
     /// Sleeps for the next delay. After ten minutes in total, fails with `NotReady` and the message from `awaited`.
     pub async fn wait(&mut self, awaited: impl FnOnce() -> String) -> Result<(), Failure> {
-        let delay = self.delays.next().ok_or_else(|| not_ready(awaited()))?;
+        let delay = self.delays.next().ok_or_else(|| Failure::not_ready(awaited()))?;
         tokio::time::sleep(delay).await;
         self.spent += delay;
         Ok(())

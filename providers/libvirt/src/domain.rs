@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use castrum_model::names::ResourceKind;
 use castrum_model::os::Architecture;
-use castrum_provider::{Failure, FailureClass, MachineSpec, settings};
+use castrum_provider::{Failure, MachineSpec, settings};
 use quick_xml::escape::escape;
 use serde_json::{Value, json};
 
@@ -44,9 +44,9 @@ impl Link {
         if let Some(bridge) = settings.bridge.clone() {
             return Ok(Self { kind: "bridge", name: bridge.name, addressing: bridge.addressing, dns });
         }
-        let network = network::list(host)?.pop().ok_or_else(|| {
-            Failure::new(FailureClass::NotReady, format!("the site's network is not on {} yet", host.label))
-        })?;
+        let network = network::list(host)?
+            .pop()
+            .ok_or_else(|| Failure::not_ready(format!("the site's network is not on {} yet", host.label)))?;
         let addressing = network::addressing(network.range);
         if dns.is_empty() {
             dns.extend(addressing.gateway);

@@ -10,7 +10,7 @@ const CONNECTION_HINT: &str =
     "check that libvirtd runs and that `virsh --connect URI version` works without a prompt";
 
 pub(crate) fn invalid(message: impl Into<String>, hint: impl Into<String>) -> Failure {
-    Failure::new(FailureClass::Invalid, message).with_hint(hint)
+    Failure::invalid(message).with_hint(hint)
 }
 
 /// The failure of `action`, such as `start the domain`, on the hypervisor that `host` describes.

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use castrum_model::names::ResourcePath;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use quick_xml::escape::escape;
 use virt::connect::Connect;
 use virt::error::{Error, ErrorNumber};
@@ -139,7 +139,7 @@ impl Hypervisor<'_> {
             available >> 20,
             (bytes + RESERVED_BYTES) >> 20
         );
-        Err(Failure::new(FailureClass::Exhausted, message).with_hint(FREE_SPACE_HINT))
+        Err(Failure::exhausted(message).with_hint(FREE_SPACE_HINT))
     }
 
     pub(crate) fn owned_volumes(&self) -> Result<Vec<OwnedVolume>> {
@@ -202,9 +202,8 @@ impl Hypervisor<'_> {
     pub(crate) fn upload(&self, name: &str, mut content: impl Read, mut sent: impl FnMut(u64)) -> Result<()> {
         let action = format!("upload the volume `{name}`");
         let failed = self.failed(&action);
-        let interrupted = |cause: &str| {
-            Failure::new(FailureClass::Transient, format!("failed to {action} on {}: {cause}", self.label))
-        };
+        let interrupted =
+            |cause: &str| Failure::transient(format!("failed to {action} on {}: {cause}", self.label));
 
         let volume = self.create_empty_file(name)?;
         let mut transfer = || {

@@ -9,7 +9,7 @@ use std::fs::File;
 use castrum_image::{DiskFile, DiskFormat, ImageCache, Target, file_error};
 use castrum_model::names::{Digest, ResourceKind, ResourcePath};
 use castrum_provider::{
-    Change, EnsureResponse, Failure, FailureClass, ImageSpec, ObservedResource, Progress, RemoveOutcome,
+    Change, EnsureResponse, Failure, ImageSpec, ObservedResource, Progress, RemoveOutcome, resource_status,
 };
 
 use crate::error::{Result, invalid};
@@ -17,7 +17,7 @@ use crate::hypervisor::Hypervisor;
 use crate::machine;
 use crate::names::Content;
 use crate::record::{parse, text};
-use crate::site::{Site, in_use, ready};
+use crate::site::{Site, in_use};
 
 /// The spec digests of the image's markers. There is exactly one, unless a change is in progress.
 fn markers(host: &Hypervisor<'_>, path: &ResourcePath) -> Result<Vec<Digest>> {
@@ -37,7 +37,7 @@ fn current(host: &Hypervisor<'_>, path: &ResourcePath) -> Result<Option<Digest>>
 
 /// The name and disk size of the volume that new root disks are based on.
 pub(crate) fn base(host: &Hypervisor<'_>, path: &ResourcePath) -> Result<(String, u64)> {
-    let missing = || Failure::new(FailureClass::NotReady, format!("`{path}` is not on {} yet", host.label));
+    let missing = || Failure::not_ready(format!("`{path}` is not on {} yet", host.label));
     let name = host.owner.volume_name(path, &Content::Base(current(host, path)?.ok_or_else(missing)?));
     let bytes = host.capacity(&name)?.ok_or_else(missing)?;
     Ok((name, bytes))
@@ -72,7 +72,7 @@ pub(crate) fn delete_unused(host: &Hypervisor<'_>) -> Result<()> {
 }
 
 fn status(site: &Site<'_>, path: &ResourcePath) -> Result<ObservedResource> {
-    let mut status = ready(path, site.owner.object_name(path));
+    let mut status = resource_status(path.clone(), site.owner.object_name(path), None, None);
     for host in &site.hosts {
         let digest = current(host, path)?;
         if digest.is_none() || (status.spec.is_some() && status.spec != digest) {

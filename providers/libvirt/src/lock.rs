@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use backon::BlockingRetryable as _;
 use castrum_model::names::Digest;
+use castrum_provider::Failure;
 use castrum_provider::poll::retry_delays;
-use castrum_provider::{Failure, FailureClass};
 
 use crate::error::Result;
 
@@ -27,7 +27,7 @@ impl Lock {
         let bound = bind.retry(delays).when(|error| error.kind() == ErrorKind::AddrInUse).call();
 
         bound.map(|socket| Self { _socket: socket }).map_err(|error| {
-            Failure::new(FailureClass::NotReady, format!("failed to lock `{name}`: {error}"))
+            Failure::not_ready(format!("failed to lock `{name}`: {error}"))
                 .with_hint("wait for other Castrum commands on this host to finish")
         })
     }

@@ -12,7 +12,7 @@ use castrum_image::Seed;
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{
     BootStage, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, MachineSpec, ObservedMachine,
-    ObservedResource, PowerState, Progress, RemoveOutcome,
+    ObservedResource, PowerState, Progress, RemoveOutcome, resource_status,
 };
 use virt::domain::Domain;
 use virt_sys as sys;
@@ -83,11 +83,6 @@ impl<'a> Machine<'a> {
         };
 
         ObservedResource {
-            path,
-            id: self.uuid.clone(),
-            spec: Some(spec),
-            ready: note.is_none(),
-            note: note.map(str::to_owned),
             machine: Some(ObservedMachine {
                 address: address.map(Into::into),
                 public_address: None,
@@ -97,7 +92,7 @@ impl<'a> Machine<'a> {
                 incarnation: self.uuid.clone(),
                 instance: None,
             }),
-            address: None,
+            ..resource_status(path, self.uuid.clone(), Some(spec), note.map(str::to_owned))
         }
     }
 
@@ -323,8 +318,7 @@ fn free_address(site: &Site<'_>, link: &Link, preferred: Option<Ipv4Addr>) -> Re
     let mut candidates = preferred.filter(|address| span.contains(address)).into_iter().chain(span.clone());
     candidates.find(|address| !taken.contains(address)).ok_or_else(|| {
         let message = format!("all addresses from {} to {} are in use", span.start(), span.end());
-        Failure::new(FailureClass::Exhausted, message)
-            .with_hint("extend the setting `addresses`, or declare fewer nodes")
+        Failure::exhausted(message).with_hint("extend the setting `addresses`, or declare fewer nodes")
     })
 }
 
@@ -342,10 +336,7 @@ fn create<'a>(
     for name in &spec.attached.volumes {
         let volume = site.owner.path(ResourceKind::Volume, name);
         if host.volume(&site.owner.volume_name(&volume, &Content::Data))?.is_none() {
-            return Err(Failure::new(
-                FailureClass::NotReady,
-                format!("`{volume}` is not on {} yet", host.label),
-            ));
+            return Err(Failure::not_ready(format!("`{volume}` is not on {} yet", host.label)));
         }
     }
 
@@ -361,9 +352,8 @@ fn create<'a>(
     };
     let domain = define(site, host, &Definition { spec, record: &record, link: &link, uuid: None })?;
     drop(allocation);
-    let mut machine = Machine::read(host, domain)?.ok_or_else(|| {
-        Failure::new(FailureClass::Transient, format!("`{path}` was deleted while it was being created"))
-    })?;
+    let mut machine = Machine::read(host, domain)?
+        .ok_or_else(|| Failure::transient(format!("`{path}` was deleted while it was being created")))?;
 
     let name = |content| site.owner.volume_name(path, &content);
     let seed = Seed {

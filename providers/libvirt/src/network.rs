@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use castrum_model::names::{Digest, ResourcePath};
 use castrum_model::network::{overlap, parse_cidr};
 use castrum_provider::{
-    Change, EnsureResponse, Failure, FailureClass, NetworkSpec, ObservedResource, RemoveOutcome,
+    Change, EnsureResponse, Failure, NetworkSpec, ObservedResource, RemoveOutcome, resource_status,
 };
 use ipnet::Ipv4Net;
 use quick_xml::escape::escape;
@@ -19,7 +19,7 @@ use crate::lock::Lock;
 use crate::machine;
 use crate::record::{Record, element, not_owned, parse, text};
 use crate::settings::Addressing;
-use crate::site::{Site, in_use, ready};
+use crate::site::{Site, in_use};
 
 /// The offset of the first node address. The hypervisor's address and a reserve come before it.
 const FIRST_NODE: u32 = 10;
@@ -38,12 +38,8 @@ pub(crate) struct NatNetwork {
 
 impl NatNetwork {
     pub(crate) fn status(&self) -> ObservedResource {
-        ObservedResource {
-            spec: Some(self.record.spec.clone()),
-            ready: self.is_started,
-            note: (!self.is_started).then(|| "the network is not started".to_owned()),
-            ..ready(&self.record.path, self.uuid.clone())
-        }
+        let problem = (!self.is_started).then(|| "the network is not started".to_owned());
+        resource_status(self.record.path.clone(), self.uuid.clone(), Some(self.record.spec.clone()), problem)
     }
 }
 
@@ -211,8 +207,7 @@ pub(crate) fn ensure(
     }
     network.set_autostart(true).map_err(failed)?;
 
-    let vanished =
-        || Failure::new(FailureClass::Transient, format!("`{path}` was deleted while it was being created"));
+    let vanished = || Failure::transient(format!("`{path}` was deleted while it was being created"));
     Ok(EnsureResponse { change, resource: find(host, path)?.ok_or_else(vanished)?.status() })
 }
 

@@ -7,8 +7,8 @@ use castrum_model::names::{ResourceKind, ResourcePath, Role};
 use castrum_model::os::Architecture;
 use castrum_model::resource::MachineProperty;
 use castrum_provider::{
-    BootLog, BootStage, Capabilities, Console, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello,
-    MachineSpec, Observation, PowerControl, PowerState, Progress, Provider, RemoveOutcome, ResourceSpec,
+    BootLog, BootStage, Capabilities, Console, EnsureRequest, EnsureResponse, Failure, Hello, MachineSpec,
+    Observation, PowerControl, PowerState, Progress, Provider, RemoveOutcome, ResourceSpec,
 };
 
 use crate::error::{Result, invalid};
@@ -68,9 +68,9 @@ impl LibvirtProvider {
         work: impl FnOnce(&Shared) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let shared = Arc::clone(&self.0);
-        tokio::task::spawn_blocking(move || work(&shared)).await.map_err(|error| {
-            Failure::new(FailureClass::Transient, format!("a task of provider `libvirt` failed: {error}"))
-        })?
+        tokio::task::spawn_blocking(move || work(&shared))
+            .await
+            .map_err(|error| Failure::transient(format!("a task of provider `libvirt` failed: {error}")))?
     }
 
     /// Runs `change` while no other change to the site is in progress on this host.
@@ -141,10 +141,9 @@ impl Provider for LibvirtProvider {
                 site.observe()?.into_iter().map(|resource| (resource.path.clone(), resource)).collect();
             Ok(Observation { resources, unobserved: Vec::new(), identity: Some(site.identity()), taken_at })
         });
-        observed.await.unwrap_or_else(|Failure { message, hint, .. }| {
-            let reason = hint.map_or_else(|| message.clone(), |hint| format!("{message}; {hint}"));
-            Observation::failed(&self.0.owner.site, reason, taken_at)
-        })
+        observed
+            .await
+            .unwrap_or_else(|failure| Observation::failed(&self.0.owner.site, failure.into_line(), taken_at))
     }
 
     async fn ensure(&self, request: &EnsureRequest) -> Result<EnsureResponse> {
@@ -164,7 +163,7 @@ impl Provider for LibvirtProvider {
                 other => {
                     let message =
                         format!("provider `libvirt` does not support resources of kind {}", other.kind());
-                    Err(Failure::new(FailureClass::Unsupported, message))
+                    Err(Failure::unsupported(message))
                 }
             }
         });

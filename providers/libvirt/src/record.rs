@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use castrum_model::names::{ClusterId, Digest, ResourcePath, Timestamp};
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use quick_xml::escape::escape;
 use roxmltree::{Document, Node};
 use serde::{Deserialize, Serialize};
@@ -74,17 +74,12 @@ impl Record {
 
 /// The failure for an object that has one of this site's names, but no matching record.
 pub(crate) fn not_owned(object: &str, name: &str, host: &str) -> Failure {
-    Failure::new(
-        FailureClass::NotOwned,
-        format!("the {object} `{name}` on {host} lacks this cluster's metadata"),
-    )
-    .with_hint(format!("rename or delete the {object} with `virsh`"))
+    Failure::not_owned(format!("the {object} `{name}` on {host} lacks this cluster's metadata"))
+        .with_hint(format!("rename or delete the {object} with `virsh`"))
 }
 
 pub(crate) fn parse(xml: &str) -> Result<Document<'_>> {
-    Document::parse(xml).map_err(|error| {
-        Failure::new(FailureClass::Invalid, format!("libvirt returned invalid XML: {error}"))
-    })
+    Document::parse(xml).map_err(|error| Failure::invalid(format!("libvirt returned invalid XML: {error}")))
 }
 
 /// The first element at `path` below the root element.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::ResourcePath;
-use castrum_provider::{Failure, FailureClass, ObservedResource};
+use castrum_provider::{Failure, ObservedResource};
 
 use crate::error::{Result, invalid};
 use crate::hypervisor::Hypervisor;
@@ -58,20 +58,7 @@ impl<'a> Site<'a> {
     }
 }
 
-/// The status of a ready resource that is not a machine.
-pub(crate) fn ready(path: &ResourcePath, id: String) -> ObservedResource {
-    ObservedResource {
-        path: path.clone(),
-        id,
-        spec: None,
-        ready: true,
-        note: None,
-        machine: None,
-        address: None,
-    }
-}
-
 /// The failure to remove `path` while `user` needs it.
 pub(crate) fn in_use(path: &ResourcePath, user: &ResourcePath) -> Failure {
-    Failure::new(FailureClass::NotReady, format!("`{path}` is still used by `{user}`"))
+    Failure::not_ready(format!("`{path}` is still used by `{user}`"))
 }

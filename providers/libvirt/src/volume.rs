@@ -3,6 +3,7 @@
 use castrum_model::names::ResourcePath;
 use castrum_provider::{
     Change, EnsureResponse, ObservedResource, PowerState, RemoveOutcome, ResourceSpec, VolumeSpec,
+    resource_status,
 };
 use virt_sys as sys;
 
@@ -10,12 +11,12 @@ use crate::error::{Result, invalid};
 use crate::hypervisor::Hypervisor;
 use crate::machine::{self, Machine};
 use crate::names::Content;
-use crate::site::{Site, in_use, ready};
+use crate::site::{Site, in_use};
 
 /// A volume cannot store the digest of its spec, so the spec is reconstructed from the volume.
 fn status(host: &Hypervisor<'_>, path: &ResourcePath, bytes: u64) -> ObservedResource {
     let spec = ResourceSpec::Volume(VolumeSpec { zone: host.endpoint.zone.clone(), size_gib: bytes >> 30 });
-    ObservedResource { spec: Some(spec.digest()), ..ready(path, host.owner.serial(path)) }
+    resource_status(path.clone(), host.owner.serial(path), Some(spec.digest()), None)
 }
 
 pub(crate) fn observe(host: &Hypervisor<'_>) -> Result<Vec<ObservedResource>> {

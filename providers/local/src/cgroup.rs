@@ -6,13 +6,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use backon::BlockingRetryable as _;
+use castrum_image::if_exists;
 use castrum_model::names::{ClusterId, ResourcePath, SiteName};
+use castrum_provider::Failure;
 use castrum_provider::poll::retry_delays;
 use rustix::event::{PollFd, PollFlags, poll};
 
 use crate::error::{self, Result};
 use crate::process::{Process, wait_for_exit};
-use crate::store::{if_exists, remove_empty_dirs};
+use crate::store::remove_empty_dirs;
 
 /// How long the kernel may take to freeze or kill a node's processes, or to release the cgroup.
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -130,7 +132,7 @@ impl Cgroup {
             if left.is_zero() {
                 let message =
                     format!("cgroup `{}` did not reach `{line}` in {CGROUP_TIMEOUT:?}", self.dir.display());
-                return Err(error::not_ready(message));
+                return Err(Failure::not_ready(message));
             }
             // The short timeout covers a change between the read and the `poll`.
             let limit = left.min(Duration::from_millis(50)).try_into().unwrap_or_default();

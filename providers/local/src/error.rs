@@ -35,21 +35,17 @@ pub(crate) fn parse(source: &str, error: &serde_json::Error) -> Failure {
 }
 
 pub(crate) fn not_owned(subject: &str) -> Failure {
-    Failure::new(FailureClass::NotOwned, format!("{subject} does not belong to this cluster"))
-}
-
-pub(crate) fn not_ready(message: String) -> Failure {
-    Failure::new(FailureClass::NotReady, message)
+    Failure::not_owned(format!("{subject} does not belong to this cluster"))
 }
 
 pub(crate) fn invalid(message: String, hint: impl Into<String>) -> Failure {
-    Failure::new(FailureClass::Invalid, message).with_hint(hint)
+    Failure::invalid(message).with_hint(hint)
 }
 
 pub(crate) fn exhausted(message: String, hint: impl Into<String>) -> Failure {
-    Failure::new(FailureClass::Exhausted, message).with_hint(hint)
+    Failure::exhausted(message).with_hint(hint)
 }
 
 pub(crate) fn unsuitable_host(message: impl Into<String>, hint: impl Into<String>) -> Failure {
-    Failure::new(FailureClass::Unsupported, message).with_hint(hint)
+    Failure::unsupported(message).with_hint(hint)
 }

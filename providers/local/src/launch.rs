@@ -14,7 +14,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{self, Result};
@@ -130,5 +130,5 @@ fn unexpected(report: Option<InitReport>) -> Failure {
 }
 
 fn launch_failure(reason: &str) -> Failure {
-    Failure::new(FailureClass::Transient, format!("the node did not start: {reason}"))
+    Failure::transient(format!("the node did not start: {reason}"))
 }

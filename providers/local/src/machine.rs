@@ -144,7 +144,7 @@ fn write_initial_record(store: &Store, request: &EnsureRequest, spec: &MachineSp
     let image = image_of(store, spec)?;
     let network = store.records(ResourceKind::Network)?.into_iter().next().map(|record| record.details);
     let Some(ResourceDetails::Network { bridge, range, .. }) = network else {
-        return Err(error::not_ready(format!("site `{}` has no network yet", store.site)));
+        return Err(Failure::not_ready(format!("site `{}` has no network yet", store.site)));
     };
     let address = match store.options.addresses.get(&spec.node) {
         Some(address) => *address,
@@ -180,7 +180,7 @@ fn image_of(store: &Store, spec: &MachineSpec) -> Result<Digest> {
     let found = images.iter().find(is_match).map(|record| &record.details);
     match found {
         Some(ResourceDetails::Image { digest }) => Ok(digest.clone()),
-        _ => Err(error::not_ready(format!("the image of node `{}` is not built yet", spec.node))),
+        _ => Err(Failure::not_ready(format!("the image of node `{}` is not built yet", spec.node))),
     }
 }
 

@@ -3,7 +3,7 @@
 
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath};
 use castrum_model::network::overlap;
-use castrum_provider::{Change, EnsureRequest, NetworkSpec, RemoveOutcome};
+use castrum_provider::{Change, EnsureRequest, Failure, NetworkSpec, RemoveOutcome};
 use ipnet::Ipv4Net;
 
 use crate::cidr;
@@ -80,7 +80,10 @@ pub(crate) fn remove(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome
     verify_ownership(store, path, found.as_ref(), has_record)?;
     let users = store.names(ResourceKind::Machine)?;
     if (has_record || found.is_some()) && !users.is_empty() {
-        return Err(error::not_ready(format!("network `{path}` is still used by `{}`", users.join("`, `"))));
+        return Err(Failure::not_ready(format!(
+            "network `{path}` is still used by `{}`",
+            users.join("`, `")
+        )));
     }
     firewall::remove(&bridge)?;
     let mut removed = RemoveOutcome::Absent;

@@ -5,8 +5,11 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
 
+use castrum_image::host_identity;
 use castrum_model::names::{ClusterId, ResourceKind, ResourcePath};
-use castrum_provider::{Failure, Observation, ObservedMachine, ObservedResource, PowerState, UnobservedSite};
+use castrum_provider::{
+    Failure, Observation, ObservedMachine, ObservedResource, PowerState, UnobservedSite, resource_status,
+};
 
 use crate::cgroup::{self, Cgroup};
 use crate::error::Result;
@@ -17,16 +20,6 @@ use crate::{LocalOptions, network, power};
 /// The resource kinds that this provider supports.
 pub(crate) const KINDS: [ResourceKind; 3] =
     [ResourceKind::Image, ResourceKind::Network, ResourceKind::Machine];
-
-/// Identifies this host by a hash of its machine ID (machine-id(5) forbids exposing the ID), or else by its host name.
-fn host_identity() -> String {
-    let read = |path| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
-    let id = read("/etc/machine-id");
-    if id.is_empty() {
-        return format!("host {}", read("/proc/sys/kernel/hostname"));
-    }
-    format!("host {}", castrum_model::names::Digest::of(format!("castrum\0{id}").as_bytes()).short())
-}
 
 pub(crate) fn observe(store: &Store) -> Observation {
     let mut observation = Observation {
@@ -84,16 +77,10 @@ pub(crate) fn status_of(store: &Store, record: &Record, links: &[Link]) -> Resul
     };
 
     let ready = intact && record.complete;
-    Ok(ObservedResource {
-        path: record.path.clone(),
-        id,
-        spec: Some(record.spec.digest()),
-        ready,
-        note: (!ready)
-            .then(|| "the resource is incomplete or out of date; apply again to repair it".to_owned()),
-        machine,
-        address: None,
-    })
+    let problem =
+        (!ready).then(|| "the resource is incomplete or out of date; apply again to repair it".to_owned());
+    let status = resource_status(record.path.clone(), id, Some(record.spec.digest()), problem);
+    Ok(ObservedResource { machine, ..status })
 }
 
 /// Describes each remaining trace of `cluster` on the host. Empty after a complete removal.
@@ -166,17 +153,10 @@ fn observe_resource(store: &Store, path: &ResourcePath, links: &[Link]) -> Resul
         instance: None,
     });
     let note = "the provider's record of the resource is missing; remove the resource and create it again";
-    Ok(Some(ObservedResource {
-        path: path.clone(),
-        id: path.to_string(),
-        spec: None,
-        ready: false,
-        note: Some(note.to_owned()),
-        machine,
-        address: None,
-    }))
+    let status = resource_status(path.clone(), path.to_string(), None, Some(note.to_owned()));
+    Ok(Some(ObservedResource { machine, ..status }))
 }
 
-pub(crate) fn unobserved(store: &Store, kind: Option<ResourceKind>, failure: Failure) -> UnobservedSite {
+fn unobserved(store: &Store, kind: Option<ResourceKind>, failure: Failure) -> UnobservedSite {
     UnobservedSite { site: store.site.clone(), kind, reason: failure.message }
 }

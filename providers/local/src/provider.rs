@@ -6,8 +6,8 @@ use castrum_model::names::{ClusterId, ResourceKind, ResourcePath, Role, SiteName
 use castrum_model::os::Architecture;
 use castrum_model::resource::{MachineProperty, MachineSettings};
 use castrum_provider::{
-    Capabilities, EnsureRequest, EnsureResponse, Failure, FailureClass, Observation, PowerControl,
-    PowerState, Progress, Provider, RemoveOutcome, ResourceSpec,
+    Capabilities, EnsureRequest, EnsureResponse, Failure, Observation, PowerControl, PowerState, Progress,
+    Provider, RemoveOutcome, ResourceSpec,
 };
 
 use crate::cgroup::Cgroup;
@@ -32,9 +32,9 @@ impl LocalProvider {
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let provider = self.clone();
-        tokio::task::spawn_blocking(move || work(&provider)).await.map_err(|error| {
-            Failure::new(FailureClass::Transient, format!("a task of provider `local` failed: {error}"))
-        })?
+        tokio::task::spawn_blocking(move || work(&provider))
+            .await
+            .map_err(|error| Failure::transient(format!("a task of provider `local` failed: {error}")))?
     }
 
     fn ensure_blocking(&self, request: &EnsureRequest, progress: &Progress) -> Result<EnsureResponse> {
@@ -44,7 +44,7 @@ impl LocalProvider {
             ResourceSpec::Machine(spec) => machine::ensure(&self.store, request, spec)?,
             other => {
                 let message = format!("provider `local` does not support resources of kind {}", other.kind());
-                return Err(Failure::new(FailureClass::Unsupported, message));
+                return Err(Failure::unsupported(message));
             }
         };
         let resource = observe::status_of(&self.store, &record, &ip::links()?)?;
@@ -59,7 +59,7 @@ impl LocalProvider {
         let lock = DirLock::existing(&self.store.dir(path)?)?.ok_or_else(|| no_machine(path))?;
         let record = self.store.read(path)?.ok_or_else(|| no_machine(path))?;
         if !record.complete {
-            return Err(error::not_ready(format!("the creation of machine `{path}` is incomplete")));
+            return Err(Failure::not_ready(format!("the creation of machine `{path}` is incomplete")));
         }
         Ok((lock, record, Cgroup::of(&self.store.cluster, path)?))
     }
@@ -110,10 +110,8 @@ impl Provider for LocalProvider {
 
     async fn observe(&self) -> Observation {
         let observation = self.blocking(|this| Ok(observe::observe(&this.store))).await;
-        observation.unwrap_or_else(|failure| Observation {
-            unobserved: vec![observe::unobserved(&self.store, None, failure)],
-            taken_at: castrum_provider::now(),
-            ..Observation::default()
+        observation.unwrap_or_else(|failure| {
+            Observation::failed(&self.store.site, failure.message, castrum_provider::now())
         })
     }
 

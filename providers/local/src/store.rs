@@ -10,10 +10,10 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use castrum_image::if_exists;
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
 use castrum_provider::{EnsureRequest, ResourceSpec, now};
 use ipnet::Ipv4Net;
-use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
 use crate::LocalOptions;
@@ -173,14 +173,6 @@ impl Store {
     }
 }
 
-/// Turns a `NotFound` error into `None`.
-pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
 /// Removes `dirs` in order, and stops at the first one that is not empty.
 pub(crate) fn remove_empty_dirs<'a>(mut dirs: impl Iterator<Item = &'a Path>) {
     let _ = dirs.try_for_each(fs::remove_dir);
@@ -237,8 +229,7 @@ impl DirLock {
         let Some(file) = if_exists(File::open(dir)).map_err(error::file("open", dir))? else {
             return Ok(None);
         };
-        flock(&file, FlockOperation::LockExclusive)
-            .map_err(|errno| error::file("lock", dir)(errno.into()))?;
+        file.lock().map_err(error::file("lock", dir))?;
         // Check that the path still names the locked directory: the previous holder may have removed it.
         let ours = file.metadata().map_err(error::file("stat", dir))?;
         let theirs = fs::metadata(dir).ok();

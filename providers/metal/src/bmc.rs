@@ -174,7 +174,7 @@ impl Bmc {
     pub fn new(host: &str, settings: &BmcSettings, base_dir: &Path) -> Result<Self, Failure> {
         let name_host =
             |failure: Failure| Failure { message: format!("host `{host}`: {failure}"), ..failure };
-        let invalid = |message| name_host(Failure::new(FailureClass::Invalid, message));
+        let invalid = |message| name_host(Failure::invalid(message));
         let url = settings.checked_url().map_err(invalid)?;
         let password = settings.password.resolve(base_dir).map_err(name_host)?;
         let timeout = Duration::from_secs(settings.timeout_seconds.unwrap_or(DEFAULT_TIMEOUT_SECONDS).into());
@@ -239,7 +239,7 @@ impl Bmc {
             return Ok(());
         }
         let cause = format!("the power state did not change within {} s", POWER_CHANGE_TIMEOUT.as_secs());
-        let failure = Failure::new(FailureClass::Transient, cause).with_hint("check the BMC's event log");
+        let failure = Failure::transient(cause).with_hint("check the BMC's event log");
         Err(self.describe(operation, failure))
     }
 
@@ -307,21 +307,18 @@ impl Bmc {
 }
 
 fn no_answer(limit: Duration) -> Failure {
-    Failure::new(FailureClass::Transient, format!("no answer within {} s", limit.as_secs()))
+    Failure::transient(format!("no answer within {} s", limit.as_secs()))
         .with_hint("check `bmc.url`, reset the BMC, or increase `bmc.timeoutSeconds`")
 }
 
 fn credentials_refused() -> Failure {
-    Failure::new(FailureClass::Denied, "the BMC refused the user name or the password")
+    Failure::denied("the BMC refused the user name or the password")
         .with_hint("check `bmc.username` and `bmc.password`; repeated attempts may lock the account")
 }
 
 fn boot_override_ignored(reported: &str) -> Failure {
-    Failure::new(
-        FailureClass::Invalid,
-        format!("the BMC accepted the selection, but then reported {reported}"),
-    )
-    .with_hint("reset the BMC or update its firmware, and check the host's `firmware` setting")
+    Failure::invalid(format!("the BMC accepted the selection, but then reported {reported}"))
+        .with_hint("reset the BMC or update its firmware, and check the host's `firmware` setting")
 }
 
 #[cfg(test)]

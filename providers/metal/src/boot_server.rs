@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 
 use castrum_image::{BuiltImage, run};
 use castrum_imager::{IMAGE_PATH, KernelArguments, StaticAddress};
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use ipnet::Ipv4Net;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, OnceCell, mpsc};
@@ -29,11 +29,8 @@ pub fn interface_address(interface: &str) -> Result<Ipv4Net, Failure> {
         Ok(None) => "it has no IPv4 address".to_owned(),
         Err(failure) => failure.message,
     };
-    Err(Failure::new(
-        FailureClass::Invalid,
-        format!("cannot serve hosts on interface `{interface}`: {cause}"),
-    )
-    .with_hint("set the site's `interface` to this machine's interface on the hosts' network"))
+    Err(Failure::invalid(format!("cannot serve hosts on interface `{interface}`: {cause}"))
+        .with_hint("set the site's `interface` to this machine's interface on the hosts' network"))
 }
 
 /// Starts the site's servers on first need, and shares them among concurrent installations.
@@ -87,7 +84,7 @@ impl BootServer {
         let port = site.http_port.unwrap_or(0);
         let listen_error = |error| {
             let message = format!("failed to listen on {}:{port}: {error}", address.addr());
-            Failure::new(FailureClass::Invalid, message).with_hint("set the site's `httpPort` to a free port")
+            Failure::invalid(message).with_hint("set the site's `httpPort` to a free port")
         };
         let listener = TcpListener::bind((address.addr(), port)).await.map_err(listen_error)?;
         let endpoint = listener.local_addr().map_err(listen_error)?;
@@ -161,7 +158,7 @@ impl Session {
             let range = server.address.trunc();
             let message =
                 format!("the address {lease} is not in the network of `{}`, {range}", site.interface);
-            return Err(Failure::new(FailureClass::Invalid, message)
+            return Err(Failure::invalid(message)
                 .with_hint("correct `network.address`, or use `dhcp: proxy` or `boot: virtual-media`"));
         }
 

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use castrum_imager::{Contents, Disk, required_disk_bytes};
 use castrum_model::names::ClusterId;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 
 use crate::settings::{DiskHints, Host};
 
@@ -70,7 +70,7 @@ pub fn root_disk<'a>(
     }
     if !host.overwrite_disk && !ownership.may_overwrite(disk) {
         let message = format!("the disk {name} is not empty: it holds {}", disk.contents);
-        return Err(Failure::new(FailureClass::NotOwned, message).with_hint(
+        return Err(Failure::not_owned(message).with_hint(
             "select another disk with `rootDisk`, or set `overwriteDisk: true` on the host to destroy the data",
         ));
     }
@@ -93,7 +93,7 @@ pub fn disk_to_erase<'a>(disks: &'a [Disk], ownership: Ownership<'_>) -> Result<
         [disk] => format!("the root disk {} now holds {}", describe(disk), disk.contents),
         _ => format!("the node's root disk cannot be identified; disks: {}", list(disks)),
     };
-    Err(Failure::new(FailureClass::NotOwned, message)
+    Err(Failure::not_owned(message)
         .with_hint("set `eraseOnDestroy: false` to release the host without erasing"))
 }
 
@@ -113,7 +113,7 @@ pub fn matches(hints: &DiskHints, disk: &Disk) -> bool {
 }
 
 fn invalid(message: String, hint: &str) -> Failure {
-    Failure::new(FailureClass::Invalid, message).with_hint(hint)
+    Failure::invalid(message).with_hint(hint)
 }
 
 fn size(bytes: u64) -> String {
@@ -148,6 +148,7 @@ fn list(disks: &[Disk]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use castrum_provider::FailureClass;
     use serde_json::{Value, json};
 
     use super::*;

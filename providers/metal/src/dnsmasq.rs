@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use castrum_image::file_error;
-use castrum_provider::{BootStage, Failure, FailureClass};
+use castrum_provider::{BootStage, Failure};
 use ipnet::Ipv4Net;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -44,11 +44,9 @@ impl Dnsmasq {
             .and_then(|()| fs::set_permissions(&hosts_file, Permissions::from_mode(0o644)))
             .map_err(file_error("write", &hosts_file))?;
         let failed = |cause: &str| {
-            Failure::new(
-                FailureClass::Invalid,
-                format!("failed to start dnsmasq on `{}`: {cause}", site.interface),
+            Failure::invalid(format!("failed to start dnsmasq on `{}`: {cause}", site.interface)).with_hint(
+                "stop any other DHCP or TFTP server on this interface, or use `boot: virtual-media`",
             )
-            .with_hint("stop any other DHCP or TFTP server on this interface, or use `boot: virtual-media`")
         };
         let mut command = Command::new("sh");
         command.args(["-c", LAUNCHER, "sh"]).args(arguments(site, address, script_url));
@@ -83,9 +81,8 @@ impl Dnsmasq {
     /// Answers exactly the hosts in `entries`, which has one `dhcp-host` value per line.
     pub fn set_hosts(&self, entries: &str) -> Result<(), Failure> {
         fs::write(&self.hosts_file, entries).map_err(file_error("write", &self.hosts_file))?;
-        kill_process(Pid::from_child(&self.child), Signal::HUP).map_err(|error| {
-            Failure::new(FailureClass::Transient, format!("failed to reload dnsmasq: {error}"))
-        })
+        kill_process(Pid::from_child(&self.child), Signal::HUP)
+            .map_err(|error| Failure::transient(format!("failed to reload dnsmasq: {error}")))
     }
 }
 

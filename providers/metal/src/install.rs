@@ -6,9 +6,7 @@ use std::time::Duration;
 use castrum_image::{BuiltImage, DiskFile, Seed};
 use castrum_imager::{Event, Hardware, Install, Instruction};
 use castrum_model::names::Digest;
-use castrum_provider::{
-    BootDevice, BootStage, Failure, FailureClass, PowerState, Progress, StageTime, UserData, now,
-};
+use castrum_provider::{BootDevice, BootStage, Failure, PowerState, Progress, StageTime, UserData, now};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -67,7 +65,7 @@ fn imager_failure(task: Task<'_>, message: &str) -> Failure {
         ),
         Task::Erase => "set `eraseOnDestroy: false` to release the host without erasing".to_owned(),
     };
-    Failure::new(FailureClass::Invalid, format!("the imager failed: {message}")).with_hint(hint)
+    Failure::invalid(format!("the imager failed: {message}")).with_hint(hint)
 }
 
 impl Attempt<'_> {
@@ -266,9 +264,7 @@ impl Attempt<'_> {
                 if let Some(missing) = bond_ports.find(|mac| !hardware.macs.contains(&mac.to_string())) {
                     let message =
                         format!("the host has no port {missing}; ports: {}", hardware.macs.join(", "));
-                    return Err(
-                        Failure::new(FailureClass::Invalid, message).with_hint("correct `network.bond.macs`")
-                    );
+                    return Err(Failure::invalid(message).with_hint("correct `network.bond.macs`"));
                 }
 
                 let disk = disks::root_disk(&record.host, &hardware.disks, image.disk_bytes, ownership)?;
@@ -340,7 +336,7 @@ impl Attempt<'_> {
             let hint = format!(
                 "check on the BMC's console that the host boots from the root disk, and that {network}"
             );
-            return Err(Failure::new(FailureClass::Invalid, message).with_hint(hint));
+            return Err(Failure::invalid(message).with_hint(hint));
         }
         Ok(address)
     }
@@ -391,8 +387,7 @@ impl Attempt<'_> {
             _ => ("the imager made no progress".to_owned(), "check the host's disk and network link".to_owned()),
         };
 
-        Failure::new(FailureClass::Invalid, format!("{missing} within {}", site.stage_timeout))
-            .with_hint(hint)
+        Failure::invalid(format!("{missing} within {}", site.stage_timeout)).with_hint(hint)
     }
 }
 

@@ -30,7 +30,7 @@ pub fn imager_program() -> Result<PathBuf, Failure> {
     if path.is_file() {
         return Ok(path);
     }
-    Err(Failure::new(FailureClass::Invalid, format!("the imager `{}` does not exist", path.display()))
+    Err(Failure::invalid(format!("the imager `{}` does not exist", path.display()))
         .with_hint("install `castrum-imager` next to `castrum-provider-metal`"))
 }
 

@@ -1,15 +1,15 @@
 //! The provider contract, on top of [`Rack`].
 
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use castrum_model::names::{Digest, ResourceKind, ResourcePath};
+use castrum_image::host_identity;
+use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{
-    BootDevice, BootLog, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure, FailureClass,
-    Hello, ImageSpec, MachineSpec, MachineWarnings, Observation, ObservedResource, PowerControl, PowerState,
-    Progress, Provider, RemoveOutcome, ResourceSpec, now,
+    BootDevice, BootLog, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure, Hello,
+    ImageSpec, MachineSpec, MachineWarnings, Observation, ObservedResource, PowerControl, PowerState,
+    Progress, Provider, RemoveOutcome, ResourceSpec, now, resource_status,
 };
 use futures_util::future::join_all;
 
@@ -57,7 +57,7 @@ impl MetalProvider {
 
     fn record(&self, machine: &ResourcePath) -> Result<Record, Failure> {
         self.rack.store.machine(&machine.name)?.ok_or_else(|| {
-            Failure::new(FailureClass::Invalid, format!("no host is installed as `{machine}`"))
+            Failure::invalid(format!("no host is installed as `{machine}`"))
                 .with_hint("run `castrum apply` first")
         })
     }
@@ -84,13 +84,12 @@ impl MetalProvider {
         ];
         let missing = missing.into_iter().filter(|(_, is_missing)| *is_missing).map(|(package, _)| {
             let message = format!("the site's hosts need `{package}` on this machine");
-            Failure::new(FailureClass::Unsupported, message)
-                .with_hint(format!("install the Debian package `{package}`"))
+            Failure::unsupported(message).with_hint(format!("install the Debian package `{package}`"))
         });
         let mut failures: Vec<Failure> = missing.collect();
 
         if pxe && !rustix::process::geteuid().is_root() {
-            let failure = Failure::new(FailureClass::Denied, "serving DHCP and TFTP needs root");
+            let failure = Failure::denied("serving DHCP and TFTP needs root");
             failures.push(failure.with_hint("run as root, or use `boot: virtual-media`"));
         }
         failures
@@ -99,8 +98,7 @@ impl MetalProvider {
 
 fn observed_image(path: ResourcePath, spec: ImageSpec) -> ObservedResource {
     let id = path.name.clone();
-    let spec = Some(ResourceSpec::Image(spec).digest());
-    ObservedResource { path, id, spec, ready: true, note: None, machine: None, address: None }
+    resource_status(path, id, Some(ResourceSpec::Image(spec).digest()), None)
 }
 
 fn warnings(host: &Host, refusal: Option<Failure>) -> MachineWarnings {
@@ -108,19 +106,7 @@ fn warnings(host: &Host, refusal: Option<Failure>) -> MachineWarnings {
     MachineWarnings {
         create: host.overwrite_disk.then(|| format!("overwrites any data on the root disk of host `{name}`")),
         remove: host.erase_on_destroy.then(|| format!("erases the root disk of host `{name}`")),
-        refusal: refusal.map(|Failure { message, hint, .. }| match hint {
-            Some(hint) => format!("{message}; {hint}"),
-            None => message,
-        }),
-    }
-}
-
-/// Identifies the machine that holds the records, by a hash of its machine ID (machine-id(5) forbids exposing the ID).
-fn identity() -> String {
-    let read = |path| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
-    match read("/etc/machine-id") {
-        id if id.is_empty() => format!("host {}", read("/proc/sys/kernel/hostname")),
-        id => format!("host {}", Digest::of(format!("castrum\0{id}").as_bytes()).short()),
+        refusal: refusal.map(Failure::into_line),
     }
 }
 
@@ -152,7 +138,7 @@ impl Provider for MetalProvider {
             Ok(resources) => Observation {
                 resources: resources.into_iter().map(|resource| (resource.path.clone(), resource)).collect(),
                 unobserved: Vec::new(),
-                identity: Some(identity()),
+                identity: Some(host_identity()),
                 taken_at,
             },
             Err(failure) => Observation::failed(&self.rack.store.site, failure.message, taken_at),
@@ -165,7 +151,7 @@ impl Provider for MetalProvider {
             ResourceSpec::Machine(spec) => Box::pin(self.rack.ensure(request, spec)).await,
             other => {
                 let message = format!("the `metal` provider has no resources of kind `{}`", other.kind());
-                Err(Failure::new(FailureClass::Unsupported, message))
+                Err(Failure::unsupported(message))
             }
         }
     }
@@ -215,7 +201,7 @@ impl PowerControl for MetalProvider {
             PowerState::On => bmc.power_on().await,
             PowerState::Off => bmc.shut_down(SHUTDOWN_GRACE).await,
             PowerState::Paused | PowerState::Unknown => {
-                Err(Failure::new(FailureClass::Unsupported, "a physical host can only be powered on or off"))
+                Err(Failure::unsupported("a physical host can only be powered on or off"))
             }
         }
     }

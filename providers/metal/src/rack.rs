@@ -9,7 +9,7 @@ use castrum_image::{BuiltImage, DiskFile, DiskFormat, ImageCache, Recipe, Target
 use castrum_model::names::{NodeName, ResourcePath};
 use castrum_model::os::Architecture;
 use castrum_provider::{
-    BootStage, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, Hello, ImageSpec, MachineSpec,
+    BootStage, Change, EnsureRequest, EnsureResponse, Failure, Hello, ImageSpec, MachineSpec,
     ObservedMachine, ObservedResource, PowerState, Progress, RemoveOutcome,
 };
 
@@ -112,14 +112,12 @@ impl Rack {
     /// The host of a machine, unless the spec asks for something that a physical server cannot have.
     pub fn host_of(spec: &MachineSpec) -> Result<Host, Failure> {
         let Some(host) = &spec.host else {
-            return Err(Failure::new(FailureClass::Invalid, format!("node {} has no host", spec.node))
+            return Err(Failure::invalid(format!("node {} has no host", spec.node))
                 .with_hint("list the group's servers under `machines`"));
         };
         if !spec.disks.is_empty() {
             let message = format!("host `{}`: the `metal` provider cannot add disks", host.name);
-            return Err(
-                Failure::new(FailureClass::Unsupported, message).with_hint("remove `disks` from the group")
-            );
+            return Err(Failure::unsupported(message).with_hint("remove `disks` from the group"));
         }
         Host::parse(host)
     }
@@ -187,18 +185,14 @@ impl Rack {
                 .is_some_and(|record| record.controls_power && record.host.bmc.has_same_url(&host.bmc))
         {
             return Err(at_power(
-                Failure::new(FailureClass::NotOwned, "the host is powered on, so it may be in use")
-                    .with_hint(
-                        "power it off, or set `overwriteDisk: true` on the host to restart and overwrite it",
-                    ),
+                Failure::not_owned("the host is powered on, so it may be in use").with_hint(
+                    "power it off, or set `overwriteDisk: true` on the host to restart and overwrite it",
+                ),
             ));
         }
         let name = spec.image.as_deref().unwrap_or_default();
         let image_spec = self.store.image(name)?.ok_or_else(|| {
-            Failure::new(
-                FailureClass::NotReady,
-                format!("host `{}`: the image `{name}` is not ready", host.name),
-            )
+            Failure::not_ready(format!("host `{}`: the image `{name}` is not ready", host.name))
         })?;
         let image = Self::node_image(&image_spec).await?;
         let imager = self.imager(progress.clone()).await?;
@@ -232,7 +226,7 @@ impl Rack {
             "undo the change; if the BMC has moved, also write its new URL to `{}`",
             self.store.record_path(record).display()
         );
-        Err(Failure::new(FailureClass::NotOwned, message).with_hint(hint))
+        Err(Failure::not_owned(message).with_hint(hint))
     }
 
     pub async fn remove(&self, node: &NodeName, progress: Progress) -> Result<RemoveOutcome, Failure> {
@@ -270,7 +264,7 @@ fn check_same_host(record: &Record, host: &Host) -> Result<(), Failure> {
         "host `{}`: node {node} is recorded on another server, whose `bootMac` is {former}",
         host.name
     );
-    Err(Failure::new(FailureClass::Invalid, message).with_hint("give the new server a new `name`"))
+    Err(Failure::invalid(message).with_hint("give the new server a new `name`"))
 }
 
 fn check_installed_settings(record: &Record, host: &Host) -> Result<(), Failure> {
@@ -278,7 +272,7 @@ fn check_installed_settings(record: &Record, host: &Host) -> Result<(), Failure>
     let message = format!("host `{}`: `{setting}` cannot change on an installed host", host.name);
     let hint =
         format!("undo the change, or run `castrum node replace {}` to reinstall the host", record.node);
-    Err(Failure::new(FailureClass::Invalid, message).with_hint(hint))
+    Err(Failure::invalid(message).with_hint(hint))
 }
 
 /// A setting that differs from the installed system, and that only a new installation can apply.

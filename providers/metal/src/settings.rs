@@ -177,7 +177,7 @@ pub struct Bond {
     pub mode: String,
 }
 
-/// A MAC address, in lower case with colons.
+/// A MAC address with colons. Castrum stores it in lower case.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[schemars(extend("pattern" = "^([0-9A-Fa-f]{2}:){5}[0-9A-Fa-f]{2}$"))]
 #[serde(try_from = "String")]

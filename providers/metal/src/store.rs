@@ -8,16 +8,16 @@
 //! ```
 
 use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io::{self, Write as _};
+use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use castrum_image::file_error;
+use castrum_image::{file_error, if_exists};
 use castrum_imager::Disk;
 use castrum_model::names::{ClusterId, Digest, NodeName, SiteName, Timestamp};
-use castrum_provider::{BootLog, Failure, FailureClass, ImageSpec, Progress, now};
+use castrum_provider::{BootLog, Failure, ImageSpec, Progress, now};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -130,7 +130,7 @@ impl Store {
             "remove that node first; if its cluster no longer exists, delete `{}`",
             self.record_path(&other).display()
         );
-        Err(Failure::new(FailureClass::NotOwned, message).with_hint(hint))
+        Err(Failure::not_owned(message).with_hint(hint))
     }
 
     fn is_about(&self, record: &Record, host: &Host) -> bool {
@@ -241,24 +241,18 @@ pub fn create_private_dir(dir: &Path) -> Result<(), Failure> {
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Failure> {
-    match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(file_error("read", path)(error)),
-        Ok(json) => serde_json::from_slice(&json).map(Some).map_err(|error| {
-            let message = format!("the record `{}` is damaged: {error}", path.display());
-            Failure::new(FailureClass::NotOwned, message).with_hint("restore the file from a backup")
-        }),
-    }
+    let Some(json) = if_exists(fs::read(path)).map_err(file_error("read", path))? else { return Ok(None) };
+    serde_json::from_slice(&json).map(Some).map_err(|error| {
+        let message = format!("the record `{}` is damaged: {error}", path.display());
+        Failure::not_owned(message).with_hint("restore the file from a backup")
+    })
 }
 
 /// The contents of the JSON files in `dir`, by name without the extension.
 fn read_all<T: DeserializeOwned>(dir: &Path) -> Result<Vec<(String, T)>, Failure> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(file_error("list", dir))?,
-    };
+    let entries = if_exists(fs::read_dir(dir)).map_err(file_error("list", dir))?;
     let mut all = Vec::new();
-    for entry in entries {
+    for entry in entries.into_iter().flatten() {
         let entry = entry.map_err(file_error("list", dir))?;
         if let Some(name) = entry.file_name().to_string_lossy().strip_suffix(".json") {
             all.extend(read(&entry.path())?.map(|value| (name.to_owned(), value)));
@@ -283,14 +277,12 @@ fn write(path: &Path, value: &impl Serialize) -> Result<(), Failure> {
 }
 
 fn delete(path: &Path) -> Result<bool, Failure> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        removed => removed.map(|()| true).map_err(file_error("remove", path)),
-    }
+    Ok(if_exists(fs::remove_file(path)).map_err(file_error("remove", path))?.is_some())
 }
 
 #[cfg(test)]
 mod tests {
+    use castrum_provider::FailureClass;
     use serde_json::json;
 
     use super::*;

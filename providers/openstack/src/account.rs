@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use castrum_kit::failure::invalid;
 use castrum_kit::json::parse;
 use castrum_kit::preflight::Demand;
 use castrum_kit::settings::CloudSettings;
@@ -90,7 +89,7 @@ fn select<'a>(
     };
     let choices: Vec<_> =
         candidates.iter().take(10).map(|one| format!("{} ({})", one.name, one.id)).collect();
-    Err(invalid(problem).with_hint(if choices.is_empty() {
+    Err(Failure::invalid(problem).with_hint(if choices.is_empty() {
         format!("check the site's `{setting}` and `region`")
     } else {
         format!("set `{setting}` to one of {}", choices.join(", "))
@@ -142,7 +141,7 @@ impl OpenStack {
     pub async fn existing_subnet(&self) -> Result<&SubnetState, Failure> {
         let existing = self.site.settings.network.as_ref();
         let existing = existing
-            .ok_or_else(|| invalid("the site has neither its own nor an existing network".to_owned()))?;
+            .ok_or_else(|| Failure::invalid("the site has neither its own nor an existing network"))?;
         let find = || async {
             let network = self.select_network(&[], Some(&existing.id), "network", "network.id").await?;
             let query = [("network_id", network.as_str()), ("ip_version", "4")];
@@ -176,9 +175,8 @@ impl OpenStack {
         }
         let best = others.into_iter().min_by_key(|name| !name.starts_with("amphora"));
         best.map(Some).ok_or_else(|| {
-            invalid(
-                "Octavia has only the provider `ovn`, which cannot restrict a load balancer's clients"
-                    .to_owned(),
+            Failure::invalid(
+                "Octavia has only the provider `ovn`, which cannot restrict a load balancer's clients",
             )
             .with_hint("set `loadBalancers: false` in the site's settings")
         })
@@ -265,7 +263,7 @@ impl Cloud for OpenStack {
             None => is_release(&image.properties, release, architecture),
         });
         let newest = matching.max_by_key(|image| &image.created_at).ok_or_else(|| {
-            invalid(format!("the project has no active image `{}`", wanted.unwrap_or(release)))
+            Failure::invalid(format!("the project has no active image `{}`", wanted.unwrap_or(release)))
                 .with_hint("set `image` to a name or id from `openstack image list`")
         })?;
         Ok(newest.id.clone())

@@ -1,6 +1,6 @@
 //! Classifies the errors of the services and of the SDK.
 
-use castrum_kit::failure::{ErrorResponse, ErrorRule, invalid, no_response};
+use castrum_kit::failure::{ErrorResponse, ErrorRule, no_response};
 use castrum_kit::json::parse;
 use castrum_provider::Failure;
 use castrum_provider::FailureClass::{Denied, Exhausted, Invalid, NotReady, Transient};
@@ -71,7 +71,7 @@ pub fn of_response(operation: &str, status: u16, body: &Value) -> Failure {
 pub fn of_request(operation: &str, error: &ApiError<RestError>) -> Failure {
     match error {
         ApiError::Client { source } => no_response(operation, source),
-        _ => invalid(format!("{operation} failed: {error}")),
+        _ => Failure::invalid(format!("{operation} failed: {error}")),
     }
 }
 

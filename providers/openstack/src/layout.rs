@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use castrum_kit::failure::{invalid, not_ready};
 use castrum_kit::json::{overlay, parse};
 use castrum_kit::objects::{ObjectApi, find};
 use castrum_kit::{cidr, health, user_data};
@@ -54,7 +53,7 @@ impl OpenStack {
             ResourceSpec::LoadBalancer(spec) => self.build_balancer(&request.path.name, spec, builder).await,
             ResourceSpec::Machine(spec) => self.build_machine(request, spec, builder).await,
             ResourceSpec::Image(_) => {
-                Err(invalid(format!("provider `openstack` cannot create `{}`", request.path)))
+                Err(Failure::invalid(format!("provider `openstack` cannot create `{}`", request.path)))
             }
         }
     }
@@ -104,7 +103,7 @@ impl OpenStack {
         let [all, own] = [None, Some(role)].map(|role| {
             let name = self.group_name(role);
             let group = groups.iter().find(|group| group.name == name).cloned();
-            group.ok_or_else(|| not_ready(format!("waiting for the security group `{name}`")))
+            group.ok_or_else(|| Failure::not_ready(format!("waiting for the security group `{name}`")))
         });
         Ok([all?, own?])
     }
@@ -211,7 +210,8 @@ impl OpenStack {
 
         if !self.site.settings.private {
             let port = balancer.parse::<LoadBalancerState>()?.vip_port_id;
-            let port = port.ok_or_else(|| not_ready(format!("waiting for the port of `{object_name}`")))?;
+            let port =
+                port.ok_or_else(|| Failure::not_ready(format!("waiting for the port of `{object_name}`")))?;
             self.ensure_floating_ip(&object_name, &port, builder).await?;
         }
         Ok(())
@@ -291,7 +291,7 @@ impl OpenStack {
         let port = builder.ensure(Type::Port, &name, port).await?;
         let port_state: PortState = port.parse()?;
         if existing.is_some_and(|server| port_state.device_id != server.id) {
-            return Err(invalid(format!("the server of `{}` has lost its port", request.path))
+            return Err(Failure::invalid(format!("the server of `{}` has lost its port", request.path))
                 .with_hint("run `castrum node replace` to create a new machine with the same name"));
         }
         server = overlay(server, &json!({ "networks": [{ "port": port.id }] }));
@@ -374,13 +374,13 @@ impl OpenStack {
         let pools =
             self.list(Type::Pool, Some(&self.site.path(ResourceKind::LoadBalancer, balancer))).await?;
         let address = port.fixed_ips.first().ok_or_else(|| {
-            invalid(format!("the port of {} has no address", spec.node))
+            Failure::invalid(format!("the port of {} has no address", spec.node))
                 .with_hint("run `castrum node replace` to create a new machine with the same name")
         })?;
 
         for &port in &spec.open_ports {
             let name = self.port_name(balancer, port);
-            let waiting = || not_ready(format!("waiting for the pool `{name}`"));
+            let waiting = || Failure::not_ready(format!("waiting for the pool `{name}`"));
             let pool = pools.iter().find(|pool| pool.name == name).ok_or_else(waiting)?;
 
             let member = json!({
@@ -422,7 +422,7 @@ fn clients(group: &Object, port: Port) -> Result<BTreeSet<String>, Failure> {
     let ranges: BTreeSet<_> = matching.filter_map(|rule| rule.remote_ip_prefix).collect();
     // Octavia reads an empty list as no restriction.
     if ranges.is_empty() {
-        return Err(not_ready(format!(
+        return Err(Failure::not_ready(format!(
             "waiting for a rule for port {port} in the security group `{}`",
             group.name
         )));

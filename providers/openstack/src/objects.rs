@@ -2,7 +2,6 @@
 
 use async_trait::async_trait;
 use castrum_kit::PowerAction;
-use castrum_kit::failure::{invalid, not_ready};
 use castrum_kit::json::{overlay, parse};
 use castrum_kit::labels::Labels;
 use castrum_kit::objects::{Builder, ObjectApi, ObjectType, Phase, parse_first};
@@ -73,8 +72,9 @@ impl OpenStack {
     /// Waits until no operation on the object is in progress.
     async fn settle(&self, object_type: Type, path: &str) -> Result<Object, Failure> {
         let settled = self.poll(object_type, path, |_| Ok(true)).await?;
-        settled
-            .ok_or_else(|| not_ready(format!("the {object_type} at {path} was deleted during an operation")))
+        settled.ok_or_else(|| {
+            Failure::not_ready(format!("the {object_type} at {path} was deleted during an operation"))
+        })
     }
 
     /// Sends a change to the service of `object_type`. A `DELETE` of a missing object succeeds.
@@ -142,7 +142,7 @@ impl OpenStack {
         if is_complete(self.poll(Type::Volume, &path, is_idle).await?)? {
             return Ok(());
         }
-        Err(invalid(format!("Nova failed to attach the volume {volume} to the server {server}"))
+        Err(Failure::invalid(format!("Nova failed to attach the volume {volume} to the server {server}"))
             .with_hint(format!("run `openstack server event list {server}` for the cause")))
     }
 
@@ -168,8 +168,11 @@ impl OpenStack {
         if actual == status {
             return Ok(());
         }
-        Err(invalid(format!("the server `{}` has the status `{actual}` after `{request}`", settled.name))
-            .with_hint(format!("run `openstack server event list {server}` for the cause")))
+        Err(Failure::invalid(format!(
+            "the server `{}` has the status `{actual}` after `{request}`",
+            settled.name
+        ))
+        .with_hint(format!("run `openstack server event list {server}` for the cause")))
     }
 
     async fn delete_server(&self, server: &Object) -> Result<(), Failure> {
@@ -195,7 +198,7 @@ impl OpenStack {
             Some(Phase::Failed(failure)) if object.phase == Phase::Ready => {
                 Err(Failure { message: format!("failed to delete {subject}: {failure}"), ..failure })
             }
-            Some(_) => Err(not_ready(format!("{subject} has failed and is not deleted yet"))),
+            Some(_) => Err(Failure::not_ready(format!("{subject} has failed and is not deleted yet"))),
         }
     }
 }

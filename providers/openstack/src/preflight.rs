@@ -1,11 +1,10 @@
 //! Compares the plan's demand with the project's roles, images, network and quotas.
 
-use castrum_kit::failure::invalid;
 use castrum_kit::json::parse;
 use castrum_kit::preflight::{Demand, Quota};
 use castrum_kit::sizes::MachineType;
 use castrum_model::names::{ResourceKind, Role};
-use castrum_provider::{Failure, FailureClass, MachineSpec};
+use castrum_provider::{Failure, MachineSpec};
 use futures_util::future::join5;
 use http::Method;
 use serde::de::DeserializeOwned;
@@ -41,7 +40,7 @@ impl OpenStack {
     async fn check_access(&self, demand: &Demand<'_>) -> Findings {
         let mut failures = Vec::new();
         if self.session.login().await?.roles == ["reader"] {
-            let failure = Failure::new(FailureClass::Denied, "the credentials have only the `reader` role");
+            let failure = Failure::denied("the credentials have only the `reader` role");
             failures.push(failure.with_hint(ROLE_HINT));
         }
         if self.site.settings.network.is_some() {
@@ -62,7 +61,7 @@ impl OpenStack {
         if self.settings.root_disk == RootDisk::Volume || offered >= needed {
             return Ok(());
         }
-        Err(invalid(format!(
+        Err(Failure::invalid(format!(
             "the flavor `{}` has a root disk of {offered} GiB, but `size.disk` is {needed} GiB",
             flavor.name
         ))
@@ -85,15 +84,15 @@ impl OpenStack {
                 }
             };
             let Some(image) = image.filter(|image| image.status == "active") else {
-                let failure = invalid(format!("the image `{id}` does not exist or is not active"));
+                let failure = Failure::invalid(format!("the image `{id}` does not exist or is not active"));
                 failures.push(failure.with_hint("run `castrum upgrade --images` to select a current image"));
                 continue;
             };
 
             let needed = image.virtual_size.unwrap_or_default().div_ceil(1 << 30).max(image.min_disk);
-            let mut users = demand.machines.iter().filter(|new| new.spec.image.as_deref() == Some(id));
-            if users.any(|new| new.spec.size.disk_gib < needed) {
-                let failure = invalid(format!("the image `{id}` needs a root disk of at least {needed} GiB"));
+            if demand.users_of(id).any(|spec| spec.size.disk_gib < needed) {
+                let failure =
+                    Failure::invalid(format!("the image `{id}` needs a root disk of at least {needed} GiB"));
                 failures.push(failure.with_hint("increase `size.disk`"));
             }
         }
@@ -137,11 +136,7 @@ impl OpenStack {
             ("router", quota.router, networks),
             ("security_group", quota.security_group, firewalls * (Role::ALL.len() + 1)),
             ("port", Some(quota.port), demand.additional().count() + balancers + networks),
-            (
-                "floatingip",
-                quota.floatingip,
-                demand.machine_addresses() + if self.site.settings.private { 0 } else { balancers },
-            ),
+            ("floatingip", quota.floatingip, demand.public_addresses()),
         ];
 
         let failures = needs.into_iter().filter_map(|(name, usage, needed)| {
@@ -158,8 +153,8 @@ impl OpenStack {
             return Ok(Vec::new());
         }
         if !self.session.login().await?.offers(Service::Cinder) {
-            return Err(invalid(
-                "the plan needs volumes, but the catalog has no block storage service (Cinder)".to_owned(),
+            return Err(Failure::invalid(
+                "the plan needs volumes, but the catalog has no block storage service (Cinder)",
             )
             .with_hint("set `rootDisk: local`, and remove the groups' `disks`"));
         }

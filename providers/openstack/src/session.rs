@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_kit::failure::invalid;
 use castrum_kit::json::parse_response;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use http::{Method, StatusCode};
 use openstack_sdk::AsyncOpenStack;
 use openstack_sdk::api::{AsyncClient, BodyError, QueryAsync, QueryParams, RestEndpoint, raw};
@@ -162,7 +161,7 @@ impl Login {
         let operation = request.operation();
         let service_type = request.service_type();
         let discovered = self.services.get(&request.service).ok_or_else(|| {
-            invalid(format!(
+            Failure::invalid(format!(
                 "the catalog has no {service_type} service ({:?}) in this region",
                 request.service
             ))
@@ -293,9 +292,10 @@ impl Session {
             let page = Box::pin(self.send(request)).await?.1?;
             let operation = request.operation();
             // An unreadable response must not look like an empty collection.
-            let found = page.get(&key).and_then(Value::as_array).ok_or_else(|| {
-                Failure::new(FailureClass::Transient, format!("{operation} returned no list"))
-            })?;
+            let found = page
+                .get(&key)
+                .and_then(Value::as_array)
+                .ok_or_else(|| Failure::transient(format!("{operation} returned no list")))?;
             for entry in found {
                 entries.push(parse_response(&operation, entry)?);
             }

@@ -2,11 +2,10 @@
 
 use std::fmt;
 
-use castrum_kit::failure::invalid;
 use castrum_kit::json::parse;
 use castrum_kit::objects::{Config, ObjectType, Phase};
 use castrum_model::names::ResourceKind;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use serde_json::{Value, json};
 
 use crate::model::{self, Provisioning, ServerState, Status};
@@ -78,12 +77,8 @@ impl Type {
 
     /// Takes the object out of a response.
     pub fn unwrap_response(self, mut response: Value) -> Result<Value, Failure> {
-        let missing = || {
-            Failure::new(
-                FailureClass::Transient,
-                format!("the response of {:?} has no `{}`", self.service(), self.key()),
-            )
-        };
+        let missing =
+            || Failure::transient(format!("the response of {:?} has no `{}`", self.service(), self.key()));
         response.get_mut(self.key()).map(Value::take).ok_or_else(missing)
     }
 
@@ -131,7 +126,7 @@ impl Type {
             Self::Volume => match parse::<Status>(body)?.status.as_str() {
                 "creating" | "downloading" | "extending" | "deleting" => Phase::Busy,
                 status if status.starts_with("error") => Phase::Failed(
-                    invalid(format!("Cinder reports the status `{status}`"))
+                    Failure::invalid(format!("Cinder reports the status `{status}`"))
                         .with_hint("run `openstack volume message list` for the cause"),
                 ),
                 _ => Phase::Ready,
@@ -154,7 +149,7 @@ impl Type {
 fn octavia_phase(object: &Provisioning) -> Phase {
     match object.provisioning_status.as_str() {
         "ERROR" => Phase::Failed(
-            invalid("Octavia reports the status `ERROR`".to_owned())
+            Failure::invalid("Octavia reports the status `ERROR`")
                 .with_hint("ask the cloud's operator for the cause, or set `loadBalancers: false`"),
         ),
         status if status.starts_with("PENDING") => Phase::Busy,
@@ -164,10 +159,9 @@ fn octavia_phase(object: &Provisioning) -> Phase {
 
 fn server_fault(message: &str) -> Failure {
     if message.starts_with("No valid host") {
-        return Failure::new(FailureClass::Exhausted, message)
-            .with_hint("choose another `instanceType` or zone");
+        return Failure::exhausted(message).with_hint("choose another `instanceType` or zone");
     }
-    invalid(format!("Nova reports the status `ERROR`: {message}"))
+    Failure::invalid(format!("Nova reports the status `ERROR`: {message}"))
 }
 
 /// The API path of an object.

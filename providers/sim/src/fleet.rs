@@ -10,7 +10,7 @@ use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::manifest::{Blob, Manifest};
 use castrum_model::names::{Digest, NodeName, Role, Timestamp};
 use castrum_model::wire::StateCopy;
-use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, Publication};
+use castrum_provider::{Enrollment, Failure, Fleet, FleetEvent, NodeEndpoint, Publication};
 
 use crate::audit::SimEventKind;
 use crate::events::NodeEvent;
@@ -159,9 +159,8 @@ impl Fleet for SimFleet {
         self.until_up(name).await;
         self.simulate_latency(name, |latency| latency.enroll).await;
         self.world.change(|state| {
-            let login_failed = |reason: &str| {
-                Err(Failure::new(FailureClass::NotReady, format!("failed to log in to {name}: {reason}")))
-            };
+            let login_failed =
+                |reason: &str| Err(Failure::not_ready(format!("failed to log in to {name}: {reason}")));
             let Some(node) = state.nodes.get_mut(name) else {
                 return login_failed("the machine does not exist");
             };
@@ -196,7 +195,7 @@ impl Fleet for SimFleet {
         self.simulate_latency(&first.manifest.node, |latency| latency.publish).await;
         self.world.change(|state| {
             if state.peers.masters.is_empty() {
-                return Err(Failure::new(FailureClass::Transient, "no master is reachable"));
+                return Err(Failure::transient("no master is reachable"));
             }
             let manifests = manifests.iter().map(|publication| &publication.manifest);
             Ok(manifests.filter_map(|m| Some((m.node.clone(), store_manifest(state, m).err()?))).collect())
@@ -211,7 +210,7 @@ impl Fleet for SimFleet {
         self.simulate_latency(node, |latency| latency.publish).await;
         self.world.change(|state| {
             if state.peers.masters.is_empty() {
-                return Err(Failure::new(FailureClass::Transient, "no master is reachable"));
+                return Err(Failure::transient("no master is reachable"));
             }
             let progress = state
                 .node_context(node)
@@ -263,10 +262,10 @@ impl Fleet for SimFleet {
 fn upload_blob(state: &mut WorldState, name: &NodeName, blob: &Blob) -> Result<(), Failure> {
     let Some(node) = state.nodes.get_mut(name).filter(|node| node.is_running() && !node.faults.unreachable)
     else {
-        return Err(Failure::new(FailureClass::Transient, format!("{name} is unreachable")));
+        return Err(Failure::transient(format!("{name} is unreachable")));
     };
     if node.faults.disk_full {
-        return Err(Failure::new(FailureClass::Transient, format!("{name}: {DISK_FULL}")));
+        return Err(Failure::transient(format!("{name}: {DISK_FULL}")));
     }
     if node.files.blobs.insert(blob.digest.clone()) {
         state.peers.serve(name, node);

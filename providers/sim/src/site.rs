@@ -12,7 +12,7 @@ use castrum_model::resource::{MachineSpec, ObservedResource, ResourceSpec};
 use castrum_provider::{
     BootDevice, BootLog, BootStage, Capabilities, Change, Console, EnsureRequest, EnsureResponse, Failure,
     FailureClass, ImageLookup, Observation, PowerControl, PowerState, Progress, Provider, RemoveOutcome,
-    SimulatedSite, StageTime, UserData, idempotency_key,
+    SimulatedSite, StageTime, UserData, idempotency_key, resource_status,
 };
 use serde_json::Value;
 
@@ -96,7 +96,7 @@ impl Sim {
 
         self.world.clock.sleep(request_ms).await;
         if self.settings.rng().with_probability(faults.before, ("before", verb, name, nth)) {
-            return Err(Failure::new(FailureClass::Transient, "simulated: the request failed"));
+            return Err(Failure::transient("simulated: the request failed"));
         }
 
         let remembered = if faults.stale > 0 { path } else { None };
@@ -113,7 +113,7 @@ impl Sim {
 
         self.world.clock.sleep(response_ms).await;
         if self.settings.rng().with_probability(faults.after, ("after", verb, name, nth)) {
-            return Err(Failure::new(FailureClass::Transient, "simulated: the response was lost"));
+            return Err(Failure::transient("simulated: the response was lost"));
         }
         result
     }
@@ -150,7 +150,7 @@ impl Sim {
     fn check_image(&self, machine: &MachineSpec) -> Result<(), Failure> {
         let missing = machine.image.as_ref().and_then(|image| self.settings.faults.missing_images.get(image));
         let Some(image) = missing else { return Ok(()) };
-        Err(Failure::new(FailureClass::Invalid, format!("simulated: the image `{image}` does not exist"))
+        Err(Failure::invalid(format!("simulated: the image `{image}` does not exist"))
             .with_hint("run `castrum upgrade --images` to pin the newest image"))
     }
 
@@ -181,7 +181,7 @@ impl Sim {
             |path: &ResourcePath| state.resources.find(path).is_some_and(|found| found.ready_at <= now);
         if let Some(missing) = dependencies_of(request).into_iter().find(|dependency| !is_ready(dependency)) {
             let text = format!("simulated: the dependency `{missing}` is missing or not ready");
-            return Err(Failure::new(FailureClass::NotReady, text));
+            return Err(Failure::not_ready(text));
         }
 
         if let Some(resource) = state.resources.find(path) {
@@ -197,14 +197,14 @@ impl Sim {
             // The caller observed a machine that has since been deleted. A new one without user data could
             // never join.
             let text = format!("simulated: `{path}` cannot be created without user data");
-            return Err(Failure::new(FailureClass::Invalid, text).with_hint("plan again"));
+            return Err(Failure::invalid(text).with_hint("plan again"));
         }
         if let ResourceSpec::Machine(machine) = &request.spec {
             self.check_image(machine)?;
         }
         let is_full = |quota| state.resources.machines_in(&self.site) as u64 >= quota;
         if path.kind == ResourceKind::Machine && self.settings.machines.is_some_and(is_full) {
-            return Err(Failure::new(FailureClass::Exhausted, "simulated: the machine quota is exhausted"));
+            return Err(Failure::exhausted("simulated: the machine quota is exhausted"));
         }
 
         let created = state.resources.create(request, idempotency_key(&state.cluster, path), now, delay_ms);
@@ -227,9 +227,7 @@ impl Sim {
 
 /// The observation of a deleted resource that stays visible.
 fn lingering_resource(path: &ResourcePath) -> ObservedResource {
-    let id = format!("{}-gone", path.kind);
-    let note = Some("being deleted".to_owned());
-    ObservedResource { path: path.clone(), id, spec: None, ready: false, note, machine: None, address: None }
+    resource_status(path.clone(), format!("{}-gone", path.kind), None, Some("being deleted".to_owned()))
 }
 
 #[async_trait]
@@ -287,7 +285,7 @@ impl Provider for Sim {
         let kind = request.path.kind;
         if !self.supports(kind) {
             let text = format!("this simulated site does not support {kind} resources");
-            return Err(Failure::new(FailureClass::Unsupported, text));
+            return Err(Failure::unsupported(text));
         }
 
         let class = match kind {
@@ -306,8 +304,7 @@ impl Provider for Sim {
         let ready_at = world.with_state(|state| Some(state.resources.find(path)?.ready_at));
         world.clock.sleep(ready_at.unwrap_or_default().since(world.now())).await;
         let observed = world.with_state(|state| Some(state.resources.find(path)?.observe(path, state.time)));
-        let gone =
-            || Failure::new(FailureClass::NotReady, "the resource was deleted while it was being created");
+        let gone = || Failure::not_ready("the resource was deleted while it was being created");
         Ok(EnsureResponse { change, resource: observed.ok_or_else(gone)? })
     }
 
@@ -316,10 +313,10 @@ impl Provider for Sim {
             let pinned = self.settings.faults.held.contains(&path.name);
             if !pinned && path.kind == ResourceKind::Network && state.resources.machines_in(&self.site) > 0 {
                 let text = "simulated: machines are still in the network";
-                return Err(Failure::new(FailureClass::NotReady, text));
+                return Err(Failure::not_ready(text));
             }
             if pinned || state.resources.is_used(path) {
-                return Err(Failure::new(FailureClass::NotReady, "simulated: the resource is still in use"));
+                return Err(Failure::not_ready("simulated: the resource is still in use"));
             }
             let existed = state.resources.remove(path);
             if self.settings.faults.lingers.contains(&path.name) {
@@ -364,9 +361,7 @@ impl Provider for Sim {
 #[async_trait]
 impl ImageLookup for Sim {
     async fn find(&self, release: &str, architecture: Architecture) -> Result<String, Failure> {
-        let missing = || {
-            Failure::new(FailureClass::Invalid, format!("there is no {architecture} image of `{release}`"))
-        };
+        let missing = || Failure::invalid(format!("there is no {architecture} image of `{release}`"));
         self.settings.newest_image.clone().ok_or_else(missing)
     }
 }
@@ -393,7 +388,7 @@ impl PowerControl for Sim {
     async fn set_boot_device(&self, machine: &ResourcePath, device: BootDevice) -> Result<(), Failure> {
         if !self.settings.console {
             let text = "this simulated site cannot select a boot device";
-            return Err(Failure::new(FailureClass::Unsupported, text));
+            return Err(Failure::unsupported(text));
         }
         self.call(CallClass::Power, Some(machine), |state, _| {
             power_of(state, machine)?;
@@ -432,6 +427,6 @@ impl Console for Sim {
 
 fn power_of(state: &WorldState, path: &ResourcePath) -> Result<PowerState, Failure> {
     let machine = state.resources.find(path).and_then(|resource| resource.machine.as_ref());
-    let missing = || Failure::new(FailureClass::Invalid, format!("there is no machine `{path}`"));
+    let missing = || Failure::invalid(format!("there is no machine `{path}`"));
     machine.map(|machine| machine.power).ok_or_else(missing)
 }

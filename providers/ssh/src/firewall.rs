@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use castrum_model::network::{Ipv4Net, PortRange, parse_cidr};
 use castrum_model::resource::{FirewallRule, TrafficSource};
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 
 use crate::machine::ScriptOutput;
 
@@ -45,7 +45,7 @@ pub(crate) fn check(
             command?
         );
         let message = format!("on machine `{machine}`, {name} does not allow the traffic of all nodes and containers");
-        Some(Failure::new(FailureClass::Unsupported, message).with_hint(hint))
+        Some(Failure::unsupported(message).with_hint(hint))
     });
     failures.collect()
 }

@@ -7,7 +7,7 @@ use castrum_model::names::ResourcePath;
 use castrum_model::network::{Ipv4Net, overlap};
 use castrum_model::preflight::{CONFLICTS_SCRIPT, PLATFORM_SCRIPT, PreflightCategory};
 use castrum_model::resource::ExistingMachine;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 
 use crate::firewall::{self, host_range, parse_range};
 use crate::machine::ScriptOutput;
@@ -96,7 +96,7 @@ impl SshProvider {
         let mut failures = Vec::new();
         let mut add = |problem: &str, hint: &str| {
             let message = format!("on machine `{}`, {problem}", machine.address);
-            failures.push(Failure::new(FailureClass::Unsupported, message).with_hint(hint));
+            failures.push(Failure::unsupported(message).with_hint(hint));
         };
 
         for missing in output.values("lacks") {
@@ -146,7 +146,7 @@ impl SshProvider {
                     format!("the route `{}` of machine `{}` overlaps {range}", route.trim(), machine.address)
                 }
             };
-            Some(Failure::new(FailureClass::Unsupported, message).with_hint(range.hint()))
+            Some(Failure::unsupported(message).with_hint(range.hint()))
         });
         conflicts.collect()
     }
@@ -185,5 +185,5 @@ fn unusable_address(
     };
     let message = format!("machine `{}` would use the node address {address}, but {problem}", machine.id());
     let hint = "set the machine's `privateAddress` to the address at which the other nodes reach it";
-    Some(Failure::new(FailureClass::Unsupported, message).with_hint(hint))
+    Some(Failure::unsupported(message).with_hint(hint))
 }

@@ -10,9 +10,9 @@ use castrum_model::os::Architecture;
 use castrum_model::preflight::{Conflict, Platform, PreflightCategory};
 use castrum_model::resource::{ExistingMachine, FirewallRule};
 use castrum_provider::{
-    Capabilities, Change, EnsureRequest, EnsureResponse, Failure, FailureClass, MachineSpec, Observation,
-    ObservedMachine, ObservedResource, PowerState, Provider, RemoveOutcome, ResourceSpec, SettingsSchema,
-    Validation, ValidationRequest, now, settings,
+    Capabilities, Change, EnsureRequest, EnsureResponse, Failure, MachineSpec, Observation, ObservedMachine,
+    ObservedResource, PowerState, Provider, RemoveOutcome, ResourceSpec, SettingsSchema, Validation,
+    ValidationRequest, now, resource_status, settings,
 };
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
@@ -138,7 +138,7 @@ impl SshProvider {
             ),
         };
         let message = format!("machine `{}` cannot become `{path}`: it {reason}", machine.address);
-        Failure::new(FailureClass::NotOwned, message).with_hint(hint)
+        Failure::not_owned(message).with_hint(hint)
     }
 
     /// Parses the output of the read-owner script. Returns `None` unless this cluster owns the host.
@@ -191,7 +191,7 @@ impl Provider for SshProvider {
                 "cannot create `{}`: provider `ssh` only supports hosts that the blueprint lists",
                 request.path
             );
-            return Err(Failure::new(FailureClass::Unsupported, message)
+            return Err(Failure::unsupported(message)
                 .with_hint("list the machines of the group with their addresses"));
         };
 
@@ -249,7 +249,7 @@ impl Provider for SshProvider {
 fn unexpected(machine: &ExistingMachine, text: &str) -> Failure {
     let shown: String = text.chars().take(200).collect();
     let message = format!("machine `{}` returned unexpected output: {shown}", machine.address);
-    Failure::new(FailureClass::Transient, message)
+    Failure::transient(message)
         .with_hint("make sure that `sudo` and the background jobs of the user's login shell print nothing")
 }
 
@@ -287,11 +287,6 @@ fn claimed(machine: &ExistingMachine, owner: Owner, own_address: Option<IpAddr>)
     let (address, public_address) = addresses(machine, own_address);
     let incarnation = Digest::of(format!("{}\0{}", machine.address, owner.claimed_at.0).as_bytes());
     ObservedResource {
-        path: owner.resource,
-        id: machine.id(),
-        spec: owner.spec,
-        ready: true,
-        note: None,
         machine: Some(ObservedMachine {
             address,
             public_address,
@@ -300,7 +295,7 @@ fn claimed(machine: &ExistingMachine, owner: Owner, own_address: Option<IpAddr>)
             incarnation: incarnation.short().to_owned(),
             instance: None,
         }),
-        address: None,
+        ..resource_status(owner.resource, machine.id(), owner.spec, None)
     }
 }
 
@@ -315,11 +310,6 @@ fn unreachable_host(
 ) -> ObservedResource {
     let (address, public_address) = addresses(machine, last_address);
     ObservedResource {
-        path: path.clone(),
-        id: machine.id(),
-        spec: None,
-        ready: false,
-        note: Some(failure.message),
         machine: Some(ObservedMachine {
             address,
             public_address,
@@ -328,6 +318,6 @@ fn unreachable_host(
             incarnation: String::new(),
             instance: None,
         }),
-        address: None,
+        ..resource_status(path.clone(), machine.id(), None, Some(failure.message))
     }
 }

@@ -9,7 +9,7 @@ use aws_sdk_elasticloadbalancingv2::types::{
     Action, ActionTypeEnum, Listener, LoadBalancerAttribute, LoadBalancerSchemeEnum, LoadBalancerStateEnum,
     LoadBalancerTypeEnum, ProtocolEnum,
 };
-use castrum_kit::failure::{Dependent, invalid, name_conflict, require_unused};
+use castrum_kit::failure::{Dependent, name_conflict, require_unused};
 use castrum_kit::labels::Labels;
 use castrum_kit::status::{StatusBuilder, change_of};
 use castrum_kit::wait::Backoff;
@@ -129,7 +129,8 @@ pub(crate) async fn ensure(
 ) -> Result<Change, Failure> {
     let path = &request.path;
     let network = spec.network.as_deref();
-    let firewall = spec.firewall.as_deref().ok_or_else(|| invalid(format!("`{path}` has no firewall")))?;
+    let firewall =
+        spec.firewall.as_deref().ok_or_else(|| Failure::invalid(format!("`{path}` has no firewall")))?;
     let group = aws.resolve(ResourceKind::Firewall, firewall, &Members::Balancer(spec.role).part()).await?;
     let vpc = aws.vpc_id(network).await?;
     let mut subnets = BTreeSet::new();
@@ -145,7 +146,7 @@ pub(crate) async fn ensure(
     if let Some(state) =
         balancer.inner.inner.state().filter(|state| state.code() == Some(&LoadBalancerStateEnum::Failed))
     {
-        return Err(invalid(format!(
+        return Err(Failure::invalid(format!(
             "`{path}` has failed: {}",
             state.reason().unwrap_or("AWS gives no reason")
         ))

@@ -5,7 +5,6 @@ pub(crate) mod launch;
 
 use aws_sdk_ec2::types::{Instance, InstanceStateName};
 use castrum_kit::PowerAction;
-use castrum_kit::failure::{invalid, not_ready};
 use castrum_kit::status::change_of;
 use castrum_kit::wait::Backoff;
 use castrum_model::names::{ResourcePath, Timestamp};
@@ -116,7 +115,7 @@ pub(crate) async fn ensure(
         if let Some(old) =
             before.iter().find(|old| state(&old.inner) == Some(&InstanceStateName::ShuttingDown))
         {
-            return Err(not_ready(format!(
+            return Err(Failure::not_ready(format!(
                 "the previous instance of `{path}` ({}) is still terminating",
                 old.id
             )));
@@ -144,7 +143,7 @@ async fn update(
     let inner = &instance.inner;
     let subnet = inner.subnet_id().unwrap_or_default();
     if subnet != attached.subnet {
-        return Err(invalid(format!(
+        return Err(Failure::invalid(format!(
             "`{path}` is in the subnet {subnet}, and cannot move to {}",
             attached.subnet
         ))
@@ -199,7 +198,7 @@ pub(crate) async fn set_power(
             .ok_or_else(|| not_listed(INSTANCE, path))?;
         if !is_alive(&instance.inner) {
             return Err(launch_failure(&instance)
-                .unwrap_or_else(|| not_ready(format!("`{path}` ({id}) was terminated"))));
+                .unwrap_or_else(|| Failure::not_ready(format!("`{path}` ({id}) was terminated"))));
         }
 
         match (action, state(&instance.inner)) {

@@ -11,7 +11,6 @@ use aws_sdk_ec2::types::{
     Address, InternetGateway, NatGateway, NatGatewayState, RouteState, RouteTable, Subnet, SubnetState, Vpc,
     VpcState,
 };
-use castrum_kit::failure::invalid;
 use castrum_kit::status::StatusBuilder;
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_model::network::parse_cidr;
@@ -46,7 +45,7 @@ impl Aws {
             (Some(name), _) => self.resolve(ResourceKind::Network, name, VPC).await,
             (None, Some(existing)) => Ok(existing.id.clone()),
             (None, None) => {
-                Err(invalid("the request names no network, and the site has no `network`".to_owned()))
+                Err(Failure::invalid("the request names no network, and the site has no `network`"))
             }
         }
     }
@@ -72,7 +71,7 @@ impl Aws {
         let subnets = self.existing_subnets.get_or_try_init(list).await?;
         let setting = if is_public { "network.publicSubnets" } else { "network.subnets" };
         let problem = |text: String| {
-            invalid(text).with_hint(format!("list one subnet of {vpc} per zone in `{setting}`"))
+            Failure::invalid(text).with_hint(format!("list one subnet of {vpc} per zone in `{setting}`"))
         };
         let network = self.site.settings.network.iter();
         let mut in_zone = Vec::new();

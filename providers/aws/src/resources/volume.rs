@@ -2,7 +2,7 @@
 
 use aws_sdk_ec2::operation::create_volume::builders::CreateVolumeFluentBuilder;
 use aws_sdk_ec2::types::{ResourceType, Volume, VolumeAttachment, VolumeState, VolumeType};
-use castrum_kit::failure::{invalid, not_ready, require_unused};
+use castrum_kit::failure::require_unused;
 use castrum_kit::status::change_of;
 use castrum_kit::wait::Backoff;
 use castrum_model::names::ResourcePath;
@@ -79,16 +79,20 @@ pub(crate) async fn ensure(aws: &Aws, request: &EnsureRequest, spec: &VolumeSpec
     let size = volume.inner.size().unwrap_or_default();
     let zone = volume.inner.availability_zone().unwrap_or_default();
     if volume.inner.state() == Some(&VolumeState::Error) {
-        return Err(invalid(format!("AWS reports that `{path}` ({}) has failed", volume.id)).with_hint(
-            "restore the volume from a snapshot, or delete it so that Castrum creates an empty one",
-        ));
+        return Err(Failure::invalid(format!("AWS reports that `{path}` ({}) has failed", volume.id))
+            .with_hint(
+                "restore the volume from a snapshot, or delete it so that Castrum creates an empty one",
+            ));
     }
     if zone != spec.zone {
-        return Err(invalid(format!("`{path}` is in the zone {zone}, and cannot move to {}", spec.zone))
-            .with_hint("restore the site's previous `zones`, and add new zones at the end"));
+        return Err(Failure::invalid(format!(
+            "`{path}` is in the zone {zone}, and cannot move to {}",
+            spec.zone
+        ))
+        .with_hint("restore the site's previous `zones`, and add new zones at the end"));
     }
     if gib(spec.size_gib) < size {
-        return Err(invalid(format!("`{path}` has {size} GiB and cannot shrink"))
+        return Err(Failure::invalid(format!("`{path}` has {size} GiB and cannot shrink"))
             .with_hint("restore its size in the blueprint"));
     }
 
@@ -120,7 +124,9 @@ pub(crate) async fn attach(aws: &Aws, id: &str, instance: &str, device: &str) ->
     loop {
         match read(aws, id).await?.as_ref().and_then(holder) {
             Some(holder) if holder == instance => return Ok(()),
-            Some(holder) => return Err(not_ready(format!("the volume {id} is still attached to {holder}"))),
+            Some(holder) => {
+                return Err(Failure::not_ready(format!("the volume {id} is still attached to {holder}")));
+            }
             None => {}
         }
         backoff.wait(|| format!("the volume {id} is being attached")).await?;

@@ -11,7 +11,6 @@ use serde_json::Value;
 use super::observe::state;
 use super::{DesiredObject, Object, ObjectApi, ObjectType, Phase, list_owned, may_hold_data, objects_of};
 use crate::cloud::Cloud;
-use crate::failure::{invalid, not_owned, not_ready};
 use crate::labels::Record;
 use crate::status::change_of;
 use crate::wait::Backoff;
@@ -107,7 +106,7 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
             let conflict = format!("another call is creating `{}`", self.path);
             if objects[0].id != created.id || backoff.spent() >= DUPLICATE_WAIT {
                 self.api.delete(&created).await?;
-                return Err(not_ready(conflict));
+                return Err(Failure::not_ready(conflict));
             }
             backoff.wait(|| conflict).await?;
         }
@@ -130,10 +129,10 @@ impl<A: ObjectApi + Cloud> Builder<'_, A> {
         };
         let subject = format!("the {} `{}` of `{path}`", updated.object_type, updated.name);
         if let Phase::Failed(failure) = &updated.phase {
-            return Err(invalid(format!("{subject} has failed: {failure}")).with_hint(hint));
+            return Err(Failure::invalid(format!("{subject} has failed: {failure}")).with_hint(hint));
         }
         if let Some(difference) = difference(&updated, desired)? {
-            return Err(invalid(format!("cannot change {subject}: {difference}")).with_hint(hint));
+            return Err(Failure::invalid(format!("cannot change {subject}: {difference}")).with_hint(hint));
         }
         Ok(updated)
     }
@@ -204,7 +203,7 @@ fn require_unambiguous<T: ObjectType>(path: &ResourcePath, objects: &[Object<T>]
     let complete: Vec<_> = objects.iter().filter(|object| Record::read(&object.labels).is_some()).collect();
     match complete[..] {
         [first, second, ..] if first.name == second.name => {
-            Err(not_owned(format!("`{path}` exists twice, as {} and as {}", first.id, second.id))
+            Err(Failure::not_owned(format!("`{path}` exists twice, as {} and as {}", first.id, second.id))
                 .with_hint("delete the one that you do not need, or remove its `castrum-cluster` label"))
         }
         _ => Ok(()),
@@ -248,7 +247,8 @@ pub(super) async fn ensure<A: ObjectApi + Cloud>(
     delete_all(api, &surplus).await?;
 
     let main = ensured.iter().find(|object| object.object_type == main_type);
-    let main = main.ok_or_else(|| invalid(format!("the provider built no {main_type} for `{path}`")))?;
+    let main =
+        main.ok_or_else(|| Failure::invalid(format!("the provider built no {main_type} for `{path}`")))?;
     let others = ensured.iter().filter(|object| !std::ptr::eq(*object, main));
     let mut has_changed =
         try_join_all(others.map(|object| builder.relabel(object, None))).await?.contains(&true);

@@ -76,7 +76,7 @@ impl Ipmi {
             .output()
             .await
             .map_err(|error| {
-                Failure::new(FailureClass::Unsupported, format!("failed to run `ipmitool`: {error}"))
+                Failure::unsupported(format!("failed to run `ipmitool`: {error}"))
                     .with_hint("install the `ipmitool` package")
             })?;
         let stdout = String::from_utf8_lossy(&output.stdout);
@@ -161,15 +161,11 @@ fn manufacturer(output: &str) -> Option<u32> {
 }
 
 fn no_virtual_media() -> Failure {
-    Failure::new(FailureClass::Unsupported, "IPMI has no virtual media")
-        .with_hint("use `boot: pxe`, or a Redfish URL")
+    Failure::unsupported("IPMI has no virtual media").with_hint("use `boot: pxe`, or a Redfish URL")
 }
 
 fn unexpected(output: &str) -> Failure {
-    Failure::new(
-        FailureClass::Invalid,
-        format!("`ipmitool` printed an unexpected answer: `{}`", output.trim()),
-    )
+    Failure::invalid(format!("`ipmitool` printed an unexpected answer: `{}`", output.trim()))
 }
 
 /// Turns the output of a failed `ipmitool` into a failure.

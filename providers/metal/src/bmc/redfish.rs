@@ -9,7 +9,7 @@ mod media;
 mod resources;
 
 use async_trait::async_trait;
-use castrum_provider::{Failure, FailureClass, PowerState};
+use castrum_provider::{Failure, PowerState};
 use tokio::sync::OnceCell;
 
 pub use self::client::Client;
@@ -41,10 +41,12 @@ impl Redfish {
         let root: ServiceRoot = self.client.get("/redfish/v1/").await?.body;
         let systems: Collection = self.client.get(paths(&root.systems).pop().unwrap_or(SYSTEMS)).await?.body;
         match paths(&systems.members)[..] {
-            [] => Err(invalid("the BMC manages no system".to_owned())),
+            [] => Err(Failure::invalid("the BMC manages no system")),
             [only] => Ok(only.to_owned()),
-            ref several => Err(invalid(format!("the BMC manages several systems: {}", several.join(", ")))
-                .with_hint("add the path of one system to `bmc.url`")),
+            ref several => {
+                Err(Failure::invalid(format!("the BMC manages several systems: {}", several.join(", ")))
+                    .with_hint("add the path of one system to `bmc.url`"))
+            }
         }
     }
 
@@ -67,7 +69,7 @@ impl Driver for Redfish {
             Some("Off") => Ok(PowerState::Off),
             Some("Paused") => Ok(PowerState::Paused),
             Some(_) => Ok(PowerState::Unknown),
-            None => Err(invalid(format!("`{}` has no power state", system.path))
+            None => Err(Failure::invalid(format!("`{}` has no power state", system.path))
                 .with_hint("check that `bmc.url` names a system, such as `/redfish/v1/Systems/1`")),
         }
     }
@@ -75,7 +77,10 @@ impl Driver for Redfish {
     async fn power(&self, command: PowerCommand) -> Result<(), Failure> {
         let system = self.system().await?;
         let Some(reset) = &system.body.actions.reset else {
-            return Err(unsupported(format!("`{}` has no action `ComputerSystem.Reset`", system.path)));
+            return Err(Failure::unsupported(format!(
+                "`{}` has no action `ComputerSystem.Reset`",
+                system.path
+            )));
         };
         let candidates: &[&str] = match command {
             PowerCommand::On => &["On", "ForceOn"],
@@ -109,14 +114,6 @@ fn choose(
     let is_allowed = |candidate: &&str| allowed.is_empty() || allowed.iter().any(|value| value == candidate);
     candidates.iter().copied().find(is_allowed).ok_or_else(|| {
         let candidates = candidates.join("` or `");
-        unsupported(format!("`{property}` cannot be `{candidates}`; the BMC allows {allowed:?}"))
+        Failure::unsupported(format!("`{property}` cannot be `{candidates}`; the BMC allows {allowed:?}"))
     })
-}
-
-fn invalid(cause: String) -> Failure {
-    Failure::new(FailureClass::Invalid, cause)
-}
-
-fn unsupported(cause: String) -> Failure {
-    Failure::new(FailureClass::Unsupported, cause)
 }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use castrum_model::names::Digest;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -65,7 +65,7 @@ impl ServerCertVerifier for Verifier {
         let hint = "compare the fingerprint with the one that the BMC shows, then set `bmc.certificateSha256` to it; \
             for a private CA, set `SSL_CERT_FILE` instead";
         *self.rejection.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(Failure::new(FailureClass::Denied, message).with_hint(hint));
+            Some(Failure::denied(message).with_hint(hint));
         Err(CertificateError::ApplicationVerificationFailure.into())
     }
 

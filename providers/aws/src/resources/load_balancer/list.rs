@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use aws_sdk_elasticloadbalancingv2::types::{
     Listener, LoadBalancer, ProtocolEnum, Tag, TargetDescription, TargetGroup, TargetHealthStateEnum,
 };
-use castrum_kit::failure::not_ready;
 use castrum_kit::labels::Labels;
 use castrum_model::names::{ClusterId, Digest, ResourcePath};
 use castrum_provider::Failure;
@@ -135,7 +134,7 @@ async fn labels(aws: &Aws, arns: &[String]) -> Result<BTreeMap<String, OwnerTags
         let call = aws.elb.describe_tags().set_resource_arns(Some(batch.to_vec()));
         let Some(found) = call.send().await.tolerate("DescribeTags", NOT_FOUND)? else {
             // An object was deleted after it was listed, so the caller must list again.
-            return Err(not_ready("load balancers changed while they were being listed".to_owned()));
+            return Err(Failure::not_ready("load balancers changed while they were being listed"));
         };
         for described in found.tag_descriptions() {
             let tags =

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use aws_sdk_ec2::types::{Address, Instance, Volume};
-use castrum_kit::failure::{invalid, not_ready, require_unused};
+use castrum_kit::failure::require_unused;
 use castrum_kit::status::StatusBuilder;
 use castrum_kit::wait::Backoff;
 use castrum_model::names::{Digest, ResourceKind, ResourcePath};
@@ -123,9 +123,8 @@ pub(super) async fn resolve(
 ) -> Result<AttachmentIds, Failure> {
     let attached = &spec.attached;
     let (Some(zone), Some(firewall)) = (&spec.zone, &attached.firewall) else {
-        return Err(
-            invalid(format!("`{path}` needs a zone and a firewall")).with_hint("set the site's `zones`")
-        );
+        return Err(Failure::invalid(format!("`{path}` needs a zone and a firewall"))
+            .with_hint("set the site's `zones`"));
     };
 
     let mut ids = AttachmentIds {
@@ -183,7 +182,7 @@ async fn ensure_address(aws: &Aws, instance: &str, desired: Option<&str>) -> Res
             return Ok(has_changed);
         }
         require_unused(path, aws.foreign_instance(holder).await?)?;
-        return Err(not_ready(format!("`{path}` is still associated with {holder}")));
+        return Err(Failure::not_ready(format!("`{path}` is still associated with {holder}")));
     }
     let call = aws.ec2.associate_address().allocation_id(desired).instance_id(instance);
     call.allow_reassociation(false).send().await.classify("AssociateAddress")?;
@@ -193,7 +192,7 @@ async fn ensure_address(aws: &Aws, instance: &str, desired: Option<&str>) -> Res
 /// The device name for the data disk at a zero-based index.
 pub(crate) fn device(index: usize) -> Result<String, Failure> {
     let letter = (b'f'..=b'p').nth(index).ok_or_else(|| {
-        invalid("a machine has too many data disks".to_owned()).with_hint("declare at most 11 `disks`")
+        Failure::invalid("a machine has too many data disks").with_hint("declare at most 11 `disks`")
     })?;
     Ok(format!("/dev/sd{}", char::from(letter)))
 }

@@ -10,7 +10,6 @@ use aws_sdk_ec2::types::{
 };
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use castrum_kit::failure::{invalid, not_ready};
 use castrum_model::names::ResourcePath;
 use castrum_provider::{EnsureRequest, Failure, MachineSpec};
 
@@ -90,8 +89,11 @@ pub(super) fn launch_failure(instance: &OwnedObject<Instance>) -> Option<Failure
     let is_deliberate = reason.and_then(|reason| reason.code()) == Some("Client.UserInitiatedShutdown");
     (!is_alive(&instance.inner) && instance.label.is_pending() && !is_deliberate).then(|| {
         let reason = reason.and_then(|reason| reason.message()).unwrap_or("AWS gives no reason");
-        invalid(format!("`{}` ({}) was terminated at launch: {reason}", instance.label.path, instance.id))
-            .with_hint("check the account's EBS quotas, and that you may use its default KMS key for EBS")
+        Failure::invalid(format!(
+            "`{}` ({}) was terminated at launch: {reason}",
+            instance.label.path, instance.id
+        ))
+        .with_hint("check the account's EBS quotas, and that you may use its default KMS key for EBS")
     })
 }
 
@@ -121,7 +123,7 @@ pub(super) async fn launch(
             return Ok(id);
         }
     }
-    Err(not_ready(format!("`{path}` was recently created and deleted too many times")))
+    Err(Failure::not_ready(format!("`{path}` was recently created and deleted too many times")))
 }
 
 /// Launches with one client token. Returns `None` if the token belongs to an earlier instance that is terminated or has

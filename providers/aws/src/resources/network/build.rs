@@ -9,7 +9,6 @@ use aws_sdk_ec2::types::{
     VpcAttributeName,
 };
 use castrum_kit::cidr;
-use castrum_kit::failure::invalid;
 use castrum_kit::status::change_of;
 use castrum_kit::wait::Backoff;
 use castrum_model::names::ResourcePath;
@@ -83,8 +82,10 @@ async fn ensure_vpc(
     };
     let current = vpc.inner.cidr_block().unwrap_or_default();
     if current != cidr {
-        return Err(invalid(format!("cannot change the range of `{path}` from {current} to {cidr}"))
-            .with_hint("restore the site's previous `cidr`, or destroy the cluster first"));
+        return Err(Failure::invalid(format!(
+            "cannot change the range of `{path}` from {current} to {cidr}"
+        ))
+        .with_hint("restore the site's previous `cidr`, or destroy the cluster first"));
     }
     Ok(vpc.clone())
 }
@@ -214,7 +215,7 @@ impl Builder<'_> {
         }
 
         let range = range.ok_or_else(|| {
-            invalid(format!("`{path}` has no free address range for its {part}"))
+            Failure::invalid(format!("`{path}` has no free address range for its {part}"))
                 .with_hint("list fewer `zones`")
         })?;
 

@@ -11,7 +11,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
-use super::invalid;
 use super::resources::{ErrorResponse, Messages, Task, Versioned};
 use crate::bmc::tls::Verifier;
 use crate::bmc::{POLL_INTERVAL, credentials_refused, no_answer, proxy_for};
@@ -68,8 +67,9 @@ impl Client {
         if proxy_for(url).is_none() {
             builder = builder.no_proxy();
         }
-        let http =
-            builder.build().map_err(|error| invalid(format!("failed to create the HTTP client: {error}")))?;
+        let http = builder
+            .build()
+            .map_err(|error| Failure::invalid(format!("failed to create the HTTP client: {error}")))?;
         Ok(Self { url: url.clone(), username: username.to_owned(), password, read_timeout, http, verifier })
     }
 
@@ -128,7 +128,7 @@ impl Client {
             match (task.state.as_deref(), task.health.as_deref()) {
                 (Some("Exception" | "Killed" | "Cancelled"), _) | (Some("Completed"), Some("Critical")) => {
                     let cause = as_suffix(task.messages.and_then(Messages::into_text));
-                    return Err(invalid(format!("the task `{}` failed{cause}", progress.path))
+                    return Err(Failure::invalid(format!("the task `{}` failed{cause}", progress.path))
                         .with_hint("check the BMC's job queue and event log"));
                 }
                 (Some("Completed"), _) => return Ok(()),
@@ -140,7 +140,8 @@ impl Client {
 
     fn request(&self, method: Method, path: &str) -> Result<RequestBuilder, Failure> {
         let url = self.url.join(path).ok().filter(|url| url.origin() == self.url.origin());
-        let url = url.ok_or_else(|| invalid(format!("the BMC links to another server: `{path}`")))?;
+        let url =
+            url.ok_or_else(|| Failure::invalid(format!("the BMC links to another server: `{path}`")))?;
         Ok(self
             .http
             .request(method, url)
@@ -177,7 +178,7 @@ impl Client {
         while let Some(chunk) = response.chunk().await.map_err(|error| self.network_failure(&error))? {
             bytes.extend_from_slice(&chunk);
             if bytes.len() > MAX_RESPONSE_BYTES {
-                return Err(invalid("the response is too large for a Redfish resource".to_owned()));
+                return Err(Failure::invalid("the response is too large for a Redfish resource"));
             }
         }
         Ok(Reply {
@@ -194,7 +195,7 @@ impl Client {
         }
         self.verifier.take_rejection().unwrap_or_else(|| {
             let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
-            Failure::new(FailureClass::Transient, causes.last().map(ToString::to_string).unwrap_or_default())
+            Failure::transient(causes.last().map(ToString::to_string).unwrap_or_default())
                 .with_hint("check `bmc.url`, and that this machine can reach the BMC")
         })
     }
@@ -258,7 +259,7 @@ impl Reply {
     fn into_resource<T: DeserializeOwned>(self) -> Result<Resource<T>, Failure> {
         self.check()?;
         let malformed = |error| {
-            invalid(format!("`{}` is not the expected Redfish resource: {error}", self.path))
+            Failure::invalid(format!("`{}` is not the expected Redfish resource: {error}", self.path))
                 .with_hint("check `bmc.url`")
         };
         let Versioned { etag } = serde_json::from_str(&self.body).map_err(malformed)?;

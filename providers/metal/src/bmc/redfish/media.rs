@@ -4,7 +4,6 @@ use castrum_provider::Failure;
 
 use super::client::{Client, Reply, Resource};
 use super::resources::{Collection, Link, Manager, MediaChange, NoParameters, System, VirtualMedia, paths};
-use super::unsupported;
 use crate::bmc::POLL_INTERVAL;
 
 type Drive = Resource<VirtualMedia>;
@@ -123,7 +122,7 @@ async fn cd_drives_in(client: &Client, collection: Option<&Link>) -> Result<Vec<
 }
 
 fn no_drive() -> Failure {
-    unsupported("the BMC offers no virtual CD drive through Redfish".to_owned()).with_hint(
+    Failure::unsupported("the BMC offers no virtual CD drive through Redfish").with_hint(
         "use `boot: pxe`, or check that the BMC's firmware, settings and license allow virtual media",
     )
 }
