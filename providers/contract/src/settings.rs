@@ -61,6 +61,13 @@ fn simplify(schema: &mut Schema) {
     if let Some([only]) = keywords.get("type").and_then(Value::as_array).map(Vec::as_slice) {
         keywords.insert("type".to_owned(), only.clone());
     }
+    if let Some([Value::Object(only)]) = keywords.get("anyOf").and_then(Value::as_array).map(Vec::as_slice) {
+        let mut merged = only.clone();
+        keywords.remove("anyOf");
+        merged.append(keywords);
+        *keywords = merged;
+        simplify(schema);
+    }
 }
 
 #[cfg(test)]
