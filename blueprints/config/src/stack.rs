@@ -81,6 +81,8 @@ pub struct Stack {
     pub secrets: BTreeMap<String, SharedSecret>,
     /// Whether this is the built-in stack or a copy of it. Releases, kubeconfigs, images and volumes need that.
     pub kubernetes: bool,
+    /// Whether any component in the stack's files has `restartOn`. Stacks written for Castrum 0.1.0 have none.
+    declares_restarts: bool,
     /// The components. A file `NAME/component.yaml` in the stack directory defines one more.
     pub components: BTreeMap<ComponentName, Component>,
     /// The components that [`Stack::without_disabled`] removed from `components`.
@@ -206,7 +208,7 @@ pub struct Component {
     pub task: Option<String>,
     /// The changes on the node that restart the unit, besides those of the component's own files.
     #[serde(default)]
-    pub restart_on: RestartTriggers,
+    pub restart_on: Option<RestartTriggers>,
     /// Kernel modules to load before each start of the unit. A module that cannot be loaded is skipped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub modules: Vec<String>,
@@ -462,6 +464,7 @@ impl Stack {
             authorities: document.authorities,
             secrets: document.secrets,
             kubernetes: document.kubernetes,
+            declares_restarts: document.components.values().any(|component| component.restart_on.is_some()),
             components: document.components,
             disabled: BTreeMap::new(),
             component_files,

@@ -28,7 +28,7 @@ impl Stack {
                 .collect(),
             modules: modules.to_vec(),
             task: (!modules.is_empty()).then(|| EMPTY_TASK.to_owned()),
-            restart_on: RestartTriggers::NONE,
+            restart_on: Some(RestartTriggers::NONE),
             ..Component::default()
         };
         self.templates.insert(EMPTY_TASK.to_owned(), "true\n".to_owned());

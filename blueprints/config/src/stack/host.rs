@@ -58,7 +58,7 @@ impl Stack {
         for (name, mut component) in std::mem::take(&mut self.components) {
             let is_runtime = component.category == Category::ContainerRuntimes
                 && component.unit.as_deref() != Some(TASK_UNIT_PATH);
-            let restart_on = component.restart_on;
+            let restart_on = component.restart_on.unwrap_or_default();
             if let Some(mtu) = mtu.filter(|mtu| *mtu < component.requirements.mtu) {
                 if restart_on.mtu {
                     component.requirements.mtu = mtu;
@@ -71,11 +71,14 @@ impl Stack {
                 }
             }
 
+            // A needless restart does less harm than a process that keeps a stale setting.
+            let has_unknown_inputs = !self.declares_restarts && component.restart_on.is_none();
+            let reads_resolvers = restart_on.dns || is_runtime || has_unknown_inputs;
             let additions = [
                 (is_runtime && uses(|host| host.proxy.is_some()), proxy.as_str()),
                 (is_runtime && uses(|host| !host.ca_certificates.is_empty()), CA_COMMENT),
-                ((restart_on.dns || is_runtime) && uses(|host| host.dns.is_some()), DNS_COMMENT),
-                (restart_on.mtu && mtu.is_some(), MTU_COMMENT),
+                (reads_resolvers && uses(|host| host.dns.is_some()), DNS_COMMENT),
+                ((restart_on.mtu || has_unknown_inputs) && mtu.is_some(), MTU_COMMENT),
             ];
             let added: String =
                 additions.iter().filter(|(applies, _)| *applies).map(|(_, text)| *text).collect();
@@ -152,7 +155,7 @@ impl Stack {
                 programs: ["cmp", "flock", "ip", "xargs"].map(str::to_owned).into(),
                 ..ComponentRequirements::default()
             },
-            restart_on: RestartTriggers::NONE,
+            restart_on: Some(RestartTriggers::NONE),
             ..Component::default()
         }
     }

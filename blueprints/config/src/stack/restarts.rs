@@ -30,6 +30,7 @@ impl Default for RestartTriggers {
 impl Component {
     /// Whether a certificate renewal or a key rotation changes the component.
     pub(crate) fn depends_on_certificates(&self) -> bool {
-        self.credentials.is_some() || (self.unit.is_some() && self.restart_on.node_certificate)
+        self.credentials.is_some()
+            || (self.unit.is_some() && self.restart_on.unwrap_or_default().node_certificate)
     }
 }

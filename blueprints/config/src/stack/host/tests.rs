@@ -139,6 +139,24 @@ fn new_resolvers_restart_the_components_that_pass_them_to_workloads() {
 }
 
 #[test]
+fn stack_without_restart_rules_restarts_its_units_for_dns_and_mtu() {
+    let blueprint = blueprint("dns: { servers: [10.0.0.2] }, mtu: 9000", "").unwrap();
+    let triggers = |files: &crate::stack::StackFiles| {
+        let stack = Stack::read(files).unwrap().with_host_settings(&blueprint).unwrap();
+        let unit = &stack.templates[stack.components["etcd"].unit.as_ref().unwrap()];
+        ["node.host.dnsServers", "node.host.overlayMtu"].map(|variable| unit.contains(variable))
+    };
+
+    let mut files = crate::stacks::files("kubernetes").unwrap();
+    assert_eq!(triggers(&files), [false, false]);
+
+    for text in files.values_mut() {
+        *text = text.replace("\nrestartOn:", "\n# restartOn:");
+    }
+    assert_eq!(triggers(&files), [true, true]);
+}
+
+#[test]
 fn only_a_public_node_range_changes_the_proxy_exceptions() {
     let unit = |ranges: &[&str]| {
         let mut blueprint = blueprint(r#"proxy: { https: "http://p:3128" }"#, "").unwrap();
