@@ -250,8 +250,7 @@ impl<'a> Validator<'a> {
 
     fn mirrors(&mut self) {
         for (project, url) in &self.raw.stack.mirrors {
-            let host = url.strip_prefix("http://").and_then(|rest| rest.split([':', '/']).next());
-            if host.is_some_and(|host| !matches!(host, "127.0.0.1" | "localhost")) {
+            if plain_http_host(url).is_some_and(|host| !matches!(host, "127.0.0.1" | "localhost")) {
                 let message =
                     "checksums come from this mirror too, so nothing protects its programs on the network";
                 self.warn(steps!["stack", "mirrors", project.as_str()], message, "use an `https://` URL");
@@ -261,7 +260,7 @@ impl<'a> Validator<'a> {
 
     fn preflight(&mut self) {
         let ignored: Vec<_> =
-            self.raw.preflight.ignored.iter().map(|category| quote(category.as_str())).collect();
+            self.raw.preflight.ignored.iter().map(|category| quote(&category.to_string())).collect();
         if !ignored.is_empty() {
             let message = format!("failures of these preflight checks are ignored: {}", ignored.join(", "));
             let hint = "use machines that meet the requirements instead";
@@ -299,14 +298,10 @@ impl<'a> Validator<'a> {
             let hint = format!("use {MIN_LEASE_SECONDS}s to {}m; 30s is usual", MAX_LEASE_SECONDS / 60);
             self.error(Code::BadValue, steps!["state", "lease"], &message, &hint);
         }
-        let plain_http_host = state.endpoint.as_deref().and_then(|endpoint| endpoint.strip_prefix("http://"));
         let is_loopback = |host: &str| {
             host == "localhost" || host.parse().is_ok_and(|ip: std::net::Ipv4Addr| ip.is_loopback())
         };
-        if plain_http_host
-            .and_then(|rest| rest.split([':', '/']).next())
-            .is_some_and(|host| !is_loopback(host))
-        {
+        if state.endpoint.as_deref().and_then(plain_http_host).is_some_and(|host| !is_loopback(host)) {
             let message = "the journal and the lock file are sent to this endpoint unencrypted";
             self.warn(steps!["state", "endpoint"], message, "use `https://`");
         }
@@ -329,10 +324,7 @@ impl<'a> Validator<'a> {
         let groups =
             raw.groups.iter().map(|group| Some((group.name.parse().ok()?, self.build_group(group)?)));
         let checks = raw.checks.iter().map(|(name, check)| Some((name.clone(), check.clone()?)));
-        let releases = raw
-            .software
-            .iter()
-            .map(|(name, release)| Some((name.parse().ok()?, software::build_release(release)?)));
+        let releases = raw.software.iter().map(|(name, raw)| Some((name.parse().ok()?, raw.release.clone())));
 
         Some(Blueprint {
             default_os: castrum_model::os::RELEASE.to_owned(),
@@ -354,6 +346,11 @@ impl<'a> Validator<'a> {
             state: raw.state.clone(),
         })
     }
+}
+
+/// The host of an `http://` URL.
+fn plain_http_host(url: &str) -> Option<&str> {
+    url.strip_prefix("http://")?.split([':', '/']).next()
 }
 
 #[cfg(test)]

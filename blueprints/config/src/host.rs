@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use castrum_model::names::Digest;
+use castrum_model::settings::plain_text;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -121,7 +122,7 @@ impl HostConfig {
         let file = |file: &HostFile| {
             format!("{} {} {}", file.mode, file.path, escape(file.content.as_deref().unwrap_or_default()))
         };
-        let sysctl = |(key, value): (&String, &Value)| format!("{key} {}", sysctl_text(value));
+        let sysctl = |(key, value): (&String, &Value)| format!("{key} {}", plain_text(value));
         let certificates = &self.ca_certificates;
         json!({
             "httpProxy": proxy.http,
@@ -139,11 +140,6 @@ impl HostConfig {
             "kernelModules": self.kernel_modules,
         })
     }
-}
-
-/// The value of a sysctl as it is written to the kernel.
-pub(crate) fn sysctl_text(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
 /// Encodes text as one word that `printf %b` decodes.

@@ -20,8 +20,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use castrum_model::manifest::{
-    Assertion, Blob, Check, ComponentManifest, DigestCache, DirectoryManifest, ElementFilter, HttpAssertion,
-    TlsFiles,
+    Assertion, Blob, Check, ComponentManifest, DigestCache, DirectoryManifest, HttpAssertion, TlsFiles,
 };
 use castrum_model::membership::{MemberChange, MemberLists, MemberOrigin};
 use castrum_model::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
@@ -590,11 +589,7 @@ impl Session<'_> {
             unit: expander.unit(component)?,
             checks: expander.checks(component, node.role)?,
             restore: None,
-            availability: component
-                .availability
-                .as_ref()
-                .map(|paths| expander.availability(paths))
-                .transpose()?,
+            availability: expander.availability(component)?,
             credentials: None,
             os_update: self.renderer.os_update,
             secrets: expander.secret_files(component, &self.renderer.secrets, provided_secrets, node.role)?,
@@ -710,19 +705,7 @@ impl TemplateExpander<'_> {
 
     fn assertion(&self, location: &str, assertion: &Assertion) -> Result<Assertion, RenderError> {
         Ok(match assertion {
-            Assertion::Http(http) => Assertion::Http(HttpAssertion {
-                url: self.text(location, &http.url)?,
-                tls: http.tls.as_ref().map(|tls| self.tls_files(location, tls)).transpose()?.map(Box::new),
-                filter: http
-                    .filter
-                    .as_ref()
-                    .map(|filter| self.filter(location, filter))
-                    .transpose()?
-                    .map(Box::new),
-                equals: http.equals.as_ref().map(|value| self.value(location, value)).transpose()?,
-                body: http.body.as_ref().map(|value| self.value(location, value)).transpose()?,
-                ..http.clone()
-            }),
+            Assertion::Http(http) => Assertion::Http(self.http_assertion(location, http.clone())?),
             Assertion::Tcp(address) => Assertion::Tcp(self.text(location, address)?),
             Assertion::StatusFile(path) => Assertion::StatusFile(self.text(location, path)?),
             Assertion::Exec(args) => {
@@ -731,17 +714,19 @@ impl TemplateExpander<'_> {
         })
     }
 
-    fn tls_files(&self, location: &str, tls: &TlsFiles) -> Result<TlsFiles, RenderError> {
-        let optional = |path: Option<&str>| path.map(|path| self.text(location, path)).transpose();
-        Ok(TlsFiles {
-            ca: self.text(location, &tls.ca)?,
-            certificate: optional(tls.certificate.as_deref())?,
-            key: optional(tls.key.as_deref())?,
-        })
-    }
+    fn http_assertion(&self, location: &str, mut http: HttpAssertion) -> Result<HttpAssertion, RenderError> {
+        http.url = self.text(location, &http.url)?;
+        if let Some(TlsFiles { ca, certificate, key }) = http.tls.as_deref_mut() {
+            for path in [ca].into_iter().chain(certificate).chain(key) {
+                *path = self.text(location, path)?;
+            }
+        }
 
-    fn filter(&self, location: &str, filter: &ElementFilter) -> Result<ElementFilter, RenderError> {
-        Ok(ElementFilter { at: filter.at.clone(), equals: self.value(location, &filter.equals)? })
+        let filtered = http.filter.iter_mut().map(|filter| &mut filter.equals);
+        for value in filtered.chain(&mut http.equals).chain(&mut http.body) {
+            *value = self.value(location, value)?;
+        }
+        Ok(http)
     }
 
     fn checks(&self, component: &Component, role: Role) -> Result<Vec<Check>, RenderError> {

@@ -587,8 +587,7 @@ fn check_component(
         }
     }
 
-    let is_plain = |path: &&String| path.split('/').all(|part| !["", ".", ".."].contains(&part));
-    for path in component.live_config.keys().filter(|path| !is_plain(path)) {
+    for path in component.live_config.keys().filter(|path| !source::is_plain_path(path)) {
         report(&format!("`liveConfig` names `{path}`; use a relative path without `.` or `..`"));
     }
     for dir in &component.directories {

@@ -24,14 +24,6 @@ pub enum Availability {
 }
 
 impl Availability {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Active => "active",
-            Self::Cordoned => "cordoned",
-            Self::Drained => "drained",
-        }
-    }
-
     pub fn is_active(&self) -> bool {
         *self == Self::Active
     }
@@ -39,7 +31,7 @@ impl Availability {
 
 impl std::fmt::Display for Availability {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.as_str())
+        self.serialize(f)
     }
 }
 

@@ -26,10 +26,7 @@ pub enum HookStage {
 
 impl std::fmt::Display for HookStage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(match self {
-            Self::Before => "before",
-            Self::After => "after",
-        })
+        self.serialize(f)
     }
 }
 

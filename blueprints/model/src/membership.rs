@@ -76,13 +76,9 @@ pub enum MemberChange {
     Remove,
 }
 
-impl MemberChange {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Add => "add",
-            Self::Promote => "promote",
-            Self::Remove => "remove",
-        }
+impl std::fmt::Display for MemberChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
     }
 }
 

@@ -74,29 +74,11 @@ impl PreflightCategory {
         Self::Routes,
         Self::Firewall,
     ];
-
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Cpus => "cpus",
-            Self::Memory => "memory",
-            Self::Disk => "disk",
-            Self::Inodes => "inodes",
-            Self::Kernel => "kernel",
-            Self::Ports => "ports",
-            Self::Reach => "reach",
-            Self::Mtu => "mtu",
-            Self::Clock => "clock",
-            Self::Conflicts => "conflicts",
-            Self::Os => "os",
-            Self::Routes => "routes",
-            Self::Firewall => "firewall",
-        }
-    }
 }
 
 impl std::fmt::Display for PreflightCategory {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.as_str())
+        self.serialize(f)
     }
 }
 

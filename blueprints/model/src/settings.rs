@@ -12,6 +12,11 @@ use crate::network::{parse_cidr, reserved};
 /// The values of a `settings` map in the blueprint, by key.
 pub type Settings = BTreeMap<String, Value>;
 
+/// A string without its quotes, or any other value as JSON.
+pub fn plain_text(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
 /// An invalid setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingProblem {
@@ -31,7 +36,7 @@ impl SettingProblem {
 
     /// The problem that the setting `name` has an invalid `value`. `expected` describes the valid values.
     pub fn malformed(name: &str, value: &Value, expected: &str) -> Self {
-        let value = quote(&value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+        let value = quote(&plain_text(value));
         Self::new(name, format!("{value} is not a valid value for `{name}`"), format!("use {expected}"))
     }
 

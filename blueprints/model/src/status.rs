@@ -290,23 +290,9 @@ pub enum Phase {
     Failing,
 }
 
-impl Phase {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Fetching => "fetching",
-            Self::Preparing => "preparing",
-            Self::Waiting => "waiting",
-            Self::Starting => "starting",
-            Self::Settling => "settling",
-            Self::Healthy => "healthy",
-            Self::Failing => "failing",
-        }
-    }
-}
-
 impl std::fmt::Display for Phase {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.as_str())
+        self.serialize(f)
     }
 }
 
@@ -334,20 +320,9 @@ pub enum Verdict {
     Unknown,
 }
 
-impl Verdict {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-            Self::Unknown => "unknown",
-        }
-    }
-}
-
 impl std::fmt::Display for Verdict {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.pad(self.as_str())
+        self.serialize(f)
     }
 }
 

@@ -100,10 +100,7 @@ impl<'a> Draft<'a> {
     pub(crate) fn step(&mut self, action: Action, reason: StepReason) {
         let step = Step::new(action, reason);
         let Some(failure) = self.observed.failures.get(&step.id) else { return self.add_step(step) };
-        let wait = |waits_for| Wait {
-            node: step.action.node(),
-            ..Wait::new(step.id.clone().into(), waits_for, failure.message.clone(), failure.first)
-        };
+        let wait = |reason| Wait::new(step.id.clone().into(), reason, failure.message.clone(), failure.first);
         let retry_at = if self.may_retry(failure) { failure.retry_at } else { None };
         match retry_at {
             Some(at) if at <= self.now => self.add_step(step),

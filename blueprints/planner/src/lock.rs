@@ -82,9 +82,7 @@ impl ClusterRecord {
 
     /// Serializes the file as indented JSON in a stable order, so that diffs are small.
     pub fn to_text(&self) -> String {
-        let mut text = serde_json::to_string_pretty(self).expect("a lock is plain data");
-        text.push('\n');
-        text
+        serde_json::to_string_pretty(self).expect("a lock is plain data") + "\n"
     }
 
     pub fn from_text(text: &str) -> Result<Self, LockError> {

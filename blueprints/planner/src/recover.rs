@@ -41,16 +41,9 @@ pub enum Confidence {
     Surplus,
 }
 
-impl Confidence {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Certain => "certain",
-            Self::Likely => "likely",
-            Self::Ambiguous => "ambiguous",
-            Self::Missing => "missing",
-            Self::Unobserved => "unobserved",
-            Self::Surplus => "surplus",
-        }
+impl std::fmt::Display for Confidence {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
     }
 }
 

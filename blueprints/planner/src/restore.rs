@@ -50,7 +50,7 @@ pub(crate) fn plan(
         let can_progress = missing.iter().any(can_finish);
 
         let component = name.clone();
-        let (waits_for, progress) = if restore_progress.get(name).is_some() {
+        let (waits_for, progress) = if restore_progress.contains_key(name) {
             let nodes = NodeList::new(missing.iter().map(|(node, _)| *node));
             (WaitReason::RestoreOnNodes { component, nodes }, "is not restored there yet")
         } else {

@@ -34,7 +34,8 @@ impl Cache {
     pub fn open(root: impl Into<PathBuf>) -> Result<Self> {
         let cache = Self { root: root.into() };
         for dir in ["blobs", "recipes", "results", "staging"] {
-            create_dir(&cache.root.join(dir))?;
+            let path = cache.root.join(dir);
+            fs::create_dir_all(&path).map_err(ArtifactError::file("create", &path))?;
         }
         cache.remove_stale_staging().map_err(ArtifactError::file("clean up", cache.root.join("staging")))?;
         Ok(cache)
@@ -216,10 +217,6 @@ pub(crate) fn persist_program(staged: NamedTempFile, target: &Path) -> io::Resul
     staged.as_file().set_permissions(fs::Permissions::from_mode(0o755))?;
     fs::create_dir_all(atomic::directory_of(target))?;
     atomic::persist(staged, target)
-}
-
-fn create_dir(path: &Path) -> Result<()> {
-    fs::create_dir_all(path).map_err(ArtifactError::file("create", path))
 }
 
 /// Blocks until `dir` is exclusively locked. Dropping the returned file releases the lock.

@@ -89,57 +89,50 @@ pub enum ArtifactError {
 impl ArtifactError {
     /// Suggests how the operator can fix the error.
     pub fn hint(&self) -> Option<String> {
-        Some(match self {
-            Self::Spawn { program, .. } => format!("install `{program}`"),
+        let text: &str = match self {
+            Self::Spawn { program, .. } => &format!("install `{program}`"),
             Self::NoMirror => {
                 "set `stack.debianMirror` or `CASTRUM_DEBIAN_MIRROR` to the URL of a mirror's `debian` archive, such as \
                  `https://mirror.example.org/debian`; on Debian, `apt-get update` is enough"
-                    .to_owned()
             }
             Self::NoSuite { .. } => {
                 "check `stack.release`, and the URL in `stack.debianMirror` or `CASTRUM_DEBIAN_MIRROR`; the security \
                  archive must be at that URL with `-security` appended"
-                    .to_owned()
             }
             Self::NotInMirror { .. } => {
                 "check the name and the release; Castrum finds only `NAME` and `NAME=VERSION` in Debian's \
                  `main` component"
-                    .to_owned()
             }
-            Self::NoVerifier => "install `gpgv`, which is part of GnuPG, or `sqv`".to_owned(),
+            Self::NoVerifier => "install `gpgv`, which is part of GnuPG, or `sqv`",
             Self::Untrusted { .. } => {
                 "check this machine's clock, and use a mirror that is a current, unmodified copy of Debian's archive"
-                    .to_owned()
             }
-            Self::Expired { .. } => format!("check this machine's clock, use a current mirror, or set `{ACCEPT_EXPIRED_LISTS}=1`"),
+            Self::Expired { .. } => &format!(
+                "check this machine's clock, use a current mirror, or set `{ACCEPT_EXPIRED_LISTS}=1`"
+            ),
             Self::MissingLibrary { .. } => {
                 "add the library to the source's `packages` and `keep`, or exclude the file with `drop`"
-                    .to_owned()
             }
             Self::MissingPath { .. } => {
                 "compare the archive's layout with the source's `strip`, and map other paths with `files`"
-                    .to_owned()
             }
             Self::Download { .. } | Self::NotOnServer { .. } => {
                 "check the URL, `https_proxy` and `SSL_CERT_FILE`, or name a mirror in `stack.debianMirror`, \
                  `stack.channel`, `stack.mirrors` or `stack.sources`"
-                    .to_owned()
             }
-            Self::PinnedVersionMissing { .. } => {
-                "run `castrum upgrade` to refresh the pins".to_owned()
-            }
+            Self::PinnedVersionMissing { .. } => "run `castrum upgrade` to refresh the pins",
             Self::WrongDigest { .. } => {
                 "do not use this file until you know why it changed; if you changed it, pin the new sha256"
-                    .to_owned()
             }
             Self::ForbiddenEntry { .. } => {
-                "exclude the package with `without`, or get it from a trusted source".to_owned()
+                "exclude the package with `without`, or get it from a trusted source"
             }
             Self::Conflict { path, .. } => {
-                format!("exclude one of the packages with `without`, or exclude `{path}` with `drop`")
+                &format!("exclude one of the packages with `without`, or exclude `{path}` with `drop`")
             }
             _ => return None,
-        })
+        };
+        Some(text.to_owned())
     }
 
     pub(crate) fn file(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {

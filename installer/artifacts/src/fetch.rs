@@ -2,15 +2,16 @@
 //! atomically.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use castrum_model::names::{ComponentName, Digest};
+use castrum_model::names::Digest;
 use castrum_model::package::LockedPackage;
 use tokio::time::{self, MissedTickBehavior};
 
 use super::download::Downloader;
-use super::{Archive, ArtifactError, ArtifactSpec, Cache, Listener, Progress, Result, Stage};
+use super::{Archive, ArtifactError, Cache, Listener, Progress, Result, Stage};
+use crate::mirror::{Locked, Specs};
 
 /// How often download progress is polled.
 const TICK: Duration = Duration::from_millis(200);
@@ -18,34 +19,19 @@ const TICK: Duration = Duration::from_millis(200);
 /// The archives and the Debian packages that are not cached.
 pub(crate) fn missing_files(
     cache: &Cache,
-    specs: &BTreeMap<ComponentName, ArtifactSpec>,
-    locked: &BTreeMap<ComponentName, Vec<LockedPackage>>,
+    specs: &Specs,
+    locked: &Locked,
 ) -> (Vec<Archive>, Vec<LockedPackage>) {
-    let archives = missing_archives(cache, specs, locked);
-    let mut packages = missing_packages(cache, locked);
-    packages.retain(|package| archives.iter().all(|archive| archive.sha256 != package.sha256));
-    (archives, packages)
-}
-
-fn missing_packages(
-    cache: &Cache,
-    locked: &BTreeMap<ComponentName, Vec<LockedPackage>>,
-) -> Vec<LockedPackage> {
-    let missing = locked.values().flatten().filter(|package| cache.blob(&package.sha256).is_none());
-    let each: BTreeMap<&Digest, &LockedPackage> = missing.map(|package| (&package.sha256, package)).collect();
-    each.into_values().cloned().collect()
-}
-
-fn missing_archives(
-    cache: &Cache,
-    specs: &BTreeMap<ComponentName, ArtifactSpec>,
-    locked: &BTreeMap<ComponentName, Vec<LockedPackage>>,
-) -> Vec<Archive> {
     let archives =
         specs.iter().flat_map(|(name, spec)| spec.archives(locked.get(name).map_or(&[], Vec::as_slice)));
-    let missing = archives.filter(|archive| cache.blob(&archive.sha256).is_none());
-    let each: BTreeMap<_, _> = missing.map(|archive| (archive.sha256.clone(), archive)).collect();
-    each.into_values().collect()
+    let mut archives: BTreeMap<_, _> = archives.map(|archive| (archive.sha256.clone(), archive)).collect();
+    archives.retain(|digest, _| cache.blob(digest).is_none());
+
+    // A pinned conda package is downloaded as an archive.
+    let mut packages: BTreeMap<_, _> =
+        locked.values().flatten().map(|package| (&package.sha256, package)).collect();
+    packages.retain(|digest, _| cache.blob(digest).is_none() && !archives.contains_key(*digest));
+    (archives.into_values().collect(), packages.into_values().cloned().collect())
 }
 
 pub(crate) async fn fetch_archive(
@@ -69,7 +55,7 @@ pub(crate) async fn fetch_file(
 ) -> Result<()> {
     let staging = cache.staging()?;
     let to = staging.path().join("download");
-    let watch = || size_of(&to).map(|done| progress(name, done, size));
+    let watch = || Some(progress(name, to.metadata().ok()?.len(), size));
     // Boxed, because the future of every operation would otherwise contain the HTTP client's.
     with_progress(Box::pin(downloader.download(url, &to)), watch, listener).await?;
     let size = verify_and_store(cache, to, name, sha256).await?;
@@ -84,10 +70,6 @@ pub(crate) fn file_name(url: &str) -> &str {
 
 fn progress(artifact: &str, done: u64, total: u64) -> Progress {
     Progress { artifact: artifact.to_owned(), stage: Stage::Fetch, done, total }
-}
-
-fn size_of(path: &Path) -> Option<u64> {
-    path.metadata().ok().map(|found| found.len())
 }
 
 /// Awaits `work`, polling `watch` and sending changed progress values to the listener.

@@ -14,7 +14,7 @@ use castrum_model::package::LockedPackage;
 use serde_json::{Value, json};
 use tar::{Builder, EntryType};
 
-use super::cache::{HashingWriter, Staging};
+use super::cache::{Staging, digest_of};
 use super::tree::{Node, Spool};
 use super::{ArtifactError, Cache, Result, pack};
 
@@ -177,10 +177,8 @@ impl CachedLayer {
         if let Some(diff_id) = cache.cached_result(&key) {
             return Ok(Self { path, blob: blob.clone(), diff_id });
         }
-        let mut hasher = HashingWriter::new(io::sink());
-        let decoded = File::open(&path).and_then(|file| zstd::stream::copy_decode(file, &mut hasher));
-        decoded.map_err(ArtifactError::file("read", &path))?;
-        let (diff_id, _) = hasher.finish();
+        let hash = || digest_of(&mut zstd::Decoder::new(File::open(&path)?)?);
+        let (diff_id, _) = hash().map_err(ArtifactError::file("read", &path))?;
         cache.record_result(&key, &diff_id)?;
         Ok(Self { path, blob: blob.clone(), diff_id })
     }

@@ -23,11 +23,9 @@ fn filter_for_helm() -> ExitCode {
             post_render::keep_data(&io::read_to_string(io::stdin())?).map_err(io::Error::other)?.as_bytes(),
         )
     };
-    filter().map_or_else(
-        |error| {
-            let _ = writeln!(io::stderr(), "{error}");
-            ExitCode::FAILURE
-        },
-        |()| ExitCode::SUCCESS,
-    )
+    if let Err(error) = filter() {
+        let _ = writeln!(io::stderr(), "{error}");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
 }

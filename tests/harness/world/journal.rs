@@ -124,7 +124,7 @@ pub fn is_node_event(event: &Event, kind: &str, name: &str) -> bool {
 pub fn is_component_phase(event: &Event, name: &str, expected_phase: &str) -> bool {
     match &event.kind {
         EventKind::ComponentPhase { component, phase, .. } => {
-            component.as_str() == name && phase.as_str() == expected_phase
+            component.as_str() == name && phase.to_string() == expected_phase
         }
         _ => false,
     }

@@ -68,7 +68,7 @@ impl MemberTracker {
                     panic!("the store was restarted on {node}");
                 }
                 SimEventKind::MembersChanged(component, change, target, address) if *component == store => {
-                    self.changes.push(format!("{} {target}", change.as_str()));
+                    self.changes.push(format!("{change} {target}"));
                     self.check_change(node, *change, target, *address);
                 }
                 _ => {}
@@ -84,7 +84,7 @@ impl MemberTracker {
         address: IpAddr,
     ) {
         let member = (target.clone(), address);
-        let context = || format!("{executor} ran `{}` for {target}", change.as_str());
+        let context = || format!("{executor} ran `{change}` for {target}");
         assert!(
             self.voters.iter().any(|(voter, _)| voter == executor),
             "{}: the executor is not a voter",

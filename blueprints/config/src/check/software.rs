@@ -1,6 +1,6 @@
 //! The rules of `software`, `repositories` and `bundle` that need no chart.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use castrum_model::diagnostic::{did_you_mean, quote};
 use serde_json::{Map, Value};
@@ -42,10 +42,10 @@ impl Validator<'_> {
             }
         }
 
-        for (name, release) in &raw.software {
-            self.release_source(name, release);
-            self.release_needs(name, release);
-            self.release_secrets(name, release);
+        for (name, entry) in &raw.software {
+            self.release_source(name, entry);
+            self.release_needs(name, entry);
+            self.release_secrets(name, &entry.release);
         }
         self.needs_cycle();
 
@@ -53,13 +53,13 @@ impl Validator<'_> {
         self.check_unique(steps!["bundle", "images"], images, |image| (*image).clone());
     }
 
-    fn release_source(&mut self, name: &str, release: &RawRelease) {
+    fn release_source(&mut self, name: &str, raw: &RawRelease) {
         let document = self.document;
         let has = |key: &str| document.contains(steps!["software", name, key]);
         let given: Vec<&str> = SOURCES.into_iter().filter(|key| has(key)).collect();
 
         match *given.as_slice() {
-            [] if release.is_map => {
+            [] if raw.is_map => {
                 let message = format!("{} needs a `chart` or `manifests`", quote(name));
                 let hint = "add `chart: castrum/NAME`; `castrum package search` lists the charts";
                 self.key_error(Code::MissingKey, steps!["software", name], &message, hint);
@@ -80,7 +80,7 @@ impl Validator<'_> {
             }
         }
 
-        if let Some(ReleaseSource::Chart(ChartRef::Repository { repository, .. })) = &release.source
+        if let ReleaseSource::Chart(ChartRef::Repository { repository, .. }) = &raw.release.source
             && repository != CATALOG
             && !document.contains(steps!["repositories", repository.as_str()])
         {
@@ -141,7 +141,7 @@ impl Validator<'_> {
         }
     }
 
-    fn release_secrets(&mut self, name: &str, release: &RawRelease) {
+    fn release_secrets(&mut self, name: &str, release: &Release) {
         for path in release.secrets.keys() {
             let at = steps!["software", name, "secrets", path.as_str()];
             let mut parents = path.match_indices('.').map(|(end, _)| &path[..end]);
@@ -160,24 +160,4 @@ impl Validator<'_> {
 fn would_overwrite(values: &Map<String, Value>, path: &str) -> bool {
     let Some((key, rest)) = path.split_once('.') else { return values.contains_key(path) };
     values.get(key).is_some_and(|value| value.as_object().is_none_or(|inner| would_overwrite(inner, rest)))
-}
-
-pub(super) fn build_release(raw: &RawRelease) -> Option<Release> {
-    let needs: Option<BTreeSet<_>> = raw.needs.iter().map(|name| name.parse().ok()).collect();
-    Some(Release {
-        source: raw.source.clone()?,
-        version: raw.version.clone(),
-        namespace: raw.namespace.clone().unwrap_or_else(|| "default".to_owned()),
-        site: None,
-        has_own_namespace: raw.namespace.is_some(),
-        values: raw.values.clone(),
-        secrets: raw.secrets.clone(),
-        needs: needs?,
-        timeout_seconds: raw.timeout_seconds?,
-        values_files: raw.values_files.clone(),
-        value_origins: BTreeMap::new(),
-        wait: raw.wait?,
-        server_side_apply: raw.server_side_apply?,
-        adopt: raw.adopt?,
-    })
 }

@@ -1,9 +1,10 @@
 //! Blueprint diagnostics: collects errors and warnings with their positions, and renders them as text or JSON.
 
-use std::fmt::{self, Write as _};
+use std::fmt::Write as _;
 
 use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
 use castrum_model::diagnostic::{Severity, is_unprintable};
+use castrum_model::units::counted;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -81,7 +82,8 @@ pub struct Finding {
 }
 
 /// All diagnostics for one file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
+#[error("`{file}` is not a valid blueprint: {}", self.summary())]
 pub struct Findings {
     pub file: String,
     /// The diagnostics, sorted by position.
@@ -128,28 +130,16 @@ impl Findings {
 
     /// Returns a short summary, such as `2 errors, 1 warning`.
     pub fn summary(&self) -> String {
-        let plural = |count: usize, noun: &str| match count {
-            1 => format!("1 {noun}"),
-            _ => format!("{count} {noun}s"),
-        };
         let errors = self.count(Severity::Error);
         let warnings = self.count(Severity::Warning);
         match (errors, warnings) {
             (0, 0) => "no errors or warnings".to_owned(),
-            (_, 0) => plural(errors, "error"),
-            (0, _) => plural(warnings, "warning"),
-            _ => format!("{}, {}", plural(errors, "error"), plural(warnings, "warning")),
+            (_, 0) => counted(errors, "error"),
+            (0, _) => counted(warnings, "warning"),
+            _ => format!("{}, {}", counted(errors, "error"), counted(warnings, "warning")),
         }
     }
 }
-
-impl fmt::Display for Findings {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "`{}` is not a valid blueprint: {}", self.file, self.summary())
-    }
-}
-
-impl std::error::Error for Findings {}
 
 impl Finding {
     fn render(&self, file: &str) -> String {
@@ -157,7 +147,7 @@ impl Finding {
         let file = file.replace(is_unprintable, "\u{fffd}");
         // The position goes into the title, where editors find it. The library would compute the column from the
         // excerpt, which is wrong for a shortened or redacted line.
-        let prefix = format!("{file}:{}:{}: {}", self.line, self.column, self.severity.as_str());
+        let prefix = format!("{file}:{}:{}: {}", self.line, self.column, self.severity);
         let offset = |chars| self.source.char_indices().nth(chars).map_or(self.source.len(), |(at, _)| at);
         let span = AnnotationKind::Primary.span(offset(self.caret)..offset(self.caret + self.width));
         let snippet = Snippet::source(&self.source).line_start(self.line).annotation(span);

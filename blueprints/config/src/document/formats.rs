@@ -384,10 +384,7 @@ impl StringFormat {
                 let rest = after_http_scheme(text).or_else(|| text.strip_prefix("oci://"));
                 rest.is_some_and(is_anonymous_location) || is_explicit_path(text)
             }
-            Self::Namespace => {
-                let edge = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-                matches_charset(text, 63, edge, |b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
-            }
+            Self::Namespace => is_dns_label(text),
             Self::ValuePath => {
                 let segments = crate::value_path::segments(text);
                 !text.ends_with('\\')
@@ -438,11 +435,11 @@ fn is_variable_name(text: &str) -> bool {
 fn label_key(text: &str) -> bool {
     let is_name = |name: &str| matches_charset(name, 63, alphanumeric, dotted);
     let Some((prefix, name)) = text.split_once('/') else { return is_name(text) };
-    let edge = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    let inner = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
-    prefix.len() <= 253
-        && prefix.split('.').all(|part| matches_charset(part, 63, edge, inner))
-        && is_name(name)
+    prefix.len() <= 253 && prefix.split('.').all(is_dns_label) && is_name(name)
+}
+
+fn is_dns_label(text: &str) -> bool {
+    matches_charset(text, 63, alphanumeric, |b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-'))
 }
 
 /// Returns the key and the effect of a valid taint.

@@ -13,7 +13,7 @@ use castrum_model::os::Architecture;
 use castrum_model::preflight::PreflightCategory;
 use castrum_model::resource::{Disk, ExistingMachine, ImageSource, InventoryHost, ListedHost, Size};
 use castrum_model::settings::Settings;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::fields::BLUEPRINT;
 use super::formats::{gibibytes, mebibytes, parse_chart, parse_secret, parse_state_url, seconds};
@@ -25,7 +25,7 @@ use crate::blueprint::{
 };
 use crate::host::HostConfig;
 use crate::open_port::OpenPort;
-use crate::software::{ReleaseSource, RepositoryCredentials, SecretSource};
+use crate::software::{Release, ReleaseSource, RepositoryCredentials};
 
 /// A blueprint as written.
 #[derive(Debug, Clone)]
@@ -88,17 +88,10 @@ pub(crate) struct RawGroup {
 #[derive(Debug, Clone)]
 pub(crate) struct RawRelease {
     pub(crate) is_map: bool,
-    pub(crate) source: Option<ReleaseSource>,
-    pub(crate) version: Option<String>,
-    pub(crate) namespace: Option<String>,
+    /// All entries of `needs` in their order, including invalid and repeated ones.
     pub(crate) needs: Vec<String>,
-    pub(crate) timeout_seconds: Option<u32>,
-    pub(crate) wait: Option<bool>,
-    pub(crate) server_side_apply: Option<bool>,
-    pub(crate) adopt: Option<bool>,
-    pub(crate) values_files: Vec<String>,
-    pub(crate) values: Map<String, Value>,
-    pub(crate) secrets: BTreeMap<String, SecretSource>,
+    /// Fields that are missing or invalid have placeholders. Validation reports each of them as an error.
+    pub(crate) release: Release,
 }
 
 /// An optional field that may also be invalid.
@@ -148,8 +141,8 @@ impl<'a> View<'a> {
         self.text(key).map(str::to_owned)
     }
 
-    fn boolean(self, key: &str) -> Option<bool> {
-        self.read(key, |text| text.to_lowercase().parse().ok())
+    fn is_true(self, key: &str) -> bool {
+        self.text(key).is_some_and(|text| text.eq_ignore_ascii_case("true"))
     }
 
     fn number(self, key: &str) -> Option<u32> {
@@ -279,21 +272,27 @@ fn read_credentials(login: View<'_>) -> Option<RepositoryCredentials> {
 
 fn read_release(release: View<'_>) -> RawRelease {
     let chart = release.read("chart", parse_chart).map(ReleaseSource::Chart);
-    let manifests = release.owned("manifests").map(ReleaseSource::Manifests);
-    RawRelease {
-        is_map: release.node.is_some_and(|node| matches!(node.kind, Kind::Map(..))),
-        source: chart.or(manifests),
+    let manifests = ReleaseSource::Manifests(release.owned("manifests").unwrap_or_default());
+    let is_map = release.node.is_some_and(|node| matches!(node.kind, Kind::Map(..)));
+    let needs = release.texts("needs");
+
+    let release = Release {
+        source: chart.unwrap_or(manifests),
         version: release.owned("version"),
-        namespace: release.owned("namespace"),
-        needs: release.texts("needs"),
-        timeout_seconds: release.read("timeout", seconds),
-        wait: release.boolean("wait"),
-        server_side_apply: release.boolean("serverSideApply"),
-        adopt: release.boolean("adopt"),
+        namespace: release.text("namespace").unwrap_or("default").to_owned(),
+        has_own_namespace: release.text("namespace").is_some(),
+        site: None,
+        needs: needs.iter().filter_map(|name| name.parse().ok()).collect(),
+        timeout_seconds: release.read("timeout", seconds).unwrap_or(0),
+        wait: release.is_true("wait"),
+        server_side_apply: release.is_true("serverSideApply"),
+        adopt: release.is_true("adopt"),
         values_files: release.texts("valuesFiles"),
         values: release.map("values", value).into_iter().collect(),
+        value_origins: BTreeMap::new(),
         secrets: release.map("secrets", |source| parse_secret(source.text()?)),
-    }
+    };
+    RawRelease { is_map, needs, release }
 }
 
 fn read_check(check: View<'_>) -> Option<CustomCheck> {
@@ -309,7 +308,7 @@ fn read_check(check: View<'_>) -> Option<CustomCheck> {
 }
 
 fn preflight_category(text: &str) -> Option<PreflightCategory> {
-    PreflightCategory::ALL.into_iter().find(|category| category.as_str() == text)
+    PreflightCategory::ALL.into_iter().find(|category| category.to_string() == text)
 }
 
 fn read_state(state: View<'_>) -> Option<StateBackendConfig> {

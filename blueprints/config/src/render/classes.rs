@@ -264,12 +264,7 @@ impl Pattern {
     }
 
     fn fill(&self, identity: &Identity) -> String {
-        let pieces = || {
-            let parts = self.parts.iter().flat_map(|(literal, index)| [literal, &identity.0[*index]]);
-            parts.chain([&self.end]).map(String::as_str)
-        };
-        let mut text = String::with_capacity(pieces().map(str::len).sum());
-        text.extend(pieces());
-        text
+        let parts = self.parts.iter().flat_map(|(literal, index)| [literal, &identity.0[*index]]);
+        parts.chain([&self.end]).map(String::as_str).collect::<Vec<_>>().concat()
     }
 }

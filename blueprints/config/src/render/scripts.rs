@@ -8,7 +8,7 @@ use castrum_model::membership::{MemberChange, MemberLists, PendingMemberChange};
 use castrum_model::names::ComponentName;
 
 use super::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Session, TemplateExpander};
-use crate::stack::{BackupScripts, CommandKind, ScriptKind};
+use crate::stack::{BackupScripts, CommandKind, Component, ScriptKind};
 
 impl Renderer {
     /// Whether `name` declares scripts that change its members, so that the state file tracks its members.
@@ -62,13 +62,14 @@ impl Renderer {
 impl TemplateExpander<'_> {
     pub(super) fn availability(
         &self,
-        paths: &AvailabilityScripts,
-    ) -> Result<AvailabilityScripts, RenderError> {
-        Ok(AvailabilityScripts {
+        component: &Component,
+    ) -> Result<Option<AvailabilityScripts>, RenderError> {
+        let Some(paths) = component.availability.clone() else { return Ok(None) };
+        Ok(Some(AvailabilityScripts {
             set: self.file(&paths.set)?,
             remove: self.file(&paths.remove)?,
-            uncordon_after: paths.uncordon_after.clone(),
-        })
+            ..paths
+        }))
     }
 }
 

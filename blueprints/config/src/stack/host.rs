@@ -9,11 +9,12 @@ use castrum_model::manifest::Assertion;
 use castrum_model::names::{ComponentName, Role};
 use castrum_model::preflight::{ComponentRequirements, KernelRequirement};
 use castrum_model::resource::ListedHost;
+use castrum_model::settings::plain_text;
 
 use super::units::TASK_UNIT_PATH;
 use super::{Category, CheckTemplate, Component, RestartTriggers, Stack, StackError, container_ranges};
 use crate::blueprint::Blueprint;
-use crate::host::{COMPONENT as NAME, HostConfig, sysctl_text};
+use crate::host::{COMPONENT as NAME, HostConfig};
 use crate::host_variables::lowest_mtu;
 
 const SCRIPT: &str = include_str!("host/host.sh");
@@ -106,7 +107,7 @@ impl Stack {
     fn sysctl_conflicts(&self, host: &HostConfig, role: Role) -> Vec<String> {
         let mut conflicts = Vec::new();
         for (key, value) in &host.sysctls {
-            let value = sysctl_text(value);
+            let value = plain_text(value);
             let mut components =
                 self.components.iter().filter(|(_, component)| component.roles.contains(&role));
             conflicts.extend(components.find_map(|(name, component)| {
@@ -164,7 +165,7 @@ impl Stack {
 /// The value that `component` needs for the sysctl `key`, or `None` if the component works with `value`.
 fn unmet_sysctl(component: &Component, key: &str, value: &str) -> Option<String> {
     let forwards = component.category == Category::ContainerRuntimes && FORWARDING.contains(&key);
-    let exact = component.sysctls.get(key).map(sysctl_text).or_else(|| forwards.then(|| "1".to_owned()));
+    let exact = component.sysctls.get(key).map(plain_text).or_else(|| forwards.then(|| "1".to_owned()));
     exact.filter(|exact| !exact.split_whitespace().eq(value.split_whitespace())).or_else(|| {
         let value: i128 = value.trim().parse().ok()?;
         component.requirements.kernel.iter().find_map(|requirement| match requirement {

@@ -1,10 +1,10 @@
 //! The parts of a systemd unit that Castrum generates: the unit of a task, and commands that prepare the kernel.
 
 use castrum_model::manifest::SYSCTL_DIR;
+use castrum_model::settings::plain_text;
 use serde_json::Value;
 
 use super::Component;
-use crate::host::sysctl_text;
 
 /// The key of [`TASK_UNIT`] among the stack's files. It cannot collide with a relative path.
 pub(super) const TASK_UNIT_PATH: &str = "//task.service";
@@ -88,7 +88,7 @@ impl Component {
 fn sysctl(key: &str, value: &Value) -> String {
     let path = format!("/proc/sys/{}", key.replace('.', "/"));
     let original = format!("{ORIGINAL_SYSCTL_DIR}/{key}");
-    let value = sysctl_text(value);
+    let value = plain_text(value);
     format!(
         "ExecStartPre=+/bin/sh -ec 'if ! grep -qxF -e \"{value}\" {path}; then \
          [ -s {original} ] || cat {path} > {original}; echo \"{value}\" > {path}; fi; \

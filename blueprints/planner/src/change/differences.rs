@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::stack::{ChangeClass, Component, NEW_BINARY_REASON, Reversibility, Stack, Variables};
 use castrum_model::names::{ComponentName, Role};
+use castrum_model::settings::plain_text;
 use serde_json::Value;
 
 use super::{ComponentDeployment, Difference};
@@ -226,7 +227,7 @@ impl ComponentComparison<'_> {
     }
 
     fn setting(&self, setting: &str, from: &Value, to: &Value) -> Difference {
-        let [from, to] = [from, to].map(show);
+        let [from, to] = [from, to].map(plain_text);
         let variables =
             [format!("settings.{setting}"), format!("components.{}.settings.{setting}", self.name)];
         let reads = |read: &Variables| variables.iter().any(|variable| read.contains(variable));
@@ -245,7 +246,7 @@ impl ComponentComparison<'_> {
 
     /// The difference for a changed value of another component or of a node group.
     fn input(&self, key: &str, from: &Value, to: &Value) -> Difference {
-        let [from, to] = [from, to].map(show);
+        let [from, to] = [from, to].map(plain_text);
         let node_field = key.strip_prefix("groups.").and_then(|rest| rest.rsplit('.').next());
         let reads =
             |read: &Variables| node_field.map_or(read.contains(key), |field| read.contains_node_field(field));
@@ -328,10 +329,6 @@ impl ComponentComparison<'_> {
         Difference::new(Attribute::Unknown, class, UNRECORDED)
             .with_hint("run `castrum state recover` to fetch the masters' copy of the state")
     }
-}
-
-fn show(value: &Value) -> String {
-    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
 fn revert_hint(component: &str, setting: &str, value: &str) -> String {

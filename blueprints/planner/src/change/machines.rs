@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_config::stack::ChangeClass;
 use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::resource::{Capabilities, INSTANCE_TYPE, MachineProperty, ResourceSpec, VolumeSpec};
+use castrum_model::settings::plain_text;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::Difference;
 use crate::desired::{Desired, image_name};
@@ -245,8 +245,7 @@ impl Comparison<'_> {
 
     /// Whether `property` changes for the node with this ordinal.
     fn differs(&self, property: MachineProperty, ordinal: u32) -> bool {
-        let from = self.from;
-        let to = self.to;
+        let Self { from, to, .. } = *self;
         match property {
             MachineProperty::Cpus => from.cpus != to.cpus,
             MachineProperty::Memory => from.memory_mib != to.memory_mib,
@@ -282,11 +281,9 @@ impl Comparison<'_> {
 
     /// The differences in the image and the settings, which a provider reads only when it creates a machine.
     fn creation_differences(&self) -> Vec<Difference> {
-        let from = self.from;
-        let to = self.to;
+        let Self { from, to, .. } = *self;
         let mut all = setting_differences("", &from.settings, &to.settings, String::clone);
-        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        all.extend(setting_differences("settings.", &from.group_settings, &to.group_settings, text));
+        all.extend(setting_differences("settings.", &from.group_settings, &to.group_settings, plain_text));
         let reason = || format!("a machine keeps the image that it was created from: {REPLACED}");
         if from.os != to.os {
             all.push(difference("os", ChangeClass::Recreate, reason()).with_values(&from.os, &to.os));
@@ -301,15 +298,14 @@ impl Comparison<'_> {
     }
 
     fn differences(&self) -> Vec<Difference> {
-        let from = self.from;
-        let to = self.to;
+        let Self { from, to, .. } = *self;
         let mut all = Vec::new();
 
         if let Some((former, role)) = self.former_role().zip(to.role) {
             let reason = format!("a machine cannot change its role after joining: {REPLACED}");
-            let former = former.to_string();
-            let role = role.to_string();
-            all.push(difference("role", ChangeClass::Recreate, reason).with_values(former, role));
+            all.push(
+                difference("role", ChangeClass::Recreate, reason).with_values(former.as_str(), role.as_str()),
+            );
         }
 
         if from.site != to.site {

@@ -72,7 +72,8 @@ impl<'a> ClusterReadiness<'a> {
         let addresses_missing = node_states.values().filter(|s| s.address.is_none() && !s.failed).count();
         let blobs = nodes::stored_blobs(node_states);
         let uploads_stalled = uploads == UploadOutlook::Stalled;
-        let restores = RestoreProgress::new(desired, &blobs);
+        let mut restores = desired.state.restores().clone();
+        restores.retain(|_, restore| blobs.contains(&restore.snapshot.digest));
         Self { components, blobs, uploads_stalled, addresses_missing, restores }
     }
 

@@ -1,37 +1,15 @@
 //! The progress of pending restores: which snapshots are available, and which nodes have restored them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use castrum_model::names::{ComponentName, Digest};
+use castrum_model::names::ComponentName;
 
 use super::nodes::{NodeState, component_status};
-use crate::desired::Desired;
 use crate::draft::Draft;
 use crate::lock::PendingRestore;
 
-/// The progress of the pending restores.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct RestoreProgress {
-    /// The restores whose snapshot is in the artifact store.
-    available: BTreeMap<ComponentName, PendingRestore>,
-}
-
-impl RestoreProgress {
-    pub(crate) fn new(desired: &Desired, blobs: &BTreeSet<&Digest>) -> Self {
-        let mut progress = Self::default();
-        for (name, restore) in desired.state.restores() {
-            if blobs.contains(&restore.snapshot.digest) {
-                progress.available.insert(name.clone(), restore.clone());
-            }
-        }
-        progress
-    }
-
-    /// The component's pending restore, if its snapshot is available.
-    pub(crate) fn get(&self, name: &ComponentName) -> Option<&PendingRestore> {
-        self.available.get(name)
-    }
-}
+/// The pending restores whose snapshot is on a master.
+pub(crate) type RestoreProgress = BTreeMap<ComponentName, PendingRestore>;
 
 pub(crate) fn has_restored(
     node_state: &NodeState<'_>,

@@ -84,17 +84,11 @@ impl MachineState {
             Some(PowerState::Unknown) | None => Self::Unknown,
         }
     }
+}
 
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::On => "on",
-            Self::Creating => "creating",
-            Self::Off => "off",
-            Self::Paused => "paused",
-            Self::Absent => "absent",
-            Self::Unknown => "unknown",
-            Self::Unobserved => "unobserved",
-        }
+impl fmt::Display for MachineState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
     }
 }
 
@@ -174,7 +168,7 @@ impl fmt::Display for NodeProblem {
             Self::Machine { state: MachineState::Unknown, note } => {
                 f.write_str(note.as_deref().unwrap_or("the provider does not know the state of its machine"))
             }
-            Self::Machine { state, .. } => write!(f, "its machine is {}", state.as_str()),
+            Self::Machine { state, .. } => write!(f, "its machine is {state}"),
             Self::Unreachable => f.write_str("its agent is unreachable"),
             Self::NotReported => f.write_str("its agent has not reported"),
             Self::AgentError { message } => f.write_str(message),
@@ -201,8 +195,10 @@ pub struct ComponentProblem {
 
 impl fmt::Display for ComponentProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = self.phase.map_or("is not installed yet", Phase::as_str);
-        write!(f, "{} {state}", self.component)?;
+        match self.phase {
+            Some(phase) => write!(f, "{} {phase}", self.component)?,
+            None => write!(f, "{} is not installed yet", self.component)?,
+        }
         self.cause.as_ref().map_or(Ok(()), |cause| write!(f, ": {cause}"))
     }
 }

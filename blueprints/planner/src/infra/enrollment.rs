@@ -233,8 +233,7 @@ fn predates_all_masters(draft: &Draft<'_>, machine: &ObservedMachine) -> bool {
 }
 
 fn agent_wait(name: &NodeName, waits_for: WaitReason, last_seen: &str, since: Timestamp) -> Wait {
-    let subject = Subject::Agent { node: name.clone() };
-    Wait { subject, waits_for, last_seen: last_seen.to_owned(), since, node: Some(name.clone()) }
+    Wait::new(Subject::Agent { node: name.clone() }, waits_for, last_seen.to_owned(), since)
 }
 
 fn fail_node(

@@ -12,8 +12,7 @@ use crate::plan::{StepId, Subject, WaitReason};
 /// A wait that keeps the resource at `path` from being created or updated.
 fn resource_wait(draft: &Draft<'_>, path: &ResourcePath, waits_for: WaitReason, last_seen: &str) -> Wait {
     let subject = Subject::Resource { path: path.clone() };
-    let since = draft.observed.taken_at;
-    Wait { subject, waits_for, last_seen: last_seen.to_owned(), since, node: path.node() }
+    Wait::new(subject, waits_for, last_seen.to_owned(), draft.observed.taken_at)
 }
 
 /// A wait that keeps the resource at `path` from being deleted.

@@ -296,7 +296,7 @@ impl<'a> ChangeSelector<'_, 'a> {
         let &RequiredChange { component, operation, ref node, ref entry } = change;
         let member_list = &self.draft.desired.state.members()[component];
         let Some(executor) = self.choose_executor(change) else {
-            let detail = format!("no member is available to {} {node}", operation.as_str());
+            let detail = format!("no member is available to {operation} {node}");
             return Selection::Wait(self.wait(change, MemberCondition::Executor, detail), false);
         };
         let reason = StepReason::MemberChangeRequested {

@@ -194,9 +194,8 @@ pub enum StepReason {
     Chart { name: String, version: String },
 }
 
-impl StepReason {
-    /// The text of the reason.
-    pub fn describe(&self) -> String {
+impl fmt::Display for StepReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = match self {
             Self::Missing => "does not exist",
             Self::Drifted => "differs from the blueprint",
@@ -231,18 +230,18 @@ impl StepReason {
             Self::RestoreComplete => "every node has restored the backup",
             Self::InitialMembers => "all masters are initial members",
             Self::MemberChangeRequested { executor, change, node } => {
-                &format!("{executor} will {} {node}", change.as_str())
+                &format!("{executor} will {change} {node}")
             }
             Self::MemberChangeDone { executor } => {
                 &format!("{executor} has finished changing the member list")
             }
             Self::MemberChangeSubstituted { executor, change, node, removed } => {
-                &format!("no member can {} {node} now, so {executor} will remove {removed}", change.as_str())
+                &format!("no member can {change} {node} now, so {executor} will remove {removed}")
             }
             Self::ExecutorReplaced { former, executor } => {
                 &format!("{former} can no longer run the member operation, so {executor} takes over")
             }
-            Self::MemberOperation { change, node } => &format!("it will {} {node}", change.as_str()),
+            Self::MemberOperation { change, node } => &format!("it will {change} {node}"),
             Self::MemberOperationReassigned => "its member operation was reassigned to another master",
             Self::ComponentsStarted => "components are ready to start",
             Self::ComponentsChanged => "its components change",
@@ -269,12 +268,6 @@ impl StepReason {
             Self::ImageNotInRegistry => "a registry does not have it",
             Self::Chart { name, version } => &format!("{name} {version}"),
         };
-        text.to_owned()
-    }
-}
-
-impl fmt::Display for StepReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.describe())
+        f.pad(text)
     }
 }

@@ -335,9 +335,7 @@ impl WaitReason {
                 &format!("the initial members of {component} to be recorded")
             }
             Self::MemberAddition { component } => &format!("{its} addition to the members of {component}"),
-            Self::MemberChange { executor, change, node, .. } => {
-                &format!("{executor} to {} {node}", change.as_str())
-            }
+            Self::MemberChange { executor, change, node, .. } => &format!("{executor} to {change} {node}"),
             Self::BeforeMemberChange(BlockedMemberChange { condition, change, node, .. }) => &format!(
                 "{condition}, before {node} {}",
                 match change {

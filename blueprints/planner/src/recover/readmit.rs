@@ -182,13 +182,8 @@ impl<'a> Recovery<'a> {
     }
 
     fn wait_for(&mut self, name: &NodeName, waits_for: WaitReason, can_progress: bool) {
-        let wait = Wait {
-            subject: step_id(name).into(),
-            waits_for,
-            last_seen: StepReason::LostKeyring.to_string(),
-            since: self.draft.observed.taken_at,
-            node: Some(name.clone()),
-        };
+        let last_seen = StepReason::LostKeyring.to_string();
+        let wait = Wait::new(step_id(name).into(), waits_for, last_seen, self.draft.observed.taken_at);
         self.draft.wait_or_stall(wait, can_progress);
     }
 }

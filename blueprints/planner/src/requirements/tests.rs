@@ -358,7 +358,7 @@ fn clock_skew_is_blamed_on_the_cli_host_only_if_most_nodes_agree() {
             failure.peer.as_ref().map_or_else(|| "here".to_owned(), ToString::to_string)
         };
         let line = |failure: PreflightFailure| {
-            format!("{} {}: {}", failure.severity.as_str(), location(&failure), failure.message)
+            format!("{} {}: {}", failure.severity, location(&failure), failure.message)
         };
         check_clock_skew(&observed, false).into_iter().map(line).collect::<Vec<_>>()
     };
@@ -444,13 +444,6 @@ fn kernel_requirements_round_trip_through_text() {
     ];
     for text in bad {
         assert!(text.parse::<KernelRequirement>().is_err(), "{text}");
-    }
-}
-
-#[test]
-fn preflight_category_serializes_as_its_name() {
-    for category in PreflightCategory::ALL {
-        assert_eq!(serde_json::to_value(category).expect("a string"), category.as_str());
     }
 }
 

@@ -147,7 +147,7 @@ impl RenderCache {
             self.member_lists.clone_from(desired.state.members());
         }
         if self.restores != *restores {
-            let changed = |name: &&ComponentName| self.restores.get(name) != restores.get(name);
+            let changed = |name: &&ComponentName| self.restores.get(*name) != restores.get(*name);
             stale.extend(desired.renderer.names().filter(changed).cloned());
             self.restores.clone_from(restores);
         }

@@ -107,13 +107,6 @@ pub enum Power {
     },
 }
 
-impl Power {
-    pub fn target(&self) -> &PowerTarget {
-        let (Self::On { target, .. } | Self::Off { target, .. } | Self::Cycle { target, .. }) = self;
-        target
-    }
-}
-
 /// The node of a power command.
 #[derive(Debug, Args)]
 pub struct PowerTarget {

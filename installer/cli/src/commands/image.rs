@@ -6,9 +6,9 @@ use castrum_image::Target;
 use super::load_quietly;
 use crate::args::{Format, Global, ImageBuild, ImageDelete, ImagePush, ImageTarget};
 use crate::exit;
-use crate::output::{note, print, print_document, print_json};
+use crate::output::{note, print_document};
 use crate::terminal::Terminal;
-use crate::view::image::{image_json, image_text, images_table};
+use crate::view::image::{image_document, image_text, images_table};
 use crate::view::json::{Document, List};
 
 pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
@@ -25,10 +25,7 @@ pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
         no_cache: args.no_cache,
     };
     let image = ops::build_image(&Terminal::new(global), &options)?;
-    match global.output {
-        Format::Table => print(&image_text(&image, target)),
-        format => print_json(&image_json(&image, &options), format),
-    }
+    print_document(&image_document(&image, &options), global, |_| image_text(&image, target));
     Ok(exit::SUCCESS)
 }
 

@@ -8,7 +8,7 @@ use std::process::Command;
 use castrum_engine::ops::{self, Error, ErrorClass, Kubeconfig, KubeconfigOptions};
 use castrum_software::helm::{inheritable_file, inherited_path};
 
-use super::load_quietly;
+use super::{load_quietly, run_on};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, print, print_json};
@@ -55,9 +55,7 @@ pub fn kubectl(args: &args::Kubectl, global: &Global) -> Result<u8, Error> {
     };
     let runtime = ops::runtime_for_provider(None)?;
     let program = runtime.block_on(ops::kubectl_program(&context, &Terminal::new(global)))?;
-    let issued = runtime.block_on(ops::issue_kubeconfig(&context, options));
-    runtime.shutdown_background();
-    let issued = issued?;
+    let issued = run_on(runtime, ops::issue_kubeconfig(&context, options))?;
     if let Some(error) = issued.unreachable {
         return Err(error);
     }

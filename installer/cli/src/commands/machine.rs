@@ -13,15 +13,16 @@ use crate::view::json::{self, Document};
 use crate::view::style::json_line;
 
 pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
-    let (action, stop, start) = match args {
-        Power::On { start, dry_run, .. } => {
-            (PowerAction::On, PowerStop { approval: (*dry_run).into(), ..PowerStop::default() }, *start)
+    let (target, action, stop, start) = match args {
+        Power::On { target, start, dry_run } => {
+            let stop = PowerStop { approval: (*dry_run).into(), ..PowerStop::default() };
+            (target, PowerAction::On, stop, *start)
         }
-        Power::Off { stop, .. } => (PowerAction::Off, *stop, PowerStart::default()),
-        Power::Cycle { stop, start, .. } => (PowerAction::Cycle, *stop, *start),
+        Power::Off { target, stop } => (target, PowerAction::Off, *stop, PowerStart::default()),
+        Power::Cycle { target, stop, start } => (target, PowerAction::Cycle, *stop, *start),
     };
     let options = PowerOptions {
-        node: parse(&args.target().node)?,
+        node: parse(&target.node)?,
         action,
         force: stop.force,
         boot_device: start.boot_device.map(|device| match device {

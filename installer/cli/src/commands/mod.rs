@@ -26,9 +26,9 @@ use std::str::FromStr;
 use castrum_engine::ops::{self, Context, Error, ErrorClass};
 use tokio::runtime::Runtime;
 
-use crate::args::{Bundle, Cli, Command, Format, Global, Image, Provider, Run, State};
+use crate::args::{Bundle, Cli, Command, Global, Image, Provider, Run, State};
 use crate::exit;
-use crate::output::{note, print, print_json};
+use crate::output::{note, print, print_document};
 use crate::view::json::{self, Document};
 
 pub fn run(cli: &mut Cli) -> Result<u8, Error> {
@@ -94,10 +94,9 @@ pub fn run(cli: &mut Cli) -> Result<u8, Error> {
         }
         Command::Version => {
             let version = env!("CARGO_PKG_VERSION");
-            match global.output {
-                Format::Table => print(&format!("castrum {version}\n")),
-                format => print_json(&Document::Version(json::Version { version }).to_value(), format),
-            }
+            print_document(&Document::Version(json::Version { version }), global, |_| {
+                format!("castrum {version}\n")
+            });
             Ok(exit::SUCCESS)
         }
         Command::ManPages { directory } => {
@@ -125,7 +124,7 @@ fn load_quietly(global: &Global) -> Result<Context, Error> {
     Context::load(&global.file, &global.inputs)
 }
 
-fn run_on(runtime: Runtime, command: impl Future<Output = Result<u8, Error>>) -> Result<u8, Error> {
+pub(crate) fn run_on<T>(runtime: Runtime, command: impl Future<Output = T>) -> T {
     let result = runtime.block_on(command);
     runtime.shutdown_background();
     result

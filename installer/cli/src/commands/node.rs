@@ -69,29 +69,18 @@ async fn logs(
         Ok(session) => exit_code(shell::command(&session, &command).await),
         Err(error) if follow => Err(error),
         Err(error) => {
+            // The masters may have collected the logs of a node that cannot be reached.
             let query = LogQuery { node: Some(&node), component, limit: lines.max(1), ..LogQuery::default() };
-            collected_logs(&context, query, error, global).await
-        }
-    }
-}
+            let lines = ops::search_logs(&context, &Terminal::new(global), query).await.unwrap_or_default();
+            if lines.is_empty() {
+                return Err(error);
+            }
 
-/// Prints the collected logs of a node that `error` makes inaccessible. Returns `error` if there are none.
-async fn collected_logs(
-    context: &Context,
-    query: LogQuery<'_>,
-    error: Error,
-    global: &Global,
-) -> Result<u8, Error> {
-    match ops::search_logs(context, &Terminal::new(global), query).await {
-        Ok(lines) if !lines.is_empty() => {
-            note(&format!(
-                "warning: {}; showing the logs that the masters collected\n",
-                clean(&error.message)
-            ));
+            let cause = clean(&error.message);
+            note(&format!("warning: {cause}; showing the logs that the masters collected\n"));
             print(&collected_text(&lines));
             Ok(exit::SUCCESS)
         }
-        _ => Err(error),
     }
 }
 

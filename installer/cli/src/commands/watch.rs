@@ -16,7 +16,7 @@ use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
 use castrum_state::text::clean;
 
-use super::load;
+use super::{load, run_on};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::interrupt::{STOPPING, interruptible};
@@ -88,10 +88,7 @@ fn in_new_runtime<T>(
     inputs: &VariableInputs,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    let runtime = ops::runtime_for_blueprint(&global.file, inputs)?;
-    let result = runtime.block_on(work);
-    runtime.shutdown_background();
-    result
+    run_on(ops::runtime_for_blueprint(&global.file, inputs)?, work)
 }
 
 /// Reports each action, and each alert once when it fires and once when it is resolved.

@@ -18,6 +18,8 @@ use castrum_state::events::Listener;
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
+use crate::commands::run_on;
+
 /// The most operations that run at once: one for each feed, and a few single requests.
 const MAX_OPERATIONS: usize = 15;
 /// As much as the main thread has, on which the other commands run.
@@ -67,12 +69,8 @@ impl Worker {
             let viewer = Viewer::default();
             let context =
                 ops::reread_variables(&inputs).and_then(|inputs| Context::load(&blueprint, &inputs));
-            let mut outcome = outcome(context.map(Context::observer).and_then(|context| {
-                let runtime = runtime(&context)?;
-                let result = runtime.block_on(operation(&context, &viewer));
-                runtime.shutdown_background();
-                result
-            }));
+            let run = |context: Context| run_on(runtime(&context)?, operation(&context, &viewer));
+            let mut outcome = outcome(context.map(Context::observer).and_then(run));
             outcome["notes"] = viewer.notes.into_inner().unwrap_or_else(PoisonError::into_inner).into();
             outcome
         });

@@ -6,39 +6,24 @@ use castrum_model::names::Timestamp;
 use castrum_planner::plan::{Blocked, PlanFailure, Subject};
 use castrum_state::text::clean;
 
+use super::json::SimilarWaits;
 use super::names::ranges;
 use super::style::{Text, Tone, age};
 
-/// A group of waits that differ only in the node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct WaitGroup {
-    pub(crate) subject: String,
-    pub(crate) waits_for: String,
-    /// The start of the longest wait.
-    pub(crate) since: Timestamp,
-    /// What was last observed for the longest wait, as text.
-    pub(crate) last_seen: String,
-    pub(crate) count: usize,
-    /// Whether the waits cannot end in this run, usually because they depend on something that has failed.
-    pub(crate) stalled: bool,
-    /// The subject with its verb, such as `change of masters-1 waits` or `nodes agents-1, agents-2 wait`.
-    subject_and_verb: String,
-}
-
 /// Groups similar waits, longest wait first. Groups that cannot end in this run come last.
-pub(crate) fn group_waits(blocked: &[Blocked], max_names: usize) -> Vec<WaitGroup> {
+pub(crate) fn group_waits(blocked: &[Blocked], max_names: usize) -> Vec<SimilarWaits> {
     let mut groups: BTreeMap<(bool, String, String), Vec<&Blocked>> = BTreeMap::new();
     for wait in blocked {
         // Waits share a line if their text differs only in the node name.
         let key = (wait.stalled, subject(wait, ""), wait.waits_for.describe(wait.node.as_ref()));
         groups.entry(key).or_default().push(wait);
     }
-    let mut waits: Vec<WaitGroup> = groups.values().map(|all| merge_waits(all, max_names)).collect();
+    let mut waits: Vec<SimilarWaits> = groups.values().map(|all| merge_waits(all, max_names)).collect();
     waits.sort_by(|a, b| (a.stalled, a.since, &a.subject).cmp(&(b.stalled, b.since, &b.subject)));
     waits
 }
 
-fn merge_waits(all: &[&Blocked], max_names: usize) -> WaitGroup {
+fn merge_waits(all: &[&Blocked], max_names: usize) -> SimilarWaits {
     let longest = all.iter().min_by_key(|wait| wait.since).expect("a group has a member");
     let names = ranges(all.iter().filter_map(|wait| wait.node.as_ref()), max_names);
     let many = all.len() > 1;
@@ -56,7 +41,7 @@ fn merge_waits(all: &[&Blocked], max_names: usize) -> WaitGroup {
         format!("{subject} waits")
     };
     let one_of_many = if many { longest.node.as_ref() } else { None };
-    WaitGroup {
+    SimilarWaits {
         subject,
         subject_and_verb,
         waits_for: clean(&longest.waits_for.describe(one_of_many)),
@@ -89,7 +74,7 @@ fn plural_subject(blocked: &Blocked, nodes: &str) -> String {
     }
 }
 
-impl WaitGroup {
+impl SimilarWaits {
     /// Formats `X waits for Y (T so far), last observed: Z`.
     pub(crate) fn sentence(&self, now: Timestamp) -> String {
         let Self { subject_and_verb, waits_for, last_seen, .. } = self;

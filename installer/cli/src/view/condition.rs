@@ -63,8 +63,7 @@ impl FromStr for WaitCondition {
             ["node", name, "healthy"] => Ok(Self::NodeHealthy(name.parse()?)),
             ["component", name] => Ok(Self::Component(name.parse()?)),
             ["role", name] => {
-                let known = Role::ALL.into_iter().find(|role| role.as_str() == name);
-                known.map(Self::Role).ok_or_else(|| WaitConditionError::Role { text: short(name) })
+                name.parse().map(Self::Role).map_err(|_| WaitConditionError::Role { text: short(name) })
             }
             _ => Err(WaitConditionError::Syntax { text: short(text) }),
         }

@@ -2,26 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use castrum_model::names::{ResourcePath, Role};
+use castrum_model::names::Role;
 use castrum_model::network::Port;
 use castrum_model::resource::ResourceSpec;
 
+use super::ClusterView;
+use super::json::Endpoint;
 use super::names::natural;
 use super::style::{Text, comma_list};
 use super::table::{Table, cell};
-use super::{ClusterView, json};
 
 /// The maximum number of endpoints shown on a terminal.
 const MAX_SHOWN: usize = 12;
 
-struct Endpoint<'a> {
-    resource: &'a ResourcePath,
-    role: Role,
-    address: String,
-    ports: &'a [Port],
-}
-
-fn endpoints<'a>(cluster: &ClusterView<'a>) -> Vec<Endpoint<'a>> {
+pub(super) fn endpoints<'a>(cluster: &ClusterView<'a>) -> Vec<Endpoint<'a>> {
     let mut all = Vec::new();
     let mut balanced = BTreeSet::new();
     // A site's load balancers sort before its machines.
@@ -40,7 +34,8 @@ fn endpoints<'a>(cluster: &ClusterView<'a>) -> Vec<Endpoint<'a>> {
             }
             _ => continue,
         };
-        all.extend(address.map(|address| Endpoint { resource, role, address, ports }));
+        let ports = ports.iter().map(Port::to_string).collect();
+        all.extend(address.map(|address| Endpoint { resource, site: &resource.site, role, address, ports }));
     }
     all.sort_by_key(|endpoint| (&endpoint.resource.site, endpoint.role, natural(&endpoint.resource.name)));
     all
@@ -54,20 +49,12 @@ pub(super) fn endpoint_section(text: &mut Text, cluster: &ClusterView<'_>) {
         return;
     }
     let mut table = Table::new(&["RESOURCE", "ROLE", "ADDRESS", "PORTS"]).optional_columns(&["ROLE"]);
-    for Endpoint { resource, role, address, ports } in all.iter().take(opts.limit(MAX_SHOWN)) {
-        table.row([cell(resource.to_string()), cell(role.as_str()), cell(address), cell(comma_list(*ports))]);
+    for Endpoint { resource, role, address, ports, .. } in all.iter().take(opts.limit(MAX_SHOWN)) {
+        table.row([cell(resource.to_string()), cell(role.as_str()), cell(address), cell(comma_list(ports))]);
     }
     text.heading("Endpoints");
     text.out.push_str(&table.render(&opts));
     if all.len() > opts.limit(MAX_SHOWN) {
         text.line(&format!("and {} more; `castrum get resources` lists all", all.len() - MAX_SHOWN));
     }
-}
-
-pub(super) fn endpoints_json<'a>(cluster: &ClusterView<'a>) -> Vec<json::Endpoint<'a>> {
-    let fields = |Endpoint { resource, role, address, ports }: Endpoint<'a>| {
-        let ports: Vec<_> = ports.iter().map(Port::to_string).collect();
-        json::Endpoint { resource, site: &resource.site, role, address, ports }
-    };
-    endpoints(cluster).into_iter().map(fields).collect()
 }

@@ -45,14 +45,13 @@ pub fn image_text(image: &ExportedImage, target: Target) -> String {
     )
 }
 
-pub fn image_json(image: &ExportedImage, options: &ImageOptions<'_>) -> Value {
+pub(crate) fn image_document<'a>(image: &'a ExportedImage, options: &ImageOptions<'a>) -> Document<'a> {
     let (disk, digest) = image.qcow2_disk();
-    let fields = json::BuiltImage {
+    Document::Image(json::BuiltImage {
         target: options.target,
         release: options.release,
         dir: image.dir.to_string_lossy().into_owned(),
         files: &image.files,
         image: json::ImageFile { path: disk.to_string_lossy().into_owned(), sha256: digest },
-    };
-    Document::Image(fields).to_value()
+    })
 }

@@ -280,7 +280,7 @@ fn lines<'a>(steps: impl IntoIterator<Item = &'a Step>, tracker: &mut Tracker<'_
             LineKind::Start(_) => String::new(),
             LineKind::Available(_) if matches!(step.reason, StepReason::Availability { .. }) => String::new(),
             LineKind::Agent(_) if step.reason == StepReason::AgentChanged => String::new(),
-            _ => clean(&step.reason.describe()),
+            _ => clean(&step.reason.to_string()),
         };
 
         let key = (sign, kind.clone(), reason.clone(), &step.warning);
@@ -329,7 +329,7 @@ fn describe(step: &Step, tracker: &mut Tracker<'_>) -> (char, LineKind, String) 
         Action::SetMembers { component, member_list } => {
             let summary = member_list.change.as_ref().map_or_else(
                 || counted(member_list.members.len(), "member"),
-                |change| format!("{} {}", change.kind.as_str(), change.node),
+                |change| format!("{} {}", change.kind, change.node),
             );
             ('~', LineKind::Members(summary), component.to_string())
         }

@@ -112,7 +112,7 @@ pub(super) fn clock_lines(text: &mut Text, clocks: &[PreflightFailure], limit: u
     for failure in clocks.iter().take(limit) {
         let prefix = failure.peer.as_ref().map_or_else(String::new, |node| format!("{node}: "));
         let tone = if failure.severity == Severity::Error { Tone::Bad } else { Tone::Warn };
-        let message = format!("{prefix}{}: {}", failure.severity.as_str(), failure.message);
+        let message = format!("{prefix}{}: {}", failure.severity, failure.message);
         message_with_hint(text, tone, &message, &failure.hint);
     }
     if clocks.len() > limit {
@@ -214,7 +214,7 @@ fn node_section(text: &mut Text, cluster: &ClusterView<'_>, node: &NodeSummary<'
     }
     for PreflightFailure { category, severity, message, hint, .. } in failures {
         let tone = if *severity == Severity::Error { Tone::Bad } else { Tone::Warn };
-        let message = format!("{} ({category}): {message}", severity.as_str());
+        let message = format!("{severity} ({category}): {message}");
         message_with_hint(text, tone, &message, hint);
     }
 }

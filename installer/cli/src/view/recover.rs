@@ -17,7 +17,7 @@ const MAX_SHOWN: usize = 8;
 pub fn findings_text(findings: &[Finding], opts: &Opts) -> String {
     let mut table = Table::new(&["RESOURCE", "MATCH", "EVIDENCE"]);
     for finding in findings {
-        let confidence = toned(tone(finding.confidence), finding.confidence.as_str());
+        let confidence = toned(tone(finding.confidence), finding.confidence.to_string());
         table.row([cell(finding.resource.to_string()), confidence, cell(&finding.evidence)]);
     }
     let mut text = Text { out: table.render(opts), opts: *opts };
@@ -48,7 +48,7 @@ fn summary(findings: &[Finding]) -> String {
     let parts =
         [Certain, Likely, Ambiguous, Missing, Unobserved, Surplus].into_iter().filter_map(|confidence| {
             let count = findings.iter().filter(|finding| finding.confidence == confidence).count();
-            (count > 0).then(|| format!("{count} {}", confidence.as_str()))
+            (count > 0).then(|| format!("{count} {confidence}"))
         });
     format!("{}: {}.", counted(findings.len(), "resource"), comma_list(parts))
 }

@@ -14,7 +14,7 @@ use castrum_planner::plan::Progress;
 use serde_json::Value;
 
 use super::blocked::{failure_section, group_waits, wait_section};
-use super::endpoints::{endpoint_section, endpoints_json};
+use super::endpoints::{endpoint_section, endpoints};
 use super::health::{ComponentCounts, NodeSummary, health_section, nodes, version};
 use super::json::{self, Document};
 use super::logs::{log_sections, logs};
@@ -149,7 +149,7 @@ fn row(node: &NodeSummary<'_>, opts: &Opts) -> Vec<Cell> {
         cell(node.name.as_str()),
         cell(node.desired.role.as_str()),
         cell(location),
-        toned(power, node.health.machine.as_str()),
+        toned(power, node.health.machine.to_string()),
         agent_cell(node, opts),
         cell(generation(node)),
         validity_cell(node.first_to_expire().map(|(_, validity)| validity), opts.now),
@@ -259,15 +259,14 @@ fn healthy_group_row(group: &[&NodeSummary<'_>]) -> Vec<Cell> {
 pub(super) fn components_table(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> String {
     let heads = ["COMPONENT", "CATEGORY", "WAVE", "HEALTHY", "VERSION", "OTHER NODES"];
     let mut table = Table::new(&heads).optional_columns(&["CATEGORY", "VERSION", "WAVE"]);
-    for name in in_order(cluster) {
-        let counts = ComponentCounts::new(name, all);
+    for json::Component { name, category, wave, version, nodes: counts } in components_json(cluster, all) {
         let tone = if counts.healthy == counts.total { Tone::Good } else { Tone::Warn };
         table.row([
             cell(name.as_str()),
-            cell(category(cluster, name)),
-            cell(wave(cluster, name).to_string()),
+            cell(category),
+            cell(wave.to_string()),
             toned(tone, format!("{}/{}", counts.healthy, counts.total)),
-            cell(version(name, cluster.stack, cluster.record).unwrap_or_default()),
+            cell(version.unwrap_or_default()),
             cell(counts.unhealthy_summary()),
         ]);
     }
@@ -295,15 +294,6 @@ pub(super) fn category(cluster: &ClusterView<'_>, name: &ComponentName) -> Strin
 
 pub fn status_json(cluster: &ClusterView<'_>, diagnoses: &[Diagnosis], now: Timestamp) -> Value {
     let all = nodes(cluster, now);
-    let waits = group_waits(&cluster.plan.blocked, usize::MAX).into_iter().map(|wait| json::SimilarWaits {
-        subject: wait.subject,
-        waits_for: wait.waits_for,
-        since: wait.since,
-        last_seen: wait.last_seen,
-        count: wait.count,
-        stalled: wait.stalled,
-    });
-
     let health = cluster.health(now);
     let fields = json::Status {
         cluster: json::Cluster { id: &cluster.desired.cluster, name: &cluster.desired.name },
@@ -314,12 +304,12 @@ pub fn status_json(cluster: &ClusterView<'_>, diagnoses: &[Diagnosis], now: Time
         taken_at: cluster.observed.taken_at,
         nodes: all.iter().map(|node| node_fields(node, now)).collect(),
         components: components_json(cluster, &all),
-        endpoints: endpoints_json(cluster),
+        endpoints: endpoints(cluster),
         warnings: warnings(cluster, &all),
         refusals: cluster.api.refusals(),
         steps: cluster.plan.steps.len(),
         failures: &cluster.plan.failures,
-        waits: waits.collect(),
+        waits: group_waits(&cluster.plan.blocked, usize::MAX),
         logs: logs(cluster, &cluster.plan.blocked),
         unobserved: &cluster.observed.unobserved,
         diagnoses,
@@ -336,7 +326,7 @@ pub(super) fn node_fields<'a>(node: &NodeSummary<'a>, now: Timestamp) -> json::N
         group: &node.desired.group,
         site: &node.desired.machine.site,
         address: node.address(),
-        machine: node.health.machine.as_str(),
+        machine: node.health.machine.to_string(),
         agent: json::NodeAgent {
             state: node.health.agent.as_str(),
             heartbeat_at: at,

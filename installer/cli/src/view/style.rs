@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use castrum_model::names::Timestamp;
-pub use castrum_model::units::bytes;
+pub use castrum_model::units::{bytes, counted};
 use castrum_state::text::{clean, is_hostile};
 use serde::Serialize;
 use serde_json::Value;
@@ -114,15 +114,6 @@ pub fn duration(ms: u64) -> String {
 pub(crate) fn age(since: Timestamp, now: Timestamp) -> Option<String> {
     let ms = now.since(since);
     (since != Timestamp(0)).then(|| if ms < 10_000 { format!("{}s", ms / 1000) } else { duration(ms) })
-}
-
-/// Formats a count with the singular or plural of `noun`: `1 node`, `3 nodes`.
-pub(crate) fn counted(count: usize, noun: &str) -> String {
-    match (count, noun.strip_suffix('y')) {
-        (1, _) => format!("1 {noun}"),
-        (_, Some(stem)) => format!("{count} {stem}ies"),
-        (_, None) => format!("{count} {noun}s"),
-    }
 }
 
 /// Joins `items` with commas.

@@ -216,15 +216,12 @@ pub fn timeline_json<'a>(timeline: &'a Timeline) -> Value {
         }
     };
 
-    let lane = |lane: &'a Lane| {
-        let name = if lane.name.is_empty() { None } else { Some(&lane.name) };
-        json::Lane { node: name, spans: lane.spans.iter().map(span).collect() }
-    };
+    let node = |lane: &'a Lane| (!lane.name.is_empty()).then_some(&lane.name);
+    let lane = |lane: &'a Lane| json::Lane { node: node(lane), spans: lane.spans.iter().map(span).collect() };
     let link = |link: &Link| {
         let (lane, span) = timeline.span(link);
-        let node = if lane.name.is_empty() { None } else { Some(&lane.name) };
         json::CriticalSpan {
-            node,
+            node: node(lane),
             kind: span.kind.as_str(),
             label: &span.label,
             idle_ms: link.idle,

@@ -301,9 +301,7 @@ pub(super) fn pem(label: &str, der: &[u8]) -> String {
         out.push_str(&text[start..text.len().min(start + 64)]);
         out.push('\n');
     }
-    for part in ["-----END ", label, "-----\n"] {
-        out.push_str(part);
-    }
+    out.extend(["-----END ", label, "-----\n"]);
     out
 }
 

@@ -161,79 +161,73 @@ pub enum KeyringError {
 
 impl KeyringError {
     pub fn hint(&self) -> String {
-        match self {
-            Self::State(error) => error.hint(),
+        let text: &str = match self {
+            Self::State(error) => &error.hint(),
             Self::Exists { path } => {
-                format!("to give the cluster new keys, move {} elsewhere first", path.display())
+                &format!("to give the cluster new keys, move {} elsewhere first", path.display())
             }
             Self::Write { source, .. } if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
-                "use a writable directory; key files are kept below XDG_CONFIG_HOME, or else below HOME".into()
+                "use a writable directory; key files are kept below XDG_CONFIG_HOME, or else below HOME"
             }
             Self::Read { path, .. } | Self::Write { path, .. } => {
-                format!("check the permissions of {} and the free disk space", path.display())
+                &format!("check the permissions of {} and the free disk space", path.display())
             }
             Self::Busy { path } => {
-                format!("wait for the other process to finish; `fuser {}` shows its ID", path.display())
+                &format!("wait for the other process to finish; `fuser {}` shows its ID", path.display())
             }
             Self::NewerFormat { .. } | Self::Unreadable { .. } => {
-                "use the Castrum version that wrote the file, or a later one".into()
+                "use the Castrum version that wrote the file, or a later one"
             }
             Self::OtherCluster { .. } => {
                 "run the command in this cluster's project directory, or restore this cluster's keyring"
-                    .into()
             }
             Self::WrongPassphrase { .. } | Self::NeedsPassphrase { .. } => {
                 "set CASTRUM_KEYRING_PASSPHRASE or CASTRUM_KEYRING_PASSPHRASE_FILE to the passphrase that \
                  the file was encrypted with; for a backup created before `castrum keys reseal`, set \
                  CASTRUM_BACKUP_PASSPHRASE"
-                    .into()
             }
             Self::NeedsKeyFile { .. } => {
-                "unset CASTRUM_KEYRING_PASSPHRASE and CASTRUM_KEYRING_PASSPHRASE_FILE".into()
+                "unset CASTRUM_KEYRING_PASSPHRASE and CASTRUM_KEYRING_PASSPHRASE_FILE"
             }
-            Self::KeyFileMissing { key } => format!(
+            Self::KeyFileMissing { key } => &format!(
                 "run the command as the user, and with the HOME, that created this cluster, or copy {} from that \
                  user; if the key is permanently lost, remove the keyring and run `castrum state recover` to create \
                  a new one",
                 key.display()
             ),
-            Self::KeyFileInvalid { key } | Self::WrongKeyFile { key, .. } => {
-                format!(
-                    "copy {} from the machine that created this cluster; if the key is permanently lost, \
-                     remove the keyring and run `castrum state recover` to create a new one",
-                    key.display()
-                )
-            }
-            Self::Exposed { path, .. } => format!(
+            Self::KeyFileInvalid { key } | Self::WrongKeyFile { key, .. } => &format!(
+                "copy {} from the machine that created this cluster; if the key is permanently lost, \
+                 remove the keyring and run `castrum state recover` to create a new one",
+                key.display()
+            ),
+            Self::Exposed { path, .. } => &format!(
                 "run `chmod 600 {}`, and check whether other users have read the file",
                 path.display()
             ),
             Self::EmptyPassphrase => {
-                "set a passphrase, or unset CASTRUM_KEYRING_PASSPHRASE to use a key file".into()
+                "set a passphrase, or unset CASTRUM_KEYRING_PASSPHRASE to use a key file"
             }
-            Self::NoConfigDir => "set HOME, or XDG_CONFIG_HOME, to an absolute path".into(),
-            Self::PassphraseNotUtf8 => "use a passphrase that is UTF-8 text".into(),
+            Self::NoConfigDir => "set HOME, or XDG_CONFIG_HOME, to an absolute path",
+            Self::PassphraseNotUtf8 => "use a passphrase that is UTF-8 text",
             Self::OldFormat { .. } => {
                 "use the Castrum version that wrote the file; or move the keyring and its key file in \
                  `~/.config/castrum/keys/` elsewhere, run `castrum state recover`, and create new backups"
-                    .into()
             }
-            Self::Keys(IssueError::Clock(_)) => "correct the system clock on this machine".into(),
+            Self::Keys(IssueError::Clock(_)) => "correct the system clock on this machine",
             Self::Keys(IssueError::RotationInProgress) => {
-                "run `castrum apply` to finish the rotation; `castrum keys list` shows its progress".into()
+                "run `castrum apply` to finish the rotation; `castrum keys list` shows its progress"
             }
             Self::Keys(IssueError::NotReissued(_)) => {
-                "run `castrum apply` again to reissue the node's certificate".into()
+                "run `castrum apply` again to reissue the node's certificate"
             }
             Self::Missing { .. } => {
                 "restore the keyring from a backup, or run `castrum state recover` to create a new one; nodes \
                  keep running without it"
-                    .into()
             }
             Self::Truncated { .. } | Self::Altered { .. } | Self::NotAKeyring { .. } | Self::Keys(_) => {
                 "restore the keyring from a backup of the project directory; nodes keep running without it"
-                    .into()
             }
-        }
+        };
+        text.to_owned()
     }
 }

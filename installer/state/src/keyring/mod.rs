@@ -113,9 +113,7 @@ impl Keyring {
     /// [`signing_input`].
     pub fn sign(&self, kind: &str, bytes: &[u8]) -> Signature {
         let signature = self.signer.sign(&signing_input(kind, bytes));
-        let mut raw = [0; 64];
-        raw.copy_from_slice(signature.as_ref());
-        Signature::from_bytes(raw)
+        Signature::from_bytes(signature.as_ref().try_into().expect("an Ed25519 signature has 64 bytes"))
     }
 
     /// The public key that verifies signatures from [`Keyring::sign`]. Nodes receive it in their user data.
@@ -168,9 +166,7 @@ impl Keyring {
 }
 
 fn verifying_key(signer: &Ed25519KeyPair) -> VerifyingKey {
-    let mut raw = [0; 32];
-    raw.copy_from_slice(signer.public_key().as_ref());
-    VerifyingKey::from_bytes(raw)
+    VerifyingKey::from_bytes(signer.public_key().as_ref().try_into().expect("an Ed25519 key has 32 bytes"))
 }
 
 fn signer(key: &Secret) -> Result<Ed25519KeyPair, IssueError> {

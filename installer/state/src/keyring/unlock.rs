@@ -37,6 +37,9 @@ const BACKUP_PASSPHRASE_VARS: [(&str, &str); 2] =
 /// The size limit for passphrase files and key files, in bytes.
 const MAX_SECRET_FILE: usize = 64 * 1024;
 
+/// Reads an environment variable.
+type Env<'a> = &'a dyn Fn(&str) -> Option<OsString>;
+
 /// A passphrase with a redacted `Debug` output.
 pub struct Passphrase {
     pub(super) text: SecretString,
@@ -92,10 +95,7 @@ pub enum Unlock {
 impl Unlock {
     /// Selects the secret from the environment: a passphrase, a passphrase file, or else the cluster's key
     /// file in `$XDG_CONFIG_HOME/castrum/keys/`.
-    pub fn from_env(
-        cluster: &ClusterId,
-        env: &dyn Fn(&str) -> Option<OsString>,
-    ) -> Result<Self, KeyringError> {
+    pub fn from_env(cluster: &ClusterId, env: Env<'_>) -> Result<Self, KeyringError> {
         if let Some(passphrase) = env(PASSPHRASE_ENV) {
             return Passphrase::new(passphrase.into_vec()).map(Self::Passphrase);
         }
@@ -111,19 +111,13 @@ impl Unlock {
 
     /// Selects the new secret for re-encryption: `CASTRUM_KEYRING_NEW_PASSPHRASE`, the file in
     /// `CASTRUM_KEYRING_NEW_PASSPHRASE_FILE`, or else the key file.
-    pub fn next_from_env(
-        cluster: &ClusterId,
-        env: &dyn Fn(&str) -> Option<OsString>,
-    ) -> Result<Self, KeyringError> {
+    pub fn next_from_env(cluster: &ClusterId, env: Env<'_>) -> Result<Self, KeyringError> {
         Self::from_other_env(cluster, env, &NEW_PASSPHRASE_VARS)
     }
 
     /// Returns the secrets to try on a backup, in order: the keyring's current secret, the passphrase in
     /// `CASTRUM_BACKUP_PASSPHRASE` or `CASTRUM_BACKUP_PASSPHRASE_FILE`, and the cluster's key file.
-    pub fn for_backups(
-        cluster: &ClusterId,
-        env: &dyn Fn(&str) -> Option<OsString>,
-    ) -> Result<Vec<Self>, KeyringError> {
+    pub fn for_backups(cluster: &ClusterId, env: Env<'_>) -> Result<Vec<Self>, KeyringError> {
         let mut unlocks = vec![Self::from_env(cluster, env)?];
         if BACKUP_PASSPHRASE_VARS.iter().any(|(_, variable)| env(variable).is_some()) {
             unlocks.push(Self::from_other_env(cluster, env, &BACKUP_PASSPHRASE_VARS)?);
@@ -137,7 +131,7 @@ impl Unlock {
     /// Like [`Self::from_env`], but reads the second variable of each pair in `names` instead of the first.
     fn from_other_env(
         cluster: &ClusterId,
-        env: &dyn Fn(&str) -> Option<OsString>,
+        env: Env<'_>,
         names: &[(&str, &str)],
     ) -> Result<Self, KeyringError> {
         Self::from_env(cluster, &|name| {

@@ -60,18 +60,12 @@ impl Bucket {
         // The library uses the process-wide crypto provider. Installing it a second time fails harmlessly.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let name = state.to_string();
-        let authorities = extra_authorities(state.store).map_err(|error| BackendError::Refused {
-            backend: name.clone(),
-            cause: format!("cannot use the file in `AWS_CA_BUNDLE`: {error}"),
+        let refused = |cause| BackendError::Refused { backend: name.clone(), cause };
+        let authorities = extra_authorities(state.store)
+            .map_err(|error| refused(format!("cannot use the file in `AWS_CA_BUNDLE`: {error}")))?;
+        let store = build(state, authorities, timeout, max_retries).map_err(|error| {
+            refused(format!("the environment does not configure it correctly ({})", describe_error(&error)))
         })?;
-        let store =
-            build(state, authorities, timeout, max_retries).map_err(|error| BackendError::Refused {
-                backend: name.clone(),
-                cause: format!(
-                    "the environment does not configure it correctly ({})",
-                    describe_error(&error)
-                ),
-            })?;
         Ok(Self::from_store(store, name, &state.prefix))
     }
 
@@ -82,11 +76,7 @@ impl Bucket {
 
     /// The size of an object in bytes; `None` if there is none.
     pub(crate) async fn size(&self, name: &str) -> Result<Option<u64>, BackendError> {
-        match self.store.head(&self.path(name)).await {
-            Ok(meta) => Ok(Some(meta.size)),
-            Err(error) if is_absent(&error) => Ok(None),
-            Err(error) => Err(self.failed(name, &error)),
-        }
+        Ok(self.if_present(name, self.store.head(&self.path(name)).await)?.map(|meta| meta.size))
     }
 
     /// Reads the part of `range` that an object has; `None` if there is no such object.
@@ -95,11 +85,7 @@ impl Bucket {
         name: &str,
         range: Range<u64>,
     ) -> Result<Option<Bytes>, BackendError> {
-        match self.store.get_range(&self.path(name), range).await {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(error) if is_absent(&error) => Ok(None),
-            Err(error) => Err(self.failed(name, &error)),
-        }
+        self.if_present(name, self.store.get_range(&self.path(name), range).await)
     }
 
     /// The names of all objects under a prefix, each with its size in bytes.
@@ -116,6 +102,14 @@ impl Bucket {
 
     fn path(&self, name: &str) -> Path {
         name.split('/').fold(self.prefix.clone(), Path::join)
+    }
+
+    /// The result of a request for the object `name`, or `None` if the object does not exist.
+    fn if_present<T>(&self, name: &str, result: Result<T, Error>) -> Result<Option<T>, BackendError> {
+        match result {
+            Err(error) if is_absent(&error) => Ok(None),
+            result => result.map(Some).map_err(|error| self.failed(name, &error)),
+        }
     }
 
     fn failed(&self, name: &str, error: &Error) -> BackendError {
@@ -155,10 +149,8 @@ impl StateBackend for Bucket {
     }
 
     async fn read(&self, name: &str) -> Result<Option<StoredObject>, BackendError> {
-        let got = match self.store.get(&self.path(name)).await {
-            Ok(got) => got,
-            Err(error) if is_absent(&error) => return Ok(None),
-            Err(error) => return Err(self.failed(name, &error)),
+        let Some(got) = self.if_present(name, self.store.get(&self.path(name)).await)? else {
+            return Ok(None);
         };
         let version = ObjectVersion { e_tag: got.meta.e_tag.clone(), version: got.meta.version.clone() };
         let bytes = got.bytes().await.map_err(|error| self.failed(name, &error))?;
@@ -184,10 +176,7 @@ impl StateBackend for Bucket {
     }
 
     async fn remove(&self, name: &str) -> Result<(), BackendError> {
-        match self.store.delete(&self.path(name)).await {
-            Err(error) if !is_absent(&error) => Err(self.failed(name, &error)),
-            _ => Ok(()),
-        }
+        self.if_present(name, self.store.delete(&self.path(name)).await).map(drop)
     }
 }
 

@@ -81,7 +81,7 @@ async fn set(
     node: &NodeName,
     availability: Availability,
 ) -> Result<Option<NodeReport>, AvailabilityError> {
-    let output = run_availability_script(&scripts.set, &[node.as_str(), availability.as_str()]).await?;
+    let output = run_availability_script(&scripts.set, &[node.as_str(), &availability.to_string()]).await?;
     let mut count = None;
     let mut blocker = None;
     let mut is_down = false;

@@ -66,7 +66,7 @@ pub(crate) async fn run_member_operation(
     operation: &MemberOperation,
 ) -> Result<(), ScriptError> {
     let mut command = shell(&operation.script);
-    command.args([operation.kind.as_str(), operation.node.as_str()]).arg(operation.address.to_string());
+    command.args([operation.kind.to_string(), operation.node.to_string(), operation.address.to_string()]);
     run(paths, component, command, MEMBER_OPERATION_TIMEOUT).await
 }
 

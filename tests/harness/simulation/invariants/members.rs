@@ -116,7 +116,7 @@ impl InvariantChecker {
         if !set.change(change, member) {
             return;
         }
-        let detail = format!("{executor} ran `{}` for {}", change.as_str(), member.0);
+        let detail = format!("{executor} ran `{change}` for {}", member.0);
         if !has_vote {
             self.violation("only voters change the membership", detail.clone());
         }

@@ -52,8 +52,9 @@ fn zone(scope: PortScope, role: Role) -> &'static str {
 
 /// Returns every port that nodes listen on: the stack's ports, the node agent's port and SSH.
 fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
-    let everywhere = |zones: &dyn Fn(Role) -> BTreeSet<&'static str>| {
-        Role::ALL.into_iter().map(|role| (role, zones(role))).collect()
+    let own = |port, component, purpose, zones: &dyn Fn(Role) -> BTreeSet<&'static str>| {
+        let zones = Role::ALL.map(|role| (role, zones(role))).into();
+        ListeningPort { port, last: None, protocol: Protocol::Tcp, component, purpose, zones }
     };
     let agent = |role| {
         if role == Role::Master { BTreeSet::from(["admin", "cluster"]) } else { BTreeSet::from(["cluster"]) }
@@ -64,22 +65,8 @@ fn served<'a>(cluster: &ClusterView<'a>) -> Vec<ListeningPort<'a>> {
     };
 
     let mut all = vec![
-        ListeningPort {
-            port: 22,
-            last: None,
-            protocol: Protocol::Tcp,
-            component: "ssh",
-            purpose: "the CLI and operator logins",
-            zones: everywhere(&login),
-        },
-        ListeningPort {
-            port: AGENT_PORT,
-            last: None,
-            protocol: Protocol::Tcp,
-            component: "castrum-agent",
-            purpose: "manifests, status and the artifact store, with mutual TLS",
-            zones: everywhere(&agent),
-        },
+        own(22, "ssh", "the CLI and operator logins", &login),
+        own(AGENT_PORT, "castrum-agent", "manifests, status and the artifact store, with mutual TLS", &agent),
     ];
 
     for (name, component) in &cluster.stack.components {

@@ -36,6 +36,9 @@ pub struct SimilarWaits {
     pub last_seen: String,
     pub count: usize,
     pub stalled: bool,
+    /// The subject with its verb, such as `change of masters-1 waits` or `nodes agents-1, agents-2 wait`.
+    #[serde(skip)]
+    pub subject_and_verb: String,
 }
 
 #[derive(Serialize, JsonSchema)]
@@ -83,7 +86,7 @@ pub struct Node<'a> {
     pub group: &'a GroupName,
     pub site: &'a SiteName,
     pub address: Option<IpAddr>,
-    pub machine: &'a str,
+    pub machine: String,
     pub agent: NodeAgent<'a>,
     /// The generation of the manifest that the node has applied.
     pub generation: Option<u64>,

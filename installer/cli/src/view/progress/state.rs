@@ -232,10 +232,12 @@ impl State {
                 parts.push(format!("{reachable}/{} reachable", nodes.max(reachable)));
             }
         }
-        let phases = self.by_phase.iter().rev().map(|(phase, count)| (*count, phase.as_str()));
+        let phases = self.by_phase.iter().rev().map(|(phase, count)| (*count, phase.to_string()));
         let steps =
             [(self.steps.len(), "in progress"), (self.failures, "failed"), (self.retried.len(), "retrying")];
-        let counts = phases.chain(steps).filter(|(count, _)| *count > 0);
+        let counts = phases
+            .chain(steps.map(|(count, label)| (count, label.to_owned())))
+            .filter(|(count, _)| *count > 0);
         parts.extend(counts.map(|(count, label)| format!("{count} {label}")));
         parts.join(" | ")
     }

@@ -54,7 +54,7 @@ fn properties(node: &NodeSummary<'_>, opts: &Opts) -> Vec<(&'static str, String)
     let ago = |at, separator| age(at, opts.now).map_or(String::new(), |age| format!("{separator}{age} ago"));
     let created =
         node.machine.map_or(String::new(), |machine| format!(", created{}", ago(machine.created_at, " ")));
-    let machine = format!("{} ({}){created}", node.health.machine.as_str(), node.desired.machine);
+    let machine = format!("{} ({}){created}", node.health.machine, node.desired.machine);
     let agent =
         node.health.agent.as_str().to_owned() + &node.heartbeat_at.map_or(String::new(), |at| ago(at, ", "));
     let version = node.status.map_or(String::new(), |status| format!(", version {}", status.agent_version));
@@ -98,7 +98,7 @@ fn components(node: &NodeSummary<'_>, opts: &Opts) -> String {
         };
         table.row([
             cell(name.as_str()),
-            toned(phase_tone(status.phase, Tone::Warn), status.phase.as_str()),
+            toned(phase_tone(status.phase, Tone::Warn), status.phase.to_string()),
             age_cell(node, status.since, opts),
             cell(status.restarts.to_string()),
             cell(status.note.as_deref().unwrap_or_default()),
@@ -127,7 +127,7 @@ fn checks(cluster: &ClusterView<'_>, node: &NodeSummary<'_>, opts: &Opts) -> Str
         };
         table.row([
             cell(format!("{component}/{check}")),
-            toned(tone, result.verdict.as_str()),
+            toned(tone, result.verdict.to_string()),
             age_cell(node, result.since, opts),
             age_cell(node, result.at, opts),
             cell(&result.output),

@@ -142,12 +142,7 @@ fn bars(lane: &Lane, span: &Span, critical: bool) -> Vec<SvgBar> {
     let open = span.outcome == SpanOutcome::Open;
     let name = lane.location();
     if span.kind != Kind::Component {
-        let class = match (span.outcome, span.kind) {
-            (SpanOutcome::Failed, _) if lane.failed(span) => "fail",
-            (_, Kind::Machine) => "machine",
-            (_, Kind::Boot) => "boot",
-            _ => "step",
-        };
+        let class = if lane.failed(span) { "fail" } else { span.kind.as_str() };
         let title = format!("{}{name}: {}", span.label, duration(span.length()));
         return vec![SvgBar { class, open, from: span.start, to: span.end, title, critical }];
     }
