@@ -108,6 +108,11 @@ impl Error {
         Self { causes: causes.map(ToString::to_string).collect(), ..Self::new(class, error.to_string()) }
     }
 
+    /// Converts a provider's failure. `prefix` says what the provider was needed for.
+    pub(crate) fn from_failure(prefix: &str, failure: Failure) -> Self {
+        Failure { message: format!("{prefix}{}", failure.message), ..failure }.into()
+    }
+
     /// Makes this error the cause of one with `message`.
     #[must_use]
     pub(crate) fn context(self, message: impl Into<String>) -> Self {

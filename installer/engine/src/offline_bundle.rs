@@ -69,48 +69,39 @@ impl BundleInfo {
 impl BundleIndex {
     fn contents(&self) -> Vec<BundleContent> {
         let blobs_of = |parts: &[LockedComponent]| -> Vec<Digest> {
-            parts
-                .iter()
-                .flat_map(LockedComponent::builds)
-                .filter_map(|part| Some(part.bundle.as_ref()?.digest.clone()))
-                .collect()
+            let builds = parts.iter().flat_map(LockedComponent::builds);
+            builds.filter_map(|part| Some(part.bundle.as_ref()?.digest.clone())).collect()
+        };
+        let mut all = Vec::new();
+        let mut add = |kind, name: &str, blobs: Vec<Digest>| {
+            let bytes = blobs.iter().filter_map(|digest| self.blobs.get(digest)).sum();
+            all.push(BundleContent { kind, name: name.to_owned(), bytes, blobs });
         };
 
-        let mut all = vec![("program", "castrum-agent".to_owned(), vec![self.agent.digest.clone()])];
-        all.extend(self.agent_variants.iter().map(|(architecture, agent)| {
-            ("program", format!("castrum-agent-{architecture}"), vec![agent.digest.clone()])
-        }));
-        all.extend(self.helm.iter().map(|helm| ("program", "helm".to_owned(), vec![helm.clone()])));
-        all.extend(
-            self.node_image
-                .iter()
-                .map(|image| ("node-image", "local".to_owned(), vec![image.archive.clone()])),
-        );
-        all.extend(
-            self.components.iter().map(|(name, locked)| {
-                ("component", name.to_string(), blobs_of(std::slice::from_ref(locked)))
-            }),
-        );
-        all.extend(self.software.charts.values().map(|chart| {
-            ("chart", format!("{} {}", chart.source, chart.version), vec![chart.sha256.clone()])
-        }));
-        all.extend(
-            self.software
-                .images
-                .iter()
-                .map(|(name, image)| ("package-image", name.clone(), blobs_of(&image.layers))),
-        );
-        all.extend(
-            self.images.iter().map(|(name, image)| ("image", name.clone(), vec![image.archive.clone()])),
-        );
+        add("program", "castrum-agent", vec![self.agent.digest.clone()]);
+        for (architecture, agent) in &self.agent_variants {
+            add("program", &format!("castrum-agent-{architecture}"), vec![agent.digest.clone()]);
+        }
+        if let Some(helm) = &self.helm {
+            add("program", "helm", vec![helm.clone()]);
+        }
+        if let Some(image) = &self.node_image {
+            add("node-image", "local", vec![image.archive.clone()]);
+        }
+        for (name, locked) in &self.components {
+            add("component", name.as_str(), blobs_of(std::slice::from_ref(locked)));
+        }
 
-        let content = |(kind, name, blobs): (_, _, Vec<Digest>)| BundleContent {
-            kind,
-            name,
-            bytes: blobs.iter().filter_map(|digest| self.blobs.get(digest)).sum(),
-            blobs,
-        };
-        all.into_iter().map(content).collect()
+        for chart in self.software.charts.values() {
+            add("chart", &format!("{} {}", chart.source, chart.version), vec![chart.sha256.clone()]);
+        }
+        for (name, image) in &self.software.images {
+            add("package-image", name, blobs_of(&image.layers));
+        }
+        for (name, image) in &self.images {
+            add("image", name, vec![image.archive.clone()]);
+        }
+        all
     }
 }
 
@@ -145,14 +136,14 @@ impl OfflineBundle {
         import(&mut input, &index, &cache()?).map_err(unreadable(path))?;
 
         let software = Software::load(context, index.software.clone()).await?;
-        let recipes = software.recipes_of_chosen(context, &BTreeSet::new())?;
+        let recipes = software.recipes_of_chosen(&context.blueprint, &BTreeSet::new())?;
         index.software.images.retain(|name, _| recipes.iter().any(|recipe| recipe.name == *name));
         if let Some(recipe) = recipes.iter().find(|recipe| recipe.reference(&index.software.images).is_none())
         {
             return Err(not_covered(&format!("the package image `{}`", recipe.name)));
         }
         let mut images = BTreeMap::new();
-        for reference in images::required(context, &software, &index.stack.version).await? {
+        for reference in images::required(context.platform(), &software, &index.stack.version).await? {
             let image = index
                 .images
                 .get(&reference.to_string())

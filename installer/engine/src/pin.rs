@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use castrum_artifacts::{
     ArtifactError, ArtifactSpec, Cache, ListFreshness, Mirror, Progress, bundle_all, digest_of,
 };
+use castrum_config::blueprint::Blueprint;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{ComponentName, Digest, SiteName};
 use castrum_model::os::Architecture;
@@ -41,27 +42,141 @@ pub enum PinError {
     BundleMismatch { component: ComponentName, built: Digest, pinned: Digest },
 }
 
-/// Pins the local agent binary and each new or changed component, and caches the pinned bundles that are not
-/// `unneeded`. `mirror` is the blueprint's Debian mirror.
-pub async fn pin(
-    sources: &BTreeMap<ComponentName, ArtifactSpec>,
-    pins: &mut Pins,
-    unneeded: &BTreeSet<Digest>,
-    mirror: Option<&str>,
-    cache: &Cache,
-    events: &Events,
-) -> Result<(), PinError> {
-    pin_agent(pins, cache)?;
-    pin_programs(sources, pins, Some(cache))?;
-    pins.components.retain(|name, _| sources.contains_key(name));
-    let new = unpinned(sources, pins);
-    if !new.is_empty() {
-        let id = StepId::ResolvePackages;
-        let reason = StepReason::UnpinnedComponents { count: new.len() };
-        pins.components
-            .extend(resolve_step(id, reason, new, ListFreshness::Cached, mirror, cache, events).await?);
+/// Resolves and downloads packages, builds their bundles, and reports that work.
+#[derive(Clone, Copy)]
+pub(crate) struct Fetcher<'a> {
+    /// The blueprint's Debian mirror.
+    pub(crate) mirror: Option<&'a str>,
+    pub(crate) cache: &'a Cache,
+    pub(crate) events: &'a Events,
+}
+
+impl<'a> Fetcher<'a> {
+    pub(crate) fn new(blueprint: &'a Blueprint, cache: &'a Cache, events: &'a Events) -> Self {
+        Self { mirror: blueprint.stack.debian_mirror.as_deref(), cache, events }
     }
-    bundle_missing(sources, pins, unneeded, mirror, cache, events).await
+
+    /// Pins the local agent binary and each new or changed component, and caches the pinned bundles that are not
+    /// `unneeded`.
+    pub(crate) async fn pin(
+        self,
+        sources: &BTreeMap<ComponentName, ArtifactSpec>,
+        pins: &mut Pins,
+        unneeded: &BTreeSet<Digest>,
+    ) -> Result<(), PinError> {
+        pin_agent(pins, self.cache)?;
+        pin_programs(sources, pins, Some(self.cache))?;
+        pins.components.retain(|name, _| sources.contains_key(name));
+        let new = unpinned(sources, pins);
+        if !new.is_empty() {
+            let id = StepId::ResolvePackages;
+            let reason = StepReason::UnpinnedComponents { count: new.len() };
+            pins.components.extend(self.resolve_step(id, reason, new, ListFreshness::Cached).await?);
+        }
+        self.bundle_missing(sources, pins, unneeded).await
+    }
+
+    /// Re-resolves the Debian packages of the `chosen` components (all if empty) against fresh package lists.
+    /// Downloads no packages.
+    pub(crate) async fn resolve_newest(
+        self,
+        mut sources: BTreeMap<ComponentName, ArtifactSpec>,
+        chosen: &BTreeSet<ComponentName>,
+    ) -> Result<BTreeMap<ComponentName, LockedComponent>, PinError> {
+        sources.retain(|name, spec| spec.is_deb() && (chosen.is_empty() || chosen.contains(name)));
+        let id = StepId::CheckPackages;
+        let reason = StepReason::PackagedComponents { count: sources.len() };
+        Ok(self.resolve_step(id, reason, sources, ListFreshness::Fresh).await?)
+    }
+
+    /// Resolves the packages of `sources`, and reports that work as the step `id`. Unless the lists are fresh, also
+    /// downloads the packages, so that no removed file is pinned.
+    pub(crate) async fn resolve_step(
+        self,
+        id: StepId,
+        reason: StepReason,
+        sources: BTreeMap<ComponentName, ArtifactSpec>,
+        freshness: ListFreshness,
+    ) -> Result<BTreeMap<ComponentName, LockedComponent>, ArtifactError> {
+        self.events.emit(EventKind::StepStarted { id: id.clone(), reason });
+        let mirror = Mirror::for_specs(self.mirror, &sources);
+        let mut resolved = match freshness {
+            ListFreshness::Fresh => mirror.resolve(self.cache, &sources, freshness).await?,
+            ListFreshness::Cached => {
+                Box::pin(mirror.resolve_and_fetch(self.cache, &sources, &progress_listener(self.events)))
+                    .await?
+            }
+        };
+        let count: usize = resolved.values().map(Vec::len).sum();
+        self.events.emit(EventKind::StepDone { id, outcome: format!("{count} packages") });
+
+        let components = sources.into_iter().map(|(name, spec)| {
+            let packages = resolved.remove(&name).unwrap_or_default();
+            (name, unbuilt(&spec, packages))
+        });
+        Ok(components.collect())
+    }
+
+    /// Downloads, builds and pins every bundle that is neither cached nor `unneeded`. Fails if a rebuilt bundle differs
+    /// from its pin.
+    pub(crate) async fn bundle_missing(
+        self,
+        sources: &BTreeMap<ComponentName, ArtifactSpec>,
+        pins: &mut Pins,
+        unneeded: &BTreeSet<Digest>,
+    ) -> Result<(), PinError> {
+        let is_available = |name: &ComponentName| {
+            let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
+            bundle.is_some_and(|bundle| {
+                unneeded.contains(&bundle.digest) || self.cache.blob(&bundle.digest).is_some()
+            })
+        };
+        let mut missing = sources.clone();
+        missing.retain(|name, _| !is_available(name));
+        if missing.is_empty() {
+            return Ok(());
+        }
+
+        let id = StepId::BuildBundles;
+        let reason = StepReason::MissingBundles { count: missing.len() };
+        self.events.emit(EventKind::StepStarted { id: id.clone(), reason });
+        let bundles = self.build_bundles(&missing, &pins.components).await?;
+        let bytes: u64 = bundles.values().map(|bundle| bundle.size).sum();
+        self.events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
+
+        for (component, bundle) in bundles {
+            let Some(locked) = pins.components.get_mut(&component) else { continue };
+            if let Some(pinned) = locked.bundle.as_ref().filter(|pinned| pinned.digest != bundle.digest) {
+                let built = bundle.digest;
+                let pinned = pinned.digest.clone();
+                return Err(PinError::BundleMismatch { component, built, pinned });
+            }
+            pin_bundle(locked, bundle, self.cache);
+        }
+        Ok(())
+    }
+
+    /// Downloads the packages that `locked` pins for each of `specs`, and builds their bundles. Reports the progress.
+    pub(crate) async fn build_bundles(
+        self,
+        specs: &BTreeMap<ComponentName, ArtifactSpec>,
+        locked: &BTreeMap<ComponentName, LockedComponent>,
+    ) -> Result<BTreeMap<ComponentName, Blob>, ArtifactError> {
+        let packages = specs.keys().map(|name| (name.clone(), locked[name].packages.clone())).collect();
+        let mut specs = specs.clone();
+        for (name, spec) in &mut specs {
+            spec.release.clone_from(&locked[name].release);
+        }
+        let listener = progress_listener(self.events);
+        Mirror::for_specs(self.mirror, &specs).fetch(self.cache, &specs, &packages, &listener).await?;
+        bundle_all(self.cache, &specs, &packages, &listener).await
+    }
+}
+
+/// The pin of `spec` before its bundle is built.
+fn unbuilt(spec: &ArtifactSpec, packages: Vec<LockedPackage>) -> LockedComponent {
+    let source = Some(spec.digest());
+    LockedComponent { source, release: spec.release.clone(), packages, ..LockedComponent::default() }
 }
 
 /// The digests of the bundles in `pins`.
@@ -71,21 +186,6 @@ pub(crate) fn pinned_bundles(pins: &Pins) -> BTreeSet<Digest> {
         .flat_map(LockedComponent::builds)
         .filter_map(|locked| Some(locked.bundle.as_ref()?.digest.clone()))
         .collect()
-}
-
-/// Re-resolves the Debian packages of the `chosen` components (all if empty) against fresh package lists.
-/// Downloads no packages.
-pub async fn resolve_newest(
-    mut sources: BTreeMap<ComponentName, ArtifactSpec>,
-    chosen: &BTreeSet<ComponentName>,
-    mirror: Option<&str>,
-    cache: &Cache,
-    events: &Events,
-) -> Result<BTreeMap<ComponentName, LockedComponent>, PinError> {
-    sources.retain(|name, spec| spec.is_deb() && (chosen.is_empty() || chosen.contains(name)));
-    let id = StepId::CheckPackages;
-    let reason = StepReason::PackagedComponents { count: sources.len() };
-    Ok(resolve_step(id, reason, sources, ListFreshness::Fresh, mirror, cache, events).await?)
 }
 
 /// New pins for the archives that have a version and differ from `pins`. Needs no download. Only an archive from
@@ -99,54 +199,9 @@ pub fn changed_archives(
         let packages = vec![spec.archive_package()?];
         let previous =
             pins.previous_components.get(&name).filter(|previous| previous.source == source).cloned();
-        Some((
-            name,
-            previous.unwrap_or(LockedComponent {
-                source,
-                release: spec.release,
-                packages,
-                ..LockedComponent::default()
-            }),
-        ))
+        Some((name, previous.unwrap_or_else(|| unbuilt(&spec, packages))))
     });
     changed.collect()
-}
-
-/// Resolves the packages of `sources`, and reports that work as the step `id`. Unless the lists are fresh, also
-/// downloads the packages, so that no removed file is pinned.
-pub(crate) async fn resolve_step(
-    id: StepId,
-    reason: StepReason,
-    sources: BTreeMap<ComponentName, ArtifactSpec>,
-    freshness: ListFreshness,
-    mirror: Option<&str>,
-    cache: &Cache,
-    events: &Events,
-) -> Result<BTreeMap<ComponentName, LockedComponent>, ArtifactError> {
-    events.emit(EventKind::StepStarted { id: id.clone(), reason });
-    let mirror = Mirror::for_specs(mirror, &sources);
-    let mut resolved = match freshness {
-        ListFreshness::Fresh => mirror.resolve(cache, &sources, freshness).await?,
-        ListFreshness::Cached => {
-            Box::pin(mirror.resolve_and_fetch(cache, &sources, &progress_listener(events))).await?
-        }
-    };
-    let count: usize = resolved.values().map(Vec::len).sum();
-    events.emit(EventKind::StepDone { id, outcome: format!("{count} packages") });
-
-    let components = sources.into_iter().map(|(name, spec)| {
-        let packages = resolved.remove(&name).unwrap_or_default();
-        (
-            name,
-            LockedComponent {
-                source: Some(spec.digest()),
-                release: spec.release,
-                packages,
-                ..LockedComponent::default()
-            },
-        )
-    });
-    Ok(components.collect())
 }
 
 /// Pins each of the `wanted` images that is not pinned yet, if its site's provider offers images.
@@ -265,63 +320,6 @@ pub(crate) fn unpinned(
         Some((name.clone(), ArtifactSpec { release, ..spec.clone() }))
     });
     new.collect()
-}
-
-/// Downloads, builds and pins every bundle that is neither cached nor `unneeded`. Fails if a rebuilt bundle differs
-/// from its pin.
-pub(crate) async fn bundle_missing(
-    sources: &BTreeMap<ComponentName, ArtifactSpec>,
-    pins: &mut Pins,
-    unneeded: &BTreeSet<Digest>,
-    mirror: Option<&str>,
-    cache: &Cache,
-    events: &Events,
-) -> Result<(), PinError> {
-    let is_available = |name: &ComponentName| {
-        let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
-        bundle.is_some_and(|bundle| unneeded.contains(&bundle.digest) || cache.blob(&bundle.digest).is_some())
-    };
-    let mut missing = sources.clone();
-    missing.retain(|name, _| !is_available(name));
-    if missing.is_empty() {
-        return Ok(());
-    }
-
-    let id = StepId::BuildBundles;
-    let reason = StepReason::MissingBundles { count: missing.len() };
-    events.emit(EventKind::StepStarted { id: id.clone(), reason });
-    let bundles = build_bundles(&missing, &pins.components, mirror, cache, events).await?;
-    let bytes: u64 = bundles.values().map(|bundle| bundle.size).sum();
-    events.emit(EventKind::StepDone { id, outcome: format!("{} MiB", bytes >> 20) });
-
-    for (component, bundle) in bundles {
-        let Some(locked) = pins.components.get_mut(&component) else { continue };
-        if let Some(pinned) = locked.bundle.as_ref().filter(|pinned| pinned.digest != bundle.digest) {
-            let built = bundle.digest;
-            let pinned = pinned.digest.clone();
-            return Err(PinError::BundleMismatch { component, built, pinned });
-        }
-        pin_bundle(locked, bundle, cache);
-    }
-    Ok(())
-}
-
-/// Downloads the packages that `locked` pins for each of `specs`, and builds their bundles. Reports the progress.
-pub(crate) async fn build_bundles(
-    specs: &BTreeMap<ComponentName, ArtifactSpec>,
-    locked: &BTreeMap<ComponentName, LockedComponent>,
-    mirror: Option<&str>,
-    cache: &Cache,
-    events: &Events,
-) -> Result<BTreeMap<ComponentName, Blob>, ArtifactError> {
-    let packages = specs.keys().map(|name| (name.clone(), locked[name].packages.clone())).collect();
-    let mut specs = specs.clone();
-    for (name, spec) in &mut specs {
-        spec.release.clone_from(&locked[name].release);
-    }
-    let listener = progress_listener(events);
-    Mirror::for_specs(mirror, &specs).fetch(cache, &specs, &packages, &listener).await?;
-    bundle_all(cache, &specs, &packages, &listener).await
 }
 
 fn progress_listener(events: &Events) -> impl Fn(Progress) {

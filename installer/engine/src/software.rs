@@ -85,8 +85,10 @@ impl Software {
         events: &Events,
     ) -> Result<(), Error> {
         let Some(cache) = context.environment().artifact_cache()? else { return Ok(()) };
-        let recipes = self.recipes_of_chosen(context, &BTreeSet::new())?;
-        ImageBuilder::new(context, &cache, events).pin(&recipes, &mut self.pins.images, unneeded).await
+        let recipes = self.recipes_of_chosen(&context.blueprint, &BTreeSet::new())?;
+        ImageBuilder::new(&context.blueprint, &cache, events)
+            .pin(&recipes, &mut self.pins.images, unneeded)
+            .await
     }
 
     /// Writes the pins to `pins`. A rollback can no longer return a release to an older chart if the blueprint has moved on.
@@ -132,7 +134,7 @@ impl Software {
             }
 
             for recipe in recipes_of(&release, chart)? {
-                let reference = images::for_cluster(recipe, context)?
+                let reference = images::for_cluster(recipe, &context.blueprint)?
                     .reference(&self.pins.images)
                     .unwrap_or_else(|| PLACEHOLDER.to_owned());
                 set_value(&mut values, &recipe.value, reference.into());
@@ -174,7 +176,9 @@ impl Software {
         let has_machines = !preview.observed.resources.is_empty() || !preview.observed.unobserved.is_empty();
         let record = context.record()?.filter(|_| has_machines);
         let keyring = match &record {
-            Some(record) if context.has_keyring()? => Some(context.keyring(&record.pins.cluster_id)?.open()?),
+            Some(record) if context.project.has_keyring()? => {
+                Some(context.project.keyring(&record.pins.cluster_id)?.open()?)
+            }
             _ => None,
         };
         let deployments = self.deployments(context, &preview.sites, keyring.as_ref())?;

@@ -90,6 +90,11 @@ pub struct Forecast {
 }
 
 impl Forecast {
+    /// The steps of all rounds.
+    pub fn steps(&self) -> impl Iterator<Item = &Step> {
+        self.rounds.iter().flat_map(|round| &round.steps)
+    }
+
     /// Whether the run has more rounds than a forecast follows in a cluster of this size.
     pub fn is_truncated(&self) -> bool {
         self.progress == Progress::Pending && self.rounds.last().is_some_and(|round| !round.steps.is_empty())

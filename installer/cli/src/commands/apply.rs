@@ -53,7 +53,7 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
             bundle: args.bundle.clone(),
         };
         let terminal = Terminal::approving_plan(global, args.approval);
-        let is_commit_due = || Ok::<_, Error>(args.commit && ops::awaits_commit(&context)?);
+        let is_commit_due = || Ok::<_, Error>(args.commit && ops::awaits_commit(&context.project)?);
 
         // Before a commit, this finishes the first stage and verifies that the cluster is healthy.
         if !(terminal.dry_run && is_commit_due()?) {

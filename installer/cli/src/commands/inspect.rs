@@ -81,7 +81,7 @@ pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Er
     if let Some(node) = node.as_ref().filter(|node| !inspection.preview.desired.nodes.contains_key(*node)) {
         return Err(undeclared("node", node.as_str()).hint("use `-f` to specify the blueprint file"));
     }
-    ops::warn_about_state(&context, &Terminal::new(global), &inspection.preview)?;
+    ops::warn_about_state(&context.project, &Terminal::new(global), &inspection.preview)?;
     let failures = inspection.preview.site_preflight().await;
     let now = inspection.preview.clock.now();
     let preflight = Preflight::new(view(&context, &inspection), &failures, node.as_ref(), now);
@@ -101,7 +101,7 @@ pub async fn get(kind: ListKind, args: &args::NodeFilter, global: &Global) -> Re
     let record = context.record()?;
     check_filter(&filter, &context.blueprint, record.as_ref())?;
     let mut inspection = ops::inspect(&context, &Terminal::new(global), record).await?;
-    ops::warn_about_state(&context, &Terminal::new(global), &inspection.preview)?;
+    ops::warn_about_state(&context.project, &Terminal::new(global), &inspection.preview)?;
     let now = inspection.preview.clock.now();
     if matches!(kind, ListKind::Nodes) {
         inspection.observe_api(&context).await;
@@ -176,7 +176,7 @@ fn is_known_subject(cluster: &ClusterView<'_>, subject: &str) -> bool {
 async fn inspect_existing(context: &Context, global: &Global) -> Result<Inspection, Error> {
     let terminal = Terminal::new(global);
     let inspection = ops::inspect(context, &terminal, Some(context.existing_record()?)).await?;
-    ops::warn_about_state(context, &terminal, &inspection.preview)?;
+    ops::warn_about_state(&context.project, &terminal, &inspection.preview)?;
     Ok(inspection)
 }
 

@@ -62,7 +62,7 @@ async fn logs(
     global: &Global,
 ) -> Result<u8, Error> {
     let context = load_quietly(global)?;
-    let command = ops::log_command(&context, component, lines, follow)?;
+    let command = ops::log_command(&context.stack, component, lines, follow)?;
     let node = parse(node)?;
 
     match ops::node_session(&context, &node).await {

@@ -44,7 +44,7 @@ impl Snapshot {
         inspection.observe_api(context).await;
 
         let Inspection { preview, plan, record, is_running, api } = inspection;
-        ops::warn_about_state(context, frontend, &preview)?;
+        ops::warn_about_state(&context.project, frontend, &preview)?;
         let stack = context.stack.clone();
         Ok(Self {
             desired: preview.desired,

@@ -10,6 +10,7 @@ use castrum_planner::observed::Observed;
 use castrum_provider::NodeEndpoint;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::keyring::{IssuedCertificate, Keyring};
+use castrum_state::store::Project;
 use ring::rand::SystemRandom;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -55,7 +56,7 @@ pub struct AdminCert {
 /// Issues a certificate and writes it, its key and the CA bundle to files.
 pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) -> Result<AdminCert, Error> {
     let record = context.existing_record()?;
-    let keyring = issuing_keyring(context, &record)?;
+    let keyring = issuing_keyring(&context.project, &record)?;
     let keys = keyring.keys().with_class(ErrorClass::Other)?;
     if !keys.former_cas.is_empty() {
         return Err(Error::refused("the admin router still uses the CA from before `castrum state recover`")
@@ -83,13 +84,13 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
 }
 
 /// Opens the keyring to issue a user's certificate.
-pub(crate) fn issuing_keyring(context: &Context, record: &ClusterRecord) -> Result<Keyring, Error> {
-    if !context.has_keyring()? {
+pub(crate) fn issuing_keyring(project: &Project, record: &ClusterRecord) -> Result<Keyring, Error> {
+    if !project.has_keyring()? {
         return Err(Error::other("cannot issue a certificate: the cluster's keyring is missing").hint(
             "run `castrum apply` to create the cluster, or `castrum state recover` if `.castrum/` was lost",
         ));
     }
-    Ok(context.keyring(&record.pins.cluster_id)?.open()?)
+    Ok(project.keyring(&record.pins.cluster_id)?.open()?)
 }
 
 pub(crate) fn expiry(certificate: &IssuedCertificate) -> Result<jiff::Timestamp, Error> {

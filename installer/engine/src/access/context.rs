@@ -4,7 +4,7 @@ use castrum_planner::desired::Desired;
 use castrum_planner::lock::ClusterRecord;
 
 use super::bastions::site_bastions;
-use super::environment::{Environment, environment_of};
+use super::environment::Environment;
 use super::sites::SiteOpener;
 use crate::error::Error;
 use crate::fleet::Bastions;
@@ -12,8 +12,8 @@ use crate::project::context::Context;
 use crate::reconcile::Sites;
 
 impl Context {
-    pub(crate) fn environment(&self) -> &'static dyn Environment {
-        environment_of(&self.blueprint)
+    pub(crate) fn environment(&self) -> Environment {
+        Environment::of(&self.blueprint)
     }
 
     /// Whether the stack is Kubernetes, and the nodes are not simulated.
@@ -43,7 +43,6 @@ impl Context {
             project: &self.project,
             base_dir: &self.base_dir,
             bastions: self.bastions(record),
-            environment: self.environment(),
             is_observer: self.is_observer,
         };
         opener.open_all(record).await

@@ -10,13 +10,10 @@ use castrum_artifacts::Cache;
 use castrum_config::blueprint::Blueprint;
 use castrum_config::check::check;
 use castrum_config::document::VariableInputs;
-use castrum_model::manifest::Blob;
 use castrum_model::names::Digest;
-use castrum_model::os::Architecture;
 use castrum_planner::lock::{ClusterRecord, Pins, upgrade_pins};
-use castrum_provider::{Clock, Fleet};
+use castrum_provider::Fleet;
 use castrum_state::backup::Snapshots;
-use castrum_state::clock::SystemClock;
 use castrum_state::events::Events;
 use castrum_state::keyring::trust::Trust;
 use castrum_state::store::{is_stream, read_blueprint};
@@ -25,89 +22,51 @@ use tokio::runtime::{Builder, Runtime};
 use super::upstream::{pin_upstream_variants, resolve_for_apply};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
-use crate::pin::{
-    changed_archives, local_agent, pin, pin_programs, require_builds, resolve_newest, unpinned,
-};
+use crate::pin::{Fetcher, changed_archives, local_agent, pin_programs, require_builds, unpinned};
 use crate::project::context::Context;
+use crate::project::platform::PlatformSpec;
 use crate::project::providers::{SIM, ssh_options};
 use crate::project::variables::composed_document;
 use crate::reconcile::{Noop, Sites};
 
 /// What the world outside this process offers to a cluster. Operations ask it for what they need.
-pub(crate) trait Environment: Sync {
-    fn runtime(&self) -> std::io::Result<Runtime>;
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Environment {
+    Real,
+    Simulated,
+}
+
+impl Environment {
+    pub(crate) fn of(blueprint: &Blueprint) -> Self {
+        if blueprint.sites.values().any(|site| site.provider == SIM) { Self::Simulated } else { Self::Real }
+    }
+
+    fn of_provider(provider: &str) -> Self {
+        if provider == SIM { Self::Simulated } else { Self::Real }
+    }
+
+    fn runtime(self) -> Result<Runtime, Error> {
+        let runtime = match self {
+            Self::Real => Builder::new_multi_thread().worker_threads(2).enable_all().build(),
+            Self::Simulated => castrum_provider_sim::runtime(),
+        };
+        runtime.with_class(ErrorClass::Other)
+    }
 
     /// Whether the provider can follow this environment's clock.
-    fn supports(&self, provider: &str) -> bool;
+    pub(crate) fn supports(self, provider: &str) -> bool {
+        self == Self::of_provider(provider)
+    }
 
     /// The cache for the programs that nodes run. `None` if they run none, so that nothing is downloaded.
-    fn artifact_cache(&self) -> Result<Option<Cache>, Error>;
-
-    /// The node agent that `apply` would pin.
-    fn local_agent(&self, architecture: Architecture) -> Option<Blob>;
+    pub(crate) fn artifact_cache(self) -> Result<Option<Cache>, Error> {
+        self.has_machines().then(cache).transpose()
+    }
 
     /// Whether machines stand behind the nodes' addresses. If not, an address may belong to an unrelated host.
-    fn has_machines(&self) -> bool;
-}
-
-struct Real;
-
-impl Environment for Real {
-    fn runtime(&self) -> std::io::Result<Runtime> {
-        Builder::new_multi_thread().worker_threads(2).enable_all().build()
+    pub(crate) fn has_machines(self) -> bool {
+        self == Self::Real
     }
-
-    fn supports(&self, provider: &str) -> bool {
-        provider != SIM
-    }
-
-    fn artifact_cache(&self) -> Result<Option<Cache>, Error> {
-        cache().map(Some)
-    }
-
-    fn local_agent(&self, architecture: Architecture) -> Option<Blob> {
-        local_agent(architecture)
-    }
-
-    fn has_machines(&self) -> bool {
-        true
-    }
-}
-
-struct Simulated;
-
-impl Environment for Simulated {
-    fn runtime(&self) -> std::io::Result<Runtime> {
-        castrum_provider_sim::runtime()
-    }
-
-    fn supports(&self, provider: &str) -> bool {
-        provider == SIM
-    }
-
-    fn artifact_cache(&self) -> Result<Option<Cache>, Error> {
-        Ok(None)
-    }
-
-    fn local_agent(&self, _: Architecture) -> Option<Blob> {
-        None
-    }
-
-    fn has_machines(&self) -> bool {
-        false
-    }
-}
-
-fn select<'a>(providers: impl IntoIterator<Item = &'a str>) -> &'static dyn Environment {
-    if providers.into_iter().all(|provider| Real.supports(provider)) { &Real } else { &Simulated }
-}
-
-pub(super) fn environment_of(blueprint: &Blueprint) -> &'static dyn Environment {
-    select(providers(blueprint))
-}
-
-fn providers(blueprint: &Blueprint) -> impl Iterator<Item = &str> {
-    blueprint.sites.values().map(|site| site.provider.as_str())
 }
 
 /// Builds the Tokio runtime for the blueprint at `path`. It uses virtual time if a site is simulated.
@@ -115,30 +74,17 @@ pub fn runtime_for_blueprint(path: &Path, inputs: &VariableInputs) -> Result<Run
     // Ignore errors here, because the operation reports them later.
     let bytes = if is_stream(path) { None } else { read_blueprint(path).ok() };
     let checked = bytes.and_then(|bytes| check(&composed_document(path, &bytes, inputs)).ok());
-    select(checked.iter().flat_map(|checked| providers(&checked.blueprint)))
-        .runtime()
-        .with_class(ErrorClass::Other)
+    checked.map_or(Environment::Real, |checked| Environment::of(&checked.blueprint)).runtime()
 }
 
 /// Like [`runtime_for_blueprint`], for a blueprint that is already loaded.
 pub fn runtime_for_context(context: &Context) -> Result<Runtime, Error> {
-    context.environment().runtime().with_class(ErrorClass::Other)
+    context.environment().runtime()
 }
 
 /// Builds the Tokio runtime for an operation without a blueprint. The `sim` provider gets virtual time.
 pub fn runtime_for_provider(provider: Option<&str>) -> Result<Runtime, Error> {
-    select(provider).runtime().with_class(ErrorClass::Other)
-}
-
-/// The simulator's clock, or the system clock.
-pub(crate) fn clock(sites: &Sites) -> Arc<dyn Clock> {
-    let simulation = sites.0.values().find_map(|provider| provider.simulation());
-    simulation.map_or_else(|| Arc::new(SystemClock) as Arc<dyn Clock>, |simulation| simulation.clock)
-}
-
-/// The simulator's nodes, if a site is simulated.
-pub(crate) fn simulated_fleet(sites: &Sites) -> Option<Arc<dyn Fleet>> {
-    sites.0.values().find_map(|provider| provider.simulation()).map(|simulation| simulation.fleet)
+    provider.map_or(Environment::Real, Environment::of_provider).runtime()
 }
 
 /// Access to the nodes for observing. Without a keyring, real nodes are not contacted and report nothing.
@@ -148,7 +94,7 @@ pub(crate) fn observer_fleet(
     sites: &Sites,
     trust: Option<&Arc<Trust>>,
 ) -> Result<Arc<dyn Fleet>, Error> {
-    Ok(match (simulated_fleet(sites), trust) {
+    Ok(match (sites.simulated_fleet(), trust) {
         (Some(fleet), _) => fleet,
         (None, Some(trust)) => Arc::new(real_fleet(context, record, trust)?),
         (None, None) => Arc::new(Noop),
@@ -164,7 +110,7 @@ pub(crate) fn run_fleet(
     manifest_sync_scope: ManifestSyncScope,
     compare_state: bool,
 ) -> Result<Arc<dyn Fleet>, Error> {
-    if let Some(fleet) = simulated_fleet(sites) {
+    if let Some(fleet) = sites.simulated_fleet() {
         return Ok(fleet);
     }
     let snapshots = Snapshots::from_record(record, &context.project);
@@ -202,19 +148,23 @@ fn fleet_options(
 }
 
 /// The record, with the pins of Castrum's own programs replaced in memory by the local ones that `apply` would pin.
-pub(crate) fn record_with_local_programs(context: &Context) -> Result<Option<ClusterRecord>, Error> {
-    let Some(mut record) = context.record()? else { return Ok(None) };
+pub(crate) fn record_with_local_programs(
+    platform: PlatformSpec<'_>,
+    record: Option<ClusterRecord>,
+) -> Result<Option<ClusterRecord>, Error> {
+    let Some(mut record) = record else { return Ok(None) };
     let use_local = |sources: BTreeMap<_, _>, pins: &mut Pins| {
         if let Some(agent) = &mut pins.agent
-            && let Some(installed) = context.environment().local_agent(pins.architecture)
+            && Environment::of(platform.blueprint).has_machines()
+            && let Some(installed) = local_agent(pins.architecture)
         {
             *agent = installed;
             pin_programs(&sources, pins, None)?;
         }
         Ok::<_, Error>(())
     };
-    use_local(context.platform().bundle_sources(&record.pins).unwrap_or_default(), &mut record.pins)?;
-    for (architecture, sources) in context.platform().variant_sources(&record.pins).unwrap_or_default() {
+    use_local(platform.bundle_sources(&record.pins).unwrap_or_default(), &mut record.pins)?;
+    for (architecture, sources) in platform.variant_sources(&record.pins).unwrap_or_default() {
         let mut variants = record.pins.variants(architecture);
         use_local(sources, &mut variants)?;
         record.pins.set_variants(variants);
@@ -223,12 +173,11 @@ pub(crate) fn record_with_local_programs(context: &Context) -> Result<Option<Clu
 }
 
 /// Fails as [`pin_artifacts`] would if a program does not exist for the architecture of some nodes.
-pub(crate) async fn check_other_architectures(context: &Context, pins: &Pins) -> Result<(), Error> {
-    let platform = context.platform();
-    if !context.environment().has_machines() {
+pub(crate) async fn check_other_architectures(platform: PlatformSpec<'_>, pins: &Pins) -> Result<(), Error> {
+    if !Environment::of(platform.blueprint).has_machines() {
         return Ok(());
     }
-    let of_masters = context.blueprint.master_architecture();
+    let of_masters = platform.blueprint.master_architecture();
     if !of_masters.is_default() {
         require_builds(&platform.bundle_sources(pins)?, of_masters)?;
     }
@@ -241,13 +190,12 @@ pub(crate) async fn check_other_architectures(context: &Context, pins: &Pins) ->
 
 /// Pins and caches the node agent binary and the bundles that are not `unneeded`. A simulation pins placeholders.
 pub(crate) async fn pin_artifacts(
-    context: &Context,
+    platform: PlatformSpec<'_>,
     record: &mut ClusterRecord,
     unneeded: &BTreeSet<Digest>,
     events: &Events,
 ) -> Result<(), Error> {
-    let platform = context.platform();
-    record.pins.select_architectures(&context.blueprint);
+    record.pins.select_architectures(platform.blueprint);
     let previous = platform.pinned_version(&record.pins).map(str::to_owned);
     let mut changed = resolve_for_apply(platform, &mut record.pins).await?;
     let previous = previous.filter(|previous| platform.pinned_version(&record.pins) != Some(previous));
@@ -257,14 +205,14 @@ pub(crate) async fn pin_artifacts(
         record.pins.previous_version = previous;
     }
     record.pins.components.extend(changed);
-    let Some(cache) = context.environment().artifact_cache()? else {
+    let Some(cache) = Environment::of(platform.blueprint).artifact_cache()? else {
         let images = record.pins.images.clone();
         *record = platform.record_with_placeholders(Some(record.clone()));
         record.pins.images = images;
         return Ok(());
     };
-    let mirror = context.blueprint.stack.debian_mirror.as_deref();
-    pin(&sources, &mut record.pins, unneeded, mirror, &cache, events).await?;
+    let fetcher = Fetcher::new(platform.blueprint, &cache, events);
+    fetcher.pin(&sources, &mut record.pins, unneeded).await?;
 
     for (architecture, mut sources) in platform.variant_sources(&record.pins)? {
         let mut variants = record.pins.variants(architecture);
@@ -276,11 +224,10 @@ pub(crate) async fn pin_artifacts(
         let mut packaged = unpinned(&sources, &variants);
         packaged.retain(|_, spec| spec.is_deb());
         if !packaged.is_empty() {
-            variants
-                .components
-                .extend(Box::pin(resolve_newest(packaged, &BTreeSet::new(), mirror, &cache, events)).await?);
+            let newest = Box::pin(fetcher.resolve_newest(packaged, &BTreeSet::new())).await?;
+            variants.components.extend(newest);
         }
-        Box::pin(pin(&sources, &mut variants, unneeded, mirror, &cache, events)).await?;
+        Box::pin(fetcher.pin(&sources, &mut variants, unneeded)).await?;
         record.pins.set_variants(variants);
     }
     Ok(())

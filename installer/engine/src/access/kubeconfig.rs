@@ -34,7 +34,7 @@ use super::environment::cache;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::{check_replaceable, write_file};
 use crate::notifier::{Notifier, fetch_events};
-use crate::pin::{PinError, bundle_missing};
+use crate::pin::{Fetcher, PinError};
 use crate::project::context::Context;
 use crate::project::stack_features::require_kubernetes;
 use crate::reconcile::reach;
@@ -92,7 +92,7 @@ pub async fn issue_kubeconfig(
             BTreeSet::from([KubernetesStack::ADMIN_GROUP.to_owned()]),
         ),
     };
-    let keyring = issuing_keyring(context, &record)?;
+    let keyring = issuing_keyring(&context.project, &record)?;
     let request = CertificateRequest {
         authority: KubernetesStack::API_AUTHORITY.to_owned(),
         common_name: user.clone(),
@@ -108,7 +108,7 @@ pub async fn issue_kubeconfig(
     let (server, unreachable) = if let Some(server) = options.server {
         (server.to_owned(), None)
     } else {
-        let probe = Probe { ca: &ca, identity: &identity, server_name: KubernetesStack::API_SERVER_NAME };
+        let probe = Probe { ca: &ca, identity: &identity };
         let (address, is_reachable) =
             Box::pin(find_server(context, &record, &probe, options.reuse_server)).await?;
         (
@@ -147,16 +147,8 @@ users:
         certificate = STANDARD.encode(&issued.certificate.pem),
         key = Zeroizing::new(STANDARD.encode(issued.private_key_pem().as_bytes())).as_str(),
     ));
-    Ok(Kubeconfig {
-        user,
-        groups,
-        expires: expiry(&issued.certificate)?,
-        server,
-        text,
-        ca,
-        identity,
-        unreachable,
-    })
+    let expires = expiry(&issued.certificate)?;
+    Ok(Kubeconfig { user, groups, expires, server, text, ca, identity, unreachable })
 }
 
 /// Saves a kubeconfig at `out`, or else in `.castrum/`, and returns the absolute path. Outside `.castrum/`, it replaces
@@ -222,16 +214,9 @@ pub async fn kubectl_program(context: &Context, notifier: &dyn Notifier) -> Resu
         let mut sources = artifact_specs(&context.stack, &context.files, choice, version, pins.architecture)
             .map_err(PinError::from)?;
         sources.retain(|name, _| *name == kubectl);
-        let mirror = choice.debian_mirror.as_deref();
-        Box::pin(bundle_missing(
-            &sources,
-            &mut pins,
-            &BTreeSet::new(),
-            mirror,
-            &cache,
-            &fetch_events(notifier),
-        ))
-        .await?;
+        let events = fetch_events(notifier);
+        let fetcher = Fetcher::new(&context.blueprint, &cache, &events);
+        Box::pin(fetcher.bundle_missing(&sources, &mut pins, &BTreeSet::new())).await?;
     }
     cache.program(&bundle.digest, "bin/kubectl").with_class(ErrorClass::Other)
 }
@@ -324,7 +309,6 @@ enum ServerState {
 struct Probe<'a> {
     ca: &'a str,
     identity: &'a str,
-    server_name: &'a str,
 }
 
 impl Probe<'_> {
@@ -332,7 +316,7 @@ impl Probe<'_> {
         let connect = async { TcpStream::connect(address).await?.peer_addr() };
         let Ok(Ok(peer)) = timeout(CONNECT_TIMEOUT, connect).await else { return ServerState::Unreachable };
         let request = async {
-            let client = connection::client(self.ca, self.identity, self.server_name, peer)?;
+            let client = connection::client(self.ca, self.identity, KubernetesStack::API_SERVER_NAME, peer)?;
             connection::text(&client, "/readyz").await
         };
         match timeout(CONNECT_TIMEOUT, request).await {

@@ -82,7 +82,7 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
 
     let mut tunnel = JoinSet::new();
     if master.is_none() && issued.unreachable.is_some() {
-        master = Some(NodeAccess::observe(context).await?.master_session().await?);
+        master = Some(NodeAccess::observe(context).await?.any_master().await?.1);
     }
     if let Some(session) = master {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.with_class(ErrorClass::Other)?;

@@ -15,7 +15,7 @@ use castrum_transport::{Session, command_line};
 use futures_util::TryFutureExt as _;
 
 use super::bastions::bastion_failure;
-use super::environment::{clock, real_fleet};
+use super::environment::real_fleet;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
 use crate::reconcile::{endpoints, reach};
@@ -48,18 +48,18 @@ impl NodeMachine {
         let provider = sites.provider_for(&path).expect("the site of a declared or observed machine is open");
         let is_master = declared.is_some_and(|node| node.role == Role::Master)
             || desired.state.members().values().any(|list| list.members.contains_key(name));
-        Ok(Self { provider: Arc::clone(provider), path, is_master, clock: clock(&sites) })
+        Ok(Self { provider: Arc::clone(provider), path, is_master, clock: sites.clock() })
     }
 }
 
 /// Builds the shell command that prints the last `lines` of a node's log, or of one component's.
 pub fn log_command(
-    context: &Context,
+    stack: &Stack,
     component: Option<&str>,
     lines: u32,
     follow: bool,
 ) -> Result<String, Error> {
-    let unit = component.map(|name| unit_argument(&context.stack, name)).transpose()?;
+    let unit = component.map(|name| unit_argument(stack, name)).transpose()?;
     let lines = format!("--lines={lines}");
     let mut arguments = vec!["sudo", "-n", "journalctl", "--no-pager", "--output=short-iso", &lines];
     arguments.extend(unit.as_deref());
@@ -127,12 +127,7 @@ impl<'a> NodeAccess<'a> {
         self
     }
 
-    /// A session to the first master that accepts one.
-    pub(crate) async fn master_session(&self) -> Result<Session, Error> {
-        Ok(self.any_master().await?.1)
-    }
-
-    /// Like [`Self::master_session`], with the master's name.
+    /// The first master that accepts a session.
     pub(crate) async fn any_master(&self) -> Result<(&NodeName, Session), Error> {
         let sessions = self
             .desired

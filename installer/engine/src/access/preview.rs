@@ -17,7 +17,7 @@ use castrum_state::store::Project;
 
 use super::bastions::warn_about_bastions;
 use super::boot::unreachable_masters_hint;
-use super::environment::{clock, observer_fleet};
+use super::environment::observer_fleet;
 use super::state_copy::fetch_newer;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::Bastions;
@@ -73,21 +73,21 @@ pub(crate) async fn preview_with(
     let machine_drift =
         MachineDiff::new(&record, machine_configs(&context.blueprint, &capabilities), &capabilities);
 
-    let trust =
-        (exists && context.has_keyring()?).then(|| context.trust(&record.pins.cluster_id)).transpose()?;
+    let trust = (exists && context.project.has_keyring()?)
+        .then(|| context.trust(&record.pins.cluster_id))
+        .transpose()?;
     let mut desired = context
         .desired(&record, &sites)?
         .with_keys(trust.as_deref().map(Trust::keys).transpose()?.unwrap_or_default());
     let component_configs = platform.component_configs(&record);
 
-    let clock = clock(&sites);
+    let clock = sites.clock();
     let bastions = context.bastions(&record).clone();
     let mut newer_state = None;
     let observed = if exists {
         warn_about_bastions(&bastions, notifier).await;
         let fleet = observer_fleet(context, &record, &sites, trust.as_ref())?;
-        let engine =
-            Engine::observer(sites.clone(), fleet, Arc::clone(&clock), notifier.listener(Activity::Observe));
+        let engine = Engine::observer(sites.clone(), fleet, notifier.listener(Activity::Observe));
         let observed = observe(&engine, &desired).await;
         if desired.is_bootstrapped()
             && let Some(hint) = unreachable_masters_hint(&sites, &desired, &observed)

@@ -7,7 +7,6 @@ use castrum_model::settings::Settings;
 use castrum_planner::lock::{ClusterRecord, LockedSite};
 use serde_json::Value;
 
-use super::environment::clock;
 use crate::error::Error;
 use crate::reconcile::{Sites, identity_mismatch};
 
@@ -102,7 +101,7 @@ pub(crate) async fn pin_identities(sites: &Sites, record: &mut ClusterRecord) ->
 }
 
 async fn read_identity(sites: &Sites, site: &SiteName) -> Result<String, Error> {
-    let clock = clock(sites);
+    let clock = sites.clock();
     let mut reason = None;
     for delay in IDENTITY_DELAYS_MS {
         clock.sleep_until(clock.now().plus(delay)).await;

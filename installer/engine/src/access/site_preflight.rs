@@ -27,6 +27,12 @@ pub struct SiteFailure {
     pub hint: Option<String>,
 }
 
+impl SiteFailure {
+    fn new(site: &SiteName, failure: Failure) -> Self {
+        Self { site: site.to_string(), message: failure.message, hint: failure.hint }
+    }
+}
+
 /// The images that were looked up and checked because they were not pinned yet.
 pub(crate) type NewImages = BTreeMap<ImageKey, LockedImage>;
 
@@ -67,11 +73,7 @@ pub(crate) async fn refuse_inaccessible_clouds(sites: &Sites) -> Result<(), Erro
         if failures.is_empty() {
             return Ok(());
         }
-        all.extend(failures.into_iter().map(|Failure { message, hint, .. }| SiteFailure {
-            site: site.to_string(),
-            message,
-            hint,
-        }));
+        all.extend(failures.into_iter().map(|failure| SiteFailure::new(site, failure)));
     }
     refuse_failures(&all)
 }
@@ -102,8 +104,7 @@ impl Preview {
 
     /// The updates of machines in `forecast` that their providers will refuse. A run fails only for these machines.
     pub(crate) fn refused_updates(&self, forecast: &Forecast) -> Vec<SiteFailure> {
-        let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
-        let updated = steps.filter_map(|step| match &step.action {
+        let updated = forecast.steps().filter_map(|step| match &step.action {
             Action::Ensure(EnsureStep { path, create: false, .. }) => Some(path),
             _ => None,
         });
@@ -145,9 +146,7 @@ impl Preview {
                 images.extend(found);
                 failures
             };
-            for Failure { message, hint, .. } in failures {
-                all.push(SiteFailure { site: site.to_string(), message, hint });
-            }
+            all.extend(failures.into_iter().map(|failure| SiteFailure::new(site, failure)));
         }
         (all, images)
     }

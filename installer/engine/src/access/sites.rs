@@ -22,7 +22,7 @@ use super::environment::Environment;
 use super::site_identity::{refuse_changed_network, verify_identity};
 use crate::error::{Error, ErrorClass};
 use crate::fleet::Bastions;
-use crate::project::problems::unknown_reference;
+use crate::project::problems::invalid_reference;
 use crate::project::providers::{self, BUILT_IN, OpenError, SIM};
 use crate::reconcile::Sites;
 
@@ -34,7 +34,6 @@ pub(super) struct SiteOpener<'a> {
     pub(super) project: &'a Project,
     pub(super) base_dir: &'a Path,
     pub(super) bastions: &'a Bastions,
-    pub(super) environment: &'a dyn Environment,
     /// Whether simulated sites must not save their state.
     pub(super) is_observer: bool,
 }
@@ -48,7 +47,9 @@ impl SiteOpener<'_> {
         let mut sites = Sites::default();
         for (name, site) in &self.blueprint.sites {
             // Refuse external providers in a simulation, because another process cannot follow virtual time.
-            if !self.environment.supports(&site.provider) && !BUILT_IN.contains(&site.provider.as_str()) {
+            if !Environment::of(self.blueprint).supports(&site.provider)
+                && !BUILT_IN.contains(&site.provider.as_str())
+            {
                 let text = format!("sites.{name}: provider `{}` cannot run in simulated time", site.provider);
                 return Err(Error::new(ErrorClass::InvalidBlueprint, text)
                     .hint("a blueprint with a `sim` site cannot also use an external provider executable"));
@@ -60,6 +61,7 @@ impl SiteOpener<'_> {
             verify_identity(&mut sites, name, record).await?;
             self.refuse_moved_site(name, site, &provider, record).await?;
         }
+
         for (name, pinned) in record.pins.former_sites(self.blueprint) {
             sites.0.insert(name.clone(), self.open_former(name, pinned, record, &world).await?);
             verify_identity(&mut sites, name, record).await?;
@@ -76,7 +78,7 @@ impl SiteOpener<'_> {
         world: &Arc<World>,
     ) -> Result<Arc<dyn Provider>, Error> {
         let provider = &pinned.provider;
-        if !self.environment.supports(provider) {
+        if !Environment::of(self.blueprint).supports(provider) {
             let text =
                 format!("the site `{name}`, which is no longer declared, uses the provider `{provider}`");
             return Err(moved_site_error(text, name).hint("a cluster cannot mix simulated and real nodes"));
@@ -148,11 +150,7 @@ impl SiteOpener<'_> {
     fn open_error(&self, site: &SiteName, error: OpenError) -> Error {
         let OpenError::Missing(missing) = error else { return error.into_error(&format!("site `{site}`: ")) };
         let keys = ["sites", site.as_str(), "provider"];
-        Error::invalid(self.document.findings_with(&[unknown_reference(
-            &keys,
-            missing,
-            Some(providers::missing_hint()),
-        )]))
+        invalid_reference(self.document, &keys, missing, Some(providers::missing_hint()))
     }
 
     /// Refuses a site whose provider has changed, or whose new settings find none of the cluster's resources

@@ -19,19 +19,22 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use tokio::time::{Instant, sleep};
 
+use super::environment::Environment;
 use super::kubernetes::kubernetes;
 use super::master_command::call_any_master;
 use crate::cancel::Cancel;
 use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
+use crate::project::platform::PlatformSpec;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The least time that pods get to stop, even if `timeouts.drain` is shorter.
 const MIN_STOP_SECONDS: u32 = 60;
 
-pub(crate) fn can_move_volumes(context: &Context) -> bool {
-    context.environment().has_machines() && context.stack.runs(KubernetesComponent::VolumeProvisioner)
+pub(crate) fn can_move_volumes(platform: PlatformSpec<'_>) -> bool {
+    Environment::of(platform.blueprint).has_machines()
+        && platform.stack.runs(KubernetesComponent::VolumeProvisioner)
 }
 
 fn stop_seconds(blueprint: &Blueprint) -> u32 {
@@ -79,7 +82,7 @@ pub(crate) fn lost_claims(storage: &StorageReport) -> Vec<Volume> {
 
 /// Those of `claims` whose data is lost.
 pub(crate) async fn lost_among(context: &Context, claims: &[Volume]) -> Result<Vec<Volume>, Error> {
-    if claims.is_empty() || !can_move_volumes(context) {
+    if claims.is_empty() || !can_move_volumes(context.platform()) {
         return Ok(Vec::new());
     }
     let mut lost = lost_claims(&inspect_volumes(context, &StorageQuery::default()).await?);

@@ -219,7 +219,7 @@ pub(crate) async fn backup_context<'a>(
     current.refuse_abandoned_machines(&context.project)?;
     let Preview { desired, observed, .. } = current;
     let fleet = real_fleet(context, &record, &context.trust(&record.pins.cluster_id)?)?;
-    let keyring = context.keyring(&record.pins.cluster_id)?;
+    let keyring = context.project.keyring(&record.pins.cluster_id)?;
     let seed = context.stack.has_encryption_key().then_some(keyring.open()?.seeds().active_id());
     let progress = Box::new(move |text: String| notifier.note(&format!("{text}\n")));
     Ok(BackupContext { desired, observed, record, fleet, keyring, seed, store, progress })

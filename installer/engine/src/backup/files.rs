@@ -111,7 +111,7 @@ pub(crate) async fn prune_files(
     }
     let restic = Restic::new(context, notifier).await?;
     let cluster = &restic.access.desired.cluster;
-    let keyring = context.keyring(cluster)?.open()?;
+    let keyring = context.project.keyring(cluster)?.open()?;
 
     let subjects: BTreeSet<_> = kept.iter().map(Backup::subject).collect();
     // A node can spoil the repository of its own volume, which must not keep the others from shrinking.

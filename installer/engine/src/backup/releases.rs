@@ -158,7 +158,7 @@ impl<'a> Releases<'a> {
 
         let pins = self.context.existing_record()?.pins;
         let now = SystemClock.now();
-        let keyring = self.context.keyring(&pins.cluster_id)?;
+        let keyring = self.context.project.keyring(&pins.cluster_id)?;
         let component = name.parse().with_class(ErrorClass::Other)?;
         let suffix = if self.context.stack.components.contains_key(name) { "-release" } else { "" };
         let backup = Backup {

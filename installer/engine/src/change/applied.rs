@@ -45,7 +45,7 @@ pub(crate) fn unapplied_input(
     if applied != fingerprint(context.platform(), record) {
         return Ok(Some("the blueprint, its stack or the lock file has changed"));
     }
-    if record_with_local_programs(context)?.is_some_and(|local| {
+    if record_with_local_programs(context.platform(), context.record()?)?.is_some_and(|local| {
         local.pins.agent != record.pins.agent
             || local.pins.agent_variants != record.pins.agent_variants
             || local.pins.components != record.pins.components
@@ -53,6 +53,6 @@ pub(crate) fn unapplied_input(
         return Ok(Some("the node agent or another program of Castrum has changed"));
     }
     let mut pins = record.pins.clone();
-    pin_secrets(context, &mut pins)?;
+    pin_secrets(context.platform(), &context.project, &context.base_dir, &mut pins)?;
     Ok((pins != record.pins).then_some("a secret of the stack has changed"))
 }

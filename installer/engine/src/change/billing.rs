@@ -34,7 +34,7 @@ pub(super) async fn billed_items(
     let mut all = Vec::new();
     for (site, provider) in sites.0.iter().filter(|(_, provider)| is_cloud(provider.as_ref())) {
         let mut resources = BTreeMap::new();
-        for step in forecast.rounds.iter().flat_map(|round| &round.steps) {
+        for step in forecast.steps() {
             if let Action::Ensure(step) = &step.action
                 && step.path.site == *site
                 && may_add_items(step)

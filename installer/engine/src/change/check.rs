@@ -29,7 +29,7 @@ impl<'a> Plan<'a> {
             _ => error,
         })?;
         let images = preflight(&self.preview).await?;
-        refuse_without_keyring(self.context, &self.preview.observed)?;
+        refuse_without_keyring(&self.context.project, &self.preview.observed)?;
         Ok(CheckedPlan { plan: self, images })
     }
 
@@ -63,8 +63,7 @@ impl<'a> Plan<'a> {
 
     /// Refuses the command `verb` if its run would also create or delete a machine or a data disk.
     fn refuse_scaling(&self, verb: &str) -> Result<(), Error> {
-        let steps = self.report.forecast.rounds.iter().flat_map(|round| &round.steps);
-        let created = steps.filter_map(|step| match &step.action {
+        let created = self.report.forecast.steps().filter_map(|step| match &step.action {
             Action::Ensure(EnsureStep { path, create: true, .. }) => Some(("create", path.clone())),
             _ => None,
         });

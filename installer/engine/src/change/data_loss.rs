@@ -67,7 +67,7 @@ pub(super) async fn plan_data_changes(
     let volumes = observe_volumes(context, desired).await;
     plan.losses.extend(lost_with_claims(&software.deleted_claims, volumes.as_deref()));
     let mut losses = lost_with_resources(desired, observed, &paths, volumes.as_deref());
-    if can_move_volumes(context) {
+    if can_move_volumes(context.platform()) {
         let wanted: Vec<_> =
             volumes.iter().flatten().filter(|volume| !plan.names(&volume.data())).cloned().collect();
         let planned =
@@ -108,8 +108,7 @@ pub(crate) async fn plan_drain_losses(
 
 /// The nodes that a run may drain without deleting them: on the operator's request, or before a restart.
 fn drained_nodes(desired: &Desired, forecast: &Forecast, deployed: &DeployedVersions) -> BTreeSet<NodeName> {
-    let steps = forecast.rounds.iter().flat_map(|round| &round.steps);
-    let requested = steps.filter_map(|step| match &step.action {
+    let requested = forecast.steps().filter_map(|step| match &step.action {
         Action::Publish { manifest, .. } if manifest.availability == Availability::Drained => {
             Some(&manifest.node)
         }
@@ -175,12 +174,12 @@ pub(crate) async fn back_up_before_loss(
 ) -> Result<(), Error> {
     for (name, _) in plan.backups.iter().filter(|(_, backup)| **backup == PlannedBackup::Verified) {
         let backup = async { Releases::connect(context, notifier).await?.back_up_installed(name).await };
-        let backup = backup.await.map_err(|error| Error {
-            message: format!("nothing was changed, because `{name}` would lose data and its backup failed"),
-            causes: error.lines().into_iter().map(str::to_owned).collect(),
-            ..error.hint(
-                "remove the cause, and run the command again; `castrum backup create` tries the same backup",
-            )
+        let backup = backup.await.map_err(|error| {
+            let message =
+                format!("nothing was changed, because `{name}` would lose data and its backup failed");
+            let hint =
+                "remove the cause, and run the command again; `castrum backup create` tries the same backup";
+            error.context(message).hint(hint)
         })?;
         notifier.note(&format!(
             "{name}: backed up; `castrum backup restore {}` restores this data\n",
@@ -232,15 +231,10 @@ fn check_deletion(
     let Some(loss) = losses.iter().find(|loss| !approved.data_loss.names(&loss.data)) else { return Ok(()) };
 
     let node = &machine.name;
-    let failure = match volumes {
-        Some(_) => Failure::new(
-            FailureClass::Denied,
-            format!("{node} was not deleted, because the approved plan did not name {}", loss.data),
-        ),
-        None => Failure::new(
-            FailureClass::Transient,
-            format!("{node} was not deleted, because its volumes cannot be listed"),
-        ),
+    let (class, cause) = match volumes {
+        Some(_) => (FailureClass::Denied, format!("the approved plan did not name {}", loss.data)),
+        None => (FailureClass::Transient, "its volumes cannot be listed".to_owned()),
     };
-    Err(failure.with_hint("run `castrum apply` to review the loss"))
+    Err(Failure::new(class, format!("{node} was not deleted, because {cause}"))
+        .with_hint("run `castrum apply` to review the loss"))
 }

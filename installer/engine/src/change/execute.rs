@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use castrum_model::names::{ResourceKind, Timestamp};
-use castrum_planner::change::{
-    Change, DeployedVersions, begin_decommissions, begin_rollout, forget_deleted_nodes, to_back_up,
-};
+use castrum_planner::change::{begin_decommissions, begin_rollout, forget_deleted_nodes, to_back_up};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
@@ -23,7 +21,6 @@ use super::applied::record_applied;
 use super::approve::{Approval, ApprovedPlan};
 use super::data_loss::{back_up_before_loss, guard_deletions};
 use super::evacuation::Evacuator;
-use super::frontend::Frontend;
 use super::infrastructure::declared_values;
 use super::operation::{Operation, RunResult, classify};
 use super::prepare::Plan;
@@ -33,7 +30,7 @@ use super::safeguards::{refuse_forbidden, refuse_unapproved_irreversible};
 use super::volume_moves::Removals;
 use crate::access::boot::report_failed_boots;
 use crate::access::diagnose::{Diagnosis, diagnose_nodes};
-use crate::access::environment::{clock, pin_artifacts, run_fleet};
+use crate::access::environment::{pin_artifacts, run_fleet};
 use crate::access::health::{await_health, observe_api, repeat_probes};
 use crate::access::site_identity::pin_identities;
 use crate::access::site_preflight::NewImages;
@@ -84,21 +81,14 @@ impl<'a> ApprovedPlan<'a> {
         if let Some(edit) = intent.edit {
             write_edit(&context.project, edit)?;
         }
-        let backup = back_up_before(
-            context,
-            operation.frontend,
-            intent.next.take(),
-            &report.changes,
-            &report.deployed_versions,
-        );
-        intent.next = Box::pin(backup).await?;
+        intent.next = Box::pin(back_up_before(operation, intent.next.take(), report)).await?;
         let (mut engine, desired, record) = Box::pin(start(operation, &approval, &mut plan, images)).await?;
 
         let Plan { intent, preview, software, report, .. } = plan;
         // A simulated site saves its state when it is dropped, which after the run would undo the change.
         drop(preview);
         let deletions = engine.sites.ask_before_deleting_machines();
-        let evacuations = can_move_volumes(context).then(|| engine.ask_for_evacuations());
+        let evacuations = can_move_volumes(context.platform()).then(|| engine.ask_for_evacuations());
         let requires_health = intent.goal.requires_health();
         let execution =
             Execution { operation, engine, plan: &report, software, bundle: intent.bundle, requires_health };
@@ -200,7 +190,7 @@ impl Execution<'_> {
             diagnoses = diagnose_nodes(context, &record, &desired, observed, observed_at, None).await;
         }
 
-        let run = RunResult::finish_with_software(engine, outcome, failure, &errors);
+        let run = RunResult::finish(engine, outcome, failure, &errors);
         Ok(ApplyResult {
             run,
             observed_at,
@@ -278,11 +268,11 @@ async fn start(
     record.pins.variables = overridden_variables(&context.document, &record.pins);
     record.pins.pin_sites(&context.blueprint, &preview.observed);
     // A keyring needs a recorded cluster ID. An existing cluster's record stays as it is until all downloads have succeeded.
-    if record.state.applied_components().is_empty() || !context.has_keyring()? {
+    if record.state.applied_components().is_empty() || !context.project.has_keyring()? {
         project.write_record(&record)?;
     }
-    context.keyring(&record.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
-    pin_secrets(context, &mut record.pins)?;
+    context.project.keyring(&record.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
+    pin_secrets(context.platform(), &context.project, &context.base_dir, &mut record.pins)?;
     let trust = context.trust(&record.pins.cluster_id)?;
     let events = operation.start_run(&record.pins.cluster_id, &preview.clock)?;
     record.pins.images.extend(images);
@@ -301,7 +291,7 @@ async fn start(
     let downloads = async {
         // A bundle has pinned everything, including its own node agent.
         if intent.bundle.is_none() {
-            pin_artifacts(context, &mut record, &unneeded, &events).await?;
+            pin_artifacts(context.platform(), &mut record, &unneeded, &events).await?;
         }
         if let Some(software) = software {
             software.pin_images(context, &unneeded, &events).await?;
@@ -352,8 +342,7 @@ async fn build_node_images(
     }
 
     let sites = context.sites(&record).await?;
-    let clock = clock(&sites);
-    let engine = Engine { events: events.clone(), ..Engine::observer(sites, Arc::new(Noop), clock, None) };
+    let engine = Engine { events: events.clone(), ..Engine::observer(sites, Arc::new(Noop), None) };
     engine.run_ahead(steps, desired).await;
     Ok(())
 }
@@ -361,18 +350,17 @@ async fn build_node_images(
 /// Backs up all components that support it, and verifies the backups, if an irreversible change puts their
 /// data at risk. Returns the record to continue with, which records the backup.
 async fn back_up_before(
-    context: &Context,
-    frontend: &dyn Frontend,
+    operation: &Operation<'_>,
     next: Option<ClusterRecord>,
-    changes: &[Change],
-    deployed: &DeployedVersions,
+    plan: &PlanReport,
 ) -> Result<Option<ClusterRecord>, Error> {
+    let Operation { context, frontend, .. } = *operation;
     if !context.environment().has_machines() {
         return Ok(next);
     }
     let Some(pinned) = context.record()? else { return Ok(next) };
     let mut next = next.unwrap_or_else(|| pinned.clone());
-    let irreversible = to_back_up(&context.stack, changes, deployed, &next.state);
+    let irreversible = to_back_up(&context.stack, &plan.changes, &plan.deployed_versions, &next.state);
     if !irreversible.is_empty() {
         let store = BackupStore::for_project(&context.project, None);
         let location = store.name();
@@ -394,20 +382,17 @@ fn record_outcome(
 ) -> Result<(), Error> {
     // Reread the record, because the run may have changed it, for example by recording members.
     let Some(mut record) = context.project.read_state()? else { return Ok(()) };
-    let components = context
-        .platform()
-        .component_configs(&context.platform().record_with_placeholders(Some(record.clone())));
+    let platform = context.platform();
+    let components = platform.component_configs(&platform.record_with_placeholders(Some(record.clone())));
     let before = record.clone();
     forget_deleted_nodes(&mut record.state, desired, &outcome.observed);
     record.pins.record_node_addresses(&outcome.observed, &desired.state.replaced_nodes());
+
     if outcome.progress == Some(Progress::Converged) {
         let machines = machine_configs(&context.blueprint, &sites.capabilities());
         record.state.apply(StateChange::EndRollout { components, machines });
-        record.state.apply(StateChange::SetAppliedInfrastructure(declared_values(
-            &context.blueprint,
-            &context.document,
-            desired,
-        )));
+        let values = declared_values(&context.blueprint, &context.document, desired);
+        record.state.apply(StateChange::SetAppliedInfrastructure(values));
         let stale_sites = sites.possibly_stale(&outcome.observed);
         record.pins.forget_unused(&context.blueprint, &outcome.observed, &stale_sites);
     }

@@ -66,3 +66,10 @@ pub(crate) struct Intent<'a> {
     /// The offline bundle whose pins are in `next`.
     pub(crate) bundle: Option<&'a OfflineBundle>,
 }
+
+impl Intent<'_> {
+    /// An `apply` with a changed record.
+    pub(crate) fn for_record(next: ClusterRecord) -> Self {
+        Self { next: Some(next), ..Self::default() }
+    }
+}

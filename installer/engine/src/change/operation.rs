@@ -17,7 +17,6 @@ use castrum_state::store::{
 
 use super::approve::Approval;
 use super::frontend::Frontend;
-use crate::access::environment::clock;
 use crate::access::state_copy::stale_state;
 use crate::cancel::Cancel;
 use crate::error::{Error, ErrorClass};
@@ -53,13 +52,8 @@ impl RunResult {
         self.failure.map_or(0, ErrorClass::code)
     }
 
-    /// Emits the last event of a run and returns its result.
-    pub(crate) fn finish(engine: &Engine, outcome: Outcome, failure: Option<ErrorClass>) -> Self {
-        Self::finish_with_software(engine, outcome, failure, &[])
-    }
-
-    /// Like [`Self::finish`], for a run whose software layer ended with `errors`.
-    pub(crate) fn finish_with_software(
+    /// Emits the last event of a run and returns its result. `errors` are those of the software layer.
+    pub(crate) fn finish(
         engine: &Engine,
         outcome: Outcome,
         failure: Option<ErrorClass>,
@@ -125,14 +119,8 @@ impl<'a> Operation<'a> {
 
     /// Another run under this operation's lock, with its own entry in the journal.
     pub(crate) fn nested<'b>(&'b self, context: &'b Context, verb: &'static str) -> Operation<'b> {
-        Operation {
-            context,
-            frontend: self.frontend,
-            verb,
-            run_id: format!("{}-{verb}", self.run_id),
-            recorder: Recorder::default(),
-            lock: None,
-        }
+        let run_id = format!("{}-{verb}", self.run_id);
+        Operation { context, verb, run_id, recorder: Recorder::default(), lock: None, ..*self }
     }
 
     /// Opens the journal and emits the first event of the run.
@@ -172,7 +160,7 @@ impl<'a> Operation<'a> {
         let lease = self.context.project.remote().and_then(|remote| remote.lease_guard());
         let cancel = self.frontend.cancellation().with_lease_guard(lease);
         let sites = sites.removing_only(approval.removals());
-        Engine { clock: clock(&sites), sites, fleet, project, events, cancel, evacuations: None }
+        Engine { clock: sites.clock(), sites, fleet, project, events, cancel, evacuations: None }
     }
 
     /// Awaits `work`, which is a loop of `engine`. Fails if the user forces an exit or the lease was lost. The loop itself

@@ -62,7 +62,7 @@ pub(crate) async fn prepare<'a>(
     }
 
     let preview = Box::pin(observe(context, notifier, record.as_ref(), &intent)).await?;
-    let mut report = preview.plan(context, record.as_ref())?;
+    let mut report = preview.plan(context.platform(), &context.document, record.as_ref())?;
     if let Some(software) = &software {
         report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;
         if intent.goal.is_unattended() {
@@ -143,20 +143,20 @@ async fn planned_record(
     notifier: &dyn Notifier,
     intent: &mut Intent<'_>,
 ) -> Result<Option<ClusterRecord>, Error> {
-    let mut record =
-        if intent.next.is_some() { intent.next.clone() } else { record_with_local_programs(context)? };
+    let mut record = if intent.next.is_some() {
+        intent.next.clone()
+    } else {
+        record_with_local_programs(context.platform(), context.record()?)?
+    };
     let change_state = |record: &mut ClusterRecord| {
         intent.state_changes.iter().for_each(|change| record.state.apply(change.clone()));
     };
+    let mut changes_emulation = false;
     if let Some(record) = &mut record {
         change_state(record);
-    }
-
-    let mut changes_emulation = false;
-    if let Some(record) = &mut record
-        && intent.goal != Goal::CommitUpgrade
-    {
-        changes_emulation = select_emulation(context.platform(), &context.project, &mut record.pins)?;
+        if intent.goal != Goal::CommitUpgrade {
+            changes_emulation = select_emulation(context.platform(), &context.project, &mut record.pins)?;
+        }
     }
     if changes_emulation && !intent.goal.requires_health() {
         return Err(Error::refused(
@@ -208,9 +208,9 @@ async fn observe(
     let mut current = record.cloned().map_or_else(|| context.record_or_new(), Ok)?;
     let upstream = resolve_for_apply(context.platform(), &mut current.pins).await?;
     current.pins.components.extend(upstream);
-    Box::pin(check_other_architectures(context, &current.pins)).await?;
+    Box::pin(check_other_architectures(context.platform(), &current.pins)).await?;
     if record.is_some() {
-        pin_secrets(context, &mut current.pins)?;
+        pin_secrets(context.platform(), &context.project, &context.base_dir, &mut current.pins)?;
     }
     if intent.goal.requires_health() {
         notifier.note(&context.platform().version_notes(&current));
@@ -231,7 +231,7 @@ async fn observe(
         preview.desired = preview.desired.with_retries(&preview.observed);
     }
     // The plan uses throwaway keys, because a rotation that has begun cannot be undone.
-    if intent.goal == Goal::RotateKeys && context.has_keyring()? {
+    if intent.goal == Goal::RotateKeys && context.project.has_keyring()? {
         let keys = context.trust(&preview.desired.cluster)?.preview_rotation()?;
         preview.desired = preview.desired.with_keys(keys);
     }

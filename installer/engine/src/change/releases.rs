@@ -62,7 +62,7 @@ impl Software {
     ) -> Result<Vec<Error>, Error> {
         let context = operation.context;
         let _helm_lock = lock_for_helm(context, engine).await?;
-        let keyring = context.keyring(&context.existing_record()?.pins.cluster_id)?.open()?;
+        let keyring = context.project.keyring(&context.existing_record()?.pins.cluster_id)?.open()?;
         let deployments = self.deployments(context, &engine.sites, Some(&keyring))?;
         let installer = installer(context).await?;
         let mut observed = installer.observe_with_edits().await?;

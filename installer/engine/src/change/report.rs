@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use castrum_config::document::Document;
 use castrum_model::names::{ResourcePath, Timestamp};
 use castrum_planner::change::{Change, DeployedVersions, MachineChange};
 use castrum_planner::data_loss::DataLossPlan;
@@ -20,7 +21,7 @@ use crate::access::preview::Preview;
 use crate::access::site_preflight::{SiteFailure, refuse_failures};
 use crate::access::volumes::refuse_blocked_moves;
 use crate::error::Error;
-use crate::project::context::Context;
+use crate::project::platform::PlatformSpec;
 
 /// The steps that a run would take, and whether they are safe.
 pub struct PlanReport {
@@ -81,7 +82,7 @@ impl PlanReport {
 
 /// The resources that the steps of `forecast` delete.
 pub(crate) fn removed_paths(forecast: &Forecast) -> impl Iterator<Item = &ResourcePath> {
-    forecast.rounds.iter().flat_map(|round| &round.steps).filter_map(|step| match &step.action {
+    forecast.steps().filter_map(|step| match &step.action {
         Action::Remove { path } => Some(path),
         _ => None,
     })
@@ -91,11 +92,12 @@ impl Preview {
     /// Forecasts a run and lists unsafe changes without refusing them. `record` has the last applied settings.
     pub(crate) fn plan(
         &self,
-        context: &Context,
+        platform: PlatformSpec<'_>,
+        document: &Document,
         record: Option<&ClusterRecord>,
     ) -> Result<PlanReport, Error> {
         let (forecast, deployed_versions) = self.forecast_and_compare()?;
-        let changes = context.platform().changes(record, &self.component_configs, &deployed_versions);
+        let changes = platform.changes(record, &self.component_configs, &deployed_versions);
         let disruption =
             check_disruption(&self.desired, &self.observed, &forecast, &changes, self.clock.now());
 
@@ -104,22 +106,14 @@ impl Preview {
             blocked_removals.remove(path);
         }
 
-        let report = self.report(forecast);
-        let mut infrastructure = Vec::new();
+        let mut report =
+            PlanReport { changes, disruption, blocked_removals, deployed_versions, ..self.report(forecast) };
+        report.machines.clone_from(&self.machines);
         if report.has_steps() {
-            infrastructure.extend(changed_values(&context.blueprint, &context.document, &self.desired));
-            infrastructure.extend(changed_addresses(&self.desired, &self.observed));
+            report.infrastructure = changed_values(platform.blueprint, document, &self.desired);
+            report.infrastructure.extend(changed_addresses(&self.desired, &self.observed));
         }
-
-        Ok(PlanReport {
-            changes,
-            machines: self.machines.clone(),
-            infrastructure,
-            disruption,
-            blocked_removals,
-            deployed_versions,
-            ..report
-        })
+        Ok(report)
     }
 
     /// A report that lists only the steps of `forecast`.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use castrum_config::blueprint::{Blueprint, CommonSettings};
-use castrum_config::document::{Document, Problem};
+use castrum_config::document::Document;
 use castrum_config::overlaps::address_conflict;
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind};
@@ -20,7 +20,7 @@ use crate::access::preview::Preview;
 use crate::access::state_copy::{stale_state, state_of_running_cluster};
 use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
-use crate::project::context::Context;
+use crate::project::problems::refuse_problems;
 use crate::text::{difference_sentence, violation_sentence};
 
 const IMAGE: &str = "image";
@@ -199,36 +199,30 @@ pub(crate) fn irreversible_differences(
 }
 
 /// Refuses if machines exist but the keyring is missing, because they would not trust a new keyring.
-pub(crate) fn refuse_without_keyring(context: &Context, observed: &Observed) -> Result<(), Error> {
-    match without_keyring(context, observed)? {
-        Some((text, hint)) => Err(Error::refused(text).hint(hint)),
-        None => Ok(()),
+pub(crate) fn refuse_without_keyring(project: &Project, observed: &Observed) -> Result<(), Error> {
+    if project.has_keyring()? || !observed.resources.values().any(|resource| resource.machine.is_some()) {
+        return Ok(());
     }
+
+    let keyring = storage_of(project)?;
+    let text = format!("the cluster has machines, but its keyring `{}` is missing", keyring.path().display());
+    let blueprint = project.blueprint_path().display();
+    Err(Error::refused(text).hint(format!(
+        "restore the keyring, or create a new one with `castrum state recover -f {blueprint}`"
+    )))
 }
 
 /// Warns if the cluster's keyring is missing, or if its state is missing or stale.
-pub fn warn_about_state(context: &Context, notifier: &dyn Notifier, preview: &Preview) -> Result<(), Error> {
-    if let Some((text, hint)) = without_keyring(context, &preview.observed)? {
-        notifier.note(&format!("warning: {text}\nhint: {hint}\n"));
-    }
-    if let Err(error) = preview.refuse_outdated_state(&context.project) {
+pub fn warn_about_state(project: &Project, notifier: &dyn Notifier, preview: &Preview) -> Result<(), Error> {
+    let warn = |error: Error| {
         notifier.note(&format!("warning: {}\nhint: {}\n", error.message, error.hints.join("; ")));
+    };
+    match refuse_without_keyring(project, &preview.observed) {
+        Err(error) if error.class == ErrorClass::Refused => warn(error),
+        other => other?,
     }
+    preview.refuse_outdated_state(project).unwrap_or_else(warn);
     Ok(())
-}
-
-/// Returns a message and a hint if the cluster has machines but no keyring.
-fn without_keyring(context: &Context, observed: &Observed) -> Result<Option<(String, String)>, Error> {
-    if context.has_keyring()? || !observed.resources.values().any(|resource| resource.machine.is_some()) {
-        return Ok(None);
-    }
-    let keyring = storage_of(&context.project)?;
-    let text = format!("the cluster has machines, but its keyring `{}` is missing", keyring.path().display());
-    let blueprint = context.project.blueprint_path().display();
-    Ok(Some((
-        text,
-        format!("restore the keyring, or create a new one with `castrum state recover -f {blueprint}`"),
-    )))
 }
 
 /// Refuses a plan with a release that cannot be deployed safely.
@@ -248,6 +242,5 @@ pub(crate) fn refuse_overlaps(document: &Document, preview: &Preview) -> Result<
             range.contains(address).then(|| address_conflict(range, name.as_str(), address))
         })
     });
-    let conflicts: Vec<Problem> = conflicts.collect();
-    if conflicts.is_empty() { Ok(()) } else { Err(Error::invalid(document.findings_with(&conflicts))) }
+    refuse_problems(document, &conflicts.collect::<Vec<_>>())
 }

@@ -35,7 +35,7 @@ fn admit(shared: &FleetShared, request: &JoinRequest) -> Option<JoinResponse> {
     let node = &request.statement.node;
     // Give no decision until the provider has reported the node's address. The node retries.
     let endpoint = shared.endpoint_of(node)?;
-    match shared.trust.admit(request, endpoint.role, endpoint.peer.address) {
+    match shared.options.trust.admit(request, endpoint.role, endpoint.peer.address) {
         Ok(certificate) => Some(JoinResponse::Approved { certificate }),
         Err(EnrollError::Keyring(error)) => {
             tracing::warn!(%node, error = chain(&error), "failed to access the keyring");

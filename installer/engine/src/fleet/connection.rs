@@ -59,7 +59,8 @@ impl MasterConnection {
         let (attempted_sender, attempted) = watch::channel(false);
         let retry_now = Arc::new(Notify::new());
         let dialer = FallbackDialer::new(Arc::clone(&shared), endpoint.clone());
-        let client = MasterClient::new(endpoint.peer.name.clone(), Arc::new(dialer), shared.tls.clone());
+        let client =
+            MasterClient::new(endpoint.peer.name.clone(), Arc::new(dialer), shared.options.tls.clone());
         let handle = MasterHandle { shared, client: Arc::new(client), up: Arc::default() };
         let task = tokio::spawn(watch_loop(handle.clone(), attempted_sender, Arc::clone(&retry_now)));
         Self { endpoint, handle, attempted, retry_now, task }
@@ -132,7 +133,7 @@ impl MasterHandle {
     }
 
     async fn has_newer_state(&self) -> Result<bool, MasterApiError> {
-        if !self.shared.compare_state {
+        if !self.shared.options.compare_state {
             return Ok(false);
         }
         let Some(stored) = self.client.state_copy(None).await? else { return Ok(false) };
@@ -162,9 +163,7 @@ impl MasterHandle {
     }
 
     async fn handle_watch_response(&self, response: WatchResponse) -> Result<(), MasterApiError> {
-        let notify = |event| {
-            let _ = self.shared.updates_sender.send(event);
-        };
+        let notify = |event| drop(self.shared.updates_sender.send(event));
         let own_manifest_changed = response.published.contains_key(self.client.node());
         for (node, published) in response.published {
             lock(&self.shared.distribution).record_stored(self.client.node(), &node, published.generation);
@@ -186,7 +185,7 @@ impl MasterHandle {
         if own_manifest_changed {
             match self.client.manifest(self.client.node()).await {
                 Ok(signed) => {
-                    if let Some(manifest) = self.shared.trust.verify_manifest(&signed) {
+                    if let Some(manifest) = self.shared.options.trust.verify_manifest(&signed) {
                         notify(FleetEvent::MasterManifest(Arc::new(manifest)));
                     }
                 }
@@ -209,8 +208,7 @@ pub(super) async fn publish(
     let time_limit = PUBLISH_TIMEOUT + Duration::from_secs((bytes / MIN_BYTES_PER_SECOND) as u64);
     let sends = handles.iter().map(|handle| async move {
         let sent = match timeout(time_limit, handle.client.publish(manifests)).await {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(error)) => Err(chain(&error)),
+            Ok(response) => response.map_err(|error| chain(&error)),
             Err(_) => Err(format!("{} did not respond", handle.client.node())),
         };
         if sent.is_err() {
@@ -219,25 +217,16 @@ pub(super) async fn publish(
         sent
     });
 
-    let mut refused = BTreeMap::new();
-    let mut accepted = false;
-    let mut failure = None;
-    for response in join_all(sends).await {
-        match response {
-            Ok(response) => {
-                accepted = true;
-                refused.extend(response.refused);
-            }
-            Err(error) => failure = Some(error),
-        }
-    }
-
-    if !accepted {
+    let (accepted, mut failed): (Vec<_>, Vec<_>) = join_all(sends).await.into_iter().partition(Result::is_ok);
+    if accepted.is_empty() {
+        let failure = failed.pop().and_then(Result::err);
         let reason = failure.unwrap_or_else(|| "no master is reachable yet".to_owned());
         let message = format!("failed to publish manifests to any master: {reason}");
         return Err(Failure::new(FailureClass::Transient, message));
     }
 
+    let refused: BTreeMap<_, _> =
+        accepted.into_iter().flatten().flat_map(|response| response.refused).collect();
     let mut latest = lock(&shared.latest);
     for signed in manifests.iter().filter(|signed| !refused.contains_key(&signed.node)) {
         latest.insert(signed.node.clone(), signed.clone());

@@ -30,7 +30,7 @@ impl AgentDialer {
     pub(super) fn new(shared: &FleetShared, endpoint: &NodeEndpoint) -> Self {
         Self {
             address: SocketAddr::new(endpoint.address, AGENT_PORT),
-            bastion: shared.bastions.get(&endpoint.site).cloned(),
+            bastion: shared.options.bastions.get(&endpoint.site).cloned(),
             was_connected: AtomicBool::new(false),
         }
     }
@@ -104,7 +104,7 @@ impl FallbackDialer {
     }
 
     fn has_joined(&self) -> bool {
-        let record = self.shared.trust.enrollment(&self.endpoint.peer.name);
+        let record = self.shared.options.trust.enrollment(&self.endpoint.peer.name);
         record.is_ok_and(|record| record.is_some_and(|record| record.key.is_some()))
     }
 

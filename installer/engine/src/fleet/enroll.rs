@@ -19,8 +19,8 @@ use castrum_provider::{Enrollment, Failure, FailureClass, FleetEvent};
 use castrum_state::keyring::EnrollmentRecord;
 use castrum_transport::{Limits, Session, Stdin};
 
-use super::FleetShared;
 use super::login::classify;
+use super::{FleetOptions, FleetShared};
 use crate::text::denied;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
@@ -109,7 +109,7 @@ impl<'a> EnrollSession<'a> {
 
     async fn upload_agent(&self) -> Result<(), Failure> {
         let digest = &self.enrollment.agent.digest;
-        let path = self.shared.blobs.blob_path(digest);
+        let path = self.shared.options.blobs.blob_path(digest);
         let file = tokio::fs::File::open(&path).await.map_err(|error| {
             Failure::new(FailureClass::Invalid, format!("cannot read `{}`: {error}", path.display()))
         })?;
@@ -127,7 +127,7 @@ impl<'a> EnrollSession<'a> {
     async fn configure(&self, installed: &InstalledFiles) -> Result<(), Failure> {
         let endpoint = &self.enrollment.endpoint;
         let node = &endpoint.peer.name;
-        let trust = &self.shared.trust;
+        let trust = &self.shared.options.trust;
 
         if installed.certificate.is_none() && !installed.has_token {
             if endpoint.existing.is_none() {
@@ -155,7 +155,7 @@ impl<'a> EnrollSession<'a> {
     /// The text of the node agent's `boot.json`.
     pub(super) fn boot_config(&self, record: &EnrollmentRecord) -> String {
         let Enrollment { endpoint, masters, agent } = self.enrollment;
-        let FleetShared { trust, cluster, .. } = self.shared;
+        let FleetOptions { trust, cluster, .. } = &self.shared.options;
         trust
             .boot_config(cluster, &endpoint.peer.name, endpoint.role, record, masters.clone(), &agent.digest)
             .to_text()
@@ -184,7 +184,7 @@ impl<'a> EnrollSession<'a> {
             let message = format!("the machine for {node} identifies itself as {}", request.statement.node);
             return Err(Failure::new(FailureClass::NotOwned, message));
         }
-        let admitted = self.shared.trust.admit(&request, endpoint.role, address);
+        let admitted = self.shared.options.trust.admit(&request, endpoint.role, address);
         let certificate = admitted.map_err(|error| denied(&error))?;
         self.run(&format!("{AGENT_FILE} {extra_args}join accept"), certificate).await?;
         let _ = self.shared.updates_sender.send(FleetEvent::Admitted(node.clone()));
@@ -195,7 +195,8 @@ impl<'a> EnrollSession<'a> {
     /// expired certificate cannot reach the masters, so it cannot get the new one from a manifest.
     async fn renew(&self, installed: &InstalledFiles) -> Result<(), Failure> {
         let node = &self.enrollment.endpoint.peer.name;
-        let Some(newest) = self.shared.trust.renewed_certificate(node).map_err(|error| denied(&error))?
+        let Some(newest) =
+            self.shared.options.trust.renewed_certificate(node).map_err(|error| denied(&error))?
         else {
             return Ok(());
         };

@@ -64,15 +64,17 @@ pub fn fingerprint(pem: &str) -> Option<Digest> {
     CertificateDer::from_pem_slice(pem.as_bytes()).ok().map(|der| Digest::of(&der))
 }
 
-/// Reads the cluster, node name, CAs and manifest of all machines over SSH, concurrently.
+/// Reads the cluster, node name, CAs and manifest of all machines over SSH, concurrently. Replaces the
+/// unknown host keys in `results`, and adds to the rest.
 pub async fn identify_all(
     options: &IdentifyOptions<'_>,
     machines: &BTreeMap<ResourcePath, NodeEndpoint>,
-) -> IdentifyResults {
+    results: &mut IdentifyResults,
+) {
     let queries = machines.iter().map(|(path, endpoint)| async move {
         (path, endpoint, read_identity(options, path, endpoint).await)
     });
-    let mut results = IdentifyResults::default();
+    results.unknown_host_keys.clear();
     for (path, endpoint, identity) in join_all(queries).await {
         let result = match identity {
             Ok((session, output)) => results.record(options, endpoint, session, &output),
@@ -85,7 +87,6 @@ pub async fn identify_all(
         };
         results.answers.insert(path.clone(), result);
     }
-    results
 }
 
 /// Reads the boot config, the node state file, the last status, and any copies of the state and the seeds, one per line.

@@ -47,8 +47,8 @@ impl FleetShared {
 
     async fn open(&self, endpoint: &NodeEndpoint) -> Result<Session, Failure> {
         if let Some(machine) = &endpoint.existing {
-            let route = self.ssh.route(machine).map_err(|error| classify(&error, false))?;
-            let route = route.behind(self.bastions.get(&endpoint.site));
+            let route = self.options.ssh.route(machine).map_err(|error| classify(&error, false))?;
+            let route = route.behind(self.options.bastions.get(&endpoint.site));
             return Session::open(&route, CONNECT_TIMEOUT).await.map_err(|error| classify(&error, false));
         }
         let host_key_policy = self.host_key_policy(&endpoint.peer.name);
@@ -93,7 +93,7 @@ impl FleetShared {
     }
 
     async fn connect_through_masters(&self, endpoint: &NodeEndpoint, direct: &Route) -> Option<Session> {
-        let has_bastion = self.bastions.contains_key(&endpoint.site);
+        let has_bastion = self.options.bastions.contains_key(&endpoint.site);
         for master in self.masters().into_iter().filter(|master| !has_bastion || master.site == endpoint.site)
         {
             // Use only masters with pinned host keys, because an impostor jump host would carry the whole
@@ -102,7 +102,7 @@ impl FleetShared {
                 continue;
             };
             let Ok(jump) = self.hop(master.address, pinned) else { continue };
-            let route = direct.clone().through(jump).behind(self.bastions.get(&master.site));
+            let route = direct.clone().through(jump).behind(self.options.bastions.get(&master.site));
             match Session::open(&route, CONNECT_TIMEOUT).await {
                 Ok(session) => return Some(session),
                 Err(error) => {
@@ -115,13 +115,13 @@ impl FleetShared {
 
     fn route(&self, endpoint: &NodeEndpoint, host_keys: HostKeyPolicy) -> Result<Route, Failure> {
         let Hop { target, auth, policy } = self.hop(endpoint.address, host_keys)?;
-        Ok(Route::direct(target, auth, policy).behind(self.bastions.get(&endpoint.site)))
+        Ok(Route::direct(target, auth, policy).behind(self.options.bastions.get(&endpoint.site)))
     }
 
     fn hop(&self, address: IpAddr, policy: HostKeyPolicy) -> Result<Hop, Failure> {
-        let keyring = self.trust.keyring().map_err(|error| denied(&error))?;
+        let keyring = self.options.trust.keyring().map_err(|error| denied(&error))?;
         let keys = keyring.ssh_keys().map_err(|error| denied(&error))?;
-        let auth = self.ssh.auth.clone().without_agent().with_files([]);
+        let auth = self.options.ssh.auth.clone().without_agent().with_files([]);
         let auth = keys.into_iter().fold(auth, Auth::with_key);
         let target = Target { address: address.to_string(), port: 22, user: LOGIN_USER.to_owned() };
         Ok(Hop { target, auth, policy })
@@ -130,19 +130,19 @@ impl FleetShared {
     /// Returns the host keys pinned when the node joined. Before that, accepts keys that the node
     /// authenticates with its join token.
     fn host_key_policy(&self, node: &NodeName) -> Result<HostKeyPolicy, Failure> {
-        let record = self.trust.enrollment(node).map_err(|error| denied(&error))?;
+        let record = self.options.trust.enrollment(node).map_err(|error| denied(&error))?;
         let pinned = record.and_then(|record| record.key).map(|key| key.host_keys).unwrap_or_default();
         if let Some(pinned) = pinned_to(&pinned) {
             return Ok(pinned);
         }
-        let token = self.trust.token(node).map_err(|error| denied(&error))?;
+        let token = self.options.trust.token(node).map_err(|error| denied(&error))?;
         Ok(HostKeyPolicy::Proven(Arc::new(TokenHostKeyVerifier(token))))
     }
 
     /// Fetches the SSH host keys from the node agent over mutual TLS; `None` on any failure.
     async fn fetch_host_keys(&self, endpoint: &NodeEndpoint) -> Option<HostKeyPolicy> {
         let dialer = Arc::new(AgentDialer::new(self, endpoint));
-        let client = MasterClient::new(endpoint.peer.name.clone(), dialer, self.tls.clone())
+        let client = MasterClient::new(endpoint.peer.name.clone(), dialer, self.options.tls.clone())
             .with_connect_timeout(HOST_KEYS_TIMEOUT);
         let response = client.host_keys().await;
         if let Err(error) = &response {

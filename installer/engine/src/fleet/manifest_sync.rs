@@ -62,14 +62,10 @@ impl ManifestDistribution {
 
 /// Copies to every reachable master the manifests that some of them lack and that the node has not applied.
 /// Failures are only logged, because nodes eventually switch masters on their own.
-pub(super) async fn sync_manifests(
-    shared: &FleetShared,
-    handles: Vec<MasterHandle>,
-    scope: &ManifestSyncScope,
-) {
+pub(super) async fn sync_manifests(shared: &FleetShared, handles: Vec<MasterHandle>) {
     let masters: Vec<&NodeName> = handles.iter().map(|handle| handle.client.node()).collect();
     let mut stuck = lock(&shared.distribution).stuck(&masters);
-    match scope {
+    match &shared.options.manifest_sync_scope {
         ManifestSyncScope::Nothing => return,
         ManifestSyncScope::Node(only) => stuck.retain(|(node, ..)| node == only),
         ManifestSyncScope::All => {}
@@ -84,7 +80,7 @@ pub(super) async fn sync_manifests(
             );
             fetched.ok().filter(|signed| {
                 (&signed.node, signed.generation) == (&node, generation)
-                    && shared.trust.verify_manifest(signed).is_some()
+                    && shared.options.trust.verify_manifest(signed).is_some()
             })
         }
     });

@@ -46,25 +46,17 @@ pub type Bastions = BTreeMap<SiteName, Arc<Bastion>>;
 /// The nodes of a real cluster.
 pub struct RealFleet {
     shared: Arc<FleetShared>,
-    manifest_sync_scope: ManifestSyncScope,
     connections: Mutex<BTreeMap<NodeName, MasterConnection>>,
     updates_receiver: AsyncMutex<mpsc::UnboundedReceiver<FleetEvent>>,
 }
 
 /// State shared by master connections, enrollments and uploads.
 struct FleetShared {
-    cluster: ClusterId,
-    trust: Arc<Trust>,
-    blobs: Cache,
-    snapshots: Snapshots,
-    ssh: SshOptions,
-    bastions: Bastions,
-    tls: ClientTls,
+    options: FleetOptions,
     /// Per node, the newest manifest that this run published. A master that reconnects receives these.
     latest: Mutex<BTreeMap<NodeName, SignedManifest>>,
     /// The newest state of this run, which a master receives when it connects.
     state_copy: Mutex<Option<StateCopy>>,
-    compare_state: bool,
     found_newer_state: Notify,
     distribution: Mutex<ManifestDistribution>,
     sessions: AsyncMutex<BTreeMap<NodeName, Session>>,
@@ -97,16 +89,9 @@ impl RealFleet {
         let (updates_sender, updates_receiver) = mpsc::unbounded_channel();
 
         let shared = FleetShared {
-            cluster: options.cluster,
-            trust: options.trust,
-            blobs: options.blobs,
-            snapshots: options.snapshots,
-            ssh: options.ssh,
-            bastions: options.bastions,
-            tls: options.tls,
+            options,
             latest: Mutex::default(),
             state_copy: Mutex::default(),
-            compare_state: options.compare_state,
             found_newer_state: Notify::new(),
             distribution: Mutex::default(),
             sessions: AsyncMutex::default(),
@@ -117,7 +102,6 @@ impl RealFleet {
 
         Self {
             shared: Arc::new(shared),
-            manifest_sync_scope: options.manifest_sync_scope,
             connections: Mutex::default(),
             updates_receiver: AsyncMutex::new(updates_receiver),
         }
@@ -176,8 +160,7 @@ impl Fleet for RealFleet {
         for mut attempted in attempts {
             let _ = attempted.wait_for(|attempted| *attempted).await;
         }
-        manifest_sync::sync_manifests(&self.shared, self.reachable_masters(), &self.manifest_sync_scope)
-            .await;
+        manifest_sync::sync_manifests(&self.shared, self.reachable_masters()).await;
     }
 
     async fn enroll(&self, enrollment: &Enrollment) -> Result<(), Failure> {
@@ -202,7 +185,7 @@ impl Fleet for RealFleet {
     }
 
     async fn publish(&self, manifests: &[Publication]) -> Result<BTreeMap<NodeName, String>, Failure> {
-        let signed = self.shared.trust.sign(manifests).map_err(|error| denied(&error))?;
+        let signed = self.shared.options.trust.sign(manifests).map_err(|error| denied(&error))?;
         connection::publish(&self.shared, self.reachable_masters(), &signed).await
     }
 
@@ -213,12 +196,7 @@ impl Fleet for RealFleet {
     ) -> Result<DecommissionProgress, Failure> {
         let mut reason = "no master is reachable yet".to_owned();
         // A departing master has already left the quorum store, so it cannot remove itself.
-        let others: Vec<_> = lock(&self.connections)
-            .iter()
-            .filter(|(name, _)| *name != node)
-            .filter_map(|(_, connection)| connection.handle())
-            .collect();
-        for master in others {
+        for master in self.reachable_masters().into_iter().filter(|master| master.client.node() != node) {
             match master.client.decommission(node, step).await {
                 Ok(progress) => return Ok(progress),
                 Err(error) => reason = chain(&error),
@@ -262,10 +240,10 @@ impl Fleet for RealFleet {
     }
 
     async fn next_events(&self) -> Vec<FleetEvent> {
-        let mut updates_receiver = self.updates_receiver.lock().await;
-        // The sender lives as long as this fleet, so the channel is never closed.
-        let Some(first) = updates_receiver.recv().await else { return std::future::pending().await };
-        std::iter::once(first).chain(std::iter::from_fn(|| updates_receiver.try_recv().ok())).collect()
+        let mut events = Vec::new();
+        // The sender lives as long as this fleet, so this waits for at least one event.
+        self.updates_receiver.lock().await.recv_many(&mut events, usize::MAX).await;
+        events
     }
 }
 

@@ -46,7 +46,8 @@ pub(super) async fn readmit(shared: &FleetShared, enrollment: &Enrollment) -> Re
 
 /// Writes the token and boot config for the new identity to a staging root directory.
 async fn stage(node: &EnrollSession<'_>, incarnation: u64) -> Result<(), Failure> {
-    let offered = node.shared.trust.offer_for_recovery(&node.enrollment.endpoint.peer.name, incarnation);
+    let offered =
+        node.shared.options.trust.offer_for_recovery(&node.enrollment.endpoint.peer.name, incarnation);
     let (token, record) = offered.map_err(|error| denied(&error))?;
     let boot_config = node.boot_config(&record);
     // The join request includes the machine's host keys, which the agent finds through this symlink.
@@ -61,9 +62,9 @@ async fn replace_login_key(node: &EnrollSession<'_>) -> Result<(), Failure> {
         "set -e; umask 077; home=$(getent passwd {LOGIN_USER} | cut -d: -f6); keys=$home/.ssh/authorized_keys; \
          mkdir -p $home/.ssh; touch $keys; {{ grep -v ' castrum-{}$' $keys || true; cat; }} > $keys.new; \
          chown -R {LOGIN_USER}: $home/.ssh; mv -f $keys.new $keys",
-        node.shared.cluster
+        node.shared.options.cluster
     );
-    node.run(&script, format!("{}\n", node.shared.trust.logins().join("\n"))).await.map(drop)
+    node.run(&script, format!("{}\n", node.shared.options.trust.logins().join("\n"))).await.map(drop)
 }
 
 /// Re-signs the node's own manifest and, for a master, the manifests that it serves to other nodes.
@@ -73,7 +74,7 @@ fn resign_manifests(
     all: &BTreeMap<NodeName, RecoveredNode>,
 ) -> Result<ResignedManifests, Failure> {
     let sign = |manifests: Vec<SignedManifest>| {
-        node.shared.trust.re_sign(&manifests).map_err(|error| denied(&error))
+        node.shared.options.trust.re_sign(&manifests).map_err(|error| denied(&error))
     };
     let relayed = match node.enrollment.endpoint.role {
         Role::Master => all.values().filter_map(|recovered| recovered.manifest.clone()).collect(),

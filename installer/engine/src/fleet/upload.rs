@@ -26,7 +26,7 @@ pub(super) async fn upload_blobs(
     })?;
     let session = shared.session(&endpoint).await?;
     for blob in blobs {
-        if shared.snapshots.contains(&blob.digest) {
+        if shared.options.snapshots.contains(&blob.digest) {
             put_snapshot(shared, &session, blob).await?;
         } else {
             put(&session, blob, bundle(shared, blob).await?).await?;
@@ -45,7 +45,7 @@ async fn put(session: &Session, blob: &Blob, bytes: Stdin) -> Result<(), Failure
 }
 
 async fn bundle(shared: &FleetShared, blob: &Blob) -> Result<Stdin, Failure> {
-    let path = shared.blobs.blob_path(&blob.digest);
+    let path = shared.options.blobs.blob_path(&blob.digest);
     let file = tokio::fs::File::open(&path).await.map_err(|error| {
         let message = format!("cannot read the bundle `{}`: {error}", path.display());
         Failure::new(FailureClass::Invalid, message)
@@ -59,7 +59,7 @@ async fn put_snapshot(shared: &FleetShared, session: &Session, blob: &Blob) -> R
         hint: Some(error.hint()),
         ..Failure::new(FailureClass::Invalid, chain(&error))
     };
-    let (chunks, decryption) = shared.snapshots.open(&blob.digest).map_err(failed)?;
+    let (chunks, decryption) = shared.options.snapshots.open(&blob.digest).map_err(failed)?;
     let put = put(session, blob, Stdin::pieces(chunks)).await;
     // A damaged backup also makes the upload fail, so report the decryption error first.
     let decrypted = decryption.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));

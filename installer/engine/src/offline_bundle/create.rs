@@ -52,16 +52,13 @@ pub async fn create_bundle(
     // The blobs that are not in the cache.
     let mut files = BTreeMap::new();
     let mut foreign = BTreeMap::new();
-    for (number, reference) in images::required(context, &software, version).await?.into_iter().enumerate() {
+    for (number, reference) in
+        images::required(context.platform(), &software, version).await?.into_iter().enumerate()
+    {
         notifier.note(&format!("downloading {reference}\n"));
         let path = scratch.path().join(format!("image-{number}"));
-        let digest = images::pull(
-            &images::crane(&context.stack, &context.blueprint.stack, version).await?,
-            &context.blueprint,
-            &reference,
-            &path,
-        )
-        .await?;
+        let crane = images::crane(context.platform(), version).await?;
+        let digest = images::pull(&crane, &context.blueprint, &reference, &path).await?;
         foreign.insert(reference.to_string(), ForeignImage { digest, archive: add_file(&mut files, path)? });
     }
     let mut node_image = None;
@@ -70,7 +67,7 @@ pub async fn create_bundle(
         ImageCache::default().pack(&recipe, &path, &|activity| notifier.note(&format!("{activity}\n")))?;
         node_image = Some(NodeImage { recipe: recipe.digest(), archive: add_file(&mut files, path)? });
     }
-    pin_artifacts(context, &mut record, &BTreeSet::new(), &events).await?;
+    pin_artifacts(context.platform(), &mut record, &BTreeSet::new(), &events).await?;
     software.pin_images(context, &BTreeSet::new(), &events).await?;
     let has_helm = context.stack.kubernetes().is_some();
     if has_helm {

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use castrum_artifacts::{OperatorPlatform, Tool, conda_program};
-use castrum_config::blueprint::{Blueprint, StackConfig};
-use castrum_config::stack::{KubernetesComponent, Stack};
+use castrum_config::blueprint::Blueprint;
+use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::Digest;
 use castrum_software::chart::{documents, parse_document, secret_sources, set_value};
 use castrum_software::helm::{self, StagedChart};
@@ -18,7 +18,6 @@ use tokio::process::Command;
 use crate::access::environment::cache;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::cannot_write;
-use crate::project::context::Context;
 use crate::project::platform::PlatformSpec;
 use crate::project::stack_features::require_kubernetes;
 use crate::software::Software;
@@ -97,22 +96,22 @@ impl fmt::Display for Reference {
 /// The images of `bundle.images` and of the releases' manifests, except the cluster's own. Fails unless the nodes would
 /// look for all of them on the masters. Reads no secret.
 pub(super) async fn required(
-    context: &Context,
+    platform: PlatformSpec<'_>,
     software: &Software,
     stack_version: &str,
 ) -> Result<BTreeSet<Reference>, Error> {
-    let mut names = context.blueprint.bundle.images.clone();
+    let mut names = platform.blueprint.bundle.images.clone();
     for (name, chart) in &software.charts {
-        let release = &context.blueprint.software[name];
+        let release = &platform.blueprint.software[name];
         let mut values = release.values.clone();
         for path in secret_sources(name, release, chart).keys() {
             set_value(&mut values, path, SECRET_PLACEHOLDER.into());
         }
-        for recipe in software.recipes_of_chosen(context, &[name.clone()].into())? {
+        for recipe in software.recipes_of_chosen(platform.blueprint, &[name.clone()].into())? {
             set_value(&mut values, &recipe.value, format!("{}/{}", OWN_REGISTRIES[0], recipe.name).into());
         }
 
-        let mut command = helm::command(&helm::program(&cache()?, &context.blueprint.stack).await?);
+        let mut command = helm::command(&helm::program(&cache()?, &platform.blueprint.stack).await?);
         command.args(helm::template_args(name.as_str(), stack_version));
         command.args(["--namespace", &release.namespace]);
         let message = format!("failed to render `software.{name}` to find its images");
@@ -139,7 +138,7 @@ pub(super) async fn required(
         }
     }
 
-    check_registries(context.platform(), &references)?;
+    check_registries(platform, &references)?;
     Ok(references)
 }
 
@@ -189,12 +188,9 @@ fn check_registries(platform: PlatformSpec<'_>, references: &BTreeSet<Reference>
 }
 
 /// The path of the stack's build of crane, which is downloaded on first use.
-pub(super) async fn crane(
-    stack: &Stack,
-    config: &StackConfig,
-    stack_version: &str,
-) -> Result<PathBuf, Error> {
-    let package = stack.conda_package(stack_version, "crane");
+pub(super) async fn crane(spec: PlatformSpec<'_>, stack_version: &str) -> Result<PathBuf, Error> {
+    let config = &spec.blueprint.stack;
+    let package = spec.stack.conda_package(stack_version, "crane");
     let package =
         package.ok_or_else(|| Error::other("the stack has no package `crane` to download images with"))?;
     let platform = OperatorPlatform::CURRENT;

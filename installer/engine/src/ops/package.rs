@@ -181,9 +181,7 @@ fn refuse_indirect_software(document: &Document) -> Result<(), Error> {
 fn refuse_plain_secrets(chart: &Chart, values: &Map<String, Value>) -> Result<(), Error> {
     let schema = chart.schema()?.unwrap_or_default();
     let fields = Schema::new(&schema).descendants().into_iter();
-    let write_only = fields
-        .filter(|field| field.schema.get("writeOnly") == Some(&Value::Bool(true)))
-        .map(|field| field.key);
+    let write_only = fields.filter(|field| field.schema.is_write_only()).map(|field| field.key);
     for path in write_only.chain(chart.package.secrets.iter().cloned()) {
         let example = match value_at(values, &path) {
             None => continue,
@@ -205,7 +203,8 @@ fn unsupported_layout() -> Error {
 
 /// Returns the password that `generated:NAME` stands for. Fails unless one of the blueprint's releases uses it.
 pub async fn release_password(context: &Context, name: &str) -> Result<String, Error> {
-    let charts = Software::load(context, context.existing_record()?.pins.software).await?.charts;
+    let pins = context.existing_record()?.pins;
+    let charts = Software::load(context, pins.software).await?.charts;
     let used = charts
         .iter()
         .flat_map(|(release, chart)| generated_names(release, &context.blueprint.software[release], chart));
@@ -217,7 +216,7 @@ pub async fn release_password(context: &Context, name: &str) -> Result<String, E
                 (!names.is_empty()).then(|| format!("the generated passwords are {}", names.join(", "))),
             ));
     }
-    generated_password(context, name)
+    Ok(context.project.keyring(&pins.cluster_id)?.open()?.seeds().password(name))
 }
 
 /// Lists the releases with their state in the cluster. Reads no chart and no secret.
@@ -232,11 +231,6 @@ pub async fn list_releases(context: &Context, notifier: &dyn Notifier) -> Result
         resolve_urls(&mut releases, &cluster.desired, &cluster.observed);
     }
     Ok(releases)
-}
-
-/// Returns the password that the source `generated:NAME` stands for.
-pub(crate) fn generated_password(context: &Context, name: &str) -> Result<String, Error> {
-    Ok(context.keyring(&context.existing_record()?.pins.cluster_id)?.open()?.seeds().password(name))
 }
 
 #[cfg(test)]

@@ -10,8 +10,8 @@ use castrum_config::blueprint::CommonSettings;
 use castrum_config::document::VariableInputs;
 use castrum_model::names::{ClusterId, NodeName, ResourcePath, SiteName};
 use castrum_model::os::{Architecture, RELEASE};
-use castrum_model::resource::{Capabilities, ExistingMachine, ImageSource, InventoryHost};
-use castrum_model::settings::{Settings, suggestion};
+use castrum_model::resource::{Capabilities, ExistingMachine};
+use castrum_model::settings::suggestion;
 use castrum_planner::lock::declared_hosts;
 use castrum_provider::conformance::{
     Check, CheckReport, ProviderFactory, ProviderInstance, Suite, SuiteConfig,
@@ -33,6 +33,7 @@ use crate::change::operation::unless_forced;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
 use crate::project::providers::{self, BUILT_IN, OpenError};
+use crate::project::validation::check_arguments;
 
 /// The names of the nodes that the checks use if the site lists no hosts.
 const NODES: [&str; 2] = ["check-1", "check-2"];
@@ -60,14 +61,8 @@ pub async fn list_providers() -> Result<Vec<ProviderInfo>, Error> {
     let mut listed = Vec::new();
     for name in BUILT_IN {
         let world = World::new(dummy_cluster.clone());
-        let opened = providers::open(
-            name,
-            Hello::new(dummy_cluster.clone(), site.clone(), BTreeMap::new()),
-            ExistingHosts::default(),
-            None,
-            &world,
-        )
-        .await;
+        let hello = Hello::new(dummy_cluster.clone(), site.clone(), BTreeMap::new());
+        let opened = providers::open(name, hello, ExistingHosts::default(), None, &world).await;
         let capabilities = opened.map(|opened| opened.provider.capabilities()).map_err(into_failure);
         let version = Some(env!("CARGO_PKG_VERSION").to_owned());
         listed.push(ProviderInfo { name: name.to_owned(), path: None, version, capabilities });
@@ -113,17 +108,12 @@ fn into_failure(error: OpenError) -> Failure {
 /// The provider under test, with the settings of a site.
 struct ProviderUnderTest {
     name: String,
-    site: SiteName,
+    config: SuiteConfig,
     settings: BTreeMap<String, Value>,
     /// Setting overrides that make the provider's API unreachable.
     unreachable: BTreeMap<String, Value>,
     machines: BTreeMap<ResourcePath, ExistingMachine>,
     bastion: Option<Arc<Bastion>>,
-    /// The inventory hosts that the checks install.
-    hosts: BTreeMap<NodeName, InventoryHost>,
-    group_settings: BTreeMap<NodeName, Settings>,
-    zones: Vec<String>,
-    image: Option<ImageSource>,
     base_dir: Option<PathBuf>,
     /// The simulated world of each cluster, for the `sim` provider.
     worlds: Mutex<BTreeMap<ClusterId, Arc<World>>>,
@@ -133,23 +123,41 @@ impl ProviderUnderTest {
     fn new(options: ProviderCheckOptions<'_>) -> Result<Self, Error> {
         // Provider names follow the same rules as site names.
         options.name.parse::<SiteName>().with_class(ErrorClass::Usage)?;
-        let mut candidate = Self {
-            zones: CommonSettings::read(&options.settings).zones,
-            name: options.name.to_owned(),
+
+        let config = SuiteConfig {
             site: "check".parse().with_class(ErrorClass::Usage)?,
+            clusters: [ClusterId::from_bytes(random_bytes()?), ClusterId::from_bytes(random_bytes()?)],
+            nodes: Vec::new(),
+            zones: CommonSettings::read(&options.settings).zones,
+            hosts: BTreeMap::new(),
+            group_settings: BTreeMap::new(),
+            image: None,
+            image_source: None,
+            timeout: CHECK_TIMEOUT,
+        };
+        let mut candidate = Self {
+            name: options.name.to_owned(),
+            config,
             settings: options.settings,
             unreachable: options.unreachable,
             machines: BTreeMap::new(),
             bastion: None,
-            hosts: BTreeMap::new(),
-            group_settings: BTreeMap::new(),
-            image: None,
             base_dir: None,
             worlds: Mutex::default(),
         };
+
         if let Some((file, site)) = options.site {
             candidate.use_declared_site(&Context::load(file, options.inputs)?, site)?;
+        } else {
+            let zones = candidate.config.zones.clone();
+            let request = ValidationRequest {
+                settings: candidate.settings.clone(),
+                zones,
+                ..ValidationRequest::default()
+            };
+            check_arguments(&candidate.name, &candidate.config.site, &request)?;
         }
+        candidate.config.nodes = candidate.nodes();
         Ok(candidate)
     }
 
@@ -172,21 +180,21 @@ impl ProviderUnderTest {
         for (path, host) in declared_hosts(blueprint, &pinned, name).into_iter().take(NODES.len()) {
             let Some(node) = path.node() else { continue };
             let group = groups().find(|group| group.machines.contains(&host));
-            self.group_settings.extend(group.map(|group| (node.clone(), group.settings.clone())));
-            self.hosts.extend(host.inventory().map(|host| (node, host.clone())));
+            self.config.group_settings.extend(group.map(|group| (node.clone(), group.settings.clone())));
+            self.config.hosts.extend(host.inventory().map(|host| (node, host.clone())));
             self.machines.extend(host.ssh().map(|machine| (path, machine.clone())));
         }
         if let Some(group) = groups().find(|group| group.machines.is_empty() && !group.settings.is_empty()) {
-            self.group_settings =
+            self.config.group_settings =
                 self.nodes().into_iter().map(|(node, _)| (node, group.settings.clone())).collect();
         }
 
         self.bastion =
             context.bastions(&context.platform().record_with_placeholders(None)).get(name).cloned();
-        self.zones = blueprint.zones(name);
-        self.image.clone_from(&declared.image);
+        self.config.zones = blueprint.zones(name);
+        self.config.image_source.clone_from(&declared.image);
         self.base_dir = Some(context.base_dir.clone());
-        (self.site, self.settings) = (name.clone(), declared.settings.clone());
+        (self.config.site, self.settings) = (name.clone(), declared.settings.clone());
         Ok(())
     }
 
@@ -201,17 +209,17 @@ impl ProviderUnderTest {
         };
         let hosts = ExistingHosts { machines: self.machines.clone(), ..ExistingHosts::default() };
         let hello = Hello {
-            hosts: self.hosts.clone(),
+            hosts: self.config.hosts.clone(),
             base_dir: self.base_dir.clone(),
-            ..Hello::new(cluster.clone(), self.site.clone(), settings.clone())
+            ..Hello::new(cluster.clone(), self.config.site.clone(), settings.clone())
         };
         providers::open(&self.name, hello, hosts, self.bastion.clone(), &world).await
     }
 
     /// The nodes to test with: the declared hosts, or else two generated names.
     fn nodes(&self) -> Vec<(NodeName, Option<ExistingMachine>)> {
-        if !self.hosts.is_empty() {
-            return self.hosts.keys().map(|node| (node.clone(), None)).collect();
+        if !self.config.hosts.is_empty() {
+            return self.config.hosts.keys().map(|node| (node.clone(), None)).collect();
         }
         if self.machines.is_empty() {
             let names = NODES.into_iter().filter_map(|name| name.parse().ok());
@@ -278,47 +286,26 @@ pub async fn check_provider(
     options: ProviderCheckOptions<'_>,
 ) -> Result<ProviderCheckResult, Error> {
     let checks = select_checks(options.checks)?;
-    let is_validated = options.site.is_some();
-    let candidate = ProviderUnderTest::new(options)?;
-    if !is_validated {
-        let request = ValidationRequest {
-            settings: candidate.settings.clone(),
-            zones: candidate.zones.clone(),
-            ..ValidationRequest::default()
-        };
-        crate::project::validation::check_arguments(&candidate.name, &candidate.site, &request)?;
-    }
-
-    let mut config = SuiteConfig {
-        site: candidate.site.clone(),
-        clusters: [ClusterId::from_bytes(random_bytes()?), ClusterId::from_bytes(random_bytes()?)],
-        nodes: candidate.nodes(),
-        zones: candidate.zones.clone(),
-        hosts: candidate.hosts.clone(),
-        group_settings: candidate.group_settings.clone(),
-        image: None,
-        image_source: candidate.image.clone(),
-        timeout: CHECK_TIMEOUT,
-    };
+    let mut candidate = ProviderUnderTest::new(options)?;
 
     // Fail on a missing provider before asking for confirmation.
-    let opened = candidate.opened(&config.clusters[0], &candidate.settings).await;
+    let opened = candidate.opened(&candidate.config.clusters[0], &candidate.settings).await;
     let opened = opened.map_err(|error| error.into_error(""))?;
-    if config.image_source.is_some() && !opened.provider.capabilities().image_sources {
+    if candidate.config.image_source.is_some() && !opened.provider.capabilities().image_sources {
         let text = format!("provider `{}` cannot boot machines from the site's `image`", candidate.name);
         return Err(Error::new(ErrorClass::InvalidBlueprint, text).hint("remove `image` from the site"));
     }
     if let Some(images) = opened.provider.images() {
-        config.image = Some(images.find(RELEASE, Architecture::Amd64).await?);
+        candidate.config.image = Some(images.find(RELEASE, Architecture::Amd64).await?);
     }
     drop(opened);
 
-    for host in config.hosts.values() {
+    for host in candidate.config.hosts.values() {
         frontend.note(&format!("warning: the checks overwrite the root disk of host `{}`\n", host.name));
     }
     approve(frontend, Confirmation::CheckProvider(&candidate.name))?;
 
-    let suite = Suite::new(&candidate, &config).only(&checks);
+    let suite = Suite::new(&candidate, &candidate.config).only(&checks);
     let mut report = |outcome: &CheckReport| frontend.report(Report::ProviderCheck(outcome));
     let cancel = frontend.cancellation();
     let outcomes = tokio::select! {

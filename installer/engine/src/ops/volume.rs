@@ -116,11 +116,8 @@ async fn plan_move(
     name: &str,
     target: Option<&NodeName>,
 ) -> Result<PlannedMove, Error> {
-    let storage = inspect_volumes(
-        context,
-        &StorageQuery { sources: [source.clone()].into(), ..StorageQuery::default() },
-    )
-    .await?;
+    let query = StorageQuery { sources: [source.clone()].into(), ..StorageQuery::default() };
+    let storage = inspect_volumes(context, &query).await?;
     let group = find_group(&storage, name)?;
     let schedulable: Vec<_> =
         storage.targets.keys().chain(storage.unavailable.keys()).map(NodeName::as_str).collect();

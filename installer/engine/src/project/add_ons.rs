@@ -15,6 +15,7 @@ use castrum_software::security;
 use castrum_software::sources::Location;
 use serde_json::{Map, Value};
 
+use super::problems::{problem_at, refuse_problems};
 use crate::error::Error;
 
 /// Returns the add-ons by name. Fails if the blueprint contradicts a setting that one of them needs.
@@ -50,7 +51,7 @@ pub(super) fn expand(
     for (_, release) in blueprint.software.iter_mut().filter(|(name, _)| !first.contains(*name)) {
         release.needs.extend(first.iter().cloned());
     }
-    if problems.is_empty() { Ok(add_ons) } else { Err(Error::invalid(document.findings_with(&problems))) }
+    refuse_problems(document, &problems).map(|()| add_ons)
 }
 
 fn complete_release(
@@ -90,12 +91,8 @@ fn missing_values(name: &ReleaseName, release: &Release, add_on: &AddOn) -> Vec<
 }
 
 fn unmet(name: &ReleaseName, need: &str, hint: &str) -> Problem {
-    Problem {
-        keys: vec!["software".to_owned(), name.to_string()],
-        code: Code::Conflict,
-        message: format!("the add-on `{name}` needs {need}"),
-        hint: Some(hint.to_owned()),
-    }
+    let message = format!("the add-on `{name}` needs {need}");
+    problem_at(&["software", name.as_str()], Code::Conflict, message, hint)
 }
 
 fn add_settings(blueprint: &mut Blueprint, name: &ReleaseName, add_on: &AddOn) -> Vec<Problem> {
@@ -132,12 +129,10 @@ fn require(release: &ReleaseName, keys: &[&str], declared: &mut Value, needed: &
             problems.collect()
         }
         (declared, needed) if declared == needed => Vec::new(),
-        _ => vec![Problem {
-            keys: keys.iter().map(|key| (*key).to_owned()).collect(),
-            code: Code::Conflict,
-            message: format!("the add-on `{release}` needs the value {needed} here"),
-            hint: Some("remove this setting, or the add-on".to_owned()),
-        }],
+        _ => {
+            let message = format!("the add-on `{release}` needs the value {needed} here");
+            vec![problem_at(keys, Code::Conflict, message, "remove this setting, or the add-on")]
+        }
     }
 }
 

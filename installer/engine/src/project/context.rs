@@ -15,12 +15,12 @@ use castrum_planner::lock::ClusterRecord;
 use castrum_software::chart::AddOn;
 use castrum_software::sources::Charts;
 use castrum_state::keyring::trust::Trust;
-use castrum_state::keyring::{KeyringFile, Unlock, keyring_owner, storage_of};
+use castrum_state::keyring::{keyring_owner, storage_of};
 use castrum_state::store::{Project, is_stream, random_bytes};
 
-use super::host_files::read_host_files;
+use super::host_files::{file_inside, read_host_files};
 use super::platform::PlatformSpec;
-use super::problems::unknown_reference;
+use super::problems::{invalid_reference, refuse_problems, unknown_reference};
 use super::site_networks::{check_node_ranges, complete_node_ranges};
 use super::values_files::merge_values_files;
 use super::variables::{composed_document, refuse_omitted_variables};
@@ -122,9 +122,7 @@ impl Context {
         files.append(&mut custom_check_scripts(&document, &blueprint, project.dir())?);
 
         let (mut problems, answers) = validation::check(&blueprint, &stack);
-        let mut software_problems = Vec::new();
-        let charts = software_validation::check(&blueprint, &stack, &base_dir, &mut software_problems);
-        problems.extend(software_problems);
+        let charts = software_validation::check(&blueprint, &stack, &base_dir, &mut problems);
         complete_node_ranges(&mut blueprint, &answers);
         // An invalid setting can be the reason why a site's addresses are unknown.
         if problems.iter().all(|problem| problem.code.is_warning()) {
@@ -188,11 +186,8 @@ impl Context {
                     }
                     _ => "take the component from Debian packages or from an upstream release".to_owned(),
                 };
-                return Err(self.invalid(&[unknown_reference(
-                    &["groups", name.as_str(), "architecture"],
-                    message,
-                    Some(hint),
-                )]));
+                let keys = ["groups", name.as_str(), "architecture"];
+                return Err(invalid_reference(&self.document, &keys, message, Some(hint)));
             }
         }
         Ok(())
@@ -228,7 +223,7 @@ impl Context {
                 .hint("only if you have destroyed that cluster, delete the file"));
         }
 
-        if record.is_some() || !self.has_keyring()? {
+        if record.is_some() || !self.project.has_keyring()? {
             return Ok(record);
         }
 
@@ -282,19 +277,11 @@ impl Context {
             .with_class(ErrorClass::InvalidBlueprint)
     }
 
-    pub(crate) fn keyring(&self, cluster: &ClusterId) -> Result<KeyringFile, Error> {
-        let unlock = Unlock::from_env(cluster, &|name| std::env::var_os(name))?;
-        Ok(KeyringFile::at(storage_of(&self.project)?, cluster.clone(), unlock))
-    }
-
     /// Opens the keyring, which must exist.
     pub(crate) fn trust(&self, cluster: &ClusterId) -> Result<Arc<Trust>, Error> {
-        let trust = Trust::open(self.keyring(cluster)?, self.blueprint.access.authorized_keys.clone())?;
+        let trust =
+            Trust::open(self.project.keyring(cluster)?, self.blueprint.access.authorized_keys.clone())?;
         Ok(Arc::new(trust.with_base_dir(&self.base_dir)))
-    }
-
-    pub(crate) fn has_keyring(&self) -> Result<bool, Error> {
-        Ok(storage_of(&self.project)?.exists()?)
     }
 
     /// Adds a warning to `findings`.
@@ -336,9 +323,7 @@ fn stack_files(document: &Document, blueprint: &Blueprint, project: &Project) ->
         };
         (stacks::files(name).ok_or(message), Some(hint))
     };
-    read.map_err(|message| {
-        Error::invalid(document.findings_with(&[unknown_reference(&["stack", "name"], message, hint)]))
-    })
+    read.map_err(|message| invalid_reference(document, &["stack", "name"], message, hint))
 }
 
 /// Reads the scripts of the blueprint's custom checks, keyed like stack files.
@@ -356,25 +341,16 @@ fn custom_check_scripts(document: &Document, blueprint: &Blueprint, dir: &Path) 
             }
         }
     }
-    if problems.is_empty() { Ok(files) } else { Err(Error::invalid(document.findings_with(&problems))) }
+    refuse_problems(document, &problems).map(|()| files)
 }
 
 /// The size limit of a check script in bytes. Scripts are part of the planner's input.
 const SCRIPT_LIMIT: u64 = 256 * 1024;
 
 fn read_script(dir: &Path, run: &str) -> Result<String, String> {
-    let read_error = |error: std::io::Error| format!("cannot read the script `{run}`: {error}");
-    let root = dir.canonicalize().map_err(read_error)?;
-    let path = dir.join(run);
-    let path = path.canonicalize().map_err(read_error)?;
-    if !path.starts_with(&root) {
-        return Err(format!("the script `{run}` is outside the blueprint's directory"));
-    }
-    let metadata = path.metadata().map_err(read_error)?;
-    if !metadata.is_file() || metadata.len() > SCRIPT_LIMIT {
-        return Err(format!("`{run}` must be a regular file of at most {} KiB", SCRIPT_LIMIT >> 10));
-    }
-    let text = std::fs::read_to_string(&path).map_err(read_error)?;
+    let subject = format!("the script `{run}`");
+    let path = file_inside(dir, run, &subject, SCRIPT_LIMIT)?;
+    let text = std::fs::read_to_string(path).map_err(|error| format!("cannot read {subject}: {error}"))?;
     if text.starts_with("#!") { Ok(text) } else { Err(format!("`{run}` does not begin with `#!`")) }
 }
 

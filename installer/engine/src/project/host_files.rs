@@ -1,6 +1,6 @@
 //! Reads the files that a blueprint's `host` sections name.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::Document;
@@ -9,7 +9,7 @@ use castrum_model::trust::Validity;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 
-use super::problems::unknown_reference;
+use super::problems::invalid_reference;
 use crate::error::Error;
 
 /// The size limit of a group's files and certificates in bytes. They are part of each node's manifest.
@@ -27,11 +27,7 @@ pub(crate) fn read_host_files(
         read_files(&mut group.host, dir).map_err(|cause| {
             let message = format!("the host settings of group `{name}` are not valid: {cause}");
             let hint = "correct `host` in the group or in its site".to_owned();
-            Error::invalid(document.findings_with(&[unknown_reference(
-                &["groups", name.as_str()],
-                message,
-                Some(hint),
-            )]))
+            invalid_reference(document, &["groups", name.as_str()], message, Some(hint))
         })?;
     }
     Ok(())
@@ -60,17 +56,25 @@ fn read_files(host: &mut HostConfig, dir: &Path) -> Result<(), String> {
     Ok(())
 }
 
-fn read_text(dir: &Path, name: &str) -> Result<String, String> {
-    let read_error = |error: std::io::Error| format!("cannot read `{name}`: {error}");
+/// Resolves the file `name`, which must be inside `dir` and have at most `limit` bytes. Errors call the file `subject`.
+pub(super) fn file_inside(dir: &Path, name: &str, subject: &str, limit: u64) -> Result<PathBuf, String> {
+    let read_error = |error: std::io::Error| format!("cannot read {subject}: {error}");
     let path = dir.join(name).canonicalize().map_err(read_error)?;
     if !path.starts_with(dir.canonicalize().map_err(read_error)?) {
-        return Err(format!("`{name}` is outside the blueprint's directory"));
+        return Err(format!("{subject} is outside the blueprint's directory"));
     }
+
     let metadata = path.metadata().map_err(read_error)?;
-    if !metadata.is_file() || metadata.len() > SIZE_LIMIT as u64 {
-        return Err(format!("`{name}` must be a regular file of at most {} KiB", SIZE_LIMIT >> 10));
+    if !metadata.is_file() || metadata.len() > limit {
+        return Err(format!("`{name}` must be a regular file of at most {} KiB", limit >> 10));
     }
-    let text = String::from_utf8(std::fs::read(path).map_err(read_error)?);
+    Ok(path)
+}
+
+fn read_text(dir: &Path, name: &str) -> Result<String, String> {
+    let path = file_inside(dir, name, &format!("`{name}`"), SIZE_LIMIT as u64)?;
+    let bytes = std::fs::read(path).map_err(|error| format!("cannot read `{name}`: {error}"))?;
+    let text = String::from_utf8(bytes);
     text.map_err(|_| format!("`{name}` is not a text file; certificates must have the PEM format"))
 }
 

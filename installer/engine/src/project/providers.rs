@@ -33,9 +33,7 @@ impl OpenError {
     pub(crate) fn into_error(self, prefix: &str) -> Error {
         match self {
             Self::Missing(missing) => Error::other(format!("{prefix}{missing}")).hint(missing_hint()),
-            Self::Failed(failure) => {
-                Error::from(Failure { message: format!("{prefix}{}", failure.message), ..failure })
-            }
+            Self::Failed(failure) => Error::from_failure(prefix, failure),
             Self::Other(error) => error,
         }
     }

@@ -120,10 +120,13 @@ impl<'a> Schema<'a> {
         }
     }
 
+    pub(crate) fn is_write_only(self) -> bool {
+        self.get("writeOnly") == Some(&Value::Bool(true))
+    }
+
     /// Whether the value is or contains a `writeOnly` setting.
     fn has_secret(self) -> bool {
-        let is_secret =
-            |schema: Self| schema.forms().any(|form| form.get("writeOnly") == Some(&Value::Bool(true)));
+        let is_secret = |schema: Self| schema.forms().any(Self::is_write_only);
         is_secret(self) || self.descendants().iter().any(|child| is_secret(child.schema))
     }
 

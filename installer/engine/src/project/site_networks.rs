@@ -168,15 +168,9 @@ pub(crate) fn check_node_ranges(
 /// The networks and then the addresses of a site, as far as the blueprint determines them.
 fn spans<'a>(blueprint: &Blueprint, site: &'a SiteName, answer: &Validation) -> Vec<AddressSpan<'a>> {
     let site_keys = |path: &[&str]| owned(&[&["sites", site.as_str()], path].concat());
+    let span = |usage, first, last, keys| AddressSpan { site, usage, first, last, keys };
     let network = |usage, text: &String, path: &[&str]| {
-        let range = parse_cidr(text)?;
-        Some(AddressSpan {
-            site,
-            usage,
-            first: range.network(),
-            last: range.broadcast(),
-            keys: site_keys(path),
-        })
+        parse_cidr(text).map(|range| span(usage, range.network(), range.broadcast(), site_keys(path)))
     };
 
     let usage = if answer.creates_network { Usage::CreatedNetwork } else { Usage::ExistingNetwork };
@@ -194,13 +188,9 @@ fn spans<'a>(blueprint: &Blueprint, site: &'a SiteName, answer: &Validation) -> 
         for (index, host) in group.machines.iter().enumerate() {
             let keys = |field: &str| owned(&["groups", name.as_str(), "machines", &index.to_string(), field]);
             host_settings.extend(host.inventory().map(|host| (&host.name, keys("settings"))));
-            spans.extend(host.ssh().and_then(node_address).map(|(field, address)| AddressSpan {
-                site,
-                usage: Usage::ExistingHost,
-                first: address,
-                last: address,
-                keys: keys(field),
-            }));
+            if let Some((field, address)) = host.ssh().and_then(node_address) {
+                spans.push(span(Usage::ExistingHost, address, address, keys(field)));
+            }
         }
     }
 
@@ -208,13 +198,7 @@ fn spans<'a>(blueprint: &Blueprint, site: &'a SiteName, answer: &Validation) -> 
         let of_host = assigned.host.as_ref().and_then(|host| host_settings.get(host).cloned());
         let mut keys = of_host.unwrap_or_else(|| site_keys(&["settings"]));
         keys.extend_from_slice(&assigned.path);
-        spans.push(AddressSpan {
-            site,
-            usage: Usage::Assigned,
-            first: assigned.first,
-            last: assigned.last,
-            keys,
-        });
+        spans.push(span(Usage::Assigned, assigned.first, assigned.last, keys));
     }
     spans
 }

@@ -15,7 +15,7 @@ use castrum_software::sources::{Charts, Location, is_constraint, satisfies};
 use castrum_state::text::clean;
 use serde_json::{Map, Value};
 
-use super::problems::below;
+use super::problems::{below, problem_at};
 use super::settings_schema::{Schema, SchemaChecker, UNKNOWN_STRING};
 use crate::error::Error;
 
@@ -76,8 +76,7 @@ pub(crate) fn check_values(name: &ReleaseName, release: &Release, chart: &Chart)
 
 /// A problem with the field `keys` of the release `name`.
 fn problem(name: &ReleaseName, keys: &[&str], code: Code, message: String, hint: &str) -> Problem {
-    let keys = ["software", name.as_str()].iter().chain(keys).map(|key| (*key).to_owned()).collect();
-    Problem { keys, code, message, hint: Some(hint.to_owned()) }
+    problem_at(&[&["software", name.as_str()], keys].concat(), code, message, hint)
 }
 
 fn source_key(release: &Release) -> &'static str {
@@ -101,13 +100,8 @@ fn check_stack(name: &ReleaseName, release: &Release, stack: &Stack) -> Option<P
     }
     let hint = "releases need a Kubernetes API; use the stack `kubernetes`, or remove the release";
     let key = source_key(release);
-    Some(problem(
-        name,
-        &[key],
-        Code::Conflict,
-        format!("the stack `{}` does not support `{key}`", stack.name),
-        hint,
-    ))
+    let message = format!("the stack `{}` does not support `{key}`", stack.name);
+    Some(problem(name, &[key], Code::Conflict, message, hint))
 }
 
 fn check_constraint(name: &ReleaseName, release: &Release) -> Option<Problem> {
@@ -135,13 +129,9 @@ fn check_registry(name: &ReleaseName, release: &Release, chart: &Chart, stack: &
     }
     let value = &recipes_of(release, chart).ok()?.into_iter().next()?.value;
     let message = format!("the images of `{}` need the cluster's registry", release.source);
-    Some(problem(
-        name,
-        &["chart"],
-        Code::Conflict,
-        message,
-        &format!("enable it under `stack.settings.{registry}`, or set the value `{value}` to your own image"),
-    ))
+    let hint =
+        format!("enable it under `stack.settings.{registry}`, or set the value `{value}` to your own image");
+    Some(problem(name, &["chart"], Code::Conflict, message, &hint))
 }
 
 fn check_host(name: &ReleaseName, release: &Release, blueprint: &Blueprint) -> Option<Problem> {
@@ -203,7 +193,7 @@ pub(crate) fn plaintext_secrets(name: &ReleaseName, release: &Release, chart: &C
         let path = keys[1..].join(".");
         let is_secret = is_in_secret
             || chart.package.secrets.contains(&path)
-            || schema.is_some_and(|schema| schema.get("writeOnly") == Some(&Value::Bool(true)));
+            || schema.is_some_and(Schema::is_write_only);
 
         if let Value::Object(map) = value {
             queue.extend(map.iter().map(|(key, value)| {

@@ -16,7 +16,7 @@ use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{EXECUTABLE_PREFIX, Executable, Validation, ValidationRequest, search_dirs};
 use serde_json::{Value, json};
 
-use super::problems::below;
+use super::problems::{below, problem_at};
 use super::settings_schema::SchemaChecker;
 use super::{providers, site_networks, stack_settings};
 use crate::error::{Error, ErrorClass};
@@ -43,24 +43,22 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
 
         let checked = answer
             .and_then(|validation| Ok((check_settings(blueprint, name, site, &validation)?, validation)));
-        let (validation, skipped) = match checked {
+        let validation = match checked {
             Ok((found, validation)) => {
                 problems.extend(found);
-                (validation, None)
+                validation
             }
             Err(reason) => {
                 let parent = ["sites", name.as_str(), "settings"];
                 problems
                     .extend(check_site(&site.settings).into_iter().map(|problem| locate(problem, &parent)));
-                (Validation::default(), Some(reason))
+
+                let keys = ["sites", name.as_str(), "provider"];
+                let message = format!("the settings of site `{name}` were not fully validated: {reason}");
+                problems.push(problem_at(&keys, Code::Advice, message, unusable_provider_hint(&reason)));
+                Validation::default()
             }
         };
-        problems.extend(skipped.map(|reason| Problem {
-            keys: ["sites", name.as_str(), "provider"].map(str::to_owned).into(),
-            code: Code::Advice,
-            message: format!("the settings of site `{name}` were not fully validated: {reason}"),
-            hint: Some(unusable_provider_hint(&reason).to_owned()),
-        }));
 
         if let Some(pool) = validation.default_pool.as_deref().and_then(parse_cidr) {
             default_pools.insert(name.clone(), pool);
@@ -136,38 +134,23 @@ fn check_settings(
     let images = groups_of(blueprint, name).map(|(name, group)| ("groups", name.as_str(), &group.image));
     let images = images.chain([("sites", name.as_str(), &site.image)]);
     for (section, name, _) in images.filter(|(.., image)| image.is_some() && !validation.image_sources) {
-        problems.push(Problem {
-            keys: [section, name, "image"].map(str::to_owned).into(),
-            code: Code::Conflict,
-            message: format!("provider `{provider}` cannot boot machines from an image file"),
-            hint: Some(
-                "remove `image`, or use a provider that supports it, such as `libvirt` or `metal`".to_owned(),
-            ),
-        });
+        let message = format!("provider `{provider}` cannot boot machines from an image file");
+        let hint = "remove `image`, or use a provider that supports it, such as `libvirt` or `metal`";
+        problems.push(problem_at(&[section, name, "image"], Code::Conflict, message, hint));
     }
 
     let systems = groups_of(blueprint, name).map(|(name, group)| ("groups", name.as_str(), &group.os));
     let systems = systems.chain([("sites", name.as_str(), &site.os)]);
     for (section, name, _) in systems.filter(|(.., os)| os.is_some() && validation.fixed_os) {
-        problems.push(Problem {
-            keys: [section, name, "os"].map(str::to_owned).into(),
-            code: Code::Conflict,
-            message: format!("provider `{provider}` cannot choose the operating system of machines"),
-            hint: Some("remove `os`".to_owned()),
-        });
+        let message = format!("provider `{provider}` cannot choose the operating system of machines");
+        let hint = "remove `os`";
+        problems.push(problem_at(&[section, name, "os"], Code::Conflict, message, hint));
     }
 
     let none = no_settings();
-    let group_checker = SchemaChecker::new(
-        format!("provider `{provider}`"),
-        "group setting",
-        schemas.group.as_ref().unwrap_or(&none),
-    )?;
-    let host_checker = schemas
-        .host
-        .as_ref()
-        .map(|schema| SchemaChecker::new(format!("provider `{provider}`"), "host setting", schema))
-        .transpose()?;
+    let checker = |noun, schema| SchemaChecker::new(format!("provider `{provider}`"), noun, schema);
+    let group_checker = checker("group setting", schemas.group.as_ref().unwrap_or(&none))?;
+    let host_checker = schemas.host.as_ref().map(|schema| checker("host setting", schema)).transpose()?;
 
     for (name, group) in groups_of(blueprint, name) {
         problems.extend(below(&["groups", name.as_str(), "settings"], group_checker.check(&group.settings)));
@@ -255,8 +238,7 @@ fn check_machines(
         ),
     };
 
-    let keys = ["groups", name.as_str(), "machines"].map(str::to_owned).into();
-    Some(Problem { keys, code, message, hint: Some(hint.to_owned()) })
+    Some(problem_at(&["groups", name.as_str(), "machines"], code, message, hint))
 }
 
 /// Asks a provider for its schemas and its own verdict on a site. The error says why the provider gave no answer.

@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use castrum_config::blueprint::Blueprint;
-use castrum_config::document::Document;
+use castrum_config::document::{Code, Document};
 use castrum_config::value_path::merge;
 use castrum_software::chart::parse_document;
 use serde_json::{Map, Value};
 
-use super::problems::unknown_reference;
+use super::problems::{problem_at, refuse_problems};
 use crate::error::Error;
 
 /// Merges the files of each release into its `values`. Relative paths start at `dir`.
@@ -26,13 +26,11 @@ pub(super) fn merge_values_files(
                     release.value_origins.extend(paths(&values).into_iter().map(|path| (path, file.clone())));
                     merge(&mut merged, values);
                 }
-                Err(cause) => problems.push(unknown_reference(
+                Err(cause) => problems.push(problem_at(
                     &["software", name.as_str(), "valuesFiles"],
+                    Code::UnknownReference,
                     format!("cannot use the values file `{file}`: {cause}"),
-                    Some(
-                        "name a YAML file with a map; a relative path starts at the blueprint's directory"
-                            .to_owned(),
-                    ),
+                    "name a YAML file with a map; a relative path starts at the blueprint's directory",
                 )),
             }
         }
@@ -44,7 +42,7 @@ pub(super) fn merge_values_files(
         release.values = merged;
     }
 
-    if problems.is_empty() { Ok(()) } else { Err(Error::invalid(document.findings_with(&problems))) }
+    refuse_problems(document, &problems)
 }
 
 fn read(path: &Path) -> Result<Map<String, Value>, String> {

@@ -22,12 +22,12 @@ use castrum_provider::{
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 
-use super::Engine;
 use super::endpoint::reach;
 use super::hook::removal_hook;
 use super::progress::reported;
 use super::project::{UserDataByNode, master_peers};
 use super::rate_limit::{LaneKey, RateLimiter};
+use super::{Engine, Run};
 
 /// A running job. Manifests are published in one batch, so a job may complete several steps.
 pub(super) type Job<'e> = BoxFuture<'e, Vec<StepResult>>;
@@ -119,14 +119,14 @@ const REMOVE_DEADLINE: Duration = Duration::from_mins(5);
 
 /// Turns steps into jobs. `stored` is the state as written in the state file.
 pub(super) fn jobs<'e>(
-    engine: &'e Engine,
-    rate_limiter: &Arc<RateLimiter>,
+    run: &Run<'e>,
     steps: Vec<Step>,
     desired: &Desired,
     observed: &Observed,
     mut user_data_by_node: UserDataByNode,
     stored: &ClusterState,
 ) -> Vec<Job<'e>> {
+    let Run { engine, ref rate_limiter, .. } = *run;
     let mut jobs: Vec<Job<'e>> = Vec::new();
     let mut publications = Vec::new();
     for Step { id, action, .. } in steps {

@@ -113,22 +113,11 @@ const MAX_HEARTBEAT_MS: u64 = 60_000;
 
 impl Engine {
     /// An engine that only observes. It cannot be cancelled and cannot change the project.
-    pub fn observer(
-        sites: Sites,
-        fleet: Arc<dyn Fleet>,
-        clock: Arc<dyn Clock>,
-        listener: Option<Box<dyn Listener>>,
-    ) -> Self {
+    pub fn observer(sites: Sites, fleet: Arc<dyn Fleet>, listener: Option<Box<dyn Listener>>) -> Self {
+        let clock = sites.clock();
         let events = Events::new("observe", Arc::clone(&clock), listener.into_iter().collect());
-        Self {
-            sites,
-            fleet,
-            clock,
-            project: Arc::new(Noop),
-            events,
-            cancel: Cancel::new().1,
-            evacuations: None,
-        }
+        let (_, cancel) = Cancel::new();
+        Self { sites, fleet, clock, project: Arc::new(Noop), events, cancel, evacuations: None }
     }
 
     /// Waits for the next fleet updates and applies them. Gives up at `until`.
@@ -167,8 +156,7 @@ impl Engine {
             forget_former_keys(&mut desired, &std::mem::take(&mut observed.admitted));
             let current = desired.adjusted_to(&observed);
             observed.await_agents(current.nodes.iter().map(|(name, node)| (name, &node.machine)), now);
-            if run.endpoints_changed {
-                run.endpoints_changed = false;
+            if std::mem::take(&mut run.endpoints_changed) {
                 self.fleet.set_endpoints(endpoints(&current, &observed));
             }
             observed.publishing = run.publishing().collect();
@@ -210,8 +198,7 @@ impl Engine {
         let mut run = Run::new(self);
         let steps = run.claim_new_steps(&Plan { steps, ..Plan::default() });
         let no_user_data = UserDataByNode::new();
-        let jobs =
-            execute::jobs(self, &run.rate_limiter, steps, desired, &observed, no_user_data, &desired.state);
+        let jobs = execute::jobs(&run, steps, desired, &observed, no_user_data, &desired.state);
         run.jobs.extend(jobs);
         while let Some(mut results) = run.jobs.next().await {
             results.retain(|step| step.result.is_ok());
@@ -400,15 +387,7 @@ impl<'e> Run<'e> {
             return;
         }
         let jobs = match self.engine.project.user_data(desired, observed, &new_steps).await {
-            Ok(user_data) => execute::jobs(
-                self.engine,
-                &self.rate_limiter,
-                new_steps,
-                desired,
-                observed,
-                user_data,
-                stored,
-            ),
+            Ok(user_data) => execute::jobs(self, new_steps, desired, observed, user_data, stored),
             Err(failure) => {
                 new_steps.into_iter().map(|step| execute::failed(step.id, failure.clone())).collect()
             }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use castrum_model::names::{ResourcePath, SiteName};
 use castrum_model::resource::Capabilities;
 use castrum_planner::observed::Observed;
-use castrum_provider::{Observation, Provider, UnobservedSite};
+use castrum_provider::{Clock, Fleet, Observation, Provider, UnobservedSite};
+use castrum_state::clock::SystemClock;
 use futures_util::future::join_all;
 
 /// The providers by site.
@@ -21,6 +22,17 @@ impl Sites {
 
     pub fn provider_for(&self, path: &ResourcePath) -> Option<&Arc<dyn Provider>> {
         self.0.get(&path.site)
+    }
+
+    /// The simulator's clock, or the system clock.
+    pub(crate) fn clock(&self) -> Arc<dyn Clock> {
+        let simulation = self.0.values().find_map(|provider| provider.simulation());
+        simulation.map_or_else(|| Arc::new(SystemClock) as Arc<dyn Clock>, |simulation| simulation.clock)
+    }
+
+    /// The simulator's nodes, if a site is simulated.
+    pub(crate) fn simulated_fleet(&self) -> Option<Arc<dyn Fleet>> {
+        self.0.values().find_map(|provider| provider.simulation()).map(|simulation| simulation.fleet)
     }
 
     /// The sites whose listings may still omit resources that existed before the run started.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_artifacts::{
     ArtifactError, Cache, ContainerImage, ImageArchive, Layer, ListFreshness, cached_bundle,
 };
+use castrum_config::blueprint::Blueprint;
 use castrum_model::names::{ComponentName, Digest};
 use castrum_model::os::Architecture;
 use castrum_planner::event::EventKind;
@@ -14,8 +15,7 @@ use castrum_software::recipe::{ImagePins, ImageRecipe, REGISTRY, repository_and_
 use castrum_state::events::Events;
 
 use crate::error::{Error, ErrorClass};
-use crate::pin::{build_bundles, pin_bundle, resolve_step};
-use crate::project::context::Context;
+use crate::pin::{Fetcher, pin_bundle};
 
 /// Resolves and builds images in the local cache.
 pub struct ImageBuilder<'a> {
@@ -28,8 +28,8 @@ pub struct ImageBuilder<'a> {
 }
 
 impl<'a> ImageBuilder<'a> {
-    pub fn new(context: &'a Context, cache: &'a Cache, events: &'a Events) -> Self {
-        let stack = &context.blueprint.stack;
+    pub fn new(blueprint: &'a Blueprint, cache: &'a Cache, events: &'a Events) -> Self {
+        let stack = &blueprint.stack;
         Self { cache, channel: stack.channel.as_deref(), mirror: stack.debian_mirror.as_deref(), events }
     }
 
@@ -94,6 +94,7 @@ impl<'a> ImageBuilder<'a> {
             let names: Vec<_> = recipes.iter().map(|recipe| format!("`{}`", recipe.name)).collect();
             failure(format!("failed to resolve the packages of the images {}", names.join(", ")), &error)
         };
+        let fetcher = Fetcher { mirror, cache, events };
         let key = |layer: &Layer| layer_name(&Digest::of_json(layer).as_str()[..32]);
         let mut resolved = BTreeMap::new();
         for &architecture in recipes.iter().flat_map(|recipe| &recipe.architectures).collect::<BTreeSet<_>>()
@@ -103,7 +104,7 @@ impl<'a> ImageBuilder<'a> {
             let specs = layers.map(|layer| layer.spec(channel, architecture).map(|spec| (key(layer), spec)));
             let specs: BTreeMap<_, _> = specs.collect::<Result<_, _>>().map_err(failed)?;
             let reason = StepReason::ImageLayers { count: specs.len() };
-            let step = resolve_step(StepId::ResolveImages, reason, specs, freshness, mirror, cache, events);
+            let step = fetcher.resolve_step(StepId::ResolveImages, reason, specs, freshness);
             resolved.insert(architecture, step.await.map_err(failed)?);
         }
 
@@ -189,7 +190,7 @@ impl<'a> ImageBuilder<'a> {
             specs.insert(name_at(index), recipe.layers[index].spec(channel, architecture)?);
             locked.insert(name_at(index), (**layer).clone());
         }
-        let mut bundles = build_bundles(&specs, &locked, mirror, cache, events).await?;
+        let mut bundles = Fetcher { mirror, cache, events }.build_bundles(&specs, &locked).await?;
         for (index, layer) in layers.iter_mut().enumerate() {
             if let Some(bundle) = bundles.remove(&name_at(index)) {
                 pin_bundle(layer, bundle, cache);
@@ -199,8 +200,8 @@ impl<'a> ImageBuilder<'a> {
     }
 }
 
-pub(super) fn for_cluster(recipe: &ImageRecipe, context: &Context) -> Result<ImageRecipe, Error> {
-    recipe.for_cluster(&context.blueprint).ok_or_else(|| {
+pub(super) fn for_cluster(recipe: &ImageRecipe, blueprint: &Blueprint) -> Result<ImageRecipe, Error> {
+    recipe.for_cluster(blueprint).ok_or_else(|| {
         Error::refused(format!(
             "the image `{}` exists only for amd64, and the cluster has no such node",
             recipe.name
@@ -256,9 +257,7 @@ fn assemble(
 }
 
 fn failure(message: String, cause: &ArtifactError) -> Error {
-    let mut error = Error::from_error(ErrorClass::Preflight, cause).with_hints(cause.hint());
-    error.causes.insert(0, std::mem::replace(&mut error.message, message));
-    error
+    Error::from_error(ErrorClass::Preflight, cause).with_hints(cause.hint()).context(message)
 }
 
 #[cfg(test)]

@@ -51,13 +51,14 @@ pub(crate) async fn push_package_images(
     software: &Software,
     events: &Events,
 ) -> Result<(), Error> {
-    let recipes = software.recipes_of_chosen(context, &BTreeSet::new())?;
+    let recipes = software.recipes_of_chosen(&context.blueprint, &BTreeSet::new())?;
     let built = distinct(&recipes)?.into_iter().filter_map(|recipe| {
         let repository = repository_and_tag(&recipe.name);
         let (name, tag) = split_image(&repository)?;
         let pin = software.pins.images.get(&recipe.name)?;
         let archive = Box::pin(async move {
-            let archive = ImageBuilder::new(context, &cache()?, events).archive(recipe, pin.clone()).await?;
+            let archive =
+                ImageBuilder::new(&context.blueprint, &cache()?, events).archive(recipe, pin.clone()).await?;
             Ok(Box::new(archive) as ArchiveFile)
         });
         Some(RegistryImage {
@@ -67,6 +68,7 @@ pub(crate) async fn push_package_images(
             archive,
         })
     });
+
     push_missing(context, notifier, built.collect(), events).await
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_model::names::ReleaseName;
 use castrum_planner::lock::{Pins, SoftwarePins};
 use castrum_software::chart::recipes_of;
@@ -28,11 +29,11 @@ pub(crate) async fn upgrade_software(
     unpinned.charts.retain(|name, _| !is_chosen(name));
     let mut software = Software::load(context, unpinned).await?;
 
-    let recipes = software.recipes_of_chosen(context, chosen)?;
+    let recipes = software.recipes_of_chosen(&context.blueprint, chosen)?;
     if !recipes.is_empty()
         && let Some(cache) = context.environment().artifact_cache()?
     {
-        ImageBuilder::new(context, &cache, events)
+        ImageBuilder::new(&context.blueprint, &cache, events)
             .resolve_newest(&recipes, &mut software.pins.images)
             .await?;
     }
@@ -50,7 +51,9 @@ pub(crate) async fn roll_back_software(
     pins: &mut Pins,
     chosen: &BTreeSet<ReleaseName>,
 ) -> Result<bool, Error> {
-    let recipes = Software::load(context, pins.software.clone()).await?.recipes_of_chosen(context, chosen)?;
+    let recipes = Software::load(context, pins.software.clone())
+        .await?
+        .recipes_of_chosen(&context.blueprint, chosen)?;
     let previous = &mut pins.previous_software;
     let restored = SoftwarePins {
         charts: previous
@@ -89,15 +92,15 @@ impl Software {
     /// The recipes of the images of the `chosen` releases, or of all if it is empty.
     pub(crate) fn recipes_of_chosen(
         &self,
-        context: &Context,
+        blueprint: &Blueprint,
         chosen: &BTreeSet<ReleaseName>,
     ) -> Result<Vec<ImageRecipe>, Error> {
         let mut all = Vec::new();
         for (name, chart) in
             self.charts.iter().filter(|(name, _)| chosen.is_empty() || chosen.contains(*name))
         {
-            for recipe in recipes_of(&context.blueprint.software[name], chart)? {
-                all.push(for_cluster(recipe, context)?);
+            for recipe in recipes_of(&blueprint.software[name], chart)? {
+                all.push(for_cluster(recipe, blueprint)?);
             }
         }
         Ok(all)

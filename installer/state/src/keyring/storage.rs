@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use backon::BlockingRetryable as _;
 use castrum_artifacts::atomic;
+use castrum_model::names::ClusterId;
 use castrum_provider::poll::retry_delays;
 
-use super::KeyringError;
+use super::{KeyringError, KeyringFile, Unlock};
 use crate::store::{Project, RemoteState, StateError, StateFile};
 
 /// The location of an encrypted keyring.
@@ -101,5 +102,17 @@ fn lock_file(path: PathBuf, timeout: Duration) -> Result<fs::File, KeyringError>
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(KeyringError::Busy { path }),
         Err(TryLockError::Error(source)) => Err(failed(source)),
+    }
+}
+
+impl Project {
+    pub fn has_keyring(&self) -> Result<bool, KeyringError> {
+        storage_of(self)?.exists()
+    }
+
+    /// The keyring file, with the passphrase or key file from the environment. The file need not exist.
+    pub fn keyring(&self, cluster: &ClusterId) -> Result<KeyringFile, KeyringError> {
+        let unlock = Unlock::from_env(cluster, &|name| std::env::var_os(name))?;
+        Ok(KeyringFile::at(storage_of(self)?, cluster.clone(), unlock))
     }
 }

@@ -55,7 +55,7 @@ pub(crate) async fn back_up_files(
     }
     let record = context.existing_record()?;
     let cluster = kubernetes(context).await?;
-    let keyring_file = context.keyring(&record.pins.cluster_id)?;
+    let keyring_file = context.project.keyring(&record.pins.cluster_id)?;
     let run = Run {
         context,
         notifier,

@@ -193,7 +193,8 @@ impl<'a> VolumeRestorer<'a> {
         claim: &Claim,
         query: &StorageQuery,
     ) -> Result<Option<(VolumeGroup, StorageReport)>, Error> {
-        let Some((name, _)) = claim.local_volume().filter(|_| can_move_volumes(self.context)) else {
+        let Some((name, _)) = claim.local_volume().filter(|_| can_move_volumes(self.context.platform()))
+        else {
             return Ok(None);
         };
         let storage = inspect_volumes(self.context, query).await?;

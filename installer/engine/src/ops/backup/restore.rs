@@ -112,7 +112,7 @@ pub async fn restore(
     }
 
     let result = Box::pin(restore_components(&operation, components, from.as_ref(), None)).await?;
-    if can_move_volumes(context) {
+    if can_move_volumes(context.platform()) {
         Box::pin(locate_volumes(context, frontend)).await;
     }
     let backups = newest(context, &result.record, &store).unwrap_or_default();
@@ -216,7 +216,9 @@ fn refuse_unknown_encryption_key(
     backup: &Backup,
 ) -> Result<(), Error> {
     let Some(seed) = &backup.seed else { return Ok(()) };
-    if context.has_keyring()? && context.keyring(&record.pins.cluster_id)?.open()?.seeds().contains(seed) {
+    if context.project.has_keyring()?
+        && context.project.keyring(&record.pins.cluster_id)?.open()?.seeds().contains(seed)
+    {
         return Ok(());
     }
     let Backup { name, cluster, .. } = backup;

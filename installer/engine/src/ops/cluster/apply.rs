@@ -27,7 +27,7 @@ pub async fn plan(
     };
     let intent = Intent { options, next, ..Intent::default() };
     let Plan { record, preview, report, .. } = Box::pin(prepare(context, frontend, intent)).await?;
-    warn_about_state(context, frontend, &preview)?;
+    warn_about_state(&context.project, frontend, &preview)?;
     if record.is_none() && context.environment().has_machines() {
         for (site, _) in preview.sites.0.iter().filter(|(_, provider)| !is_cloud(provider.as_ref())) {
             frontend.note(&format!(
@@ -50,12 +50,11 @@ pub async fn apply(
     let mut bundle = None;
     let mut next = None;
     if let Some(path) = &options.bundle {
-        let loaded = OfflineBundle::load(context, path).await?;
+        let loaded = bundle.insert(OfflineBundle::load(context, path).await?);
         if !frontend.is_dry_run() {
             loaded.import_node_image(&context.blueprint)?;
         }
         next = Some(loaded.next_record(context, frontend)?);
-        bundle = Some(loaded);
     }
     converge(&operation, Intent { options, next, bundle: bundle.as_ref(), ..Intent::default() }).await
 }

@@ -10,10 +10,10 @@ use castrum_planner::desired::machine_warnings;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_state::keyring::{Keyring, KeyringError};
+use castrum_state::store::Project;
 use castrum_state::text::clean;
 use tokio::time::timeout;
 
-use crate::access::environment::clock;
 use crate::access::kubeconfig::remove_kubeconfigs;
 use crate::access::kubernetes::SIMULATED_RELEASES_FILE;
 use crate::access::preview::preview;
@@ -45,13 +45,12 @@ pub async fn destroy(
     Box::pin(refuse_stale_state(context, frontend, &record)).await?;
     let sites = context.sites(&record).await?;
     refuse_inaccessible_clouds(&sites).await?;
-    let clock = clock(&sites);
-    let inventory =
-        Engine::observer(sites.clone(), Arc::new(Noop), Arc::clone(&clock), None).inventory().await;
+
+    let inventory = Engine::observer(sites.clone(), Arc::new(Noop), None).inventory().await;
 
     let mut warnings = warnings(&sites, &inventory, &record);
     let mut workloads = None;
-    if may_run_cloud_controllers(context, &sites, &inventory, &record) {
+    if context.has_kubernetes_api() && may_run_cloud_controllers(&sites, &inventory, &record) {
         match WorkloadResources::observe(context, keep_workload_resources).await {
             Ok(found) => warnings.extend(workloads.insert(found).warnings()),
             Err(error) => warnings.push(format!(
@@ -62,7 +61,7 @@ pub async fn destroy(
     }
     let approval = approve_destroy(frontend, &inventory, &record, &warnings)?;
 
-    let events = operation.start_run(&record.pins.cluster_id, &clock)?;
+    let events = operation.start_run(&record.pins.cluster_id, &sites.clock())?;
     let engine = operation.engine(&approval, sites, Arc::new(Noop), None, events);
     if let Some(workloads) = workloads {
         operation.run(&engine, workloads.delete(frontend, &engine.cancel)).await??;
@@ -70,22 +69,16 @@ pub async fn destroy(
     let outcome = operation.run(&engine, engine.destroy()).await?;
     let failure = classify_progress(&outcome);
     if failure.is_none() {
-        clear_node_state(context, frontend, record)?;
+        clear_node_state(&context.project, frontend, record)?;
     } else {
         warn_of_billed_resources(frontend, &engine.sites, &outcome.observed);
     }
-    Ok(Some(RunResult::finish(&engine, outcome, failure)))
+    Ok(Some(RunResult::finish(&engine, outcome, failure, &[])))
 }
 
-fn may_run_cloud_controllers(
-    context: &Context,
-    sites: &Sites,
-    inventory: &Observed,
-    record: &ClusterRecord,
-) -> bool {
-    let has_kubernetes = context.has_kubernetes_api() && !record.state.members().is_empty();
+fn may_run_cloud_controllers(sites: &Sites, inventory: &Observed, record: &ClusterRecord) -> bool {
     let mut providers = inventory.machine_paths().filter_map(|path| sites.provider_for(path));
-    has_kubernetes && providers.any(|provider| is_cloud(provider.as_ref()))
+    !record.state.members().is_empty() && providers.any(|provider| is_cloud(provider.as_ref()))
 }
 
 fn warn_of_billed_resources(frontend: &dyn Frontend, sites: &Sites, remaining: &Observed) {
@@ -139,21 +132,21 @@ fn warnings(sites: &Sites, inventory: &Observed, record: &ClusterRecord) -> Vec<
 
 /// Forgets the destroyed nodes in the keyring, and empties the state. The lock file stays as it is.
 fn clear_node_state(
-    context: &Context,
+    project: &Project,
     frontend: &dyn Frontend,
     mut record: ClusterRecord,
 ) -> Result<(), Error> {
-    if let Err(error) = remove_kubeconfigs(&context.project, &record) {
+    if let Err(error) = remove_kubeconfigs(project, &record) {
         frontend.note(&format!("warning: failed to remove the cluster's kubeconfig: {error}\n"));
     }
 
     record.reset();
     record.serial += 1;
-    context.project.replace_state(&record)?;
-    let _ = std::fs::remove_file(context.project.work_dir().join(SIMULATED_RELEASES_FILE));
+    project.replace_state(&record)?;
+    let _ = std::fs::remove_file(project.work_dir().join(SIMULATED_RELEASES_FILE));
 
-    if context.has_keyring()? {
-        let file = context.keyring(&record.pins.cluster_id)?;
+    if project.has_keyring()? {
+        let file = project.keyring(&record.pins.cluster_id)?;
         if let Err(error) = file.open() {
             let path = file.path().display();
             // All nodes are deleted, so an unreadable keyring is only a warning.

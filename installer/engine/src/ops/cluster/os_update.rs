@@ -39,5 +39,5 @@ pub async fn cancel_os_update(context: &Context, frontend: &dyn Frontend) -> Res
 
     let applied = next.state.applied_components().values().flatten();
     next.pins.os_update = applied.map(|config| config.os_update).min().flatten();
-    converge(&operation, Intent { next: Some(next), ..Intent::default() }).await
+    converge(&operation, Intent::for_record(next)).await
 }

@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, NodeName, ReleaseName};
 use castrum_planner::lock::{
-    AppliedConfig, ClusterRecord, ImageKey, LockedChart, LockedComponent, PinRollbackError, SoftwarePins,
-    roll_back_pins, upgrade_pins,
+    AppliedConfig, ClusterRecord, ImageKey, LockedChart, LockedComponent, PinRollbackError, Pins,
+    SoftwarePins, roll_back_pins, upgrade_pins,
 };
 use castrum_planner::software::SoftwarePlan;
 use castrum_state::events::Events;
+use castrum_state::store::Project;
 
-use crate::access::environment::pin_artifacts;
+use crate::access::environment::{Environment, pin_artifacts};
 use crate::access::preview::preview;
 use crate::access::state_copy::state_of_running_cluster;
 use crate::access::upstream;
@@ -30,7 +31,7 @@ use crate::change::safeguards::{accept_image_settings, refuse_forbidden};
 use crate::error::{Error, ErrorClass};
 use crate::notifier::fetch_events;
 use crate::offline_bundle::OfflineBundle;
-use crate::pin::{changed_archives, pin_newest_images, pinned_bundles, resolve_newest};
+use crate::pin::{Fetcher, changed_archives, pin_newest_images, pinned_bundles};
 use crate::project::context::Context;
 use crate::project::platform::PlatformSpec;
 use crate::software::Software;
@@ -136,7 +137,8 @@ pub async fn check_upgrade(
     Box::pin(review_minor_upgrade(context, frontend, &next.pins)).await?;
     let software = plan_software(context, frontend, &next).await?;
     let preview = preview(context, frontend, Some(next)).await?;
-    let mut plan = PlanReport { software, ..preview.plan(context, Some(&record))? };
+    let mut plan =
+        PlanReport { software, ..preview.plan(context.platform(), &context.document, Some(&record))? };
     plan.changes.retain(|change| pins.packages.contains_key(&change.component));
     plan.machines.clear();
     Ok((pins, plan))
@@ -164,8 +166,8 @@ pub async fn upgrade(
     }
 
     let operation = Operation::begin(context, frontend, "upgrade")?;
-    refuse_unapplied_pins(context)?;
     let record = context.existing_record()?;
+    refuse_unapplied_pins(&context.project, &record.pins)?;
 
     let events = fetch_events(frontend);
     let mut next = pin_newest(context, frontend, &record, target, &events).await?;
@@ -182,8 +184,8 @@ pub async fn upgrade(
     }
 
     refuse_forbidden_version(context, frontend, &record, &next).await?;
-    pin_artifacts(context, &mut next, &pinned_bundles(&record.pins), &events).await?;
-    converge(&operation, Intent { next: Some(next), ..Intent::default() }).await.map(Some)
+    pin_artifacts(context.platform(), &mut next, &pinned_bundles(&record.pins), &events).await?;
+    converge(&operation, Intent::for_record(next)).await.map(Some)
 }
 
 /// Completes the minor upgrade whose control plane emulates the previous version. A quorum store whose upgrade had to wait
@@ -194,21 +196,16 @@ pub async fn commit_upgrade(
     options: ApplyOptions,
 ) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "commit")?;
-    refuse_unapplied_pins(context)?;
     let mut next = context.existing_record()?;
+    refuse_unapplied_pins(&context.project, &next.pins)?;
     let mut bundle = None;
     if let Some(path) = &options.bundle {
         next = bundle.insert(OfflineBundle::load(context, path).await?).next_record(context, frontend)?;
     } else {
         next.pins = Box::pin(committed_pins(context.platform(), &next.pins)).await?;
     }
-    let intent = Intent {
-        goal: Goal::CommitUpgrade,
-        options,
-        next: Some(next),
-        bundle: bundle.as_ref(),
-        ..Intent::default()
-    };
+    let intent =
+        Intent { goal: Goal::CommitUpgrade, options, bundle: bundle.as_ref(), ..Intent::for_record(next) };
     let committed = converge(&operation, intent).await?;
     drop(operation);
 
@@ -223,18 +220,17 @@ pub async fn commit_upgrade(
 }
 
 /// Whether a minor upgrade has begun, and is not committed.
-pub fn awaits_commit(context: &Context) -> Result<bool, Error> {
-    Ok(context.project.read_state()?.is_some_and(|applied| applied.pins.emulated_version().is_some()))
+pub fn awaits_commit(project: &Project) -> Result<bool, Error> {
+    Ok(project.read_state()?.is_some_and(|applied| applied.pins.emulated_version().is_some()))
 }
 
 /// An upgrade or a rollback starts from the lock file, so that must pin what the cluster runs.
-fn refuse_unapplied_pins(context: &Context) -> Result<(), Error> {
-    let Some(applied) = state_of_running_cluster(&context.project)? else { return Ok(()) };
-    if applied.pins == context.existing_record()?.pins {
+fn refuse_unapplied_pins(project: &Project, pins: &Pins) -> Result<(), Error> {
+    let Some(applied) = state_of_running_cluster(project)? else { return Ok(()) };
+    if applied.pins == *pins {
         return Ok(());
     }
-    let text =
-        format!("`{}` pins other versions than the last `apply` used", context.project.lock_path().display());
+    let text = format!("`{}` pins other versions than the last `apply` used", project.lock_path().display());
     Err(Error::new(ErrorClass::Stale, text)
         .hint("pull its newest version, or delete it to continue from the applied versions")
         .hint("to install the versions that it pins, run `castrum apply`"))
@@ -261,15 +257,16 @@ async fn pin_newest(
     target: UpgradeTarget<'_>,
     events: &Events,
 ) -> Result<ClusterRecord, Error> {
+    let platform = context.platform();
     let mut next = record.clone();
     match target {
         UpgradeTarget::Packages(names) => {
-            let (chosen, releases) = chosen(context.platform(), names)?;
+            let (chosen, releases) = chosen(platform, names)?;
             if names.is_empty() || !releases.is_empty() {
                 upgrade_software(context, &mut next.pins, &releases, events).await?;
             }
             if names.is_empty() || !chosen.is_empty() {
-                pin_newest_components(context, record, &mut next, &chosen, events).await?;
+                pin_newest_components(platform, &context.project, record, &mut next, &chosen, events).await?;
             }
 
             // A rollback undoes only the last upgrade, whichever layer that changed.
@@ -291,15 +288,15 @@ async fn pin_newest(
 }
 
 async fn pin_newest_components(
-    context: &Context,
+    platform: PlatformSpec<'_>,
+    project: &Project,
     record: &ClusterRecord,
     next: &mut ClusterRecord,
     chosen: &BTreeSet<ComponentName>,
     events: &Events,
 ) -> Result<(), Error> {
-    let platform = context.platform();
     let pinned = platform.pinned_version(&record.pins);
-    let newest = context.stack.newest_version(context.blueprint.stack.version.as_deref(), pinned);
+    let newest = platform.stack.newest_version(platform.blueprint.stack.version.as_deref(), pinned);
     if let Some(newest) = newest {
         let newest = upstream::exact_version(platform, newest, &record.pins).await?;
         move_version(platform, next, &newest, chosen, "upgrade")?;
@@ -308,14 +305,14 @@ async fn pin_newest_components(
     let version =
         upstream::exact_version(platform, &platform.stack_version(&next.pins)?, &record.pins).await?;
     platform.pin_stack(&mut next.pins, &version);
-    select_emulation(platform, &context.project, &mut next.pins)?;
+    select_emulation(platform, project, &mut next.pins)?;
 
     let sources = platform.bundle_sources(&next.pins)?;
     let mut resolved = changed_archives(&sources, &next.pins);
     resolved.extend(Box::pin(upstream::resolve(platform, &record.pins, &next.pins, Some(chosen))).await?);
-    if let Some(cache) = context.environment().artifact_cache()? {
-        let mirror = context.blueprint.stack.debian_mirror.as_deref();
-        resolved.extend(resolve_newest(sources, chosen, mirror, &cache, events).await?);
+    if let Some(cache) = Environment::of(platform.blueprint).artifact_cache()? {
+        resolved
+            .extend(Fetcher::new(platform.blueprint, &cache, events).resolve_newest(sources, chosen).await?);
     }
     if !upgrade_pins(&mut next.pins, resolved).is_empty() {
         let previous = pinned.filter(|_| pinned != platform.pinned_version(&next.pins));
@@ -351,14 +348,14 @@ async fn refuse_forbidden_version(
     record: &ClusterRecord,
     next: &ClusterRecord,
 ) -> Result<(), Error> {
+    let platform = context.platform();
     if context.stack.versions.is_empty()
-        || context.platform().pinned_version(&record.pins) == context.platform().pinned_version(&next.pins)
+        || platform.pinned_version(&record.pins) == platform.pinned_version(&next.pins)
     {
         return Ok(());
     }
-    refuse_forbidden(
-        &preview(context, frontend, Some(next.clone())).await?.plan(context, Some(record))?.changes,
-    )
+    let preview = preview(context, frontend, Some(next.clone())).await?;
+    refuse_forbidden(&preview.plan(platform, &context.document, Some(record))?.changes)
 }
 
 /// Whether the state file records no older version that nodes may still run, and no pending replacement.
@@ -379,8 +376,8 @@ pub async fn rollback(
 ) -> Result<ApplyResult, Error> {
     let platform = context.platform();
     let operation = Operation::begin(context, frontend, "rollback")?;
-    refuse_unapplied_pins(context)?;
     let record = context.existing_record()?;
+    refuse_unapplied_pins(&context.project, &record.pins)?;
     if let (Some(version), UpgradeTarget::Packages([])) = (record.pins.emulated_version(), target) {
         return Box::pin(undo_minor_upgrade(&operation, version)).await;
     }
@@ -395,7 +392,7 @@ pub async fn rollback(
                 && has_software
                 && (!names.is_empty() || record.pins.previous_components.is_empty())
             {
-                return converge(&operation, Intent { next: Some(next), ..Intent::default() }).await;
+                return converge(&operation, Intent::for_record(next)).await;
             }
             if let Some(previous) = &record.pins.previous_version {
                 move_version(platform, &mut next, previous, &chosen, "rollback")?;
@@ -415,8 +412,8 @@ pub async fn rollback(
         }
     }
     refuse_forbidden_version(context, frontend, &record, &next).await?;
-    pin_artifacts(context, &mut next, &pinned_bundles(&record.pins), &fetch_events(frontend)).await?;
-    converge(&operation, Intent { next: Some(next), ..Intent::default() }).await
+    pin_artifacts(platform, &mut next, &pinned_bundles(&record.pins), &fetch_events(frontend)).await?;
+    converge(&operation, Intent::for_record(next)).await
 }
 
 async fn undo_minor_upgrade(operation: &Operation<'_>, version: &str) -> Result<ApplyResult, Error> {
@@ -426,7 +423,7 @@ async fn undo_minor_upgrade(operation: &Operation<'_>, version: &str) -> Result<
             "warning: set `stack.version` back to {version}, or the next `apply` starts the upgrade again\n"
         ));
     }
-    converge(&operation.nested(&older, "rollback"), Intent { next: Some(next), ..Intent::default() }).await
+    converge(&operation.nested(&older, "rollback"), Intent::for_record(next)).await
 }
 
 fn rollback_error(error: &PinRollbackError) -> Error {

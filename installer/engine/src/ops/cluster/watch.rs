@@ -205,7 +205,7 @@ impl Watch {
         }
         let preview = preview(context, frontend, Some(record.clone())).await?;
         let mut nodes = watched_nodes(&preview);
-        let plan = preview.plan(context, Some(&record))?;
+        let plan = preview.plan(context.platform(), &context.document, Some(&record))?;
         pass.alerts.extend(hold(&preview, &plan, &nodes, self.options.max_unhealthy));
         if pass.alerts.contains_key(&WatchAlert::Paused) {
             return Ok(());
@@ -442,8 +442,7 @@ fn hold(
     if let Some(path) = plan.blocked_removals.iter().find(|path| !policy::may_delete(path.node(), nodes)) {
         return Some(waiting(&format!("the deletion of {path} needs approval")));
     }
-    let mut steps = plan.forecast.rounds.iter().flat_map(|round| &round.steps);
-    let step = steps.find(|step| policy::needs_approval(step, nodes))?;
+    let step = plan.forecast.steps().find(|step| policy::needs_approval(step, nodes))?;
     Some(waiting(&format!("the step `{}` needs approval", step.id)))
 }
 

@@ -144,7 +144,7 @@ impl AdminRouter {
                 .hint("enable it in `stack.settings` if it is disabled, and run `castrum apply`"));
         }
 
-        let keyring = issuing_keyring(context, &record)?;
+        let keyring = issuing_keyring(&context.project, &record)?;
         let authorities = keyring.keys().with_class(ErrorClass::Other)?.authorities.concat();
         let issued =
             keyring.issue_admin(CERTIFICATE_USER, CERTIFICATE_TTL, unix_seconds(), &SystemRandom::new());

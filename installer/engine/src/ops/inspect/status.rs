@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::access::bastions::warn_about_bastions;
 use crate::access::boot::diagnose;
-use crate::access::environment::{clock, observer_fleet};
+use crate::access::environment::observer_fleet;
 use crate::access::health::{API_POLL_INTERVAL, observe_api};
 use crate::access::moved_hosts::find_moved_hosts;
 use crate::access::node::stop_times;
@@ -107,8 +107,7 @@ impl Watcher {
         let desired = desired.with_keys(trust.keys()?);
         warn_about_bastions(context.bastions(&record), notifier).await;
         let fleet = observer_fleet(context, &record, &sites, Some(&trust))?;
-        let clock = clock(&sites);
-        let engine = Engine::observer(sites, fleet, clock, None);
+        let engine = Engine::observer(sites, fleet, None);
         Ok(Self { desired, engine, stop_times: stop_times(&context.project), started, timeout })
     }
 
@@ -149,7 +148,7 @@ async fn wait_for_lock_file(
     loop {
         let record = context.record()?;
         let is_new = record.as_ref().is_none_or(|record| record.state.members().is_empty());
-        if !is_new || context.has_keyring()? {
+        if !is_new || context.project.has_keyring()? {
             return record.map_or_else(|| context.existing_record(), Ok);
         }
         if started.elapsed() >= timeout {

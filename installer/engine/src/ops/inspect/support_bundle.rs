@@ -26,6 +26,7 @@ use crate::access::kubernetes::kubernetes;
 use crate::access::master_command::Masters;
 use crate::access::node::NodeAccess;
 use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::files::cannot_write;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 
@@ -73,10 +74,7 @@ pub async fn write_support_bundle(
     path: &Path,
     status: impl Future<Output = Result<String, Error>>,
 ) -> Result<SupportBundle, Error> {
-    let unwritable = |error: io::Error| {
-        Error::other(format!("cannot write `{}`: {error}", path.display()))
-            .hint("choose another file with `--out`")
-    };
+    let unwritable = |error: io::Error| cannot_write(path, &error).hint("choose another file with `--out`");
     if path.exists() {
         return Err(unwritable(io::ErrorKind::AlreadyExists.into()));
     }
@@ -119,7 +117,7 @@ impl Collector<'_> {
 
     fn project(&mut self) {
         let context = self.context;
-        let blueprint = redaction::blueprint(context, &mut self.secrets);
+        let blueprint = redaction::blueprint(&context.blueprint, &context.base_dir, &mut self.secrets);
         self.add("blueprint.json", to_json(&blueprint));
         self.add("version.txt", Ok(format!("castrum {}", env!("CARGO_PKG_VERSION"))));
         self.add("pins.json", context.existing_record().and_then(|record| to_json(&record.pins)));
@@ -132,9 +130,9 @@ impl Collector<'_> {
     async fn nodes(&mut self) -> Result<(), Error> {
         let context = self.context;
         context.require_machines("have no logs")?;
-        let keyring = context.keyring(&context.existing_record()?.pins.cluster_id)?.open()?;
-        self.secrets
-            .extend(redaction::password_names(context).iter().map(|name| keyring.seeds().password(name)));
+        let keyring = context.project.keyring(&context.existing_record()?.pins.cluster_id)?.open()?;
+        let names = redaction::password_names(&context.blueprint, &context.charts);
+        self.secrets.extend(names.iter().map(|name| keyring.seeds().password(name)));
 
         let access = &NodeAccess::observe(context).await?;
         let reports = stream::iter(access.desired.nodes.keys())

@@ -24,9 +24,8 @@ pub async fn validate_remote_charts(context: &mut Context) -> Result<(), Error> 
             );
             let hint = error.hints.first().cloned();
             context.warn(Problem { keys: vec!["software".to_owned()], code: Code::Advice, message, hint });
-            Ok(())
         }
-        Err(error) => Err(error),
+        Err(error) => return Err(error),
         Ok(software) => {
             for (name, chart) in &software.charts {
                 if !context.charts.contains_key(name) {
@@ -35,7 +34,7 @@ pub async fn validate_remote_charts(context: &mut Context) -> Result<(), Error> 
                     }
                 }
             }
-            Ok(())
         }
     }
+    Ok(())
 }

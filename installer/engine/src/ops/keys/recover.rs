@@ -25,7 +25,7 @@ use castrum_state::keyring::Seeds;
 use castrum_state::keyring::trust::{Trust, unix_seconds};
 use ring::rand::SystemRandom;
 
-use crate::access::environment::{real_fleet, simulated_fleet};
+use crate::access::environment::real_fleet;
 use crate::access::preview::{Preview, preview};
 use crate::access::state_copy::newer_copy;
 use crate::change::approve::approve;
@@ -116,7 +116,8 @@ impl<'a> Discovery<'a> {
         record: ClusterRecord,
     ) -> Result<Self, Error> {
         let preview = preview(context, frontend, Some(record.clone())).await?;
-        let trust = context.has_keyring()?.then(|| context.trust(&record.pins.cluster_id)).transpose()?;
+        let trust =
+            context.project.has_keyring()?.then(|| context.trust(&record.pins.cluster_id)).transpose()?;
         let authority = trust.as_ref().and_then(|trust| fingerprint(&trust.ca_pem()));
         let mut discovery = Self {
             responses: ProbeResults { answers: BTreeMap::new(), authority },
@@ -179,15 +180,8 @@ impl<'a> Discovery<'a> {
             masters: &masters,
             accepted,
         };
-        let identified = identify_all(&options, &machines).await;
-
-        self.responses.answers.extend(identified.answers.clone());
-        self.identified.sessions.extend(identified.sessions);
-        self.identified.node_states.extend(identified.node_states);
-        self.identified.authorities.extend(identified.authorities);
-        self.identified.seeds.extend(identified.seeds);
-        self.identified.state_copies.extend(identified.state_copies);
-        self.identified.unknown_host_keys = identified.unknown_host_keys;
+        identify_all(&options, &machines, &mut self.identified).await;
+        self.responses.answers.append(&mut self.identified.answers);
     }
 
     /// Fails if a machine's SSH host key is unverified, or if the keyring is missing and no node can be
@@ -282,7 +276,7 @@ impl<'a> Discovery<'a> {
         let record = context.platform().record_with_placeholders(Some(record));
         let desired = context.desired(&record, &preview.sites)?;
 
-        let fleet: Arc<dyn Fleet> = if let Some(fleet) = simulated_fleet(&preview.sites) {
+        let fleet: Arc<dyn Fleet> = if let Some(fleet) = preview.sites.simulated_fleet() {
             fleet
         } else {
             let fleet = real_fleet(context, &record, &trust)?;
@@ -293,7 +287,7 @@ impl<'a> Discovery<'a> {
         let engine = operation.engine(&approval, preview.sites, fleet, Some(trust), events);
         let outcome = operation.run(&engine, engine.recover(desired, to_readmit)).await?;
         let failure = classify_progress(&outcome);
-        Ok(RunResult::finish(&engine, outcome, failure))
+        Ok(RunResult::finish(&engine, outcome, failure, &[]))
     }
 
     /// Opens the keyring, creating it if it is missing. Components keep trusting the CAs of the lost keyring.
@@ -301,7 +295,7 @@ impl<'a> Discovery<'a> {
         if self.trust.is_none() {
             let agreed: BTreeSet<Digest> = self.responses.accepted_cas(&self.record.pins.cluster_id);
             let former = agreed.iter().filter_map(|known| self.identified.authorities.get(known).cloned());
-            let file = self.context.keyring(&self.record.pins.cluster_id)?;
+            let file = self.context.project.keyring(&self.record.pins.cluster_id)?;
             file.create_replacement(former.collect(), seeds, unix_seconds(), &SystemRandom::new())?;
         }
         self.context.trust(&self.record.pins.cluster_id)

@@ -2,6 +2,7 @@
 
 use castrum_model::keys::RotationStage;
 use castrum_state::keyring::{KeyInfo, Keyring, KeyringError, Unlock};
+use castrum_state::store::Project;
 
 use crate::access::preview::{Preview, preview};
 use crate::change::approve::approve;
@@ -34,8 +35,11 @@ pub async fn list_keys(context: &Context, frontend: &dyn Frontend) -> Result<Key
 pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "keys rotate")?;
     let cluster = context.existing_record()?.pins.cluster_id;
-    let stage =
-        if context.has_keyring()? { context.trust(&cluster)?.keys()?.stage } else { RotationStage::Steady };
+    let stage = if context.project.has_keyring()? {
+        context.trust(&cluster)?.keys()?.stage
+    } else {
+        RotationStage::Steady
+    };
     if stage != RotationStage::Steady {
         let text = format!("a key rotation is already in progress (stage `{}`)", stage.as_str());
         let blueprint = context.project.blueprint_path().display();
@@ -44,7 +48,7 @@ pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<A
             .hint(format!("run `castrum keys list -f {blueprint}` to see its progress")));
     }
     let checked = checked_plan(&operation, Intent { goal: Goal::RotateKeys, ..Intent::default() }).await?;
-    refuse_without_keys(context)?;
+    refuse_without_keys(&context.project)?;
 
     let Preview { desired, observed, .. } = &checked.plan().preview;
     let unreachable: Vec<_> =
@@ -60,7 +64,7 @@ pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<A
 pub fn reseal_keyring(context: &Context, frontend: &dyn Frontend) -> Result<(), Error> {
     let _operation = Operation::begin(context, frontend, "keys reseal")?;
     let record = context.existing_record()?;
-    refuse_without_keys(context)?;
+    refuse_without_keys(&context.project)?;
     if !record.state.restores().is_empty() {
         let blueprint = context.project.blueprint_path().display();
         let text = "a restore is in progress, and its backup is encrypted with the current key";
@@ -68,7 +72,7 @@ pub fn reseal_keyring(context: &Context, frontend: &dyn Frontend) -> Result<(), 
             Error::refused(text).hint(format!("run `castrum apply {blueprint}` to finish the restore first"))
         );
     }
-    let mut keyring = context.keyring(&record.pins.cluster_id)?;
+    let mut keyring = context.project.keyring(&record.pins.cluster_id)?;
     keyring.open()?;
     let next = Unlock::next_from_env(&record.pins.cluster_id, &|name| std::env::var_os(name))?;
     approve(frontend, Confirmation::Reseal(&next))?;
@@ -76,8 +80,8 @@ pub fn reseal_keyring(context: &Context, frontend: &dyn Frontend) -> Result<(), 
     Ok(())
 }
 
-fn refuse_without_keys(context: &Context) -> Result<(), Error> {
-    if context.has_keyring()? {
+fn refuse_without_keys(project: &Project) -> Result<(), Error> {
+    if project.has_keyring()? {
         return Ok(());
     }
     Err(Error::other("the cluster has no keys yet").hint("run `castrum apply` to create them"))

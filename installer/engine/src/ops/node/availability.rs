@@ -95,7 +95,7 @@ pub async fn set_availability(
     let mut current = preview(context, frontend, Some(record.clone())).await?;
     current.refuse_outdated_state(&context.project)?;
     options.check(&current)?;
-    refuse_without_keyring(context, &current.observed)?;
+    refuse_without_keyring(&context.project, &current.observed)?;
 
     options.record(&mut record, current.clock.now());
     let pinned = context.desired(&as_pinned(context.platform(), &record), &current.sites)?;
@@ -147,7 +147,7 @@ pub async fn set_availability(
     // Check the node's availability itself: a run also converges if the node is powered off.
     let is_pending = !options.is_reached(&outcome) && !options.force;
     let failure = classify(&outcome, &current.desired).or(is_pending.then_some(ErrorClass::Partial));
-    Ok(RunResult::finish(&engine, outcome, failure))
+    Ok(RunResult::finish(&engine, outcome, failure, &[]))
 }
 
 /// Like `record_with_placeholders`, but keeps every pinned bundle, so that the node keeps its versions even if

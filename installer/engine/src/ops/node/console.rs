@@ -59,8 +59,7 @@ impl NodeConsole {
 }
 
 fn read_error(machine: &ResourcePath, failure: Failure) -> Error {
-    let message = format!("failed to read the console of {}: {}", machine.name, failure.message);
-    Failure { message, ..failure }.into()
+    Error::from_failure(&format!("failed to read the console of {}: ", machine.name), failure)
 }
 
 /// The lines of `current` that follow its longest overlap with `previous`. Both are windows on the same output: the first line of

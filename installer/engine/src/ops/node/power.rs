@@ -2,7 +2,7 @@
 
 use castrum_model::names::{ComponentName, NodeName, Role};
 use castrum_model::status::Phase;
-use castrum_provider::{Failure, PowerState};
+use castrum_provider::PowerState;
 
 use crate::access::node::{NodeMachine, STOP_TIMES_FILE, stop_times};
 use crate::access::preview::{Preview, preview};
@@ -40,12 +40,7 @@ pub async fn set_power(
             .hint("remove `--boot-device`"));
     }
     let failed = |action: &'static str| {
-        move |failure: Failure| {
-            Error::from(Failure {
-                message: format!("failed to {action} {node}: {}", failure.message),
-                ..failure
-            })
-        }
+        move |failure| Error::from_failure(&format!("failed to {action} {node}: "), failure)
     };
 
     let before = power.state(&path).await.map_err(failed("read the power state of"))?;

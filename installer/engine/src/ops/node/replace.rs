@@ -28,7 +28,7 @@ pub async fn replace_node(
     next.state.apply(StateChange::MarkForReplacement { node: node.clone(), requested: true });
     follow_moved_hosts(context, frontend, Some(&mut next)).await?;
     require_declared(&context.blueprint, &next, node)?;
-    converge(&operation, Intent { next: Some(next), ..Intent::default() }).await
+    converge(&operation, Intent::for_record(next)).await
 }
 
 /// Cancels a node's pending replacement; `false` if none. Fails if it has begun or the blueprint requires it.

@@ -242,7 +242,7 @@ impl Data<'_> {
     /// Waits until every node has reported its volumes. Those that have survived keep their data.
     async fn lost_claims(&self) -> Result<Vec<Volume>, Error> {
         let Operation { context, frontend, .. } = *self.operation;
-        if !can_move_volumes(context) {
+        if !can_move_volumes(context.platform()) {
             return Ok(Vec::new());
         }
 

@@ -1,13 +1,15 @@
 //! Keeps secrets out of a support bundle.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_config::software::SecretSource;
 use castrum_provider::SecretRef;
 use castrum_software::secrets::{KnownSecrets, MIN_INFERRED_BYTES};
+use castrum_software::sources::Charts;
 use serde_json::Value;
 
-use crate::project::context::Context;
 use crate::project::software_validation::generated_names;
 
 const OMITTED: &str = "(omitted)";
@@ -27,18 +29,17 @@ const BEFORE_SPEC: [&str; 6] = [
 ];
 
 /// The blueprint without free-form values. Adds the secrets that it has or refers to to `secrets`.
-pub(super) fn blueprint(context: &Context, secrets: &mut BTreeSet<String>) -> Value {
-    let mut blueprint = serde_json::to_value(&context.blueprint).unwrap_or_default();
-    visit(&mut blueprint, &[], &mut |keys, value| {
+pub(super) fn blueprint(blueprint: &Blueprint, base_dir: &Path, secrets: &mut BTreeSet<String>) -> Value {
+    let mut redacted = serde_json::to_value(blueprint).unwrap_or_default();
+    visit(&mut redacted, &[], &mut |keys, value| {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let reference = match keys.last() {
             Some(&"Env") => format!("env:{text}"),
             Some(&"File") => format!("file:{text}"),
             _ => text.clone(),
         };
-        let secret = SecretRef::try_from(reference)
-            .ok()
-            .and_then(|reference| reference.resolve(&context.base_dir).ok());
+        let secret =
+            SecretRef::try_from(reference).ok().and_then(|reference| reference.resolve(base_dir).ok());
         if let Some(secret) = secret {
             // A login has the form `USER:PASSWORD`.
             secrets.extend(secret.expose().split_once(':').map(|(_, password)| password.to_owned()));
@@ -55,16 +56,15 @@ pub(super) fn blueprint(context: &Context, secrets: &mut BTreeSet<String>) -> Va
             secrets.insert(text);
         }
     });
-    blueprint
+
+    redacted
 }
 
 /// The names of the generated passwords of all releases.
-pub(super) fn password_names(context: &Context) -> Vec<String> {
+pub(super) fn password_names(blueprint: &Blueprint, charts: &Charts) -> Vec<String> {
     let mut names = Vec::new();
-    for (name, release) in &context.blueprint.software {
-        names.extend(
-            context.charts.get(name).into_iter().flat_map(|chart| generated_names(name, release, chart)),
-        );
+    for (name, release) in &blueprint.software {
+        names.extend(charts.get(name).into_iter().flat_map(|chart| generated_names(name, release, chart)));
         for source in release.secrets.values() {
             if let SecretSource::Generated(name) = source {
                 names.push(name.clone());
