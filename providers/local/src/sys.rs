@@ -20,7 +20,7 @@ pub(crate) fn poweroff_signal() -> Signal {
 
 /// Moves the calling process, which must be single-threaded, into new namespaces.
 pub(crate) fn unshare(flags: UnshareFlags) -> io::Result<()> {
-    debug_assert!(!flags.contains(UnshareFlags::FILES), "the file descriptor table must stay shared");
+    assert!(!flags.contains(UnshareFlags::FILES), "the file descriptor table must stay shared");
     #[expect(unsafe_code, reason = "only `FILES` is dangerous, and no caller passes it")]
     unsafe {
         rustix::thread::unshare_unsafe(flags)?;

@@ -45,3 +45,7 @@ mod small_groups;
 mod suite_runner;
 mod upgrade_order;
 mod waits;
+
+/// The allocator of the CLI. The C library's takes a tenth of these tests' time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

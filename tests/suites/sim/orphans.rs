@@ -564,8 +564,8 @@ fn destroy_terminates_when_a_network_stays_in_use_or_a_deleted_machine_stays_lis
 
 #[test]
 fn machines_are_created_at_the_rate_limit_without_extra_calls() {
-    // The benchmark creates 1,000 machines. Use fewer in a debug build, where planning is slow.
-    let machines = if cfg!(debug_assertions) { 400 } else { 1_000 };
+    // The benchmark creates 1,000 machines. Planning is too slow for that in a test build.
+    let machines = 400;
     for (name, buckets) in [("requests", clouds::ec2()), ("machines", clouds::ec2_machines())] {
         let measured = makespan::measure(machines, buckets);
         let bound = measured.critical.max(measured.rate_limited);

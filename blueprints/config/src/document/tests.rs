@@ -1,5 +1,7 @@
 //! Tests that the parser, the JSON schema and `explain` agree with the field table.
 
+use std::sync::LazyLock;
+
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -68,19 +70,18 @@ fn changed(data: &Value, path: &str, change: impl Fn(&mut Value, &str)) -> Value
     data
 }
 
-fn validator() -> jsonschema::Validator {
-    jsonschema::validator_for(&schema::schema()).expect("a schema")
-}
+static VALIDATOR: LazyLock<jsonschema::Validator> =
+    LazyLock::new(|| jsonschema::validator_for(&schema::schema()).expect("a schema"));
 
 #[test]
 fn every_field_example_is_valid() {
     let data = full(&BLUEPRINT);
     assert_eq!(findings_of(&data).list, []);
-    assert!(validator().is_valid(&data), "{:?}", validator().validate(&data));
+    assert!(VALIDATOR.is_valid(&data), "{:?}", validator().validate(&data));
     for (path, field) in fields::all() {
         let with_example = changed(&data, &path, |object, key| object[key] = example(field));
         assert_eq!(findings_of(&with_example).list, [], "{path}");
-        assert!(validator().is_valid(&with_example), "{path}");
+        assert!(VALIDATOR.is_valid(&with_example), "{path}");
     }
 }
 
@@ -132,7 +133,7 @@ fn parser_and_schema_reject_misspelled_fields() {
         let findings = findings_of(&data);
         let found = findings.list.iter().find(|finding| finding.code == Code::UnknownKey).expect("a finding");
         assert_eq!(found.hint.as_deref(), Some(format!("did you mean `{}`?", field.key).as_str()), "{path}");
-        assert!(!validator().is_valid(&data), "{path}");
+        assert!(!VALIDATOR.is_valid(&data), "{path}");
     }
 }
 
@@ -159,7 +160,7 @@ fn parser_and_schema_reject_wrong_types() {
             }
             let data = changed(&full(&BLUEPRINT), &path, |object, key| object[key] = value.clone());
             assert!(findings_of(&data).has_errors(), "{path}: {value}");
-            assert!(!validator().is_valid(&data), "{path}: {value}");
+            assert!(!VALIDATOR.is_valid(&data), "{path}: {value}");
         }
     }
 }
@@ -172,7 +173,7 @@ fn parser_and_schema_reject_missing_required_fields() {
         });
         let findings = findings_of(&data);
         assert!(findings.list.iter().any(|finding| finding.code == Code::MissingKey), "{path}");
-        assert!(!validator().is_valid(&data), "{path}");
+        assert!(!VALIDATOR.is_valid(&data), "{path}");
     }
 }
 

@@ -176,9 +176,24 @@ fn peak_memory_kib() -> Option<u64> {
 
 #[test]
 fn malicious_input_stays_within_time_and_memory_limits() {
-    // Debug builds are about 30 times slower.
-    let (limit, runs) = if cfg!(debug_assertions) { (3000, 1) } else { (100, 3) };
-    let limit = Duration::from_millis(limit);
+    // Test builds are about 30 times slower than the release build.
+    assert_within_limits(Duration::from_secs(3), 1);
+}
+
+#[test]
+#[ignore = "needs `--release`"]
+fn malicious_input_stays_within_the_limits_of_the_release_build() {
+    assert_within_limits(Duration::from_millis(100), 3);
+
+    // `fmt` may be slow on a megabyte, but it must not panic.
+    for (_, make) in cases() {
+        if let Ok(text) = fmt::format(&read("hostile.yaml", &make())) {
+            assert!(!text.is_empty());
+        }
+    }
+}
+
+fn assert_within_limits(limit: Duration, runs: usize) {
     let mut slow = Vec::new();
     for (name, make) in cases() {
         let bytes = make();
@@ -197,11 +212,5 @@ fn malicious_input_stays_within_time_and_memory_limits() {
     if let Some(peak) = peak_memory_kib() {
         println!("at most {peak} KiB resident");
         assert!(peak < 64 * 1024, "{peak} KiB");
-    }
-    // `fmt` may be slow on a megabyte, but it must not panic.
-    for (_, make) in cases().into_iter().filter(|_| cfg!(not(debug_assertions))) {
-        if let Ok(text) = fmt::format(&read("hostile.yaml", &make())) {
-            assert!(!text.is_empty());
-        }
     }
 }
