@@ -150,7 +150,7 @@ impl Cluster {
             |kind: &ResourceKind| simple(kind) || (self.is_cloud() && *kind != ResourceKind::Image);
         let mut capabilities = Capabilities {
             provider: "sim".to_owned(),
-            kinds: ResourceKind::ALL.into_iter().filter(supported).collect(),
+            kinds: ResourceKind::ALL.iter().copied().filter(supported).collect(),
             architectures: Architecture::ALL.into(),
             user_data: true,
             power: true,

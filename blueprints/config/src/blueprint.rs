@@ -110,23 +110,21 @@ impl Blueprint {
 }
 
 /// A location, such as a cloud region, in which one provider creates nodes.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Site {
     /// The provider's name: `ssh`, `sim`, or that of an executable `castrum-provider-NAME`.
     pub provider: String,
     /// The OS release of the groups that choose no image, as written.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub os: Option<String>,
     /// The image that machines boot from, instead of the provider's own. A path is as written, until the engine makes it
     /// absolute.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageSource>,
     /// IPv4 ranges, in CIDR notation, that together contain the addresses of all the site's nodes; empty if they are unknown.
     /// In a cluster with several sites, the engine adds the ranges that follow from the site's settings and hosts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub node_ranges: Vec<String>,
     /// The SSH host through which the CLI makes every connection to the site's nodes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bastion: Option<ExistingMachine>,
     pub settings: BTreeMap<String, Value>,
 }
@@ -138,6 +136,7 @@ impl Site {
 }
 
 /// A set of nodes with the same role and configuration.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Group {
     pub role: Role,
@@ -146,10 +145,8 @@ pub struct Group {
     #[serde(default, skip_serializing_if = "Architecture::is_default")]
     pub architecture: Architecture,
     /// The group's own OS release. [`Blueprint::image_of`] applies the defaults.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub os: Option<String>,
     /// The group's own image file.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageSource>,
     pub size: Size,
     pub disks: Vec<Disk>,
@@ -162,7 +159,6 @@ pub struct Group {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taints: Vec<String>,
     /// The field as written. [`Group::is_schedulable`] applies the default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedulable: Option<bool>,
     /// Provider-specific settings for the group's machines.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -173,7 +169,6 @@ pub struct Group {
     /// Additional cloud-init configuration for the group's machines.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub cloud_init: Settings,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hooks: Option<Hooks>,
     /// The hosts, all of one kind, for providers that do not create machines. If set, `count` is their number.
     pub machines: Vec<ListedHost>,
@@ -254,6 +249,7 @@ pub struct SourceOverride {
 }
 
 /// Rollout limits and timeouts. All durations are in seconds.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
     /// `timeouts.boot`: the time from machine creation to the first heartbeat, after which the node is marked
@@ -265,7 +261,6 @@ pub struct Limits {
     /// `timeouts.heartbeat`: the time without a heartbeat after which a node is unreachable.
     pub heartbeat_seconds: u32,
     /// `timeouts.check`: the time that every health check may take, unless the check's own timeout is longer.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check_seconds: Option<u32>,
     /// `timeouts.drain`: the time for workloads to leave a node, after which the drain has failed.
     pub drain_seconds: u32,
@@ -276,7 +271,6 @@ pub struct Limits {
     pub min_ready_seconds: u32,
     /// `rollout.minAvailable`: how many public agents must keep serving during a rollout. `None` means all
     /// but one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub min_available: Option<u32>,
 }
 

@@ -1,7 +1,6 @@
 //! The blueprint's `software` and `bundle` sections.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
 use castrum_model::names::{ReleaseName, SiteName};
 use serde::{Deserialize, Serialize};
@@ -51,7 +50,7 @@ pub struct RepositoryCredentials {
 }
 
 /// What a release installs. Paths are relative to the blueprint's directory.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 pub enum ReleaseSource {
     Chart(ChartRef),
     /// A directory of Kubernetes manifests.
@@ -59,9 +58,10 @@ pub enum ReleaseSource {
 }
 
 /// Where a Helm chart is.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 pub enum ChartRef {
     /// `REPOSITORY/NAME`, in the catalog or in one of the blueprint's `repositories`.
+    #[display("{repository}/{name}")]
     Repository { repository: String, name: String },
     /// `oci://HOST/PATH`.
     Oci(String),
@@ -88,22 +88,4 @@ pub struct BundleConfig {
     pub images: BTreeSet<String>,
     /// The OpenSSH public keys whose signature `apply --bundle` accepts.
     pub signers: Vec<String>,
-}
-
-impl fmt::Display for ChartRef {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Repository { repository, name } => write!(f, "{repository}/{name}"),
-            Self::Oci(text) | Self::Path(text) => f.write_str(text),
-        }
-    }
-}
-
-impl fmt::Display for ReleaseSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Chart(chart) => chart.fmt(f),
-            Self::Manifests(path) => f.write_str(path),
-        }
-    }
 }

@@ -33,6 +33,7 @@ use castrum_model::network::{ContainerRange, Port, PortRange, Protocol, parse_ci
 use castrum_model::preflight::ComponentRequirements;
 use castrum_model::resource::HealthCheck;
 use castrum_model::status::UNIT_CHECK;
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -306,13 +307,13 @@ fn default_mode() -> String {
 }
 
 /// A port that a component listens on.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct ServicePort {
     /// The number, or the first number of a range.
     pub number: u16,
     /// The last number of a range. A range is only opened in firewalls: it is not checked or load-balanced.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<u16>,
     /// The transport protocol.
     pub protocol: Protocol,
@@ -321,7 +322,6 @@ pub struct ServicePort {
     /// A short description of the port's purpose.
     pub purpose: String,
     /// How a cloud's load balancer checks this port, as `{port, http: {path, tls}}`. By default, it connects to the port.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_check: Option<HealthCheck>,
 }
 
@@ -481,10 +481,8 @@ impl Stack {
 
     /// The components that nodes of `role` run, in boot order.
     pub fn components_of(&self, role: Role) -> Vec<&ComponentName> {
-        let mut names: Vec<_> =
-            self.components.iter().filter(|(_, c)| c.roles.contains(&role)).map(|(name, _)| name).collect();
-        names.sort_by_key(|name| (self.waves[*name], *name));
-        names
+        let names = self.components.iter().filter(|(_, c)| c.roles.contains(&role)).map(|(name, _)| name);
+        names.sorted_by_key(|name| (self.waves[*name], *name)).collect()
     }
 }
 

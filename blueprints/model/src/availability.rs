@@ -13,6 +13,8 @@ use crate::names::{ComponentName, Timestamp};
 /// Whether a node accepts workload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Availability {
     /// The node accepts new workloads.
     #[default]
@@ -26,12 +28,6 @@ pub enum Availability {
 impl Availability {
     pub fn is_active(&self) -> bool {
         *self == Self::Active
-    }
-}
-
-impl std::fmt::Display for Availability {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.serialize(f)
     }
 }
 

@@ -1,7 +1,5 @@
 //! The stages of a machine's boot, and its console output.
 
-use std::fmt;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -10,41 +8,35 @@ use crate::names::Timestamp;
 /// A milestone on the way from a powered-off machine to a node, in order. Virtual machines skip most of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(derive_more::Display)]
 pub enum BootStage {
     /// The machine was powered on.
+    #[display("power")]
     Power,
     /// The firmware asked for an address.
+    #[display("DHCP")]
     Dhcp,
     /// The firmware downloaded iPXE.
+    #[display("TFTP")]
     Tftp,
     /// iPXE requested its boot script, or the BMC requested the virtual CD.
+    #[display("HTTP")]
     Http,
     /// The imager's kernel was downloaded.
+    #[display("kernel")]
     Kernel,
     /// The imager reported the hardware.
+    #[display("imager")]
     Imager,
     /// The node image is on the disk and verified.
+    #[display("image written")]
     ImageWritten,
     /// The installed system runs and has read its cloud-init seed.
+    #[display("cloud-init")]
     CloudInit,
     /// The node agent reported its status. Castrum adds this stage itself.
+    #[display("agent")]
     Agent,
-}
-
-impl fmt::Display for BootStage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Power => "power",
-            Self::Dhcp => "DHCP",
-            Self::Tftp => "TFTP",
-            Self::Http => "HTTP",
-            Self::Kernel => "kernel",
-            Self::Imager => "imager",
-            Self::ImageWritten => "image written",
-            Self::CloudInit => "cloud-init",
-            Self::Agent => "agent",
-        })
-    }
 }
 
 /// One stage of a boot, and when the machine reached it.

@@ -6,17 +6,13 @@ use serde::{Deserialize, Serialize};
 /// The severity of a problem in a blueprint or on a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Severity {
     /// The blueprint or machine cannot be used.
     Error,
     /// The blueprint or machine can be used, but needs the operator's attention.
     Warning,
-}
-
-impl std::fmt::Display for Severity {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.serialize(f)
-    }
 }
 
 /// Formats user input for a message: in backticks, truncated, and without terminal control characters. A

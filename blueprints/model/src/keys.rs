@@ -22,6 +22,8 @@ use crate::names::{Digest, NodeName, Timestamp};
 /// The stage of a cluster key rotation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum RotationStage {
     /// No rotation is in progress. A single CA signs and is trusted.
     #[default]
@@ -34,11 +36,7 @@ pub enum RotationStage {
 
 impl RotationStage {
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Steady => "steady",
-            Self::Overlap => "overlap",
-            Self::Reissue => "reissue",
-        }
+        self.into()
     }
 }
 

@@ -340,7 +340,8 @@ pub struct ComponentManifest {
 ///
 /// A test pins their values, because a node agent that computed them differently would restart running
 /// components.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("..")]
 pub struct DigestCache {
     process: OnceLock<Digest>,
     config: OnceLock<Digest>,
@@ -357,12 +358,6 @@ impl Clone for DigestCache {
 impl PartialEq for DigestCache {
     fn eq(&self, _: &Self) -> bool {
         true
-    }
-}
-
-impl std::fmt::Debug for DigestCache {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("..")
     }
 }
 

@@ -69,17 +69,13 @@ pub struct PendingMemberChange {
 /// The kind of a membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum MemberChange {
     /// Add a member as a non-voting learner. A `Promote` follows.
     Add,
     Promote,
     Remove,
-}
-
-impl std::fmt::Display for MemberChange {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.serialize(f)
-    }
 }
 
 impl MemberList {

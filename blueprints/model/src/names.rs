@@ -236,8 +236,9 @@ text_type!(Digest);
 ///
 /// The path is the value of the `castrum-resource` label. Resource names and idempotency keys are derived
 /// from it.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
+#[display("{site}/{kind}/{name}")]
 pub struct ResourcePath {
     pub site: SiteName,
     pub kind: ResourceKind,
@@ -256,12 +257,6 @@ impl ResourcePath {
     }
 }
 
-impl fmt::Display for ResourcePath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}/{}", self.site, self.kind, self.name)
-    }
-}
-
 text_type!(ResourcePath);
 
 impl FromStr for ResourcePath {
@@ -270,7 +265,7 @@ impl FromStr for ResourcePath {
         let parse = || {
             let (site, rest) = text.split_once('/')?;
             let (kind, name) = rest.split_once('/').filter(|(_, name)| !name.is_empty())?;
-            let kind = ResourceKind::ALL.into_iter().find(|known| known.as_str() == kind)?;
+            let kind = ResourceKind::ALL.iter().copied().find(|known| known.as_str() == kind)?;
             Some(Self { site: site.parse().ok()?, kind, name: name.to_owned() })
         };
         let kind = "resource path";
@@ -282,6 +277,8 @@ impl FromStr for ResourcePath {
 /// The kinds of resources that a provider can create.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ResourceKind {
     Image,
     Network,
@@ -297,40 +294,18 @@ pub enum ResourceKind {
 
 impl ResourceKind {
     /// Every kind, in creation order. Deletion uses the reverse order.
-    pub const ALL: [Self; 8] = [
-        Self::Image,
-        Self::Network,
-        Self::Address,
-        Self::Firewall,
-        Self::Volume,
-        Self::LoadBalancer,
-        Self::Leftover,
-        Self::Machine,
-    ];
+    pub const ALL: &[Self] = strum::VariantArray::VARIANTS;
 
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Image => "image",
-            Self::Network => "network",
-            Self::Firewall => "firewall",
-            Self::Address => "address",
-            Self::Volume => "volume",
-            Self::LoadBalancer => "load-balancer",
-            Self::Leftover => "leftover",
-            Self::Machine => "machine",
-        }
-    }
-}
-
-impl fmt::Display for ResourceKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
+        self.into()
     }
 }
 
 /// The role of a node in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Role {
     /// Runs the quorum store and the control plane.
     Master,
@@ -345,11 +320,7 @@ impl Role {
     pub const ALL: [Self; 3] = [Self::Master, Self::Agent, Self::PublicAgent];
 
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Master => "master",
-            Self::Agent => "agent",
-            Self::PublicAgent => "public-agent",
-        }
+        self.into()
     }
 }
 
@@ -358,12 +329,6 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Self, NameError> {
         let role = Self::ALL.into_iter().find(|role| role.as_str() == text);
         role.ok_or_else(|| NameError::new("role", text, "use `master`, `agent` or `public-agent`"))
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
     }
 }
 

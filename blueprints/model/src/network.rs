@@ -12,19 +12,17 @@ pub use ipnet::{Ipv4Net, Ipv4Subnets};
 pub const AGENT_PORT: u16 = 7443;
 
 /// A port number (1 to 65535) with its protocol. Displayed as `8080/tcp`.
+#[derive(derive_more::Display)]
+#[display("{number}/{}", protocol.as_str())]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct Port {
     pub number: u16,
     pub protocol: Protocol,
 }
 
-impl fmt::Display for Port {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.number, self.protocol.as_str())
-    }
-}
-
 /// An inclusive range of ports with their protocol. Displayed as `30000-32767/tcp`, or as `8080/tcp`.
+#[derive(derive_more::Display)]
+#[display("{}/{}", self.numbers(), protocol.as_str())]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 pub struct PortRange {
     pub protocol: Protocol,
@@ -42,12 +40,6 @@ impl PortRange {
 impl From<Port> for PortRange {
     fn from(Port { number, protocol }: Port) -> Self {
         Self { protocol, first: number, last: number }
-    }
-}
-
-impl fmt::Display for PortRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.numbers(), self.protocol.as_str())
     }
 }
 

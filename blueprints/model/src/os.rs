@@ -1,7 +1,5 @@
 //! The operating system that nodes run.
 
-use std::fmt;
-
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +39,8 @@ pub fn suite_in(os_release: &str) -> Option<&str> {
 /// The CPU architecture that bundles and the node agent are built for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum Architecture {
     #[default]
     Amd64,
@@ -93,12 +93,6 @@ impl Architecture {
             Self::Arm64 => 183,
         };
         header.starts_with(b"\x7fELF") && header.get(18..20) != Some(&machine.to_le_bytes()[..])
-    }
-}
-
-impl fmt::Display for Architecture {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
     }
 }
 

@@ -34,6 +34,8 @@ pub use requirements::{ComponentRequirements, KernelRequirement, Recommendation,
 /// A category of preflight checks. Each name is valid in a blueprint's `preflight.ignore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
 pub enum PreflightCategory {
     Cpus,
     Memory,
@@ -59,27 +61,7 @@ pub enum PreflightCategory {
 }
 
 impl PreflightCategory {
-    pub const ALL: [Self; 13] = [
-        Self::Cpus,
-        Self::Memory,
-        Self::Disk,
-        Self::Inodes,
-        Self::Kernel,
-        Self::Ports,
-        Self::Reach,
-        Self::Mtu,
-        Self::Clock,
-        Self::Conflicts,
-        Self::Os,
-        Self::Routes,
-        Self::Firewall,
-    ];
-}
-
-impl std::fmt::Display for PreflightCategory {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.serialize(f)
-    }
+    pub const ALL: &[Self] = strum::VariantArray::VARIANTS;
 }
 
 /// A requirement that a node does not meet.

@@ -528,6 +528,8 @@ impl ExistingMachine {
 /// A machine property that can differ from the desired spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum MachineProperty {
     Cpus,
     Memory,
@@ -542,13 +544,7 @@ impl MachineProperty {
     pub const ALL: [Self; 5] = [Self::Cpus, Self::Memory, Self::Disk, Self::Disks, Self::Zone];
 
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Cpus => "cpus",
-            Self::Memory => "memory",
-            Self::Disk => "disk",
-            Self::Disks => "disks",
-            Self::Zone => "zone",
-        }
+        self.into()
     }
 }
 

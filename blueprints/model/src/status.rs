@@ -119,6 +119,8 @@ impl NodeStatus {
 /// The purpose of a certificate on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum CertificateUse {
     /// The certificate that the node agent presents.
     Agent,
@@ -130,11 +132,7 @@ pub enum CertificateUse {
 
 impl CertificateUse {
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Agent => "agent",
-            Self::Components => "components",
-            Self::Authority => "authority",
-        }
+        self.into()
     }
 }
 
@@ -274,6 +272,8 @@ pub enum FailureOnset {
 /// The lifecycle phase of a component on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Phase {
     /// The component's bundle is being fetched or unpacked.
     Fetching,
@@ -288,12 +288,6 @@ pub enum Phase {
     Healthy,
     /// The component's unit failed, or a check that passed before now fails.
     Failing,
-}
-
-impl std::fmt::Display for Phase {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.serialize(f)
-    }
 }
 
 /// The last result of a check.
@@ -311,6 +305,8 @@ pub struct CheckResult {
 /// The outcome of a check. Only `Ok` counts as passing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Verdict {
     Ok,
     /// The check found a problem that needs attention.
@@ -318,12 +314,6 @@ pub enum Verdict {
     Critical,
     /// The check did not run, timed out, or returned a result that could not be parsed.
     Unknown,
-}
-
-impl std::fmt::Display for Verdict {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.serialize(f)
-    }
 }
 
 /// A node agent update that failed. The node retries the same binary only after a manifest has named a

@@ -137,7 +137,8 @@ pub struct JoinClaims<'a> {
 
 /// The only secret in user data. It cannot be printed, and is written out only through [`JoinToken::expose`]
 /// or [`exposed_token`].
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("JoinToken(redacted)")]
 pub struct JoinToken([u8; 32]);
 
 impl JoinToken {
@@ -165,12 +166,6 @@ impl JoinToken {
 impl Drop for JoinToken {
     fn drop(&mut self) {
         self.0.zeroize();
-    }
-}
-
-impl fmt::Debug for JoinToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JoinToken(redacted)")
     }
 }
 

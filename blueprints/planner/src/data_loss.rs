@@ -11,16 +11,13 @@ use crate::desired::Desired;
 use crate::observed::Observed;
 
 /// A volume that outlives its release, such as a `PersistentVolumeClaim`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, derive_more::Display,
+)]
+#[display("{namespace}/{name}")]
 pub struct Volume {
     pub namespace: String,
     pub name: String,
-}
-
-impl fmt::Display for Volume {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.namespace, self.name)
-    }
 }
 
 /// A claim that the change of a release deletes.
@@ -66,44 +63,25 @@ pub enum Disk {
 }
 
 /// Something that holds a user's data.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema, derive_more::Display)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Data {
+    #[display("the claim {_0}")]
     Claim(Volume),
     /// A `PersistentVolume` without a claim.
-    Volume {
-        name: String,
-    },
-    DataDisk {
-        resource: ResourcePath,
-    },
+    #[display("the retained volume {name}")]
+    Volume { name: String },
+    #[display("the data disk {}", resource.name)]
+    DataDisk { resource: ResourcePath },
     /// A field, such as `.spec.size`, of the custom resources with the CRD `resource`.
-    Field {
-        resource: String,
-        path: String,
-    },
+    #[display("the field {path} of {resource}")]
+    Field { resource: String, path: String },
     /// The share of a node in the volumes of a storage system that runs in the cluster.
-    Replicas {
-        node: NodeName,
-        driver: String,
-    },
+    #[display("any replicas of {driver} on {node}")]
+    Replicas { node: NodeName, driver: String },
     /// Any workload data on a node whose volumes cannot be listed.
-    Node {
-        node: NodeName,
-    },
-}
-
-impl fmt::Display for Data {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Claim(claim) => write!(f, "the claim {claim}"),
-            Self::Volume { name } => write!(f, "the retained volume {name}"),
-            Self::DataDisk { resource } => write!(f, "the data disk {}", resource.name),
-            Self::Field { resource, path } => write!(f, "the field {path} of {resource}"),
-            Self::Replicas { node, driver } => write!(f, "any replicas of {driver} on {node}"),
-            Self::Node { node } => write!(f, "any data on {node}"),
-        }
-    }
+    #[display("any data on {node}")]
+    Node { node: NodeName },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]

@@ -12,7 +12,6 @@ mod node;
 mod release;
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use castrum_model::names::{NodeName, Timestamp};
 use schemars::JsonSchema;
@@ -171,7 +170,8 @@ pub enum HealthState {
 }
 
 /// One problem in a [`HealthReport`].
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Debug, Serialize, JsonSchema, derive_more::Display)]
+#[display("{subject}: {text}")]
 pub struct Finding<'a> {
     /// The name of the node or the release.
     pub subject: &'a str,
@@ -203,11 +203,5 @@ impl<'a> Finding<'a> {
             Problem::Release(problem) => problem.to_string(),
         };
         Self { subject, text, problem }
-    }
-}
-
-impl fmt::Display for Finding<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.subject, self.text)
     }
 }

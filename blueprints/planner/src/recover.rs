@@ -26,6 +26,8 @@ pub use readmit::{forecast_recover, plan_recover};
 /// How certain it is that a resource is what its label says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Confidence {
     /// The label and the agent agree.
     Certain,
@@ -39,12 +41,6 @@ pub enum Confidence {
     Unobserved,
     /// The resource was found, but is not declared.
     Surplus,
-}
-
-impl std::fmt::Display for Confidence {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.serialize(f)
-    }
 }
 
 /// The result of identifying one resource.

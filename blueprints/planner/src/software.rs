@@ -177,17 +177,12 @@ pub struct ReleaseInfo {
 }
 
 /// Identifies a workload in the cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema, derive_more::Display)]
+#[display("{kind}/{name}")]
 pub struct WorkloadId {
     pub kind: String,
     pub namespace: String,
     pub name: String,
-}
-
-impl std::fmt::Display for WorkloadId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}", self.kind, self.name)
-    }
 }
 
 /// A workload without an autoscaler that has fewer replicas than its release declares.
@@ -219,6 +214,7 @@ pub enum ReleaseStatus {
 }
 
 /// An object that runs containers, such as a Deployment or a Job.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Workload {
     pub kind: String,
@@ -227,10 +223,8 @@ pub struct Workload {
     pub ready: u64,
     pub desired: u64,
     /// The cron expression of a scheduled job.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub schedule: Option<String>,
     /// When a job last succeeded.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub last_success: Option<Timestamp>,
 }
 

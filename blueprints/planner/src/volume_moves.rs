@@ -7,6 +7,7 @@ use std::fmt;
 use castrum_model::names::NodeName;
 use castrum_model::units::bytes;
 use castrum_model::volumes::{LocalVolume, Resources, StorageReport, VolumeGroup};
+use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -46,8 +47,7 @@ impl PlannedMove {
 
     /// The claims, separated by commas.
     pub fn subject(&self) -> String {
-        let names: BTreeSet<_> = self.volumes.iter().map(LocalVolume::display_name).collect();
-        Vec::from_iter(names).join(", ")
+        self.volumes.iter().map(LocalVolume::display_name).sorted().dedup().join(", ")
     }
 }
 

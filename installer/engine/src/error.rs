@@ -8,6 +8,7 @@ use castrum_software::ErrorKind;
 use castrum_state::backup::BackupFileError;
 use castrum_state::keyring::KeyringError;
 use castrum_state::store::{ProjectError, StateError};
+use itertools::Itertools;
 
 use crate::pin::PinError;
 use crate::reconcile::EngineError;
@@ -136,7 +137,7 @@ impl Error {
         let mut findings = self.findings.iter().flat_map(|findings| &findings.list);
         let first =
             findings.find(|finding| !finding.code.is_warning()).map(|finding| finding.message.as_str());
-        self.lines().into_iter().chain(first).collect::<Vec<_>>().join(": ")
+        self.lines().into_iter().chain(first).join(": ")
     }
 
     /// The message followed by its causes.
@@ -146,9 +147,8 @@ impl Error {
 
     /// The error for a node name that is not among `declared`.
     pub(crate) fn unknown_node<'a>(node: &NodeName, declared: impl Iterator<Item = &'a NodeName>) -> Self {
-        let known: Vec<_> = declared.take(12).map(NodeName::as_str).collect();
         Self::new(ErrorClass::Usage, format!("the blueprint declares no node `{node}`"))
-            .hint(format!("its nodes are {}", known.join(", ")))
+            .hint(format!("its nodes are {}", declared.take(12).join(", ")))
     }
 }
 

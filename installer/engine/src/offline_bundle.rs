@@ -22,6 +22,7 @@ use castrum_software::helm;
 use castrum_software::sources::{Location, satisfies};
 use castrum_state::events::Events;
 use castrum_state::text::{chain, clean};
+use itertools::Itertools;
 use russh::keys::{HashAlg, PublicKey};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -163,7 +164,7 @@ impl OfflineBundle {
         let changed = merge_pins(&mut record.pins, &self.index);
         record.pins.select_architectures(&context.blueprint);
         if !changed.is_empty() {
-            let names = changed.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>().join(", ");
+            let names = changed.iter().map(|name| format!("`{name}`")).join(", ");
             notifier.note(&format!("note: the bundle has other versions than the lock file for {names}; applying it is an upgrade\n"));
         }
         Ok(record)

@@ -3,11 +3,12 @@
 //! The first plan has no API server to ask, so this repeats the checks of the Pod Security level `baseline`
 //! (<https://kubernetes.io/docs/concepts/security/pod-security-standards/>). It only advises; the API decides.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::Role;
+use itertools::Itertools;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -275,7 +276,7 @@ pub fn warnings(needed: &[NeededException], blueprint: &Blueprint) -> Vec<String
 
     let warnings = by_namespace.into_iter().map(|(namespace, missing)| {
         let join = |part: fn(&NeededException) -> String| {
-            Vec::from_iter(missing.iter().copied().map(part).collect::<BTreeSet<_>>()).join(", ")
+            missing.iter().copied().map(part).sorted().dedup().join(", ")
         };
         format!(
             "the cluster will refuse {}, because of {}. If you trust everyone who can use the namespace, add this under \

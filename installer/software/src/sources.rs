@@ -9,6 +9,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::software::{CATALOG, ChartRef, Release, ReleaseSource};
 use castrum_model::names::ReleaseName;
 use castrum_planner::lock::LockedChart;
+use itertools::Itertools;
 use semver::{Comparator, Op, Version, VersionReq};
 
 use crate::chart::Chart;
@@ -65,7 +66,7 @@ impl Location {
     pub fn read(&self) -> Result<Option<Chart>, Error> {
         Ok(Some(match self {
             Self::Catalog(name) => Chart::built_in(name).ok_or_else(|| {
-                let names = Chart::built_in_names().collect::<Vec<_>>().join(", ");
+                let names = Chart::built_in_names().join(", ");
                 Error::other(format!("the catalog has no package `{CATALOG}/{name}`"))
                     .hint(format!("its packages are {names}"))
             })?,

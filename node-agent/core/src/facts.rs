@@ -199,8 +199,9 @@ pub enum UnitState {
 /// An operation that the node agent performs. Every action is idempotent, and hooks must be too.
 ///
 /// `process` is the [`ComponentManifest::process_digest`] that the process runs with afterwards.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(tag = "action", rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Action {
     /// Run the preflight checks. `is_fresh` is set if the node has no components yet.
     Preflight { requirements_digest: Digest, is_fresh: bool },
@@ -320,30 +321,7 @@ impl Action {
 
     /// The name used in logs.
     pub fn as_str(&self) -> &'static str {
-        match self {
-            Self::Preflight { .. } => "preflight",
-            Self::Fetch { .. } => "fetch",
-            Self::Unpack { .. } => "unpack",
-            Self::CreateAccount { .. } => "create-account",
-            Self::CreateDirectory { .. } => "create-directory",
-            Self::Configure { .. } => "configure",
-            Self::WriteLiveConfig { .. } => "write-live-config",
-            Self::ReloadLiveConfig { .. } => "reload-live-config",
-            Self::AuthorizeKeys => "authorize-keys",
-            Self::InstallCredentials { .. } => "install-credentials",
-            Self::Activate { .. } => "activate",
-            Self::Reload { .. } => "reload",
-            Self::Start { .. } => "start",
-            Self::Restart { .. } => "restart",
-            Self::Stop { .. } => "stop",
-            Self::Forget { .. } => "forget",
-            Self::Restore { .. } => "restore",
-            Self::SetAvailability { .. } => "set-availability",
-            Self::ChangeMembers { .. } => "change-members",
-            Self::RunHook { .. } => "run-hook",
-            Self::UpdateOs => "update-os",
-            Self::CollectGarbage { .. } => "collect-garbage",
-        }
+        self.into()
     }
 }
 

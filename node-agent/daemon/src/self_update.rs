@@ -16,6 +16,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use castrum_model::manifest::{Blob, SignedManifest};
+use itertools::Itertools;
 use rustix::io::Errno;
 use rustix::process::Signal;
 use tokio::io::AsyncReadExt as _;
@@ -136,9 +137,8 @@ async fn run_check(paths: &Paths) -> Result<(), SelfUpdateError> {
 }
 
 fn one_line_summary(status: ExitStatus, stderr: &[u8]) -> String {
-    let stderr = String::from_utf8_lossy(stderr);
-    let words: Vec<&str> = stderr.split_whitespace().collect();
-    if words.is_empty() { status.to_string() } else { words.join(" ") }
+    let words = String::from_utf8_lossy(stderr).split_whitespace().join(" ");
+    if words.is_empty() { status.to_string() } else { words }
 }
 
 /// Why this binary failed its compatibility check.

@@ -1,6 +1,5 @@
 //! The messages between the imager and the provider.
 
-use std::fmt;
 use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
@@ -52,29 +51,21 @@ pub struct Disk {
     pub contents: Contents,
 }
 
-/// The data on a disk.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The data on a disk. Displays as a phrase that completes "the disk holds".
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(tag = "type", rename_all = "camelCase")]
 pub enum Contents {
     /// The first 4 MiB and the last MiB are zero.
     #[default]
+    #[display("no data")]
     Empty,
     /// The imager installed a node of this [`Install::cluster`]. The node may not be bootable, because a disk keeps
     /// its owner when an erase, or the last step of an installation, is interrupted.
+    #[display("a node of cluster {cluster}")]
     Node { cluster: String },
     /// Any other data, or an unreadable disk. The description is a phrase such as `a gpt partition table`.
+    #[display("{description}")]
     Other { description: String },
-}
-
-impl fmt::Display for Contents {
-    /// A phrase that completes "the disk holds".
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Empty => f.write_str("no data"),
-            Self::Node { cluster } => write!(f, "a node of cluster {cluster}"),
-            Self::Other { description } => f.write_str(description),
-        }
-    }
 }
 
 /// The provider's answer to [`Hardware`]. The provider alone decides whether a disk may be overwritten.

@@ -138,7 +138,7 @@ fn contains_any(text: &str, parts: &[&str]) -> bool {
 }
 
 fn is_off(value: &str) -> bool {
-    matches!(value.trim(), "" | "false" | "False" | "none" | "off")
+    matches!(value.trim(), "" | "false" | "False" | "no" | "none" | "off")
 }
 
 /// Whether an annotation admits every client, whatever its name suggests.

@@ -102,7 +102,10 @@ pub fn only(object: &impl ResourceExt) -> DeleteParams {
     DeleteParams::background().preconditions(Preconditions { uid: object.uid(), resource_version: None })
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "lowercase")]
 pub enum Protocol {
     Tcp,
     Udp,
@@ -121,11 +124,7 @@ impl Protocol {
 
     /// The name in nftables and in blueprints.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-            Self::Sctp => "sctp",
-        }
+        self.into()
     }
 }
 
@@ -138,15 +137,14 @@ pub struct MergePatch {
 }
 
 /// `None` removes a label or an annotation.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MetadataPatch {
     pub labels: BTreeMap<String, Option<String>>,
     pub annotations: BTreeMap<String, Option<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub finalizers: Option<Vec<String>>,
     /// The patch fails with a conflict if the object has another version.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub resource_version: Option<String>,
 }
 

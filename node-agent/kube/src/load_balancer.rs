@@ -8,7 +8,6 @@ mod flows;
 pub mod forwarding;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::sync::Arc;
 
 use castrum_kube_api::access_rules::{load_balancer_refusal, uses_built_in_load_balancer};
@@ -18,7 +17,8 @@ use crate::api::Protocol;
 
 const CONTROLLER: &str = "castrum.internal/load-balancer";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{number}/{}", protocol.name())]
 struct Port {
     number: u16,
     protocol: Protocol,
@@ -27,12 +27,6 @@ struct Port {
 impl Port {
     fn new(number: i32, protocol: Option<&str>) -> Option<Self> {
         Some(Self { number: number.try_into().ok()?, protocol: Protocol::from_field(protocol) })
-    }
-}
-
-impl fmt::Display for Port {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.number, self.protocol.name())
     }
 }
 

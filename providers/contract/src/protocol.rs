@@ -140,7 +140,7 @@ impl WireCapabilities {
         let known = |kind: &ResourceKind| self.kinds.iter().any(|name| name == kind.as_str());
         Capabilities {
             provider: provider.to_owned(),
-            kinds: ResourceKind::ALL.into_iter().filter(known).collect(),
+            kinds: ResourceKind::ALL.iter().copied().filter(known).collect(),
             user_data: self.user_data,
             power: self.power,
             stale_ms: self.stale_ms,

@@ -59,7 +59,8 @@ pub struct EnsureRequest {
 
 /// The cloud-init user data for a machine's first boot. It contains a one-time join token, so `Debug` omits
 /// the content.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("UserData({} bytes)", self.0.len())]
 pub struct UserData(String);
 
 impl UserData {
@@ -70,12 +71,6 @@ impl UserData {
     /// Returns the secret text, to pass to the machine.
     pub fn expose(&self) -> &str {
         &self.0
-    }
-}
-
-impl std::fmt::Debug for UserData {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "UserData({} bytes)", self.0.len())
     }
 }
 

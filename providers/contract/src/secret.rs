@@ -1,6 +1,5 @@
 //! References to secrets in provider settings. A blueprint never contains the secret itself.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 
 use schemars::JsonSchema;
@@ -9,28 +8,25 @@ use serde::{Deserialize, Serialize};
 use crate::Failure;
 
 /// Where to read a secret: `env:NAME` or `file:PATH`. Castrum never prints the value of such a setting.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
 #[schemars(extend("pattern" = "^(env|file):.+$", "writeOnly" = true))]
 pub enum SecretRef {
+    #[display("env:{_0}")]
     Env(String),
     /// A relative path starts at the blueprint's directory.
+    #[display("file:{}", _0.display())]
     File(PathBuf),
 }
 
 /// The value of a secret. `Debug` omits it.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Secret(..)")]
 pub struct Secret(String);
 
 impl Secret {
     pub fn expose(&self) -> &str {
         &self.0
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(..)")
     }
 }
 
@@ -70,14 +66,5 @@ impl TryFrom<String> for SecretRef {
 impl From<SecretRef> for String {
     fn from(reference: SecretRef) -> Self {
         reference.to_string()
-    }
-}
-
-impl fmt::Display for SecretRef {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Env(name) => write!(f, "env:{name}"),
-            Self::File(path) => write!(f, "file:{}", path.display()),
-        }
     }
 }

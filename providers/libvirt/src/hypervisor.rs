@@ -1,7 +1,6 @@
 //! The connection to one hypervisor, and the volumes in its storage pool.
 
 use std::io::Read;
-use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use castrum_model::names::ResourcePath;
@@ -25,15 +24,8 @@ const RESERVED_BYTES: u64 = 512 << 20;
 const CHUNK_BYTES: usize = 255 << 10;
 
 /// A connection that closes when it is dropped, which [`Connect`] does not.
+#[derive(derive_more::Deref)]
 pub(crate) struct Connection(Connect);
-
-impl Deref for Connection {
-    type Target = Connect;
-
-    fn deref(&self) -> &Connect {
-        &self.0
-    }
-}
 
 impl Drop for Connection {
     fn drop(&mut self) {

@@ -233,7 +233,7 @@ fn lingering_resource(path: &ResourcePath) -> ObservedResource {
 #[async_trait]
 impl Provider for Sim {
     fn capabilities(&self) -> Capabilities {
-        let kinds = ResourceKind::ALL.into_iter().filter(|kind| self.supports(*kind)).collect();
+        let kinds = ResourceKind::ALL.iter().copied().filter(|kind| self.supports(*kind)).collect();
         let stale_ms = self.settings.faults.stale;
         let instance_type =
             |role| Some((role, [("instanceType".to_owned(), self.settings.instance_type.clone()?)].into()));

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use castrum_model::network::{Ipv4Net, PortRange, parse_cidr};
 use castrum_model::resource::{FirewallRule, TrafficSource};
 use castrum_provider::Failure;
+use itertools::Itertools;
 
 use crate::machine::ScriptOutput;
 
@@ -90,9 +91,8 @@ fn missing_sources(output: &ScriptOutput, keys: &[&'static str], sources: &[Ipv4
     let is_allowed =
         |source: &Ipv4Net| allowed.iter().all(|ranges| ranges.iter().any(|range| range.contains(source)));
 
-    let missing: Vec<_> =
-        sources.iter().filter(|source| !is_allowed(source)).map(ToString::to_string).collect();
-    (!missing.is_empty()).then(|| missing.join(" "))
+    let missing = sources.iter().filter(|source| !is_allowed(source)).join(" ");
+    (!missing.is_empty()).then_some(missing)
 }
 
 /// Parses an IPv4 range or a single address.

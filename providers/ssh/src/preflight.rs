@@ -8,6 +8,7 @@ use castrum_model::network::{Ipv4Net, overlap};
 use castrum_model::preflight::{CONFLICTS_SCRIPT, PLATFORM_SCRIPT, PreflightCategory};
 use castrum_model::resource::ExistingMachine;
 use castrum_provider::Failure;
+use itertools::Itertools;
 
 use crate::firewall::{self, host_range, parse_range};
 use crate::machine::ScriptOutput;
@@ -82,9 +83,7 @@ impl SshProvider {
         sources.retain(|host| !self.hosts.node_ranges.iter().any(|range| range.contains(host)));
         sources.extend(&self.hosts.node_ranges);
         sources.extend(self.hosts.container_ranges.iter().map(|range| range.range.trunc()));
-        sources.sort();
-        sources.dedup();
-        sources
+        sources.into_iter().sorted().dedup().collect()
     }
 
     fn unmet_requirements(

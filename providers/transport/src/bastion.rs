@@ -1,6 +1,5 @@
 //! A jump host whose single SSH session carries the connections to many machines.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +18,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// A jump host that connects on first use, and again after its session has ended.
+#[derive(derive_more::Debug)]
+#[debug("Bastion({name})")]
 pub struct Bastion {
     name: String,
     route: Result<Route, Arc<SshError>>,
@@ -29,12 +30,6 @@ enum State {
     Unused,
     Connected(Session),
     Failed { error: Arc<SshError>, at: Instant },
-}
-
-impl fmt::Debug for Bastion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Bastion({})", self.name)
-    }
 }
 
 impl Bastion {

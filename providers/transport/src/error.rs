@@ -1,9 +1,9 @@
 //! SSH errors and their hints for the operator.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use russh::ChannelOpenFailure;
 use russh::keys::{HashAlg, PublicKey};
@@ -224,23 +224,16 @@ pub fn fingerprint(key: &PublicKey) -> String {
 }
 
 /// How a command ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub enum ExitStatus {
+    #[display("exit status {_0}")]
     Code(u32),
+    #[display("signal {_0}")]
     Signal(String),
 }
 
 impl ExitStatus {
     pub fn is_success(&self) -> bool {
         *self == Self::Code(0)
-    }
-}
-
-impl fmt::Display for ExitStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Code(code) => write!(f, "exit status {code}"),
-            Self::Signal(name) => write!(f, "signal {name}"),
-        }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use itertools::Itertools;
 use russh::keys::PublicKey;
 use russh::keys::ssh_key::known_hosts::{Entry, HostPatterns, Marker};
 
@@ -37,7 +38,7 @@ pub(crate) fn look_up(files: &[PathBuf], host: &str, port: u16) -> Result<Record
 fn read_into(path: &Path, name: &str, known: &mut RecordedKeys) -> Result<(), SshError> {
     let text = read_if_exists(path)?;
     // The parser requires single spaces between fields. Malformed lines are skipped.
-    let lines = text.lines().map(|line| line.split_ascii_whitespace().collect::<Vec<_>>().join(" "));
+    let lines = text.lines().map(|line| line.split_ascii_whitespace().join(" "));
     let entries = lines.filter_map(|line| line.parse::<Entry>().ok());
     for entry in entries.filter(|entry| matches_host(entry.host_patterns(), name)) {
         match entry.marker() {

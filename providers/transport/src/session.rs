@@ -10,7 +10,6 @@ mod launch;
 mod proxy;
 mod stream;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,7 +30,8 @@ use crate::session::stream::AbortOnDrop;
 const CHANNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An authenticated session. Clones share the connection, which ends when all clones and channels are dropped.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Session({}@{})", self.0.user, self.0.address)]
 pub struct Session(Arc<Inner>);
 
 struct Inner {
@@ -44,12 +44,6 @@ struct Inner {
     host_key: PublicKey,
     /// Keeps the session to the jump host alive.
     _via: Option<Session>,
-}
-
-impl fmt::Debug for Session {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Session({}@{})", self.0.user, self.0.address)
-    }
 }
 
 impl Session {

@@ -76,7 +76,7 @@ fn report_names_every_failure(world: &TestCluster) {
     let assert_failure = |node: &str, subject: PreflightCategory, expected_texts: &[&str]| {
         let failure = reports[node]["failures"].as_array().expect("a list").iter().find(|failure| {
             let text = failure["message"].as_str().unwrap_or_default();
-            failure["category"] == subject.as_str()
+            failure["category"] == subject.to_string()
                 && expected_texts.iter().all(|expected| text.contains(expected))
         });
         let failure =

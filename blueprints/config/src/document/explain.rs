@@ -13,22 +13,19 @@ use crate::stack::{Setting, Stack};
 use crate::stacks;
 
 /// The documentation of one field, or of the whole blueprint if the path is empty.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, Default, PartialEq, Serialize, JsonSchema)]
 pub struct Explanation {
     pub path: String,
     /// The provider whose schema defines the field, for provider-specific settings.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub provider: Option<String>,
     pub kind: String,
     pub required: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub default: Option<String>,
     /// The behaviour if the field is omitted and has no default value.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub if_omitted: Option<String>,
     pub description: String,
     pub example: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub allowed: Option<String>,
     /// The nested fields, depth first.
     pub fields: Vec<NestedField>,

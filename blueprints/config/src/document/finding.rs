@@ -57,6 +57,7 @@ impl Code {
 }
 
 /// An error or warning at a position in a blueprint.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct Finding {
     pub severity: Severity,
@@ -64,7 +65,6 @@ pub struct Finding {
     /// The path of the value, such as `groups.masters.count`. Empty for the whole file.
     pub path: String,
     /// The base blueprint or variable input that has the value. `None` for the file of the [`Findings`].
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
     /// The line, from 1.
     pub line: usize,
@@ -77,7 +77,6 @@ pub struct Finding {
     /// The width of the span in `source`, in characters.
     pub width: usize,
     pub message: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 

@@ -6,6 +6,8 @@
 mod comments;
 mod emit;
 
+use itertools::Itertools;
+
 use super::finding::{Code, Findings, SpanDiagnostic};
 use super::source::Span;
 use super::{Document, read};
@@ -38,9 +40,7 @@ pub fn format(document: &Document) -> Result<String, Findings> {
 fn is_equivalent(document: &Document, comments: &[comments::Comment], text: &str) -> bool {
     let reparsed = read(document.file(), text.as_bytes());
     let sorted = |comments: &[comments::Comment]| {
-        let mut texts: Vec<String> = comments.iter().map(|comment| comment.text.clone()).collect();
-        texts.sort();
-        texts
+        comments.iter().map(|comment| comment.text.clone()).sorted().collect_vec()
     };
     let same_data = reparsed.intact && reparsed.data() == document.data();
     same_data && sorted(&comments::comments(&reparsed.source)) == sorted(comments)

@@ -7,23 +7,11 @@ use std::fmt::Write as _;
 use castrum_model::diagnostic::clip;
 
 /// One step from a value to a value inside it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::From)]
 pub(crate) enum Step<'a> {
     Key(&'a str),
     /// A zero-based list index.
     Item(usize),
-}
-
-impl<'a> From<&'a str> for Step<'a> {
-    fn from(key: &'a str) -> Self {
-        Self::Key(key)
-    }
-}
-
-impl From<usize> for Step<'_> {
-    fn from(item: usize) -> Self {
-        Self::Item(item)
-    }
 }
 
 /// Formats `steps` in dotted notation.

@@ -308,7 +308,7 @@ fn read_check(check: View<'_>) -> Option<CustomCheck> {
 }
 
 fn preflight_category(text: &str) -> Option<PreflightCategory> {
-    PreflightCategory::ALL.into_iter().find(|category| category.to_string() == text)
+    PreflightCategory::ALL.iter().copied().find(|category| category.to_string() == text)
 }
 
 fn read_state(state: View<'_>) -> Option<StateBackendConfig> {

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use itertools::Itertools;
 use serde_json::{Value, json};
 
 use super::fields::BLUEPRINT;
@@ -127,9 +128,9 @@ fn insert_in_flow(text: &mut String, map: &Node, key: &str, value: &Value) {
 
 /// The lines of a release in the layout of `castrum fmt`, with its name at the column `indent`.
 fn block_entry(name: &str, release: &Value, indent: usize) -> Option<String> {
-    let fields =
+    let mut fields =
         release.as_object()?.iter().map(|(key, value)| format!("    {}: {}", scalar(key), flow(value)));
-    let text = format!("{SOFTWARE}:\n  {}:\n{}\n", scalar(name), fields.collect::<Vec<_>>().join("\n"));
+    let text = format!("{SOFTWARE}:\n  {}:\n{}\n", scalar(name), fields.join("\n"));
     let text = format(&read("", text.as_bytes())).ok()?;
     Some(text.split_inclusive('\n').skip(1).map(|line| line.replacen("  ", &" ".repeat(indent), 1)).collect())
 }
@@ -138,10 +139,10 @@ fn block_entry(name: &str, release: &Value, indent: usize) -> Option<String> {
 fn flow(value: &Value) -> String {
     match value {
         Value::String(text) => scalar(text),
-        Value::Array(items) => format!("[{}]", items.iter().map(flow).collect::<Vec<_>>().join(", ")),
+        Value::Array(items) => format!("[{}]", items.iter().map(flow).join(", ")),
         Value::Object(entries) if !entries.is_empty() => {
-            let entries = entries.iter().map(|(key, value)| format!("{}: {}", scalar(key), flow(value)));
-            format!("{{ {} }}", entries.collect::<Vec<_>>().join(", "))
+            let mut entries = entries.iter().map(|(key, value)| format!("{}: {}", scalar(key), flow(value)));
+            format!("{{ {} }}", entries.join(", "))
         }
         other => other.to_string(),
     }

@@ -77,7 +77,7 @@ static VALIDATOR: LazyLock<jsonschema::Validator> =
 fn every_field_example_is_valid() {
     let data = full(&BLUEPRINT);
     assert_eq!(findings_of(&data).list, []);
-    assert!(VALIDATOR.is_valid(&data), "{:?}", validator().validate(&data));
+    assert!(VALIDATOR.is_valid(&data), "{:?}", VALIDATOR.validate(&data));
     for (path, field) in fields::all() {
         let with_example = changed(&data, &path, |object, key| object[key] = example(field));
         assert_eq!(findings_of(&with_example).list, [], "{path}");

@@ -6,6 +6,7 @@ use castrum_model::availability::AvailabilityScripts;
 use castrum_model::manifest::{Blob, ComponentManifest, MemberOperation, RestoreManifest};
 use castrum_model::membership::{MemberChange, MemberLists, PendingMemberChange};
 use castrum_model::names::ComponentName;
+use itertools::Itertools;
 
 use super::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Session, TemplateExpander};
 use crate::stack::{BackupScripts, CommandKind, Component, ScriptKind};
@@ -18,9 +19,8 @@ impl Renderer {
 
     /// The components that have a member list, in boot order.
     pub fn components_with_member_list(&self) -> Vec<&ComponentName> {
-        let mut names: Vec<_> = self.components.keys().filter(|name| self.has_member_list(name)).collect();
-        names.sort_by_key(|name| (self.wave(name), *name));
-        names
+        let names = self.components.keys().filter(|name| self.has_member_list(name));
+        names.sorted_by_key(|name| (self.wave(name), *name)).collect()
     }
 
     fn member_script(&self, name: &ComponentName, change: MemberChange) -> Option<&String> {

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 /// How disruptive a change is for a node, ordered from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ChangeClass {
     /// Applied while the process keeps running.
     Live,
@@ -19,18 +21,15 @@ pub enum ChangeClass {
 
 impl ChangeClass {
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Live => "live",
-            Self::Restart => "restart",
-            Self::Recreate => "recreate",
-            Self::Forbidden => "forbidden",
-        }
+        self.into()
     }
 }
 
 /// Whether a change can be rolled back, ordered from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Reversibility {
     /// Reverting the change restores the original state.
     #[default]
@@ -43,10 +42,6 @@ pub enum Reversibility {
 
 impl Reversibility {
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Reversible => "reversible",
-            Self::Compensable => "compensable",
-            Self::Irreversible => "irreversible",
-        }
+        self.into()
     }
 }

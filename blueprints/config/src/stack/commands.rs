@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The script templates with which a component implements CLI commands.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct CommandScripts {
@@ -11,11 +12,9 @@ pub struct CommandScripts {
     /// `$NAMESPACE`, `$POD`, `$SINCE` (Unix seconds) and `$GREP`, as `TIME NODE SOURCE MESSAGE`. An empty variable matches
     /// every line. `TIME` is RFC 3339 in UTC, and is the same for a line on all masters. With `$HIDE_OWN_ACCESS`, it leaves
     /// out Castrum's own logins.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub search_logs: Option<String>,
     /// For `castrum backup`, on any node: reads a `ResticRequest` from the first line of standard input, and then reaches the
     /// repository through standard input and output. `node-agent/kube-api/src/requests.rs` defines the messages.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_restic: Option<String>,
 }
 

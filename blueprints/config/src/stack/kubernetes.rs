@@ -1,18 +1,19 @@
 //! The parts of the Kubernetes stack that the CLI relies on. Other code names its components only through this module.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use castrum_model::names::ComponentName;
 use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use strum::VariantArray;
 
 use super::Stack;
 use crate::blueprint::StackConfig;
 
 /// A component of the Kubernetes stack that the CLI calls or configures.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case", const_into_str)]
 pub enum KubernetesComponent {
     AdminRouter,
     Alertmanager,
@@ -34,56 +35,12 @@ pub enum KubernetesComponent {
 }
 
 impl KubernetesComponent {
-    const ALL: [Self; 17] = [
-        Self::AdminRouter,
-        Self::Alertmanager,
-        Self::CastrumKube,
-        Self::Crane,
-        Self::IngressGateway,
-        Self::Keepalived,
-        Self::Kubectl,
-        Self::LoadBalancerPorts,
-        Self::NodeExporter,
-        Self::PodProbe,
-        Self::PolicyServer,
-        Self::Prometheus,
-        Self::Rbac,
-        Self::Registry,
-        Self::RegistryMirror,
-        Self::Security,
-        Self::VolumeProvisioner,
-    ];
-
     pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::AdminRouter => "admin-router",
-            Self::Alertmanager => "alertmanager",
-            Self::CastrumKube => "castrum-kube",
-            Self::Crane => "crane",
-            Self::IngressGateway => "ingress-gateway",
-            Self::Keepalived => "keepalived",
-            Self::Kubectl => "kubectl",
-            Self::LoadBalancerPorts => "load-balancer-ports",
-            Self::NodeExporter => "node-exporter",
-            Self::PodProbe => "pod-probe",
-            Self::PolicyServer => "policy-server",
-            Self::Prometheus => "prometheus",
-            Self::Rbac => "rbac",
-            Self::Registry => "registry",
-            Self::RegistryMirror => "registry-mirror",
-            Self::Security => "security",
-            Self::VolumeProvisioner => "volume-provisioner",
-        }
+        self.into_str()
     }
 
     pub fn name(self) -> ComponentName {
         self.as_str().parse().expect("a valid name")
-    }
-}
-
-impl fmt::Display for KubernetesComponent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 
@@ -151,7 +108,7 @@ impl KubernetesStack<'_> {
     }
 
     pub(super) fn check(self, findings: &mut Vec<String>) {
-        for component in KubernetesComponent::ALL {
+        for &component in KubernetesComponent::VARIANTS {
             if self.0.declared_component(component.as_str()).is_none() {
                 findings.push(format!(
                     "stack.yaml: `kubernetes` needs the component `{component}`; copy it from the built-in stack"

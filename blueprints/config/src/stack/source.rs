@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, Digest, is_label};
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 
 use super::{Component, Stack, StackDocument};
@@ -153,9 +154,7 @@ impl Component {
 impl Stack {
     /// The keys of `versions`, oldest first.
     pub fn available_versions(&self) -> Vec<&str> {
-        let mut versions: Vec<&str> = self.versions.keys().map(String::as_str).collect();
-        versions.sort_by_key(|version| version_numbers(version));
-        versions
+        self.versions.keys().map(String::as_str).sorted_by_key(|version| version_numbers(version)).collect()
     }
 
     /// The version that `apply` installs: the `pinned` one if it satisfies the blueprint's `requested` version, or

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::ComponentName;
+use itertools::Itertools;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -99,7 +100,7 @@ impl Stack {
 
 pub(super) fn text_with_partials(files: &StackFiles, path: &str) -> String {
     let paths = std::iter::once(path).chain(included(files, path));
-    paths.filter_map(|path| files.get(path)).map(String::as_str).collect::<Vec<_>>().join("\n")
+    paths.filter_map(|path| files.get(path)).join("\n")
 }
 
 fn variables(component: &Component, files: &StackFiles) -> Variables {
@@ -187,7 +188,7 @@ fn paths(expression: &str) -> impl Iterator<Item = String> {
     words.map(|word| {
         let value = word.rsplit('=').next().unwrap_or(word);
         let keys = value.split(['.', '/']).map(|key| key.trim_matches(['[', ']']));
-        keys.skip_while(|key| ["", "@root", "this"].contains(key)).collect::<Vec<_>>().join(".")
+        keys.skip_while(|key| ["", "@root", "this"].contains(key)).join(".")
     })
 }
 

@@ -1,7 +1,5 @@
 //! Software on a machine that a component would break or take over.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// Defines the shell function `find_conflicts`. It takes [`Sign`]s as arguments, and [`Conflict::found_in`] reads its output.
@@ -20,22 +18,29 @@ pub struct Conflict {
 }
 
 /// Evidence that software is present on a machine. Displayed as `KIND:NAME`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "camelCase")]
 pub enum Sign {
     /// A systemd unit that is active or enabled.
+    #[display("unit:{_0}")]
     Unit(String),
     /// The path of a Unix socket that a process has bound.
+    #[display("socket:{_0}")]
     Socket(String),
     /// A network interface.
+    #[display("interface:{_0}")]
     Interface(String),
     /// A user account that Castrum did not create.
+    #[display("account:{_0}")]
     Account(String),
     /// A file that is not empty, or a directory that contains one.
+    #[display("data:{_0}")]
     Data(String),
     /// An iptables chain, in the nftables or the legacy backend.
+    #[display("chain:{_0}")]
     Chain(String),
     /// A TCP or UDP port that a process has bound on all addresses.
+    #[display("wildcard-port:{_0}")]
     WildcardPort(u16),
 }
 
@@ -68,20 +73,6 @@ impl Sign {
             Self::Data(path) => format!("`{path}` is not empty"),
             Self::Chain(name) => format!("iptables chain `{name}` exists"),
             Self::WildcardPort(port) => format!("a process listens on port {port} of all addresses"),
-        }
-    }
-}
-
-impl fmt::Display for Sign {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unit(name) => write!(f, "unit:{name}"),
-            Self::Socket(path) => write!(f, "socket:{path}"),
-            Self::Interface(name) => write!(f, "interface:{name}"),
-            Self::Account(name) => write!(f, "account:{name}"),
-            Self::Data(path) => write!(f, "data:{path}"),
-            Self::Chain(name) => write!(f, "chain:{name}"),
-            Self::WildcardPort(port) => write!(f, "wildcard-port:{port}"),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Machine requirements of single components, and their sum for a role.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -47,16 +46,20 @@ pub struct Recommendation {
 }
 
 /// A required kernel feature.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
 pub enum KernelRequirement {
     /// Support for a file system: `filesystem:overlay`.
+    #[display("filesystem:{_0}")]
     Filesystem(String),
     /// A built-in or loadable module: `module:vxlan`.
+    #[display("module:{_0}")]
     Module(String),
     /// A cgroup v2 controller that is available at `/sys/fs/cgroup`: `cgroup:memory`.
+    #[display("cgroup:{_0}")]
     Cgroup(String),
     /// A minimum sysctl value: `sysctl:fs.inotify.max_user_instances>=128`.
+    #[display("sysctl:{_0}>={_1}")]
     Sysctl(String, u64),
 }
 
@@ -86,17 +89,6 @@ impl FromStr for KernelRequirement {
                 Ok(Self::Sysctl(name(key)?, minimum.parse().map_err(|_| error())?))
             }
             _ => Err(error()),
-        }
-    }
-}
-
-impl fmt::Display for KernelRequirement {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Filesystem(name) => write!(f, "filesystem:{name}"),
-            Self::Module(name) => write!(f, "module:{name}"),
-            Self::Cgroup(name) => write!(f, "cgroup:{name}"),
-            Self::Sysctl(name, minimum) => write!(f, "sysctl:{name}>={minimum}"),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_config::stack::{ChangeClass, Component, NEW_BINARY_REASON, Reversibility, Stack, Variables};
 use castrum_model::names::{ComponentName, Role};
 use castrum_model::settings::plain_text;
+use itertools::Itertools;
 use serde_json::Value;
 
 use super::{ComponentDeployment, Difference};
@@ -143,8 +144,7 @@ impl ComponentComparison<'_> {
         if before.roles == self.desired.roles || (before.roles.is_subset(&self.desired.roles) && !quorum) {
             return None;
         }
-        let names =
-            |roles: &BTreeSet<Role>| roles.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(", ");
+        let names = |roles: &BTreeSet<Role>| roles.iter().join(", ");
         let (class, reason) = if quorum {
             (ChangeClass::Forbidden, "the component is a quorum store, which must run on exactly the masters")
         } else {

@@ -8,6 +8,7 @@ use castrum_config::render::Renderer;
 use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::{ComponentStatus, Phase, Verdict};
+use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -53,8 +54,9 @@ impl NodeHealth {
 }
 
 /// The state of a node's machine at its provider.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum MachineState {
     On,
     Creating,
@@ -86,14 +88,9 @@ impl MachineState {
     }
 }
 
-impl fmt::Display for MachineState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
-}
-
 /// Whether a node agent is reachable, judged by the age of its last heartbeat.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum AgentReachability {
     Reachable,
     /// The last heartbeat is older than the heartbeat timeout.
@@ -106,12 +103,7 @@ pub enum AgentReachability {
 
 impl AgentReachability {
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Reachable => "reachable",
-            Self::Unreachable => "unreachable",
-            Self::Never => "never",
-            Self::Unknown => "unknown",
-        }
+        self.into()
     }
 }
 
@@ -265,9 +257,7 @@ fn component_problems(desired: &Desired, node: &DesiredNode, heartbeat: &Heartbe
     let missing = expected.filter(|name| !reported.contains_key(*name));
     let missing = missing.map(|name| ComponentProblem { component: name.clone(), phase: None, cause: None });
 
-    let mut problems: Vec<_> = unhealthy.chain(missing).collect();
-    problems.sort_by_key(|problem| Reverse(problem.phase));
-    problems
+    unhealthy.chain(missing).sorted_by_key(|problem| Reverse(problem.phase)).collect()
 }
 
 fn cause(renderer: &Renderer, name: &ComponentName, status: &ComponentStatus) -> Option<String> {

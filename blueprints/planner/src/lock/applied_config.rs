@@ -19,69 +19,63 @@ pub type AppliedConfigs = BTreeMap<ComponentName, Vec<AppliedConfig>>;
 /// The part of a component or machine that a change concerns.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", content = "name", rename_all = "kebab-case")]
+#[derive(derive_more::Display)]
 pub enum Attribute {
     /// The component was enabled, or added to the stack.
+    #[display("the component is added")]
     Added,
     /// A setting disables the component.
+    #[display("the component is disabled")]
     Disabled,
     /// The component was removed from the stack.
+    #[display("the component is no longer in the stack")]
     Removed,
+    #[display("certificates and keys")]
     Credentials,
     /// The packages of the node's distribution.
+    #[display("operating system")]
     OperatingSystem,
     /// The files of the bundle.
+    #[display("files")]
     Files,
+    #[display("checks or dependencies")]
     Checks,
+    #[display("roles")]
     Roles,
     /// The version of this package.
+    #[display("version of {_0}")]
     Version(String),
+    #[display("account")]
     Account,
     /// The data directory at this path.
+    #[display("directory {_0}")]
     Directory(String),
     /// The stack setting with this name.
+    #[display("setting {_0}")]
     Setting(String),
     /// A value outside the component that its templates read, by its key in [`AppliedConfig::inputs`].
+    #[display("{_0}")]
     Input(String),
     /// The files that change without a restart or a rollout.
+    #[display("live config files")]
     LiveConfig,
     /// The kernel modules and parameters.
+    #[display("kernel modules and parameters")]
     Kernel,
     /// The config file at this path.
+    #[display("config file {_0}")]
     ConfigFile(String),
+    #[display("unit")]
     Unit,
     /// The set of nodes that the config files list.
+    #[display("nodes of the cluster")]
     Nodes,
     /// The state file does not record the applied configuration.
+    #[display("unknown configuration")]
     Unknown,
     /// This property or provider setting of a group's machines.
+    #[display("{_0} of its machines")]
     Machine(String),
-}
-
-impl std::fmt::Display for Attribute {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Added => write!(f, "the component is added"),
-            Self::Disabled => write!(f, "the component is disabled"),
-            Self::Removed => write!(f, "the component is no longer in the stack"),
-            Self::Credentials => write!(f, "certificates and keys"),
-            Self::OperatingSystem => write!(f, "operating system"),
-            Self::Files => write!(f, "files"),
-            Self::Checks => write!(f, "checks or dependencies"),
-            Self::Roles => write!(f, "roles"),
-            Self::Version(name) => write!(f, "version of {name}"),
-            Self::Account => write!(f, "account"),
-            Self::Directory(name) => write!(f, "directory {name}"),
-            Self::Setting(name) => write!(f, "setting {name}"),
-            Self::Input(key) => write!(f, "{key}"),
-            Self::LiveConfig => write!(f, "live config files"),
-            Self::Kernel => write!(f, "kernel modules and parameters"),
-            Self::ConfigFile(name) => write!(f, "config file {name}"),
-            Self::Unit => write!(f, "unit"),
-            Self::Nodes => write!(f, "nodes of the cluster"),
-            Self::Unknown => write!(f, "unknown configuration"),
-            Self::Machine(name) => write!(f, "{name} of its machines"),
-        }
-    }
 }
 
 /// A change of one attribute that cannot be rolled back.
@@ -97,6 +91,7 @@ pub type IrreversibleChanges = BTreeMap<ComponentName, BTreeSet<IrreversibleChan
 
 /// The configuration of a component. Long texts are stored as digests. Settings and versions are stored in
 /// full, so that users can compare them.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AppliedConfig {
@@ -106,17 +101,12 @@ pub struct AppliedConfig {
     /// The version of each package that the stack lists by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub versions: BTreeMap<String, String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bundle: Option<Digest>,
     /// The content of the file that selects an emulated version.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub emulation: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
     /// The digest of the component's `credentials` section.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Digest>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub os_update: Option<u32>,
     /// The owner and mode of each data directory, by path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -129,16 +119,13 @@ pub struct AppliedConfig {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub inputs: BTreeMap<String, Value>,
     /// The digest of the templates of the live config files.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live_config: Option<Digest>,
     /// The digest of the kernel modules and parameters.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kernel: Option<Digest>,
     /// The digest of each config file template with its partials, by path in the config tree.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub config: BTreeMap<String, Digest>,
     /// The digest of the systemd unit template.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unit: Option<Digest>,
     /// The digest of the parts whose change restarts nothing: checks, availability scripts and dependencies.
     pub metadata: Digest,

@@ -13,12 +13,12 @@ use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
 
 /// The machine configuration of a group.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MachineConfig {
     pub site: SiteName,
     /// `None` if an older version of Castrum wrote the record.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<Role>,
     pub count: u32,
     #[serde(default, skip_serializing_if = "Architecture::is_default")]
@@ -46,7 +46,6 @@ pub struct MachineConfig {
     #[serde(default = "unrecorded_release")]
     pub os: String,
     /// The digest of the group's or the site's `image`; `None` for the provider's own image.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<Digest>,
 }
 

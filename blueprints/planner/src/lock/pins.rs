@@ -18,6 +18,7 @@ use super::{LockedSite, SoftwarePins};
 ///
 /// A value is pinned by the first `apply` that needs it. After that, versions change through `upgrade` and `rollback`, or when
 /// the stack declares another source.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pins {
@@ -34,9 +35,7 @@ pub struct Pins {
     /// Digests of the values with which the last `apply` overrode the defaults of variables. A command that omits one is refused.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub variables: BTreeMap<String, Digest>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stack: Option<LockedStack>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent: Option<Blob>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub agent_variants: BTreeMap<Architecture, Blob>,
@@ -55,10 +54,8 @@ pub struct Pins {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub previous_components: BTreeMap<ComponentName, LockedComponent>,
     /// The stack's version before the last upgrade, if that upgrade changed it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_version: Option<String>,
     /// The number of the last OS update; `None` before the first.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub os_update: Option<u32>,
     /// A keyed fingerprint of each secret that the blueprint gives to a component, by reference.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -13,18 +13,17 @@ use serde_json::Value;
 use super::{ClusterRecord, MovedGroup, Pins, StateChange, undeclared_hosts};
 
 /// A site in use.
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct LockedSite {
     pub provider: String,
     /// The identity that the provider reported before anything was created, such as an account and a region.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<String>,
     /// The provider settings of the site. They never contain credentials.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Value>,
     /// The bastion, through which the nodes are still reached after the site has left the blueprint.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bastion: Option<ExistingMachine>,
     /// The site's listed hosts by node name, until they are released.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

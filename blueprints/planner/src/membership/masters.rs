@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use castrum_model::names::NodeName;
+use itertools::Itertools;
 
 use crate::cluster::members;
 use crate::desired::{Desired, DesiredNode};
@@ -55,7 +56,7 @@ impl MasterChangeError {
 }
 
 fn listed(names: &BTreeSet<NodeName>) -> String {
-    names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
+    names.iter().join(", ")
 }
 
 /// Returns the declared masters, to be recorded in the state file. Fails if different masters exist, or

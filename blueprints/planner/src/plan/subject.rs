@@ -203,6 +203,8 @@ fn describe_path(path: &ResourcePath, nodes: &str) -> String {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ReleaseAction {
     Install,
     Upgrade,
@@ -215,12 +217,6 @@ pub enum ReleaseAction {
 
 impl ReleaseAction {
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Install => "install",
-            Self::Upgrade => "upgrade",
-            Self::Adopt => "adopt",
-            Self::Repair => "repair",
-            Self::Uninstall => "uninstall",
-        }
+        self.into()
     }
 }

@@ -475,18 +475,12 @@ impl UpgradeGate {
 /// How a change failed on an agent node that already received it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
+#[derive(derive_more::Display)]
 pub enum CanaryFailure {
+    #[display("rolled the change back; fix the change, or try it again with `--retry`")]
     RolledBack,
+    #[display("rolled the agent update back; use a different agent version")]
     AgentRolledBack,
+    #[display("became unreachable after the change; bring the node back or replace it")]
     Unreachable,
-}
-
-impl fmt::Display for CanaryFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::RolledBack => "rolled the change back; fix the change, or try it again with `--retry`",
-            Self::AgentRolledBack => "rolled the agent update back; use a different agent version",
-            Self::Unreachable => "became unreachable after the change; bring the node back or replace it",
-        })
-    }
 }

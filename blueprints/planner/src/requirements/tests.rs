@@ -231,7 +231,7 @@ fn unmeasurable_requirements_fail() {
         PreflightCategory::Routes,
         PreflightCategory::Firewall,
     ];
-    let all = PreflightCategory::ALL.into_iter().filter(|category| !skipped.contains(category));
+    let all = PreflightCategory::ALL.iter().copied().filter(|category| !skipped.contains(category));
     assert_eq!(categories, all.collect());
     assert!(
         failures

@@ -5,6 +5,7 @@
 
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::status::Phase;
+use itertools::Itertools;
 
 use crate::cluster::nodes::{NodeState, waiting_since};
 use crate::draft::Draft;
@@ -64,8 +65,6 @@ fn on_most_masters(
     draft: &Draft<'_>,
     since: impl Fn(&ObservedNode) -> Option<Timestamp>,
 ) -> Option<Timestamp> {
-    let mut times: Vec<_> =
-        draft.masters().filter_map(|(name, _)| since(draft.observed.nodes.get(name)?)).collect();
-    times.sort();
-    times.get(draft.masters().count() / 2).copied()
+    let times = draft.masters().filter_map(|(name, _)| since(draft.observed.nodes.get(name)?));
+    times.sorted().nth(draft.masters().count() / 2)
 }

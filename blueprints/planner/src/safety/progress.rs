@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::membership::MemberList;
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
+use itertools::Itertools;
 
 use super::crash_loop;
 use crate::cluster::known_failures::failed_before_change;
@@ -55,9 +56,7 @@ impl<'a> ProgressAnalysis<'a> {
         }
 
         let renderer = &draft.desired.renderer;
-        let mut names: Vec<&'a ComponentName> = renderer.names().collect();
-        names.sort_by_key(|name| (renderer.wave(name), *name));
-        for name in names {
+        for name in renderer.names().sorted_by_key(|name| (renderer.wave(name), *name)) {
             let instances =
                 node_states.iter().filter(|(_, state)| renderer.roles(name).contains(&state.node.role));
             let stalled = instances

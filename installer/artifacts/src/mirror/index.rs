@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use castrum_model::package::LockedPackage;
 use debversion::Version;
+use itertools::Itertools;
 
 use crate::packages::{Paragraph, closure, parse_depends};
 use crate::{ArtifactError, ArtifactSpec, ResolvedSource, Result};
@@ -65,7 +66,7 @@ impl PackageIndex {
         for spec in specs {
             for paragraph in self.select(spec)?.into_values() {
                 let Paragraph { name, version, arch, size, sha256, path, depends, provides } = paragraph;
-                let depends = depends.iter().map(|group| group.join("|")).collect::<Vec<_>>().join(",");
+                let depends = depends.iter().map(|group| group.join("|")).join(",");
                 let provides = provides.join(",");
                 let line = format!(
                     "{release}\t{name}\t{version}\t{arch}\t{size}\t{sha256}\t{path}\t{depends}\t{provides}"

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use castrum_model::names::Digest;
+use itertools::Itertools;
 use jiff::Timestamp;
 use tokio::process::Command;
 
@@ -45,8 +46,8 @@ fn field<'a>(release: &'a str, name: &str) -> Option<&'a str> {
 fn split(signed: &str) -> Option<(String, &str)> {
     let (_, rest) = signed.strip_prefix("-----BEGIN PGP SIGNED MESSAGE-----\n")?.split_once("\n\n")?;
     let (text, signature) = rest.split_at(rest.find("\n-----BEGIN PGP SIGNATURE-----")?);
-    let lines = text.split('\n').map(|line| line.strip_prefix("- ").unwrap_or(line).trim_end());
-    Some((lines.collect::<Vec<_>>().join("\n"), signature.trim_start()))
+    let text = text.split('\n').map(|line| line.strip_prefix("- ").unwrap_or(line).trim_end()).join("\n");
+    Some((text, signature.trim_start()))
 }
 
 /// One good signature is enough, because Debian also signs with keys that are newer than this program.

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
+use itertools::Itertools;
 
 /// Each heading, after the name of its first command.
 const HEADINGS: [(&str, &str); 5] = [
@@ -47,6 +48,6 @@ pub fn usage_hint(command: &Command, error: &clap::Error) -> Option<String> {
     }
 
     let nouns = command.get_subcommands().filter(|noun| noun.find_subcommand(word).is_some());
-    let commands: Vec<_> = nouns.map(|noun| format!("`castrum {} {word}`", noun.get_name())).collect();
-    (!commands.is_empty()).then(|| format!("did you mean {}?", commands.join(" or ")))
+    let commands = nouns.map(|noun| format!("`castrum {} {word}`", noun.get_name())).join(" or ");
+    (!commands.is_empty()).then(|| format!("did you mean {commands}?"))
 }

@@ -33,6 +33,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     // A slow API must not make the heartbeats look old.
     let now = inspection.preview.clock.now();
     inspection.observe_api(&context).await;
+    inspection.observe_refusals(&context).await;
 
     let cluster = view(&context, &inspection);
     note(&context.platform().version_notes(cluster.record));
@@ -236,6 +237,7 @@ pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8,
         let mut inspection = inspect_existing(&context, global).await?;
         let now = inspection.preview.clock.now();
         inspection.observe_api(&context).await;
+        inspection.observe_refusals(&context).await;
         let cluster = view(&context, &inspection);
         let diagnoses =
             ops::diagnose_nodes(&context, cluster.record, cluster.desired, cluster.observed, now, None).await;

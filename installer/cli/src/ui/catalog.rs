@@ -8,6 +8,7 @@ use axum::extract::{Query, State};
 use castrum_engine::ops::{
     self, ApplyOptions, BlueprintEdit, Context, Error, ErrorClass, Frontend, NewRelease,
 };
+use itertools::Itertools;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -109,6 +110,6 @@ impl Form {
         options.extend(self.assignments().into_iter().map(|pair| ("--set", pair)));
         let options = options.iter().map(|(option, value)| format!("{option} {}", shell_word(value)));
         let start = format!("castrum package install {}", shell_word(&self.chart));
-        std::iter::once(start).chain(options).collect::<Vec<_>>().join(" \\\n  ")
+        std::iter::once(start).chain(options).join(" \\\n  ")
     }
 }

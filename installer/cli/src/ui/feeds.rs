@@ -12,6 +12,7 @@ use futures_util::{Stream, stream};
 use k8s_openapi::api::core::v1::{Event, PersistentVolume, PersistentVolumeClaim, Pod};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use strum::VariantArray;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -24,7 +25,7 @@ const RETENTION: Duration = Duration::from_mins(1);
 const MAX_PAUSE: Duration = Duration::from_mins(1);
 const FILE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, VariantArray)]
 #[serde(rename_all = "lowercase")]
 pub enum Topic {
     Status,
@@ -41,20 +42,6 @@ pub enum Topic {
 }
 
 impl Topic {
-    const ALL: [Self; 11] = [
-        Self::Status,
-        Self::Diagnoses,
-        Self::Usage,
-        Self::Run,
-        Self::Software,
-        Self::Alerts,
-        Self::Backups,
-        Self::Pods,
-        Self::Events,
-        Self::Claims,
-        Self::Volumes,
-    ];
-
     /// The pause between two observations: while the project's files are changing, and otherwise.
     fn pauses(self) -> [Duration; 2] {
         let seconds = match self {
@@ -85,9 +72,9 @@ pub struct Feeds {
 
 impl Feeds {
     pub fn start(worker: Worker) -> Arc<Self> {
-        let by_topic = Topic::ALL.map(|topic| (topic, Feed::default())).into();
+        let by_topic = Topic::VARIANTS.iter().map(|&topic| (topic, Feed::default())).collect();
         let feeds = Arc::new(Self { worker, by_topic, snapshot: watch::Sender::default() });
-        for topic in Topic::ALL {
+        for &topic in Topic::VARIANTS {
             tokio::spawn(Arc::clone(&feeds).keep_current(topic));
         }
         feeds

@@ -1,7 +1,6 @@
 //! Parses and evaluates the conditions of `castrum wait-for`.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::str::FromStr;
 
 use castrum_model::names::{ComponentName, NameError, NodeName, ReleaseName, Role};
@@ -13,23 +12,31 @@ use super::names::ranges;
 use super::style::comma_list;
 
 /// A condition that `castrum wait-for` accepts.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub enum WaitCondition {
     /// The nodes, the platform and the releases are healthy.
+    #[display("healthy")]
     Healthy,
     /// The nodes and the platform are healthy.
+    #[display("platform")]
     Platform,
     /// One release is healthy.
+    #[display("release/{_0}")]
     Release(ReleaseName),
     /// The node agent has sent a heartbeat within the heartbeat timeout.
+    #[display("node/{_0}")]
     Node(NodeName),
     /// Like `Platform`, for one node.
+    #[display("node/{_0}/healthy")]
     NodeHealthy(NodeName),
     /// The component is healthy on every node that runs it, and those have applied their latest manifest.
+    #[display("component/{_0}")]
     Component(ComponentName),
     /// Like `Platform`, for the nodes of one role.
+    #[display("role/{_0}")]
     Role(Role),
     /// Every quorum component, such as etcd, is healthy on a majority of the declared masters.
+    #[display("quorum")]
     Quorum,
 }
 
@@ -73,21 +80,6 @@ impl FromStr for WaitCondition {
 /// Sanitizes and truncates user input for an error message.
 fn short(text: &str) -> String {
     clean(text).chars().take(80).collect()
-}
-
-impl fmt::Display for WaitCondition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Healthy => f.write_str("healthy"),
-            Self::Node(node) => write!(f, "node/{node}"),
-            Self::NodeHealthy(node) => write!(f, "node/{node}/healthy"),
-            Self::Component(name) => write!(f, "component/{name}"),
-            Self::Role(role) => write!(f, "role/{role}"),
-            Self::Platform => f.write_str("platform"),
-            Self::Release(name) => write!(f, "release/{name}"),
-            Self::Quorum => f.write_str("quorum"),
-        }
-    }
 }
 
 /// The result of evaluating a `wait-for` condition.

@@ -4,7 +4,6 @@ mod lists;
 mod ports;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::str::FromStr;
 
 use castrum_model::names::{ComponentName, GroupName, Role, SiteName, Timestamp};
@@ -18,7 +17,8 @@ use super::table::{Cell, Table, cell, toned};
 use super::{ClusterView, Opts};
 
 /// A kind of object that `castrum get` lists.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::Display)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ListKind {
     Nodes,
     Components,
@@ -37,12 +37,6 @@ pub enum ListKind {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` cannot be listed; expected one of: {kinds}", kinds = comma_list(ListKind::value_variants()))]
 pub struct UnknownListKind(String);
-
-impl fmt::Display for ListKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.to_possible_value().expect("no variant is skipped").get_name())
-    }
-}
 
 impl ListKind {
     /// The table's column headings, each with the JSON path of its field.

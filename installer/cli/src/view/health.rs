@@ -14,6 +14,7 @@ use castrum_planner::health::{HealthReport, HealthState, MachineState, NodeHealt
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::{Blocked, PlanFailure};
 use castrum_state::text::clean;
+use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -155,9 +156,7 @@ pub(crate) fn nodes<'a>(cluster: &ClusterView<'a>, now: Timestamp) -> Vec<NodeSu
     let by_node = ByNode::new(cluster);
     let nodes = cluster.desired.nodes.iter().zip(cluster.health(now).nodes.into_values());
     let nodes = nodes.map(|((name, node), health)| summarize(cluster, &by_node, name, node, health));
-    let mut nodes: Vec<_> = nodes.collect();
-    nodes.sort_by_key(|summary| (summary.desired.role, natural(summary.name.as_str())));
-    nodes
+    nodes.sorted_by_key(|summary| (summary.desired.role, natural(summary.name.as_str()))).collect()
 }
 
 fn summarize<'a>(

@@ -151,16 +151,10 @@ impl Document<'_> {
     }
 }
 
-#[derive(Serialize, JsonSchema)]
+#[derive(Serialize, JsonSchema, derive_more::From)]
 #[schemars(inline)]
 pub struct List<T> {
     pub items: Vec<T>,
-}
-
-impl<T> From<Vec<T>> for List<T> {
-    fn from(items: Vec<T>) -> Self {
-        Self { items }
-    }
 }
 
 #[cfg(test)]

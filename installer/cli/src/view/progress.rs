@@ -16,6 +16,7 @@ use castrum_planner::event::{Event, EventKind};
 use castrum_planner::plan::StepId;
 use castrum_state::events::Listener;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use itertools::Itertools;
 
 use super::Opts;
 use super::events::{event_line, is_routine};
@@ -197,8 +198,9 @@ impl Inner {
             }
             self.drawn_width = width;
             let status = if self.state.running { self.state.status_lines(width) } else { Vec::new() };
-            let status = status.iter().map(|(tone, line)| paint(self.color, *tone, &fit(line, width)));
-            self.bar.set_message(status.collect::<Vec<_>>().join("\n"));
+            let status =
+                status.iter().map(|(tone, line)| paint(self.color, *tone, &fit(line, width))).join("\n");
+            self.bar.set_message(status);
         }
         text.push_str(lines);
         if !text.is_empty() {

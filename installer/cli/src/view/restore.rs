@@ -4,6 +4,7 @@ use castrum_engine::ops::{DataRestore, RestorePreview};
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_planner::backup::{Backup, BackupSubject};
 use castrum_state::text::{clean, utc};
+use itertools::Itertools;
 
 use super::backup::contents_summary;
 use super::names::ranges;
@@ -39,7 +40,7 @@ pub fn data_restore_text(restores: &[DataRestore<'_>], now: Timestamp) -> String
         let age = duration(now.since(backup.taken_at));
         clean(&format!("`{}` {effect} from {} ({age} ago).", backup.name, utc(backup.taken_at)))
     };
-    let lines = restores.iter().map(describe).collect::<Vec<_>>().join("\n");
+    let lines = restores.iter().map(describe).join("\n");
     format!("{lines}\n  lost:    the replaced data; no copy is kept\n  keeps:   etcd and all other data\n\n")
 }
 

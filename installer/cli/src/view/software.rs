@@ -6,6 +6,7 @@ use castrum_engine::ops::Error;
 use castrum_planner::health::ReleaseProblem;
 use castrum_planner::software::{ReleaseAction, ReleaseChange, ReleaseInfo, ReleaseStatus, SoftwarePlan};
 use castrum_state::text::clean;
+use itertools::Itertools;
 
 use super::Opts;
 use super::diff::object_lines;
@@ -56,9 +57,8 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, plan: &SoftwarePlan) {
         ReleaseAction::Upgrade | ReleaseAction::Adopt | ReleaseAction::Repair => ('~', Tone::Warn),
         ReleaseAction::Uninstall => ('-', Tone::Bad),
     };
-    let mut versions: Vec<&str> = change.from.iter().chain(&change.to).map(String::as_str).collect();
-    versions.dedup();
-    let chart = clean(format!("{} {}", change.chart, versions.join(" -> ")).trim_end());
+    let versions = change.from.iter().chain(&change.to).dedup().join(" -> ");
+    let chart = clean(format!("{} {versions}", change.chart).trim_end());
     text.styled(tone, 4, &format!("  {sign} {} {} ({chart})", change.action.as_str(), change.name));
 
     let status = match change.status {

@@ -11,6 +11,7 @@ use castrum_model::status::CertificateUse;
 use castrum_model::trust::{Expiry, Validity};
 use castrum_planner::health::{AgentReachability, ClusterHealth, HealthState, MachineState, NodeHealth};
 use castrum_planner::plan::Progress;
+use itertools::Itertools;
 use serde_json::Value;
 
 use super::blocked::{failure_section, group_waits, wait_section};
@@ -275,9 +276,7 @@ pub(super) fn components_table(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>
 
 /// The components in boot order.
 pub(super) fn in_order<'a>(cluster: &ClusterView<'a>) -> Vec<&'a ComponentName> {
-    let mut names: Vec<_> = cluster.stack.components.keys().collect();
-    names.sort_by_key(|name| (wave(cluster, name), *name));
-    names
+    cluster.stack.components.keys().sorted_by_key(|name| (wave(cluster, name), *name)).collect()
 }
 
 /// The component's wave, which is its depth in the dependency graph. 0 if the stack does not have it.

@@ -7,6 +7,7 @@ use std::fmt::Write as _;
 use castrum_model::names::Timestamp;
 pub use castrum_model::units::{bytes, counted};
 use castrum_state::text::{clean, is_hostile};
+use itertools::Itertools;
 use serde::Serialize;
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr as _;
@@ -118,7 +119,7 @@ pub(crate) fn age(since: Timestamp, now: Timestamp) -> Option<String> {
 
 /// Joins `items` with commas.
 pub(crate) fn comma_list(items: impl IntoIterator<Item = impl ToString>) -> String {
-    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+    items.into_iter().map(|item| item.to_string()).join(", ")
 }
 
 /// Escapes `text` for XML.

@@ -63,7 +63,8 @@ pub(super) struct Span {
 }
 
 /// The kind of a timed activity.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub(super) enum Kind {
     /// The creation or change of a machine.
     Machine,
@@ -73,17 +74,6 @@ pub(super) enum Kind {
     Step,
     /// The start of a component, until the component was healthy.
     Component,
-}
-
-impl Kind {
-    pub(super) fn as_str(self) -> &'static str {
-        match self {
-            Self::Machine => "machine",
-            Self::Boot => "boot",
-            Self::Step => "step",
-            Self::Component => "component",
-        }
-    }
 }
 
 /// The outcome of a span.
@@ -207,7 +197,7 @@ pub fn timeline_json<'a>(timeline: &'a Timeline) -> Value {
         let phases =
             span.phases.iter().map(|(phase, at)| json::PhaseChange { phase: *phase, at_ms: offset(*at) });
         json::Span {
-            kind: span.kind.as_str(),
+            kind: span.kind.into(),
             label: &span.label,
             start_ms: span.start.since(timeline.started),
             end_ms: span.end.since(timeline.started),
@@ -222,7 +212,7 @@ pub fn timeline_json<'a>(timeline: &'a Timeline) -> Value {
         let (lane, span) = timeline.span(link);
         json::CriticalSpan {
             node: node(lane),
-            kind: span.kind.as_str(),
+            kind: span.kind.into(),
             label: &span.label,
             idle_ms: link.idle,
             duration_ms: span.length(),

@@ -10,6 +10,7 @@ use castrum_model::names::{NodeName, ResourcePath, SiteName};
 use castrum_model::resource::{ExistingMachine, ListedHost, ObservedResource};
 use castrum_planner::lock::{ClusterRecord, StateChange, existing_machines, undeclared_hosts};
 use castrum_state::text::clean;
+use itertools::Itertools;
 
 use crate::error::Error;
 use crate::notifier::Notifier;
@@ -117,14 +118,13 @@ fn login_warning(
 ) -> Option<String> {
     let resource = resources.get(added).filter(|resource| !resource.ready)?;
     let missing = former.keys().filter(|path| group(path) == group(added) && !resources.contains_key(*path));
-    let missing: Vec<_> = missing.map(|path| path.name.as_str()).collect();
+    let missing = missing.map(|path| &path.name).join(" or ");
     let cause = clean(resource.note.as_deref()?);
     (!missing.is_empty()).then(|| {
         format!(
-            "warning: Castrum could not log in to `{}`, so it cannot tell whether that host is {} at a new address, and \
+            "warning: Castrum could not log in to `{}`, so it cannot tell whether that host is {missing} at a new address, and \
              plans it as the new node {}\n  caused by: {cause}\n  hint: fix the login, then run `castrum plan` again\n",
             resource.id,
-            missing.join(" or "),
             added.name
         )
     })

@@ -13,6 +13,7 @@ use castrum_provider::{Clock, FailureClass, Provider};
 use castrum_state::store::Project;
 use castrum_transport::{Session, command_line};
 use futures_util::TryFutureExt as _;
+use itertools::Itertools;
 
 use super::bastions::bastion_failure;
 use super::environment::real_fleet;
@@ -72,9 +73,8 @@ fn unit_argument(stack: &Stack, component: &str) -> Result<String, Error> {
     let name: ComponentName = component.parse().with_class(ErrorClass::Usage)?;
     let known = &stack.components;
     if component != "agent" && !known.contains_key(&name) {
-        let names: Vec<_> = known.keys().map(ComponentName::as_str).collect();
         return Err(Error::usage(format!("the stack has no component `{name}`"))
-            .hint(format!("valid names are agent, {}", names.join(", "))));
+            .hint(format!("valid names are agent, {}", known.keys().join(", "))));
     }
     Ok(format!("--unit=castrum-{name}.service"))
 }

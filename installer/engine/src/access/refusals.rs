@@ -20,16 +20,20 @@ pub(crate) async fn find_refusals(context: &Context, preview: &Preview) -> Vec<S
     });
     let addresses = addresses.collect();
 
+    let mut found = Vec::new();
     let read = async {
         let cluster = kubernetes(context).await?;
-        let mut found = refusals::forged_nodes(&cluster.client, &addresses).await?;
+        found.extend(refusals::forged_nodes(&cluster.client, &addresses).await?);
         found.extend(refusals::warnings(&refusals::in_cluster(&cluster.client).await?, &context.stack));
-        Ok::<_, Error>(found)
+        Ok::<_, Error>(())
     };
-    let cause = match timeout(TIMEOUT, Box::pin(read)).await {
-        Ok(Ok(found)) => return found,
+    let outcome = timeout(TIMEOUT, Box::pin(read)).await;
+
+    let cause = match outcome {
+        Ok(Ok(())) => return found,
         Ok(Err(error)) => error.summary(),
         Err(_) => "the Kubernetes API did not answer in time".to_owned(),
     };
-    vec![format!("the cluster's access rules were not checked: {cause}")]
+    found.push(format!("the cluster's access rules were not checked: {cause}"));
+    found
 }

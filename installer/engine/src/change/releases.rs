@@ -14,6 +14,7 @@ use castrum_software::{Deployment, Installer};
 use castrum_state::text::clean;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use itertools::Itertools;
 use rustix::io::{FdFlags, fcntl_setfd};
 
 use super::operation::Operation;
@@ -242,13 +243,9 @@ impl Run<'_> {
         }
 
         for change in waiting.into_iter().filter(|_| !self.engine.cancel.is_set()) {
-            let needed =
-                change.needs.iter().filter(|name| unfinished.contains(name)).map(|name| format!("`{name}`"));
-            let text = format!(
-                "skipped `{}`, because it needs {}",
-                change.name,
-                needed.collect::<Vec<_>>().join(" and ")
-            );
+            let needed = change.needs.iter().filter(|name| unfinished.contains(name));
+            let needed = needed.map(|name| format!("`{name}`")).join(" and ");
+            let text = format!("skipped `{}`, because it needs {needed}", change.name);
             failures.push(Error::new(ErrorClass::Software, text));
         }
         failures

@@ -18,6 +18,7 @@ use castrum_model::trust::JoinRequest;
 use castrum_provider::{Enrollment, Failure, FailureClass, FleetEvent};
 use castrum_state::keyring::EnrollmentRecord;
 use castrum_transport::{Limits, Session, Stdin};
+use itertools::Itertools;
 
 use super::login::classify;
 use super::{FleetOptions, FleetShared};
@@ -213,7 +214,7 @@ impl<'a> EnrollSession<'a> {
             return Ok(());
         }
         let node = &self.enrollment.endpoint.peer.name;
-        let log = log.lines().collect::<Vec<_>>().join("; ");
+        let log = log.lines().join("; ");
         Err(Failure::new(FailureClass::Invalid, format!("the agent on {node} keeps crashing: {log}"))
             .with_hint(format!("see `castrum node logs {node} agent`")))
     }

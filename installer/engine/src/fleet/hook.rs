@@ -6,6 +6,7 @@ use castrum_model::hooks::HookRun;
 use castrum_provider::{Failure, FailureClass, NodeEndpoint};
 use castrum_state::text::clean;
 use castrum_transport::Limits;
+use itertools::Itertools;
 
 use super::FleetShared;
 use super::login::classify;
@@ -37,7 +38,7 @@ exit $status"#
     }
 
     let text = [output.stdout, output.stderr].concat();
-    let text = String::from_utf8_lossy(&text).lines().collect::<Vec<_>>().join("; ");
+    let text = String::from_utf8_lossy(&text).lines().join("; ");
     let message = format!("the `{}` hook failed on {node}: {}", run.stage, clean(&text));
     Err(Failure::new(FailureClass::Denied, message)
         .with_hint("correct or remove the hook, and run the command again"))

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fmt, io};
 
 use castrum_artifacts::{OperatorPlatform, Tool, conda_program};
 use castrum_config::blueprint::Blueprint;
@@ -29,16 +29,19 @@ const OWN_REGISTRIES: [&str; 2] = ["registry.castrum.internal", "castrum.interna
 const SECRET_PLACEHOLDER: &str = "0123456789abcdef0123456789abcdef";
 
 /// A reference to a container image, completed as containerd completes it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{registry}/{repository}{version}")]
 pub(super) struct Reference {
     registry: String,
     repository: String,
     version: Version,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 enum Version {
+    #[display(":{_0}")]
     Tag(String),
+    #[display("@sha256:{_0}")]
     Digest(Digest),
 }
 
@@ -80,16 +83,6 @@ impl Reference {
             Version::Digest(digest) => format!("digest-{digest}"),
         };
         (format!("bundled/{}/{}", self.registry.replace(':', "_"), self.repository), tag)
-    }
-}
-
-impl fmt::Display for Reference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { registry, repository, version } = self;
-        match version {
-            Version::Tag(tag) => write!(f, "{registry}/{repository}:{tag}"),
-            Version::Digest(digest) => write!(f, "{registry}/{repository}@sha256:{digest}"),
-        }
     }
 }
 

@@ -13,6 +13,7 @@ use castrum_model::diagnostic::quote;
 use castrum_model::names::ReleaseName;
 use castrum_planner::software::ReleaseInfo;
 use castrum_software::chart::{Chart, parse_document, set_value, value_at};
+use itertools::Itertools;
 use serde_json::{Map, Value, json};
 
 use crate::access::kubernetes::{has_software, installer, release_infos, resolve_urls};
@@ -210,11 +211,9 @@ pub async fn release_password(context: &Context, name: &str) -> Result<String, E
         .flat_map(|(release, chart)| generated_names(release, &context.blueprint.software[release], chart));
     let used: BTreeSet<String> = used.collect();
     if !used.contains(name) {
-        let names: Vec<String> = used.iter().map(|name| quote(name)).collect();
+        let names = used.iter().map(|name| quote(name)).join(", ");
         return Err(Error::usage(format!("no release uses a generated password {}", quote(name)))
-            .with_hints(
-                (!names.is_empty()).then(|| format!("the generated passwords are {}", names.join(", "))),
-            ));
+            .with_hints((!names.is_empty()).then(|| format!("the generated passwords are {names}"))));
     }
     Ok(context.project.keyring(&pins.cluster_id)?.open()?.seeds().password(name))
 }

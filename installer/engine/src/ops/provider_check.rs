@@ -25,6 +25,7 @@ use castrum_provider_ssh::ExistingHosts;
 use castrum_state::store::random_bytes;
 use castrum_transport::Bastion;
 use futures_util::future::join_all;
+use itertools::Itertools;
 use serde_json::Value;
 
 use crate::change::approve::approve;
@@ -165,9 +166,8 @@ impl ProviderUnderTest {
     fn use_declared_site(&mut self, context: &Context, site: &str) -> Result<(), Error> {
         let blueprint = &context.blueprint;
         let Some((name, declared)) = blueprint.sites.iter().find(|(name, _)| name.as_str() == site) else {
-            let known: Vec<_> = blueprint.sites.keys().map(SiteName::as_str).collect();
             return Err(Error::usage(format!("the blueprint declares no site `{site}`"))
-                .hint(format!("its sites are {}", known.join(", "))));
+                .hint(format!("its sites are {}", blueprint.sites.keys().join(", "))));
         };
         let provider = &declared.provider;
         if *provider != self.name {

@@ -10,6 +10,7 @@ use castrum_provider::{
 use castrum_provider_sim::{Sim, World};
 use castrum_provider_ssh::{ExistingHosts, SshOptions, SshProvider};
 use castrum_transport::Bastion;
+use itertools::Itertools;
 
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::reconcile::HOST_DEADLINE;
@@ -69,10 +70,9 @@ pub(crate) async fn open(
         _ => {
             let dirs = search_dirs();
             let Some(executable) = Executable::find(name, &dirs) else {
-                let dirs: Vec<_> = dirs.iter().map(|dir| format!("`{}`", dir.display())).collect();
+                let dirs = dirs.iter().map(|dir| format!("`{}`", dir.display())).join(", ");
                 return Err(OpenError::Missing(format!(
-                    "unknown provider `{name}`: `{EXECUTABLE_PREFIX}{name}` was not found in {}",
-                    dirs.join(", ")
+                    "unknown provider `{name}`: `{EXECUTABLE_PREFIX}{name}` was not found in {dirs}"
                 )));
             };
 

@@ -4,6 +4,7 @@ use castrum_config::document::explain::NestedField;
 use castrum_config::document::{Code, Problem};
 use castrum_model::diagnostic::{closest, quote, sanitize_char};
 use castrum_model::settings::suggestion;
+use itertools::Itertools;
 use jsonschema::ValidationError;
 use jsonschema::error::ValidationErrorKind as Kind;
 use serde::Serialize;
@@ -154,7 +155,7 @@ impl<'a> Schema<'a> {
         match self.list("enum") {
             [] if kinds.is_empty() => "any value".to_owned(),
             [] => kinds.join(" or "),
-            options => options.iter().map(show).collect::<Vec<_>>().join(" | "),
+            options => options.iter().map(show).join(" | "),
         }
     }
 
@@ -169,16 +170,16 @@ impl<'a> Schema<'a> {
             ("maximum", "not greater than"),
             ("exclusiveMaximum", "less than"),
         ];
-        let bounds =
+        let mut bounds =
             words.iter().filter_map(|(keyword, text)| Some(format!("{text} {}", self.get(keyword)?)));
-        Some(bounds.collect::<Vec<_>>().join(" and ")).filter(|text| !text.is_empty())
+        Some(bounds.join(" and ")).filter(|text| !text.is_empty())
     }
 
     /// The valid values, if the type and the bounds are enough to describe them.
     fn expected(self) -> Option<String> {
-        let options: Vec<String> = self.list("enum").iter().map(|option| quote(&show(option))).collect();
+        let options = self.list("enum").iter().map(|option| quote(&show(option))).join(", ");
         if !options.is_empty() {
-            return Some(format!("one of {}", options.join(", ")));
+            return Some(format!("one of {options}"));
         }
         match self.get("type")?.as_str()? {
             "boolean" => Some("`true` or `false`".to_owned()),

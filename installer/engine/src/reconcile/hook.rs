@@ -1,11 +1,12 @@
 //! Finds the `before` hook of a node that is about to be removed or replaced.
 
 use castrum_model::hooks::{HookRun, HookStage};
-use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
+use castrum_model::names::{NodeName, Role, Timestamp};
 use castrum_model::resource::ListedHost;
 use castrum_planner::desired::Desired;
 use castrum_planner::observed::Observed;
 use castrum_provider::NodeEndpoint;
+use itertools::Itertools;
 
 use super::endpoint::{machine_endpoint, reach};
 
@@ -27,6 +28,6 @@ pub(super) fn removal_hook(
         // The role only decides whether SSH may fall back to a master as the jump host.
         ("remove", machine_endpoint(node, Role::Agent, &observed.resources[path], existing)?)
     };
-    let components: Vec<&str> = heartbeat.status.components.keys().map(ComponentName::as_str).collect();
-    Some((endpoint, hooks.run(HookStage::Before, change, &components.join(" "))?))
+    let components = heartbeat.status.components.keys().join(" ");
+    Some((endpoint, hooks.run(HookStage::Before, change, &components)?))
 }

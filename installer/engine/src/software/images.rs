@@ -13,6 +13,7 @@ use castrum_planner::lock::{LockedComponent, LockedContainerImage};
 use castrum_planner::plan::{StepId, StepReason};
 use castrum_software::recipe::{ImagePins, ImageRecipe, REGISTRY, repository_and_tag};
 use castrum_state::events::Events;
+use itertools::Itertools;
 
 use crate::error::{Error, ErrorClass};
 use crate::pin::{Fetcher, pin_bundle};
@@ -91,8 +92,8 @@ impl<'a> ImageBuilder<'a> {
             return Ok(ImagePins::new());
         }
         let failed = |error| {
-            let names: Vec<_> = recipes.iter().map(|recipe| format!("`{}`", recipe.name)).collect();
-            failure(format!("failed to resolve the packages of the images {}", names.join(", ")), &error)
+            let names = recipes.iter().map(|recipe| format!("`{}`", recipe.name)).join(", ");
+            failure(format!("failed to resolve the packages of the images {names}"), &error)
         };
         let fetcher = Fetcher { mirror, cache, events };
         let key = |layer: &Layer| layer_name(&Digest::of_json(layer).as_str()[..32]);

@@ -11,6 +11,7 @@ use castrum_planner::plan::{StepId, StepReason};
 use castrum_software::recipe::{repository_and_tag, split_image};
 use castrum_state::events::Events;
 use futures_util::future::LocalBoxFuture;
+use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -103,8 +104,8 @@ pub(crate) async fn push_missing(
                 .hint("check that the stack's version of crane stores a manifest unchanged"));
         }
 
-        let names: Vec<_> = pushed.masters.iter().map(NodeName::as_str).collect();
-        events.emit(EventKind::StepDone { id, outcome: format!("stored on {}", names.join(", ")) });
+        let outcome = format!("stored on {}", pushed.masters.iter().join(", "));
+        events.emit(EventKind::StepDone { id, outcome });
     }
     Ok(())
 }

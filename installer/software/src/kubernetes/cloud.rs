@@ -1,7 +1,6 @@
 //! Finds the load balancers and disks that a cloud's controllers have created for workloads, and has them deleted.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use castrum_kube_api::keys::PROVISIONED_BY_ANNOTATION;
 use castrum_kube_api::pods;
@@ -23,23 +22,19 @@ const DISK_DRIVERS: [&str; 4] =
 const QUOTA: &str = "castrum-destroy";
 
 /// A cloud resource that exists for a Kubernetes object.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub enum WorkloadResource {
-    LoadBalancer {
-        service: ObjectId,
-    },
-    Disk {
-        id: String,
-        claim: ObjectId,
-    },
+    #[display("the load balancer of the Service {service}")]
+    LoadBalancer { service: ObjectId },
+    #[display("the disk {id} of the claim {claim}")]
+    Disk { id: String, claim: ObjectId },
     /// A disk that must outlive its claim, or that the cluster did not create.
-    RetainedDisk {
-        id: String,
-        volume: String,
-    },
+    #[display("the disk {id} of the retained volume {volume}")]
+    RetainedDisk { id: String, volume: String },
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{namespace}/{name}")]
 pub struct ObjectId {
     namespace: String,
     name: String,
@@ -49,20 +44,6 @@ pub struct ObjectId {
 impl ObjectId {
     fn of(reference: ObjectReference) -> Option<Self> {
         Some(Self { namespace: reference.namespace?, name: reference.name?, uid: reference.uid? })
-    }
-}
-
-impl fmt::Display for WorkloadResource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::LoadBalancer { service } => {
-                write!(f, "the load balancer of the Service {}/{}", service.namespace, service.name)
-            }
-            Self::Disk { id, claim } => {
-                write!(f, "the disk {id} of the claim {}/{}", claim.namespace, claim.name)
-            }
-            Self::RetainedDisk { id, volume } => write!(f, "the disk {id} of the retained volume {volume}"),
-        }
     }
 }
 

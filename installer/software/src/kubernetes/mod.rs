@@ -42,6 +42,7 @@ use castrum_planner::software::{
 };
 use castrum_provider::poll::Poller;
 use futures_util::future::try_join;
+use itertools::Itertools;
 use k8s_openapi::api::admissionregistration::v1::{
     MutatingWebhookConfiguration, ValidatingWebhookConfiguration,
 };
@@ -345,8 +346,7 @@ impl Kubernetes {
             loop {
                 sleep(PROGRESS_INTERVAL).await;
                 let unready = diagnosis::unready(&self.client, &change.into()).await.unwrap_or_default();
-                let waiting =
-                    unready.iter().map(|workload| workload.summary.as_str()).collect::<Vec<_>>().join(", ");
+                let waiting = unready.iter().map(|workload| workload.summary.as_str()).join(", ");
                 if deployment.release.wait && !waiting.is_empty() && waiting != last {
                     report(format!("waiting for {waiting}"));
                 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use castrum_kube_api::pods;
 use castrum_model::names::Timestamp;
 use castrum_planner::software::{Workload, WorkloadId};
+use itertools::Itertools;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Pod, PodSpec, PodTemplateSpec};
@@ -87,8 +88,8 @@ impl LiveWorkload {
 
     /// The pods for which [`Self::needs`] is true.
     pub async fn pods(&self, client: &Client) -> Result<Vec<Pod>, Error> {
-        let labels: Vec<_> = self.pod_labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let pods = client.within(self.namespace()).list_labeled(&labels.join(",")).await?;
+        let selector = self.pod_labels.iter().map(|(key, value)| format!("{key}={value}")).join(",");
+        let pods = client.within(self.namespace()).list_labeled(&selector).await?;
         Ok(pods.into_iter().filter(|pod| self.needs(pod)).collect())
     }
 

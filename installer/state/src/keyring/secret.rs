@@ -1,7 +1,5 @@
 //! Secret bytes, which are zeroed on drop and serialized only into the encrypted keyring.
 
-use std::fmt;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::rand::SecureRandom;
@@ -12,6 +10,8 @@ use zeroize::Zeroizing;
 use super::IssueError;
 
 /// Secret bytes with a redacted `Debug` output.
+#[derive(derive_more::Debug)]
+#[debug("Secret(redacted)")]
 pub(super) struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {
@@ -33,12 +33,6 @@ impl Secret {
     /// Returns the bytes as an array, or `None` if the length is not 32.
     pub(super) fn array(&self) -> Option<[u8; 32]> {
         self.0.as_slice().try_into().ok()
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret(redacted)")
     }
 }
 

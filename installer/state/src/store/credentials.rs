@@ -1,8 +1,8 @@
 //! Gets a bucket's credentials from the provider of its cloud. See docs/decisions/0026-state-credentials.md.
 
+use std::env;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use std::{env, fmt};
 
 use async_trait::async_trait;
 use castrum_provider::{Executable, StorageCredentials, search_dirs};
@@ -56,17 +56,14 @@ fn from_provider<T: Send + Sync + 'static>(
     Some(Arc::new(ProviderCredentials { provider, convert, cached: Mutex::default() }))
 }
 
+#[derive(derive_more::Debug)]
 struct ProviderCredentials<T> {
     provider: Executable,
+    #[debug(skip)]
     convert: fn(StorageCredentials) -> T,
     /// The latest credentials, and when to renew them. Unlike an `Instant`, the time includes a laptop's sleep.
+    #[debug(skip)]
     cached: Mutex<Option<(Arc<T>, SystemTime)>>,
-}
-
-impl<T> fmt::Debug for ProviderCredentials<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ProviderCredentials").field("provider", &self.provider).finish_non_exhaustive()
-    }
 }
 
 #[async_trait]

@@ -59,17 +59,14 @@ struct ArchitecturePins {
 type PackageTable = BTreeMap<String, FlowMap<LockedPackage>>;
 
 /// A [`LockedComponent`] whose packages are keys of the [`PackageTable`].
+#[serde_with::skip_serializing_none]
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BundlePin {
-    #[serde(skip_serializing_if = "Option::is_none")]
     source: Option<Digest>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     release: Option<String>,
     packages: FlowSeq<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     bundle: Option<FlowMap<Blob>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     glibc: Option<FlowSeq<(u32, u32)>>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     variants: BTreeMap<Architecture, BundlePin>,

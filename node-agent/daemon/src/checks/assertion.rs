@@ -11,6 +11,7 @@ use std::time::Duration;
 use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::status::Verdict;
 use futures_util::future::join;
+use itertools::Itertools;
 use rustix::fs::{Mode, OFlags};
 use rustls::ClientConfig;
 use serde_json::Value;
@@ -112,12 +113,8 @@ fn describe_status(status: u16, body: &[u8]) -> String {
     let body = json["message"].as_str().map_or(body, str::as_bytes);
     let start =
         String::from_utf8_lossy(&body[..body.len().min(MAX_SUMMARY_CHARS)]).replace(char::is_control, " ");
-    let words: Vec<&str> = start.split_whitespace().collect();
-    if words.is_empty() {
-        format!("status {status}")
-    } else {
-        format!("status {status}: {}", words.join(" "))
-    }
+    let words = start.split_whitespace().join(" ");
+    if words.is_empty() { format!("status {status}") } else { format!("status {status}: {words}") }
 }
 
 fn evaluate_absent(pointer: &str, observed: Option<&Value>) -> (Verdict, String) {

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::{fs, io};
 
 use castrum_model::network::{Port, Protocol};
+use itertools::Itertools;
 
 use crate::paths::Paths;
 
@@ -45,8 +46,8 @@ fn holder(paths: &Paths, port: Port) -> String {
         let name = fs::read_to_string(paths.at(&format!("/proc/{pid}/comm"))).unwrap_or_default();
         format!("`{}` (pid {pid})", name.trim())
     };
-    let holders: Vec<String> = processes_with(paths, &sockets(paths, port)).map(named).collect();
-    if holders.is_empty() { "an unknown process".to_owned() } else { holders.join(", ") }
+    let holders = processes_with(paths, &sockets(paths, port)).map(named).join(", ");
+    if holders.is_empty() { "an unknown process".to_owned() } else { holders }
 }
 
 /// The inodes of the sockets that listen on a TCP port, or are bound to a UDP port.

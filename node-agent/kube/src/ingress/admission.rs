@@ -7,6 +7,7 @@ use castrum_kube_api::access_rules::{AccessRule, ServiceRules};
 use castrum_kube_api::ingress::{
     MATCHER_ANNOTATION, OVERSIZED, options, oversized_namespaces, paths, refusal, rules,
 };
+use itertools::Itertools;
 use k8s_openapi::api::networking::v1::{
     HTTPIngressPath, HTTPIngressRuleValue, Ingress, IngressBackend, IngressRule, IngressServiceBackend,
     IngressSpec, ServiceBackendPort,
@@ -68,10 +69,8 @@ fn hosts(ingress: &Ingress) -> impl Iterator<Item = &str> {
 impl Hosts {
     /// A namespace keeps a `recorded` host while it uses it. A free host goes to the oldest Ingress.
     pub fn assign(mut recorded: Owners, ingresses: &[Arc<Ingress>], sharing: Vec<String>) -> Self {
-        let mut oldest_first: Vec<_> = ingresses.iter().collect();
-        oldest_first.sort_by_key(|ingress| ingress.creation_timestamp());
         let mut claims = Vec::new();
-        for ingress in oldest_first {
+        for ingress in ingresses.iter().sorted_by_key(|ingress| ingress.creation_timestamp()) {
             if let Some(namespace) =
                 ingress.metadata.namespace.as_ref().filter(|namespace| !sharing.contains(namespace))
             {

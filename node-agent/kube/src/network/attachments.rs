@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use ipnet::Ipv4Net;
+use itertools::Itertools;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -141,11 +142,10 @@ pub fn check_range(attachments: &[Attachment], range: Ipv4Net) -> Result<()> {
     let outside = attachments
         .iter()
         .filter(|attachment| attachment.address().is_some_and(|address| !range.contains(&address)));
-    let pods: Vec<_> = outside.map(Attachment::pod).collect();
+    let pods = outside.map(Attachment::pod).join(", ");
     ensure!(
         pods.is_empty(),
-        "the Node's pod range has changed to {range}; delete these pods, which other nodes cannot reach: {}",
-        pods.join(", ")
+        "the Node's pod range has changed to {range}; delete these pods, which other nodes cannot reach: {pods}"
     );
     Ok(())
 }

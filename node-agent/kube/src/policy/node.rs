@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use ipnet::Ipv4Net;
+use itertools::Itertools;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -57,10 +58,8 @@ impl Subscription<'_> {
             let path = &self.args.masters;
             let text = std::fs::read_to_string(path)
                 .with_context(|| format!("failed to read {}", path.display()))?;
-            let mut masters: Vec<_> = text.split_whitespace().collect();
-            masters.sort_by_key(|master| order.hash_one(master));
 
-            for master in masters {
+            for master in text.split_whitespace().sorted_by_key(|master| order.hash_one(master)) {
                 if let Err(error) = self.follow(master).await {
                     let problem =
                         format!("no network policies arrive from {master}:{PORT}: {}", describe(&error));
@@ -117,9 +116,7 @@ fn local_pods() -> Vec<LocalPod> {
             address: attachment.address()?,
         })
     });
-    let mut pods: Vec<_> = pods.collect();
-    pods.sort();
-    pods
+    pods.sorted().collect()
 }
 
 pub async fn run(args: Args) -> Result<()> {

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures_util::future::join_all;
+use itertools::Itertools;
 use nftables::types::NfHook;
 
 use super::pods::Peer;
@@ -62,7 +63,7 @@ pub async fn check_cluster(address: Ipv4Addr, peers: &[Peer], resolvers: &[IpAdd
         join_all(peers.iter().map(|peer| Origin::Node.connect(peer.node_address, KUBELET_PORT))).await;
     let peers: Vec<_> =
         peers.iter().zip(from_node).filter(|(_, result)| result.is_ok()).map(|(peer, _)| peer).collect();
-    let names = peers.iter().map(|peer| peer.node.as_str()).collect::<Vec<_>>().join(", ");
+    let names = peers.iter().map(|peer| peer.node.as_str()).join(", ");
 
     if let Err(error) = connect_any(pod, peers.iter().map(|peer| peer.node_address), KUBELET_PORT).await {
         let symptom = format!("a pod cannot reach {names}, although its node can ({error})");

@@ -10,6 +10,7 @@ use std::process::{Child, Command};
 use anyhow::{Context as _, Result, bail, ensure};
 use rustix::fs::{AtFlags, CWD, RenameFlags, StatxAttributes, StatxFlags};
 use rustix::mount::UnmountFlags;
+use strum::VariantArray;
 
 use super::{DATA_DIRECTORY, MOUNT_ROOT, NAME_PREFIX};
 
@@ -19,7 +20,7 @@ const DISK_POOL: &str = "castrum-volumes";
 const ROOT_POOL: &str = "/var/lib/castrum/volume-data";
 
 /// The state of one copy of a volume. It is part of the directory's name, so it changes atomically and survives a power cut.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub enum CopyState {
     /// The only state in which the copy is mounted.
     Active,
@@ -36,9 +37,6 @@ pub enum CopyState {
 }
 
 impl CopyState {
-    const ALL: [Self; 6] =
-        [Self::Active, Self::Incoming, Self::Frozen, Self::Superseded, Self::Restored, Self::Deleted];
-
     fn prefix(self) -> &'static str {
         match self {
             Self::Active => "",
@@ -83,7 +81,7 @@ impl Inventory {
         for entry in fs::read_dir(pool)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let key = CopyState::ALL.into_iter().find_map(|state| {
+            let key = CopyState::VARIANTS.iter().find_map(|&state| {
                 let volume = name.strip_prefix(state.prefix())?;
                 volume.starts_with(NAME_PREFIX).then(|| (state, volume.to_owned()))
             });

@@ -22,6 +22,7 @@ use castrum_kube_api::requests::{FileLocation, ResticAction, ResticRequest};
 use castrum_model::names::Digest;
 use castrum_model::restic::ResticSnapshot;
 use castrum_model::units::bytes;
+use itertools::Itertools;
 use rustix::mount::MountFlags;
 use serde::Deserialize;
 use tokio::process::Command;
@@ -265,7 +266,7 @@ fn failure(code: Option<i32>, stderr: &[u8]) -> Option<String> {
         Some(_) => fatal.unwrap_or_else(|| {
             let text = String::from_utf8_lossy(stderr);
             let mut lines = text.lines().filter(|line| !line.trim().is_empty());
-            lines.next().into_iter().chain(lines.next_back()).collect::<Vec<_>>().join("; ")
+            lines.next().into_iter().chain(lines.next_back()).join("; ")
         }),
         None => "it was killed, perhaps for lack of memory".to_owned(),
     };

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use itertools::Itertools;
+
 use super::{ClientConfig, Condition, Setting};
 use crate::error::{SshError, read_if_exists};
 use crate::pattern;
@@ -84,14 +86,13 @@ fn expand_wildcards(path: &Path) -> Vec<PathBuf> {
         return vec![path.to_owned()];
     }
     let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
-    let mut files: Vec<PathBuf> = entries
+    entries
         .filter(|entry| {
             entry.file_name().to_str().is_some_and(|n| !n.starts_with('.') && pattern::matches(name, n))
         })
         .map(|entry| entry.path())
-        .collect();
-    files.sort();
-    files
+        .sorted()
+        .collect()
 }
 
 pub(super) fn expand_home(text: &str, home: &Path) -> PathBuf {

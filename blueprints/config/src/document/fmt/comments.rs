@@ -3,6 +3,7 @@
 //! A trailing comment belongs to the entry on its line. A full-line comment belongs to the next entry, unless its
 //! indentation places it inside the previous one.
 
+use itertools::Itertools;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, options};
 
 use crate::document::source::{Source, Span};
@@ -85,9 +86,7 @@ pub(super) fn comments(source: &Source) -> Vec<Comment> {
         }
         _ => None,
     };
-    let mut comments: Vec<Comment> = events.filter_map(comment).take(MAX_COMMENTS + 1).collect();
-    comments.sort_by_key(|comment| comment.start);
-    comments
+    events.filter_map(comment).take(MAX_COMMENTS + 1).sorted_by_key(|comment| comment.start).collect()
 }
 
 /// Flattens the document and attaches its comments.

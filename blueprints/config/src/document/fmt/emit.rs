@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use castrum_model::diagnostic::is_unprintable;
+use itertools::Itertools;
 use serde_saphyr::granit_parser::ScalarStyle;
 
 use super::comments::{Item, Line, Outline};
@@ -229,8 +230,7 @@ impl<'a> Emitter<'a> {
         match &item.node.kind {
             Kind::List(..) => {
                 let inner = if let Some(Shape::List(inner)) = shape { Some(*inner) } else { None };
-                let items: Vec<String> = item.children.iter().map(|id| self.inline(*id, inner)).collect();
-                format!("[{}]", items.join(", "))
+                format!("[{}]", item.children.iter().map(|id| self.inline(*id, inner)).join(", "))
             }
             Kind::Map(entries, _) if entries.is_empty() => "{}".to_owned(),
             Kind::Map(..) => {
@@ -239,8 +239,7 @@ impl<'a> Emitter<'a> {
                     let value = self.inline(id, inner_shape(shape, &key));
                     format!("{key}: {value}")
                 };
-                let entries: Vec<String> = self.in_order(id, shape).into_iter().map(entry).collect();
-                format!("{{ {} }}", entries.join(", "))
+                format!("{{ {} }}", self.in_order(id, shape).into_iter().map(entry).join(", "))
             }
             Kind::Scalar(text, style) => self.one_line(item.node, text, *style),
             Kind::Rejected => String::new(),
@@ -249,11 +248,7 @@ impl<'a> Emitter<'a> {
 
     fn key(&self, span: Option<Span>) -> String {
         let text = span.map_or("", |span| self.source.slice(span));
-        if text.contains(['\n', '\r']) {
-            quoted(&text.split_whitespace().collect::<Vec<_>>().join(" "))
-        } else {
-            text.to_owned()
-        }
+        if text.contains(['\n', '\r']) { quoted(&text.split_whitespace().join(" ")) } else { text.to_owned() }
     }
 
     fn scalar(&self, item: &Item<'_>, text: &str, style: ScalarStyle, indent: usize) -> String {

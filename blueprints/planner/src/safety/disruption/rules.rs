@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, GroupName, NodeName, Role};
+use itertools::Itertools;
 
 use super::capacity::{ClusterCapacity, GroupZone, NodeCapacity};
 use super::{
@@ -130,7 +131,7 @@ impl<'a> RuleChecker<'a> {
             let all = self.masters.len();
             let left = serving - taken_down.len();
 
-            let listed = names.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
+            let listed = names.iter().join(", ");
             let (have, tolerate) = if names.len() > 1 { ("have", "tolerate") } else { ("has", "tolerates") };
             let effect = match rule {
                 AvailabilityRule::Quorum => format!(", but quorum needs {}", all / 2 + 1),
@@ -378,7 +379,7 @@ pub(super) enum WarningKind {
 impl WarningKind {
     pub(super) fn into_warning(self, subjects: &BTreeSet<String>) -> DisruptionWarning {
         let many = subjects.len() > 1;
-        let names = subjects.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        let names = subjects.iter().join(", ");
         let is = if many { "are" } else { "is" };
         let (tolerate, they) = if many { ("tolerate", "they") } else { ("tolerates", "it") };
 

@@ -111,7 +111,7 @@ fn summary(lane: &Lane) -> Vec<SvgBar> {
     let kinds = [(Kind::Component, "all"), (Kind::Boot, "boot"), (Kind::Machine, "machine")];
     let bars = kinds.into_iter().filter_map(|(kind, class)| {
         let (from, to, open) = lane.extent(kind)?;
-        let title = format!("{}: {} {}", lane.name, kind.as_str(), duration(to.since(from)));
+        let title = format!("{}: {kind} {}", lane.name, duration(to.since(from)));
         Some(SvgBar { class, open, from, to, title, critical: false })
     });
     bars.collect()
@@ -142,7 +142,7 @@ fn bars(lane: &Lane, span: &Span, critical: bool) -> Vec<SvgBar> {
     let open = span.outcome == SpanOutcome::Open;
     let name = lane.location();
     if span.kind != Kind::Component {
-        let class = if lane.failed(span) { "fail" } else { span.kind.as_str() };
+        let class = if lane.failed(span) { "fail" } else { span.kind.into() };
         let title = format!("{}{name}: {}", span.label, duration(span.length()));
         return vec![SvgBar { class, open, from: span.start, to: span.end, title, critical }];
     }

@@ -19,6 +19,7 @@ use castrum_software::kubernetes::claim_access::{
 use castrum_state::backup::{BackupStore, BackupWriter, RepositoryFile, backup_name};
 use castrum_state::clock::SystemClock;
 use castrum_state::keyring::{Keyring, KeyringFile};
+use itertools::Itertools;
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
@@ -124,9 +125,9 @@ pub(crate) async fn back_up_files(
 }
 
 fn failed(claims: &[&Claim], error: Error) -> Error {
-    let names: Vec<_> = claims.iter().map(|claim| claim.name.to_string()).collect();
+    let names = claims.iter().map(|claim| &claim.name).join(", ");
     error
-        .context(format!("failed to back up {}", names.join(", ")))
+        .context(format!("failed to back up {names}"))
         .hint(format!("the annotation `{MODE_ANNOTATION}: skip` leaves a claim out of backups"))
 }
 

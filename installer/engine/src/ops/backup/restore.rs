@@ -26,6 +26,7 @@ use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
 use castrum_state::backup::{BackupFileError, BackupStore, authenticate};
 use castrum_state::store::{Project, random_bytes};
 use castrum_state::text::utc;
+use itertools::Itertools;
 
 use crate::access::preview::{Preview, preview_with};
 use crate::access::volumes::{can_move_volumes, inspect_volumes, reassign_misplaced};
@@ -116,13 +117,12 @@ pub async fn restore(
         Box::pin(locate_volumes(context, frontend)).await;
     }
     let backups = newest(context, &result.record, &store).unwrap_or_default();
-    let names: Vec<_> =
-        backups.iter().filter(|backup| backup.chart.is_some()).map(|backup| backup.name.as_str()).collect();
+    let names =
+        backups.iter().filter(|backup| backup.chart.is_some()).map(|backup| backup.name.as_str()).join(" ");
     if !names.is_empty() {
         let from = options.from.as_ref().map_or_else(String::new, |dir| format!(" --from {}", dir.display()));
         frontend.note(&format!(
-            "note: the data of releases was not changed; if it is lost too, run `castrum backup restore {}{from}`\n",
-            names.join(" ")
+            "note: the data of releases was not changed; if it is lost too, run `castrum backup restore {names}{from}`\n"
         ));
     }
     Ok(Restored::Components(Box::new(result)))

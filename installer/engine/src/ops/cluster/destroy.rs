@@ -12,6 +12,7 @@ use castrum_planner::observed::Observed;
 use castrum_state::keyring::{Keyring, KeyringError};
 use castrum_state::store::Project;
 use castrum_state::text::clean;
+use itertools::Itertools;
 use tokio::time::timeout;
 
 use crate::access::kubeconfig::remove_kubeconfigs;
@@ -120,12 +121,9 @@ fn warnings(sites: &Sites, inventory: &Observed, record: &ClusterRecord) -> Vec<
             all.push(format!("removing `{path}` {}", clean(&warning)));
         }
     }
-    let releases: Vec<_> = record.pins.software.charts.keys().map(ToString::to_string).collect();
+    let releases = record.pins.software.charts.keys().join(", ");
     if !releases.is_empty() && !inventory.resources.is_empty() {
-        all.push(format!(
-            "these releases and their volumes are deleted with the machines: {}",
-            releases.join(", ")
-        ));
+        all.push(format!("these releases and their volumes are deleted with the machines: {releases}"));
     }
     all
 }

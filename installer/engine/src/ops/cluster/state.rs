@@ -1,6 +1,7 @@
 //! `forget` and `unlock`, which repair a cluster's recorded state without contacting the cluster.
 
 use castrum_state::store::{Lease, describe_lease};
+use itertools::Itertools;
 
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
@@ -15,11 +16,10 @@ pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<
     let mut record = context.existing_record()?;
     let former = record.former(&context.blueprint);
     if !former.contains(name) {
-        let known: Vec<&str> = former.iter().map(String::as_str).collect();
-        let hint = if known.is_empty() {
+        let hint = if former.is_empty() {
             "no removed sites or hosts are being tracked".to_owned()
         } else {
-            format!("the names that can be forgotten are {}", known.join(", "))
+            format!("the names that can be forgotten are {}", former.iter().join(", "))
         };
         let text = format!(
             "cannot forget `{name}`: it is not a site or an existing host that was removed from the blueprint"

@@ -13,6 +13,7 @@ use castrum_planner::lock::{
 use castrum_planner::software::SoftwarePlan;
 use castrum_state::events::Events;
 use castrum_state::store::Project;
+use itertools::Itertools;
 
 use crate::access::environment::{Environment, pin_artifacts};
 use crate::access::preview::preview;
@@ -452,13 +453,13 @@ fn chosen(
         let component = components.get_key_value(name.as_str());
         let release = releases.get_key_value(name.as_str());
         if component.is_none() && release.is_none() {
-            let all: Vec<&str> = components
+            let all = components
                 .keys()
                 .map(ComponentName::as_str)
                 .chain(releases.keys().map(ReleaseName::as_str))
-                .collect();
+                .join(", ");
             return Err(Error::usage(format!("the cluster has no component or release `{name}`"))
-                .hint(format!("valid names are {}", all.join(", "))));
+                .hint(format!("valid names are {all}")));
         }
         chosen.0.extend(component.map(|(name, _)| name.clone()));
         chosen.1.extend(release.map(|(name, _)| name.clone()));

@@ -16,6 +16,7 @@ use castrum_planner::software::{ReleaseChange, SoftwarePlan};
 use castrum_provider::Clock as _;
 use castrum_state::backup::BackupStore;
 use castrum_state::clock::SystemClock;
+use itertools::Itertools;
 
 use crate::access::health::observe_api;
 use crate::access::preview::{Preview, preview};
@@ -54,7 +55,8 @@ pub struct WatchOptions {
 }
 
 /// A condition that may need a person.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum WatchAlert {
     Paused,
     Waiting,
@@ -71,18 +73,7 @@ pub enum WatchAlert {
 impl WatchAlert {
     /// The stable name for scripts.
     pub fn name(&self) -> &'static str {
-        match self {
-            Self::Paused => "paused",
-            Self::Waiting => "waiting",
-            Self::NodeDown(_) => "node-down",
-            Self::ComponentUnhealthy(..) => "component-unhealthy",
-            Self::NodeUnhealthy(_) => "node-unhealthy",
-            Self::ApiUnavailable => "api-unavailable",
-            Self::ReleaseUnhealthy(_) => "release-unhealthy",
-            Self::RepairFailed => "repair-failed",
-            Self::BackupFailed => "backup-failed",
-            Self::CheckFailed => "check-failed",
-        }
+        self.into()
     }
 }
 
@@ -396,8 +387,8 @@ async fn name_lost_data(context: &Context, preview: &Preview, nodes: &mut [Watch
     for node in nodes.iter_mut().filter(|node| node.is_down) {
         let machine = desired.nodes[&node.name].machine.clone();
         let losses = lost_with_resources(desired, observed, &[machine].into(), Some(&volumes));
-        let names: Vec<_> = losses.iter().map(|loss| loss.data.to_string()).collect();
-        node.data_loss = (!names.is_empty()).then(|| format!("loses {}", names.join(", ")));
+        let names = losses.iter().map(|loss| &loss.data).join(", ");
+        node.data_loss = (!names.is_empty()).then(|| format!("loses {names}"));
     }
 }
 

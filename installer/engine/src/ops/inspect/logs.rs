@@ -1,9 +1,8 @@
 //! Searches the logs that the masters have collected.
 
-use std::collections::BTreeSet;
-
 use castrum_config::stack::CommandKind;
 use castrum_model::names::NodeName;
+use itertools::Itertools;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp};
 use schemars::JsonSchema;
@@ -82,8 +81,7 @@ fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, Error> {
 
 /// Merges the outputs of the masters by time, without duplicates, and keeps the last `limit` lines.
 fn merge<'a>(outputs: impl Iterator<Item = &'a String>, limit: usize) -> Vec<LogLine> {
-    let mut seen = BTreeSet::new();
-    let unique = outputs.flat_map(|output| output.lines()).filter(|line| seen.insert(*line));
+    let unique = outputs.flat_map(|output| output.lines()).unique();
     let mut lines: Vec<_> = unique
         .map(|line| {
             let mut fields = line.splitn(4, ' ');

@@ -29,17 +29,15 @@ struct Metadata {
     component: Entry,
 }
 
+#[serde_with::skip_serializing_none]
 #[derive(Debug, Default, Serialize)]
 struct Entry {
     r#type: &'static str,
     #[serde(rename = "bom-ref")]
     id: String,
     name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     purl: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     hashes: Option<[Checksum; 1]>,
 }
 

@@ -46,12 +46,16 @@ impl Inspection {
     pub async fn observe_api(&mut self, context: &Context) {
         let Preview { desired, observed, clock, .. } = &self.preview;
         self.api = observe_api(context, desired, observed, clock.now()).await;
+    }
+
+    /// Adds the refused objects, which takes a list of all Ingresses and Services. Call it after [`Self::observe_api`].
+    pub async fn observe_refusals(&mut self, context: &Context) {
         if let ObservedApi::Answered { refusals, .. } = &mut self.api {
             *refusals = find_refusals(context, &self.preview).await;
         }
     }
 
-    /// Lines that warn of an unfinished rebuild, refused objects or an overdue backup. Call it after [`Self::observe_api`].
+    /// Lines that warn of an unfinished rebuild, refused objects or an overdue backup. Call it after [`Self::observe_refusals`].
     pub async fn warnings(&self, context: &Context) -> String {
         let mut text = rebuild_warning(&self.record);
         if let ObservedApi::Answered { refusals, .. } = &self.api {

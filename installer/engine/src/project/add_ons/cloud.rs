@@ -6,6 +6,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::document::Problem;
 use castrum_model::names::{ReleaseName, Role};
 use castrum_software::chart::AddOn;
+use itertools::Itertools;
 use serde_json::Value;
 
 use super::unmet;
@@ -86,11 +87,11 @@ fn expand(text: &str, variables: &BTreeMap<String, String>) -> Result<String, Er
     for part in parts {
         let (name, rest) = part.split_once('}').unwrap_or((part, ""));
         let Some(value) = variables.get(name) else {
-            let known: Vec<_> = variables.keys().map(String::as_str).collect();
+            let known = variables.keys().join(", ");
             let message =
                 format!("an add-on refers to `site.{name}`, which the site's provider does not report");
             return Err(Error::new(ErrorClass::InvalidBlueprint, message)
-                .hint(format!("set that value in the release, or use one of: {}", known.join(", "))));
+                .hint(format!("set that value in the release, or use one of: {known}")));
         };
         expanded.extend([value, rest]);
     }

@@ -20,6 +20,7 @@ use castrum_software::Installer as _;
 use castrum_software::kubernetes::claim_access::{self, BackupMode, Claim};
 use castrum_software::kubernetes::health::delete_other_nodes;
 use castrum_state::backup::BackupStore;
+use itertools::Itertools;
 
 use super::{RestoreOptions, data, find, find_all, restore_components};
 use crate::access::health::API_POLL_INTERVAL;
@@ -147,7 +148,7 @@ async fn begin(
 
     let confirmation = format!(
         "if you are sure that it will not return, pass `--confirm-lost`, with which Castrum stops managing {}",
-        former.iter().map(String::as_str).collect::<Vec<_>>().join(", ")
+        former.iter().join(", ")
     );
     let confirmation = (!confirm_lost && !former.is_empty()).then_some(confirmation);
     let preview = match observation {
