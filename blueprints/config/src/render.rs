@@ -250,21 +250,27 @@ impl PreparedComponent {
     }
 }
 
+/// Parses every template of the stack. Fails at the first syntax error.
+pub fn parse_templates(stack: &Stack) -> Result<Handlebars<'static>, RenderError> {
+    let mut templates = Handlebars::new();
+    templates.set_strict_mode(true);
+    templates.register_escape_fn(handlebars::no_escape);
+    helpers::register(&mut templates);
+
+    // An inline template is registered under its own text.
+    let inline = stack.components.values().flat_map(Component::inline_templates);
+    let inline = inline.map(|text| (text.clone(), text));
+    for (path, text) in stack.templates.clone().into_iter().chain(inline) {
+        let registered = templates.register_template_string(&path, text);
+        registered.map_err(|error| RenderError::Template { path, message: error.to_string() })?;
+    }
+    Ok(templates)
+}
+
 impl Renderer {
     /// Creates a renderer, and parses every template of the stack. Fails at the first syntax error.
     pub fn new(blueprint: &Blueprint, stack: &Stack, inputs: &RenderInputs) -> Result<Self, RenderError> {
-        let mut templates = Handlebars::new();
-        templates.set_strict_mode(true);
-        templates.register_escape_fn(handlebars::no_escape);
-        helpers::register(&mut templates);
-
-        // An inline template is registered under its own text.
-        let inline = stack.components.values().flat_map(Component::inline_templates);
-        let inline = inline.map(|text| (text.clone(), text));
-        for (path, text) in stack.templates.clone().into_iter().chain(inline) {
-            let registered = templates.register_template_string(&path, text);
-            registered.map_err(|error| RenderError::Template { path, message: error.to_string() })?;
-        }
+        let templates = parse_templates(stack)?;
 
         let prepare = |name| PreparedComponent::new(name, stack, blueprint, inputs);
         let components = stack.components.keys().map(|name| (name.clone(), prepare(name))).collect();

@@ -237,17 +237,13 @@ impl BundleJob {
         let mut tree = self.new_tree(Filter { keep: deb.keep.iter().cloned().collect(), drop }, spool);
         let total = self.packages.iter().map(|package| package.size).sum();
         let mut done = 0;
-        for package in &self.packages {
+        for LockedPackage { name, sha256, size, .. } in &self.packages {
             self.report_progress(Stage::Unpack, done, total)?;
-            match self.spec.extra.iter().find(|archive| archive.sha256 == package.sha256) {
+            match self.spec.extra.iter().find(|archive| archive.sha256 == *sha256) {
                 Some(archive) => self.add_archive(&mut tree, archive)?,
-                None => unpack::add_deb(
-                    &mut tree,
-                    &package.name,
-                    &self.cached_path(&package.name, &package.sha256)?,
-                )?,
+                None => unpack::add_deb(&mut tree, name, &self.cached_path(name, sha256)?)?,
             }
-            done += package.size;
+            done += *size;
         }
         self.report_progress(Stage::Unpack, done, total)?;
         tree.check_parents_are_dirs()?;

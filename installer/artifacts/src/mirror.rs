@@ -194,12 +194,9 @@ impl Mirror {
         listener: Listener<'_>,
     ) -> Result<()> {
         let Some(path) = path else { return Ok(()) };
+        let archive = self.archive(path.starts_with("pool/updates/")).await?;
         // Some object stores read an unescaped `+` as a space.
-        let url = format!(
-            "{}/{}",
-            self.archive(path.starts_with("pool/updates/")).await?,
-            path.replace('+', "%2B")
-        );
+        let url = format!("{archive}/{}", path.replace('+', "%2B"));
         let url = if url.starts_with("file:") { url.replace("%2B", "+") } else { url };
         let LockedPackage { name, sha256, size, .. } = package;
         match fetch_file(&self.downloader, cache, &url, name, sha256, *size, listener).await {

@@ -112,21 +112,9 @@ fn add_tar(
         |error: io::Error| ArtifactError::Corrupt { package: package.to_owned(), detail: error.to_string() };
     let mut tar = tar.map_err(corrupt)?;
     tree.begin(package);
-    add_entries(tree, package, &mut tar, mapping)?;
-    // A decoder verifies its checksum at the end of the stream.
-    io::copy(&mut tar, &mut io::sink()).map(drop).map_err(corrupt)
-}
 
-fn add_entries(
-    tree: &mut Tree,
-    package: &str,
-    reader: &mut dyn Read,
-    mapping: PathMapping<'_>,
-) -> Result<()> {
-    let corrupt =
-        |error: io::Error| ArtifactError::Corrupt { package: package.to_owned(), detail: error.to_string() };
     let limit = Cell::new(MAX_HEADER_BYTES);
-    let mut archive = tar::Archive::new(LimitedReader { inner: reader, position: 0, limit: &limit });
+    let mut archive = tar::Archive::new(LimitedReader { inner: &mut tar, position: 0, limit: &limit });
 
     let mut members = 0_u64;
     for entry in archive.entries().map_err(corrupt)? {
@@ -148,7 +136,8 @@ fn add_entries(
     if members == 0 {
         return Err(corrupt(io::Error::other("the file contains no tar entries")));
     }
-    Ok(())
+    // A decoder verifies its checksum at the end of the stream.
+    io::copy(archive.into_inner().inner, &mut io::sink()).map(drop).map_err(corrupt)
 }
 
 /// Fails once it has read past the offset `limit`, which its owner advances with each entry.

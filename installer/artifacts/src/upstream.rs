@@ -59,11 +59,8 @@ impl UpstreamClient {
     /// Pins `version` of a file with the checksum that the project publishes. Does not download the file itself.
     pub async fn pin(&self, cache: &Cache, source: &UpstreamSource, version: &str) -> Result<LockedPackage> {
         let path = source.file.path_in(version);
-        let url = format!(
-            "{}/{}",
-            source.url,
-            source.checksums.replace("{version}", version).replace("{path}", &path)
-        );
+        let checksums = source.checksums.replace("{version}", version).replace("{path}", &path);
+        let url = format!("{}/{checksums}", source.url);
         let name = file_name(&path);
         let sha256 = find_checksum(&self.read(cache, &url).await?, name);
         Ok(LockedPackage {

@@ -1,9 +1,8 @@
 //! Exit codes, and the error message of a failed command. The code of a failure is the number of its [`ErrorClass`].
 
-use std::collections::BTreeSet;
-
 use castrum_engine::ops::{Error, ErrorClass};
 use castrum_state::text::clean_lines;
+use itertools::Itertools;
 use serde_json::Value;
 
 use crate::args::{Format, Global};
@@ -66,8 +65,7 @@ fn error_text(error: &Error) -> String {
     let mut lines = vec![format!("error: {}\n", error.message)];
     lines.extend(error.causes.iter().map(|cause| format!("  caused by: {cause}\n")));
     // Print each hint once, even if several causes have the same one.
-    let mut shown = BTreeSet::new();
-    lines.extend(error.hints.iter().filter(|hint| shown.insert(*hint)).map(|hint| format!("hint: {hint}\n")));
+    lines.extend(error.hints.iter().unique().map(|hint| format!("hint: {hint}\n")));
     error.findings.as_ref().map(|findings| findings.render()).unwrap_or_default()
         + &clean_lines(&lines.concat())
 }

@@ -43,9 +43,19 @@ pub(super) fn print_json(value: &Value, format: Format) {
 
 /// Writes `document` as JSON or YAML, or its `text` with table output.
 pub(super) fn print_document(document: &Document<'_>, global: &Global, text: impl FnOnce(&Opts) -> String) {
+    print_view(global, SystemClock.now(), text, || document.to_value());
+}
+
+/// Writes `text` with table output, and otherwise `data` as JSON or YAML.
+pub(super) fn print_view(
+    global: &Global,
+    now: Timestamp,
+    text: impl FnOnce(&Opts) -> String,
+    data: impl FnOnce() -> Value,
+) {
     match global.output {
-        Format::Table => print(&text(&opts(global, SystemClock.now()))),
-        format => print_json(&document.to_value(), format),
+        Format::Table => print(&text(&opts(global, now))),
+        format => print_json(&data(), format),
     }
 }
 
@@ -135,10 +145,8 @@ pub(super) fn plain_screen(global: &Global) -> Box<dyn Listener> {
 
 fn stderr_screen(global: &Global, target: ProgressDrawTarget, color: bool, nodes: usize) -> HumanScreen {
     let width = Arc::new(|| width(io::stderr()));
-    HumanScreen::new(
-        Box::new(io::stderr()),
-        ScreenOpts { target, color, verbose: global.verbose > 0, width, nodes },
-    )
+    let opts = ScreenOpts { target, color, verbose: global.verbose > 0, width, nodes };
+    HumanScreen::new(Box::new(io::stderr()), opts)
 }
 
 /// Returns the listener that displays a run, and a handle for redrawing if the output is human-readable.

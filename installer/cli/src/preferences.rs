@@ -35,9 +35,7 @@ fn read() -> Result<Preferences, Error> {
     let Some(path) = config_path() else { return Ok(Preferences::default()) };
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
-        Err(error) if matches!(error.kind(), std::io::ErrorKind::NotFound) => {
-            return Ok(Preferences::default());
-        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Preferences::default()),
         Err(error) => {
             let line = format!("failed to read `{}`: {error}", path.display());
             return Err(Error::new(ErrorClass::Other, line).hint("make it readable, or remove it"));

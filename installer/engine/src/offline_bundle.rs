@@ -261,10 +261,8 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
             pinned.source == format!("{url}/{chart}")
                 && satisfies(&pinned.version, release.version.as_deref())
         });
-        index.software.charts.insert(
-            name.clone(),
-            pinned.ok_or_else(|| not_covered(&format!("the chart of `software.{name}`")))?,
-        );
+        let pinned = pinned.ok_or_else(|| not_covered(&format!("the chart of `software.{name}`")))?;
+        index.software.charts.insert(name.clone(), pinned);
     }
     Ok(())
 }

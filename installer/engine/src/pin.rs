@@ -296,8 +296,7 @@ pub(crate) fn require_builds(
     sources: &BTreeMap<ComponentName, ArtifactSpec>,
     architecture: Architecture,
 ) -> Result<(), PinError> {
-    let programs = sources.values().filter_map(ArtifactSpec::program);
-    for name in programs {
+    for name in sources.values().filter_map(ArtifactSpec::program) {
         node_program(name, None, architecture)?;
     }
     agent_binary(architecture).map(drop)
@@ -314,8 +313,7 @@ pub(crate) fn unpinned(
         if pinned.is_some_and(|pinned| pinned.source.as_ref() == Some(&spec.digest())) {
             return None;
         }
-        let packages = pinned.filter(|pinned| !pinned.packages.is_empty());
-        let packages = packages.filter(|_| spec.is_deb());
+        let packages = pinned.filter(|pinned| spec.is_deb() && !pinned.packages.is_empty());
         let release = packages.map_or_else(|| spec.release.clone(), |pinned| pinned.release.clone());
         Some((name.clone(), ArtifactSpec { release, ..spec.clone() }))
     });

@@ -14,6 +14,6 @@ pub(crate) mod stack_features;
 pub(crate) mod stack_secrets;
 pub(crate) mod stack_settings;
 pub(crate) mod validation;
-mod values_files;
+pub(crate) mod values_files;
 pub(crate) mod variables;
 pub(crate) mod version_notes;

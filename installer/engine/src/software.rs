@@ -17,8 +17,7 @@ use castrum_planner::software::{
 };
 use castrum_provider::SecretRef;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
-use castrum_software::kubernetes::refusals;
-use castrum_software::kubernetes::review_without_cluster;
+use castrum_software::kubernetes::{refusals, review_without_cluster};
 use castrum_software::secrets::KnownSecrets;
 use castrum_software::sources::{self, Charts};
 use castrum_software::{Deployment, ErrorKind, Review, helm, security};
@@ -34,6 +33,7 @@ use crate::access::preview::Preview;
 use crate::error::{Error, ErrorClass};
 use crate::project::add_ons::cloud::{Variables, image_tag, substitute};
 use crate::project::context::Context;
+use crate::project::problems::refuse_problems;
 use crate::project::software_validation;
 use crate::reconcile::Sites;
 use images::ImageBuilder;
@@ -56,11 +56,10 @@ impl Software {
             let resolved = context.blueprint.software.iter().map(async |(name, release)| {
                 let local = context.charts.get(name);
                 let pinned = pins.charts.get(name);
-                Ok::<_, Error>((
-                    name,
+                let chart =
                     sources::resolve(release, local, pinned, cache, &context.blueprint, &context.base_dir)
-                        .await?,
-                ))
+                        .await?;
+                Ok::<_, Error>((name, chart))
             });
             for (name, (chart, pin)) in try_join_all(resolved).await? {
                 charts.insert(name.clone(), chart);
@@ -74,7 +73,7 @@ impl Software {
                 software_validation::check_values(name, &context.blueprint.software[name], chart)
             })
             .collect();
-        if problems.is_empty() { Ok(Self { charts, pins }) } else { Err(context.invalid(&problems)) }
+        refuse_problems(&context.document, &problems).map(|()| Self { charts, pins })
     }
 
     /// Builds and pins the images that are neither cached nor `unneeded`. A simulation builds none.
@@ -112,12 +111,10 @@ impl Software {
             let mut release = context.blueprint.software[name].clone();
             if let Some(site) = &release.site {
                 let version = context.platform().stack_version(&context.record_or_new()?.pins)?;
+                let add_on = context.add_ons.get(&chart.metadata.name);
                 let variables = Variables {
                     site: sites.0[site].capabilities().variables,
-                    image_tag: context
-                        .add_ons
-                        .get(&chart.metadata.name)
-                        .and_then(|add_on| image_tag(add_on, &version)),
+                    image_tag: add_on.and_then(|add_on| image_tag(add_on, &version)),
                 };
                 release.values.values_mut().try_for_each(|value| substitute(value, &variables))?;
             }
@@ -211,18 +208,15 @@ async fn plan_for_new_cluster(
         .map(|change| review_without_cluster(&program, version, change, &deployments[&change.name]));
     let reviews: Vec<_> = reviews.buffered(MAX_PARALLEL).collect().await;
     for (change, review) in plan.changes.clone().iter().zip(reviews) {
-        let name = change.name.clone();
-        let has_placeholder = deployments[&name]
-            .release
-            .secrets
-            .values()
-            .any(|source| matches!(source, SecretSource::Generated(_)));
+        let Deployment { release, chart, .. } = &deployments[&change.name];
+        let has_placeholder =
+            release.secrets.values().any(|source| matches!(source, SecretSource::Generated(_)));
         match review {
             Ok(review) => add_review(&mut plan, context, change, review),
             Err(error) if error.kind == ErrorKind::Template => {
                 // The chart may have rejected the placeholder of a password.
-                let may_pass = (has_placeholder && error.mentions("execution error"))
-                    || deployments[&name].chart.may_read_cluster();
+                let may_pass =
+                    (has_placeholder && error.mentions("execution error")) || chart.may_read_cluster();
                 add_render_failure(&mut plan, change, &redact(deployments, error.into()), may_pass);
             }
             Err(error) => return Err(error.into()),
@@ -238,10 +232,8 @@ async fn plan_against_cluster(
     delete_volumes: bool,
 ) -> Result<SoftwarePlan, Error> {
     let installer = installer(context).await?;
-    let mut plan = SoftwarePlan {
-        delete_volumes,
-        ..plan_deployments(deployments, &installer.observe_with_edits().await?)
-    };
+    let observed = installer.observe_with_edits().await?;
+    let mut plan = SoftwarePlan { delete_volumes, ..plan_deployments(deployments, &observed) };
     let reviews = stream::iter(&plan.changes).map(|change| match deployments.get(&change.name) {
         Some(deployment) => installer.review(change, deployment),
         None => installer.review_uninstall(change, delete_volumes),
@@ -316,11 +308,8 @@ fn add_secrets_digests(deployments: &mut BTreeMap<ReleaseName, Deployment>) {
         let needed = names.filter_map(Value::as_str).filter(|name| app.release.needs.contains(*name));
         let sources: Vec<_> = needed.filter_map(|name| digests.get(name)).collect();
         if !sources.is_empty() {
-            set_value(
-                &mut app.values,
-                "env.CASTRUM_SECRETS_DIGEST",
-                Digest::of_json(&sources).short().into(),
-            );
+            let digest = Digest::of_json(&sources);
+            set_value(&mut app.values, "env.CASTRUM_SECRETS_DIGEST", digest.short().into());
             app.desired.values = ValueDigests::of(&app.values);
         }
     }

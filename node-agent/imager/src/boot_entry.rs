@@ -19,11 +19,8 @@ pub fn replace(disk: &Path, partition: u32) -> Result<(), Error> {
     run("udevadm", &["settle"])?;
     let disk = disk.to_string_lossy();
     let partition = partition.to_string();
-    run(
-        "efibootmgr",
-        &["--create", "--disk", &disk, "--part", &partition, "--label", LABEL, "--loader", LOADER],
-    )
-    .map(drop)
+    let arguments = ["--create", "--disk", &disk, "--part", &partition, "--label", LABEL, "--loader", LOADER];
+    run("efibootmgr", &arguments).map(drop)
 }
 
 /// Removes the entries that the imager has created.

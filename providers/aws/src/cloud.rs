@@ -52,13 +52,8 @@ impl Aws {
 
     async fn list_instance_types(&self) -> Result<Vec<MachineType>, Failure> {
         let pages = self.ec2.describe_instance_types().into_paginator().items().send();
-        Ok(pages
-            .try_collect()
-            .await
-            .classify("DescribeInstanceTypes")?
-            .iter()
-            .filter_map(machine_type)
-            .collect())
+        let found = pages.try_collect().await.classify("DescribeInstanceTypes")?;
+        Ok(found.iter().filter_map(machine_type).collect())
     }
 }
 

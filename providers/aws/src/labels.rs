@@ -80,14 +80,10 @@ impl Aws {
             (PART, part.to_owned()),
             (NAME, format!("{cluster}-{}-{part}", path.name)),
         ];
-        self.site
-            .settings
-            .tags
-            .clone()
-            .into_iter()
-            .chain(self.controller_tags(part))
-            .chain(own.map(|(key, value)| (key.to_owned(), value)))
-            .collect()
+        let mut tags = self.site.settings.tags.clone();
+        tags.extend(self.controller_tags(part));
+        tags.extend(own.map(|(key, value)| (key.to_owned(), value)));
+        tags
     }
 
     /// The tags for a resource's main object, which mark the whole resource as up to date.
@@ -100,10 +96,15 @@ impl Aws {
         let tags = with(tags, ID, &object.id);
         let differs = object.label.lacks(&tags).is_some();
         if differs {
-            let call = self.ec2.create_tags().resources(&object.id).set_tags(Some(ec2_tags(&tags)));
-            Box::pin(call.send()).await.classify("CreateTags")?;
+            self.add_tags(vec![object.id.clone()], &tags).await?;
         }
         Ok(differs)
+    }
+
+    pub(crate) async fn add_tags(&self, ids: Vec<String>, tags: &Labels) -> Result<(), Failure> {
+        let call = self.ec2.create_tags().set_resources(Some(ids)).set_tags(Some(ec2_tags(tags)));
+        Box::pin(call.send()).await.classify("CreateTags")?;
+        Ok(())
     }
 
     /// Starts the status of a resource from its main object.
@@ -138,7 +139,7 @@ pub(crate) fn with_state(tags: Labels, state: &str) -> Labels {
     with(tags, STATE, state)
 }
 
-pub(crate) fn ec2_tags(tags: &Labels) -> Vec<Tag> {
+fn ec2_tags(tags: &Labels) -> Vec<Tag> {
     tags.iter().map(|(key, value)| Tag::builder().key(key).value(value).build()).collect()
 }
 

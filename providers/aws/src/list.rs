@@ -195,6 +195,6 @@ impl Aws {
     /// Describes the instance `id` unless it is one of the site's.
     pub(crate) async fn foreign_instance(&self, id: &str) -> Result<Option<Dependent>, Failure> {
         let is_owned = self.instances(Scope::All).await?.iter().any(|instance| instance.id == id);
-        Ok((!is_owned).then(|| Dependent { description: format!("instance {id}"), is_owned }))
+        Ok((!is_owned).then(|| Dependent::foreign(format!("instance {id}"))))
     }
 }

@@ -7,7 +7,7 @@ use castrum_kit::json::{parse, parse_response};
 use castrum_provider::Failure;
 use castrum_provider::FailureClass::{Denied, Exhausted, Invalid, NotReady, Transient};
 use reqwest::header::{CONTENT_TYPE, HeaderMap};
-use reqwest::{ClientBuilder, Method, RequestBuilder, StatusCode, Url};
+use reqwest::{Method, RequestBuilder, StatusCode, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -132,9 +132,7 @@ impl Response {
 
 /// A token for Azure Storage. The command line tools issue it in the tenant of their default subscription.
 pub async fn storage_token() -> Result<String, Failure> {
-    let http = http_client(ClientBuilder::new())?;
-    let direct = http_client(ClientBuilder::new().no_proxy())?;
-    Credentials::new(http, direct, "https://storage.azure.com/.default".to_owned(), None).token().await
+    Credentials::new("https://storage.azure.com/.default".to_owned(), None)?.token().await
 }
 
 pub struct Arm {
@@ -147,14 +145,9 @@ impl Arm {
     pub fn new(endpoint: Option<&str>, subscription: &str) -> Result<Self, Failure> {
         let endpoint = Url::parse(endpoint.unwrap_or(PUBLIC_CLOUD))
             .map_err(|error| Failure::invalid(format!("`endpoint` is not a valid URL: {error}")))?;
-        let http = http_client(ClientBuilder::new())?;
-        let direct = http_client(ClientBuilder::new().no_proxy())?;
         let scope = format!("{}/.default", endpoint.origin().ascii_serialization());
-        Ok(Self {
-            credentials: Credentials::new(http.clone(), direct, scope, Some(subscription)),
-            endpoint,
-            http,
-        })
+        let credentials = Credentials::new(scope, Some(subscription.to_owned()))?;
+        Ok(Self { endpoint, http: credentials.http.clone(), credentials })
     }
 
     /// The URL of `path`, which may have a query.
@@ -298,19 +291,6 @@ impl Arm {
         };
         Ok(Response { status, headers, body })
     }
-}
-
-fn http_client(builder: ClientBuilder) -> Result<reqwest::Client, Failure> {
-    builder
-        .user_agent(concat!("castrum/", env!("CARGO_PKG_VERSION")))
-        .redirect(reqwest::redirect::Policy::none())
-        .connect_timeout(Duration::from_secs(10))
-        .timeout(Duration::from_mins(2))
-        .build()
-        .map_err(|error| {
-            Failure::invalid(format!("cannot create an HTTPS client: {error}"))
-                .with_hint("install CA certificates, or correct `SSL_CERT_FILE`")
-        })
 }
 
 /// A name for messages, such as `PUT Microsoft.Network/loadBalancers/NAME`.

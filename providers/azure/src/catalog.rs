@@ -43,12 +43,8 @@ impl Size {
     /// Whether the subscription may use the size in `zone`, or else for a machine without a zone.
     pub fn is_offered_in(&self, zone: Option<&str>) -> bool {
         let applies = |restriction: &Restriction| {
-            restriction.scope == "Location"
-                || restriction
-                    .restriction_info
-                    .zones
-                    .iter()
-                    .any(|restricted| Some(restricted.as_str()) == zone)
+            let zones = &restriction.restriction_info.zones;
+            restriction.scope == "Location" || zones.iter().any(|listed| Some(listed.as_str()) == zone)
         };
         zone.is_none_or(|zone| self.zones().any(|offered| offered == zone))
             && !self.restrictions.iter().any(applies)

@@ -122,13 +122,8 @@ impl Azure {
         let client = self.client(json!({}));
         if object_type == Type::Machine {
             let update: models::VirtualMachineUpdate = model(patch)?;
-            outcome(
-                client
-                    .virtual_machines_client()
-                    .update(resource_group, name, update, subscription)
-                    .send()
-                    .await,
-            )
+            let machines = client.virtual_machines_client();
+            outcome(machines.update(resource_group, name, update, subscription).send().await)
         } else {
             let update: models::DiskUpdate = model(patch)?;
             outcome(client.disks_client().update(subscription, resource_group, name, update).send().await)

@@ -16,6 +16,7 @@ use azure_identity::{
 };
 use castrum_kit::failure::no_response;
 use castrum_provider::Failure;
+use reqwest::ClientBuilder;
 use tokio::sync::Mutex;
 
 /// A token is renewed this long before it expires.
@@ -27,7 +28,7 @@ const HINT: &str = "run `az login`, or set `AZURE_TENANT_ID`, `AZURE_CLIENT_ID` 
 type Source = Arc<dyn TokenCredential>;
 
 pub struct Credentials {
-    http: reqwest::Client,
+    pub http: reqwest::Client,
     /// Uses no proxy. A proxy cannot reach this host's metadata service, and could answer with its own identity.
     direct: reqwest::Client,
     scope: String,
@@ -81,14 +82,24 @@ fn classify(error: azure_core::Error) -> Failure {
     if is_temporary { Failure::transient(failure.message) } else { failure }
 }
 
+fn http_client(builder: ClientBuilder) -> Result<reqwest::Client, Failure> {
+    builder
+        .user_agent(concat!("castrum/", env!("CARGO_PKG_VERSION")))
+        .redirect(reqwest::redirect::Policy::none())
+        .connect_timeout(Duration::from_secs(10))
+        .timeout(Duration::from_mins(2))
+        .build()
+        .map_err(|error| {
+            Failure::invalid(format!("cannot create an HTTPS client: {error}"))
+                .with_hint("install CA certificates, or correct `SSL_CERT_FILE`")
+        })
+}
+
 impl Credentials {
-    pub fn new(
-        http: reqwest::Client,
-        direct: reqwest::Client,
-        scope: String,
-        subscription: Option<&str>,
-    ) -> Self {
-        Self { http, direct, scope, subscription: subscription.map(str::to_owned), session: Mutex::default() }
+    pub fn new(scope: String, subscription: Option<String>) -> Result<Self, Failure> {
+        let http = http_client(ClientBuilder::new())?;
+        let direct = http_client(ClientBuilder::new().no_proxy())?;
+        Ok(Self { http, direct, scope, subscription, session: Mutex::default() })
     }
 
     pub async fn token(&self) -> Result<String, Failure> {

@@ -90,26 +90,31 @@ impl Layout<'_> {
         Ok(reference(&self.builder.ensure(object_type, &self.name, body).await?.id))
     }
 
+    /// Ensures an object with the `Standard` SKU.
+    async fn ensure_standard(&self, object_type: Type, properties: Value) -> Result<Value, Failure> {
+        self.ensure(object_type, json!({ "sku": { "name": "Standard" }, "properties": properties })).await
+    }
+
+    fn spec_lacks(&self, field: &str) -> Failure {
+        Failure::invalid(format!("the spec of `{}` names no {field}", self.path))
+    }
+
     /// The ID of an object of another resource.
     async fn dependency(&self, kind: ResourceKind, name: &str, object_type: Type) -> Result<String, Failure> {
-        Ok(find(self.azure, &self.azure.site.path(kind, name), object_type).await?.id)
+        Ok(find(self.azure, kind, name, object_type).await?.id)
     }
 
     async fn subnet(&self, network: Option<&str>) -> Result<Value, Failure> {
         let (network, subnet) = match (&self.azure.site.settings.network, network) {
             (Some(existing), _) => (existing.id.clone(), existing.subnets.first().map_or("", String::as_str)),
             (None, Some(name)) => (self.dependency(ResourceKind::Network, name, Type::Network).await?, CHILD),
-            (None, None) => {
-                return Err(Failure::invalid(format!("the spec of `{}` names no network", self.path)));
-            }
+            (None, None) => return Err(self.spec_lacks("network")),
         };
         Ok(reference(&format!("{network}/subnets/{subnet}")))
     }
 
     async fn public_ip(&self) -> Result<Value, Failure> {
-        let body =
-            json!({ "sku": { "name": "Standard" }, "properties": { "publicIPAllocationMethod": "Static" } });
-        self.ensure(Type::PublicIp, body).await
+        self.ensure_standard(Type::PublicIp, json!({ "publicIPAllocationMethod": "Static" })).await
     }
 
     /// A subnet spans all zones. It takes the first half of the range, which leaves room for a VPN gateway or a bastion.
@@ -123,9 +128,7 @@ impl Layout<'_> {
         let mut gateway = Value::Null;
         if spec.egress || site.settings.private {
             let properties = json!({ "publicIpAddresses": [self.public_ip().await?] });
-            gateway = self
-                .ensure(Type::NatGateway, json!({ "sku": { "name": "Standard" }, "properties": properties }))
-                .await?;
+            gateway = self.ensure_standard(Type::NatGateway, properties).await?;
         }
         let subnet = json!({
             "addressPrefix": format!("{start}/{length}"),
@@ -246,9 +249,7 @@ impl Layout<'_> {
             "probes": health::checks(spec).iter().map(probe).collect::<Vec<_>>(),
             "loadBalancingRules": spec.ports.iter().map(rule).collect::<Vec<_>>(),
         });
-        self.ensure(Type::LoadBalancer, json!({ "sku": { "name": "Standard" }, "properties": properties }))
-            .await
-            .map(drop)
+        self.ensure_standard(Type::LoadBalancer, properties).await.map(drop)
     }
 
     async fn machine(&self, request: &EnsureRequest, spec: &MachineSpec) -> Result<(), Failure> {
@@ -285,8 +286,7 @@ impl Layout<'_> {
     async fn interface(&self, spec: &MachineSpec) -> Result<Value, Failure> {
         let site = &self.azure.site;
         let attached = &spec.attached;
-        let no_firewall = || Failure::invalid(format!("the spec of `{}` names no firewall", self.path));
-        let firewall = attached.firewall.as_deref().ok_or_else(no_firewall)?;
+        let firewall = attached.firewall.as_deref().ok_or_else(|| self.spec_lacks("firewall"))?;
         let security_group = self.dependency(ResourceKind::Firewall, firewall, Type::SecurityGroup).await?;
         let subnet = self.subnet(attached.network.as_deref()).await?;
 
@@ -319,10 +319,7 @@ impl Layout<'_> {
     async fn launch_settings(&self, request: &EnsureRequest, spec: &MachineSpec) -> Result<Value, Failure> {
         let site = &self.azure.site;
         let custom_data = BASE64_STANDARD.encode(user_data(request)?);
-        let image = spec
-            .image
-            .as_deref()
-            .ok_or_else(|| Failure::invalid(format!("the spec of `{}` names no image", self.path)))?;
+        let image = spec.image.as_deref().ok_or_else(|| self.spec_lacks("image"))?;
         let key =
             json!({ "path": format!("/home/{ADMINISTRATOR}/.ssh/authorized_keys"), "keyData": UNUSABLE_KEY });
 

@@ -204,10 +204,8 @@ impl Cloud for Azure {
     async fn machine_types(&self, zone: Option<&str>) -> Result<Vec<MachineType>, Failure> {
         let offered = self.sizes().await?.iter().filter(|size| size.is_offered_in(zone));
         let mut types: Vec<_> = offered.map(Size::machine_type).collect();
-        catalog::avoid_exhausted_families(
-            &mut types,
-            &self.quotas("Microsoft.Compute", arm::COMPUTE_API).await?,
-        );
+        let quotas = self.quotas("Microsoft.Compute", arm::COMPUTE_API).await?;
+        catalog::avoid_exhausted_families(&mut types, &quotas);
         Ok(types)
     }
 

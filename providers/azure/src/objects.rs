@@ -10,7 +10,7 @@ use azure_core::time::parse_rfc3339;
 use castrum_kit::failure::name_conflict;
 use castrum_kit::json::parse;
 use castrum_kit::labels::Labels;
-use castrum_kit::objects::{Builder, DesiredObject, Object, ObjectApi, Phase, parse_first};
+use castrum_kit::objects::{Builder, DesiredObject, Listing, Object, ObjectApi, Phase, parse_first};
 use castrum_model::names::{ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_provider::{
     CloudInstance, EnsureRequest, Failure, FailureClass, ObservedMachine, ObservedResource, PowerState,
@@ -86,13 +86,13 @@ impl Azure {
     }
 
     /// All objects of one type in the resource group, of any owner.
-    pub(crate) async fn list_group(&self, object_type: Type) -> Result<Vec<Object<Type>>, Failure> {
+    pub(crate) async fn list_group(&self, object_type: Type) -> Listing<Type> {
         let bodies = self.arm.list(&self.collection_path(object_type), object_type.api_version()).await?;
         bodies.into_iter().map(|body| self.object(object_type, body)).collect()
     }
 
     /// Only the listing of a whole subscription has power states, and that listing omits most other fields.
-    async fn list_machines(&self) -> Result<Vec<Object<Type>>, Failure> {
+    async fn list_machines(&self) -> Listing<Type> {
         let path =
             format!("{}/providers/{}?statusOnly=true", self.subscription_id(), Type::Machine.resource_type());
         let (mut machines, statuses) =
@@ -139,13 +139,8 @@ impl Azure {
         Ok(())
     }
 
-    async fn write(
-        &self,
-        method: Method,
-        object: &Object<Type>,
-        body: Option<&Value>,
-    ) -> Result<(), Failure> {
-        self.arm.call(method, self.arm.url(&object.id, NETWORK_API), &[], body).await.map(drop)
+    async fn write(&self, method: Method, id: &str, body: Option<&Value>) -> Result<(), Failure> {
+        self.arm.call(method, self.arm.url(id, NETWORK_API), &[], body).await.map(drop)
     }
 
     /// Merges `patch` into a network object. Keeps the fields and child objects that the patch does not name.
@@ -211,8 +206,7 @@ impl Azure {
             Type::Disk => self.create_disk(name, body).await,
             _ => {
                 self.make_zone_redundant(object_type, &mut body).await?;
-                let url = self.arm.url(&self.id(object_type, name), NETWORK_API);
-                self.arm.call(Method::PUT, url, &[], Some(&body)).await.map(drop)
+                self.write(Method::PUT, &self.id(object_type, name), Some(&body)).await
             }
         }
     }
@@ -239,11 +233,7 @@ impl Azure {
 impl ObjectApi for Azure {
     type Type = Type;
 
-    async fn list(
-        &self,
-        object_type: Type,
-        only: Option<&ResourcePath>,
-    ) -> Result<Vec<Object<Type>>, Failure> {
+    async fn list(&self, object_type: Type, only: Option<&ResourcePath>) -> Listing<Type> {
         let mut objects = match only {
             // A collection cannot be filtered by tag, but the names are known.
             Some(path) => {
@@ -316,7 +306,7 @@ impl ObjectApi for Azure {
         if object.object_type.is_compute() {
             self.patch_compute(object.object_type, &object.name, patch).await
         } else {
-            self.write(Method::PATCH, object, Some(&patch)).await
+            self.write(Method::PATCH, &object.id, Some(&patch)).await
         }
     }
 
@@ -324,7 +314,7 @@ impl ObjectApi for Azure {
         if object.object_type.is_compute() {
             self.delete_compute(object.object_type, &object.name).await
         } else {
-            self.write(Method::DELETE, object, None).await
+            self.write(Method::DELETE, &object.id, None).await
         }
     }
 

@@ -121,9 +121,8 @@ async fn existing_network(azure: &Azure, demand: &Demand<'_>) -> Findings {
     let subnet =
         named(&network.properties.subnets, name).ok_or_else(|| wrong(&format!("has no subnet `{name}`")))?;
 
-    let mut failures = Vec::new();
-    failures
-        .extend(subnet.ranges().into_iter().filter_map(|range| azure.site.check_subnet(name, range).err()));
+    let mut failures: Vec<_> =
+        subnet.ranges().iter().filter_map(|range| azure.site.check_subnet(name, range).err()).collect();
 
     let has_egress = subnet.default_outbound_access != Some(false)
         || subnet.nat_gateway.is_some()

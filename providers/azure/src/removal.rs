@@ -64,11 +64,8 @@ impl Azure {
 
         if let Some(gateway) = find(Type::NatGateway) {
             let own_subnet = format!("{}/subnets/{CHILD}", network.id).to_lowercase();
-            if properties::<NatGateway>(&gateway.body)?
-                .subnets
-                .iter()
-                .any(|subnet| subnet.key() != own_subnet)
-            {
+            let served = properties::<NatGateway>(&gateway.body)?.subnets;
+            if served.iter().any(|subnet| subnet.key() != own_subnet) {
                 return Ok(());
             }
             let subnet = json!({ "name": CHILD, "properties": { "natGateway": null } });

@@ -113,11 +113,10 @@ impl ObjectType for Type {
             Self::Network => {
                 let network: Network = properties(body)?;
                 let subnet = named(&network.subnets, CHILD);
-                [
+                Config::from([
                     ("address range", json!(subnet.map(Subnet::ranges).unwrap_or_default())),
                     ("NAT gateway", json!(key(subnet.and_then(|subnet| subnet.nat_gateway.as_ref())))),
-                ]
-                .into()
+                ])
             }
             Self::RoleGroup => Config::new(),
             Self::SecurityGroup => {
@@ -128,26 +127,24 @@ impl ObjectType for Type {
             Self::LoadBalancer => {
                 let balancer: LoadBalancer = properties(body)?;
                 let frontend = own_ip(balancer.frontends);
-                [
+                Config::from([
                     ("frontend", json!([key(frontend.public_ip.as_ref()), key(frontend.subnet.as_ref())])),
                     ("rules", by_name(&balancer.load_balancing_rules, balancing_rule)),
                     ("probes", by_name(&balancer.probes, probe)),
-                ]
-                .into()
+                ])
             }
             Self::Interface => {
                 let interface: Interface = properties(body)?;
                 let ip = own_ip(interface.ip_configurations);
                 let mut pools = keys(&ip.pools);
                 pools.retain(|id| is_own_pool(id));
-                [
+                Config::from([
                     ("subnet", json!(key(ip.subnet.as_ref()))),
                     ("public IP address", json!(key(ip.public_ip.as_ref()))),
                     ("network security group", json!(key(interface.network_security_group.as_ref()))),
                     ("application security groups", json!(keys(&ip.application_security_groups))),
                     ("backend pools", json!(pools)),
-                ]
-                .into()
+                ])
             }
             Self::Disk => match parse::<Body<Disk>>(body)? {
                 // The machine decides the size and zone of its OS disk.

@@ -200,7 +200,8 @@ impl Api {
     }
 
     /// Sends a call that starts an operation, and waits until the operation is done.
-    async fn change(&self, method: &str, start: Call<'_>) -> Result<(), ApiError> {
+    async fn change(&self, object_type: Type, verb: &str, start: Call<'_>) -> Result<(), ApiError> {
+        let method = &format!("{}.{verb}", object_type.collection());
         let mut operation: Operation = send(method, start).await?;
         let link = &operation.self_link.as_str().to_owned();
         let mut backoff = Backoff::new();
@@ -255,15 +256,11 @@ impl Api {
 
     pub async fn insert(&self, object_type: Type, link: &str, body: Value) -> Result<(), ApiError> {
         let start = self.collection(object_type).create(link, body)?;
-        self.change(&format!("{}.insert", object_type.collection()), start).await
+        self.change(object_type, "insert", start).await
     }
 
     pub async fn delete(&self, object_type: Type, link: &str) -> Result<(), ApiError> {
-        self.change(
-            &format!("{}.delete", object_type.collection()),
-            self.collection(object_type).remove(link),
-        )
-        .await
+        self.change(object_type, "delete", self.collection(object_type).remove(link)).await
     }
 
     /// Replaces the whole object. A patch could not clear a list, because the SDK omits empty ones.
@@ -282,7 +279,7 @@ impl Api {
             }
             _ => return Err(Failure::invalid(format!("the {object_type} `{link}` cannot be updated")).into()),
         };
-        self.change(&format!("{}.update", object_type.collection()), start).await
+        self.change(object_type, "update", start).await
     }
 
     /// Replaces the labels, unless they have changed since `object` was read.
@@ -313,16 +310,13 @@ impl Api {
             }
         };
 
-        self.change(&format!("{}.setLabels", object_type.collection()), start).await
+        self.change(object_type, "setLabels", start).await
     }
 
     pub async fn resize_disk(&self, link: &str, size_gib: u64) -> Result<(), ApiError> {
         let body: sdk::DisksResizeRequest = to_model(json!({ "sizeGb": size_gib }))?;
-        self.change(
-            "disks.resize",
-            call(at!(self.disks.resize(), link, set_disk, set_zone).set_body(body).send()),
-        )
-        .await
+        let request = at!(self.disks.resize(), link, set_disk, set_zone);
+        self.change(Type::Disk, "resize", call(request.set_body(body).send())).await
     }
 
     pub async fn change_instance(&self, link: &str, change: InstanceChange<'_>) -> Result<(), ApiError> {
@@ -332,7 +326,7 @@ impl Api {
             };
         }
 
-        let (method, start) = match change {
+        let (verb, start) = match change {
             InstanceChange::SetTags(tags) => ("setTags", call(request!(set_tags).set_body(tags).send())),
             InstanceChange::AttachDisk(disk) => {
                 ("attachDisk", call(request!(attach_disk).set_body(*disk).send()))
@@ -356,7 +350,7 @@ impl Api {
             InstanceChange::Resume => ("resume", call(request!(resume).send())),
         };
 
-        self.change(&format!("instances.{method}"), start).await
+        self.change(Type::Instance, verb, start).await
     }
 
     /// The last 64 KiB of a running instance's first serial port.
@@ -382,14 +376,14 @@ impl Api {
         let body: sdk::InstanceGroupsAddInstancesRequest =
             to_model(json!({ "instances": [{ "instance": instance }] }))?;
         let request = at!(self.instance_groups.add_instances(), group, set_instance_group, set_zone);
-        self.change("instanceGroups.addInstances", call(request.set_body(body).send())).await
+        self.change(Type::InstanceGroup, "addInstances", call(request.set_body(body).send())).await
     }
 
     pub async fn remove_member(&self, group: &str, instance: &str) -> Result<(), ApiError> {
         let body: sdk::InstanceGroupsRemoveInstancesRequest =
             to_model(json!({ "instances": [{ "instance": instance }] }))?;
         let request = at!(self.instance_groups.remove_instances(), group, set_instance_group, set_zone);
-        self.change("instanceGroups.removeInstances", call(request.set_body(body).send())).await
+        self.change(Type::InstanceGroup, "removeInstances", call(request.set_body(body).send())).await
     }
 
     pub async fn region(&self, link: &str) -> Result<Region, ApiError> {

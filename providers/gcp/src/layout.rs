@@ -38,7 +38,7 @@ impl Gcp {
                 || Failure::invalid("the spec names no network, and the site has no `network` setting");
             return self.existing_network().ok_or_else(missing);
         };
-        let subnet = objects::find(self, &self.site.path(ResourceKind::Network, name), Type::Subnet).await?;
+        let subnet = objects::find(self, ResourceKind::Network, name, Type::Subnet).await?;
         Ok(Placement { network: subnet.parse::<Subnet>()?.network.into(), subnet: subnet.id })
     }
 

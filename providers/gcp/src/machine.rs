@@ -2,7 +2,7 @@
 
 use castrum_kit::json::{overlay, parse};
 use castrum_kit::labels::Labels;
-use castrum_kit::objects::{self, Builder, Config, Object, Phase};
+use castrum_kit::objects::{Builder, Config, Listing, Object, Phase, find};
 use castrum_kit::{Cloud as _, user_data};
 use castrum_model::names::{ResourceKind, ResourcePath, Role, Timestamp};
 use castrum_provider::{CloudInstance, EnsureRequest, Failure, MachineSpec, ObservedMachine, PowerState};
@@ -37,19 +37,16 @@ impl Gcp {
     ) -> Result<(), Failure> {
         let attached = &spec.attached;
         let zone = require_zone(spec.zone.as_deref())?;
-        let find = async |kind, name: &str, object_type| {
-            objects::find(self, &self.site.path(kind, name), object_type).await
-        };
         let access = match &attached.address {
             Some(name) => {
-                let address = find(ResourceKind::Address, name, Type::Address).await?;
+                let address = find(self, ResourceKind::Address, name, Type::Address).await?;
                 Some(access_request(STATIC, Some(&address.parse::<ReservedAddress>()?.address)))
             }
             None => self.site.options(spec).is_public.then(|| access_request(EPHEMERAL, None)),
         };
         let mut volumes = Vec::new();
         for name in &attached.volumes {
-            let disk = find(ResourceKind::Volume, name, Type::Disk).await?;
+            let disk = find(self, ResourceKind::Volume, name, Type::Disk).await?;
             volumes.push(json!(attach_request(&disk.id, &disk.name)));
         }
 
@@ -60,7 +57,7 @@ impl Gcp {
         if builder.existing(Type::Instance).next().is_none() {
             // Without the firewall, the rules of an existing network would apply to the new machine.
             if let Some(firewall) = &attached.firewall {
-                find(ResourceKind::Firewall, firewall, Type::Firewall).await?;
+                find(self, ResourceKind::Firewall, firewall, Type::Firewall).await?;
             }
             root = self.new_root_disk(&request.path, spec, zone)?;
             let subnet = self.placement(attached.network.as_deref()).await?.subnet;
@@ -151,9 +148,8 @@ impl Gcp {
         if !actual.own_tags().eq(desired.own_tags()) {
             let others = actual.tags.items.iter().filter(|tag| !tag.starts_with(OWN_PREFIX));
             let tags: Vec<_> = others.chain(desired.own_tags()).collect();
-            changes.push(InstanceChange::SetTags(parse(
-                &json!({ "items": tags, "fingerprint": actual.tags.fingerprint }),
-            )?));
+            let tags = json!({ "items": tags, "fingerprint": actual.tags.fingerprint });
+            changes.push(InstanceChange::SetTags(parse(&tags)?));
         }
         for disk in actual.volumes().filter(|disk| !desired.has_volume(disk)) {
             changes.push(InstanceChange::DetachDisk { device_name: &disk.device_name });
@@ -201,7 +197,7 @@ impl Gcp {
     }
 
     /// The memberships of the site's instances in the site's groups. Needs one call per load balancer and zone.
-    pub async fn memberships(&self, only: Option<&ResourcePath>) -> Result<Vec<Object<Type>>, Failure> {
+    pub async fn memberships(&self, only: Option<&ResourcePath>) -> Listing<Type> {
         let private_agent = self.network_tag(Role::Agent);
         let mut instances = Vec::new();
         let mut zones = Vec::new();
@@ -277,14 +273,13 @@ pub fn membership(body: &Membership, labels: Labels) -> Object<Type> {
 impl Instance {
     /// The managed fields.
     pub fn config(&self) -> Config {
-        [
+        Config::from([
             ("zone", self.zone.name().into()),
             ("network tag", self.own_tags().cloned().collect()),
             ("root disk size in GiB", json!(self.root_size())),
             ("list of volumes", self.volumes().map(|disk| disk.source.as_str()).collect()),
             ("public address", json!(self.public_address())),
-        ]
-        .into()
+        ])
     }
 
     pub fn own_tags(&self) -> impl Iterator<Item = &String> {

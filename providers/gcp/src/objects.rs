@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use castrum_kit::failure::{Dependent, name_conflict, require_unused};
 use castrum_kit::json::{overlay, parse};
 use castrum_kit::labels::Labels;
-use castrum_kit::objects::{Builder, DesiredObject, Object, ObjectApi, Phase};
+use castrum_kit::objects::{Builder, DesiredObject, Listing, Object, ObjectApi, Phase};
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{EnsureRequest, Failure, FailureClass, ObservedResource, ResourceSpec};
 use futures_util::future::try_join_all;
@@ -20,21 +20,13 @@ use crate::types::{Type, description};
 const IN_USE_HINT: &str = "delete or detach the object that is in the way, then run the command again";
 
 impl Gcp {
-    async fn list_matching(
-        &self,
-        object_type: Type,
-        names: Option<&str>,
-    ) -> Result<Vec<Object<Type>>, Failure> {
+    async fn list_matching(&self, object_type: Type, names: Option<&str>) -> Listing<Type> {
         let bodies = self.api().await?.list(object_type, &self.region_link(object_type), names).await?;
         bodies.into_iter().map(|body| object_type.object(&self.site, body)).collect()
     }
 
     /// Selects objects by name, because most types have no labels to filter by.
-    pub async fn list_site(
-        &self,
-        object_type: Type,
-        only: Option<&ResourcePath>,
-    ) -> Result<Vec<Object<Type>>, Failure> {
+    pub async fn list_site(&self, object_type: Type, only: Option<&ResourcePath>) -> Listing<Type> {
         use ResourceKind::{Address, Machine, Volume};
         let names = match only {
             Some(path) if matches!(path.kind, Address | Machine | Volume) => {
@@ -83,11 +75,7 @@ impl Gcp {
 impl ObjectApi for Gcp {
     type Type = Type;
 
-    async fn list(
-        &self,
-        object_type: Type,
-        only: Option<&ResourcePath>,
-    ) -> Result<Vec<Object<Type>>, Failure> {
+    async fn list(&self, object_type: Type, only: Option<&ResourcePath>) -> Listing<Type> {
         match object_type {
             Type::Membership => self.memberships(only).await,
             _ => self.list_site(object_type, only).await,
@@ -152,9 +140,8 @@ impl ObjectApi for Gcp {
         if object_type.has_labels() {
             return Ok(api.set_labels(*object_type, body, labels).await?);
         }
-        Ok(api
-            .update(*object_type, id, overlay(body.clone(), &json!({ "description": description(labels) })))
-            .await?)
+        let body = overlay(body.clone(), &json!({ "description": description(labels) }));
+        Ok(api.update(*object_type, id, body).await?)
     }
 
     async fn delete(&self, object: &Object<Type>) -> Result<(), Failure> {

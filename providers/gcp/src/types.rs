@@ -164,7 +164,7 @@ impl ObjectType for Type {
             }
             Self::Firewall => {
                 let rule: Firewall = parse(body)?;
-                [
+                Config::from([
                     ("allowed", json!(rule.allowed)),
                     ("denied", json!(rule.denied)),
                     ("destinationRanges", json!(rule.destination_ranges)),
@@ -176,8 +176,7 @@ impl ObjectType for Type {
                     ("sourceTags", json!(rule.source_tags)),
                     ("targetServiceAccounts", json!(rule.target_service_accounts)),
                     ("targetTags", json!(rule.target_tags)),
-                ]
-                .into()
+                ])
             }
             Self::Address => [("addressType", json!(parse::<Address>(body)?.address_type))].into(),
             Self::Disk => {
@@ -186,34 +185,31 @@ impl ObjectType for Type {
             }
             Self::HealthCheck => {
                 let check: HealthCheck = parse(body)?;
-                [
+                Config::from([
                     ("type", json!(check.protocol)),
                     ("probe", json!(check.probe)),
                     ("checkIntervalSec", json!(check.check_interval_sec)),
                     ("healthyThreshold", json!(check.healthy_threshold)),
                     ("unhealthyThreshold", json!(check.unhealthy_threshold)),
-                ]
-                .into()
+                ])
             }
             Self::BackendService => {
                 let service: BackendService = parse(body)?;
-                [
+                Config::from([
                     ("backends", service.backends.iter().map(|backend| backend.group.as_str()).collect()),
                     ("connectionDraining", json!(service.connection_draining)),
                     ("healthChecks", json!(service.health_checks)),
                     ("protocol", json!(service.protocol)),
-                ]
-                .into()
+                ])
             }
             Self::ForwardingRule => {
                 let rule: ForwardingRule = parse(body)?;
-                [
+                Config::from([
                     ("IPAddress", json!(rule.address)),
                     ("IPProtocol", json!(rule.protocol)),
                     ("backendService", json!(rule.backend_service)),
                     ("ports", json!(rule.ports)),
-                ]
-                .into()
+                ])
             }
             Self::Instance => parse::<Instance>(body)?.config(),
             Self::Membership => [("group", json!(parse::<Membership>(body)?.group))].into(),

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use castrum_provider::Failure;
 
+use crate::cache::compress;
 use crate::host::{file_error, run};
 use crate::{ImageCache, Recipe, Reporter};
 
@@ -17,15 +18,7 @@ impl ImageCache {
         let plain = archive.with_extension("tar");
         report("compressing the node image");
         run(tar(&plain, &image.dir).args(["--create", "--sort=name", "."]), "")?;
-        let compress = || {
-            zstd::stream::copy_encode(
-                File::open(&plain)?,
-                File::create(archive)?,
-                zstd::DEFAULT_COMPRESSION_LEVEL,
-            )?;
-            fs::remove_file(&plain)
-        };
-        compress().map_err(file_error("write", archive))
+        compress(&plain, archive).and_then(|()| fs::remove_file(&plain)).map_err(file_error("write", archive))
     }
 
     /// Caches the output of [`Self::pack`] as the image of `recipe`. Keeps an image that is already cached, because nodes

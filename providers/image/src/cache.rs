@@ -248,7 +248,7 @@ fn convert(input: &Path, output: &Path, format: DiskFormat) -> Result<u64, Failu
     Ok(info.virtual_size)
 }
 
-fn compress(input: &Path, output: &Path) -> io::Result<()> {
+pub(crate) fn compress(input: &Path, output: &Path) -> io::Result<()> {
     zstd::stream::copy_encode(File::open(input)?, File::create(output)?, zstd::DEFAULT_COMPRESSION_LEVEL)
 }
 

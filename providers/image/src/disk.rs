@@ -50,17 +50,8 @@ pub(crate) fn write(image: &BuiltImage, recipe: &Recipe) -> Result<(), Failure> 
     write_boot_area(image, root_bytes, recipe).map_err(file_error("write", &disk))?;
     let mut mke2fs = Command::new("mke2fs");
     // GRUB 2.06 cannot read these two features. The usage type keeps 4 KiB blocks although the file system is small.
-    mke2fs.args([
-        "-q",
-        "-t",
-        "ext4",
-        "-T",
-        "default",
-        "-O",
-        "^metadata_csum_seed,^orphan_file",
-        "-L",
-        "root",
-    ]);
+    mke2fs.args(["-q", "-t", "ext4", "-T", "default"]);
+    mke2fs.args(["-O", "^metadata_csum_seed,^orphan_file", "-L", "root"]);
     mke2fs.args(["-E", &format!("offset={ROOT_START},nodiscard"), "-d"]).args([root, disk]);
     run(mke2fs.arg(format!("{}k", root_bytes >> 10)), "").map(drop)
 }

@@ -26,11 +26,8 @@ pub(crate) fn verify(path: &Path, source: &ImageSource) -> Result<(), Failure> {
     if actual == source.sha256 {
         return Ok(());
     }
-    let message = format!(
-        "the image `{}` has the SHA-256 digest {actual}, not {}",
-        display_name(source),
-        source.sha256
-    );
+    let name = display_name(source);
+    let message = format!("the image `{name}` has the SHA-256 digest {actual}, not {}", source.sha256);
     Err(Failure::invalid(message).with_hint(
         "the file is corrupt or was replaced; compare `sha256` with the checksum that the vendor publishes",
     ))

@@ -77,6 +77,13 @@ pub struct Dependent {
     pub is_owned: bool,
 }
 
+impl Dependent {
+    /// An object that does not belong to this cluster.
+    pub fn foreign(description: String) -> Self {
+        Self { description, is_owned: false }
+    }
+}
+
 /// Fails if `path` has dependents: with `NotOwned` and their names if any has another owner, and else with `NotReady`.
 pub fn require_unused(
     path: &ResourcePath,

@@ -27,6 +27,9 @@ use crate::labels::{Labels, Record};
 /// The fields of an object that Castrum manages, by the name that messages use for them.
 pub type Config = BTreeMap<&'static str, Value>;
 
+/// The objects that the cloud listed, or the reason why it could not.
+pub type Listing<T> = Result<Vec<Object<T>>, Failure>;
+
 /// A cloud's object types. `Display` gives the singular noun for messages, such as `subnet`.
 ///
 /// A type may also be a link without a life of its own, such as the membership of a machine in a load balancer. Its listing
@@ -114,11 +117,7 @@ pub trait ObjectApi: Send + Sync + Sized {
     type Type: ObjectType;
 
     /// Lists at least the site's objects of one type, or those of the resource `only`. The caller checks ownership.
-    async fn list(
-        &self,
-        object_type: Self::Type,
-        only: Option<&ResourcePath>,
-    ) -> Result<Vec<Object<Self::Type>>, Failure>;
+    async fn list(&self, object_type: Self::Type, only: Option<&ResourcePath>) -> Listing<Self::Type>;
 
     /// Creates the object with its labels in one call. Never overwrites an existing object: if the name is taken by
     /// another owner, fails with `NotOwned`, and if by this cluster, with `NotReady`.
@@ -154,10 +153,7 @@ pub trait ObjectApi: Send + Sync + Sized {
 }
 
 /// The objects of the resource `path`, in creation order. Among duplicates, the one to keep comes first.
-pub async fn objects_of<A: ObjectApi + Cloud>(
-    api: &A,
-    path: &ResourcePath,
-) -> Result<Vec<Object<A::Type>>, Failure> {
+pub async fn objects_of<A: ObjectApi + Cloud>(api: &A, path: &ResourcePath) -> Listing<A::Type> {
     let listings = A::Type::of(path.kind).iter().map(|object_type| list_owned(api, path, *object_type));
     Ok(try_join_all(listings).await?.concat())
 }
@@ -165,9 +161,11 @@ pub async fn objects_of<A: ObjectApi + Cloud>(
 /// The object of one type that another resource depends on. Fails with `NotReady` if it does not exist.
 pub async fn find<A: ObjectApi + Cloud>(
     api: &A,
-    path: &ResourcePath,
+    kind: ResourceKind,
+    name: &str,
     object_type: A::Type,
 ) -> Result<Object<A::Type>, Failure> {
+    let path = &api.site().path(kind, name);
     let missing =
         || Failure::not_ready(format!("waiting for `{path}`, whose {object_type} does not exist yet"));
     list_owned(api, path, object_type).await?.into_iter().next().ok_or_else(missing)
@@ -177,7 +175,7 @@ async fn list_owned<A: ObjectApi + Cloud>(
     api: &A,
     path: &ResourcePath,
     object_type: A::Type,
-) -> Result<Vec<Object<A::Type>>, Failure> {
+) -> Listing<A::Type> {
     let mut objects = api.list(object_type, Some(path)).await?;
     objects.retain(|object| api.site().owner(&object.name, &object.labels).as_ref() == Some(path));
     sort(&mut objects);

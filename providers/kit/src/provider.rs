@@ -201,10 +201,8 @@ impl<C: Cloud> Provider for CloudProvider<C> {
             change = crate::status::change_of(change == Change::Created, true);
         }
         // Report the requested digest, because an eventually consistent listing may still show the old one.
-        Ok(EnsureResponse {
-            change,
-            resource: ObservedResource { spec: Some(request.spec.digest()), ..resource },
-        })
+        resource.spec = Some(request.spec.digest());
+        Ok(EnsureResponse { change, resource })
     }
 
     async fn remove(&self, path: &ResourcePath) -> Result<RemoveOutcome, Failure> {

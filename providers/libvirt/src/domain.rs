@@ -127,10 +127,8 @@ fn cpu(host: &Hypervisor<'_>, spec: &MachineSpec, domain_type: &str) -> Result<S
 /// Fails if the hypervisor cannot provide the machine's hardware.
 pub(crate) fn check(host: &Hypervisor<'_>, settings: &Settings, spec: &MachineSpec) -> Result<()> {
     if spec.attached.volumes.len() > MAX_DATA_VOLUMES {
-        return Err(invalid(
-            format!("`{}` has too many disks", spec.node),
-            format!("use at most {MAX_DATA_VOLUMES}"),
-        ));
+        let message = format!("`{}` has too many disks", spec.node);
+        return Err(invalid(message, format!("use at most {MAX_DATA_VOLUMES}")));
     }
     cpu(host, spec, domain_type(host, settings.accelerator, spec.architecture)?).map(drop)
 }

@@ -182,10 +182,8 @@ impl Hypervisor<'_> {
     /// Creates a qcow2 disk, as a copy-on-write overlay if `base` names a volume.
     pub(crate) fn create_disk(&self, name: &str, bytes: u64, base: Option<&str>) -> Result<()> {
         let backing = base.map(|base| {
-            format!(
-                "<backingStore><path>{}</path><format type='qcow2'/></backingStore>",
-                escape(self.file(base))
-            )
+            let path = escape(self.file(base));
+            format!("<backingStore><path>{path}</path><format type='qcow2'/></backingStore>")
         });
         self.create_volume(name, "qcow2", bytes, &backing.unwrap_or_default()).map(drop)
     }

@@ -143,12 +143,8 @@ fn upload(host: &Hypervisor<'_>, name: &str, disk: &DiskFile, progress: &Progres
     host.upload(name, file, |sent| {
         if sent >= next_report {
             next_report += 64 << 20;
-            progress.report(&format!(
-                "uploading the image to {}: {} of {} MiB",
-                host.label,
-                sent >> 20,
-                size >> 20
-            ));
+            let amount = format!("{} of {} MiB", sent >> 20, size >> 20);
+            progress.report(&format!("uploading the image to {}: {amount}", host.label));
         }
     })
 }

@@ -105,10 +105,8 @@ pub(crate) fn list(host: &Hypervisor<'_>) -> Result<Vec<NatNetwork>> {
 
 fn find(host: &Hypervisor<'_>, path: &ResourcePath) -> Result<Option<NatNetwork>> {
     let name = host.owner.object_name(path);
-    if optional(Network::lookup_by_name(&host.connection, &name))
-        .map_err(host.failed("look up the network"))?
-        .is_none()
-    {
+    let network = optional(Network::lookup_by_name(&host.connection, &name));
+    if network.map_err(host.failed("look up the network"))?.is_none() {
         return Ok(None);
     }
     let found = list(host)?.into_iter().find(|network| network.record.path == *path);

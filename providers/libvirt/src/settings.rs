@@ -220,11 +220,8 @@ impl RawSettings {
 fn uri_problem(uri: &str) -> Option<SettingProblem> {
     let user_info = uri.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
     if user_info.is_some_and(|(user_info, _)| user_info.contains(':')) {
-        return Some(SettingProblem::new(
-            "uri",
-            "`uri` must not contain a password",
-            "log in with an SSH key",
-        ));
+        let message = "`uri` must not contain a password";
+        return Some(SettingProblem::new("uri", message, "log in with an SSH key"));
     }
     let expected = "a URI such as `qemu:///system` or `qemu+ssh://USER@HOST/system`";
     let is_qemu = uri.starts_with("qemu:") || uri.starts_with("qemu+");
@@ -241,11 +238,8 @@ fn address(name: &str, text: &str, problems: &mut Vec<SettingProblem>) -> Option
 pub(crate) fn validate(request: &ValidationRequest) -> Validation {
     let site = Some(schema::<RawSettings>());
     let group = Some(schema::<GroupSettings<'_>>());
-    let mut validation = Validation {
-        schema: SettingsSchema { site, group, host: None },
-        image_sources: true,
-        ..Validation::default()
-    };
+    let schema = SettingsSchema { site, group, host: None };
+    let mut validation = Validation { schema, image_sources: true, ..Validation::default() };
 
     let Ok(raw) = parse::<RawSettings>("the site", &request.settings) else { return validation };
     let settings = raw.resolve(&request.settings, &mut validation.problems);

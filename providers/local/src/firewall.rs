@@ -83,10 +83,8 @@ impl<'a> Firewall<'a> {
             let gateway = cidr::bridge_address(*range);
             for protocol in ["udp", "tcp"] {
                 let query = format!("-i {bridge} -p {protocol} --dport 53");
-                rules.push((
-                    "nat",
-                    format!("PREROUTING {query} -d {gateway} -j DNAT --to-destination {resolver}"),
-                ));
+                let redirect = format!("PREROUTING {query} -d {gateway} -j DNAT --to-destination {resolver}");
+                rules.push(("nat", redirect));
                 rules.push(("filter", format!("INPUT {query} -d {resolver} -j ACCEPT")));
                 rules.push(("filter", format!("FORWARD {query} -d {resolver} -j ACCEPT")));
             }

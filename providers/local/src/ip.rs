@@ -85,12 +85,8 @@ pub(crate) fn link(name: &str) -> Result<Option<Link>> {
 /// The IPv4 ranges that the host routes, excluding the default route and routes of the link `except`.
 pub(crate) fn routed_ranges(except: &str) -> Result<Vec<Ipv4Net>> {
     let routes: Vec<Route> = json(&["-j", "-4", "route", "show", "table", "all"])?;
-    let is_excluded = |route: &Route| route.dev.as_deref() == Some(except);
-    Ok(routes
-        .iter()
-        .filter(|route| !is_excluded(route))
-        .filter_map(|route| cidr::parse(&route.dst))
-        .collect())
+    let others = routes.iter().filter(|route| route.dev.as_deref() != Some(except));
+    Ok(others.filter_map(|route| cidr::parse(&route.dst)).collect())
 }
 
 /// Runs several commands in one `ip` process, stopping at the first error.

@@ -58,11 +58,9 @@ pub struct SiteSettings {
 /// Returns the schema of a `local` site's settings, and the problems that the schema cannot express.
 pub fn validate(request: &ValidationRequest) -> Validation {
     let cidr = request.settings.get("cidr");
+    let site = Some(settings::schema::<SiteSettings>());
     Validation {
-        schema: SettingsSchema {
-            site: Some(settings::schema::<SiteSettings>()),
-            ..SettingsSchema::default()
-        },
+        schema: SettingsSchema { site, ..SettingsSchema::default() },
         problems: cidr.and_then(|cidr| check_prefix("cidr", cidr, 9..=24)).into_iter().collect(),
         ranges: cidr.and_then(serde_json::Value::as_str).map(str::to_owned).into_iter().collect(),
         creates_network: true,

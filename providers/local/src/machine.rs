@@ -153,23 +153,17 @@ fn write_initial_record(store: &Store, request: &EnsureRequest, spec: &MachineSp
 
     let created_at = now();
     let seed = format!("{}\0{}\0{}", store.cluster, request.path, created_at.0);
-    let record = Record {
-        cluster: store.cluster.clone(),
-        path: request.path.clone(),
-        spec: request.spec.clone(),
-        created_at,
-        complete: false,
-        details: ResourceDetails::Machine(MachineDetails {
-            image,
-            bridge,
-            veth: link_name("cv-", &store.cluster, &request.path),
-            mac: mac_of(store, &request.path),
-            address,
-            prefix: range.prefix_len(),
-            gateway: store.options.outbound.then(|| cidr::bridge_address(range)),
-            incarnation: format!("i-{}", Digest::of(seed.as_bytes()).short()),
-        }),
-    };
+    let details = ResourceDetails::Machine(MachineDetails {
+        image,
+        bridge,
+        veth: link_name("cv-", &store.cluster, &request.path),
+        mac: mac_of(store, &request.path),
+        address,
+        prefix: range.prefix_len(),
+        gateway: store.options.outbound.then(|| cidr::bridge_address(range)),
+        incarnation: format!("i-{}", Digest::of(seed.as_bytes()).short()),
+    });
+    let record = Record { created_at, complete: false, ..store.new_record(request, None, details) };
     store.write(&record)?;
     Ok(record)
 }

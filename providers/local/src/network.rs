@@ -35,11 +35,8 @@ pub(crate) fn ensure(store: &Store, request: &EnsureRequest, spec: &NetworkSpec)
     }
     let range = range?;
     let record_with = |rules_failed| {
-        store.new_record(
-            request,
-            old.as_ref(),
-            ResourceDetails::Network { bridge: bridge.clone(), range, rules_failed },
-        )
+        let details = ResourceDetails::Network { bridge: bridge.clone(), range, rules_failed };
+        store.new_record(request, old.as_ref(), details)
     };
     let mut record = record_with(false);
     if old.as_ref() != Some(&record) {
@@ -80,10 +77,8 @@ pub(crate) fn remove(store: &Store, path: &ResourcePath) -> Result<RemoveOutcome
     verify_ownership(store, path, found.as_ref(), has_record)?;
     let users = store.names(ResourceKind::Machine)?;
     if (has_record || found.is_some()) && !users.is_empty() {
-        return Err(Failure::not_ready(format!(
-            "network `{path}` is still used by `{}`",
-            users.join("`, `")
-        )));
+        let users = users.join("`, `");
+        return Err(Failure::not_ready(format!("network `{path}` is still used by `{users}`")));
     }
     firewall::remove(&bridge)?;
     let mut removed = RemoveOutcome::Absent;
@@ -160,10 +155,8 @@ fn validate_range(
     if let Some(other) = routed.iter().find(|other| overlap(range, **other)) {
         let message =
             format!("range {range} of network `{path}` overlaps {other}, which this host routes elsewhere");
-        return Err(error::exhausted(
-            message,
-            format!("free {other} on this machine, or choose another `cidr`"),
-        ));
+        let hint = format!("free {other} on this machine, or choose another `cidr`");
+        return Err(error::exhausted(message, hint));
     }
     if !cidr::has_capacity(range, spec.nodes) {
         return Err(error::exhausted(

@@ -37,13 +37,10 @@ pub(crate) fn observe(store: &Store) -> Observation {
     };
 
     for kind in KINDS {
-        let paths = match paths_of(store, kind, &links) {
-            Ok(paths) => paths,
-            Err(error) => {
-                observation.unobserved.push(unobserved(store, Some(kind), error));
-                continue;
-            }
-        };
+        let paths = paths_of(store, kind, &links).unwrap_or_else(|error| {
+            observation.unobserved.push(unobserved(store, Some(kind), error));
+            BTreeSet::new()
+        });
         for path in paths {
             match observe_resource(store, &path, &links) {
                 Ok(found) => observation.resources.extend(found.map(|resource| (path, resource))),

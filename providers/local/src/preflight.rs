@@ -99,10 +99,8 @@ fn check_overlay() -> Result<()> {
     if has() {
         return Ok(());
     }
-    Err(error::unsuitable_host(
-        "this kernel has no overlayfs",
-        "run `modprobe overlay`, or boot a Debian kernel",
-    ))
+    let hint = "run `modprobe overlay`, or boot a Debian kernel";
+    Err(error::unsuitable_host("this kernel has no overlayfs", hint))
 }
 
 fn check_dir(dir: &Path) -> Result<()> {

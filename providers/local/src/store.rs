@@ -152,7 +152,8 @@ impl Store {
         self.clear(path)?;
         let record = dir.join(RECORD);
         if_exists(fs::remove_file(&record)).map_err(error::file("remove", &record))?;
-        lock.remove_dir()?;
+        fs::remove_dir(&dir).map_err(error::file("remove", &dir))?;
+        drop(lock);
         remove_empty_dirs(dir.ancestors().skip(1).take(4));
         Ok(())
     }
@@ -207,7 +208,6 @@ pub(crate) fn write_atomically(path: &Path, content: &[u8]) -> Result<()> {
 /// A missing directory is created with access for root only, because node disks contain setuid binaries.
 #[derive(Debug)]
 pub(crate) struct DirLock {
-    dir: PathBuf,
     _file: File,
 }
 
@@ -234,11 +234,6 @@ impl DirLock {
         let ours = file.metadata().map_err(error::file("stat", dir))?;
         let theirs = fs::metadata(dir).ok();
         let same = theirs.is_some_and(|theirs| (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()));
-        Ok(same.then(|| Self { dir: dir.to_owned(), _file: file }))
-    }
-
-    /// Removes the directory, which must be empty.
-    pub(crate) fn remove_dir(self) -> Result<()> {
-        fs::remove_dir(&self.dir).map_err(error::file("remove", &self.dir))
+        Ok(same.then_some(Self { _file: file }))
     }
 }

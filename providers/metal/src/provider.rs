@@ -113,11 +113,9 @@ fn warnings(host: &Host, refusal: Option<Failure>) -> MachineWarnings {
 #[async_trait]
 impl Provider for MetalProvider {
     fn capabilities(&self) -> Capabilities {
-        let warnings = self
-            .rack
-            .hosts
-            .iter()
-            .map(|(node, host)| (node.clone(), warnings(host, self.rack.refusal(node, host))));
+        let rack = &self.rack;
+        let warnings =
+            rack.hosts.iter().map(|(node, host)| (node.clone(), warnings(host, rack.refusal(node, host))));
         Capabilities {
             provider: "metal".to_owned(),
             kinds: vec![ResourceKind::Image, ResourceKind::Machine],

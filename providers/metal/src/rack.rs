@@ -160,10 +160,8 @@ impl Rack {
             record.host = host.clone();
             if record.phase != Phase::Installed {
                 Attempt { rack: self, bmc: &bmc, record: &mut record, progress }.resume().await?;
-                return Ok(response(
-                    if user_data.is_some() { Change::Created } else { Change::Changed },
-                    &record,
-                ));
+                let change = if user_data.is_some() { Change::Created } else { Change::Changed };
+                return Ok(response(change, &record));
             }
             if is_unchanged {
                 return Ok(response(Change::Unchanged, &record));
@@ -179,16 +177,12 @@ impl Rack {
             return Ok(response(Change::Changed, &record));
         }
 
-        if power != PowerState::Off
-            && !host.overwrite_disk
-            && !existing
-                .is_some_and(|record| record.controls_power && record.host.bmc.has_same_url(&host.bmc))
-        {
-            return Err(at_power(
-                Failure::not_owned("the host is powered on, so it may be in use").with_hint(
-                    "power it off, or set `overwriteDisk: true` on the host to restart and overwrite it",
-                ),
-            ));
+        let controls_power =
+            existing.is_some_and(|record| record.controls_power && record.host.bmc.has_same_url(&host.bmc));
+        if power != PowerState::Off && !host.overwrite_disk && !controls_power {
+            let failure = Failure::not_owned("the host is powered on, so it may be in use");
+            let hint = "power it off, or set `overwriteDisk: true` on the host to restart and overwrite it";
+            return Err(at_power(failure.with_hint(hint)));
         }
         let name = spec.image.as_deref().unwrap_or_default();
         let image_spec = self.store.image(name)?.ok_or_else(|| {

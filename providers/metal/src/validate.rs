@@ -123,21 +123,15 @@ fn duplicate(host: &Host, other: &Host) -> Option<SettingProblem> {
         "bmc.url"
     } else if let Some(mac) = host.macs().iter().find(|mac| other.macs().contains(mac)) {
         let path = if *mac == host.boot_mac { "bootMac" } else { "network.bond.macs" };
-        return Some(problem(
-            path,
-            format!("host `{}` also has the port {mac}", other.name),
-            "correct the address",
-        ));
+        let message = format!("host `{}` also has the port {mac}", other.name);
+        return Some(problem(path, message, "correct the address"));
     } else if address(host).is_some() && address(host) == address(other) {
         "network.address"
     } else {
         return None;
     };
-    Some(problem(
-        path,
-        format!("host `{}` has the same `{path}`", other.name),
-        "give each host its own value",
-    ))
+    let message = format!("host `{}` has the same `{path}`", other.name);
+    Some(problem(path, message, "give each host its own value"))
 }
 
 #[cfg(test)]

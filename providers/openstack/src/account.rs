@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::model::{ConsoleOutput, Flavor, Image, ImageProperties, OctaviaProviders, SubnetState, Zones};
-use crate::session::{Query, Service, Session};
+use crate::session::{Service, Session};
 use crate::types::{Object, Type};
 
 /// How long `open` waits for the service catalog.
@@ -117,22 +117,12 @@ fn is_release(image: &ImageProperties, release: &str, architecture: Architecture
 }
 
 impl OpenStack {
-    async fn select_network(
-        &self,
-        query: Query<'_>,
-        wanted: Option<&str>,
-        noun: &str,
-        setting: &str,
-    ) -> Result<String, Failure> {
-        let networks = self.query(Type::Network, query).await?;
-        Ok(select(&networks, wanted, noun, setting)?.id.clone())
-    }
-
     /// The id of the network for floating IPs and outbound traffic.
     pub async fn external_network(&self) -> Result<&str, Failure> {
         let wanted = self.settings.external_network.as_deref();
-        let find = || {
-            self.select_network(&[("router:external", "true")], wanted, "external network", "externalNetwork")
+        let find = || async {
+            let networks = self.query(Type::Network, &[("router:external", "true")]).await?;
+            select(&networks, wanted, "external network", "externalNetwork").map(|found| found.id.clone())
         };
         Ok(self.external_network.get_or_try_init(find).await?)
     }
@@ -143,8 +133,9 @@ impl OpenStack {
         let existing = existing
             .ok_or_else(|| Failure::invalid("the site has neither its own nor an existing network"))?;
         let find = || async {
-            let network = self.select_network(&[], Some(&existing.id), "network", "network.id").await?;
-            let query = [("network_id", network.as_str()), ("ip_version", "4")];
+            let networks = self.query(Type::Network, &[]).await?;
+            let network = select(&networks, Some(&existing.id), "network", "network.id")?;
+            let query = [("network_id", network.id.as_str()), ("ip_version", "4")];
             let subnets = self.query(Type::Subnet, &query).await?;
             select(&subnets, existing.subnets.first().map(String::as_str), "IPv4 subnet", "network.subnets")?
                 .parse()

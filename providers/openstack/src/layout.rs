@@ -84,9 +84,7 @@ impl OpenStack {
     /// The subnet of the network resource `network`, or else the existing one from the site's settings.
     async fn subnet(&self, network: Option<&str>) -> Result<SubnetState, Failure> {
         match network {
-            Some(name) => {
-                find(self, &self.site.path(ResourceKind::Network, name), Type::Subnet).await?.parse()
-            }
+            Some(name) => find(self, ResourceKind::Network, name, Type::Subnet).await?.parse(),
             None => self.existing_subnet().await.cloned(),
         }
     }
@@ -298,7 +296,7 @@ impl OpenStack {
 
         // The address comes first, so that the machine never opens a connection from another one.
         if let Some(address) = &attached.address {
-            let address = find(self, &self.site.path(ResourceKind::Address, address), Type::Address).await?;
+            let address = find(self, ResourceKind::Address, address, Type::Address).await?;
             builder
                 .ensure(Type::Association, &address.name, json!({ "id": address.id, "port_id": port.id }))
                 .await?;
@@ -319,7 +317,7 @@ impl OpenStack {
         let server = builder.ensure(Type::Server, &name, overlay(server, &root)).await?;
 
         for volume in &attached.volumes {
-            let volume = find(self, &self.site.path(ResourceKind::Volume, volume), Type::Volume).await?;
+            let volume = find(self, ResourceKind::Volume, volume, Type::Volume).await?;
             builder
                 .ensure(Type::Attachment, &volume.id, json!(Attachment { server_id: server.id.clone() }))
                 .await?;

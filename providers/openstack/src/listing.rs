@@ -2,7 +2,7 @@
 
 use castrum_kit::json::{overlay, parse};
 use castrum_kit::labels::{KIND, NAME, OBJECT, SITE};
-use castrum_kit::objects::Phase;
+use castrum_kit::objects::{Listing, Phase};
 use castrum_model::names::{ResourceKind, ResourcePath};
 use castrum_provider::{CLUSTER_LABEL, Failure, FailureClass};
 use futures_util::future::{try_join, try_join_all};
@@ -38,7 +38,7 @@ impl OpenStack {
     }
 
     /// The objects of any owner that match `query`.
-    pub async fn query(&self, object_type: Type, query: Query<'_>) -> Result<Vec<Object>, Failure> {
+    pub async fn query(&self, object_type: Type, query: Query<'_>) -> Listing<Type> {
         let service = object_type.service();
         let mut path = object_type.collection(&Value::Null)?;
         if matches!(service, Service::Nova | Service::Cinder) {
@@ -99,11 +99,7 @@ impl OpenStack {
         Object { object_type, id: id.to_owned(), name: name.to_owned(), labels, phase: Phase::Ready, body }
     }
 
-    pub async fn list_objects(
-        &self,
-        object_type: Type,
-        only: Option<&ResourcePath>,
-    ) -> Result<Vec<Object>, Failure> {
+    pub async fn list_objects(&self, object_type: Type, only: Option<&ResourcePath>) -> Listing<Type> {
         match object_type {
             Type::RouterInterface => self.router_interfaces().await,
             Type::Rule => self.rules().await,
@@ -122,7 +118,7 @@ impl OpenStack {
     }
 
     /// The interfaces between the site's routers and the site's subnets. Each is named by its subnet's id.
-    async fn router_interfaces(&self) -> Result<Vec<Object>, Failure> {
+    async fn router_interfaces(&self) -> Listing<Type> {
         let (routers, subnets) =
             try_join(self.owned(Type::Router, None), self.owned(Type::Subnet, None)).await?;
         let mut links = Vec::new();
@@ -141,7 +137,7 @@ impl OpenStack {
         Ok(links)
     }
 
-    async fn rules(&self) -> Result<Vec<Object>, Failure> {
+    async fn rules(&self) -> Listing<Type> {
         let mut links = Vec::new();
         for (path, group) in self.owned(Type::SecurityGroup, None).await? {
             for listed in inbound_rules(&group)? {
@@ -152,7 +148,7 @@ impl OpenStack {
     }
 
     /// The static addresses that are bound to the ports of machines. Each is named like its address.
-    async fn associations(&self, only: Option<&ResourcePath>) -> Result<Vec<Object>, Failure> {
+    async fn associations(&self, only: Option<&ResourcePath>) -> Listing<Type> {
         let ports = self.owned(Type::Port, only).await?;
         if ports.is_empty() {
             return Ok(Vec::new());
@@ -174,7 +170,7 @@ impl OpenStack {
     }
 
     /// The data volumes that are attached to the site's servers. Each attachment is named by its volume's id.
-    async fn attachments(&self, only: Option<&ResourcePath>) -> Result<Vec<Object>, Failure> {
+    async fn attachments(&self, only: Option<&ResourcePath>) -> Listing<Type> {
         let servers = self.owned(Type::Server, only).await?;
         let states: Vec<ServerState> =
             servers.iter().map(|(_, server)| server.parse()).collect::<Result<_, _>>()?;
@@ -194,7 +190,7 @@ impl OpenStack {
         Ok(links)
     }
 
-    async fn members(&self, only: Option<&ResourcePath>) -> Result<Vec<Object>, Failure> {
+    async fn members(&self, only: Option<&ResourcePath>) -> Listing<Type> {
         let tag = only.map(|machine| format!("{NAME}={}", machine.name));
         let query: Vec<_> = tag.iter().map(|tag| ("tags", tag.as_str())).collect();
         let mut pools = Vec::new();
@@ -206,7 +202,7 @@ impl OpenStack {
         Ok(try_join_all(pools.iter().map(|pool| self.members_of(pool, &query))).await?.concat())
     }
 
-    pub async fn members_of(&self, pool: &Object, query: Query<'_>) -> Result<Vec<Object>, Failure> {
+    pub async fn members_of(&self, pool: &Object, query: Query<'_>) -> Listing<Type> {
         let members = self.session.list(Service::Octavia, &members_path(&pool.id), query).await?;
         let parent = json!({ "pool_id": pool.id });
         members.into_iter().map(|body| object(Type::Member, overlay(body, &parent))).collect()

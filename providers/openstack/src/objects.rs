@@ -58,11 +58,8 @@ impl OpenStack {
                 Some(found)
                     if found.phase == Phase::Busy || found.phase == Phase::Ready && !is_done(&found)? =>
                 {
-                    backoff
-                        .wait(|| {
-                            format!("an operation on the {object_type} `{}` is still in progress", found.name)
-                        })
-                        .await?;
+                    let subject = format!("the {object_type} `{}`", found.name);
+                    backoff.wait(|| format!("an operation on {subject} is still in progress")).await?;
                 }
                 found => return Ok(found),
             }
@@ -305,13 +302,10 @@ impl ObjectApi for OpenStack {
         let path = path_of(object)?;
         match object.object_type {
             Type::RouterInterface => {
-                let path = format!(
-                    "routers/{}/remove_router_interface",
-                    object.parse::<RouterInterface>()?.router_id
-                );
-                self.session
-                    .remove(Service::Neutron, Method::PUT, &path, Some(&json!({ "subnet_id": object.id })))
-                    .await
+                let RouterInterface { router_id } = object.parse()?;
+                let path = format!("routers/{router_id}/remove_router_interface");
+                let body = json!({ "subnet_id": object.id });
+                self.session.remove(Service::Neutron, Method::PUT, &path, Some(&body)).await
             }
             Type::Association => {
                 let body = json!({ "floatingip": { "port_id": null } });

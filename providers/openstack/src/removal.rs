@@ -64,10 +64,9 @@ impl OpenStack {
             if part.object_type == Type::Volume {
                 let snapshots: Vec<Resource> =
                     self.session.list(Service::Cinder, "snapshots", &[("volume_id", &part.id)]).await?;
-                dependents.extend(snapshots.iter().map(|snapshot| Dependent {
-                    description: format!("snapshot `{}` ({})", snapshot.name, snapshot.id),
-                    is_owned: false,
-                }));
+                for Resource { name, id, .. } in snapshots {
+                    dependents.push(Dependent::foreign(format!("snapshot `{name}` ({id})")));
+                }
             }
         }
 

@@ -181,10 +181,8 @@ impl Login {
         let seconds =
             response.headers().get("retry-after").and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
         let retry_after_ms = seconds.map(|seconds| seconds.saturating_mul(1000));
-        Ok((
-            status,
-            Err(Failure { retry_after_ms, ..error::of_response(&operation, status.as_u16(), &body) }),
-        ))
+        let failure = error::of_response(&operation, status.as_u16(), &body);
+        Ok((status, Err(Failure { retry_after_ms, ..failure })))
     }
 }
 

@@ -265,12 +265,11 @@ impl ObjectType for Type {
         Ok(match self {
             Self::Subnet => {
                 let subnet: model::Subnet = parse(body)?;
-                [
+                Config::from([
                     ("network_id", json!(subnet.network_id)),
                     ("cidr", json!(subnet.cidr)),
                     ("dns_nameservers", json!(subnet.dns_nameservers)),
-                ]
-                .into()
+                ])
             }
             Self::Router => {
                 let gateway = parse::<model::Router>(body)?.external_gateway_info;
@@ -281,12 +280,11 @@ impl ObjectType for Type {
             }
             Self::Port => {
                 let port: model::Port = parse(body)?;
-                [
+                Config::from([
                     ("network_id", json!(port.network_id)),
                     ("security_groups", json!(port.security_groups)),
                     ("port_security_enabled", json!(port.is_filtered.unwrap_or(true))),
-                ]
-                .into()
+                ])
             }
             Self::Volume => [("size", json!(parse::<model::Volume>(body)?.size))].into(),
             Self::LoadBalancer => {
@@ -294,25 +292,23 @@ impl ObjectType for Type {
             }
             Self::Listener => {
                 let listener: model::Listener = parse(body)?;
-                [
+                Config::from([
                     ("default_pool_id", json!(listener.default_pool_id)),
                     ("allowed_cidrs", json!(listener.allowed_cidrs)),
                     ("timeout_client_data", json!(listener.timeout_client_data)),
                     ("timeout_member_data", json!(listener.timeout_member_data)),
-                ]
-                .into()
+                ])
             }
             Self::Pool => [("description", json!(parse::<model::Pool>(body)?.description))].into(),
             Self::Monitor => {
                 let monitor: model::Monitor = parse(body)?;
-                [
+                Config::from([
                     ("delay", json!(monitor.delay)),
                     ("timeout", json!(monitor.timeout)),
                     ("max_retries", json!(monitor.max_retries)),
                     ("max_retries_down", json!(monitor.max_retries_down)),
                     ("url_path", json!(monitor.url_path)),
-                ]
-                .into()
+                ])
             }
             // A member belongs to its machine, but the load balancer manages its `monitor_port`.
             Self::Member => {

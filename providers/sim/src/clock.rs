@@ -35,12 +35,6 @@ impl SimClock {
         self.offset_ms.store(at.since(EPOCH), Ordering::Relaxed);
     }
 
-    pub(crate) fn time(&self) -> Timestamp {
-        let started = self.started.get_or_init(Instant::now);
-        let passed = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        EPOCH.plus(self.offset_ms.load(Ordering::Relaxed)).plus(passed)
-    }
-
     pub(crate) async fn sleep(&self, millis: u64) {
         // A zero-length sleep would still take one timer tick.
         if millis > 0 {
@@ -52,11 +46,13 @@ impl SimClock {
 #[async_trait]
 impl Clock for SimClock {
     fn now(&self) -> Timestamp {
-        self.time()
+        let started = self.started.get_or_init(Instant::now);
+        let passed = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        EPOCH.plus(self.offset_ms.load(Ordering::Relaxed)).plus(passed)
     }
 
     async fn sleep_until(&self, at: Timestamp) {
-        self.sleep(at.since(self.time())).await;
+        self.sleep(at.since(self.now())).await;
     }
 }
 

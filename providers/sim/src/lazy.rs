@@ -31,6 +31,7 @@ pub(crate) trait FromLine: Sized {
 /// A value, or the line that it is parsed from on first use.
 #[derive(Debug, Clone)]
 pub(crate) struct Lazy<T> {
+    /// The line that the value comes from; `None` if the value may have changed since.
     line: Option<Line>,
     value: OnceLock<T>,
 }
@@ -43,11 +44,6 @@ impl<T> Lazy<T> {
     /// Has no value, and must be replaced before use.
     pub(crate) fn placeholder() -> Self {
         Self { line: None, value: OnceLock::new() }
-    }
-
-    /// The line that the value comes from; `None` if the value may have changed since.
-    fn line(&self) -> Option<&Line> {
-        self.line.as_ref()
     }
 }
 
@@ -62,7 +58,7 @@ impl<T: FromLine> Lazy<T> {
 
     fn parse(&self) -> T {
         // The masters' lines are parsed on loading, so a file in another format has been refused already.
-        let value = self.line().and_then(|line| T::from_line(&line.read().ok()?).ok());
+        let value = self.line.as_ref().and_then(|line| T::from_line(&line.read().ok()?).ok());
         value.expect("the simulator's state file is intact")
     }
 
@@ -71,7 +67,7 @@ impl<T: FromLine> Lazy<T> {
         &self,
         serialize: impl FnOnce(&T) -> serde_json::Result<String>,
     ) -> io::Result<String> {
-        match self.line() {
+        match &self.line {
             Some(line) => line.read(),
             None => Ok(serialize(self)?),
         }

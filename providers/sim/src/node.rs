@@ -53,10 +53,8 @@ pub(crate) struct Node {
     /// When the latest boot began, and when it ended.
     #[serde(default)]
     pub(crate) powered_at: Timestamp,
-    #[serde(default)]
     pub(crate) booted_at: Option<Timestamp>,
     /// The selected boot device. It changes only the console's text.
-    #[serde(default)]
     pub(crate) boot_device: Option<BootDevice>,
     pub(crate) agent: AgentState,
     /// Whether the machine is paused. The provider reports this.
@@ -76,9 +74,7 @@ pub(crate) struct Node {
     /// For each component that is draining this node, the workloads that still run.
     pub(crate) tasks: BTreeMap<ComponentName, RemainingWorkloads>,
     /// The digest of the running node agent binary.
-    #[serde(default)]
     pub(crate) agent_binary: Option<Digest>,
-    #[serde(default)]
     pub(crate) failed_agent_update: Option<FailedAgentUpdate>,
     /// When the node stopped reporting. Meaningless while it reports.
     pub(crate) last_heartbeat: Timestamp,
@@ -326,13 +322,8 @@ impl Node {
         }
         let identity = self.core.backend().clone();
         let boot_id = format!("{}-{}", identity.incarnation, self.run.boot_count);
-        let mut initial = NodeStatus::initial(
-            cluster.clone(),
-            identity.name.clone(),
-            identity.incarnation(),
-            boot_id,
-            started_at,
-        );
+        let Identity { name, incarnation } = identity.clone();
+        let mut initial = NodeStatus::initial(cluster.clone(), name, incarnation, boot_id, started_at);
         initial.agent.clone_from(&self.agent_binary);
         initial.credentials.clone_from(&self.files.credentials);
         self.core = NodeMachine::new(identity, self.core.state().clone()).into();
@@ -385,11 +376,9 @@ fn snapshot(unit: Option<&Unit>) -> UnitSnapshot {
     UnitSnapshot {
         state,
         description: description.to_owned(),
-        awaits_restart: false,
-        restarts: 0,
         invocation: unit.filter(|unit| unit.started_since_boot).map(|unit| unit.starts.to_string()),
         since: unit.map(|unit| unit.since).unwrap_or_default(),
-        since_boot: Timestamp(0),
+        ..UnitSnapshot::default()
     }
 }
 

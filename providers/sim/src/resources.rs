@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use castrum_model::names::{Digest, ResourceKind, ResourcePath, SiteName, Timestamp};
 use castrum_model::network::Ipv4Net;
 use castrum_model::resource::{ObservedMachine, ObservedResource, PowerState};
-use castrum_provider::EnsureRequest;
+use castrum_provider::{EnsureRequest, resource_status};
 use serde::{Deserialize, Serialize};
 
 /// The resources of all sites of a world.
@@ -177,15 +177,10 @@ impl Resource {
             incarnation: self.id.clone(),
             instance: None,
         });
-        ObservedResource {
-            path: path.clone(),
-            id: self.id.clone(),
-            spec: Some(self.spec.clone()),
-            ready,
-            note: (!ready).then(|| "being created".to_owned()),
-            machine,
-            address: (path.kind == ResourceKind::LoadBalancer).then(|| format!("{}.example", self.id)),
-        }
+        let problem = (!ready).then(|| "being created".to_owned());
+        let status = resource_status(path.clone(), self.id.clone(), Some(self.spec.clone()), problem);
+        let address = (path.kind == ResourceKind::LoadBalancer).then(|| format!("{}.example", self.id));
+        ObservedResource { machine, address, ..status }
     }
 }
 

@@ -344,10 +344,8 @@ impl Provider for Sim {
 
     async fn preflight(&self, machines: &[MachineSpec]) -> Vec<Failure> {
         let fault = self.inject_resource_faults("run", "preflight").await.err();
-        fault
-            .or_else(|| machines.iter().find_map(|machine| self.check_image(machine).err()))
-            .into_iter()
-            .collect()
+        let missing_image = || machines.iter().find_map(|machine| self.check_image(machine).err());
+        fault.or_else(missing_image).into_iter().collect()
     }
 
     fn simulation(&self) -> Option<SimulatedSite> {

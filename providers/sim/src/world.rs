@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use castrum_agent_core::UnitState;
 use castrum_model::names::{ClusterId, ComponentName, NodeName, ResourcePath, Timestamp};
-use castrum_model::status::ComponentStatus;
 use castrum_provider::{Clock, PowerState};
 use tokio::sync::Notify;
 
@@ -49,14 +48,12 @@ impl World {
     fn from_state(state: WorldState, is_read_only: bool) -> Arc<Self> {
         let clock = SimClock::default();
         clock.resume_from(state.time);
-        let file = Mutex::new(None);
-        let needs_warm_up = AtomicBool::new(false);
         Arc::new(Self {
             state: Mutex::new(state),
-            file,
+            file: Mutex::new(None),
             clock,
             changed: Notify::new(),
-            needs_warm_up,
+            needs_warm_up: AtomicBool::new(false),
             is_read_only,
             cpu: CpuMeter::new(),
         })
@@ -97,7 +94,7 @@ impl World {
 
     /// Processes all due events, then runs `work` on the state. Does not save or notify.
     pub(crate) fn with_state<R>(&self, work: impl FnOnce(&mut WorldState) -> R) -> R {
-        let now = self.clock.time();
+        let now = self.now();
         let mut state = self.lock();
         self.cpu.measure(|| {
             state.advance(now);
@@ -160,10 +157,7 @@ impl World {
             let lines = |node: &Node| {
                 let status = node.run.status.as_ref();
                 let components = status.into_iter().flat_map(|status| &status.components);
-                let line = |(name, component): (&ComponentName, &ComponentStatus)| {
-                    format!("{name} {}", component.phase)
-                };
-                components.map(line).collect()
+                components.map(|(name, component)| format!("{name} {}", component.phase)).collect()
             };
             state.nodes.iter().map(|(name, node)| (name.clone(), lines(node))).collect()
         })
@@ -278,7 +272,7 @@ impl World {
     }
 
     pub fn now(&self) -> Timestamp {
-        self.clock.time()
+        self.clock.now()
     }
 }
 

@@ -67,13 +67,8 @@ struct SiteSettings {}
 
 /// Returns the schema of an `ssh` site, which allows no settings.
 pub fn validate(_: &ValidationRequest) -> Validation {
-    Validation {
-        schema: SettingsSchema {
-            site: Some(settings::schema::<SiteSettings>()),
-            ..SettingsSchema::default()
-        },
-        ..Validation::default()
-    }
+    let site = Some(settings::schema::<SiteSettings>());
+    Validation { schema: SettingsSchema { site, ..SettingsSchema::default() }, ..Validation::default() }
 }
 
 impl SshProvider {
@@ -154,8 +149,6 @@ impl Provider for SshProvider {
             provider: "ssh".to_owned(),
             architectures: Architecture::ALL.into(),
             kinds: vec![ResourceKind::Machine],
-            user_data: false,
-            power: false,
             ..Capabilities::default()
         }
     }

@@ -23,14 +23,10 @@ pub(crate) fn look_up(files: &[PathBuf], host: &str, port: u16) -> Result<Record
     let mut known = RecordedKeys::default();
     let bracketed = format!("[{host}]:{port}");
     let name = if port == 22 { host } else { bracketed.as_str() };
-    for file in files {
-        read_into(file, name, &mut known)?;
-    }
+    files.iter().try_for_each(|file| read_into(file, name, &mut known))?;
     // If no entry names this port, use the host's entries without a port, as OpenSSH does.
     if known.trusted.is_empty() && port != 22 {
-        for file in files {
-            read_into(file, host, &mut known)?;
-        }
+        files.iter().try_for_each(|file| read_into(file, host, &mut known))?;
     }
     Ok(known)
 }

@@ -87,11 +87,8 @@ impl PackageIndex {
         let selected = self.select(spec)?;
         let roots = roots(spec);
         let missing = |detail| ArtifactError::Unsatisfiable { packages: roots.join(" "), detail };
-        closure(&selected, &roots, &spec.provided)
-            .map_err(missing)?
-            .into_values()
-            .map(to_locked_package)
-            .collect()
+        let needed = closure(&selected, &roots, &spec.provided).map_err(missing)?;
+        needed.into_values().map(to_locked_package).collect()
     }
 
     /// The path of the file that `package` pins.

@@ -7,7 +7,7 @@ use castrum_engine::ops::{
 use super::{block_on, load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, note_opts, opts, print, print_json, print_lines};
+use crate::output::{note, note_opts, print_lines, print_view};
 use crate::terminal::{Terminal, print_plan};
 use crate::view::ClusterView;
 use crate::view::changes::{Changes, upgrade_json, upgrade_text};
@@ -69,9 +69,8 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
 pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
     let edit = BlueprintEdit::scale(&load_quietly(global)?, &args.groups.iter().cloned().collect())?;
     note(&edit.context.warnings);
-    let result = edit
-        .apply(&Terminal::approving_plan(global, args.approval), "scale", ApplyOptions::default())
-        .await?;
+    let terminal = Terminal::approving_plan(global, args.approval);
+    let result = edit.apply(&terminal, "scale", ApplyOptions::default()).await?;
     Ok(summarize(&edit.context, &result, global))
 }
 
@@ -98,10 +97,7 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
 
     let (pins, plan) = ops::check_upgrade(&context, &terminal, target).await?;
     let changes = Changes::of(&plan);
-    match global.output {
-        Format::Table => print(&upgrade_text(&pins, changes, &opts(global, plan.now))),
-        format => print_json(&upgrade_json(&pins, changes), format),
-    }
+    print_view(global, plan.now, |opts| upgrade_text(&pins, changes, opts), || upgrade_json(&pins, changes));
 
     plan.check()?;
     Ok(if args.preview.detailed_exitcode && !pins.is_empty() { exit::DIFFERENCES } else { exit::SUCCESS })

@@ -35,11 +35,8 @@ pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
 
 /// Converts an explanation to JSON. The explanation of the whole blueprint includes the schema.
 fn to_json(explanation: &Explanation) -> Value {
-    Document::Explain(json::FieldHelp {
-        field: explanation,
-        schema: explanation.path.is_empty().then(schema::schema),
-    })
-    .to_raw_value()
+    let schema = explanation.path.is_empty().then(schema::schema);
+    Document::Explain(json::FieldHelp { field: explanation, schema }).to_raw_value()
 }
 
 #[cfg(test)]

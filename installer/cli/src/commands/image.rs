@@ -31,13 +31,8 @@ pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
 
 pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
-    let pushed = ops::push_image(
-        &context,
-        &Terminal::approving(global, args.dry_run.into()),
-        &args.archive,
-        &args.image,
-    )
-    .await?;
+    let terminal = Terminal::approving(global, args.dry_run.into());
+    let pushed = ops::push_image(&context, &terminal, &args.archive, &args.image).await?;
     print_document(&Document::PushedImage(&pushed), global, |_| format!("{}\n", pushed.reference));
     Ok(exit::SUCCESS)
 }
@@ -49,9 +44,8 @@ pub async fn list(global: &Global) -> Result<u8, Error> {
 
 pub async fn delete(args: &ImageDelete, global: &Global) -> Result<u8, Error> {
     let options = ImageDeletion { image: &args.image, only_superseded: args.superseded, force: args.force };
-    let deleted =
-        ops::delete_image(&load_quietly(global)?, &Terminal::approving(global, args.approval), options)
-            .await?;
+    let terminal = Terminal::approving(global, args.approval);
+    let deleted = ops::delete_image(&load_quietly(global)?, &terminal, options).await?;
     if global.output == Format::Table {
         note("Deleted:\n");
     }

@@ -14,7 +14,7 @@ use castrum_state::text::clean;
 use super::{load_quietly, parse};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, opts, print, print_json};
+use crate::output::{note, opts, print, print_json, print_view};
 use crate::terminal::Terminal;
 use crate::view::ClusterView;
 use crate::view::boot::boot_text;
@@ -86,10 +86,7 @@ pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Er
     let failures = inspection.preview.site_preflight().await;
     let now = inspection.preview.clock.now();
     let preflight = Preflight::new(view(&context, &inspection), &failures, node.as_ref(), now);
-    match global.output {
-        Format::Table => print(&preflight_text(&preflight, &opts(global, now))),
-        format => print_json(&preflight_json(&preflight), format),
-    }
+    print_view(global, now, |opts| preflight_text(&preflight, opts), || preflight_json(&preflight));
     Ok(if preflight.is_clear() { exit::SUCCESS } else { ErrorClass::Preflight.code() })
 }
 
@@ -158,10 +155,7 @@ pub async fn explain_waits(subject: Option<&str>, global: &Global) -> Result<u8,
     }
     let blueprint = global.file.display().to_string();
     let query = WaitQuery { about: subject, blueprint: &blueprint, run: inspection.is_running };
-    match global.output {
-        Format::Table => print(&waits_text(&cluster, query, &opts(global, now))),
-        format => print_json(&waits_json(&cluster, query, now), format),
-    }
+    print_view(global, now, |opts| waits_text(&cluster, query, opts), || waits_json(&cluster, query, now));
     Ok(exit::SUCCESS)
 }
 
@@ -221,14 +215,8 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
 
 fn view<'a>(context: &'a Context, inspection: &'a Inspection) -> ClusterView<'a> {
     let Inspection { preview, plan, record, api, .. } = inspection;
-    ClusterView {
-        desired: &preview.desired,
-        observed: &preview.observed,
-        api,
-        plan,
-        record,
-        stack: &context.stack,
-    }
+    let stack = &context.stack;
+    ClusterView { desired: &preview.desired, observed: &preview.observed, api, plan, record, stack }
 }
 
 pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8, Error> {

@@ -10,7 +10,7 @@ use castrum_state::store::runs;
 use super::{load_quietly, parse};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{self, note, opts, print, print_json, print_lines};
+use crate::output::{self, note, opts, print, print_json, print_lines, print_view};
 use crate::terminal::Terminal;
 use crate::view::events::{EventFilter, RunInfo, events_ndjson, events_text, journal_entry, runs_table};
 use crate::view::json::Document;
@@ -89,9 +89,6 @@ pub fn show_timeline(args: &args::Timeline, global: &Global) -> Result<u8, Error
         ops::check_replaceable(path, "an SVG image", |start| start.starts_with("<svg"))?;
         ops::write_file(path, timeline_svg(&timeline).as_bytes(), 0o644)?;
     }
-    match global.output {
-        Format::Table => print(&timeline_text(&timeline, &opts(global, SystemClock.now()))),
-        format => print_json(&timeline_json(&timeline), format),
-    }
+    print_view(global, SystemClock.now(), |opts| timeline_text(&timeline, opts), || timeline_json(&timeline));
     Ok(exit::SUCCESS)
 }

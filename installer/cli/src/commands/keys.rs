@@ -7,7 +7,7 @@ use super::apply::summarize;
 use super::{load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, opts, print, print_json, print_result};
+use crate::output::{note, print, print_json, print_result, print_view};
 use crate::terminal::Terminal;
 use crate::view::json::Document;
 use crate::view::keys::{KeysView, keys_json, keys_text};
@@ -38,10 +38,7 @@ async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
     let observed = &preview.observed;
     let now = preview.clock.now();
     let view = KeysView { keys, authorities: &authorities, keyring: &keyring, observed };
-    match global.output {
-        Format::Table => print(&keys_text(&view, &opts(global, now))),
-        format => print_json(&keys_json(&view, now), format),
-    }
+    print_view(global, now, |opts| keys_text(&view, opts), || keys_json(&view, now));
     Ok(exit::SUCCESS)
 }
 

@@ -47,12 +47,8 @@ pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, 
 /// Replaces this process with kubectl, which thereby gets the terminal and the signals, and sets the exit code.
 pub fn kubectl(args: &args::Kubectl, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
-    let options = KubeconfigOptions {
-        user: None,
-        ttl: KUBECTL_TTL,
-        server: args.server.as_deref(),
-        reuse_server: true,
-    };
+    let server = args.server.as_deref();
+    let options = KubeconfigOptions { user: None, ttl: KUBECTL_TTL, server, reuse_server: true };
     let runtime = ops::runtime_for_provider(None)?;
     let program = runtime.block_on(ops::kubectl_program(&context, &Terminal::new(global)))?;
     let issued = run_on(runtime, ops::issue_kubeconfig(&context, options))?;

@@ -87,10 +87,8 @@ fn print_console(node: &NodeName, lines: &[String], format: Format) {
         if format == Format::Table {
             print(&format!("{line}\n"));
         } else {
-            print_lines(
-                &json_line(&Document::ConsoleLine(json::ConsoleLine { node, line }).to_value()),
-                format,
-            );
+            let document = Document::ConsoleLine(json::ConsoleLine { node, line });
+            print_lines(&json_line(&document.to_value()), format);
         }
     }
 }

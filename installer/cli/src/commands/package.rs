@@ -10,7 +10,7 @@ use super::apply::summarize;
 use super::{block_on, load, load_quietly, run_on};
 use crate::args::{Format, Global, Package, PackageInstall, PlanApproval};
 use crate::exit;
-use crate::output::{note, note_opts, opts, print, print_document, print_json};
+use crate::output::{note, note_opts, opts, print, print_document, print_json, print_view};
 use crate::terminal::Terminal;
 use crate::view::changes::Changes;
 use crate::view::json::{self, Document};
@@ -32,10 +32,8 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
         Package::Describe { chart, version } => run_on(ops::runtime_for_provider(None)?, async {
             let context = optional_context(global)?;
             let details = ops::describe_package(context.as_ref(), chart, version.as_deref()).await?;
-            match global.output {
-                Format::Table => print(&details_text(&details, &opts(global, SystemClock.now()))),
-                format => print_json(&details_json(&details), format),
-            }
+            let now = SystemClock.now();
+            print_view(global, now, |opts| details_text(&details, opts), || details_json(&details));
             Ok(exit::SUCCESS)
         }),
         Package::Install(args) => block_on(global, install(args, global)),

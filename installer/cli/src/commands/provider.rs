@@ -10,17 +10,14 @@ use serde_json::Value;
 
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, opts, print, print_json};
+use crate::output::{note, print_json, print_view};
 use crate::terminal::Terminal;
 use crate::view::json::{self, Document};
 use crate::view::provider::{listed_json, listed_text, verdict_text};
 
 pub async fn list(global: &Global) -> Result<u8, Error> {
     let providers = ops::list_providers().await?;
-    match global.output {
-        Format::Table => print(&listed_text(&providers, &opts(global, SystemClock.now()))),
-        format => print_json(&listed_json(&providers), format),
-    }
+    print_view(global, SystemClock.now(), |opts| listed_text(&providers, opts), || listed_json(&providers));
     Ok(exit::SUCCESS)
 }
 

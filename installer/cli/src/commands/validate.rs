@@ -45,13 +45,9 @@ pub struct ValidationReport {
 impl ValidationReport {
     fn to_json(&self) -> Value {
         let Findings { file, list, omitted } = &self.findings;
-        Document::Validation(json::Validation {
-            file,
-            valid: self.blueprint.is_some(),
-            findings: list,
-            left_out: *omitted,
-        })
-        .to_raw_value()
+        let fields =
+            json::Validation { file, valid: self.blueprint.is_some(), findings: list, left_out: *omitted };
+        Document::Validation(fields).to_raw_value()
     }
 
     /// Renders the findings and a summary line as text.

@@ -21,19 +21,15 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
 pub struct Access {
-    token: String,
+    /// The token for the link.
+    pub token: String,
     is_token_used: AtomicBool,
     session: String,
 }
 
 impl Access {
-    /// Also returns the token for the link.
-    pub fn new() -> Result<(Self, String), Error> {
-        let token = random_key()?;
-        Ok((
-            Self { token: token.clone(), is_token_used: AtomicBool::new(false), session: random_key()? },
-            token,
-        ))
+    pub fn new() -> Result<Self, Error> {
+        Ok(Self { token: random_key()?, is_token_used: AtomicBool::new(false), session: random_key()? })
     }
 }
 

@@ -46,16 +46,9 @@ impl Snapshot {
         let Inspection { preview, plan, record, is_running, api } = inspection;
         ops::warn_about_state(&context.project, frontend, &preview)?;
         let stack = context.stack.clone();
-        Ok(Self {
-            desired: preview.desired,
-            observed: preview.observed,
-            api,
-            plan,
-            record,
-            stack,
-            now,
-            is_running,
-        })
+        let desired = preview.desired;
+        let observed = preview.observed;
+        Ok(Self { desired, observed, api, plan, record, stack, now, is_running })
     }
 
     fn view(&self) -> ClusterView<'_> {

@@ -38,9 +38,9 @@ pub fn serve(args: &args::Ui, global: &Global) -> Result<u8, Error> {
             Error::new(ErrorClass::Other, format!("cannot listen on port {port}: {error}"))
                 .hint("choose another `--port`, or leave it out to get a free one")
         })?;
-        let (access, token) = Access::new()?;
+        let access = Access::new()?;
         // Browsers send no fragment in requests or in `Referer`.
-        let url = format!("http://{}/#token={token}", listener.local_addr().map_err(failed)?);
+        let url = format!("http://{}/#token={}", listener.local_addr().map_err(failed)?, access.token);
         if global.output == Format::Table {
             print(&format!("{url}\n"));
             note("Open this link in a browser. It works once; restart `castrum ui` for a new one. Press Ctrl-C to stop.\n");

@@ -52,8 +52,7 @@ pub(super) fn endpoint_section(text: &mut Text, cluster: &ClusterView<'_>) {
     for Endpoint { resource, role, address, ports, .. } in all.iter().take(opts.limit(MAX_SHOWN)) {
         table.row([cell(resource.to_string()), cell(role.as_str()), cell(address), cell(comma_list(ports))]);
     }
-    text.heading("Endpoints");
-    text.out.push_str(&table.render(&opts));
+    text.section("Endpoints", &table.render(&opts));
     if all.len() > opts.limit(MAX_SHOWN) {
         text.line(&format!("and {} more; `castrum get resources` lists all", all.len() - MAX_SHOWN));
     }

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use castrum_config::stack::Stack;
-use castrum_model::names::{GroupName, NodeName, ResourceKind, Role, SiteName};
-use castrum_planner::desired::Desired;
+use castrum_model::names::{GroupName, NodeName, ResourceKind, Role};
+use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_state::text::clean;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -64,11 +64,9 @@ pub fn graph_text(desired: &Desired, stack: &Stack, format: GraphFormat) -> Stri
     }
 }
 
-/// The nodes of one group, with the role, site and user data flag of the first of them.
+/// The nodes of one group. They share the role, the site and the user data flag of the first.
 struct Members<'a> {
-    role: Role,
-    site: &'a SiteName,
-    user_data: bool,
+    first: &'a DesiredNode,
     names: Vec<&'a NodeName>,
 }
 
@@ -82,11 +80,7 @@ impl Graph {
 
         let mut groups: BTreeMap<&GroupName, Members<'_>> = BTreeMap::new();
         for (name, node) in desired.nodes.iter() {
-            let role = node.role;
-            let site = &node.machine.site;
-            let user_data = node.user_data;
-            let members = groups.entry(&node.group);
-            members.or_insert_with(|| Members { role, site, user_data, names: Vec::new() }).names.push(name);
+            groups.entry(&node.group).or_insert(Members { first: node, names: Vec::new() }).names.push(name);
         }
         for (group, members) in &groups {
             graph.group(group, members, desired);
@@ -94,9 +88,9 @@ impl Graph {
 
         // A node's user data contains the addresses of all masters, so its machine depends on theirs.
         for (group, _) in
-            groups.iter().filter(|(_, members)| members.role != Role::Master && members.user_data)
+            groups.iter().filter(|(_, members)| members.first.role != Role::Master && members.first.user_data)
         {
-            for (masters, _) in groups.iter().filter(|(_, members)| members.role == Role::Master) {
+            for (masters, _) in groups.iter().filter(|(_, members)| members.first.role == Role::Master) {
                 graph.edge(&format!("machines/{group}"), &format!("machines/{masters}"));
             }
         }
@@ -120,15 +114,15 @@ impl Graph {
         let names = ranges(members.names.iter().copied(), 3);
         let machines = format!("machines/{group}");
         let nodes = format!("nodes/{group}");
-        let layer = MACHINES + u32::from(members.role != Role::Master);
-        let detail = format!("{} in {}", counted(members.names.len(), "machine"), members.site);
+        let layer = MACHINES + u32::from(members.first.role != Role::Master);
+        let detail = format!("{} in {}", counted(members.names.len(), "machine"), members.first.machine.site);
         self.vertex(&machines, "machines", names, detail, layer);
-        let detail = format!("{}, {}", counted(members.names.len(), "node"), members.role);
+        let detail = format!("{}, {}", counted(members.names.len(), "node"), members.first.role);
         self.vertex(&nodes, "nodes", group.to_string(), detail, NODES);
         self.edge(&nodes, &machines);
         let foundations = [ResourceKind::Image, ResourceKind::Network];
         for path in desired.resources.keys() {
-            if path.site == *members.site && foundations.contains(&path.kind) {
+            if path.site == members.first.machine.site && foundations.contains(&path.kind) {
                 self.edge(&machines, &path.to_string());
             }
         }
@@ -152,7 +146,7 @@ impl Graph {
             let required = || component.requires.iter().filter_map(|name| stack.components.get(name));
             let implied = |role: &Role| required().any(|required| required.roles.contains(role));
             for (group, members) in groups {
-                if component.roles.contains(&members.role) && !implied(&members.role) {
+                if component.roles.contains(&members.first.role) && !implied(&members.first.role) {
                     self.edge(&id, &format!("nodes/{group}"));
                 }
             }

@@ -1,6 +1,6 @@
 //! Presents the planner's `ClusterHealth`, and collects the details of each node and component for the other views.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
 use castrum_config::stack::{Source, Stack};
@@ -128,7 +128,7 @@ impl<'a> NodeSummary<'a> {
 /// The first failure and the longest wait of each node.
 struct ByNode<'a> {
     failures: BTreeMap<NodeName, &'a PlanFailure>,
-    waits: BTreeMap<&'a str, &'a Blocked>,
+    waits: HashMap<&'a str, &'a Blocked>,
 }
 
 impl<'a> ByNode<'a> {
@@ -139,15 +139,9 @@ impl<'a> ByNode<'a> {
                 failures.entry(node).or_insert(failure);
             }
         }
-        let mut waits: BTreeMap<&str, &Blocked> = BTreeMap::new();
-        for wait in &cluster.plan.blocked {
-            let Some(node) = &wait.node else { continue };
-            let longest = waits.entry(node.as_str()).or_insert(wait);
-            if wait.since < longest.since {
-                *longest = wait;
-            }
-        }
-        Self { failures, waits }
+
+        let waits = cluster.plan.blocked.iter().filter_map(|wait| Some((wait.node.as_ref()?.as_str(), wait)));
+        Self { failures, waits: waits.into_grouping_map().min_by_key(|_, wait| wait.since) }
     }
 }
 
@@ -237,10 +231,8 @@ pub(crate) fn health_section(text: &mut Text, report: &HealthReport<'_>) {
         };
         text.styled(tone, 4, &format!("  {name}: {state}"));
 
-        let mut subjects: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for finding in &layer.problems {
-            subjects.entry(&finding.text).or_default().push(finding.subject);
-        }
+        let mut subjects =
+            layer.problems.iter().map(|finding| (finding.text.as_str(), finding.subject)).into_group_map();
         let lines = layer.problems.iter().filter_map(|finding| {
             Some(format!("{}: {}", ranges(subjects.remove(finding.text.as_str())?, 4), finding.text))
         });

@@ -19,25 +19,17 @@ pub(crate) fn ranges<'a>(
     sorted.sort_by_cached_key(|name| natural(name));
     sorted.dedup();
 
-    let mut runs: Vec<(&str, &str, usize)> = Vec::new();
-    for name in sorted {
+    let mut runs = sorted.chunk_by(|previous, name| {
         let (group, number) = natural(name);
-        match runs.last_mut() {
-            Some((_, last, count)) if number > 0 && natural(last) == (group, number - 1) => {
-                *last = name;
-                *count += 1;
-            }
-            _ => runs.push((name, name, 1)),
-        }
-    }
+        number > 0 && natural(previous) == (group, number - 1)
+    });
 
-    let parts = runs.iter().take(max_ranges).map(|(first, last, count)| match count {
-        1 => (*first).to_owned(),
-        2 => format!("{first}, {last}"),
-        _ => format!("{first}..{last}"),
+    let parts = runs.by_ref().take(max_ranges).map(|run| match run {
+        [first, _, .., last] => format!("{first}..{last}"),
+        _ => run.join(", "),
     });
     let mut parts: Vec<String> = parts.collect();
-    let rest: usize = runs.iter().skip(max_ranges).map(|(_, _, count)| count).sum();
+    let rest: usize = runs.map(<[_]>::len).sum();
     if rest > 0 {
         parts.push(format!("and {rest} more"));
     }

@@ -15,14 +15,9 @@ pub fn packages_table(packages: &[PackageInfo], opts: &Opts) -> String {
     let mut table = Table::new(&["CHART", "VERSION", "APP VERSION", "CATEGORY", "DESCRIPTION"])
         .optional_columns(&["APP VERSION"]);
     for package in packages {
+        let PackageInfo { chart, version, app_version, description, .. } = package;
         let category = package.category.as_deref().unwrap_or_default();
-        table.row([
-            cell(&package.chart),
-            cell(&package.version),
-            cell(&package.app_version),
-            cell(category),
-            cell(&package.description),
-        ]);
+        table.row([cell(chart), cell(version), cell(app_version), cell(category), cell(description)]);
     }
     table.render_or("No chart matches.", opts)
 }

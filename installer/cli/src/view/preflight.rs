@@ -194,8 +194,7 @@ pub fn preflight_text(preflight: &Preflight<'_>, opts: &Opts) -> String {
     }
     clock_lines(&mut text, clocks, all.len() + 1);
     paths.write(&mut text);
-    text.heading("Nodes");
-    text.out.push_str(&table(cluster, all, opts));
+    text.section("Nodes", &table(cluster, all, opts));
     for node in all {
         node_section(&mut text, cluster, node);
     }

@@ -45,12 +45,10 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
 
     let is_healthy = all.iter().all(NodeSummary::is_healthy);
     if opts.verbose || !is_healthy {
-        text.heading("Nodes");
-        text.out.push_str(&nodes_table(&all, opts));
+        text.section("Nodes", &nodes_table(&all, opts));
     }
     if opts.verbose {
-        text.heading("Components");
-        text.out.push_str(&components_table(cluster, &all, opts));
+        text.section("Components", &components_table(cluster, &all, opts));
     }
 
     if opts.verbose

@@ -68,9 +68,7 @@ impl<'a> SitePaths<'a> {
             table.row([from.as_str(), to.as_str(), NOT_MEASURED, "", "", "", ""].map(cell));
         }
 
-        text.heading("Paths between sites");
-        let table = table.render(&text.opts);
-        text.out.push_str(&table);
+        text.section("Paths between sites", &table.render(&text.opts));
     }
 
     pub(super) fn json(&self) -> Vec<json::NetworkPath<'_>> {

@@ -67,14 +67,11 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, plan: &SoftwarePlan) {
         Some(ReleaseStatus::Pending) => "did not finish",
         _ => "",
     };
-    let deleted: BTreeSet<_> = plan
-        .deleted_claims
-        .iter()
-        .filter(|deleted| deleted.release == change.name)
-        .map(|deleted| &deleted.claim)
-        .collect();
+    let deleted = plan.deleted_claims.iter().filter(|deleted| deleted.release == change.name);
+    let deleted: BTreeSet<_> = deleted.map(|deleted| &deleted.claim).collect();
     let kept = change.volumes.iter().filter(|volume| !deleted.contains(volume));
     let summary = plan.summaries.get(&change.name).cloned().unwrap_or_default();
+    let backup = if change.backup { "a verified backup, because the data format changes" } else { "" };
 
     for (label, detail) in [
         ("namespace", change.namespace.clone()),
@@ -87,10 +84,7 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, plan: &SoftwarePlan) {
         ("edited by hand", comma_list(&change.edited)),
         ("scaled down", comma_list(change.scaled_down.iter().map(|scaled| &scaled.workload))),
         ("last operation", status.to_owned()),
-        (
-            "first",
-            if change.backup { "a verified backup, because the data format changes" } else { "" }.to_owned(),
-        ),
+        ("first", backup.to_owned()),
         ("keeps the volumes (`--delete-volumes` deletes them)", comma_list(kept.map(|volume| &volume.name))),
         ("DELETES the claims", comma_list(deleted.iter().map(|claim| &claim.name))),
     ] {
@@ -136,10 +130,8 @@ pub fn releases_table(releases: &[ReleaseInfo], opts: &Opts) -> String {
     for release in releases {
         let (tone, status) = release_status(release);
         let found = release.observed.clone().unwrap_or_default();
-        let (ready, desired) = found
-            .workloads
-            .iter()
-            .fold((0, 0), |sum, workload| (sum.0 + workload.ready, sum.1 + workload.desired));
+        let ready: u64 = found.workloads.iter().map(|workload| workload.ready).sum();
+        let desired: u64 = found.workloads.iter().map(|workload| workload.desired).sum();
         table.row([
             cell(&release.name),
             cell(release.source.as_deref().unwrap_or("(not in the blueprint)")),

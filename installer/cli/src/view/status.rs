@@ -42,10 +42,8 @@ pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
     text.line(&headline(cluster, &health, opts));
     health_section(&mut text, &health.report());
 
-    text.heading("Nodes");
-    text.out.push_str(&nodes_table(&all, opts));
-    text.heading("Components");
-    text.out.push_str(&components_table(cluster, &all, opts));
+    text.section("Nodes", &nodes_table(&all, opts));
+    text.section("Components", &components_table(cluster, &all, opts));
     endpoint_section(&mut text, cluster);
     warning_section(&mut text, cluster, &all);
     certificates(&mut text, &all);

@@ -224,6 +224,12 @@ impl Text {
         }
     }
 
+    /// Adds a heading, followed by rendered lines such as a table.
+    pub(crate) fn section(&mut self, title: &str, body: &str) {
+        self.heading(title);
+        self.out.push_str(body);
+    }
+
     /// Starts a section with a bold heading.
     pub(crate) fn heading(&mut self, title: &str) {
         self.separate();

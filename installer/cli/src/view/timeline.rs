@@ -24,6 +24,9 @@ pub use svg::timeline_svg;
 pub use text::timeline_text;
 pub(super) use text::{Detail, bars, critical_lines, headline};
 
+/// With more nodes than this, those of a group share one row.
+const MAX_NODE_ROWS: usize = 60;
+
 /// The activities of one run over time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timeline {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use castrum_config::blueprint::Blueprint;
 use castrum_model::names::SiteName;
 use castrum_planner::lock::ClusterRecord;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use castrum_provider_ssh::SshOptions;
 use castrum_state::text::{chain, clean};
 use castrum_transport::Bastion;
@@ -30,7 +30,7 @@ pub(super) fn site_bastions(blueprint: &Blueprint, base_dir: &Path, record: &Clu
 pub(crate) async fn bastion_failure(bastions: &Bastions, site: &SiteName) -> Option<Failure> {
     let error = bastions.get(site)?.session().await.err()?;
     let hint = error.hint().unwrap_or_else(|| format!("check `sites.{site}.bastion`"));
-    Some(Failure::new(FailureClass::Denied, chain(&error)).with_hint(hint))
+    Some(Failure::denied(chain(&error)).with_hint(hint))
 }
 
 /// Warns about each bastion that cannot be used. Otherwise the nodes behind it would be unreachable for no visible reason.

@@ -9,7 +9,7 @@ use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{FailureReason, PlanFailure, StepId};
-use castrum_provider::{Console, Failure, FailureClass, PowerState};
+use castrum_provider::{Console, Failure, PowerState};
 use castrum_state::text::clean;
 use futures_util::future::join_all;
 
@@ -97,7 +97,7 @@ pub(crate) async fn diagnose(
 pub(crate) async fn read_log(console: &dyn Console, machine: &ResourcePath) -> Result<BootLog, Failure> {
     let log = tokio::time::timeout(READ_TIMEOUT, console.read(machine)).await.map_err(|_| {
         let message = format!("the provider did not respond within {} seconds", READ_TIMEOUT.as_secs());
-        Failure::new(FailureClass::Transient, message)
+        Failure::transient(message)
     })??;
     Ok(BootLog { console: log.console.iter().map(|line| clean(line)).collect(), ..log })
 }

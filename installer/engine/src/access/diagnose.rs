@@ -193,10 +193,7 @@ async fn probe(fleet: &RealFleet, endpoint: &NodeEndpoint) -> Result<String, Fai
         && endpoint.existing.is_none()
         && endpoint.address == endpoint.peer.address;
     let time_limit = if may_need_jump { JUMP_PROBE_TIMEOUT } else { PROBE_TIMEOUT };
-    let failed = |error: SshError| Failure {
-        hint: error.hint(),
-        ..Failure::new(FailureClass::Invalid, chain(&error))
-    };
+    let failed = |error: SshError| Failure { hint: error.hint(), ..Failure::invalid(chain(&error)) };
     let run = async {
         let session = fleet.session(endpoint).await?;
         let command = session.as_root("sh -s").map_err(failed)?;
@@ -205,7 +202,7 @@ async fn probe(fleet: &RealFleet, endpoint: &NodeEndpoint) -> Result<String, Fai
     };
     tokio::time::timeout(time_limit, Box::pin(run)).await.unwrap_or_else(|_| {
         let message = format!("{} did not respond within {} seconds", endpoint.address, time_limit.as_secs());
-        Err(Failure::new(FailureClass::Transient, message)
+        Err(Failure::transient(message)
             .with_hint("check that the machine is running, and that no firewall drops the packets"))
     })
 }
@@ -248,11 +245,8 @@ impl Suspect {
                 ""
             };
             let message = format!("it no longer has its address {address}; it has {addresses}");
-            add(
-                Cause::AddressChanged,
-                &message,
-                &format!("give it {address} again, or {edit}run `castrum node replace {name}`"),
-            );
+            let hint = format!("give it {address} again, or {edit}run `castrum node replace {name}`");
+            add(Cause::AddressChanged, &message, &hint);
         }
 
         if number("FreeKiB").is_some_and(|free| free < MIN_FREE_KIB) || number("FreeInodes") == Some(0) {
@@ -260,16 +254,11 @@ impl Suspect {
             add(Cause::DiskFull, "the file system of `/var/lib/castrum` is full", &hint);
         }
 
-        if let Some(skew) = number("Time")
-            .map(|time| time.abs_diff(now.0 / 1000))
-            .filter(|skew| *skew > MAX_CLOCK_SKEW_SECONDS)
-        {
+        let skew = number("Time").map_or(0, |time| time.abs_diff(now.0 / 1000));
+        if skew > MAX_CLOCK_SKEW_SECONDS {
             let message = format!("its clock differs from this machine's by {skew} seconds");
-            add(
-                Cause::ClockWrong,
-                &message,
-                "check `timedatectl` on both; certificates are rejected outside their validity period",
-            );
+            let hint = "check `timedatectl` on both; certificates are rejected outside their validity period";
+            add(Cause::ClockWrong, &message, hint);
         }
 
         if self.is_reporting {

@@ -111,10 +111,8 @@ pub async fn issue_kubeconfig(
         let probe = Probe { ca: &ca, identity: &identity };
         let (address, is_reachable) =
             Box::pin(find_server(context, &record, &probe, options.reuse_server)).await?;
-        (
-            format!("https://{address}"),
-            (!is_reachable).then(|| unreachable_error(&context.blueprint, &address)),
-        )
+        let unreachable = (!is_reachable).then(|| unreachable_error(&context.blueprint, &address));
+        (format!("https://{address}"), unreachable)
     };
 
     // The values are JSON strings, which are valid YAML whatever they contain.

@@ -140,10 +140,8 @@ pub(crate) fn has_software(record: &ClusterRecord) -> bool {
 pub(crate) fn release_infos(blueprint: &Blueprint, observed: Vec<ObservedRelease>) -> Vec<ReleaseInfo> {
     let mut all = BTreeMap::new();
     for (name, release) in &blueprint.software {
-        all.insert(
-            name.to_string(),
-            ReleaseInfo { name: name.to_string(), source: Some(release.source.to_string()), observed: None },
-        );
+        let source = Some(release.source.to_string());
+        all.insert(name.to_string(), ReleaseInfo { name: name.to_string(), source, observed: None });
     }
     for release in observed.into_iter().filter(ObservedRelease::is_managed) {
         let name = release.name.clone();

@@ -10,6 +10,7 @@ use castrum_transport::Session;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use itertools::Itertools;
 
 use super::kube_calls::KubeCall;
 use super::node::NodeAccess;
@@ -106,16 +107,11 @@ fn successes<T>(
     notifier: &dyn Notifier,
     results: Vec<(&NodeName, Result<T, Error>)>,
 ) -> Result<BTreeMap<NodeName, T>, Error> {
-    let mut outputs = BTreeMap::new();
-    let mut failures = Vec::new();
-    for (node, result) in results {
-        match result {
-            Ok(output) => {
-                outputs.insert(node.clone(), output);
-            }
-            Err(error) => failures.push((node, error)),
-        }
-    }
+    let by_node = results.into_iter().map(|(node, result)| match result {
+        Ok(output) => Ok((node.clone(), output)),
+        Err(error) => Err((node, error)),
+    });
+    let (outputs, mut failures): (BTreeMap<_, _>, Vec<_>) = by_node.partition_result();
     let fatal = if outputs.is_empty() { failures.pop() } else { None };
     for (node, error) in failures {
         notifier.note(&format!("warning: skipped {node}: {}\n", clean(&error.lines().join(": "))));

@@ -77,10 +77,8 @@ pub(crate) async fn resolve(
             packages.sort();
             // The same files give the same bundle, so nodes that run it need no change.
             let same = resolver.known_pins(&name).find(|locked| locked.packages == packages).cloned();
-            Ok((
-                name,
-                LockedComponent { source, release: spec.release, packages, ..same.unwrap_or_default() },
-            ))
+            let base = same.unwrap_or_default();
+            Ok((name, LockedComponent { source, release: spec.release, packages, ..base }))
         });
     }
     try_join_all(lookups).await.map(BTreeMap::from_iter)
@@ -104,10 +102,8 @@ pub(crate) async fn pin_upstream_variants(
                     .push(pin.map_err(|error| lookup_error(platform, &source.file.project, version, error))?);
             }
         }
-        variants.components.insert(
-            name,
-            LockedComponent { source: Some(spec.digest()), packages, ..LockedComponent::default() },
-        );
+        let source = Some(spec.digest());
+        variants.components.insert(name, LockedComponent { source, packages, ..LockedComponent::default() });
     }
     Ok(())
 }

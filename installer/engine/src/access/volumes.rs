@@ -161,16 +161,10 @@ impl Mover<'_> {
 
     /// Like [`Self::wait`], but a failed move is an error.
     pub(crate) async fn finish(&self, running: VolumeMove, subject: &str) -> Result<(), Error> {
-        match self.wait(running, subject).await? {
-            None => Ok(()),
-            Some(cause) => Err(Error::new(
-                ErrorClass::Partial,
-                format!("the move of {subject} failed: {cause}"),
-            )
-            .hint(
-                "`castrum volume list` shows where the data is; remove the cause, and run the command again",
-            )),
-        }
+        let Some(cause) = self.wait(running, subject).await? else { return Ok(()) };
+        let hint =
+            "`castrum volume list` shows where the data is; remove the cause, and run the command again";
+        Err(Error::new(ErrorClass::Partial, format!("the move of {subject} failed: {cause}")).hint(hint))
     }
 
     /// Waits until a move has ended, and returns the cause if it has failed. `subject` names the volumes in messages.
@@ -200,10 +194,8 @@ impl Mover<'_> {
                     volume_moves::cancel(&cluster.client, current.name()).await?;
                     outcome = "was cancelled";
                 }
-                return Err(Error::new(
-                    ErrorClass::Interrupted,
-                    format!("interrupted; the move of {subject} {outcome}"),
-                ));
+                let text = format!("interrupted; the move of {subject} {outcome}");
+                return Err(Error::new(ErrorClass::Interrupted, text));
             }
 
             match volume_moves::get(&cluster.client, current.name()).await {

@@ -103,10 +103,8 @@ pub(crate) async fn committed_pins(platform: PlatformSpec<'_>, pins: &Pins) -> R
 pub(crate) fn before_upgrade(context: &Context, version: &str) -> Result<(Context, ClusterRecord), Error> {
     let mut older = Context::load(context.project.blueprint_path(), &context.inputs)?;
     if older.blueprint != context.blueprint {
-        return Err(Error::new(
-            ErrorClass::Stale,
-            "the blueprint was modified while this command was running",
-        ));
+        let text = "the blueprint was modified while this command was running";
+        return Err(Error::new(ErrorClass::Stale, text));
     }
     // This handle holds the lease on a remote state.
     older.project = context.project.clone();

@@ -49,11 +49,8 @@ impl Evacuator<'_> {
                     cancel: self.cancel,
                     report: &|line| progress.report(line),
                 };
-                let _ = outcome.send(
-                    Box::pin(self.evacuate(&mover, &node, &begun))
-                        .await
-                        .map_err(|error| step_failure(&error)),
-                );
+                let evacuated = Box::pin(self.evacuate(&mover, &node, &begun)).await;
+                let _ = outcome.send(evacuated.map_err(|error| step_failure(&error)));
             }
         }
         std::future::pending().await

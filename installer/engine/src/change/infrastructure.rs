@@ -46,10 +46,8 @@ pub(super) fn declared_values(
             values.insert(format!("disks[{}].size", disk.mount), format!("{}GiB", disk.size_gib).into());
         }
         for file in &group.host.files {
-            values.insert(
-                format!("host.files[{}]", file.path),
-                recorded_content(document, desired, file).into(),
-            );
+            let content = recorded_content(document, desired, file);
+            values.insert(format!("host.files[{}]", file.path), content.into());
             values.insert(format!("host.files[{}].mode", file.path), file.mode.clone().into());
         }
         all.insert(format!("group {name}"), values);

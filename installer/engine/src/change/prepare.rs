@@ -159,10 +159,8 @@ async fn planned_record(
         }
     }
     if changes_emulation && !intent.goal.requires_health() {
-        return Err(Error::refused(
-            "the blueprint or the lock file has a pending change of the minor version",
-        )
-        .hint("revert `stack.version`, or run `castrum apply` first"));
+        let text = "the blueprint or the lock file has a pending change of the minor version";
+        return Err(Error::refused(text).hint("revert `stack.version`, or run `castrum apply` first"));
     }
 
     let mut changes_sites = false;

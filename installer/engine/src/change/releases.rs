@@ -50,8 +50,7 @@ impl Software {
         if self.pins.charts.is_empty() {
             return Vec::new();
         }
-        let outcome = self.try_apply(operation, engine, approved, scope).await;
-        outcome.unwrap_or_else(|error| vec![error])
+        self.try_apply(operation, engine, approved, scope).await.unwrap_or_else(|error| vec![error])
     }
 
     async fn try_apply(
@@ -101,14 +100,10 @@ impl Software {
         }
         let releases = release_infos(&context.blueprint, observed);
         let mut record = context.existing_record()?;
-        if record
-            .pins
-            .software
-            .charts
-            .extract_if(.., |name, _| releases.iter().all(|release| release.name != name.as_str()))
-            .count()
-            > 0
-        {
+        let charts = &mut record.pins.software.charts;
+        let pinned = charts.len();
+        charts.retain(|name, _| releases.iter().any(|release| release.name == name.as_str()));
+        if charts.len() < pinned {
             context.project.write_record(&record)?;
         }
         Ok(failures)
@@ -159,11 +154,8 @@ impl Run<'_> {
         let protect = async || {
             let volumes = self.installer.volumes().await?;
             let unapproved = volumes.iter().filter(|volume| {
-                !volume.is_retained
-                    && volume
-                        .claim
-                        .clone()
-                        .is_some_and(|claim| !self.approved_losses.names(&Data::Claim(claim)))
+                let claim = volume.claim.clone().map(Data::Claim);
+                !volume.is_retained && claim.is_some_and(|claim| !self.approved_losses.names(&claim))
             });
             self.installer.protect(&unapproved.map(|volume| volume.name.as_str()).collect::<Vec<_>>()).await
         };
@@ -255,10 +247,8 @@ impl Run<'_> {
         let events = &self.engine.events;
         let id = StepId::Release { name: change.name.clone(), action: change.action };
         let version = change.to.as_ref().or(change.from.as_ref()).cloned().unwrap_or_default();
-        events.emit(EventKind::StepStarted {
-            id: id.clone(),
-            reason: StepReason::Chart { name: change.chart.clone(), version },
-        });
+        let reason = StepReason::Chart { name: change.chart.clone(), version };
+        events.emit(EventKind::StepStarted { id: id.clone(), reason });
 
         let report =
             |message| events.emit(EventKind::StepActivity { id: id.clone(), message, is_update: false });
@@ -274,13 +264,8 @@ impl Run<'_> {
 
             if change.backup {
                 report("taking a backup, because the data format changes".to_owned());
-                back_up_before_upgrade(
-                    self.operation.context,
-                    self.operation.frontend,
-                    &change.name,
-                    deployment,
-                )
-                .await?;
+                let Operation { context, frontend, .. } = *self.operation;
+                back_up_before_upgrade(context, frontend, &change.name, deployment).await?;
             }
 
             self.installer.deploy(change, deployment, self.approved_losses, &report).await?;
@@ -307,13 +292,11 @@ impl Run<'_> {
         };
 
         let outcome = result.map_err(|error| redact(self.deployments, error)).inspect_err(|error| {
-            let message = error.message.clone();
-            let hint = error.hints.first().cloned();
             events.emit(EventKind::StepFailed {
                 id: id.clone(),
-                message,
+                message: error.message.clone(),
                 causes: error.causes.clone(),
-                hint,
+                hint: error.hints.first().cloned(),
                 retry_at: None,
                 not_ready: false,
             });

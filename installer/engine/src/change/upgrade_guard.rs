@@ -28,11 +28,8 @@ impl UpgradeGuard {
         let Plan { context, record, preview, report, .. } = plan;
         let previous_version = record.as_ref()?.pins.emulated_version()?.to_owned();
         let emulating = report.changes.iter().filter(|change| {
-            context
-                .stack
-                .components
-                .get(&change.component)
-                .is_some_and(|component| component.emulation_flag().is_some())
+            let component = context.stack.components.get(&change.component);
+            component.is_some_and(|component| component.emulation_flag().is_some())
         });
         let mut differences = emulating.flat_map(|change| &change.differences);
         if !differences.any(|difference| matches!(difference.attribute, Attribute::Version(_))) {

@@ -60,19 +60,15 @@ impl Removals<'_> {
             return Ok(MovePlan::default());
         }
         let may_be_saved = |volume: &ObservedVolume| {
-            volume
-                .node
-                .as_ref()
-                .is_some_and(|node| self.is_alive(node) && self.would_lose(volumes, &volume.name, node))
+            let Some(node) = &volume.node else { return false };
+            self.is_alive(node) && self.would_lose(volumes, &volume.name, node)
         };
         let storage = match inspect_volumes(context, &query).await {
             Ok(storage) => storage,
             Err(error) if volumes.iter().any(may_be_saved) => {
-                return Err(Error::new(
-                    error.class,
-                    format!("cannot plan the moves of volumes: {}", error.summary()),
-                )
-                .hint("after an update of Castrum, first apply a blueprint that removes no node"));
+                let text = format!("cannot plan the moves of volumes: {}", error.summary());
+                return Err(Error::new(error.class, text)
+                    .hint("after an update of Castrum, first apply a blueprint that removes no node"));
             }
             Err(_) => return Ok(MovePlan::default()),
         };

@@ -15,7 +15,7 @@ use castrum_model::manifest::SignedManifest;
 use castrum_model::names::NodeName;
 use castrum_model::wire::WatchResponse;
 use castrum_planner::lock::ClusterRecord;
-use castrum_provider::{Failure, FailureClass, FleetEvent, NodeEndpoint};
+use castrum_provider::{Failure, FleetEvent, NodeEndpoint};
 use castrum_state::text::chain;
 use futures_util::future::join_all;
 use tokio::sync::{Notify, watch};
@@ -222,7 +222,7 @@ pub(super) async fn publish(
         let failure = failed.pop().and_then(Result::err);
         let reason = failure.unwrap_or_else(|| "no master is reachable yet".to_owned());
         let message = format!("failed to publish manifests to any master: {reason}");
-        return Err(Failure::new(FailureClass::Transient, message));
+        return Err(Failure::transient(message));
     }
 
     let refused: BTreeMap<_, _> =

@@ -53,10 +53,8 @@ impl Dial for AgentDialer {
             tracing::warn!(error = chain(&error), "lost the bastion; reconnecting");
         }
         let is_timeout = matches!(error, SshError::TimedOut { .. });
-        Err(io::Error::new(
-            if is_timeout { ErrorKind::TimedOut } else { ErrorKind::ConnectionRefused },
-            error,
-        ))
+        let kind = if is_timeout { ErrorKind::TimedOut } else { ErrorKind::ConnectionRefused };
+        Err(io::Error::new(kind, error))
     }
 }
 

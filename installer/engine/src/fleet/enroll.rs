@@ -15,7 +15,7 @@ use castrum_model::boot::{AGENT_FILE, AGENT_UNIT_FILE, BOOT_FILE, TOKEN_FILE};
 use castrum_model::manifest::PKI_DIR;
 use castrum_model::names::Digest;
 use castrum_model::trust::JoinRequest;
-use castrum_provider::{Enrollment, Failure, FailureClass, FleetEvent};
+use castrum_provider::{Enrollment, Failure, FleetEvent};
 use castrum_state::keyring::EnrollmentRecord;
 use castrum_transport::{Limits, Session, Stdin};
 use itertools::Itertools;
@@ -111,9 +111,9 @@ impl<'a> EnrollSession<'a> {
     async fn upload_agent(&self) -> Result<(), Failure> {
         let digest = &self.enrollment.agent.digest;
         let path = self.shared.options.blobs.blob_path(digest);
-        let file = tokio::fs::File::open(&path).await.map_err(|error| {
-            Failure::new(FailureClass::Invalid, format!("cannot read `{}`: {error}", path.display()))
-        })?;
+        let file = tokio::fs::File::open(&path)
+            .await
+            .map_err(|error| Failure::invalid(format!("cannot read `{}`: {error}", path.display())))?;
         let script = format!(
             "set -e; umask 022; mkdir -p {dir}; cat > {AGENT_FILE}.new; \
              echo '{digest}  {AGENT_FILE}.new' | sha256sum -c --status; \
@@ -134,7 +134,7 @@ impl<'a> EnrollSession<'a> {
             if endpoint.existing.is_none() {
                 let message =
                     format!("{node} has lost its join token, and no certificate has been issued to it");
-                return Err(Failure::new(FailureClass::Denied, message).with_hint(
+                return Err(Failure::denied(message).with_hint(
                     "delete the machine at its provider; the next `castrum apply` re-creates it",
                 ));
             }
@@ -146,7 +146,7 @@ impl<'a> EnrollSession<'a> {
 
         let record = trust.enrollment(node).map_err(|error| denied(&error))?;
         let record = record.ok_or_else(|| {
-            Failure::new(FailureClass::Denied, format!("the keyring has no entry for {node}"))
+            Failure::denied(format!("the keyring has no entry for {node}"))
                 .with_hint("if it joined with a keyring that was lost, run `castrum state recover`")
         })?;
         self.write_file(BOOT_FILE, 600, &self.boot_config(&record)).await?;
@@ -179,11 +179,11 @@ impl<'a> EnrollSession<'a> {
         let address = endpoint.peer.address;
         let output = self.run(&format!("{AGENT_FILE} {extra_args}join prepare"), "").await?;
         let request: JoinRequest = serde_json::from_slice(&output).map_err(|error| {
-            Failure::new(FailureClass::Invalid, format!("failed to parse the agent's join request: {error}"))
+            Failure::invalid(format!("failed to parse the agent's join request: {error}"))
         })?;
         if request.statement.node != *node {
             let message = format!("the machine for {node} identifies itself as {}", request.statement.node);
-            return Err(Failure::new(FailureClass::NotOwned, message));
+            return Err(Failure::not_owned(message));
         }
         let admitted = self.shared.options.trust.admit(&request, endpoint.role, address);
         let certificate = admitted.map_err(|error| denied(&error))?;
@@ -215,7 +215,7 @@ impl<'a> EnrollSession<'a> {
         }
         let node = &self.enrollment.endpoint.peer.name;
         let log = log.lines().join("; ");
-        Err(Failure::new(FailureClass::Invalid, format!("the agent on {node} keeps crashing: {log}"))
+        Err(Failure::invalid(format!("the agent on {node} keeps crashing: {log}"))
             .with_hint(format!("see `castrum node logs {node} agent`")))
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use castrum_model::hooks::HookRun;
-use castrum_provider::{Failure, FailureClass, NodeEndpoint};
+use castrum_provider::{Failure, NodeEndpoint};
 use castrum_state::text::clean;
 use castrum_transport::Limits;
 use itertools::Itertools;
@@ -40,6 +40,5 @@ exit $status"#
     let text = [output.stdout, output.stderr].concat();
     let text = String::from_utf8_lossy(&text).lines().join("; ");
     let message = format!("the `{}` hook failed on {node}: {}", run.stage, clean(&text));
-    Err(Failure::new(FailureClass::Denied, message)
-        .with_hint("correct or remove the hook, and run the command again"))
+    Err(Failure::denied(message).with_hint("correct or remove the hook, and run the command again"))
 }

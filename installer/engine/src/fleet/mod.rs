@@ -23,7 +23,7 @@ use castrum_model::hooks::HookRun;
 use castrum_model::manifest::{Blob, SignedManifest};
 use castrum_model::names::{ClusterId, Digest, NodeName, Role, SiteName};
 use castrum_model::wire::StateCopy;
-use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, Publication};
+use castrum_provider::{Enrollment, Failure, Fleet, FleetEvent, NodeEndpoint, Publication};
 use castrum_provider_ssh::SshOptions;
 use castrum_state::backup::Snapshots;
 use castrum_state::keyring::tls::ClientTls;
@@ -203,7 +203,7 @@ impl Fleet for RealFleet {
             }
         }
         let message = format!("failed to decommission {node} through any master: {reason}");
-        Err(Failure::new(FailureClass::Transient, message))
+        Err(Failure::transient(message))
     }
 
     async fn run_hook(&self, node: &NodeEndpoint, run: &HookRun) -> Result<(), Failure> {

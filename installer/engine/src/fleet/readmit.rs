@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use castrum_model::boot::{AGENT_FILE, BOOT_FILE, LOGIN_USER, REENROLL_DIR, ResignedManifests, TOKEN_FILE};
 use castrum_model::manifest::SignedManifest;
 use castrum_model::names::{NodeName, Role};
-use castrum_provider::{Enrollment, Failure, FailureClass};
+use castrum_provider::{Enrollment, Failure};
 
 use super::enroll::EnrollSession;
 use super::{FleetShared, lock};
@@ -31,9 +31,8 @@ pub struct RecoveredNode {
 pub(super) async fn readmit(shared: &FleetShared, enrollment: &Enrollment) -> Result<(), Failure> {
     let all = lock(&shared.recovered).clone();
     let name = &enrollment.endpoint.peer.name;
-    let recovered = all
-        .get(name)
-        .ok_or_else(|| Failure::new(FailureClass::Invalid, format!("no state was recovered from {name}")))?;
+    let recovered =
+        all.get(name).ok_or_else(|| Failure::invalid(format!("no state was recovered from {name}")))?;
     let node = EnrollSession::open(shared, enrollment).await?;
     node.install_agent().await?;
     stage(&node, recovered.incarnation).await?;
@@ -87,9 +86,8 @@ fn resign_manifests(
 }
 
 async fn switch_identity(node: &EnrollSession<'_>, manifests: ResignedManifests) -> Result<(), Failure> {
-    let text = serde_json::to_string(&manifests).map_err(|error| {
-        Failure::new(FailureClass::Invalid, format!("failed to serialize the re-signed manifests: {error}"))
-    })?;
+    let text = serde_json::to_string(&manifests)
+        .map_err(|error| Failure::invalid(format!("failed to serialize the re-signed manifests: {error}")))?;
     // Save the whole input before stopping the agent, and restart the agent even if the switch fails.
     let script = format!(
         "umask 077; cat > {REENROLL_DIR}/handover && systemctl stop castrum-agent.service && \

@@ -7,7 +7,7 @@ use std::time::Duration;
 use castrum_model::boot::AGENT_FILE;
 use castrum_model::manifest::Blob;
 use castrum_model::names::NodeName;
-use castrum_provider::{Failure, FailureClass};
+use castrum_provider::Failure;
 use castrum_state::backup::BackupFileError;
 use castrum_state::text::chain;
 use castrum_transport::{Limits, Session, Stdin};
@@ -21,9 +21,9 @@ pub(super) async fn upload_blobs(
     blobs: &[Blob],
     sent: &(dyn Fn(u64) + Send + Sync),
 ) -> Result<(), Failure> {
-    let endpoint = shared.endpoint_of(node).ok_or_else(|| {
-        Failure::new(FailureClass::NotReady, format!("the address of {node} is not known yet"))
-    })?;
+    let endpoint = shared
+        .endpoint_of(node)
+        .ok_or_else(|| Failure::not_ready(format!("the address of {node} is not known yet")))?;
     let session = shared.session(&endpoint).await?;
     for blob in blobs {
         if shared.options.snapshots.contains(&blob.digest) {
@@ -48,17 +48,13 @@ async fn bundle(shared: &FleetShared, blob: &Blob) -> Result<Stdin, Failure> {
     let path = shared.options.blobs.blob_path(&blob.digest);
     let file = tokio::fs::File::open(&path).await.map_err(|error| {
         let message = format!("cannot read the bundle `{}`: {error}", path.display());
-        Failure::new(FailureClass::Invalid, message)
-            .with_hint("run `castrum apply` again to rebuild the bundle")
+        Failure::invalid(message).with_hint("run `castrum apply` again to rebuild the bundle")
     })?;
     Ok(Stdin::reader(file))
 }
 
 async fn put_snapshot(shared: &FleetShared, session: &Session, blob: &Blob) -> Result<(), Failure> {
-    let failed = |error: BackupFileError| Failure {
-        hint: Some(error.hint()),
-        ..Failure::new(FailureClass::Invalid, chain(&error))
-    };
+    let failed = |error: BackupFileError| Failure::invalid(chain(&error)).with_hint(error.hint());
     let (chunks, decryption) = shared.options.snapshots.open(&blob.digest).map_err(failed)?;
     let put = put(session, blob, Stdin::pieces(chunks)).await;
     // A damaged backup also makes the upload fail, so report the decryption error first.

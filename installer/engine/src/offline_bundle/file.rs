@@ -110,11 +110,9 @@ pub(super) fn read_index(input: &mut impl Read) -> io::Result<(BundleIndex, Publ
     let armored = read_entry(input, SIGNATURE)?;
     let signer = verify(&text, &armored)
         .ok_or_else(|| invalid("the signature does not match the index".to_owned()))?;
-    let index = serde_json::from_slice(&text);
-    Ok((
-        index.map_err(|error| invalid(format!("another version of Castrum wrote the index: {error}")))?,
-        signer,
-    ))
+    let index = serde_json::from_slice(&text)
+        .map_err(|error| invalid(format!("another version of Castrum wrote the index: {error}")))?;
+    Ok((index, signer))
 }
 
 /// Reads and verifies the rest of the file. `consume` gets the expected digest and the content of each blob, and returns

@@ -69,12 +69,8 @@ pub async fn push_image(
     }
 
     let registry = Registry::connect(context, frontend).await?;
-    approve(
-        frontend,
-        Confirmation::Implied(&format!(
-            "This stores the image as `{name}:{tag}`, in place of any other with that tag."
-        )),
-    )?;
+    let effect = format!("This stores the image as `{name}:{tag}`, in place of any other with that tag.");
+    approve(frontend, Confirmation::Implied(&effect))?;
     registry.push(|_| true, name, tag, archive).await
 }
 
@@ -127,10 +123,8 @@ pub async fn delete_image(
         for (reference, user) in users.await.map_err(|error| error.hint(skip))? {
             let is_among = |images: &[StoredImage]| images.iter().any(|image| resolves_to(&reference, image));
             if is_among(&deleted) && !is_among(&kept) {
-                return Err(Error::refused(format!(
-                    "{user} uses `{name}:{tag}`, and could not start on another node"
-                ))
-                .hint(skip));
+                let text = format!("{user} uses `{name}:{tag}`, and could not start on another node");
+                return Err(Error::refused(text).hint(skip));
             }
         }
     }

@@ -12,7 +12,7 @@ use castrum_config::software::{CATALOG, ChartRef};
 use castrum_model::diagnostic::quote;
 use castrum_model::names::ReleaseName;
 use castrum_planner::software::ReleaseInfo;
-use castrum_software::chart::{Chart, parse_document, set_value, value_at};
+use castrum_software::chart::{Chart, set_value, value_at};
 use itertools::Itertools;
 use serde_json::{Map, Value, json};
 
@@ -24,6 +24,7 @@ use crate::project::blueprint_edit::BlueprintEdit;
 use crate::project::context::Context;
 use crate::project::settings_schema::Schema;
 use crate::project::software_validation::generated_names;
+use crate::project::values_files;
 use crate::software::Software;
 
 pub use describe::{PackageDetails, PackageValue, describe_package};
@@ -92,11 +93,8 @@ fn chart_ref(text: &str) -> Result<ChartRef, Error> {
 }
 
 fn read_values(path: &Path) -> Result<Map<String, Value>, Error> {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
-    let values: Option<_> = text
-        .and_then(|text| parse_document(&text))
-        .map_err(|cause| Error::usage(format!("cannot read the values in `{}`: {cause}", path.display())))?;
-    Ok(values.unwrap_or_default())
+    values_files::read(path)
+        .map_err(|cause| Error::usage(format!("cannot read the values in `{}`: {cause}", path.display())))
 }
 
 /// The error does not show `pair`, because it may be a secret.

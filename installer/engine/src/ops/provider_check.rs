@@ -17,8 +17,7 @@ use castrum_provider::conformance::{
     Check, CheckReport, ProviderFactory, ProviderInstance, Suite, SuiteConfig,
 };
 use castrum_provider::{
-    CallTimeouts, Executable, Failure, FailureClass, Hello, ProcessProvider, Provider as _,
-    ValidationRequest, search_dirs,
+    CallTimeouts, Executable, Failure, Hello, ProcessProvider, Provider as _, ValidationRequest, search_dirs,
 };
 use castrum_provider_sim::World;
 use castrum_provider_ssh::ExistingHosts;
@@ -100,7 +99,7 @@ fn into_failure(error: OpenError) -> Failure {
         OpenError::Failed(failure) => failure,
         other => {
             let error = other.into_error("");
-            let failure = Failure::new(FailureClass::Invalid, error.lines().join(": "));
+            let failure = Failure::invalid(error.lines().join(": "));
             Failure { hint: error.hints.into_iter().next(), ..failure }
         }
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use castrum_artifacts::artifact_specs;
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::{Document, Findings, Problem, VariableInputs};
+use castrum_config::render::parse_templates;
 use castrum_config::stack::{Stack, StackFiles, custom_check_file};
 use castrum_config::{check, stacks};
 use castrum_model::names::ClusterId;
@@ -157,8 +158,7 @@ impl Context {
         };
         context.refuse_missing_builds()?;
         // Parse every template now, so that a syntax error is found before anything is created.
-        let record = context.platform().record_with_placeholders(None);
-        renderer(&context.blueprint, &context.stack, &record).with_class(ErrorClass::InvalidBlueprint)?;
+        parse_templates(&context.stack).with_class(ErrorClass::InvalidBlueprint)?;
         Ok(context)
     }
 
@@ -287,11 +287,6 @@ impl Context {
     /// Adds a warning to `findings`.
     pub(crate) fn warn(&mut self, problem: Problem) {
         self.findings.list.extend(self.document.findings_with(&[problem]).list);
-    }
-
-    /// Builds an invalid-blueprint error that shows the source position of each problem.
-    pub(crate) fn invalid(&self, problems: &[Problem]) -> Error {
-        Error::invalid(self.document.findings_with(problems))
     }
 }
 

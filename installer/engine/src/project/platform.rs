@@ -36,13 +36,11 @@ impl PlatformSpec<'_> {
     /// The version of the stack that `apply` installs. An upstream version may lack its patch number until it is pinned.
     pub(crate) fn stack_version(self, pins: &Pins) -> Result<String, PinError> {
         let pinned = self.pinned_version(pins);
-        self.stack
-            .current_version(self.blueprint.stack.version.as_deref(), pinned)
-            .map(str::to_owned)
-            .ok_or_else(|| {
-                let available = self.stack.available_versions().join(", ");
-                PinError::UnknownVersion { pinned: pinned.unwrap_or_default().to_owned(), available }
-            })
+        let version = self.stack.current_version(self.blueprint.stack.version.as_deref(), pinned);
+        version.map(str::to_owned).ok_or_else(|| {
+            let available = self.stack.available_versions().join(", ");
+            PinError::UnknownVersion { pinned: pinned.unwrap_or_default().to_owned(), available }
+        })
     }
 
     pub(crate) fn pin_stack(self, pins: &mut Pins, version: &str) {
@@ -122,12 +120,8 @@ impl PlatformSpec<'_> {
         deployed: &DeployedVersions,
     ) -> Vec<Change> {
         let none = AppliedConfigs::new();
-        changes(
-            record.map_or(&none, |record| record.state.applied_components()),
-            self.stack,
-            configs,
-            deployed,
-        )
+        let applied = record.map_or(&none, |record| record.state.applied_components());
+        changes(applied, self.stack, configs, deployed)
     }
 
     /// Returns the record with placeholders for anything that is unpinned or whose source has changed. For

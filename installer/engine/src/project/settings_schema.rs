@@ -87,20 +87,14 @@ impl<'a> Schema<'a> {
         let children = self.children();
         let is_index = key.parse::<usize>().is_ok();
         let matches = |child: &Child<'_>| child.key == ANY_KEY || (is_index && child.key == ANY_ITEM);
-        let position = children
-            .iter()
-            .position(|child| child.key == key)
-            .or_else(|| children.iter().position(matches))?;
-        children.into_iter().nth(position)
+        let has_key = children.iter().any(|child| child.key == key);
+        children.into_iter().find(|child| if has_key { child.key == key } else { matches(child) })
     }
 
     /// The keys of the settings that this map defines.
     pub(crate) fn keys(self) -> Vec<String> {
-        self.children()
-            .into_iter()
-            .map(|child| child.key)
-            .filter(|key| key != ANY_KEY && key != ANY_ITEM)
-            .collect()
+        let keys = self.children().into_iter().map(|child| child.key);
+        keys.filter(|key| key != ANY_KEY && key != ANY_ITEM).collect()
     }
 
     /// All values below this one, depth first.
@@ -227,12 +221,8 @@ impl<'a> SchemaChecker<'a> {
             compiled.as_object_mut()?.remove("$schema");
         }
         let validator = jsonschema::validator_for(&compiled).ok()?;
-        Some(Self {
-            owner: format!("chart {}", quote(name)),
-            noun: "value",
-            schema: Schema::new(schema),
-            validator,
-        })
+        let owner = format!("chart {}", quote(name));
+        Some(Self { owner, noun: "value", schema: Schema::new(schema), validator })
     }
 
     /// The violations of the schema, at most one for each value. Their keys start below the `settings` map.
@@ -284,12 +274,8 @@ impl<'a> SchemaChecker<'a> {
             Kind::PropertyNames { error } => {
                 let key = show(error.instance());
                 let message = format!("{} is not a valid key in {}", quote(&key), name(&keys));
-                vec![Problem {
-                    keys: below(&key),
-                    code: Code::BadName,
-                    message,
-                    hint: self.documentation(&keys),
-                }]
+                let hint = self.documentation(&keys);
+                vec![Problem { keys: below(&key), code: Code::BadName, message, hint }]
             }
             Kind::AnyOf { context } | Kind::OneOfNotValid { context } => {
                 // If only one alternative has the value's type, its errors are more precise.
@@ -324,12 +310,8 @@ impl<'a> SchemaChecker<'a> {
         (1..=keys.len()).rev().find_map(|length| {
             let schema = self.schema_at(&keys[..length])?;
             let example = schema.example().map(|example| format!(" For example: {}", quote(&example)));
-            Some(format!(
-                "{}: {}{}",
-                name(&keys[..length]),
-                schema.description()?,
-                example.unwrap_or_default()
-            ))
+            let description = schema.description()?;
+            Some(format!("{}: {description}{}", name(&keys[..length]), example.unwrap_or_default()))
         })
     }
 

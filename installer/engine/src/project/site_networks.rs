@@ -110,12 +110,8 @@ fn conflict(one: &AddressSpan<'_>, other: &AddressSpan<'_>) -> Problem {
         }
     };
 
-    Problem {
-        keys: one.keys.clone(),
-        code: Code::Conflict,
-        message: format!("{one} overlaps {other}"),
-        hint: Some(hint),
-    }
+    let message = format!("{one} overlaps {other}");
+    Problem { keys: one.keys.clone(), code: Code::Conflict, message, hint: Some(hint) }
 }
 
 /// Adds the known networks and addresses of each site to its `node_ranges`. Leaves them empty if some address is unknown.

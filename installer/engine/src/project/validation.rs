@@ -157,10 +157,8 @@ fn check_settings(
         for (index, host) in group.machines.iter().enumerate() {
             let (Some(host), Some(checker)) = (host.inventory(), &host_checker) else { continue };
             let mut found = checker.check(&host.settings);
-            add_unreported(
-                &mut found,
-                validation.host_problems.get(&host.name).into_iter().flatten().cloned(),
-            );
+            let reported = validation.host_problems.get(&host.name).into_iter().flatten();
+            add_unreported(&mut found, reported.cloned());
             for warning in validation.host_warnings.get(&host.name).into_iter().flatten() {
                 found.push(Problem { code: Code::Advice, ..locate(warning.clone(), &[]) });
             }

@@ -45,7 +45,7 @@ pub(super) fn merge_values_files(
     refuse_problems(document, &problems)
 }
 
-fn read(path: &Path) -> Result<Map<String, Value>, String> {
+pub(crate) fn read(path: &Path) -> Result<Map<String, Value>, String> {
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
     parse_document(&text).map(Option::unwrap_or_default)
 }

@@ -9,7 +9,7 @@ use castrum_planner::observed::Observed;
 use castrum_planner::plan::StepId;
 use castrum_provider::FleetEvent;
 
-use super::Run;
+use super::{Engine, Run};
 
 /// After this many manifests from another run, this run's observation is probably out of date.
 const FOREIGN_MANIFEST_THRESHOLD: usize = 8;
@@ -44,8 +44,7 @@ impl Run<'_> {
         if self.contention.foreign_manifests < FOREIGN_MANIFEST_THRESHOLD || !self.jobs.is_empty() {
             return;
         }
-        let clock = &self.engine.clock;
-        let cancel = &self.engine.cancel;
+        let Engine { clock, cancel, .. } = self.engine;
         if let Some(last) = self.contention.refreshed_at {
             tokio::select! {
                 biased;

@@ -1,7 +1,7 @@
 //! Lets the caller of a run move data off a node before the node is cordoned. After a failed move, the pods can then return.
 
 use castrum_model::names::NodeName;
-use castrum_provider::{Failure, FailureClass, Progress};
+use castrum_provider::{Failure, Progress};
 use tokio::sync::{mpsc, oneshot};
 
 use super::Engine;
@@ -25,8 +25,6 @@ impl Engine {
         let (outcome, answer) = oneshot::channel();
         let _ =
             requests.send(EvacuationRequest { node: node.clone(), progress: Progress::current(), outcome });
-        answer.await.map_err(|_| {
-            Failure::new(FailureClass::Denied, format!("the volumes of {node} were not moved"))
-        })?
+        answer.await.map_err(|_| Failure::denied(format!("the volumes of {node} were not moved")))?
     }
 }

@@ -16,8 +16,8 @@ use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::{DecommissionStage, Observed};
 use castrum_planner::plan::{Action, EnsureStep, Step, StepId};
 use castrum_provider::{
-    Change, Enrollment, EnsureRequest, EnsureResponse, Failure, FailureClass, ObservedResource, Progress,
-    Publication, RemoveOutcome, UserData,
+    Change, Enrollment, EnsureRequest, EnsureResponse, Failure, ObservedResource, Progress, Publication,
+    RemoveOutcome, UserData,
 };
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
@@ -208,7 +208,7 @@ pub(super) fn removal<'e>(engine: &'e Engine, rate_limiter: &Arc<RateLimiter>, s
             let work = remove(engine, Arc::clone(rate_limiter), path, None);
             job(step.id.clone(), reported(engine, step.id, work))
         }
-        _ => failed(step.id, Failure::new(FailureClass::Invalid, "`destroy` can only run deletion steps")),
+        _ => failed(step.id, Failure::invalid("`destroy` can only run deletion steps")),
     }
 }
 
@@ -236,7 +236,7 @@ async fn with_deadline<T>(
 
 fn timeout_error(deadline: Duration) -> StepError {
     let message = format!("timed out after {} seconds", deadline.as_secs());
-    StepError { failure: Failure::new(FailureClass::Transient, message), timed_out: true }
+    StepError { failure: Failure::transient(message), timed_out: true }
 }
 
 /// Calls a provider through the rate limiter. Time spent waiting for the limiter does not count against
@@ -295,14 +295,14 @@ async fn remove(
 
 fn no_site(path: &ResourcePath) -> Failure {
     let message = format!("`{path}` is in a site that the blueprint does not declare");
-    Failure::new(FailureClass::Invalid, message)
+    Failure::invalid(message)
 }
 
 fn enrollment(name: &NodeName, desired: &Desired, observed: &Observed) -> Result<Enrollment, Failure> {
     let node = desired.nodes.get(name);
     let Some(endpoint) = node.and_then(|node| reach(name, node, desired, observed)) else {
         let message = format!("the machine of {name} has no address");
-        return Err(Failure::new(FailureClass::NotReady, message));
+        return Err(Failure::not_ready(message));
     };
     Ok(Enrollment { endpoint, masters: master_peers(desired, observed), agent: desired.agent(name).clone() })
 }
@@ -331,7 +331,7 @@ async fn record(engine: &Engine, change: StateChange) -> Result<Effect, Failure>
             if stored.members().get(component) != Some(members) {
                 let message = format!("another run changed the members of {component} concurrently");
                 let hint = "run the command again; it continues from the other run's changes";
-                return Err(Failure::new(FailureClass::Denied, message).with_hint(hint));
+                return Err(Failure::denied(message).with_hint(hint));
             }
             match &members.change {
                 Some(pending) => format!("requested on {}", pending.executor),
@@ -358,7 +358,7 @@ async fn renew(
     role: Option<Role>,
     address: IpAddr,
 ) -> Result<Effect, Failure> {
-    let undeclared = || Failure::new(FailureClass::Invalid, format!("{node} is not declared"));
+    let undeclared = || Failure::invalid(format!("{node} is not declared"));
     let certificate = engine.project.renew(&node, role.ok_or_else(undeclared)?, address).await?;
     Ok(Effect::Renewed(node, certificate))
 }
@@ -368,7 +368,7 @@ async fn cancel_decommission(engine: &Engine, node: NodeName) -> Result<Effect, 
         let message =
             "the node was decommissioned before it was declared again, and no longer accepts workloads";
         let hint = format!("run `castrum node replace {node}` to give it a new machine");
-        return Err(Failure::new(FailureClass::Denied, message).with_hint(hint));
+        return Err(Failure::denied(message).with_hint(hint));
     }
     let change = StateChange::ClearLifecycle(node);
     engine.project.change_state(change.clone()).await?;
@@ -410,7 +410,7 @@ async fn decommission(
                 let message = format!("{node} was not drained within {} s: {blocker}", timeout_ms / 1000);
                 let hint =
                     "resolve that and run `castrum apply`, or set `timeouts.drain` to `0s` to override it";
-                return Err(Failure::new(FailureClass::Denied, message).with_hint(hint));
+                return Err(Failure::denied(message).with_hint(hint));
             }
             Progress::current().report(&blocker);
         }
@@ -419,7 +419,7 @@ async fn decommission(
             return Ok(Effect::Decommissioned(node, DecommissionStage::DrainTimedOut(remaining.workload)));
         } else if engine.cancel.is_set() {
             let message = format!("interrupted with {} workloads still running", remaining.workload);
-            return Err(Failure::new(FailureClass::NotReady, message));
+            return Err(Failure::not_ready(message));
         }
 
         engine.sleep_until(now.plus(DECOMMISSION_POLL_MS)).await;
@@ -433,9 +433,7 @@ async fn publish(engine: &Engine, steps: Vec<(StepId, Publication)>) -> Vec<Step
         let result = match response.as_ref().map(|refused| refused.get(&publication.manifest.node)) {
             Err(failure) => Err(failure.clone().into()),
             // Another run published in the meantime. The next plan starts from that run's manifest.
-            Ok(Some(reason)) => {
-                Err(Failure::new(FailureClass::NotReady, format!("refused: {reason}")).into())
-            }
+            Ok(Some(reason)) => Err(Failure::not_ready(format!("refused: {reason}")).into()),
             Ok(None) => Ok(Effect::Published(publication)),
         };
         StepResult { step, result }

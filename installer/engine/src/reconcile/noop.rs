@@ -12,14 +12,14 @@ use castrum_planner::desired::Desired;
 use castrum_planner::lock::{ClusterState, StateChange};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Step;
-use castrum_provider::{Enrollment, Failure, FailureClass, Fleet, FleetEvent, NodeEndpoint, Publication};
+use castrum_provider::{Enrollment, Failure, Fleet, FleetEvent, NodeEndpoint, Publication};
 
 use super::{ProjectPort, UserDataByNode};
 
 pub struct Noop;
 
 fn unsupported() -> Failure {
-    Failure::new(FailureClass::Unsupported, "this command does not connect to nodes")
+    Failure::unsupported("this command does not connect to nodes")
 }
 
 #[async_trait]

@@ -17,6 +17,7 @@ use castrum_planner::plan::{Action, EnsureStep, Step};
 use castrum_provider::{Failure, Fleet, UserData};
 use castrum_state::keyring::trust::Trust;
 use castrum_state::store::Project;
+use itertools::Itertools;
 
 use crate::text::denied;
 
@@ -131,9 +132,7 @@ fn agent<'a>(desired: &'a Desired, observed: &'a Observed) -> &'a Digest {
 }
 
 fn downloadable_agent<'a>(desired: &'a Digest, running: impl Iterator<Item = &'a Digest>) -> &'a Digest {
-    let mut running = running.peekable();
-    let first = running.peek().copied().unwrap_or(desired);
-    if running.any(|agent| agent == desired) { desired } else { first }
+    running.find_or_first(|agent| *agent == desired).unwrap_or(desired)
 }
 
 /// The cloud-init user data for the machine of each node.

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use castrum_model::names::{ResourceKind, ResourcePath, SiteName};
 use castrum_provider::{
-    Capabilities, Console, EnsureRequest, EnsureResponse, Failure, FailureClass, IDENTITY_SEPARATOR,
-    ImageLookup, MachineSpec, Observation, PowerControl, Provider, RemoveOutcome, ResourceSpec,
-    SimulatedSite, UnobservedSite,
+    Capabilities, Console, EnsureRequest, EnsureResponse, Failure, IDENTITY_SEPARATOR, ImageLookup,
+    MachineSpec, Observation, PowerControl, Provider, RemoveOutcome, ResourceSpec, SimulatedSite,
+    UnobservedSite,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -101,17 +101,16 @@ impl Provider for Guarded {
         if is_unlisted && path.kind != ResourceKind::Leftover {
             let text =
                 format!("`{path}` was not deleted because the approved plan did not include its deletion");
-            return Err(Failure::new(FailureClass::Denied, text)
-                .with_hint("run the command again to review the removal"));
+            return Err(Failure::denied(text).with_hint("run the command again to review the removal"));
         }
         if let Guard::Ask(requests) = &self.guard
             && path.kind == ResourceKind::Machine
         {
             let (verdict, answer) = oneshot::channel();
             let _ = requests.send(DeletionRequest { machine: path.clone(), verdict });
-            answer.await.map_err(|_| {
-                Failure::new(FailureClass::Denied, format!("the deletion of `{path}` was not confirmed"))
-            })??;
+            answer
+                .await
+                .map_err(|_| Failure::denied(format!("the deletion of `{path}` was not confirmed")))??;
         }
         self.inner.remove(path).await
     }

@@ -91,7 +91,7 @@ impl RateLimiter {
         loop {
             let Some(permit) = lane.acquire(clock, cancel).await else {
                 let text = "the request was not sent because the run was cancelled";
-                return Err(Failure::new(FailureClass::NotReady, text));
+                return Err(Failure::not_ready(text));
             };
 
             tries += 1;

@@ -44,17 +44,17 @@ impl Sites {
 
     /// Observes one site, including its identity. An unknown site has no resources.
     pub async fn observe_site(&self, site: &SiteName) -> Observation {
-        match self.0.get(site) {
-            Some(provider) => observe_with_timeout(site, &**provider).await,
-            None => Observation::default(),
-        }
+        let Some(provider) = self.0.get(site) else { return Observation::default() };
+        tokio::time::timeout(OBSERVE_TIMEOUT, provider.observe()).await.unwrap_or_else(|_| {
+            let reason = format!("the provider did not respond within {} seconds", OBSERVE_TIMEOUT.as_secs());
+            let unobserved = vec![UnobservedSite { site: site.clone(), kind: None, reason }];
+            Observation { unobserved, ..Observation::default() }
+        })
     }
 
     pub async fn observe(&self) -> Observation {
         let mut combined = Observation::default();
-        for observation in
-            join_all(self.0.iter().map(|(site, provider)| observe_with_timeout(site, &**provider))).await
-        {
+        for observation in join_all(self.0.keys().map(|site| self.observe_site(site))).await {
             combined.resources.extend(observation.resources);
             combined.unobserved.extend(observation.unobserved);
             combined.taken_at = observation.taken_at;
@@ -65,12 +65,3 @@ impl Sites {
 
 /// A site whose provider takes longer to list its resources counts as unobserved, so that a hung provider does not block the others.
 const OBSERVE_TIMEOUT: Duration = Duration::from_mins(2);
-
-async fn observe_with_timeout(site: &SiteName, provider: &dyn Provider) -> Observation {
-    let result = tokio::time::timeout(OBSERVE_TIMEOUT, provider.observe()).await;
-    result.unwrap_or_else(|_| {
-        let reason = format!("the provider did not respond within {} seconds", OBSERVE_TIMEOUT.as_secs());
-        let unobserved = vec![UnobservedSite { site: site.clone(), kind: None, reason }];
-        Observation { unobserved, ..Observation::default() }
-    })
-}

@@ -62,12 +62,8 @@ pub(crate) async fn push_package_images(
                 ImageBuilder::new(&context.blueprint, &cache()?, events).archive(recipe, pin.clone()).await?;
             Ok(Box::new(archive) as ArchiveFile)
         });
-        Some(RegistryImage {
-            name: name.to_owned(),
-            tag: tag.to_owned(),
-            digest: pin.digest.clone()?,
-            archive,
-        })
+        let digest = pin.digest.clone()?;
+        Some(RegistryImage { name: name.to_owned(), tag: tag.to_owned(), digest, archive })
     });
 
     push_missing(context, notifier, built.collect(), events).await

@@ -54,16 +54,10 @@ pub(crate) async fn roll_back_software(
     let recipes = Software::load(context, pins.software.clone())
         .await?
         .recipes_of_chosen(&context.blueprint, chosen)?;
-    let previous = &mut pins.previous_software;
+    let SoftwarePins { charts, images } = &mut pins.previous_software;
     let restored = SoftwarePins {
-        charts: previous
-            .charts
-            .extract_if(.., |name, _| chosen.is_empty() || chosen.contains(name))
-            .collect(),
-        images: previous
-            .images
-            .extract_if(.., |name, _| recipes.iter().any(|recipe| recipe.name == *name))
-            .collect(),
+        charts: charts.extract_if(.., |name, _| chosen.is_empty() || chosen.contains(name)).collect(),
+        images: images.extract_if(.., |name, _| recipes.iter().any(|recipe| recipe.name == *name)).collect(),
     };
 
     if restored.is_empty() {

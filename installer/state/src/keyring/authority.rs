@@ -9,13 +9,13 @@ use p256::ecdsa::{Signature, SigningKey};
 use p256::pkcs8::der::asn1::{Any, BitString, ObjectIdentifier};
 use p256::pkcs8::der::{self, Decode as _, Encode as _, Tag};
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm,
+    CertificateParams, ExtendedKeyUsagePurpose, Issuer, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
+    SerialNumber, SignatureAlgorithm,
 };
 use ring::rand::SecureRandom;
 
 use super::certificate::{
-    BACKDATED, CA_LIFETIME, dns, generate_p256, leaf_params, p256, pem, set_validity_and_serial,
+    BACKDATED, CA_LIFETIME, ca_params, dns, generate_p256, leaf_params, p256, pem, set_validity_and_serial,
 };
 use super::seeds::Seed;
 use super::{ClientIdentity, IssueError, IssuedCertificate, Keyring};
@@ -35,13 +35,8 @@ pub(super) struct Authority {
 
 impl Authority {
     pub(super) fn derive(seed: &Seed, name: &str) -> Self {
-        let mut params = CertificateParams::default();
         // Each generation has its own subject, because some verifiers try only the first CA with a matching one.
-        params
-            .distinguished_name
-            .push(DnType::CommonName, format!("castrum {name} CA {}", seed.id().short()));
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let mut params = ca_params(&format!("castrum {name} CA {}", seed.id().short()));
         params.serial_number = Some(SerialNumber::from(1));
         let epoch = rcgen::date_time_ymd(1970, 1, 1);
         let not_after = seed.created + CA_LIFETIME;
@@ -132,12 +127,8 @@ impl Keyring {
         now: u64,
         rng: &dyn SecureRandom,
     ) -> Result<ClientIdentity, IssueError> {
-        Authority::derive(self.seeds().active(), &request.authority).issue(
-            request,
-            now,
-            now + u64::from(ttl),
-            rng,
-        )
+        let authority = Authority::derive(self.seeds().active(), &request.authority);
+        authority.issue(request, now, now + u64::from(ttl), rng)
     }
 }
 

@@ -229,21 +229,14 @@ impl NextKeys {
         rng: &dyn SecureRandom,
     ) -> Result<Self, IssueError> {
         let ca_key = generate_p256(rng)?;
-        let mut params = CertificateParams::default();
-        params.distinguished_name.push(DnType::CommonName, format!("castrum {cluster} CA"));
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let mut params = ca_params(&format!("castrum {cluster} CA"));
         let ca_not_after = now.saturating_add(CA_LIFETIME);
         set_validity_and_serial(&mut params, now, ca_not_after, rng)?;
         let pair = p256(&ca_key).map_err(IssueError::Authority)?;
         let ca_certificate = params.self_signed(&*pair).map_err(IssueError::Authority)?.der().to_vec();
         let signing_key = Ed25519KeyPair::generate_pkcs8(rng).map_err(|_| IssueError::Random)?;
-        Ok(Self {
-            ca_key,
-            ca_certificate,
-            ca_not_after,
-            signing_key: Secret::from_slice(signing_key.as_ref()),
-        })
+        let signing_key = Secret::from_slice(signing_key.as_ref());
+        Ok(Self { ca_key, ca_certificate, ca_not_after, signing_key })
     }
 }
 
@@ -258,6 +251,15 @@ pub(super) fn leaf_params(name: &str) -> CertificateParams {
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.use_authority_key_identifier_extension = true;
+    params
+}
+
+/// The parameters of a CA that signs only leaf certificates.
+pub(super) fn ca_params(name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
 }
 

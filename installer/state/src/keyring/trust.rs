@@ -42,14 +42,8 @@ impl Trust {
     /// Opens the keyring. New nodes accept SSH logins with `authorized_keys` in addition to Castrum's key.
     pub fn open(file: KeyringFile, authorized_keys: Vec<String>) -> Result<Self, KeyringError> {
         let keys = RwLock::new(Arc::new(file.open()?.keys()?));
-        Ok(Self {
-            file,
-            rng: SystemRandom::new(),
-            keys,
-            tls: OnceLock::new(),
-            authorized_keys,
-            base_dir: ".".into(),
-        })
+        let rng = SystemRandom::new();
+        Ok(Self { file, rng, keys, tls: OnceLock::new(), authorized_keys, base_dir: ".".into() })
     }
 
     /// Sets the directory at which the relative paths of the user's secrets start.

@@ -124,10 +124,8 @@ impl Bucket {
             };
         }
         if chain(error).contains("ExpiredToken") {
-            return BackendError::Refused {
-                backend,
-                cause: "the session has expired; log in again".to_owned(),
-            };
+            let cause = "the session has expired; log in again".to_owned();
+            return BackendError::Refused { backend, cause };
         }
 
         match error {

@@ -61,10 +61,8 @@ impl LeaseGuard {
 
     /// Waits until the lease is known to be lost.
     pub async fn wait(&self) {
-        let mut lost = self.lost.subscribe();
-        if lost.wait_for(Option::is_some).await.is_err() {
-            std::future::pending::<()>().await;
-        }
+        // This cannot fail, because `self` owns the sender.
+        let _ = self.lost.subscribe().wait_for(Option::is_some).await;
     }
 
     pub(super) fn renewed(&self, term: LeaseTerm) {

@@ -106,10 +106,9 @@ async fn write(
         Ok(stored) if stored.as_ref().map(|stored| &stored.version) == expected => {
             WriteOutcome::Unknown(error)
         }
-        Ok(Some(stored)) => match parse(backend, &stored.bytes) {
-            Ok(record) => WriteOutcome::Superseded(record),
-            Err(error) => WriteOutcome::Unknown(error),
-        },
+        Ok(Some(stored)) => {
+            parse(backend, &stored.bytes).map_or_else(WriteOutcome::Unknown, WriteOutcome::Superseded)
+        }
         Ok(None) => WriteOutcome::Superseded(LeaseRecord::new()),
         Err(error) => WriteOutcome::Unknown(error),
     }

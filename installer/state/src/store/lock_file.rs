@@ -179,13 +179,8 @@ impl BundlePin {
 /// The key of a package is its name. Further versions and builds of it get `NAME/2`, `NAME/3` and so on.
 fn package_keys(pins: &Pins) -> BTreeMap<&LockedPackage, String> {
     let layers = pins.software.images.values().flat_map(|image| &image.layers);
-    let packages: BTreeSet<_> = pins
-        .components
-        .values()
-        .chain(layers)
-        .flat_map(LockedComponent::builds)
-        .flat_map(|locked| &locked.packages)
-        .collect();
+    let builds = pins.components.values().chain(layers).flat_map(LockedComponent::builds);
+    let packages: BTreeSet<_> = builds.flat_map(|locked| &locked.packages).collect();
 
     let mut counts = BTreeMap::new();
     let mut keys = BTreeMap::new();

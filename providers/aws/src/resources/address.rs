@@ -100,12 +100,9 @@ pub(crate) async fn disassociate(aws: &Aws, address: &Address) -> Result<(), Fai
 async fn delete(aws: &Aws, address: &OwnedObject<Address>) -> Result<(), Failure> {
     let user = match holder(&address.inner) {
         Some(instance) => aws.foreign_instance(instance).await?,
-        None => is_used(&address.inner).then(|| Dependent {
-            description: format!(
-                "network interface {}",
-                address.inner.network_interface_id().unwrap_or_default()
-            ),
-            is_owned: false,
+        None => is_used(&address.inner).then(|| {
+            let interface = address.inner.network_interface_id().unwrap_or_default();
+            Dependent::foreign(format!("network interface {interface}"))
         }),
     };
     require_unused(&address.label.path, user)?;

@@ -118,14 +118,12 @@ pub(crate) fn status_of(aws: &Aws, groups: &[OwnedObject<SecurityGroup>]) -> Opt
 /// The rules for one group. A load balancer admits the same clients as its machines, on the ports that it uses.
 fn desired_rules(aws: &Aws, spec: &FirewallSpec, members: Members, groups: &Groups) -> Rules {
     let is_balanced = |rule: &FirewallRule| {
-        let mut balanced = spec
-            .rules
-            .iter()
-            .filter(|other| other.to == rule.to && other.from == TrafficSource::LoadBalancer);
-        balanced.any(|FirewallRule { ports, .. }| {
-            ports.protocol == rule.ports.protocol
+        spec.rules.iter().any(|other| {
+            let ports = other.ports;
+            let overlaps = ports.protocol == rule.ports.protocol
                 && ports.first <= rule.ports.last
-                && rule.ports.first <= ports.last
+                && rule.ports.first <= ports.last;
+            other.from == TrafficSource::LoadBalancer && other.to == rule.to && overlaps
         })
     };
     let applies = |rule: &&FirewallRule| match members {

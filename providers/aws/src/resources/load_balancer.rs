@@ -316,10 +316,7 @@ pub(crate) async fn remove(aws: &Aws, path: &ResourcePath) -> Result<bool, Failu
     let own_name = format!("/{}/", name(&aws.site.cluster, path));
     let users = all.targets.iter().flat_map(|group| group.inner.inner.load_balancer_arns());
     let foreign = users.filter(|arn| !arn.contains(&own_name));
-    require_unused(
-        path,
-        foreign.map(|arn| Dependent { description: format!("load balancer {arn}"), is_owned: false }),
-    )?;
+    require_unused(path, foreign.map(|arn| Dependent::foreign(format!("load balancer {arn}"))))?;
 
     for balancer in &all.balancers {
         for listener in &balancer.inner.listeners {

@@ -15,7 +15,7 @@ use castrum_provider::{
 use crate::cloud::Aws;
 use crate::create::{note_stateful_duplicate, require_disposable};
 use crate::failure::{NOT_FOUND, SdkResult, not_listed};
-use crate::labels::{ec2_tags, with_state};
+use crate::labels::with_state;
 use crate::list::{OwnedObject, Scope};
 use crate::resources::machine::attachments::{AttachmentIds, RelatedListings};
 use crate::resources::machine::launch::{launch, launch_failure};
@@ -156,15 +156,9 @@ async fn update(
         let interfaces = inner.network_interfaces().iter();
         let primary =
             interfaces.filter(|interface| interface.private_ip_address() == inner.private_ip_address());
-        let call = aws
-            .ec2
-            .create_tags()
-            .set_resources(Some(primary.filter_map(|one| one.network_interface_id.clone()).collect()));
-        call.resources(root)
-            .set_tags(Some(ec2_tags(&aws.site.settings.tags)))
-            .send()
-            .await
-            .classify("CreateTags")?;
+        let mut ids: Vec<_> = primary.filter_map(|one| one.network_interface_id.clone()).collect();
+        ids.push(root.to_owned());
+        aws.add_tags(ids, &aws.site.settings.tags).await?;
     }
 
     if instance.label.spec() == Some(request.spec.digest()) {
@@ -225,13 +219,8 @@ pub(crate) async fn set_power(
 }
 
 async fn terminate(aws: &Aws, id: &str) -> Result<(), Failure> {
-    aws.ec2
-        .terminate_instances()
-        .instance_ids(id)
-        .send()
-        .await
-        .tolerate("TerminateInstances", NOT_FOUND)
-        .map(drop)
+    let call = aws.ec2.terminate_instances().instance_ids(id);
+    call.send().await.tolerate("TerminateInstances", NOT_FOUND).map(drop)
 }
 
 /// Drains and terminates the instance, and waits. Its root disk and interface go too; Elastic IP and data volumes stay.

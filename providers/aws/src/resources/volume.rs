@@ -137,13 +137,8 @@ pub(crate) async fn attach(aws: &Aws, id: &str, instance: &str, device: &str) ->
 pub(crate) async fn detach(aws: &Aws, id: &str, instance: &str) -> Result<(), Failure> {
     // These errors mean that the volume is already detached, detaching or deleted.
     let detached = [NOT_FOUND, &["IncorrectState"]].concat();
-    aws.ec2
-        .detach_volume()
-        .volume_id(id)
-        .instance_id(instance)
-        .send()
-        .await
-        .tolerate("DetachVolume", &detached)?;
+    let call = aws.ec2.detach_volume().volume_id(id).instance_id(instance);
+    call.send().await.tolerate("DetachVolume", &detached)?;
     let mut backoff = Backoff::new();
     while read(aws, id).await?.as_ref().is_some_and(is_used) {
         backoff.wait(|| format!("the volume {id} is being detached")).await?;

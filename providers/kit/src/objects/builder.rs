@@ -9,7 +9,9 @@ use futures_util::future::try_join_all;
 use serde_json::Value;
 
 use super::observe::state;
-use super::{DesiredObject, Object, ObjectApi, ObjectType, Phase, list_owned, may_hold_data, objects_of};
+use super::{
+    DesiredObject, Listing, Object, ObjectApi, ObjectType, Phase, list_owned, may_hold_data, objects_of,
+};
 use crate::cloud::Cloud;
 use crate::labels::Record;
 use crate::status::change_of;
@@ -182,10 +184,7 @@ async fn discard<A: ObjectApi>(
 }
 
 /// Lists a resource's objects once the operations that an interrupted run started are complete.
-async fn settled_objects<A: ObjectApi + Cloud>(
-    api: &A,
-    path: &ResourcePath,
-) -> Result<Vec<Object<A::Type>>, Failure> {
+async fn settled_objects<A: ObjectApi + Cloud>(api: &A, path: &ResourcePath) -> Listing<A::Type> {
     let mut backoff = Backoff::new();
     loop {
         let objects = objects_of(api, path).await?;

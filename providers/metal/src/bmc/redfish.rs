@@ -77,10 +77,8 @@ impl Driver for Redfish {
     async fn power(&self, command: PowerCommand) -> Result<(), Failure> {
         let system = self.system().await?;
         let Some(reset) = &system.body.actions.reset else {
-            return Err(Failure::unsupported(format!(
-                "`{}` has no action `ComputerSystem.Reset`",
-                system.path
-            )));
+            let message = format!("`{}` has no action `ComputerSystem.Reset`", system.path);
+            return Err(Failure::unsupported(message));
         };
         let candidates: &[&str] = match command {
             PowerCommand::On => &["On", "ForceOn"],

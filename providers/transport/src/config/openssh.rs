@@ -59,10 +59,9 @@ impl OpenSsh {
 /// Parses the output of `ssh -G`, which has one `keyword value` per line and no quoting.
 fn parse_output(text: &str) -> Vec<Setting> {
     // `ssh` prints its default key files if none is configured. They must not count as configured ones.
-    let has_default_keys = ["rsa", "ecdsa", "ed25519"]
+    let has_default_keys = ["rsa", "ecdsa", "ecdsa_sk", "ed25519"]
         .iter()
-        .all(|kind| text.contains(&format!("\nidentityfile ~/.ssh/id_{kind}\n")))
-        && text.contains("\nidentityfile ~/.ssh/id_ecdsa_sk\n");
+        .all(|kind| text.contains(&format!("\nidentityfile ~/.ssh/id_{kind}\n")));
     text.lines()
         .filter_map(|line| line.split_once(' '))
         .filter(|(keyword, _)| !(has_default_keys && *keyword == "identityfile"))

@@ -86,13 +86,9 @@ fn expand_wildcards(path: &Path) -> Vec<PathBuf> {
         return vec![path.to_owned()];
     }
     let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
-    entries
-        .filter(|entry| {
-            entry.file_name().to_str().is_some_and(|n| !n.starts_with('.') && pattern::matches(name, n))
-        })
-        .map(|entry| entry.path())
-        .sorted()
-        .collect()
+    let is_match = |file: &str| !file.starts_with('.') && pattern::matches(name, file);
+    let matching = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_match));
+    matching.map(|entry| entry.path()).sorted().collect()
 }
 
 pub(super) fn expand_home(text: &str, home: &Path) -> PathBuf {

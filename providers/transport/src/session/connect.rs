@@ -256,7 +256,7 @@ impl Session {
         drop(work);
 
         let result = result
-            .unwrap_or_else(|_| Err(SshError::TimedOut { operation: phase.borrow().describe(), after }));
+            .unwrap_or_else(|_| Err(SshError::TimedOut { operation: phase.borrow().to_string(), after }));
         match (result, proxy_log) {
             (Ok(session), _) => prove_host_key(session, &route.last.policy).await,
             (Err(error), Some(log)) => Err(log.explain(error).await),
@@ -266,20 +266,14 @@ impl Session {
 }
 
 /// How far a login has come, with the address of the current hop.
+#[derive(derive_more::Display)]
 enum Phase {
+    #[display("connecting to `{_0}`")]
     Connecting(String),
+    #[display("the SSH handshake with `{_0}`")]
     Handshake(String),
+    #[display("authenticating `{user}` at `{address}`")]
     Authenticating { user: String, address: String },
-}
-
-impl Phase {
-    fn describe(&self) -> String {
-        match self {
-            Self::Connecting(address) => format!("connecting to `{address}`"),
-            Self::Handshake(address) => format!("the SSH handshake with `{address}`"),
-            Self::Authenticating { user, address } => format!("authenticating `{user}` at `{address}`"),
-        }
-    }
 }
 
 /// Like [`open_hop`], but reconnects until shortly before `deadline` while the host drops the connection in the handshake.

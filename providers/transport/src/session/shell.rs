@@ -46,12 +46,9 @@ impl Session {
             let (reader, writer) = self.channel().await?;
             let columns = size.columns.into();
             let rows = size.rows.into();
-            writer
-                .half()?
-                .request_pty(true, terminal, columns, rows, 0, 0, &[])
-                .await
-                .map_err(|_| self.lost())?;
-            writer.half()?.request_shell(true).await.map_err(|_| self.lost())?;
+            let half = writer.half()?;
+            half.request_pty(true, terminal, columns, rows, 0, 0, &[]).await.map_err(|_| self.lost())?;
+            half.request_shell(true).await.map_err(|_| self.lost())?;
             let streaming = Streaming::new(Reader::unfiltered(reader), writer);
             Ok((ShellInput(streaming.writer.clone()), streaming))
         };

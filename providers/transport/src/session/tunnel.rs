@@ -31,18 +31,15 @@ impl Session {
 
     pub(crate) async fn open_tunnel(&self, host: &str, port: u16) -> Result<Tunnel, SshError> {
         let opened = self.0.handle.channel_open_direct_tcpip(host, port.into(), "127.0.0.1", 0).await;
+        let address = self.address().to_owned();
+        let destination = format!("{host}:{port}");
         let channel = opened.map_err(|error| match error {
             russh::Error::ChannelOpenFailure(ChannelOpenFailure::AdministrativelyProhibited) => {
-                SshError::ForwardingProhibited {
-                    address: self.address().to_owned(),
-                    destination: format!("{host}:{port}"),
-                }
+                SshError::ForwardingProhibited { address, destination }
             }
-            russh::Error::ChannelOpenFailure(reason) => SshError::TunnelRefused {
-                address: self.address().to_owned(),
-                destination: format!("{host}:{port}"),
-                reason,
-            },
+            russh::Error::ChannelOpenFailure(reason) => {
+                SshError::TunnelRefused { address, destination, reason }
+            }
             _ => self.lost(),
         });
         let stream = channel?.into_stream();

@@ -114,12 +114,8 @@ pub(super) fn waves<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json:
 
 pub(super) fn packages<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::PinnedPackage<'a>> {
     let roles = filter.roles(cluster);
-    let matching = cluster
-        .record
-        .pins
-        .components
-        .iter()
-        .filter(|(name, _)| Filter::matches_component(&roles, cluster, name));
+    let pinned = &cluster.record.pins.components;
+    let matching = pinned.iter().filter(|(name, _)| Filter::matches_component(&roles, cluster, name));
     let items = matching.flat_map(|(name, locked)| {
         locked.packages.iter().map(move |package| json::PinnedPackage {
             component: name,

@@ -1,8 +1,8 @@
 //! Draws the dependency graph as SVG, one row per layer, with dependencies on top.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use itertools::Itertools;
 use unicode_width::UnicodeWidthStr as _;
 
 use super::{Graph, Vertex};
@@ -99,10 +99,7 @@ fn layout(graph: &Graph) -> (Vec<BoxPosition>, u64, u64) {
     let width = layers.values().map(|row| row_width(row)).max().unwrap_or(0).max(title) + 2 * MARGIN;
 
     let mut positions = vec![BoxPosition::default(); graph.vertices.len()];
-    let mut needs: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-    for (from, to) in &graph.edges {
-        needs.entry(*from).or_default().push(*to);
-    }
+    let needs = graph.edges.iter().copied().into_group_map();
 
     for (at, row) in layers.values().enumerate() {
         let mut row = row.clone();

@@ -224,14 +224,12 @@ impl State {
         if !self.machines.is_empty() {
             parts.push(counted(self.machines.len(), "machine"));
         }
-        match self.nodes {
-            0 => parts.push(format!("{} reachable", counted(self.reachable.len(), "node"))),
+        let reachable = self.reachable.len();
+        parts.push(match self.nodes {
+            0 => format!("{} reachable", counted(reachable, "node")),
             // Nodes that are no longer declared report until they are removed.
-            nodes => {
-                let reachable = self.reachable.len();
-                parts.push(format!("{reachable}/{} reachable", nodes.max(reachable)));
-            }
-        }
+            nodes => format!("{reachable}/{} reachable", nodes.max(reachable)),
+        });
         let phases = self.by_phase.iter().rev().map(|(phase, count)| (*count, phase.to_string()));
         let steps =
             [(self.steps.len(), "in progress"), (self.failures, "failed"), (self.retried.len(), "retrying")];

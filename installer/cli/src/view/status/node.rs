@@ -32,10 +32,8 @@ pub fn node_text(cluster: &ClusterView<'_>, name: &NodeName, opts: &Opts) -> Opt
             text.wrapped(15, &format!("  {key:<12} {}", clean(&value)));
         }
     }
-    text.heading("Components");
-    text.out.push_str(&components(&node, opts));
-    text.heading("Checks");
-    text.out.push_str(&checks(cluster, &node, opts));
+    text.section("Components", &components(&node, opts));
+    text.section("Checks", &checks(cluster, &node, opts));
     let (failures, waits) = failures_and_waits(cluster, name);
     failure_section(&mut text, &failures, 20, |_| None);
     wait_section(&mut text, "Waiting", &waits, 20);

@@ -7,13 +7,11 @@ use castrum_model::status::Phase;
 use castrum_state::text::utc;
 use unicode_width::UnicodeWidthStr as _;
 
-use super::{Kind, Lane, Span, SpanOutcome, Timeline};
+use super::{Kind, Lane, MAX_NODE_ROWS, Span, SpanOutcome, Timeline};
 use crate::view::style::{duration, svg_header, xml};
 
 /// With more nodes than this, components share their node's row.
 const MAX_NODES_WITH_COMPONENT_ROWS: usize = 20;
-/// With more nodes than this, those of a group share one row.
-const MAX_NODE_ROWS: usize = 60;
 
 const LEFT: u64 = 190;
 const CHART: u64 = 900;

@@ -6,7 +6,7 @@ use castrum_planner::plan::StepId;
 use castrum_state::text::utc;
 use unicode_width::UnicodeWidthStr as _;
 
-use super::{Kind, Lane, Span, SpanOutcome, Timeline};
+use super::{Kind, Lane, MAX_NODE_ROWS, Span, SpanOutcome, Timeline};
 use crate::view::Opts;
 use crate::view::names::ranges;
 use crate::view::style::{Text, Tone, counted, duration, paint, wrap};
@@ -22,8 +22,6 @@ pub(crate) enum Detail {
 
 /// With more nodes than this, components have no lines of their own.
 const MAX_NODES_WITH_COMPONENT_ROWS: usize = 12;
-/// With more nodes than this, those of a group share one line.
-const MAX_NODE_ROWS: usize = 60;
 
 const LEGEND: &str = "m create machine  b boot until heartbeat  = components  | healthy  > unfinished";
 const RELEASES: &str = "r change release  | done  x failed  > unfinished";
@@ -126,12 +124,9 @@ impl Scale<'_> {
     }
 
     fn paint(&self, cells: &mut [char], from: Timestamp, to: Timestamp, letter: char) {
-        let from = self.cell(from);
-        let to = self.cell(to);
-        let first = from.min(self.cells - 1);
-        for cell in &mut cells[first..to.clamp(first + 1, self.cells)] {
-            *cell = letter;
-        }
+        let first = self.cell(from).min(self.cells - 1);
+        let end = self.cell(to).clamp(first + 1, self.cells);
+        cells[first..end].fill(letter);
     }
 
     fn axis(&self, names: usize) -> String {
@@ -142,25 +137,22 @@ impl Scale<'_> {
     /// Draws a node's bar: machine creation, boot, and the time until the last of its components was healthy.
     fn node(&self, lane: &Lane, bad: bool) -> Bar {
         let mut cells = vec!['.'; self.cells];
-        self.fill(&mut cells, lane);
-        let end = lane.spans.iter().map(|span| span.end).max().unwrap_or(self.timeline.started);
-        let took = duration(end.since(self.timeline.started));
-        Bar { name: lane.name.clone(), cells, took, bad }
-    }
-
-    fn fill(&self, cells: &mut [char], lane: &Lane) {
         if let Some((start, end, open)) = lane.extent(Kind::Component) {
-            self.paint(cells, start, end, '=');
-            self.paint(cells, end, end, if open { '>' } else { '|' });
+            self.paint(&mut cells, start, end, '=');
+            self.paint(&mut cells, end, end, if open { '>' } else { '|' });
         }
         for (kind, letter) in [(Kind::Boot, 'b'), (Kind::Machine, 'm')] {
             if let Some((start, end, open)) = lane.extent(kind) {
-                self.paint(cells, start, end, letter);
+                self.paint(&mut cells, start, end, letter);
                 if open {
-                    self.paint(cells, end, end, '>');
+                    self.paint(&mut cells, end, end, '>');
                 }
             }
         }
+
+        let end = lane.spans.iter().map(|span| span.end).max().unwrap_or(self.timeline.started);
+        let took = duration(end.since(self.timeline.started));
+        Bar { name: lane.name.clone(), cells, took, bad }
     }
 
     fn group(&self, name: &str, lanes: &[&Lane]) -> Bar {

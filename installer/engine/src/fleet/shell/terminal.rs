@@ -61,12 +61,11 @@ impl Input {
     pub(super) fn read(fd: OwnedFd) -> io::Result<Self> {
         let (watched, stop) = io::pipe()?;
         let watched = OwnedFd::from(watched);
-        let stop = OwnedFd::from(stop);
         let (sender, chunks) = mpsc::channel(4);
         std::thread::Builder::new()
             .name("stdin".to_owned())
             .spawn(move || read_until_stopped(&fd, &watched, &sender))?;
-        Ok(Self { chunks, stop })
+        Ok(Self { chunks, stop: stop.into() })
     }
 }
 

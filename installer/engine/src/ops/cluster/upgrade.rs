@@ -67,12 +67,8 @@ type Versions = (Option<String>, Option<String>);
 impl PinChanges {
     fn between(before: &ClusterRecord, after: &ClusterRecord) -> Self {
         let components = |record: &ClusterRecord| {
-            record
-                .pins
-                .components
-                .iter()
-                .map(|(name, locked)| (name.clone(), package_versions([locked])))
-                .collect()
+            let pinned = record.pins.components.iter();
+            pinned.map(|(name, locked)| (name.clone(), package_versions([locked]))).collect()
         };
         let software = |record: &ClusterRecord| {
             let SoftwarePins { charts, images } = &record.pins.software;

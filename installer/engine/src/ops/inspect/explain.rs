@@ -83,18 +83,12 @@ pub fn explain_stack_setting(path: &str) -> Option<Explanation> {
 
     if name.is_empty() {
         let found = candidates.next()?;
-        let settings = found
-            .settings
-            .into_iter()
-            .map(|(name, setting)| (format!("{component}.{name}"), setting))
-            .collect();
-        let path = path.to_owned();
-        let kind = "map".to_owned();
+        let settings = found.settings.into_iter();
         return Some(Explanation {
-            path,
-            kind,
+            path: path.to_owned(),
+            kind: "map".to_owned(),
             description: found.description,
-            settings,
+            settings: settings.map(|(name, setting)| (format!("{component}.{name}"), setting)).collect(),
             ..Explanation::default()
         });
     }

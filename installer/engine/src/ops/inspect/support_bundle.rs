@@ -121,10 +121,8 @@ impl Collector<'_> {
         self.add("blueprint.json", to_json(&blueprint));
         self.add("version.txt", Ok(format!("castrum {}", env!("CARGO_PKG_VERSION"))));
         self.add("pins.json", context.existing_record().and_then(|record| to_json(&record.pins)));
-        self.add(
-            "last-run.json",
-            context.project.last_events().map_err(Error::from).and_then(|events| to_json(&events)),
-        );
+        let events = context.project.last_events().map_err(Error::from);
+        self.add("last-run.json", events.and_then(|events| to_json(&events)));
     }
 
     async fn nodes(&mut self) -> Result<(), Error> {
@@ -152,10 +150,8 @@ impl Collector<'_> {
             match Masters::connect(context, self.notifier).await {
                 Ok(masters) => {
                     for node in unreachable {
-                        self.add(
-                            &format!("last-logs/{node}.txt"),
-                            collected_logs(&context.stack, &masters, node).await,
-                        );
+                        let logs = collected_logs(&context.stack, &masters, node).await;
+                        self.add(&format!("last-logs/{node}.txt"), logs);
                     }
                 }
                 Err(error) => self.add("last-logs", Err(error)),

@@ -56,8 +56,7 @@ struct Discovery<'a> {
 /// node needs that.
 pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
     let mut discovery = Discovery::begin(context, frontend, context.existing_record()?).await?;
-    let desired = &discovery.preview.desired;
-    let observed = &discovery.preview.observed;
+    let Preview { desired, observed, .. } = &discovery.preview;
     let findings = assess(desired, observed, &discovery.responses);
     let to_readmit = old_ca_nodes(desired, observed, &discovery.responses);
     let is_ambiguous = is_refused(desired, &findings);
@@ -149,8 +148,7 @@ impl<'a> Discovery<'a> {
 
     /// Records the identity of nodes that already report their status.
     fn record_reachable_nodes(&mut self) {
-        let desired = &self.preview.desired;
-        let observed = &self.preview.observed;
+        let Preview { desired, observed, .. } = &self.preview;
         for (name, node) in desired.nodes.iter() {
             let entry = observed.heartbeat(name);
             let is_on = power(observed, &node.machine) == Some(PowerState::On);
@@ -172,14 +170,8 @@ impl<'a> Discovery<'a> {
 
         let trust = self.trust.as_deref();
         let bastions = self.context.bastions(&self.record);
-        let options = IdentifyOptions {
-            cluster: &self.record.pins.cluster_id,
-            ssh,
-            bastions,
-            trust,
-            masters: &masters,
-            accepted,
-        };
+        let cluster = &self.record.pins.cluster_id;
+        let options = IdentifyOptions { cluster, ssh, bastions, trust, masters: &masters, accepted };
         identify_all(&options, &machines, &mut self.identified).await;
         self.responses.answers.append(&mut self.identified.answers);
     }
@@ -222,20 +214,15 @@ impl<'a> Discovery<'a> {
         };
 
         let recovered = ClusterRecord::from_text(&copy.text).with_class(ErrorClass::Other)?;
-        if recovered.pins.cluster_id != self.record.pins.cluster_id {
-            return Err(Error::refused(format!(
-                "the masters have the state of the cluster {}",
-                recovered.pins.cluster_id
-            )));
+        let found = &recovered.pins.cluster_id;
+        if *found != self.record.pins.cluster_id {
+            return Err(Error::refused(format!("the masters have the state of the cluster {found}")));
         }
         // Castrum opens every recorded site with the user's credentials, so a master must not choose their endpoints.
         for (name, site) in &recovered.pins.sites {
-            let is_locked = self
-                .record
-                .pins
-                .sites
-                .get(name)
-                .is_some_and(|known| known.provider == site.provider && known.settings == site.settings);
+            let known = self.record.pins.sites.get(name);
+            let is_locked =
+                known.is_some_and(|known| known.provider == site.provider && known.settings == site.settings);
             if !is_locked && !context.blueprint.sites.get(name).is_some_and(|declared| site.matches(declared))
             {
                 return Err(Error::refused(format!(

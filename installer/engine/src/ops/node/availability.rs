@@ -132,14 +132,8 @@ pub async fn set_availability(
     context.project.update_state(|stored| stored.state = record.state.clone())?;
 
     let trust = context.trust(&record.pins.cluster_id)?;
-    let fleet = run_fleet(
-        context,
-        &record,
-        &current.sites,
-        &trust,
-        ManifestSyncScope::Node(node.clone()),
-        current.has_unverified_state(),
-    )?;
+    let scope = ManifestSyncScope::Node(node.clone());
+    let fleet = run_fleet(context, &record, &current.sites, &trust, scope, current.has_unverified_state())?;
     let events = operation.start_run(&record.pins.cluster_id, &current.clock)?;
     let engine = operation.engine(&approval, current.sites, fleet, Some(trust), events);
     let outcome = operation.run(&engine, engine.converge(current.desired.clone())).await??;

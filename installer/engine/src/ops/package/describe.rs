@@ -74,12 +74,10 @@ fn collect_defaults(
     values: &mut BTreeMap<String, PackageValue>,
 ) {
     for (key, value) in defaults {
+        let path = join(prefix, key);
         match value {
-            Value::Object(inner) if !inner.is_empty() => collect_defaults(&join(prefix, key), inner, values),
-            _ => drop(values.insert(
-                join(prefix, key),
-                PackageValue { default: Some(value.clone()), ..PackageValue::default() },
-            )),
+            Value::Object(inner) if !inner.is_empty() => collect_defaults(&path, inner, values),
+            _ => values.entry(path).or_default().default = Some(value.clone()),
         }
     }
 }
@@ -117,12 +115,9 @@ fn describe_add_on(add_on: &AddOn) -> Vec<String> {
     }];
     sentences.extend(add_on.provider.iter().map(|name| format!("Needs all nodes in one `{name}` site.")));
     sentences.extend(add_on.required_values.iter().map(|path| format!("Needs the value {path}.")));
-    sentences.extend(
-        add_on
-            .security
-            .iter()
-            .map(|(key, value)| format!("Gives the namespace the exception {key}: {value}.")),
-    );
+    for (key, value) in &add_on.security {
+        sentences.push(format!("Gives the namespace the exception {key}: {value}."));
+    }
     for (component, settings) in &add_on.settings {
         sentences.extend(settings.iter().map(|(key, value)| format!("Sets {component}.{key} to {value}.")));
     }

@@ -139,11 +139,8 @@ async fn labels(aws: &Aws, arns: &[String]) -> Result<BTreeMap<String, OwnerTags
         for described in found.tag_descriptions() {
             let tags =
                 described.tags().iter().filter_map(|tag| tag.key.clone().zip(tag.value.clone())).collect();
-            if let (Some(arn), Some(label)) =
-                (described.resource_arn(), OwnerTags::read(&aws.site.cluster, tags))
-            {
-                labels.insert(arn.to_owned(), label);
-            }
+            let label = OwnerTags::read(&aws.site.cluster, tags);
+            labels.extend(described.resource_arn.clone().zip(label));
         }
     }
     Ok(labels)

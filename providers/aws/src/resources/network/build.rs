@@ -138,20 +138,15 @@ impl Builder<'_> {
         let attribute = call.send().await.classify("DescribeVpcAttribute")?;
         if attribute.enable_dns_hostnames().and_then(AttributeBooleanValue::value) != Some(true) {
             let on = AttributeBooleanValue::builder().value(true).build();
-            ec2.modify_vpc_attribute()
-                .vpc_id(vpc)
-                .enable_dns_hostnames(on)
-                .send()
-                .await
-                .classify("ModifyVpcAttribute")?;
+            let call = ec2.modify_vpc_attribute().vpc_id(vpc).enable_dns_hostnames(on);
+            call.send().await.classify("ModifyVpcAttribute")?;
             self.progress().has_changed = true;
         }
         Ok(())
     }
 
     async fn gateway(&self) -> Result<(), Failure> {
-        let aws = self.aws;
-        let path = self.path;
+        let Self { aws, path, .. } = *self;
         let vpc = self.vpc.id.as_str();
         let gateway = if let Some(gateway) = self.before.gateway(vpc) {
             gateway.clone()
@@ -208,8 +203,7 @@ impl Builder<'_> {
         existing: Option<&OwnedObject<Subnet>>,
         range: Option<String>,
     ) -> Result<(), Failure> {
-        let aws = self.aws;
-        let path = self.path;
+        let Self { aws, path, .. } = *self;
         if let Some(subnet) = existing {
             return self.keep(&part, subnet).await;
         }
@@ -231,8 +225,7 @@ impl Builder<'_> {
 
     /// Ensures the route table `part`, which sends the outbound traffic of `subnets` to an internet or NAT gateway.
     async fn routes(&self, part: String, subnets: Vec<String>, target: String) -> Result<(), Failure> {
-        let aws = self.aws;
-        let path = self.path;
+        let Self { aws, path, .. } = *self;
         let vpc = self.vpc.id.as_str();
 
         let create = |token: String| {
@@ -261,13 +254,13 @@ impl Builder<'_> {
     }
 
     async fn default_route(&self, table: &OwnedObject<RouteTable>, target: &str) -> Result<(), Failure> {
+        let ec2 = &self.aws.ec2;
         let nat = target.starts_with("nat-").then(|| target.to_owned());
         let internet = nat.is_none().then(|| target.to_owned());
         match default_route(&table.inner) {
             Some((current, true)) if current == target => return Ok(()),
             Some(_) => {
-                let call =
-                    self.aws.ec2.replace_route().route_table_id(&table.id).destination_cidr_block(ANY_IPV4);
+                let call = ec2.replace_route().route_table_id(&table.id).destination_cidr_block(ANY_IPV4);
                 call.set_gateway_id(internet)
                     .set_nat_gateway_id(nat)
                     .send()
@@ -275,8 +268,7 @@ impl Builder<'_> {
                     .classify("ReplaceRoute")?;
             }
             None => {
-                let call =
-                    self.aws.ec2.create_route().route_table_id(&table.id).destination_cidr_block(ANY_IPV4);
+                let call = ec2.create_route().route_table_id(&table.id).destination_cidr_block(ANY_IPV4);
                 call.set_gateway_id(internet).set_nat_gateway_id(nat).send().await.classify("CreateRoute")?;
             }
         }
@@ -306,8 +298,7 @@ impl Builder<'_> {
 
     /// Ensures a zone's NAT gateway with its address, and waits until it is available.
     async fn nat(&self, zone: &str) -> Result<(), Failure> {
-        let aws = self.aws;
-        let path = self.path;
+        let Self { aws, path, .. } = *self;
         let subnet = self.id(PUBLIC_SUBNET, zone);
         let [part, address_part] = [NAT, NAT_ADDRESS].map(|prefix| format!("{prefix}{zone}"));
         let existing = self.before.nat(&subnet);
@@ -346,8 +337,7 @@ impl Builder<'_> {
         subnet: &str,
         address: &str,
     ) -> Result<OwnedObject<NatGateway>, Failure> {
-        let aws = self.aws;
-        let path = self.path;
+        let Self { aws, path, .. } = *self;
         let list = || aws.tagged_nat_gateways(Scope::Part(path, part));
         let is_live = |nat: &NatGateway| {
             matches!(nat.state(), Some(NatGatewayState::Pending | NatGatewayState::Available))

@@ -114,12 +114,8 @@ async fn delete_table(aws: &Aws, table: &OwnedObject<RouteTable>) -> Result<(), 
             call.send().await.tolerate("DisassociateRouteTable", NOT_FOUND)?;
         }
     }
-    aws.ec2
-        .delete_route_table()
-        .route_table_id(&table.id)
-        .send()
-        .await
-        .tolerate("DeleteRouteTable", NOT_FOUND)?;
+    let call = aws.ec2.delete_route_table().route_table_id(&table.id);
+    call.send().await.tolerate("DeleteRouteTable", NOT_FOUND)?;
     aws.mark_deleted(&table.id);
     Ok(())
 }

@@ -42,11 +42,8 @@ pub async fn set(client: &Client, system: &Resource<System>, boot: BootOverride)
     let target =
         choose_target(pending.allowed_targets.as_deref().or(current.allowed_targets.as_deref()), boot)?;
     let durations = if boot.persistent { ["Continuous", "Once"] } else { ["Once", "Continuous"] };
-    let duration = choose(
-        DURATION,
-        pending.allowed_durations.as_deref().or(current.allowed_durations.as_deref()),
-        &durations,
-    )?;
+    let allowed_durations = pending.allowed_durations.as_deref().or(current.allowed_durations.as_deref());
+    let duration = choose(DURATION, allowed_durations, &durations)?;
     let mut change = BootChange { target: Some(target), duration: Some(duration), mode };
 
     let uses_settings = target_owner.path != system.path;

@@ -237,14 +237,13 @@ pub enum Messages {
 impl Messages {
     /// The text of each message, or else its ID. HPE iLO sends only IDs.
     pub fn into_text(self) -> Option<String> {
-        let messages = match self {
-            Self::List(messages) => messages,
-            Self::Single(message) => vec![message],
-        };
-        messages
-            .into_iter()
-            .filter_map(|message| message.text.or(message.id))
-            .reduce(|all, next| all + " " + &next)
+        let text = |message: Message| message.text.or(message.id);
+        match self {
+            Self::List(messages) => {
+                messages.into_iter().filter_map(text).reduce(|all, next| all + " " + &next)
+            }
+            Self::Single(message) => text(message),
+        }
     }
 }
 
