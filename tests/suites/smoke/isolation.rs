@@ -25,6 +25,8 @@ true
 /// Paths at which the stack's programs serve data or accept commands, and one health endpoint.
 const PATHS: &str = "/,/healthz,/metrics,/version,/api,/api/v1/secrets,/api/rawdata,/pods,/v2/,/v1/self,/v1/nodes,\
     /debug/pprof/,/alertmanager/api/v2/status,/prometheus/api/v1/targets";
+/// Alertmanager speaks only TLS here. It neither answers plain HTTP nor closes such a connection.
+const GOSSIP_PORT: &str = "9094";
 /// Exit codes of curl.
 const CONNECTION_FAILED: &str = "7";
 const TIMED_OUT: &str = "28";
@@ -40,8 +42,11 @@ struct Probe {
 pub fn only_health_and_ingress_answer_without_credentials(world: &TestCluster) {
     let mut answered = BTreeSet::new();
     for (node, (address, _)) in world.machines() {
-        let roots =
-            probe(&format!("{{http,https}}://{address}:{{{}}}/", listening_ports(world, &node).join(",")));
+        let mut ports = listening_ports(world, &node);
+        let mut roots = probe(&format!("https://{address}:{{{}}}/", ports.join(",")));
+        ports.retain(|port| port != GOSSIP_PORT);
+        roots.extend(probe(&format!("http://{address}:{{{}}}/", ports.join(","))));
+
         let servers: Vec<_> =
             roots.iter().filter(|root| !root.refused).map(|root| root.url.trim_end_matches('/')).collect();
 
