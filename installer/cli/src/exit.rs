@@ -41,7 +41,7 @@ pub fn note_json(error: &Error, code: u8, global: &Global) {
 pub fn finish(code: u8, global: &Global) -> u8 {
     match output::write_error().filter(|error| error.kind() != std::io::ErrorKind::BrokenPipe) {
         Some(error) if code == SUCCESS || code == DIFFERENCES => {
-            fail(&Error::new(ErrorClass::Other, format!("failed to write the output: {error}")), global)
+            fail(&Error::other(format!("failed to write the output: {error}")), global)
         }
         _ => code,
     }
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn error_from_a_node_cannot_control_the_terminal() {
-        let error = Error::new(ErrorClass::Other, "cannot read \x1b[2Jfile\r").hint("try\tagain");
+        let error = Error::other("cannot read \x1b[2Jfile\r").hint("try\tagain");
         assert_eq!(error_text(&error), "error: cannot read \u{fffd}[2Jfile\nhint: try\tagain\n");
     }
 }

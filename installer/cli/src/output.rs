@@ -61,8 +61,20 @@ pub(super) fn print_view(
 
 /// With JSON or YAML output, writes the result of a command that has no other document.
 pub(super) fn print_result(changed: bool, global: &Global) {
+    print_data(&Document::Result(json::CommandResult { changed }), global);
+}
+
+/// Writes `document` as JSON or YAML. With table output, writes nothing.
+pub(super) fn print_data(document: &Document<'_>, global: &Global) {
     if global.output != Format::Table {
-        print_json(&Document::Result(json::CommandResult { changed }).to_value(), global.output);
+        print_json(&document.to_value(), global.output);
+    }
+}
+
+/// With table output, writes the summary of a command to standard error.
+pub(super) fn note_summary(text: &str, global: &Global) {
+    if global.output == Format::Table {
+        note(text);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use castrum_engine::ops::{Error, ErrorClass};
+use castrum_engine::ops::Error;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use serde::Deserialize;
@@ -38,16 +38,15 @@ fn read() -> Result<Preferences, Error> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Preferences::default()),
         Err(error) => {
             let line = format!("failed to read `{}`: {error}", path.display());
-            return Err(Error::new(ErrorClass::Other, line).hint("make it readable, or remove it"));
+            return Err(Error::other(line).hint("make it readable, or remove it"));
         }
     };
     let read = serde_saphyr::from_str::<Option<Preferences>>(&text);
     read.map(Option::unwrap_or_default).map_err(|error| {
         let line = format!("failed to parse `{}`", path.display());
-        let mut invalid = Error::new(ErrorClass::Other, line)
+        let invalid = Error::other(line)
             .hint("the supported settings are `output: table|json|yaml` and `noColor: true`");
-        invalid.causes.push(error.to_string());
-        invalid
+        Error { causes: vec![error.to_string()], ..invalid }
     })
 }
 

@@ -17,7 +17,7 @@ use castrum_state::text::{clean, clean_lines};
 
 use crate::args::{Approval, Format, Global, PlanApproval};
 use crate::interrupt::{STOPPING, interruptible};
-use crate::output::{self, note, note_opts, opts, print, print_json};
+use crate::output::{self, note, note_opts, opts, print, print_data, print_json, print_view};
 use crate::view::approval::{blocked_removals_text, inventory_text, reencrypt_text, rotation_text};
 use crate::view::changes::Changes;
 use crate::view::json::{self, Document};
@@ -96,7 +96,7 @@ impl<'a> Terminal<'a> {
             return Ok(());
         }
         if !std::io::stdin().is_terminal() {
-            return Err(Error::new(ErrorClass::Usage, "cannot prompt for confirmation without a terminal")
+            return Err(Error::usage("cannot prompt for confirmation without a terminal")
                 .hint("pass `--yes` to skip the prompt"));
         }
         note(prompt);
@@ -104,7 +104,7 @@ impl<'a> Terminal<'a> {
         if std::io::stdin().read_line(&mut answer).is_ok() && answer.trim() == expected {
             Ok(())
         } else {
-            Err(Error::new(ErrorClass::Other, "cancelled; nothing was changed"))
+            Err(Error::other("cancelled; nothing was changed"))
         }
     }
 }
@@ -155,13 +155,8 @@ impl Frontend for Terminal<'_> {
             Report::ProviderCheck(outcome) if self.is_table() => {
                 print(&checked_line(outcome, &opts(global, SystemClock.now())));
             }
-            Report::DryRun { removals } if !self.is_table() => {
-                print_json(&Document::DryRun(json::DryRun { removals }).to_value(), global.output);
-            }
-            Report::Plan { .. }
-            | Report::Inventory { .. }
-            | Report::DryRun { .. }
-            | Report::ProviderCheck(_) => {}
+            Report::DryRun { removals } => print_data(&Document::DryRun(json::DryRun { removals }), global),
+            Report::Plan { .. } | Report::Inventory { .. } | Report::ProviderCheck(_) => {}
         }
     }
 
@@ -282,17 +277,14 @@ async fn tick(screen: HumanScreen, clock: Arc<dyn Clock>) {
 /// Prints a plan as the result of a command.
 pub fn print_plan(plan: &PlanReport, global: &Global) {
     let changes = Changes::of(plan);
-    let opts = opts(global, plan.now);
-    match global.output {
-        Format::Table => print(&plan_text(&plan.forecast, changes, &plan.observed, &opts)),
-        format => print_json(&plan_json(&plan.forecast, changes, &plan.observed), format),
-    }
+    let text = |opts: &_| plan_text(&plan.forecast, changes, &plan.observed, opts);
+    print_view(global, plan.now, text, || plan_json(&plan.forecast, changes, &plan.observed));
     note(&blocked_removals_text(&plan.blocked_removals));
 }
 
 /// The error for a plan that deletes data without consent.
 pub fn data_loss_refusal(losses: &[DataLoss]) -> Error {
-    let error = Error::new(ErrorClass::Refused, "the plan deletes data; nothing was changed")
+    let error = Error::refused("the plan deletes data; nothing was changed")
         .hint("revert the change, or add a node to which the data can move, or pass `--allow-data-loss` to delete it");
     Error { causes: losses.iter().map(|loss| clean(&loss.to_string())).collect(), ..error }
 }

@@ -80,15 +80,15 @@ impl Error {
         Self { class, message: message.into(), causes: Vec::new(), hints: Vec::new(), findings: None }
     }
 
-    pub(crate) fn other(message: impl Into<String>) -> Self {
+    pub fn other(message: impl Into<String>) -> Self {
         Self::new(ErrorClass::Other, message)
     }
 
-    pub(crate) fn refused(message: impl Into<String>) -> Self {
+    pub fn refused(message: impl Into<String>) -> Self {
         Self::new(ErrorClass::Refused, message)
     }
 
-    pub(crate) fn usage(message: impl Into<String>) -> Self {
+    pub fn usage(message: impl Into<String>) -> Self {
         Self::new(ErrorClass::Usage, message)
     }
 

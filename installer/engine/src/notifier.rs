@@ -27,7 +27,9 @@ pub trait Notifier: Sync {
     fn note(&self, text: &str);
 
     /// Returns a listener for the events of an activity, if the notifier shows them.
-    fn listener(&self, activity: Activity<'_>) -> Option<Box<dyn Listener>>;
+    fn listener(&self, _activity: Activity<'_>) -> Option<Box<dyn Listener>> {
+        None
+    }
 }
 
 /// The events of resolving and downloading. They precede the run, so they are not journaled.

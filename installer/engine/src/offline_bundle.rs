@@ -154,20 +154,20 @@ impl OfflineBundle {
         Ok(Self { index, images })
     }
 
-    /// The cluster's lock file, or a new one, with the bundle's pins.
+    /// Returns `record` with the bundle's pins.
     pub(crate) fn next_record(
         &self,
-        context: &Context,
+        mut record: ClusterRecord,
+        blueprint: &Blueprint,
         notifier: &dyn Notifier,
-    ) -> Result<ClusterRecord, Error> {
-        let mut record = context.record_or_new()?;
+    ) -> ClusterRecord {
         let changed = merge_pins(&mut record.pins, &self.index);
-        record.pins.select_architectures(&context.blueprint);
+        record.pins.select_architectures(blueprint);
         if !changed.is_empty() {
             let names = changed.iter().map(|name| format!("`{name}`")).join(", ");
             notifier.note(&format!("note: the bundle has other versions than the lock file for {names}; applying it is an upgrade\n"));
         }
-        Ok(record)
+        record
     }
 
     /// Adds the node image to the cache of the `local` provider.

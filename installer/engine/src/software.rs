@@ -5,8 +5,10 @@ pub(crate) mod registry;
 pub(crate) mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_config::software::SecretSource;
 use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::{Digest, ReleaseName};
@@ -27,12 +29,13 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Map, Value};
 
-use crate::access::environment::cache;
+use crate::access::environment::{Environment, cache};
 use crate::access::kubernetes::installer;
 use crate::access::preview::Preview;
 use crate::error::{Error, ErrorClass};
 use crate::project::add_ons::cloud::{Variables, image_tag, substitute};
 use crate::project::context::Context;
+use crate::project::platform::PlatformSpec;
 use crate::project::problems::refuse_problems;
 use crate::project::software_validation;
 use crate::reconcile::Sites;
@@ -79,23 +82,20 @@ impl Software {
     /// Builds and pins the images that are neither cached nor `unneeded`. A simulation builds none.
     pub(crate) async fn pin_images(
         &mut self,
-        context: &Context,
+        blueprint: &Blueprint,
         unneeded: &BTreeSet<Digest>,
         events: &Events,
     ) -> Result<(), Error> {
-        let Some(cache) = context.environment().artifact_cache()? else { return Ok(()) };
-        let recipes = self.recipes_of_chosen(&context.blueprint, &BTreeSet::new())?;
-        ImageBuilder::new(&context.blueprint, &cache, events)
-            .pin(&recipes, &mut self.pins.images, unneeded)
-            .await
+        let Some(cache) = Environment::of(blueprint).artifact_cache()? else { return Ok(()) };
+        let recipes = self.recipes_of_chosen(blueprint, &BTreeSet::new())?;
+        ImageBuilder::new(blueprint, &cache, events).pin(&recipes, &mut self.pins.images, unneeded).await
     }
 
     /// Writes the pins to `pins`. A rollback can no longer return a release to an older chart if the blueprint has moved on.
-    pub(crate) fn record(&self, context: &Context, pins: &mut Pins) {
+    pub(crate) fn record(&self, blueprint: &Blueprint, pins: &mut Pins) {
         let before = std::mem::replace(&mut pins.software, self.pins.clone());
         pins.previous_software.charts.retain(|name, _| {
-            context.blueprint.software.contains_key(name)
-                && before.charts.get(name) == self.pins.charts.get(name)
+            blueprint.software.contains_key(name) && before.charts.get(name) == self.pins.charts.get(name)
         });
     }
 
@@ -122,7 +122,7 @@ impl Software {
             let mut values = release.values.clone();
             let mut secrets = Vec::new();
             for (path, source) in secret_sources(name, &release, chart) {
-                let secret = read_secret(context, keyring, &source).map_err(|error| Error {
+                let secret = read_secret(&context.base_dir, keyring, &source).map_err(|error| Error {
                     message: format!("`software.{name}`: {}", error.message),
                     ..error
                 })?;
@@ -181,7 +181,9 @@ impl Software {
         let deployments = self.deployments(context, &preview.sites, keyring.as_ref())?;
 
         if record.is_none() {
-            return Ok(SoftwarePlan { delete_volumes, ..plan_for_new_cluster(context, &deployments).await? });
+            let pins = context.record_or_new()?.pins;
+            let plan = Box::pin(plan_for_new_cluster(context.platform(), &pins, &deployments)).await?;
+            return Ok(SoftwarePlan { delete_volumes, ..plan });
         }
         let plan = plan_against_cluster(context, &deployments, delete_volumes).await;
         Ok(plan.unwrap_or_else(|error| SoftwarePlan {
@@ -193,16 +195,17 @@ impl Software {
 
 /// Renders every chart, to find template errors before any machine is created.
 async fn plan_for_new_cluster(
-    context: &Context,
+    platform: PlatformSpec<'_>,
+    pins: &Pins,
     deployments: &BTreeMap<ReleaseName, Deployment>,
 ) -> Result<SoftwarePlan, Error> {
     let mut plan = plan_deployments(deployments, &[]);
     if plan.changes.is_empty() {
         return Ok(plan);
     }
-    let Some(cache) = context.environment().artifact_cache()? else { return Ok(plan) };
-    let program = helm::program(&cache, &context.blueprint.stack).await?;
-    let version = &context.platform().stack_version(&context.record_or_new()?.pins)?;
+    let Some(cache) = Environment::of(platform.blueprint).artifact_cache()? else { return Ok(plan) };
+    let program = helm::program(&cache, &platform.blueprint.stack).await?;
+    let version = &platform.stack_version(pins)?;
 
     let reviews = stream::iter(&plan.changes)
         .map(|change| review_without_cluster(&program, version, change, &deployments[&change.name]));
@@ -212,7 +215,7 @@ async fn plan_for_new_cluster(
         let has_placeholder =
             release.secrets.values().any(|source| matches!(source, SecretSource::Generated(_)));
         match review {
-            Ok(review) => add_review(&mut plan, context, change, review),
+            Ok(review) => add_review(&mut plan, platform, change, review),
             Err(error) if error.kind == ErrorKind::Template => {
                 // The chart may have rejected the placeholder of a password.
                 let may_pass =
@@ -242,7 +245,7 @@ async fn plan_against_cluster(
 
     for (change, review) in plan.changes.clone().iter().zip(reviews) {
         match review {
-            Ok(review) => add_review(&mut plan, context, change, review),
+            Ok(review) => add_review(&mut plan, context.platform(), change, review),
             Err(error) if error.kind == ErrorKind::Template => {
                 // The chart may look for an API or an object that does not exist until an earlier step has run.
                 let chart = &deployments[&change.name].chart;
@@ -267,16 +270,21 @@ async fn plan_against_cluster(
     Ok(plan)
 }
 
-fn add_review(plan: &mut SoftwarePlan, context: &Context, change: &ReleaseChange, mut review: Review) {
+fn add_review(
+    plan: &mut SoftwarePlan,
+    platform: PlatformSpec<'_>,
+    change: &ReleaseChange,
+    mut review: Review,
+) {
     plan.deleted_claims.extend(review.deleted_claims);
     plan.lost_fields.extend(review.lost_fields);
     plan.objects.insert(change.name.clone(), review.objects);
     plan.summaries.insert(change.name.clone(), review.summary);
 
-    if context.stack.runs(KubernetesComponent::Security) {
-        review.warnings.extend(security::warnings(&review.exceptions, &context.blueprint));
+    if platform.stack.runs(KubernetesComponent::Security) {
+        review.warnings.extend(security::warnings(&review.exceptions, platform.blueprint));
     }
-    review.warnings.extend(refusals::warnings(&review.refusals, &context.stack));
+    review.warnings.extend(refusals::warnings(&review.refusals, platform.stack));
     if !review.warnings.is_empty() {
         plan.warnings.entry(change.name.clone()).or_default().extend(review.warnings);
     }
@@ -360,7 +368,7 @@ pub(crate) fn plan_deployments(
     plan_software(&desired.collect(), observed)
 }
 
-fn read_secret(context: &Context, keyring: Option<&Keyring>, source: &SecretSource) -> Result<String, Error> {
+fn read_secret(base_dir: &Path, keyring: Option<&Keyring>, source: &SecretSource) -> Result<String, Error> {
     let reference = match source {
         SecretSource::Generated(name) => {
             return Ok(
@@ -371,7 +379,7 @@ fn read_secret(context: &Context, keyring: Option<&Keyring>, source: &SecretSour
         SecretSource::File(path) => SecretRef::File(path.into()),
     };
     let secret = reference
-        .resolve(&context.base_dir)
+        .resolve(base_dir)
         .map_err(|failure| Error { class: ErrorClass::Preflight, ..failure.into() })?;
     Ok(secret.expose().to_owned())
 }

@@ -1,12 +1,12 @@
 //! Rejects arguments that parse but that the command would ignore or misuse.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 
-use castrum_engine::ops::{Error, ErrorClass};
+use castrum_engine::ops::Error;
 use castrum_state::store::is_stream;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
+use itertools::Itertools;
 
 use super::{Bundle, BundleCreate, Cli, Command, Format, Node, Plan, Provider, ProviderCheck, Run, Timeline};
 
@@ -14,7 +14,7 @@ use super::{Bundle, BundleCreate, Cli, Command, Format, Node, Plan, Provider, Pr
 /// file are exempt, because they apply to all commands.
 pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
     let given = |matches: &ArgMatches, id| matches.value_source(id) == Some(ValueSource::CommandLine);
-    let reject = |text: &str, hint: &str| Err(Error::new(ErrorClass::Usage, text).hint(hint));
+    let reject = |text: &str, hint: &str| Err(Error::usage(text).hint(hint));
 
     // Clap lets the values after a subcommand replace those before it.
     let is_variable = |word: &OsString| {
@@ -63,13 +63,10 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
         {
             reject("`--out -` prints only the kubeconfig", "remove `--output`")
         }
-        Command::Scale(args) => {
-            let mut seen = BTreeSet::new();
-            let Some((group, _)) = args.groups.iter().find(|(group, _)| !seen.insert(group)) else {
-                return Ok(());
-            };
-            reject(&format!("group `{group}` is given twice"), "give each group once")
-        }
+        Command::Scale(args) => match args.groups.iter().map(|(group, _)| group).duplicates().next() {
+            Some(group) => reject(&format!("group `{group}` is given twice"), "give each group once"),
+            None => Ok(()),
+        },
         _ => Ok(()),
     }
 }

@@ -1,13 +1,13 @@
 //! Commands that preview or change the whole cluster: `plan`, `apply`, `scale`, `upgrade`, `rollback` and `destroy`.
 
 use castrum_engine::ops::{
-    self, ApplyOptions, ApplyResult, BlueprintEdit, Context, Error, ErrorClass, SavedPlan, UpgradeTarget,
+    self, ApplyOptions, ApplyResult, BlueprintEdit, Error, PlatformSpec, SavedPlan, UpgradeTarget,
 };
 
 use super::{block_on, load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, note_opts, print_lines, print_view};
+use crate::output::{note, note_opts, note_summary, print_lines, print_view};
 use crate::terminal::{Terminal, print_plan};
 use crate::view::ClusterView;
 use crate::view::changes::{Changes, upgrade_json, upgrade_text};
@@ -29,7 +29,7 @@ pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
     print_plan(&plan, global);
     plan.check()?;
     if let Some(path) = &args.out {
-        SavedPlan::write(&context, &plan, args.retry, path)?;
+        SavedPlan::write(&context.document, &context.project, &plan, args.retry, path)?;
         note(&format!("saved the plan to `{0}`; run `castrum apply {0}` to apply it\n", path.display()));
     }
     Ok(if args.detailed_exitcode && plan.has_differences() { exit::DIFFERENCES } else { exit::SUCCESS })
@@ -39,7 +39,7 @@ pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
 pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
     let saved = SavedPlan::read(&global.file)?;
     if saved.is_some() && args.commit {
-        return Err(Error::new(ErrorClass::Usage, "a saved plan does not include the commit of an upgrade")
+        return Err(Error::usage("a saved plan does not include the commit of an upgrade")
             .hint("apply the plan, and then run `castrum apply --commit`"));
     }
     let file = saved.as_ref().map_or(&global.file, |saved| &saved.blueprint).clone();
@@ -59,10 +59,11 @@ pub fn apply(args: &args::Apply, global: &Global) -> Result<u8, Error> {
         if !(terminal.dry_run && is_commit_due()?) {
             let result = ops::apply(&context, &terminal, options.clone()).await?;
             if result.run.failure.is_some() || !is_commit_due()? {
-                return Ok(summarize(&context, &result, global));
+                return Ok(summarize(context.platform(), &result, global));
             }
         }
-        Ok(summarize(&context, &Box::pin(ops::commit_upgrade(&context, &terminal, options)).await?, global))
+        let result = Box::pin(ops::commit_upgrade(&context, &terminal, options)).await?;
+        Ok(summarize(context.platform(), &result, global))
     })
 }
 
@@ -71,7 +72,7 @@ pub async fn scale(args: &args::Scale, global: &Global) -> Result<u8, Error> {
     note(&edit.context.warnings);
     let terminal = Terminal::approving_plan(global, args.approval);
     let result = edit.apply(&terminal, "scale", ApplyOptions::default()).await?;
-    Ok(summarize(&edit.context, &result, global))
+    Ok(summarize(edit.context.platform(), &result, global))
 }
 
 pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error> {
@@ -80,12 +81,12 @@ pub async fn upgrade(args: &args::Upgrade, global: &Global) -> Result<u8, Error>
     let target = target(args.images, &args.components);
 
     if args.os {
-        return Ok(summarize(&context, &ops::update_os(&context, &terminal).await?, global));
+        return Ok(summarize(context.platform(), &ops::update_os(&context, &terminal).await?, global));
     }
 
     if !args.preview.check {
         if let Some(result) = ops::upgrade(&context, &terminal, target).await? {
-            return Ok(summarize(&context, &result, global));
+            return Ok(summarize(context.platform(), &result, global));
         }
         if global.output != Format::Table {
             // Print a single line, because an upgrade that has work to do also prints one event per line.
@@ -107,10 +108,12 @@ pub async fn rollback(args: &args::Rollback, global: &Global) -> Result<u8, Erro
     let context = load(global)?;
     let terminal = Terminal::approving_plan(global, args.approval);
     let target = target(args.images, &args.components);
-    if args.os {
-        return Ok(summarize(&context, &ops::cancel_os_update(&context, &terminal).await?, global));
-    }
-    Ok(summarize(&context, &ops::rollback(&context, &terminal, target).await?, global))
+    let result = if args.os {
+        ops::cancel_os_update(&context, &terminal).await?
+    } else {
+        ops::rollback(&context, &terminal, target).await?
+    };
+    Ok(summarize(context.platform(), &result, global))
 }
 
 fn target(images: bool, components: &[String]) -> UpgradeTarget<'_> {
@@ -124,26 +127,24 @@ pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error>
         note("nothing to destroy: no cluster was created from this blueprint\n");
         return Ok(exit::SUCCESS);
     };
-    if global.output == Format::Table {
-        let opts = note_opts(global, run.ended_at);
-        note(&destroyed_text(&run.outcome.plan, &context.blueprint.name, run.code(), &opts));
-    }
+    let opts = note_opts(global, run.ended_at);
+    note_summary(&destroyed_text(&run.outcome.plan, &context.blueprint.name, run.code(), &opts), global);
     Ok(run.code())
 }
 
 /// Returns the run's exit code. With table output, first prints the run's summary on standard error.
-pub fn summarize(context: &Context, result: &ApplyResult, global: &Global) -> u8 {
+pub fn summarize(platform: PlatformSpec<'_>, result: &ApplyResult, global: &Global) -> u8 {
     let ApplyResult { run, api, errors, observed_at, desired, record, events, diagnoses } = result;
     let opts = note_opts(global, *observed_at);
     if global.output == Format::Table {
         let observed = &run.outcome.observed;
         let plan = &run.outcome.plan;
-        let cluster = ClusterView { desired, observed, api, plan, record, stack: &context.stack };
-        let blueprint = context.project.blueprint_path().display().to_string();
+        let cluster = ClusterView { desired, observed, api, plan, record, stack: platform.stack };
+        let blueprint = global.file.display().to_string();
         let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };
         note(&finish_text(&finish, &opts));
         note(&diagnosis_text(diagnoses, &opts));
-        note(&context.platform().emulation_note(&record.pins).unwrap_or_default());
+        note(&platform.emulation_note(&record.pins).unwrap_or_default());
     } else {
         note(&failures_text(errors, &opts));
         for failure in errors {

@@ -83,7 +83,7 @@ async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error> {
     };
     match Box::pin(ops::restore(&context, &Terminal::approving_plan(global, args.approval), &options)).await?
     {
-        Restored::Components(result) => return Ok(summarize(&context, &result, global)),
+        Restored::Components(result) => return Ok(summarize(context.platform(), &result, global)),
         Restored::Data(_) if global.output == Format::Table => {}
         // Print a single line, because the restore of a component prints one event per line.
         Restored::Data(restored) => {

@@ -4,9 +4,9 @@ use castrum_engine::ops::{self, Error, ImageDeletion, ImageOptions, StoredImage}
 use castrum_image::Target;
 
 use super::load_quietly;
-use crate::args::{Format, Global, ImageBuild, ImageDelete, ImagePush, ImageTarget};
+use crate::args::{Global, ImageBuild, ImageDelete, ImagePush, ImageTarget};
 use crate::exit;
-use crate::output::{note, print_document};
+use crate::output::{note_summary, print_document};
 use crate::terminal::Terminal;
 use crate::view::image::{image_document, image_text, images_table};
 use crate::view::json::{Document, List};
@@ -46,9 +46,7 @@ pub async fn delete(args: &ImageDelete, global: &Global) -> Result<u8, Error> {
     let options = ImageDeletion { image: &args.image, only_superseded: args.superseded, force: args.force };
     let terminal = Terminal::approving(global, args.approval);
     let deleted = ops::delete_image(&load_quietly(global)?, &terminal, options).await?;
-    if global.output == Format::Table {
-        note("Deleted:\n");
-    }
+    note_summary("Deleted:\n", global);
     show(&deleted, global);
     Ok(exit::SUCCESS)
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use castrum_config::stack::Stack;
 use castrum_config::stacks;
-use castrum_engine::ops::{self, Error, ErrorClass};
+use castrum_engine::ops::{self, Error};
 use castrum_model::names::{ClusterName, SiteName};
 
 use crate::args::{self, Global};
@@ -31,8 +31,7 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
     }
     let path = global.file.display();
     if global.file.exists() {
-        return Err(Error::new(ErrorClass::Other, format!("`{path}` already exists"))
-            .hint("choose another file name"));
+        return Err(Error::other(format!("`{path}` already exists")).hint("choose another file name"));
     }
     ops::write_blueprint(&global.file, &text)?;
     note(&ops::support_notes(&stack, selected.unwrap_or(&stack.version), jiff::Timestamp::now()));
@@ -44,7 +43,7 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
 fn template(name: &ClusterName, provider: &str) -> Result<String, Error> {
     // Validate the provider name as a site name, because both follow the same rule.
     if provider.parse::<SiteName>().is_err() {
-        return Err(Error::new(ErrorClass::Usage, format!("`{provider}` is not a valid provider name")));
+        return Err(Error::usage(format!("`{provider}` is not a valid provider name")));
     }
 
     let groups = match provider {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use castrum_config::blueprint::Blueprint;
+use castrum_config::stack::Stack;
 use castrum_engine::ops::{self, Context, Error, ErrorClass, Inspection, Watcher};
 use castrum_model::names::NodeName;
 use castrum_planner::health::ClusterHealth;
@@ -14,7 +15,7 @@ use castrum_state::text::clean;
 use super::{load_quietly, parse};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, opts, print, print_json, print_view};
+use crate::output::{note, opts, print, print_data, print_json, print_view};
 use crate::terminal::Terminal;
 use crate::view::ClusterView;
 use crate::view::boot::boot_text;
@@ -35,7 +36,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     inspection.observe_api(&context).await;
     inspection.observe_refusals(&context).await;
 
-    let cluster = view(&context, &inspection);
+    let cluster = view(&context.stack, &inspection);
     note(&context.platform().version_notes(cluster.record));
     note(&inspection.warnings(&context).await);
 
@@ -48,12 +49,9 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
             .await
     };
 
-    let opts = opts(global, now);
     let Some(node) = only else {
-        match global.output {
-            Format::Table => print(&(status_text(&cluster, &opts) + &diagnosis_text(&diagnoses, &opts))),
-            format => print_json(&status_json(&cluster, &diagnoses, now), format),
-        }
+        let text = |opts: &_| status_text(&cluster, opts) + &diagnosis_text(&diagnoses, opts);
+        print_view(global, now, text, || status_json(&cluster, &diagnoses, now));
         return Ok(exit::SUCCESS);
     };
 
@@ -64,6 +62,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
 
     let unknown = || undeclared("node", node.as_str());
     if global.output == Format::Table {
+        let opts = opts(global, now);
         print(&node_text(&cluster, &node, &opts).ok_or_else(unknown)?);
         print(&boot.map(|boot| boot_text(&node, &boot, &opts)).unwrap_or_default());
         print(&diagnosis_text(&diagnoses, &opts));
@@ -85,7 +84,7 @@ pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Er
     ops::warn_about_state(&context.project, &Terminal::new(global), &inspection.preview)?;
     let failures = inspection.preview.site_preflight().await;
     let now = inspection.preview.clock.now();
-    let preflight = Preflight::new(view(&context, &inspection), &failures, node.as_ref(), now);
+    let preflight = Preflight::new(view(&context.stack, &inspection), &failures, node.as_ref(), now);
     print_view(global, now, |opts| preflight_text(&preflight, opts), || preflight_json(&preflight));
     Ok(if preflight.is_clear() { exit::SUCCESS } else { ErrorClass::Preflight.code() })
 }
@@ -104,11 +103,9 @@ pub async fn get(kind: ListKind, args: &args::NodeFilter, global: &Global) -> Re
     if matches!(kind, ListKind::Nodes) {
         inspection.observe_api(&context).await;
     }
-    let cluster = view(&context, &inspection);
-    match global.output {
-        Format::Table => print(&get_text(kind, &cluster, &filter, &opts(global, now))),
-        format => print_json(&get_json(kind, &cluster, &filter, now), format),
-    }
+    let cluster = view(&context.stack, &inspection);
+    let text = |opts: &_| get_text(kind, &cluster, &filter, opts);
+    print_view(global, now, text, || get_json(kind, &cluster, &filter, now));
     Ok(exit::SUCCESS)
 }
 
@@ -147,11 +144,11 @@ pub async fn graph(args: &args::Graph, global: &Global) -> Result<u8, Error> {
 pub async fn explain_waits(subject: Option<&str>, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
     let inspection = inspect_existing(&context, global).await?;
-    let cluster = view(&context, &inspection);
+    let cluster = view(&context.stack, &inspection);
     let now = inspection.preview.clock.now();
     if let Some(subject) = subject.filter(|subject| !is_known_subject(&cluster, subject)) {
         let message = format!("`{subject}` is not a node, a component or a blocked step");
-        return Err(Error::new(ErrorClass::Usage, message).hint("use `-f` to specify the blueprint file"));
+        return Err(Error::usage(message).hint("use `-f` to specify the blueprint file"));
     }
     let blueprint = global.file.display().to_string();
     let query = WaitQuery { about: subject, blueprint: &blueprint, run: inspection.is_running };
@@ -176,7 +173,7 @@ async fn inspect_existing(context: &Context, global: &Global) -> Result<Inspecti
 }
 
 fn undeclared(kind: &str, name: &str) -> Error {
-    Error::new(ErrorClass::Usage, format!("the blueprint declares no {kind} `{name}`"))
+    Error::usage(format!("the blueprint declares no {kind} `{name}`"))
 }
 
 pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error> {
@@ -206,16 +203,12 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
         return Err(Error::new(ErrorClass::TimedOut, text).hint(format!("still waiting for {awaited}")));
     }
 
-    if global.output != Format::Table {
-        let fields = json::MetCondition { condition: &args.condition, met: true };
-        print_json(&Document::WaitFor(fields).to_value(), global.output);
-    }
+    print_data(&Document::WaitFor(json::MetCondition { condition: &args.condition, met: true }), global);
     Ok(exit::SUCCESS)
 }
 
-fn view<'a>(context: &'a Context, inspection: &'a Inspection) -> ClusterView<'a> {
+fn view<'a>(stack: &'a Stack, inspection: &'a Inspection) -> ClusterView<'a> {
     let Inspection { preview, plan, record, api, .. } = inspection;
-    let stack = &context.stack;
     ClusterView { desired: &preview.desired, observed: &preview.observed, api, plan, record, stack }
 }
 
@@ -226,7 +219,7 @@ pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8,
         let now = inspection.preview.clock.now();
         inspection.observe_api(&context).await;
         inspection.observe_refusals(&context).await;
-        let cluster = view(&context, &inspection);
+        let cluster = view(&context.stack, &inspection);
         let diagnoses =
             ops::diagnose_nodes(&context, cluster.record, cluster.desired, cluster.observed, now, None).await;
         Ok(format!("{:#}", status_json(&cluster, &diagnoses, now)))
@@ -243,13 +236,14 @@ pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8,
             "Known secrets are removed. The bundle still has names and addresses, so look through it before you share it.\n",
         );
         print(&format!("{}\n", path.display()));
-    } else {
-        print_json(&Document::SupportBundle(&bundle).to_value(), global.output);
     }
+    print_data(&Document::SupportBundle(&bundle), global);
     Ok(exit::SUCCESS)
 }
 
 pub fn sbom(global: &Global) -> Result<u8, Error> {
-    print_json(&serde_json::json!(ops::sbom(&super::load(global)?)?), global.output);
+    let context = super::load(global)?;
+    let sbom = ops::sbom(&context.stack, &context.existing_record()?.pins);
+    print_json(&serde_json::json!(sbom), global.output);
     Ok(exit::SUCCESS)
 }

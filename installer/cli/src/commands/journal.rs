@@ -1,6 +1,6 @@
 //! `castrum run list`, `events` and `timeline`.
 
-use castrum_engine::ops::{self, Error, ErrorClass, JournalWatch};
+use castrum_engine::ops::{self, Error, JournalWatch};
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::event::{Event, EventKind};
 use castrum_provider::Clock as _;
@@ -82,8 +82,7 @@ pub fn show_timeline(args: &args::Timeline, global: &Global) -> Result<u8, Error
     let context = load_quietly(global)?;
     let run = ops::find_run(ops::read_events(&context.project, &Terminal::new(global))?, args.run.as_deref());
     let timeline = run.and_then(|run| timeline(&run, Some(&context.stack))).ok_or_else(|| {
-        Error::new(ErrorClass::Other, "there is no such run in the journal")
-            .hint("`castrum run list` lists the runs")
+        Error::other("there is no such run in the journal").hint("`castrum run list` lists the runs")
     })?;
     if let Some(path) = &args.svg {
         ops::check_replaceable(path, "an SVG image", |start| start.starts_with("<svg"))?;

@@ -7,7 +7,7 @@ use super::apply::summarize;
 use super::{load, load_quietly};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, print, print_json, print_result, print_view};
+use crate::output::{note, note_summary, print, print_json, print_result, print_view};
 use crate::terminal::Terminal;
 use crate::view::json::Document;
 use crate::view::keys::{KeysView, keys_json, keys_text};
@@ -19,14 +19,12 @@ pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
         args::Keys::Rotate(approval) => {
             let context = load(global)?;
             let result = ops::rotate_keys(&context, &Terminal::approving_plan(global, *approval)).await?;
-            Ok(summarize(&context, &result, global))
+            Ok(summarize(context.platform(), &result, global))
         }
         args::Keys::Reseal(approval) => {
             ops::reseal_keyring(&load_quietly(global)?, &Terminal::approving(global, *approval))?;
-            match global.output {
-                Format::Table => note("re-encrypted the keyring\n"),
-                _ => print_result(true, global),
-            }
+            note_summary("re-encrypted the keyring\n", global);
+            print_result(true, global);
             Ok(exit::SUCCESS)
         }
     }

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
-use castrum_engine::ops::{self, Error, ErrorClass, Kubeconfig, KubeconfigOptions};
+use castrum_engine::ops::{self, Error, Kubeconfig, KubeconfigOptions};
 use castrum_software::helm::{inheritable_file, inherited_path};
 
 use super::{load_quietly, run_on};
@@ -32,7 +32,8 @@ pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, 
         print(&issued.text);
         return Ok(exit::SUCCESS);
     }
-    let path = ops::save_kubeconfig(&context, &issued, user, args.out.as_deref())?.display().to_string();
+    let path =
+        ops::save_kubeconfig(&context.project, &issued, user, args.out.as_deref())?.display().to_string();
     if global.output == Format::Table {
         let Kubeconfig { user, expires, server, .. } = &issued;
         note(&format!("wrote a kubeconfig for {user} at {server}; it expires at {expires}\n"));
@@ -55,9 +56,8 @@ pub fn kubectl(args: &args::Kubectl, global: &Global) -> Result<u8, Error> {
     if let Some(error) = issued.unreachable {
         return Err(error);
     }
-    exec_kubectl(&program, args, &issued.text).map_err(|error| {
-        Error::new(ErrorClass::Other, format!("cannot run `{}`: {error}", program.display()))
-    })
+    exec_kubectl(&program, args, &issued.text)
+        .map_err(|error| Error::other(format!("cannot run `{}`: {error}", program.display())))
 }
 
 /// Returns only on failure. The kubeconfig is an anonymous file in memory, so it is gone when kubectl ends.

@@ -7,7 +7,7 @@ use castrum_provider::{BootDevice, PowerState};
 use super::{load_quietly, parse};
 use crate::args::{self, Format, Global, Power, PowerStart, PowerStop};
 use crate::exit;
-use crate::output::{note, print, print_json, print_lines, write_error};
+use crate::output::{note, note_summary, print, print_data, print_lines, write_error};
 use crate::terminal::Terminal;
 use crate::view::json::{self, Document};
 use crate::view::style::json_line;
@@ -36,12 +36,9 @@ pub async fn power(args: &Power, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
     let change = ops::set_power(&context, &Terminal::approving(global, stop.approval), &options).await?;
 
-    if global.output == Format::Table {
-        note(&power_text(&options, &change));
-    } else {
-        let fields = json::Power { node: &options.node, action, before: change.before, power: change.after };
-        print_json(&Document::Power(fields).to_value(), global.output);
-    }
+    note_summary(&power_text(&options, &change), global);
+    let fields = json::Power { node: &options.node, action, before: change.before, power: change.after };
+    print_data(&Document::Power(fields), global);
     Ok(exit::SUCCESS)
 }
 
@@ -68,7 +65,7 @@ pub async fn console(args: &args::Console, global: &Global) -> Result<u8, Error>
     let lines = &log.console[log.console.len().saturating_sub(args.lines)..];
     if global.output != Format::Table && !args.follow {
         let fields = json::Console { node: &node, stages: &log.stages, lines };
-        print_json(&Document::Console(fields).to_value(), global.output);
+        print_data(&Document::Console(fields), global);
         return Ok(exit::SUCCESS);
     }
     if log.console.is_empty() {

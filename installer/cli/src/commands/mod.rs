@@ -102,7 +102,7 @@ pub fn run(cli: &mut Cli) -> Result<u8, Error> {
         Command::ManPages { directory } => {
             clap_mangen::generate_to(crate::command(), directory).map(|()| exit::SUCCESS).map_err(|error| {
                 let message = format!("cannot write the man pages to `{}`: {error}", directory.display());
-                Error::new(ErrorClass::Other, message)
+                Error::other(message)
             })
         }
     }

@@ -14,9 +14,9 @@ use castrum_transport::ExitStatus;
 
 use super::apply::summarize;
 use super::{load, load_quietly, machine, parse};
-use crate::args::{self, Format, Global, Node};
+use crate::args::{self, Global, Node};
 use crate::exit;
-use crate::output::{note, print, print_json};
+use crate::output::{note, note_summary, print, print_data};
 use crate::terminal::Terminal;
 use crate::view::get::ListKind;
 use crate::view::json::{self, Document};
@@ -91,8 +91,9 @@ async fn ssh(context: &Context, node: &str, words: &[String]) -> Result<u8, Erro
         return exit_code(shell::command(&session, &words.join(" ")).await);
     }
     if !std::io::stdin().is_terminal() {
-        return Err(Error::new(ErrorClass::Usage, "an interactive shell requires a terminal")
-            .hint("give a command after `--`"));
+        return Err(
+            Error::usage("an interactive shell requires a terminal").hint("give a command after `--`")
+        );
     }
     let terminal =
         shell::Terminal::standard().map_err(|error| Error::from_error(ErrorClass::Other, &error))?;
@@ -107,9 +108,7 @@ fn exit_code(status: Result<ExitStatus, shell::ShellError>) -> Result<u8, Error>
     }
     match status.map_err(|error| Error::from_error(ErrorClass::Other, &error))? {
         ExitStatus::Code(status) => Ok(u8::try_from(status).unwrap_or(ErrorClass::Other.code())),
-        ExitStatus::Signal(name) => {
-            Err(Error::new(ErrorClass::Other, format!("the command was terminated by signal {name}")))
-        }
+        ExitStatus::Signal(name) => Err(Error::other(format!("the command was terminated by signal {name}"))),
     }
 }
 
@@ -118,25 +117,23 @@ async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
     let node: NodeName = parse(&args.node)?;
     let terminal = Terminal::approving_plan(global, args.approval);
     if !args.cancel {
-        return Ok(summarize(&context, &ops::replace_node(&context, &terminal, &node).await?, global));
+        let result = ops::replace_node(&context, &terminal, &node).await?;
+        return Ok(summarize(context.platform(), &result, global));
     }
     let cancelled = ops::cancel_replacement(&context, &terminal, &node).await?;
-    match global.output {
-        Format::Table if cancelled => note(&format!("Cancelled the replacement of {node}.\n")),
-        Format::Table => note(&format!("{node} has no pending replacement.\n")),
-        format => print_json(
-            &Document::Cancellation(json::Cancellation { node: &node, cancelled }).to_value(),
-            format,
-        ),
-    }
+    let summary = if cancelled {
+        format!("Cancelled the replacement of {node}.\n")
+    } else {
+        format!("{node} has no pending replacement.\n")
+    };
+    note_summary(&summary, global);
+    print_data(&Document::Cancellation(json::Cancellation { node: &node, cancelled }), global);
     Ok(exit::SUCCESS)
 }
 
 async fn set_availability(options: &AvailabilityOptions, terminal: Terminal<'_>) -> Result<u8, Error> {
     let run = Box::pin(ops::set_availability(&load(terminal.global)?, &terminal, options)).await?;
-    if terminal.global.output == Format::Table {
-        note(&availability_text(&terminal.global.file, options, &run.outcome));
-    }
+    note_summary(&availability_text(&terminal.global.file, options, &run.outcome), terminal.global);
     Ok(run.code())
 }
 

@@ -8,9 +8,9 @@ use castrum_state::clock::SystemClock;
 
 use super::apply::summarize;
 use super::{block_on, load, load_quietly, run_on};
-use crate::args::{Format, Global, Package, PackageInstall, PlanApproval};
+use crate::args::{Global, Package, PackageInstall, PlanApproval};
 use crate::exit;
-use crate::output::{note, note_opts, opts, print, print_document, print_json, print_view};
+use crate::output::{note, note_opts, print_document, print_view};
 use crate::terminal::Terminal;
 use crate::view::changes::Changes;
 use crate::view::json::{self, Document};
@@ -23,15 +23,17 @@ pub fn run(command: &Package, global: &Global) -> Result<u8, Error> {
         // These two ignore simulated sites, whose virtual time would make downloads time out.
         Package::Search { term } => run_on(ops::runtime_for_provider(None)?, async {
             let context = optional_context(global)?;
+            let repositories = context.as_ref().map(Context::repositories);
             let term = term.as_deref().unwrap_or_default();
-            let packages = ops::search_packages(context.as_ref(), &Terminal::new(global), term).await?;
+            let packages = ops::search_packages(repositories, &Terminal::new(global), term).await?;
             let document = Document::Charts(json::List { items: packages.iter().collect() });
             print_document(&document, global, |opts| packages_table(&packages, opts));
             Ok(exit::SUCCESS)
         }),
         Package::Describe { chart, version } => run_on(ops::runtime_for_provider(None)?, async {
             let context = optional_context(global)?;
-            let details = ops::describe_package(context.as_ref(), chart, version.as_deref()).await?;
+            let repositories = context.as_ref().map(Context::repositories);
+            let details = ops::describe_package(repositories, chart, version.as_deref()).await?;
             let now = SystemClock.now();
             print_view(global, now, |opts| details_text(&details, opts), || details_json(&details));
             Ok(exit::SUCCESS)
@@ -76,7 +78,7 @@ async fn install(args: &PackageInstall, global: &Global) -> Result<u8, Error> {
         secrets: &args.secrets,
     };
     let context = load_quietly(global)?;
-    let (name, entry) = release.entry(&context)?;
+    let (name, entry) = release.entry(context.repositories())?;
     let edit = BlueprintEdit::install(&context, &name, &entry)?;
     apply_edit(&edit, "package install", ApplyOptions::default(), args.approval, global).await
 }
@@ -96,18 +98,14 @@ async fn apply_edit(
     if !terminal.dry_run {
         note(&edit_text(file, &diff, &note_opts(global, SystemClock.now())));
         let result = edit.apply(&terminal, verb, options).await?;
-        return Ok(summarize(&edit.context, &result, global));
+        return Ok(summarize(edit.context.platform(), &result, global));
     }
 
     let plan = ops::plan(&edit.context, &terminal, options).await?;
     let changes = Changes { blueprint_diff: Some(&diff), ..Changes::of(&plan) };
-    let opts = opts(global, plan.now);
-    match global.output {
-        Format::Table => print(
-            &(edit_text(file, &diff, &opts) + &plan_text(&plan.forecast, changes, &plan.observed, &opts)),
-        ),
-        format => print_json(&plan_json(&plan.forecast, changes, &plan.observed), format),
-    }
+    let text =
+        |opts: &_| edit_text(file, &diff, opts) + &plan_text(&plan.forecast, changes, &plan.observed, opts);
+    print_view(global, plan.now, text, || plan_json(&plan.forecast, changes, &plan.observed));
 
     plan.check()?;
     Err(Error::end_of_dry_run())

@@ -8,9 +8,9 @@ use castrum_provider::conformance::Verdict;
 use castrum_state::clock::SystemClock;
 use serde_json::Value;
 
-use crate::args::{self, Format, Global};
+use crate::args::{self, Global};
 use crate::exit;
-use crate::output::{note, print_json, print_view};
+use crate::output::{note, print_data, print_view};
 use crate::terminal::Terminal;
 use crate::view::json::{self, Document};
 use crate::view::provider::{listed_json, listed_text, verdict_text};
@@ -39,11 +39,9 @@ pub async fn check(args: &args::ProviderCheck, global: &Global) -> Result<u8, Er
         return cleanup.map(|()| ErrorClass::Interrupted.code());
     };
 
-    if global.output != Format::Table {
-        let cleanup_error = cleanup.as_ref().err().map(|error| &error.message);
-        let fields = json::ProviderCheck { provider: &args.name, checks: &outcomes, cleanup_error };
-        print_json(&Document::ProviderCheck(fields).to_value(), global.output);
-    }
+    let cleanup_error = cleanup.as_ref().err().map(|error| &error.message);
+    let fields = json::ProviderCheck { provider: &args.name, checks: &outcomes, cleanup_error };
+    print_data(&Document::ProviderCheck(fields), global);
     note(&verdict_text(&args.name, &outcomes));
 
     cleanup?;
@@ -57,8 +55,7 @@ fn settings(arguments: &[String]) -> Result<BTreeMap<String, Value>, Error> {
         Some((key, value)) => {
             Ok((key.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| value.into())))
         }
-        None => Err(Error::new(ErrorClass::Usage, format!("invalid setting `{text}`"))
-            .hint("use the form `KEY=VALUE`")),
+        None => Err(Error::usage(format!("invalid setting `{text}`")).hint("use the form `KEY=VALUE`")),
     };
     arguments.iter().map(parse).collect()
 }

@@ -4,9 +4,9 @@ use castrum_engine::ops::{self, Error};
 use castrum_state::store::describe_lease;
 
 use super::{load, load_quietly};
-use crate::args::{self, Format, Global};
+use crate::args::{self, Global};
 use crate::exit;
-use crate::output::{note, note_opts, print_result};
+use crate::output::{note, note_opts, note_summary, print_result};
 use crate::terminal::Terminal;
 use crate::view::recover::recovered_text;
 
@@ -15,11 +15,9 @@ pub async fn recover(args: &args::Recover, global: &Global) -> Result<u8, Error>
     let terminal =
         Terminal { accept_host_keys: args.accept_host_keys, ..Terminal::approving(global, args.approval) };
     let Some(run) = Box::pin(ops::recover(&context, &terminal)).await? else { return Ok(exit::SUCCESS) };
-    if global.output == Format::Table {
-        let blueprint = global.file.display().to_string();
-        let opts = note_opts(global, run.ended_at);
-        note(&recovered_text(&run.outcome.plan, &blueprint, run.failure.is_none(), &opts));
-    }
+    let blueprint = global.file.display().to_string();
+    let opts = note_opts(global, run.ended_at);
+    note_summary(&recovered_text(&run.outcome.plan, &blueprint, run.failure.is_none(), &opts), global);
     Ok(run.code())
 }
 
@@ -31,8 +29,8 @@ pub fn forget(args: &args::Forget, global: &Global) -> Result<u8, Error> {
 }
 
 pub fn unlock(args: &args::Unlock, global: &Global) -> Result<u8, Error> {
-    let lease =
-        ops::unlock(&load_quietly(global)?, &Terminal::approving(global, args.dry_run.into()), &args.id)?;
+    let terminal = Terminal::approving(global, args.dry_run.into());
+    let lease = ops::unlock(&load_quietly(global)?.project, &terminal, &args.id)?;
     note(&format!("broke the lease of {}\n", describe_lease(&lease)));
     print_result(true, global);
     Ok(exit::SUCCESS)

@@ -7,10 +7,10 @@ use std::time::Duration;
 use castrum_config::document::VariableInputs;
 use castrum_engine::cancel::Cancel;
 use castrum_engine::ops::{
-    self, Activity, Confirmation, Context, Error, ErrorClass, Frontend, Notifier, Report, Watch, WatchAlert,
+    self, Activity, Confirmation, Context, Error, Frontend, Notifier, Report, Watch, WatchAlert,
     WatchOptions, WatchPass,
 };
-use castrum_model::names::{NodeName, ResourcePath};
+use castrum_model::names::NodeName;
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 use castrum_state::events::Listener;
@@ -171,15 +171,8 @@ impl Frontend for Unattended<'_> {
             Confirmation::Implied(_) => Ok(()),
             Confirmation::DataLoss(_) if self.allow_data_loss => Ok(()),
             Confirmation::DataLoss(losses) => Err(data_loss_refusal(losses)),
-            _ => {
-                Err(Error::new(ErrorClass::Refused, "this change needs confirmation")
-                    .hint("run `castrum apply`"))
-            }
+            _ => Err(Error::refused("this change needs confirmation").hint("run `castrum apply`")),
         }
-    }
-
-    fn accept_host_keys(&self, _: &BTreeMap<ResourcePath, String>) -> Result<bool, Error> {
-        Ok(false)
     }
 
     fn cancellation(&self) -> Cancel {

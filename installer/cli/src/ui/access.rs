@@ -12,7 +12,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
-use castrum_engine::ops::{Error, ErrorClass};
+use castrum_engine::ops::Error;
 use castrum_model::names::Digest;
 use ring::rand::{self, SystemRandom};
 use serde_json::{Value, json};
@@ -35,8 +35,7 @@ impl Access {
 
 fn random_key() -> Result<String, Error> {
     let random = rand::generate::<[u8; 16]>(&SystemRandom::new());
-    let random =
-        random.map_err(|_| Error::new(ErrorClass::Other, "the system's random number generator failed"))?;
+    let random = random.map_err(|_| Error::other("the system's random number generator failed"))?;
     Ok(format!("{:032x}", u128::from_be_bytes(random.expose())))
 }
 

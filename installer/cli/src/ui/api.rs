@@ -64,13 +64,14 @@ async fn watch(
 /// A node in the observation that `status` last reported.
 async fn node(State(feeds): State<Arc<Feeds>>, Path(name): Path<String>) -> Json<Value> {
     let node = feeds.snapshot().and_then(|snapshot| snapshot.node(&name.parse().ok()?));
-    Json(outcome(
-        node.ok_or_else(|| Error::new(ErrorClass::Usage, format!("the blueprint declares no node `{name}`"))),
-    ))
+    Json(outcome(node.ok_or_else(|| Error::usage(format!("the blueprint declares no node `{name}`")))))
 }
 
 async fn run(State(worker): State<Worker>, Path(id): Path<String>) -> Json<Value> {
-    Json(worker.run(async move |context, viewer| documents::run(context, viewer, Some(&id))).await)
+    let details = worker.run(async move |context, viewer| {
+        documents::run(&context.project, &context.stack, viewer, Some(&id))
+    });
+    Json(details.await)
 }
 
 #[derive(Deserialize)]
@@ -89,8 +90,9 @@ async fn logs(State(worker): State<Worker>, Query(filter): Query<LogFilter>) -> 
         let node = filter.node.as_deref().map(str::parse::<NodeName>).transpose();
         let node = node.map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
         if filter.component.is_some() && (filter.namespace.is_some() || filter.pod.is_some()) {
-            return Err(Error::new(ErrorClass::Usage, "a component has no namespace and no pod")
-                .hint("clear one of these fields"));
+            return Err(
+                Error::usage("a component has no namespace and no pod").hint("clear one of these fields")
+            );
         }
         let query = LogQuery {
             node: node.as_ref(),

@@ -6,7 +6,7 @@ use std::path::Path;
 use axum::Json;
 use axum::extract::{Query, State};
 use castrum_engine::ops::{
-    self, ApplyOptions, BlueprintEdit, Context, Error, ErrorClass, Frontend, NewRelease,
+    self, ApplyOptions, BlueprintEdit, ChartRepositories, Error, Frontend, NewRelease,
 };
 use itertools::Itertools;
 use serde::Deserialize;
@@ -37,15 +37,15 @@ pub struct PackageQuery {
 
 pub async fn packages(State(worker): State<Worker>) -> Json<Value> {
     let found = worker.run_in_real_time(async |context, viewer| {
-        Ok(json!(ops::search_packages(Some(context), viewer, "").await?))
+        Ok(json!(ops::search_packages(Some(context.repositories()), viewer, "").await?))
     });
     Json(found.await)
 }
 
 pub async fn package(State(worker): State<Worker>, Query(query): Query<PackageQuery>) -> Json<Value> {
     let details = worker.run_in_real_time(async move |context, viewer| {
-        require_listed(context, viewer, &query.chart).await?;
-        Ok(json!(ops::describe_package(Some(context), &query.chart, None).await?))
+        require_listed(context.repositories(), viewer, &query.chart).await?;
+        Ok(json!(ops::describe_package(Some(context.repositories()), &query.chart, None).await?))
     });
     Json(details.await)
 }
@@ -55,14 +55,14 @@ pub async fn preview(State(worker): State<Worker>, Json(form): Json<Form>) -> Js
     let chart = form.chart.clone();
     let listed = worker
         .run_in_real_time(async move |context, viewer| {
-            require_listed(context, viewer, &chart).await.map(Value::from)
+            require_listed(context.repositories(), viewer, &chart).await.map(Value::from)
         })
         .await;
     if listed.get("error").is_some() {
         return Json(listed);
     }
     let preview = worker.run(async move |context, viewer| {
-        let (name, entry) = form.entry(context)?;
+        let (name, entry) = form.entry(context.repositories())?;
         let edit = BlueprintEdit::install(context, &name, &entry)?;
         let plan = ops::plan(&edit.context, viewer, ApplyOptions::default()).await?;
         let opts = Opts { width: 0, color: false, verbose: false, now: plan.now };
@@ -76,17 +76,22 @@ pub async fn preview(State(worker): State<Worker>, Json(form): Json<Form>) -> Js
     Json(preview.await)
 }
 
-async fn require_listed(context: &Context, frontend: &dyn Frontend, chart: &str) -> Result<(), Error> {
-    if ops::search_packages(Some(context), frontend, "").await?.iter().any(|package| package.chart == chart) {
+async fn require_listed(
+    repositories: ChartRepositories<'_>,
+    frontend: &dyn Frontend,
+    chart: &str,
+) -> Result<(), Error> {
+    let listed = ops::search_packages(Some(repositories), frontend, "").await?;
+    if listed.iter().any(|package| package.chart == chart) {
         return Ok(());
     }
-    Err(Error::new(ErrorClass::Usage, format!("`{chart}` is not in the catalog"))
+    Err(Error::usage(format!("`{chart}` is not in the catalog"))
         .hint("add its repository to the blueprint, or use `castrum package install`"))
 }
 
 impl Form {
     /// The name and the entry that [`Self::command`] adds to the blueprint.
-    fn entry(&self, context: &Context) -> Result<(String, Value), Error> {
+    fn entry(&self, repositories: ChartRepositories<'_>) -> Result<(String, Value), Error> {
         let release = NewRelease {
             chart: &self.chart,
             name: Some(&self.name),
@@ -95,7 +100,7 @@ impl Form {
             values: &self.assignments(),
             ..NewRelease::default()
         };
-        release.entry(context)
+        release.entry(repositories)
     }
 
     /// The values as arguments of `--set`.

@@ -1,7 +1,7 @@
 //! Extends the JSON views of the CLI with what only the dashboard shows.
 
 use castrum_config::stack::Stack;
-use castrum_engine::ops::{self, Context, Error, ErrorClass, Frontend, Inspection};
+use castrum_engine::ops::{self, Context, Error, Frontend, Inspection};
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
@@ -10,7 +10,7 @@ use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
 use castrum_planner::software::ReleaseInfo;
-use castrum_state::store::runs;
+use castrum_state::store::{Project, runs};
 use serde_json::{Value, json};
 
 use crate::view::ClusterView;
@@ -95,21 +95,26 @@ pub fn releases(releases: &[ReleaseInfo]) -> Value {
 }
 
 /// The recent runs, and the details of one: `id`, or else the last one that is running or had steps.
-pub fn run(context: &Context, frontend: &dyn Frontend, id: Option<&str>) -> Result<Value, Error> {
-    let runs = runs(ops::read_events(&context.project, frontend)?);
-    let is_running = |run: &[Event]| context.project.is_run_in_progress(run);
+pub fn run(
+    project: &Project,
+    stack: &Stack,
+    frontend: &dyn Frontend,
+    id: Option<&str>,
+) -> Result<Value, Error> {
+    let runs = runs(ops::read_events(project, frontend)?);
+    let is_running = |run: &[Event]| project.is_run_in_progress(run);
     let has_steps =
         |run: &[Event]| run.iter().any(|event| matches!(event.kind, EventKind::StepStarted { .. }));
     let shown = match id {
         Some(id) => {
-            let unknown = || Error::new(ErrorClass::Usage, format!("the journal has no run `{id}`"));
+            let unknown = || Error::usage(format!("the journal has no run `{id}`"));
             Some(runs.iter().find(|run| run[0].run == id).ok_or_else(unknown)?)
         }
         None => runs.iter().rfind(|run| has_steps(run) || is_running(run)).or(runs.last()),
     };
     Ok(json!({
         "runs": runs.iter().rev().take(MAX_RUNS).map(|run| RunInfo::new(run, is_running(run))).collect::<Vec<_>>(),
-        "shown": shown.and_then(|run| run_details(run, is_running(run), &context.stack)),
+        "shown": shown.and_then(|run| run_details(run, is_running(run), stack)),
     }))
 }
 

@@ -150,7 +150,7 @@ impl Feeds {
             }
             Topic::Diagnoses => Box::pin(documents::diagnoses(context, viewer)).await?,
             Topic::Usage => json!(ops::cluster_usage(context).await?),
-            Topic::Run => documents::run(context, viewer, None)?,
+            Topic::Run => documents::run(&context.project, &context.stack, viewer, None)?,
             Topic::Software => documents::releases(&ops::list_releases(context, viewer).await?),
             Topic::Alerts => json!(ops::list_alerts(context).await?),
             Topic::Pods => json!(ops::list_objects(context, &resource::<Pod>()).await?),

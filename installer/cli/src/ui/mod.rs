@@ -21,9 +21,9 @@ use std::net::Ipv4Addr;
 use castrum_engine::ops::{Context, Error, ErrorClass};
 use tokio::net::TcpListener;
 
-use crate::args::{self, Format, Global};
+use crate::args::{self, Global};
 use crate::exit;
-use crate::output::{note, print, print_json};
+use crate::output::{note, note_summary, print_document};
 use crate::view::json::{self, Document};
 use access::Access;
 use worker::Worker;
@@ -35,18 +35,14 @@ pub fn serve(args: &args::Ui, global: &Global) -> Result<u8, Error> {
     worker::server_runtime().map_err(failed)?.block_on(async {
         let port = args.port.unwrap_or(0);
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
-            Error::new(ErrorClass::Other, format!("cannot listen on port {port}: {error}"))
+            Error::other(format!("cannot listen on port {port}: {error}"))
                 .hint("choose another `--port`, or leave it out to get a free one")
         })?;
         let access = Access::new()?;
         // Browsers send no fragment in requests or in `Referer`.
         let url = format!("http://{}/#token={}", listener.local_addr().map_err(failed)?, access.token);
-        if global.output == Format::Table {
-            print(&format!("{url}\n"));
-            note("Open this link in a browser. It works once; restart `castrum ui` for a new one. Press Ctrl-C to stop.\n");
-        } else {
-            print_json(&Document::Ui(json::Dashboard { url: &url }).to_value(), global.output);
-        }
+        print_document(&Document::Ui(json::Dashboard { url: &url }), global, |_| format!("{url}\n"));
+        note_summary("Open this link in a browser. It works once; restart `castrum ui` for a new one. Press Ctrl-C to stop.\n", global);
         axum::serve(listener, api::router(access, Worker::new(&global.file, &global.inputs))).await.map_err(failed)?;
         Ok(exit::SUCCESS)
     })

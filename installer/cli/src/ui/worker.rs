@@ -3,18 +3,14 @@
 //! Each one gets a thread and a runtime of its own: its future may not be `Send`, a simulated cluster needs virtual
 //! time, and ending the runtime closes its connections to the cluster.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use castrum_config::blueprint::Blueprint;
 use castrum_config::document::VariableInputs;
 use castrum_engine::cancel::Cancel;
-use castrum_engine::ops::{
-    self, Activity, Confirmation, Context, Error, ErrorClass, Frontend, Notifier, Report,
-};
-use castrum_model::names::ResourcePath;
-use castrum_state::events::Listener;
+use castrum_engine::ops::{self, Confirmation, Context, Error, ErrorClass, Frontend, Notifier, Report};
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
@@ -49,7 +45,7 @@ impl Worker {
     where
         F: AsyncFnOnce(&Context, &Viewer) -> Result<Value, Error> + Send + 'static,
     {
-        self.run_on(ops::runtime_for_context, operation).await
+        self.run_on(ops::runtime_for_loaded, operation).await
     }
 
     /// Like [`Self::run`], for downloads, which would time out at once in the virtual time of a simulated cluster.
@@ -60,7 +56,7 @@ impl Worker {
         self.run_on(|_| ops::runtime_for_provider(None), operation).await
     }
 
-    async fn run_on<F>(&self, runtime: fn(&Context) -> Result<Runtime, Error>, operation: F) -> Value
+    async fn run_on<F>(&self, runtime: fn(&Blueprint) -> Result<Runtime, Error>, operation: F) -> Value
     where
         F: AsyncFnOnce(&Context, &Viewer) -> Result<Value, Error> + Send + 'static,
     {
@@ -69,7 +65,7 @@ impl Worker {
             let viewer = Viewer::default();
             let context =
                 ops::reread_variables(&inputs).and_then(|inputs| Context::load(&blueprint, &inputs));
-            let run = |context: Context| run_on(runtime(&context)?, operation(&context, &viewer));
+            let run = |context: Context| run_on(runtime(&context.blueprint)?, operation(&context, &viewer));
             let mut outcome = outcome(context.map(Context::observer).and_then(run));
             outcome["notes"] = viewer.notes.into_inner().unwrap_or_else(PoisonError::into_inner).into();
             outcome
@@ -101,21 +97,13 @@ impl Notifier for Viewer {
     fn note(&self, text: &str) {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner).extend(text.lines().map(str::to_owned));
     }
-
-    fn listener(&self, _: Activity<'_>) -> Option<Box<dyn Listener>> {
-        None
-    }
 }
 
 impl Frontend for Viewer {
     fn report(&self, _: Report<'_>) {}
 
     fn confirm(&self, _: Confirmation<'_>) -> Result<(), Error> {
-        Err(Error::new(ErrorClass::Refused, "the dashboard does not change the cluster"))
-    }
-
-    fn accept_host_keys(&self, _: &BTreeMap<ResourcePath, String>) -> Result<bool, Error> {
-        Ok(false)
+        Err(Error::refused("the dashboard does not change the cluster"))
     }
 
     fn cancellation(&self) -> Cancel {

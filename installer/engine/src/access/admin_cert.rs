@@ -6,7 +6,6 @@ use std::path::Path;
 use castrum_config::stack::KubernetesStack;
 use castrum_model::trust::node_dns;
 use castrum_planner::lock::ClusterRecord;
-use castrum_planner::observed::Observed;
 use castrum_provider::NodeEndpoint;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::keyring::{IssuedCertificate, Keyring};
@@ -63,7 +62,8 @@ pub async fn issue_admin_cert(context: &Context, options: AdminCertOptions<'_>) 
             .hint("run `castrum keys rotate`, then repeat this command"));
     }
 
-    let routers = routers(context, &record).await?;
+    let endpoints = router_endpoints(context, &record).await?;
+    let routers = endpoints.iter().map(|(master, port)| router(master, *port)).collect();
     let issued = keyring.issue_admin(options.user, options.ttl, unix_seconds(), &SystemRandom::new());
     let issued = issued.with_class(ErrorClass::Other)?;
 
@@ -105,20 +105,16 @@ pub(crate) async fn router_endpoints(
     let Some(port) = context.stack.kubernetes().and_then(KubernetesStack::admin_router_port) else {
         return Ok(Vec::new());
     };
-    let (sites, desired) = context.resolve(Some(record.clone())).await?;
-    let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
+    let (desired, observed) = context.observe_sites(record).await?;
     let masters = desired.masters().filter_map(|(name, node)| reach(name, node, &desired, &observed));
     Ok(masters.map(|master| (master, port)).collect())
 }
 
-async fn routers(context: &Context, record: &ClusterRecord) -> Result<Vec<Router>, Error> {
-    let routers = router_endpoints(context, record).await?.into_iter().map(|(master, port)| {
-        if master.address == master.peer.address {
-            let url = format!("https://{}", SocketAddr::new(master.address, port));
-            return Router { url, resolve: None };
-        }
-        let host = format!("{}:{port}", node_dns(&master.peer.name));
-        Router { url: format!("https://{host}"), resolve: Some(format!("{host}:{}", master.address)) }
-    });
-    Ok(routers.collect())
+fn router(master: &NodeEndpoint, port: u16) -> Router {
+    if master.address == master.peer.address {
+        let url = format!("https://{}", SocketAddr::new(master.address, port));
+        return Router { url, resolve: None };
+    }
+    let host = format!("{}:{port}", node_dns(&master.peer.name));
+    Router { url: format!("https://{host}"), resolve: Some(format!("{host}:{}", master.address)) }
 }

@@ -2,6 +2,7 @@
 
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::ClusterRecord;
+use castrum_planner::observed::Observed;
 
 use super::bastions::site_bastions;
 use super::environment::Environment;
@@ -54,5 +55,11 @@ impl Context {
         let sites = self.sites(&record).await?;
         let desired = self.desired(&record, &sites)?;
         Ok((sites, desired))
+    }
+
+    /// The desired cluster, and the resources that its providers list. Contacts no node agent.
+    pub(crate) async fn observe_sites(&self, record: &ClusterRecord) -> Result<(Desired, Observed), Error> {
+        let (sites, desired) = self.resolve(Some(record.clone())).await?;
+        Ok((desired, Observed { resources: sites.observe().await.resources, ..Observed::default() }))
     }
 }

@@ -121,7 +121,10 @@ pub async fn diagnose_nodes(
                         .or_else(|| recorded_address(record, &endpoint.site, name))
                         .unwrap_or(endpoint.peer.address);
                     suspects.push(Suspect { endpoint, address, is_reporting });
-                } else if let Some(note) = unreachable_host_note(node, desired, observed) {
+                } else if desired.is_existing_host(node)
+                    && let Some(note) = &observed.resources[&node.machine].note
+                {
+                    // A host that is listed by name has no IP address to probe until one is recorded.
                     let hint = "check that `ssh` logs in to the host and that `sudo` needs no password; if the host has a \
                                 new name or address, edit its `address` in the blueprint";
                     add(Cause::SshFailed, &ssh_failed(note, is_reporting), hint);
@@ -176,16 +179,6 @@ fn is_quorum_gone(record: &ClusterRecord, desired: &Desired, observed: &Observed
 fn ssh_failed(error: &str, is_reporting: bool) -> String {
     let prefix = if is_reporting { "its node agent still reports, but " } else { "" };
     format!("{prefix}SSH failed: {error}")
-}
-
-/// The provider's error for an SSH host. A host that is listed by name has no IP address to probe until one is recorded.
-fn unreachable_host_note<'a>(
-    node: &DesiredNode,
-    desired: &Desired,
-    observed: &'a Observed,
-) -> Option<&'a str> {
-    let note = observed.resources.get(&node.machine)?.note.as_deref();
-    note.filter(|_| desired.is_existing_host(node))
 }
 
 async fn probe(fleet: &RealFleet, endpoint: &NodeEndpoint) -> Result<String, Failure> {

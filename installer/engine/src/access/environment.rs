@@ -78,8 +78,8 @@ pub fn runtime_for_blueprint(path: &Path, inputs: &VariableInputs) -> Result<Run
 }
 
 /// Like [`runtime_for_blueprint`], for a blueprint that is already loaded.
-pub fn runtime_for_context(context: &Context) -> Result<Runtime, Error> {
-    context.environment().runtime()
+pub fn runtime_for_loaded(blueprint: &Blueprint) -> Result<Runtime, Error> {
+    Environment::of(blueprint).runtime()
 }
 
 /// Builds the Tokio runtime for an operation without a blueprint. The `sim` provider gets virtual time.

@@ -15,7 +15,6 @@ use castrum_model::names::Role;
 use castrum_model::resource::ResourceSpec;
 use castrum_model::secrets::{CertificateRequest, CertificateUsage};
 use castrum_planner::lock::ClusterRecord;
-use castrum_planner::observed::Observed;
 use castrum_software::kubernetes::connection;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::Project;
@@ -152,20 +151,20 @@ users:
 /// Saves a kubeconfig at `out`, or else in `.castrum/`, and returns the absolute path. Outside `.castrum/`, it replaces
 /// only an empty file or a kubeconfig that was written for this cluster.
 pub fn save_kubeconfig(
-    context: &Context,
+    project: &Project,
     kubeconfig: &Kubeconfig,
     user: Option<&str>,
     out: Option<&Path>,
 ) -> Result<PathBuf, Error> {
     let path = if let Some(out) = out {
-        let header = header(&context.existing_record()?);
+        let header = kubeconfig.text.lines().next().expect("a kubeconfig starts with its header");
         let expected = "a kubeconfig that Castrum wrote for this cluster";
-        check_replaceable(out, expected, |start| start.starts_with(&header))?;
+        check_replaceable(out, expected, |start| start.starts_with(header))?;
         out.to_owned()
     } else {
-        context.project.create_work_dir()?;
+        project.create_work_dir()?;
         let name = user.map_or_else(|| "kubeconfig".to_owned(), |user| format!("kubeconfig-{user}"));
-        context.project.work_dir().join(name)
+        project.work_dir().join(name)
     };
     write_file(&path, kubeconfig.text.as_bytes(), 0o600)?;
     std::path::absolute(path).with_class(ErrorClass::Other)
@@ -278,8 +277,7 @@ async fn api_hosts(context: &Context, record: &ClusterRecord) -> Result<Vec<Stri
         return Ok(vec![address]);
     }
 
-    let (sites, desired) = context.resolve(Some(record.clone())).await?;
-    let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
+    let (desired, observed) = context.observe_sites(record).await?;
     let balancers = desired.resources.iter().filter_map(|(path, resource)| {
         let ResourceSpec::LoadBalancer(balancer) = resource else { return None };
         let serves_api = balancer.role == Role::Master

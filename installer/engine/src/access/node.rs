@@ -107,8 +107,7 @@ pub(crate) struct NodeAccess<'a> {
 impl<'a> NodeAccess<'a> {
     pub(crate) async fn observe(context: &'a Context) -> Result<Self, Error> {
         let record = context.existing_record()?;
-        let (sites, desired) = context.resolve(Some(record.clone())).await?;
-        let observed = Observed { resources: sites.observe().await.resources, ..Observed::default() };
+        let (desired, observed) = context.observe_sites(&record).await?;
         // A node whose group has a new site is still on its old machine.
         let desired = desired.adjusted_to(&observed).into_owned();
         Ok(Self { context, record, desired, observed })

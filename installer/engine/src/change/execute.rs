@@ -232,7 +232,8 @@ impl Execution<'_> {
         }
 
         let scope = if errors.is_empty() { scope } else { ReleaseScope::Uninstalls };
-        errors.extend(Box::pin(software.apply(operation, engine, plan, scope)).await);
+        let failures = Box::pin(software.apply(operation, engine, plan, scope)).await;
+        errors.extend(failures.unwrap_or_else(|error| vec![error]));
         errors
     }
 
@@ -294,8 +295,8 @@ async fn start(
             pin_artifacts(context.platform(), &mut record, &unneeded, &events).await?;
         }
         if let Some(software) = software {
-            software.pin_images(context, &unneeded, &events).await?;
-            software.record(context, &mut record.pins);
+            software.pin_images(&context.blueprint, &unneeded, &events).await?;
+            software.record(&context.blueprint, &mut record.pins);
         }
         Ok(())
     };

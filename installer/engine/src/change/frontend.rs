@@ -33,8 +33,10 @@ pub trait Frontend: Notifier {
         false
     }
 
-    /// Asks whether to trust unknown SSH host keys, given as fingerprints by machine.
-    fn accept_host_keys(&self, fingerprints: &BTreeMap<ResourcePath, String>) -> Result<bool, Error>;
+    /// Asks whether to trust unknown SSH host keys, given as fingerprints by machine. By default, trusts none.
+    fn accept_host_keys(&self, _fingerprints: &BTreeMap<ResourcePath, String>) -> Result<bool, Error> {
+        Ok(false)
+    }
 
     /// Returns the signal through which the user cancels. Called just before each run changes infrastructure or nodes.
     fn cancellation(&self) -> Cancel;

@@ -11,6 +11,7 @@ use castrum_planner::plan::{StepId, StepReason};
 use castrum_planner::software::{ReleaseAction, ReleaseChange};
 use castrum_software::chart::recipes_of;
 use castrum_software::{Deployment, Installer};
+use castrum_state::store::Project;
 use castrum_state::text::clean;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -24,7 +25,6 @@ use crate::access::kubernetes::{installer, release_infos};
 use crate::backup::releases::back_up_before_upgrade;
 use crate::error::{Error, ErrorClass};
 use crate::files::cannot_write;
-use crate::project::context::Context;
 use crate::reconcile::Engine;
 use crate::software::{MAX_PARALLEL, Software, plan_deployments, redact, registry, skip_unapproved};
 
@@ -39,29 +39,20 @@ pub(crate) enum ReleaseScope {
 
 impl Software {
     /// Plans again with the final pins and secrets, and executes that plan. It uninstalls a release or changes a data
-    /// format only if `approved` lists that. Returns the failures.
+    /// format only if `approved` lists that. Returns the failures of single steps.
     pub(crate) async fn apply(
         &self,
         operation: &Operation<'_>,
         engine: &Engine,
         approved: &PlanReport,
         scope: ReleaseScope,
-    ) -> Vec<Error> {
-        if self.pins.charts.is_empty() {
-            return Vec::new();
-        }
-        self.try_apply(operation, engine, approved, scope).await.unwrap_or_else(|error| vec![error])
-    }
-
-    async fn try_apply(
-        &self,
-        operation: &Operation<'_>,
-        engine: &Engine,
-        approved: &PlanReport,
-        scope: ReleaseScope,
     ) -> Result<Vec<Error>, Error> {
+        if self.pins.charts.is_empty() {
+            return Ok(Vec::new());
+        }
+
         let context = operation.context;
-        let _helm_lock = lock_for_helm(context, engine).await?;
+        let _helm_lock = lock_for_helm(&context.project, engine).await?;
         let keyring = context.project.keyring(&context.existing_record()?.pins.cluster_id)?.open()?;
         let deployments = self.deployments(context, &engine.sites, Some(&keyring))?;
         let installer = installer(context).await?;
@@ -112,8 +103,8 @@ impl Software {
 
 /// Takes a file lock that Helm processes inherit. After Castrum was killed, this waits until they have finished, so a
 /// revision from this directory that is still pending has no live process.
-async fn lock_for_helm(context: &Context, engine: &Engine) -> Result<File, Error> {
-    let path = context.project.work_dir().join("helm.lock");
+async fn lock_for_helm(project: &Project, engine: &Engine) -> Result<File, Error> {
+    let path = project.work_dir().join("helm.lock");
     let file = File::create(&path).map_err(|error| cannot_write(&path, &error))?;
     fcntl_setfd(&file, FdFlags::empty()).map_err(|error| cannot_write(&path, &error.into()))?;
     if file.try_lock().is_err() {

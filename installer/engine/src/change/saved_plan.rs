@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use super::report::PlanReport;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::{check_replaceable, read_blueprint, write_file};
-use crate::project::context::Context;
 
 const KIND: &str = "castrum-plan";
 
@@ -37,15 +36,21 @@ pub struct SavedPlan {
 impl SavedPlan {
     /// Saves the digest of `plan`, not its steps, to `path`. Refuses a plan that fails `PlanReport::check`, and replaces no
     /// file other than a saved plan.
-    pub fn write(context: &Context, plan: &PlanReport, retry: bool, path: &Path) -> Result<(), Error> {
+    pub fn write(
+        document: &Document,
+        project: &Project,
+        plan: &PlanReport,
+        retry: bool,
+        path: &Path,
+    ) -> Result<(), Error> {
         plan.check()?;
         check_replaceable(path, "a saved plan", |start| start.contains(&format!(r#""kind": "{KIND}""#)))?;
-        let blueprint = context.project.blueprint_path();
+        let blueprint = project.blueprint_path();
         let saved = Self {
             format_version: 1,
             kind: KIND.to_owned(),
             blueprint: std::path::absolute(blueprint).unwrap_or_else(|_| blueprint.to_owned()),
-            digest: plan_digest(&context.document, &context.project, plan)?,
+            digest: plan_digest(document, project, plan)?,
             retry,
             delete_volumes: plan.software.delete_volumes,
         };

@@ -24,7 +24,9 @@ pub use cluster::upgrade::{
     PinChanges, UpgradeTarget, awaits_commit, check_upgrade, commit_upgrade, rollback, upgrade,
 };
 pub use cluster::watch::{MaxUnhealthy, Watch, WatchAlert, WatchOptions, WatchPass};
-pub use image::{ImageOptions, build_image};
+pub use image::{
+    ImageDeletion, ImageOptions, StoredImage, build_image, delete_image, list_images, push_image,
+};
 pub use inspect::explain::{explain_settings, explain_stack_setting};
 pub use inspect::journal::{JournalWatch, find_run, journal_project, read_events};
 pub use inspect::logs::{LogLine, LogQuery, search_logs};
@@ -54,7 +56,7 @@ pub use volume::{MoveInfo, VolumeInfo, cancel_move, list_volumes, move_volume, r
 // The types and the simple operations of the lower layers.
 pub use crate::access::admin_cert::{AdminCert, AdminCertOptions, Router, issue_admin_cert};
 pub use crate::access::diagnose::{Cause, Diagnosis, diagnose_nodes};
-pub use crate::access::environment::{runtime_for_blueprint, runtime_for_context, runtime_for_provider};
+pub use crate::access::environment::{runtime_for_blueprint, runtime_for_loaded, runtime_for_provider};
 pub use crate::access::kubeconfig::{
     Kubeconfig, KubeconfigOptions, issue_kubeconfig, kubectl_program, save_kubeconfig,
 };
@@ -77,9 +79,8 @@ pub use crate::files::{check_replaceable, read_blueprint, write_blueprint, write
 pub use crate::notifier::{Activity, Notifier};
 pub use crate::offline_bundle::{BundleContent, BundleIndex, BundleInfo, create_bundle, inspect_bundle};
 pub use crate::project::blueprint_edit::BlueprintEdit;
-pub use crate::project::context::Context;
+pub use crate::project::context::{ChartRepositories, Context};
 pub use crate::project::platform::PlatformSpec;
 pub use crate::project::variables::{read_variables, reread_variables};
 pub use crate::project::version_notes::support_notes;
 pub use crate::software::registry::PushedImage;
-pub use image::{ImageDeletion, StoredImage, delete_image, list_images, push_image};

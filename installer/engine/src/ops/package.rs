@@ -21,7 +21,7 @@ use crate::access::preview::preview;
 use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 use crate::project::blueprint_edit::BlueprintEdit;
-use crate::project::context::Context;
+use crate::project::context::{ChartRepositories, Context};
 use crate::project::settings_schema::Schema;
 use crate::project::software_validation::generated_names;
 use crate::project::values_files;
@@ -48,10 +48,11 @@ pub struct NewRelease<'a> {
 
 impl NewRelease<'_> {
     /// Returns the release's name and its entry for `software`.
-    pub fn entry(&self, context: &Context) -> Result<(String, Value), Error> {
+    pub fn entry(&self, repositories: ChartRepositories<'_>) -> Result<(String, Value), Error> {
         let reference = chart_ref(self.chart)?;
         // Validation reports a chart that cannot be read. A remote chart is not downloaded yet.
-        let local = describe::locate(Some(context), &reference).and_then(|location| Ok(location.read()?));
+        let local =
+            describe::locate(Some(repositories), &reference).and_then(|location| Ok(location.read()?));
         let schema = local.ok().flatten().and_then(|chart| chart.schema().ok()?).unwrap_or_default();
         let chart = reference.to_string();
         let chart_name =

@@ -84,7 +84,7 @@ pub async fn move_volume(
     let _operation = Operation::begin(context, frontend, "volume move")?;
     let overview = inspect_volumes(context, &StorageQuery::default()).await?;
     let group = find_group(&overview, name)?;
-    let running = running_move(context, group).await?;
+    let running = running_move(list_moves(context).await?, group);
     let report = |line: &str| frontend.note(&format!("{line}\n"));
 
     if let Some(running) = running {
@@ -142,7 +142,8 @@ async fn plan_move(
 /// may still hold it.
 pub async fn cancel_move(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<bool, Error> {
     let storage = inspect_volumes(context, &StorageQuery::default()).await?;
-    let Some(running) = running_move(context, find_group(&storage, name)?).await? else {
+    let group = find_group(&storage, name)?;
+    let Some(running) = running_move(list_moves(context).await?, group) else {
         frontend.note(&format!("{name} is not being moved\n"));
         return Ok(false);
     };
@@ -171,9 +172,9 @@ pub async fn repair_volumes(context: &Context, frontend: &dyn Frontend) -> Resul
     Ok(true)
 }
 
-async fn running_move(context: &Context, group: &VolumeGroup) -> Result<Option<VolumeMove>, Error> {
-    let mut unfinished = list_moves(context).await?.into_iter().filter(|other| !other.stage().has_ended());
-    Ok(unfinished.find(|other| group.volumes.iter().any(|volume| other.spec.volumes.contains(&volume.name))))
+fn running_move(moves: Vec<VolumeMove>, group: &VolumeGroup) -> Option<VolumeMove> {
+    let mut unfinished = moves.into_iter().filter(|other| !other.stage().has_ended());
+    unfinished.find(|other| group.volumes.iter().any(|volume| other.spec.volumes.contains(&volume.name)))
 }
 
 fn find_group<'a>(storage: &'a StorageReport, name: &str) -> Result<&'a VolumeGroup, Error> {

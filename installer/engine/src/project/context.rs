@@ -31,6 +31,14 @@ use crate::files::read_blueprint;
 use crate::fleet::Bastions;
 use crate::reconcile::Sites;
 
+/// The chart repositories that a blueprint declares, with their logins.
+#[derive(Clone, Copy)]
+pub struct ChartRepositories<'a> {
+    pub(crate) blueprint: &'a Blueprint,
+    /// The directory in which relative paths start.
+    pub(crate) base_dir: &'a Path,
+}
+
 /// A validated blueprint with its stack and project.
 pub struct Context {
     pub project: Arc<Project>,
@@ -48,7 +56,7 @@ pub struct Context {
     pub warnings: String,
     /// Every warning, including those about sites whose provider could not validate their settings.
     pub findings: Findings,
-    pub(crate) document: Document,
+    pub document: Document,
     pub(crate) inputs: VariableInputs,
     pub(crate) bastions: OnceLock<Bastions>,
     pub(crate) is_observer: bool,
@@ -201,6 +209,10 @@ impl Context {
 
     pub fn platform(&self) -> PlatformSpec<'_> {
         PlatformSpec { blueprint: &self.blueprint, stack: &self.stack, files: &self.files }
+    }
+
+    pub fn repositories(&self) -> ChartRepositories<'_> {
+        ChartRepositories { blueprint: &self.blueprint, base_dir: &self.base_dir }
     }
 
     /// The record; `None` if nothing was ever applied. Fails if a keyring shows that the lock file was lost.

@@ -23,7 +23,7 @@ pub(crate) const UNPINNED_IMAGE: &str = "not-pinned-yet:";
 #[derive(Clone, Copy)]
 pub struct PlatformSpec<'a> {
     pub(crate) blueprint: &'a Blueprint,
-    pub(crate) stack: &'a Stack,
+    pub stack: &'a Stack,
     pub(crate) files: &'a StackFiles,
 }
 

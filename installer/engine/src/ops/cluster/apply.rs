@@ -21,10 +21,11 @@ pub async fn plan(
     frontend: &dyn Frontend,
     options: ApplyOptions,
 ) -> Result<PlanReport, Error> {
-    let next = match &options.bundle {
-        Some(path) => Some(OfflineBundle::load(context, path).await?.next_record(context, frontend)?),
-        None => None,
-    };
+    let mut next = None;
+    if let Some(path) = &options.bundle {
+        let bundle = OfflineBundle::load(context, path).await?;
+        next = Some(bundle.next_record(context.record_or_new()?, &context.blueprint, frontend));
+    }
     let intent = Intent { options, next, ..Intent::default() };
     let Plan { record, preview, report, .. } = Box::pin(prepare(context, frontend, intent)).await?;
     warn_about_state(&context.project, frontend, &preview)?;
@@ -54,7 +55,7 @@ pub async fn apply(
         if !frontend.is_dry_run() {
             loaded.import_node_image(&context.blueprint)?;
         }
-        next = Some(loaded.next_record(context, frontend)?);
+        next = Some(loaded.next_record(context.record_or_new()?, &context.blueprint, frontend));
     }
     converge(&operation, Intent { options, next, bundle: bundle.as_ref(), ..Intent::default() }).await
 }

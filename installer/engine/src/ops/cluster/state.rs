@@ -1,6 +1,6 @@
 //! `forget` and `unlock`, which repair a cluster's recorded state without contacting the cluster.
 
-use castrum_state::store::{Lease, describe_lease};
+use castrum_state::store::{Lease, Project, describe_lease};
 use itertools::Itertools;
 
 use crate::change::approve::approve;
@@ -35,13 +35,13 @@ pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<
 }
 
 /// Breaks the lease `id` on the remote state and returns it. For a command that died while holding the lease.
-pub fn unlock(context: &Context, frontend: &dyn Frontend, id: &str) -> Result<Lease, Error> {
-    let Some(remote) = context.project.remote() else {
+pub fn unlock(project: &Project, frontend: &dyn Frontend, id: &str) -> Result<Lease, Error> {
+    let Some(remote) = project.remote() else {
         let text =
             "this cluster uses local state, whose lock is released when the process that holds it exits";
         return Err(Error::other(text).hint("stop the process that the lock error named"));
     };
-    context.project.check_bucket()?;
+    project.check_bucket()?;
     approve(frontend, Confirmation::Implied(&format!("This breaks the lease `{id}`, if it is still held.")))?;
     if let Some(lease) = remote.unlock(id)? {
         return Ok(lease);

@@ -197,7 +197,8 @@ pub async fn commit_upgrade(
     refuse_unapplied_pins(&context.project, &next.pins)?;
     let mut bundle = None;
     if let Some(path) = &options.bundle {
-        next = bundle.insert(OfflineBundle::load(context, path).await?).next_record(context, frontend)?;
+        let loaded = bundle.insert(OfflineBundle::load(context, path).await?);
+        next = loaded.next_record(context.record_or_new()?, &context.blueprint, frontend);
     } else {
         next.pins = Box::pin(committed_pins(context.platform(), &next.pins)).await?;
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::backup::BackupSubject;
-use castrum_planner::data_loss::lost_with_resources;
+use castrum_planner::data_loss::{ObservedVolume, lost_with_resources};
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, NodeLifecycle, StateChange};
 use castrum_planner::plan::Action;
@@ -208,8 +208,11 @@ impl Watch {
         pass.has_checked_api = health.api_error.is_none();
         pass.problems.clone_from(&self.unhealthy);
 
-        if self.options.replace_after.is_some() && nodes.iter().any(|node| node.is_down) {
-            name_lost_data(context, &preview, &mut nodes).await;
+        if self.options.replace_after.is_some()
+            && nodes.iter().any(|node| node.is_down)
+            && let Some(volumes) = observe_volumes(context, &preview.desired).await
+        {
+            name_lost_data(&volumes, &preview, &mut nodes);
         }
         let dead_agent = self.dead_agent(&preview, &nodes, down_since, pass);
         pass.has_checked_nodes = true;
@@ -380,13 +383,12 @@ fn watched_nodes(preview: &Preview) -> Vec<WatchedNode> {
     nodes.collect()
 }
 
-/// Replaces the general warning of each node that is down with the data that it holds, if the volumes can be listed.
-async fn name_lost_data(context: &Context, preview: &Preview, nodes: &mut [WatchedNode]) {
+/// Replaces the general warning of each node that is down with the data that it holds.
+fn name_lost_data(volumes: &[ObservedVolume], preview: &Preview, nodes: &mut [WatchedNode]) {
     let Preview { desired, observed, .. } = preview;
-    let Some(volumes) = observe_volumes(context, desired).await else { return };
     for node in nodes.iter_mut().filter(|node| node.is_down) {
         let machine = desired.nodes[&node.name].machine.clone();
-        let losses = lost_with_resources(desired, observed, &[machine].into(), Some(&volumes));
+        let losses = lost_with_resources(desired, observed, &[machine].into(), Some(volumes));
         let names = losses.iter().map(|loss| &loss.data).join(", ");
         node.data_loss = (!names.is_empty()).then(|| format!("loses {names}"));
     }

@@ -10,9 +10,6 @@ use castrum_planner::lock::{LockedComponent, Pins};
 use purl::GenericPurlBuilder;
 use serde::Serialize;
 
-use crate::error::Error;
-use crate::project::context::Context;
-
 /// A `CycloneDX` document. It has no time and no serial number, so the same lock file gives the same bytes.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -143,11 +140,10 @@ fn parts(stack: &Stack, pins: &Pins) -> Vec<(Entry, Vec<Entry>)> {
     parts
 }
 
-/// Describes what the lock file pins, without contacting the cluster. Fails if there is no lock file.
-pub fn sbom(context: &Context) -> Result<Sbom, Error> {
-    let pins = context.existing_record()?.pins;
+/// Describes what the lock file pins, without contacting the cluster.
+pub fn sbom(stack: &Stack, pins: &Pins) -> Sbom {
     let cluster = Entry::new("platform", "cluster", pins.cluster_name.as_str(), None);
-    let parts = parts(&context.stack, &pins);
+    let parts = parts(stack, pins);
 
     let depends_on = parts.iter().map(|(part, _)| part.id.clone()).collect();
     let mut dependencies = vec![Dependency { r#ref: cluster.id.clone(), depends_on }];
@@ -157,11 +153,11 @@ pub fn sbom(context: &Context) -> Result<Sbom, Error> {
         dependencies.push(Dependency { r#ref: part.id.clone(), depends_on });
         entries.extend(packages.into_iter().chain([part]).map(|entry| (entry.id.clone(), entry)));
     }
-    Ok(Sbom {
+    Sbom {
         bom_format: "CycloneDX",
         spec_version: "1.5",
         metadata: Metadata { component: cluster },
         components: entries.into_values().collect(),
         dependencies,
-    })
+    }
 }

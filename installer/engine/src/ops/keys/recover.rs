@@ -55,7 +55,7 @@ struct Discovery<'a> {
 /// Replaces missing or stale state with the masters' copy, and re-enrolls the nodes that trust a lost keyring. `None` if no
 /// node needs that.
 pub async fn recover(context: &Context, frontend: &dyn Frontend) -> Result<Option<RunResult>, Error> {
-    let mut discovery = Discovery::begin(context, frontend, context.existing_record()?).await?;
+    let mut discovery = Discovery::begin(context, frontend).await?;
     let Preview { desired, observed, .. } = &discovery.preview;
     let findings = assess(desired, observed, &discovery.responses);
     let to_readmit = old_ca_nodes(desired, observed, &discovery.responses);
@@ -109,23 +109,17 @@ fn ambiguity_error(findings: &[Finding]) -> Error {
 }
 
 impl<'a> Discovery<'a> {
-    async fn begin(
-        context: &'a Context,
-        frontend: &dyn Frontend,
-        record: ClusterRecord,
-    ) -> Result<Self, Error> {
+    async fn begin(context: &'a Context, frontend: &dyn Frontend) -> Result<Self, Error> {
+        let record = context.existing_record()?;
         let preview = preview(context, frontend, Some(record.clone())).await?;
         let trust =
             context.project.has_keyring()?.then(|| context.trust(&record.pins.cluster_id)).transpose()?;
         let authority = trust.as_ref().and_then(|trust| fingerprint(&trust.ca_pem()));
+        let has_machines = context.environment().has_machines();
         let mut discovery = Self {
             responses: ProbeResults { answers: BTreeMap::new(), authority },
             identified: IdentifyResults::default(),
-            login: context
-                .environment()
-                .has_machines()
-                .then(|| ssh_options(context.base_dir.clone()))
-                .transpose()?,
+            login: has_machines.then(|| ssh_options(context.base_dir.clone())).transpose()?,
             context,
             record,
             preview,

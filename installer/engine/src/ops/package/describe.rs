@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 use super::{PackageInfo, chart_ref};
 use crate::access::environment::cache;
 use crate::error::Error;
-use crate::project::context::Context;
+use crate::project::context::ChartRepositories;
 use crate::project::settings_schema::{Schema, join, nested_fields};
 
 #[derive(Debug, Clone, Serialize, JsonSchema)]
@@ -84,12 +84,12 @@ fn collect_defaults(
 
 /// Describes the newest version of `chart` that satisfies `version`. Downloads a remote chart.
 pub async fn describe_package(
-    context: Option<&Context>,
+    declared: Option<ChartRepositories<'_>>,
     chart: &str,
     version: Option<&str>,
 ) -> Result<PackageDetails, Error> {
     let reference = chart_ref(chart)?;
-    let chart = load(context, &reference, version).await?;
+    let chart = load(declared, &reference, version).await?;
     let package = &chart.package;
     let managed: BTreeSet<&String> =
         package.images.iter().map(|recipe| &recipe.value).chain(&package.secrets).collect();
@@ -126,9 +126,12 @@ fn describe_add_on(add_on: &AddOn) -> Vec<String> {
     sentences
 }
 
-pub(super) fn locate(context: Option<&Context>, reference: &ChartRef) -> Result<Location, Error> {
+pub(super) fn locate(
+    declared: Option<ChartRepositories<'_>>,
+    reference: &ChartRef,
+) -> Result<Location, Error> {
     let none = BTreeMap::new();
-    let repositories = context.map_or(&none, |context| &context.blueprint.repositories);
+    let repositories = declared.map_or(&none, |declared| &declared.blueprint.repositories);
     if let ChartRef::Repository { repository, .. } = reference
         && repository != CATALOG
         && !repositories.contains_key(repository)
@@ -137,21 +140,21 @@ pub(super) fn locate(context: Option<&Context>, reference: &ChartRef) -> Result<
             "add it under `repositories` in the blueprint, or begin the path of a local chart with `./`",
         ));
     }
-    let base_dir = context.map_or(Path::new("."), |context| context.base_dir.as_path());
+    let base_dir = declared.map_or(Path::new("."), |declared| declared.base_dir);
     Ok(Location::in_repositories(&ReleaseSource::Chart(reference.clone()), repositories, base_dir))
 }
 
 async fn load(
-    context: Option<&Context>,
+    declared: Option<ChartRepositories<'_>>,
     reference: &ChartRef,
     version: Option<&str>,
 ) -> Result<Chart, Error> {
-    let location = locate(context, reference)?;
+    let location = locate(declared, reference)?;
     if let Location::Remote { url, name } = &location {
         let cache = cache()?;
-        let stack = context.map(|context| context.blueprint.stack.clone()).unwrap_or_default();
-        let login =
-            context.map_or(Ok(None), |context| Login::for_url(&context.blueprint, &context.base_dir, url))?;
+        let stack = declared.map(|declared| declared.blueprint.stack.clone()).unwrap_or_default();
+        let login = declared
+            .map_or(Ok(None), |declared| Login::for_url(declared.blueprint, declared.base_dir, url))?;
         let digest = Repository { url, login }.pull(&cache, &stack, name, version).await?;
         return Ok(Chart::read(&cache.blob_path(&digest))?);
     }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::change::frontend::Frontend;
 use crate::error::Error;
-use crate::project::context::Context;
+use crate::project::context::ChartRepositories;
 
 const INDEX_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -56,17 +56,16 @@ impl PackageInfo {
 /// Finds the charts that have `term` in their name, description, category or keywords, ignoring case. Warns about each
 /// repository that cannot be searched.
 pub async fn search_packages(
-    context: Option<&Context>,
+    declared: Option<ChartRepositories<'_>>,
     frontend: &dyn Frontend,
     term: &str,
 ) -> Result<Vec<PackageInfo>, Error> {
     let built_in = |name: &str| Some(PackageInfo::of(format!("{CATALOG}/{name}"), &Chart::built_in(name)?));
     let mut packages: Vec<PackageInfo> = Chart::built_in_names().filter_map(built_in).collect();
-    if let Some(context) = context {
-        let repositories = context.blueprint.repositories.iter();
-        let listed = repositories.map(async |(name, url)| {
-            (name, list_repository(name, url, &context.base_dir, &context.blueprint).await)
-        });
+    if let Some(ChartRepositories { blueprint, base_dir }) = declared {
+        let repositories = blueprint.repositories.iter();
+        let listed = repositories
+            .map(async |(name, url)| (name, list_repository(name, url, base_dir, blueprint).await));
         for (name, result) in join_all(listed).await {
             match result {
                 Ok(found) => packages.extend(found),
