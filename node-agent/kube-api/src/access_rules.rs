@@ -1,33 +1,40 @@
 //! Recognizes the annotations with which other controllers restrict access. Castrum cannot enforce them, so it refuses the
 //! Ingress or the load balancer that has one.
 //!
-//! The controllers have hundreds of annotations and keep adding more, so the tables list parts of keys.
+//! The controllers have hundreds of annotations and keep adding more, so the tables list parts of keys. The sources, as
+//! GitHub repository and path:
+//!
+//! - `kubernetes/ingress-nginx`: `docs/user-guide/nginx-configuration/annotations-risk.md`
+//! - `nginx/kubernetes-ingress`: `internal/k8s/validation.go`
+//! - `haproxytech/kubernetes-ingress`: `documentation/annotations.md`
+//! - `jcmoraisjr/haproxy-ingress`: `pkg/converters/ingress/types/annotations.go`
+//! - `openshift/openshift-docs`: `modules/nw-route-specific-annotations.adoc`
+//! - `Kong/kubernetes-ingress-controller`: `internal/annotations/annotations.go`
+//! - `apache/apisix-ingress-controller`: `pkg/providers/ingress/translation/annotations/types.go`
+//! - `traefik/traefik`: `pkg/provider/kubernetes/ingress/annotations.go`, and `provider/kubernetes/annotations.go` for version 1
+//! - `zalando/skipper`: `docs/kubernetes/ingress-usage.md`
+//! - `pomerium/ingress-controller`: `pomerium/ingress_annotations.go`
+//! - `kubernetes-sigs/aws-load-balancer-controller`: `pkg/annotations/constants.go`
+//! - `kubernetes/ingress-gce`: `pkg/annotations/service.go`
+//! - `Azure/application-gateway-kubernetes-ingress`: `pkg/annotations/ingress_annotations.go`
+//! - `kubernetes-sigs/cloud-provider-azure`: `pkg/consts/consts.go`
+//! - `projectcontour/contour`: `internal/annotation/annotations.go`, which has no access rule
+//! - `cilium/cilium`: `operator/pkg/ingress/annotations/annotations.go`, which has none either
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// Parts of the prefixes of ingress controllers. `ingress` also covers Traefik, Citrix, Pomerium, Cilium and the clouds.
-const CONTROLLERS: [&str; 12] = [
-    "apisix",
-    "bunkerweb",
-    "f5.com",
-    "haproxy",
-    "higress",
-    "ingress",
-    "konghq",
-    "nginx",
-    "ngrok",
-    "contour",
-    "traefik",
-    "zalando",
-];
+/// Parts of the prefixes of ingress controllers. `ingress` also covers Traefik, Citrix, Pomerium and the clouds.
+const CONTROLLERS: [&str; 10] =
+    ["apisix", "bunkerweb", "f5.com", "haproxy", "higress", "ingress", "konghq", "nginx", "ngrok", "zalando"];
 
 /// Parts of names, in lower case and without punctuation.
 const RESTRICTIONS: [&[&str]; 5] = [ADDRESS_RULES, AUTHENTICATION, FIREWALLS, OPAQUE_RULES, HOST_RULES];
 const ADDRESS_RULES: &[&str] = &[
     "accesscontrol",
+    "allowedhosts",
     "allowlist",
     "blacklist",
     "blocklist",
@@ -41,14 +48,18 @@ const ADDRESS_RULES: &[&str] = &[
 const AUTHENTICATION: &[&str] =
     &["alloweddomains", "allowedgroups", "allowedidp", "allowedusers", "auth", "jwt", "oidc"];
 const FIREWALLS: &[&str] =
-    &["appprotect", "blockmethods", "httpallowmethods", "csrf", "modsecurity", "owasp", "waf", "webacl"];
+    &["aclid", "appprotect", "blockmethods", "httpallowmethods", "csrf", "modsecurity", "owasp", "waf"];
 /// Code, or references to other objects. They may hold any rule.
 const OPAQUE_RULES: &[&str] = &[
     "configbackend",
+    "configtcpservice",
+    "crbackend",
     "middleware",
+    "modules",
     "plugin",
     "policies",
     "responder",
+    "routeacl",
     "skipperfilter",
     "skipperpredicate",
     "skipperroutes",
@@ -57,9 +68,9 @@ const OPAQUE_RULES: &[&str] = &[
 ];
 /// Client certificates, and lists and code for a whole server. They also protect the paths that other Ingresses have on the same host.
 const HOST_RULES: &[&str] = &[
+    "appgwsslprofile",
     "authtls",
     "clientca",
-    "configfrontend",
     "domainblacklist",
     "domainwhitelist",
     "frontendconfigsnippet",
@@ -69,9 +80,8 @@ const HOST_RULES: &[&str] = &[
 ];
 
 /// Parts of keys whose names or prefixes alone would be too common.
-const RESTRICTING_KEYS: [&str; 8] = [
+const RESTRICTING_KEYS: [&str; 7] = [
     "alb.ingress.kubernetes.io/conditions.",
-    "appgw.ingress.kubernetes.io/appgw-ssl-profile",
     // It may turn on Identity-Aware Proxy or Cloud Armor.
     "cloud.google.com/backend-config",
     "ingress.pomerium.io/policy",
@@ -81,19 +91,24 @@ const RESTRICTING_KEYS: [&str; 8] = [
     "kubernetes.io/elb.acl-id",
 ];
 
-/// Parts of the keys for the clouds' load balancers, in lower case and without dashes.
+/// Parts of names that match a table above, but restrict no client.
+const LOOKALIKES: &[&str] =
+    &["framedeny", "limitallowlist", "limitwhitelist", "managebackend", "unauthenticatedaccess"];
+
+/// Parts of the keys for load balancers, in lower case and without dashes.
+const LOAD_BALANCERS: &[&str] = &["/azure", "/elb.", "loadbalancer", "oraclecloud.com/"];
+/// Parts of the names in those keys.
 const LOAD_BALANCER_RULES: &[&str] = &[
-    "/internal",
     "aclid",
     "allowedipranges",
     "allowedservicetags",
     "allowrules",
-    "balancerinternal",
     "balancerprivate",
     "denyrules",
     "disablepublicnetwork",
     "firewall",
-    "internalloadbalancer",
+    "internal",
+    "prefixlists",
     "securitygroups",
 ];
 
@@ -123,12 +138,8 @@ impl AccessRule {
             return None;
         }
 
-        // On AWS, a fixed response is the usual way to block a path.
-        let is_rule = RESTRICTIONS.iter().any(|parts| contains_any(&name, parts))
-            || (name == "scheme" && value == "internal")
-            || (name.starts_with("actions") && value.contains("fixed-response"));
-        let restricts =
-            (is_rule && contains_any(prefix, &CONTROLLERS)) || contains_any(&lowercase, &RESTRICTING_KEYS);
+        let restricts = (contains_any(prefix, &CONTROLLERS) && restricts_ingress(&name, value))
+            || contains_any(&lowercase, &RESTRICTING_KEYS);
         restricts.then(|| Self { key: key.to_owned(), covers_host: contains_any(&name, HOST_RULES) })
     }
 }
@@ -137,19 +148,31 @@ fn contains_any(text: &str, parts: &[&str]) -> bool {
     parts.iter().any(|part| text.contains(part))
 }
 
-fn is_off(value: &str) -> bool {
-    matches!(value.trim(), "" | "false" | "False" | "no" | "none" | "off")
+fn is_private(value: &str) -> bool {
+    matches!(value.to_lowercase().as_str(), "internal" | "intranet" | "private")
+}
+
+fn restricts_ingress(name: &str, value: &str) -> bool {
+    // On AWS, the user names an action, and a fixed response is the usual way to block a path.
+    if name.starts_with("actions") {
+        return contains_any(value, &["fixed-response", "FixedResponse"]);
+    }
+
+    RESTRICTIONS.iter().any(|parts| contains_any(name, parts))
+        || name.starts_with("internal")
+        || (contains_any(name, &["addresstype", "scheme"]) && is_private(value))
 }
 
 /// Whether an annotation admits every client, whatever its name suggests.
 fn is_harmless(name: &str, value: &str) -> bool {
+    let is_off = matches!(value.trim().to_lowercase().as_str(), "" | "false" | "no" | "none" | "off");
     // cert-manager puts such a list on the Ingress of each HTTP-01 challenge. In HAProxy, `!` starts an exception.
-    let allows_all = contains_any(name, &["allowlist", "inboundcidrs", "whitelist"])
-        && value.split(',').any(|range| range.trim() == "0.0.0.0/0")
+    let allows_all = contains_any(name, &["allowedipranges", "allowlist", "inboundcidrs", "whitelist"])
+        && value.split([',', ' ']).any(|range| range.trim() == "0.0.0.0/0")
         && !value.contains('!');
-    let is_lookalike =
-        contains_any(name, &["framedeny", "limitallowlist", "limitwhitelist", "unauthenticatedaccess"]);
-    is_off(value) || allows_all || is_lookalike || (name == "routertlsoptions" && value == "default")
+    let is_default_tls = name == "routertlsoptions" && value == "default";
+
+    is_off || allows_all || contains_any(name, LOOKALIKES) || is_default_tls
 }
 
 /// A Service with a `loadBalancerClass` belongs to another controller.
@@ -163,12 +186,114 @@ pub fn uses_built_in_load_balancer(service: &Service) -> bool {
 /// Why the public agents must not serve this Service: it asks a cloud for a private or a filtered load balancer.
 pub fn load_balancer_refusal(service: &Service) -> Option<String> {
     let (key, _) = service.metadata.annotations.iter().flatten().find(|(key, value)| {
-        let name = key.to_lowercase().replace('-', "");
-        let restricts = ["internal", "intranet", "private"].contains(&value.to_lowercase().as_str())
-            || contains_any(&name, LOAD_BALANCER_RULES);
-        contains_any(&name, &["loadbalancer", "/azure", "/elb."]) && restricts && !is_off(value)
+        let key = key.to_lowercase().replace('-', "");
+        let name = key.rsplit('/').next().unwrap_or_default();
+        let restricts = is_private(value) || contains_any(name, LOAD_BALANCER_RULES);
+        // Cilium can turn `loadBalancerSourceRanges` into a deny list.
+        let inverts_ranges = name == "srcrangespolicy" && value.eq_ignore_ascii_case("deny");
+        inverts_ranges || (contains_any(&key, LOAD_BALANCERS) && restricts && !is_harmless(name, value))
     })?;
     Some(format!(
-        "the public agents cannot enforce the annotation {key}: replace it with `loadBalancerSourceRanges`, or use the type ClusterIP"
+        "the public agents cannot enforce the annotation {key}: replace it with an allow list in `loadBalancerSourceRanges`, or use the type ClusterIP"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn annotated(annotation: &str) -> Service {
+        let (key, value) = annotation.split_once(": ").unwrap();
+        let annotations = Some(BTreeMap::from([(key.to_owned(), value.to_owned())]));
+        Service { metadata: ObjectMeta { annotations, ..ObjectMeta::default() }, ..Service::default() }
+    }
+
+    fn find_rule(annotation: &str) -> Option<AccessRule> {
+        AccessRule::find(&annotated(annotation).metadata)
+    }
+
+    #[test]
+    fn rules_for_paths_are_recognized() {
+        for annotation in [
+            "nginx.org/policies: login",
+            "nsm.nginx.com/internal-route: true",
+            "haproxy.org/cr-backend: shop/office",
+            "haproxy.org/route-acl: src 10.0.0.0/8",
+            "haproxy-ingress.github.io/config-tcp-service: tcp-request content reject",
+            "haproxy.router.openshift.io/ip_whitelist: 10.0.0.0/8 192.0.2.1",
+            "k8s.apisix.apache.org/http-block-methods: POST",
+            "k8s.ngrok.com/modules: login",
+            "traefik.ingress.kubernetes.io/allowed-hosts: a.test",
+            "zalando.org/skipper-filter: status(403)",
+            "zalando.org/aws-load-balancer-scheme: internal",
+            "ingress.pomerium.io/allow_any_authenticated_user: true",
+            "alb.ingress.kubernetes.io/web-acl-id: office",
+            "alb.ingress.kubernetes.io/security-group-prefix-lists: pl-1",
+            "alb.ingress.kubernetes.io/address-type: intranet",
+            "appgw.ingress.kubernetes.io/use-private-ip: true",
+            "octavia.ingress.kubernetes.io/internal: true",
+        ] {
+            assert!(find_rule(annotation).is_some_and(|rule| !rule.covers_host), "{annotation}");
+        }
+    }
+
+    #[test]
+    fn client_certificates_cover_the_host() {
+        for annotation in [
+            "appgw.ingress.kubernetes.io/appgw-ssl-profile: mutual",
+            r#"alb.ingress.kubernetes.io/mutual-authentication: [{"port":443,"mode":"verify"}]"#,
+            "haproxy-ingress.github.io/auth-tls-secret: ca",
+        ] {
+            assert!(find_rule(annotation).is_some_and(|rule| rule.covers_host), "{annotation}");
+        }
+    }
+
+    #[test]
+    fn private_or_filtered_load_balancer_is_refused() {
+        for annotation in [
+            "service.beta.kubernetes.io/aws-load-balancer-internal: 0.0.0.0/0",
+            "service.beta.kubernetes.io/aws-load-balancer-scheme: internal",
+            "service.beta.kubernetes.io/aws-load-balancer-security-group-prefix-lists: pl-1",
+            "service.beta.kubernetes.io/azure-allowed-ip-ranges: 10.0.0.0/8",
+            "service.beta.kubernetes.io/do-loadbalancer-allow-rules: cidr:10.0.0.0/8",
+            "service.beta.kubernetes.io/openstack-internal-load-balancer: true",
+            "service.kubernetes.io/ibm-load-balancer-cloud-provider-ip-type: private",
+            "networking.gke.io/load-balancer-type: Internal",
+            "load-balancer.hetzner.cloud/disable-public-network: true",
+            "oci.oraclecloud.com/oci-network-security-groups: office",
+            "kubernetes.io/elb.acl-id: office",
+            "service.cilium.io/src-ranges-policy: deny",
+        ] {
+            assert!(load_balancer_refusal(&annotated(annotation)).is_some(), "{annotation}");
+        }
+    }
+
+    #[test]
+    fn chart_defaults_and_lookalikes_are_not_refused() {
+        for annotation in [
+            // The defaults of the charts of Harbor, Rancher and the Kubernetes Dashboard.
+            "ingress.kubernetes.io/proxy-body-size: 0",
+            "nginx.ingress.kubernetes.io/ssl-redirect: true",
+            "nginx.ingress.kubernetes.io/proxy-read-timeout: 1800",
+            "nginx.ingress.kubernetes.io/backend-protocol: HTTPS",
+            "nginx.ingress.kubernetes.io/ssl-passthrough: true",
+            "cert-manager.io/issuer-kind: Issuer",
+            // These only resemble rules.
+            "nginx.ingress.kubernetes.io/enable-modsecurity: FALSE",
+            "haproxy.org/rate-limit-whitelist: 10.0.0.0/8",
+            "haproxy.router.openshift.io/ip_whitelist: 0.0.0.0/0 ::/0",
+            "ingress.pomerium.io/allow_public_unauthenticated_access: true",
+            "alb.ingress.kubernetes.io/manage-backend-security-group-rules: true",
+            r#"alb.ingress.kubernetes.io/actions.oauth: {"type":"forward"}"#,
+            "octavia.ingress.kubernetes.io/internal: false",
+            "service.beta.kubernetes.io/azure-allowed-ip-ranges: 0.0.0.0/0",
+            "service.beta.kubernetes.io/load-balancer-source-ranges: 10.0.0.0/8",
+            "load-balancer.hetzner.cloud/use-private-ip: true",
+            "service.cilium.io/src-ranges-policy: allow",
+            "example.internal/load-balancer-owner: shop",
+        ] {
+            assert_eq!(find_rule(annotation), None, "{annotation}");
+            assert_eq!(load_balancer_refusal(&annotated(annotation)), None, "{annotation}");
+        }
+    }
 }
