@@ -95,6 +95,12 @@ impl Inventory {
         Ok(())
     }
 
+    /// Fails if a data disk is not mounted, because the inventory then lacks that disk's volumes.
+    pub fn ensure_complete(&self) -> Result<()> {
+        let Some(disk) = self.unmounted.first() else { return Ok(()) };
+        bail!("no disk is mounted at {}: mount it, so that the node can manage its volumes", disk.display())
+    }
+
     pub fn get(&self, state: CopyState, name: &str) -> Option<&PathBuf> {
         self.copies.get(&(state, name.to_owned()))
     }
@@ -201,7 +207,17 @@ pub fn disk_kind(directory: &Path) -> &'static str {
 pub fn is_in_use(name: &str) -> io::Result<bool> {
     // A backup has its own mount namespace.
     let mounts = fs::read("/proc/1/mountinfo")?;
-    Ok(String::from_utf8_lossy(&mounts).contains(&format!("{name}/{DATA_DIRECTORY}")))
+    Ok(String::from_utf8_lossy(&mounts).lines().any(|line| is_pod_mount(line, name)))
+}
+
+/// Whether a line of `mountinfo` (proc(5)) is the kubelet's mount of the volume for a pod.
+///
+/// A tenant chooses parts of other mounts' paths, as with `subPath`, but cannot put a `~` into a mount point. The kubelet
+/// unmounts each `subPath` before its volume.
+fn is_pod_mount(line: &str, name: &str) -> bool {
+    let fields: Vec<_> = line.split(' ').collect();
+    let [_, _, _, root, mount_point, ..] = fields[..] else { return false };
+    mount_point.contains("/kubernetes.io~local-volume/") && root.contains(&format!("{name}/{DATA_DIRECTORY}"))
 }
 
 /// Deletes the files of discarded volumes in the background, because that can take minutes.
@@ -262,4 +278,39 @@ pub fn is_mount_point(path: &Path) -> bool {
 
 pub fn create_private(directory: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn uses_volume(root: &str, path_in_pod: &str, source: &str) -> bool {
+        let line =
+            format!("56 25 8:1 {root} /srv/kubelet/pods/1/{path_in_pod} rw shared:1 - ext4 {source} rw");
+        is_pod_mount(&line, "pvc-1")
+    }
+
+    #[test]
+    fn mount_for_a_pod_counts_also_during_a_move() {
+        for root in ["/castrum-volumes/pvc-1/data", "/var/lib/castrum/volume-data/frozen-pvc-1/data"] {
+            assert!(uses_volume(root, "volumes/kubernetes.io~local-volume/pvc-1", "/dev/sda"), "{root}");
+        }
+    }
+
+    #[test]
+    fn tenant_cannot_make_another_volume_look_mounted() {
+        let sub_path = "volume-subpaths/own/web/0";
+        for (root, path_in_pod, source) in [
+            ("/castrum-volumes/pvc-2/data", "volumes/kubernetes.io~local-volume/pvc-2", "/dev/sda"),
+            ("/castrum-volumes/pvc-2/data/pvc-1/data", sub_path, "/dev/sda"),
+            // In a memory-backed `emptyDir`, the `subPath` is the whole root.
+            ("/castrum-volumes/pvc-1/data", sub_path, "tmpfs"),
+            ("/volumes/kubernetes.io~local-volume/pvc-1/data", sub_path, "tmpfs"),
+            // The pod's volume is named `pvc-1`, and its container `data`.
+            ("/own", "volume-subpaths/pvc-1/data/0", "tmpfs"),
+            ("/", "volumes/kubernetes.io~nfs/own", "server:/kubernetes.io~local-volume/pvc-1/data"),
+        ] {
+            assert!(!uses_volume(root, path_in_pod, source), "{root} at {path_in_pod}");
+        }
+    }
 }

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use castrum_kube_api::keys::{DISK_ANNOTATION, STAGE_ANNOTATION, STAGE_READY};
 use castrum_model::names::NodeName;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -119,12 +119,7 @@ pub async fn run(args: Args) -> Result<()> {
                 .and(executed.with_context(|| format!("failed to reconcile the volume {}", volume.name)));
         }
 
-        if let Some(disk) = inventory.unmounted.first() {
-            bail!(
-                "no disk is mounted at {}: mount it, because this node creates no volumes until then",
-                disk.display()
-            );
-        }
+        inventory.ensure_complete()?;
         outcome
     };
     tokio::select! {

@@ -129,9 +129,7 @@ async fn readable_directory(args: &Args, client: &Client, caller: &str, volume: 
 async fn usage(args: &Args, caller: &str, measure: bool) -> Result<Usage> {
     ensure!(caller == MASTER, "only masters may list volumes");
     let inventory = Inventory::read(&args.disks)?;
-    if let Some(disk) = inventory.unmounted.first() {
-        bail!("no disk is mounted at {}", disk.display());
-    }
+    inventory.ensure_complete()?;
 
     let mut volumes = BTreeMap::new();
     for (name, directory) in inventory.in_state(CopyState::Active) {

@@ -135,9 +135,8 @@ impl<'a> Participant<'a> {
 
     /// Returns whether the node's part of the stage is done.
     fn change_copies(&self, volume_move: &VolumeMove, side: Side, inventory: &mut Inventory) -> Result<bool> {
-        if let Some(disk) = inventory.unmounted.first() {
-            bail!("no disk is mounted at {}", disk.display());
-        }
+        inventory.ensure_complete()?;
+
         let stage = volume_move.stage();
         let mut is_done = true;
         for name in &volume_move.spec.volumes {
