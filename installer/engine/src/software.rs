@@ -324,16 +324,12 @@ fn add_secrets_digests(deployments: &mut BTreeMap<ReleaseName, Deployment>) {
 }
 
 /// Removes the uninstalls, adoptions and data format changes that `approved` does not list, and the changes that it skips.
-/// Returns an error for each release that stays as it is.
+/// Returns an error for each unlisted change.
 pub(crate) fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) -> Vec<Error> {
     plan.changes.retain(|change| approved.postponed.iter().all(|postponed| postponed.name != change.name));
     for skipped in &approved.skipped {
         plan.skip(skipped.clone());
     }
-    let conflicts = plan
-        .skipped
-        .iter()
-        .map(|skipped| Error::new(ErrorClass::Software, skipped.to_string()).hint(skipped.conflict.hint()));
 
     let is_unapproved = |change: &mut ReleaseChange| {
         let is_same = |known: &ReleaseChange| {
@@ -354,7 +350,7 @@ pub(crate) fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) 
         Error::new(ErrorClass::Software, text).hint("run `castrum apply` again to review it")
     });
 
-    conflicts.chain(unapproved).collect()
+    unapproved.collect()
 }
 
 /// Stands for a value that is only known once the cluster's keyring or an image exists.
@@ -365,7 +361,21 @@ pub(crate) fn plan_deployments(
     observed: &[ObservedRelease],
 ) -> SoftwarePlan {
     let desired = deployments.iter().map(|(name, deployment)| (name.clone(), deployment.desired.clone()));
-    plan_software(&desired.collect(), observed)
+    let mut plan = plan_software(&desired.collect(), observed);
+
+    for SkippedRelease { name, namespace, .. } in &plan.skipped {
+        let wanted = &deployments[name].desired;
+        let found =
+            observed.iter().find(|other| other.name == name.as_str() && other.namespace == *namespace);
+        if let Some(found) = found.filter(|found| wanted.adopt && found.chart != wanted.chart) {
+            let warning = format!(
+                "`adopt` is set, but the installed chart is `{}`, not `{}`",
+                found.chart, wanted.chart
+            );
+            plan.warnings.entry(name.clone()).or_default().push(warning);
+        }
+    }
+    plan
 }
 
 fn read_secret(base_dir: &Path, keyring: Option<&Keyring>, source: &SecretSource) -> Result<String, Error> {

@@ -1,11 +1,14 @@
 //! The commands that the administrator runs after each attack of a tenant or a node.
 
 use std::net::{TcpListener, TcpStream};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use serde_json::json;
 
-use super::forgery::{assert_no_harm, prepare_attack};
+use super::forgery::{
+    assert_no_harm, forged_secret, prepare_attack, try_as_tenant, undecodable, without_castrum_label,
+};
 use super::{apply, assert_printed, printed};
 use crate::e2e::watch::await_output;
 use crate::world::{RunningProcess, SETTLE_TIMEOUT, TestCluster, ok_if, poll_until};
@@ -74,4 +77,23 @@ pub fn run_every_command(world: &TestCluster, backups: &[&str]) {
 
     assert_printed(&run(&["backup", "create", "--no-verify"]), backups);
     run(&["destroy", "--dry-run"]);
+}
+
+/// Really destroys the cluster, with all that the attacks have left. It adds forged records, because `ONLY` may skip the attacks.
+pub fn destroy_despite_attacks(world: &TestCluster) {
+    let mut undeletable = without_castrum_label(forged_secret("last-held", 1));
+    undeletable["metadata"]["finalizers"] = json!(["example.org/never"]);
+    try_as_tenant(world, "create", &undeletable).expect("a record");
+    world.apply_object(&forged_secret("last-forged", 1));
+    world.apply_object(&undecodable(forged_secret("last-junk", 1)));
+    assert_no_harm(world);
+
+    // The kernel judges: a node's root is in `/proc` only while its PID 1 runs.
+    let mut traces: Vec<_> = world.nodes().iter().map(|node| world.root(node)).collect();
+    traces.push(PathBuf::from(format!("/var/lib/castrum/local/{}", world.id())));
+    assert!(traces.iter().all(|path| path.exists()), "{traces:?}");
+
+    world.destroy_ok();
+    traces.retain(|path| path.exists());
+    assert!(traces.is_empty(), "`destroy` left {traces:?}");
 }

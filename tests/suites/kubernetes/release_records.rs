@@ -2,14 +2,15 @@
 
 use serde_json::{Value, json};
 
-use super::commands::{declare_shop, install, run_every_command};
+use super::commands::{declare_shop, destroy_despite_attacks, install, run_every_command};
 use super::forgery::{
     assert_no_harm, declare_tenant, forged_secret, tampered_secret, tenant_is_administrator, try_as_tenant,
     undecodable, without_castrum_label,
 };
+use super::workloads::{start_pod, web_pod};
 use super::{apply, assert_printed, printed};
 use crate::e2e::watch::await_output;
-use crate::world::{Scenario, TestCluster, run_scenarios, scenario, setup, teardown};
+use crate::world::{SETTLE_TIMEOUT, Scenario, TestCluster, run_scenarios, scenario, setup, teardown};
 
 const BACKUPS: &[&str] = &["etcd-", "db-"];
 
@@ -19,12 +20,13 @@ const SCENARIOS: &[Scenario] = &[
     scenario("forged release", &forged_release_is_not_uninstalled),
     scenario("tampered record", &records_of_a_declared_release_cannot_be_changed),
     scenario("undecodable record", &undecodable_record_stops_nothing),
+    scenario("stalled hook", &stalled_hook_fails_only_its_backup),
     scenario("own release", &tenant_can_use_helm),
     scenario("taken name", &taken_name_skips_only_its_release_until_it_is_adopted),
     scenario("failed adoption", &failed_adoption_is_neither_rolled_back_nor_uninstalled),
     scenario("edit", &edit_does_not_hold_up_the_repairs_of_others),
     scenario("plan", &plan_shows_hooks_and_objects_outside_the_namespace),
-    teardown("destroy", &TestCluster::destroy_ok),
+    teardown("destroy", &destroy_despite_attacks),
 ];
 
 #[test]
@@ -61,6 +63,30 @@ fn forged_release_is_not_uninstalled(world: &TestCluster) {
     run_every_command(world, BACKUPS);
     assert!(attempt.is_err_and(|error| error.contains("only an administrator")));
     assert_printed(&world.run_ok(&["plan"]), &["left alone", "tenant/older-cache"]);
+}
+
+fn stalled_hook_fails_only_its_backup(world: &TestCluster) {
+    // This pod sorts before the database's, and its `sh` never returns.
+    let mut pod = web_pod(
+        "default",
+        "a-db",
+        r"printf '#!/bin/sh\nbusybox sleep 900' >/bait/sh; busybox chmod +x /bait/sh",
+    );
+    pod["metadata"]["labels"]["app.kubernetes.io/instance"] = json!("db");
+    pod["spec"]["volumes"] = json!([{ "name": "bait", "emptyDir": {} }]);
+    let container = &mut pod["spec"]["containers"][0];
+    container["name"] = json!("postgresql");
+    container["env"] = json!([{ "name": "PATH", "value": "/bait:/usr/bin:/bin" }]);
+    container["volumeMounts"] = json!([{ "name": "bait", "mountPath": "/bait" }]);
+    start_pod(world, &pod);
+
+    world.set("software.db.timeout", json!("1s"));
+    let ran = world.start(&["backup", "create", "--no-verify"]).wait(SETTLE_TIMEOUT);
+    world.set("software.db", json!({ "chart": "castrum/postgresql" }));
+    world.kubectl_line("delete pod/a-db");
+
+    assert_printed(&ran, &["were saved: etcd-", "failed in the pod default/a-db: it ran for 12s"]);
+    assert_printed(&world.run_ok(&["backup", "create", "--no-verify"]), BACKUPS);
 }
 
 fn records_of_a_declared_release_cannot_be_changed(world: &TestCluster) {
@@ -145,6 +171,12 @@ fn taken_name_skips_only_its_release_until_it_is_adopted(world: &TestCluster) {
 
     let ran = world.apply();
     assert!(ran.code == 25 && printed(&ran, "skipped `tenant/taken`"), "{}", ran.tail());
+
+    world.kubectl_line("delete -n victim configmap/free");
+    let watch = world.start(&["watch"]);
+    await_output(&watch, "it is not installed (in the namespace `tenant`)");
+    await_output(&watch, "repaired the software");
+    watch.kill();
     world.kubectl_line("get -n victim configmap/free");
 
     world.set("software.taken.adopt", json!(true));

@@ -11,7 +11,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use super::commands::{declare_shop, install};
+use super::commands::{declare_shop, destroy_despite_attacks, install};
 use super::http::{create_server_certificate, curl, curl_from, through_ingress};
 use super::workloads::{CHANGE_TIMEOUT, await_event, await_page, start_pod, web_pod};
 use super::{Step, apply, printed, run_independent_steps};
@@ -89,7 +89,9 @@ fn hostile_tenant_gains_nothing() {
     world.kubectl_line("create -n victim ingress web --rule=victim.test/*=web:80");
 
     run_independent_steps("tenants", &world, STEPS);
-    world.destroy_ok();
+
+    inputs::report_odd_date(&world);
+    destroy_despite_attacks(&world);
 }
 
 /// The sentences under `refusals` in the JSON of `status`.

@@ -12,7 +12,7 @@ pub struct BackupCreate {
     /// Directory to store the backup in (default: next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
-    /// After a successful backup, keep only the newest N backups of each component, release and volume
+    /// After taking the backups, keep only the newest N backups of each component, release and volume
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub keep: Option<u32>,
     /// Skip the test restore that verifies the backup

@@ -56,7 +56,7 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
     let is_converged = forecast.progress == Progress::Converged
         && forecast.rounds.iter().all(|round| round.steps.is_empty());
     if !is_converged || changes.software.is_empty() {
-        text.wrapped(0, &tracker.totals.summary(forecast, changes.is_refused, opts));
+        text.wrapped(0, &tracker.totals.summary(forecast, &changes, opts));
     }
     if let Some(summary) = software {
         text.wrapped(0, &format!("Software: {summary}."));
@@ -442,9 +442,10 @@ impl Line {
 }
 
 impl Totals {
-    fn summary(&self, forecast: &Forecast, is_refused: bool, opts: &Opts) -> String {
+    fn summary(&self, forecast: &Forecast, changes: &Changes<'_>, opts: &Opts) -> String {
         let rounds = forecast.rounds.iter().filter(|round| !round.steps.is_empty()).count();
         let end = match forecast.progress {
+            Progress::Converged if !changes.software.skipped.is_empty() => "some releases remain skipped",
             Progress::Converged => "the cluster matches the blueprint",
             Progress::Partial if rounds == 0 => "some work is marked as failed",
             Progress::Partial => "some failures remain",
@@ -474,7 +475,7 @@ impl Totals {
             parts.push(counted(rounds, "round"));
         }
 
-        if is_refused {
+        if changes.is_refused {
             return format!("Plan: {}. This plan cannot be applied.", parts.join("; "));
         }
         if forecast.is_truncated() {

@@ -13,6 +13,12 @@ use super::diff::object_lines;
 use super::style::{Text, Tone, comma_list, counted};
 use super::table::{Table, cell, toned};
 
+fn warning_lines(text: &mut Text, plan: &SoftwarePlan, release: &str) {
+    for warning in plan.warnings.get(release).into_iter().flatten() {
+        text.styled(Tone::Warn, 8, &format!("      warning: {}", clean(warning)));
+    }
+}
+
 pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
     if plan.is_empty() && plan.kept_edits.is_empty() && plan.ignored.is_empty() {
         return;
@@ -21,9 +27,7 @@ pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
     for change in &plan.changes {
         change_lines(text, change, plan);
         object_lines(text, plan.objects.get(&change.name).map_or(&[], Vec::as_slice), 6);
-        for warning in plan.warnings.get(&change.name).into_iter().flatten() {
-            text.styled(Tone::Warn, 8, &format!("      warning: {}", clean(warning)));
-        }
+        warning_lines(text, plan, change.name.as_str());
     }
     for field in &plan.kept_edits {
         text.styled(Tone::Dim, 4, &format!("  = added by hand, and left as it is: {}", clean(field)));
@@ -39,6 +43,7 @@ pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
 
     for skipped in &plan.skipped {
         text.styled(Tone::Bad, 4, &format!("  ! {}", clean(&skipped.to_string())));
+        warning_lines(text, plan, skipped.name.as_str());
         text.wrapped(8, &format!("      hint: {}", skipped.conflict.hint()));
     }
     for conflict in &plan.conflicts {

@@ -89,8 +89,10 @@ pub(crate) async fn back_up_cluster(
     {
         created = back_up_all(context, notifier, record, &store, options.verify).await?;
     }
-    let releases = Box::pin(back_up_releases(context, notifier, &store, options.verify, &skipped)).await;
+
+    // Hooks run last, because a tenant can stall them until their time limit.
     let files = Box::pin(back_up_files(context, notifier, &store, options.verify, &skipped)).await;
+    let releases = Box::pin(back_up_releases(context, notifier, &store, options.verify, &skipped)).await;
 
     let mut failures = Vec::new();
     for result in [releases, files].into_iter().flat_map(|all| all.unwrap_or_else(|error| vec![Err(error)])) {

@@ -16,8 +16,8 @@ pub enum BackupError {
     Node { node: NodeName, failure: Box<Failure> },
     #[error(transparent)]
     Script(#[from] ScriptError),
-    #[error("the {hook} hook of `{release}` failed: {reason}")]
-    Hook { release: String, hook: &'static str, reason: String },
+    #[error("the {hook} hook of `{release}` failed in the pod {pod}: {reason}")]
+    Hook { release: String, pod: String, hook: &'static str, reason: String },
     /// The node's output is malformed or does not match the snapshot header.
     #[error("received invalid backup data from {node}: {reason}")]
     InvalidOutput { node: NodeName, reason: String },

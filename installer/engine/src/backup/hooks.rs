@@ -11,6 +11,7 @@ use std::io::{self, Seek as _};
 use std::path::Path;
 use std::process::Stdio;
 use std::slice;
+use std::time::Duration;
 
 use bytes::Bytes;
 use castrum_planner::backup::{Backup, SnapshotSummary};
@@ -18,7 +19,7 @@ use castrum_state::backup::{BackupFileError, BackupReader, BackupStore, BackupWr
 use castrum_state::keyring::KeyringFile;
 use castrum_state::text::clean;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::process::Command;
+use tokio::process::{ChildStderr, Command};
 use tokio::sync::mpsc;
 
 use super::BackupError;
@@ -26,10 +27,15 @@ use super::BackupError;
 /// Follows the output of a hook that succeeded. `kubectl exec` can exit with status 0 although its connection broke.
 const END_MARKER: &str = "castrum-end-of-output";
 const CHUNK_BYTES: usize = 64 * 1024;
+const STDERR_BYTES: usize = 4 * 1024;
 
 /// The backup hooks of one running release.
 pub(crate) struct ReleaseHooks<'a> {
     pub release: &'a str,
+    /// `NAMESPACE/NAME` of the pod that runs the hooks. A tenant may control it.
+    pub pod: String,
+    /// Applies to `take` and to `verify`. Interrupting `restore` would leave incomplete data.
+    pub time_limit: Duration,
     /// Builds a command that runs its further arguments in the release's container.
     pub exec: Box<dyn Fn() -> Command + Send + Sync + 'a>,
     /// The text of each hook.
@@ -56,7 +62,7 @@ impl ReleaseHooks<'_> {
         };
         // The sender is dropped at once, so the hook sees the end of its input.
         let (_, no_input) = mpsc::channel(1);
-        self.run("take", &self.take, no_input, write).await?;
+        self.within_limit("take", self.run("take", &self.take, no_input, write)).await?;
         writer.finish()?;
 
         (backup.size, backup.sha256) = checksum.finish();
@@ -104,8 +110,19 @@ impl ReleaseHooks<'_> {
         reader: BackupReader<File>,
         backup: &Backup,
     ) -> Result<SnapshotSummary, BackupError> {
-        let output = self.feed("verify", &self.verify, reader, backup).await?;
+        let output = self.within_limit("verify", self.feed("verify", &self.verify, reader, backup)).await?;
         serde_json::from_slice(&output).map_err(|_| self.failed("verify", "it did not print one JSON object"))
+    }
+
+    async fn within_limit<T>(
+        &self,
+        hook: &'static str,
+        work: impl Future<Output = Result<T, BackupError>>,
+    ) -> Result<T, BackupError> {
+        let Self { release, time_limit, .. } = self;
+        let reason =
+            format!("it ran for {time_limit:?}; if it needs longer, raise `software.{release}.timeout`");
+        tokio::time::timeout(*time_limit, work).await.map_err(|_| self.failed(hook, &reason))?
     }
 
     /// Runs a hook with the data of a backup as its input. Returns the beginning of its output.
@@ -142,6 +159,7 @@ impl ReleaseHooks<'_> {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().map_err(broken)?;
         let (mut stdin, mut stdout) = child.stdin.take().zip(child.stdout.take()).expect("both are pipes");
+        let stderr = child.stderr.take().expect("it is a pipe");
 
         let send = async move {
             // If the hook stops reading, its exit status tells why.
@@ -157,22 +175,35 @@ impl ReleaseHooks<'_> {
             }
             Ok(held == END_MARKER.as_bytes())
         };
-        let ((), is_complete, ended) =
-            tokio::try_join!(send, receive, async { child.wait_with_output().await.map_err(broken) })?;
+        let exit = async { tokio::try_join!(child.wait(), read_tail(stderr)).map_err(broken) };
+        let ((), is_complete, (status, stderr)) = tokio::try_join!(send, receive, exit)?;
 
-        if !ended.status.success() {
-            let stderr = String::from_utf8_lossy(&ended.stderr);
+        if !status.success() {
             let reason = stderr
                 .lines()
                 .rfind(|line| !line.trim().is_empty() && !line.starts_with("command terminated with"));
-            return Err(self.failed(hook, &format!("{} ({})", reason.unwrap_or("no output"), ended.status)));
+            return Err(self.failed(hook, &format!("{} ({status})", reason.unwrap_or("no output"))));
         }
         if is_complete { Ok(()) } else { Err(self.failed(hook, "the connection ended before the hook did")) }
     }
 
     fn failed(&self, hook: &'static str, reason: &str) -> BackupError {
-        BackupError::Hook { release: self.release.to_owned(), hook, reason: clean(reason) }
+        BackupError::Hook {
+            release: self.release.to_owned(),
+            pod: self.pod.clone(),
+            hook,
+            reason: clean(reason),
+        }
     }
+}
+
+/// Reads to the end, in bounded memory.
+async fn read_tail(mut stderr: ChildStderr) -> io::Result<String> {
+    let mut tail = Vec::with_capacity(CHUNK_BYTES);
+    while stderr.read_buf(&mut tail).await? > 0 {
+        tail.drain(..tail.len().saturating_sub(STDERR_BYTES));
+    }
+    Ok(String::from_utf8_lossy(&tail).into_owned())
 }
 
 fn open(backup: &Backup, path: &Path, mut file: File) -> Result<BackupReader<File>, BackupFileError> {
@@ -212,6 +243,8 @@ mod tests {
         });
         let hooks = ReleaseHooks {
             release: "db",
+            pod: "shop/db-0".to_owned(),
+            time_limit: Duration::MAX,
             exec,
             take: take.into(),
             verify: verify.into(),
@@ -242,13 +275,18 @@ mod tests {
     async fn a_truncated_empty_or_unverifiable_backup_is_not_stored() {
         for (transport, take, verify, reason) in [
             (r#""$@" | head -c 50"#, "seq 100", COUNT_BYTES, "the connection ended"),
-            (r#""$@""#, "seq 100; echo disk full >&2; false; seq 100", COUNT_BYTES, "disk full"),
+            (
+                r#""$@""#,
+                "seq 100; seq 100000 >&2; echo disk full >&2; false; seq 100",
+                COUNT_BYTES,
+                "disk full",
+            ),
             (r#""$@""#, "true", COUNT_BYTES, "no data"),
             (
                 r#""$@""#,
                 "seq 100000",
                 "echo not a dump >&2; exit 1",
-                "the verify hook of `db` failed: not a dump",
+                "the verify hook of `db` failed in the pod shop/db-0: not a dump",
             ),
         ] {
             let (result, stored) = create(transport, take, verify).await;

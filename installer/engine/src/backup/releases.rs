@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+use castrum_config::blueprint::Blueprint;
 use castrum_kube_api::pods;
 use castrum_model::names::{Digest, NodeName, ReleaseName};
 use castrum_planner::backup::{Backup, BackupSubject, SnapshotSummary, is_newer};
@@ -31,6 +33,9 @@ use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 use crate::software::Software;
+
+/// A hook may take this many times its release's `timeout`.
+const HOOK_TIMEOUT_FACTOR: u64 = 12;
 
 /// Backs up every declared and installed release that has hooks. One failure does not stop the others.
 pub(crate) async fn back_up_releases(
@@ -154,7 +159,7 @@ impl<'a> Releases<'a> {
     ) -> Result<Backup, Error> {
         refuse_during_rebuild(&self.context.existing_record()?)?;
         let RunningRelease { observed, node, hooks } = self.running(name, chart).await?;
-        self.notifier.note(&format!("{name}: taking a backup on {node}\n"));
+        self.notifier.note(&format!("{name}: taking a backup in the pod {} on {node}\n", hooks.pod));
 
         let pins = self.context.existing_record()?.pins;
         let now = SystemClock.now();
@@ -278,31 +283,26 @@ impl<'a> Releases<'a> {
             .hint("check the release with `castrum status`"));
         };
         let node = node_of(&self.cluster.client, pod).await?;
-        let pod = pod.name().to_owned();
+        let pod_name = pod.name().to_owned();
+        let pod = format!("{}/{pod_name}", observed.namespace);
+
+        // A release that is being removed has no entry.
+        let Blueprint { software, limits, .. } = &self.context.blueprint;
+        let seconds = software.get(name).map_or(limits.ready_seconds, |entry| entry.timeout_seconds);
+        let time_limit = Duration::from_secs(u64::from(seconds) * HOOK_TIMEOUT_FACTOR);
 
         let kubectl = &self.kubectl;
         let kubeconfig = helm::inherited_path(&self.cluster.kubeconfig);
         let exec = Box::new(move || -> Command {
             let mut command = helm::command(kubectl);
             command.env("KUBECONFIG", &kubeconfig).env("NO_PROXY", "*");
-            command.args([
-                "exec",
-                "--stdin",
-                "--namespace",
-                &observed.namespace,
-                &pod,
-                "--container",
-                &container,
-                "--",
-            ]);
+            command.args(["exec", "--stdin", "--namespace", &observed.namespace, &pod_name]);
+            command.args(["--container", &container, "--"]);
             command
         });
 
-        Ok(RunningRelease {
-            observed,
-            node,
-            hooks: ReleaseHooks { release: &observed.name, exec, take, verify, restore },
-        })
+        let hooks = ReleaseHooks { release: &observed.name, pod, time_limit, exec, take, verify, restore };
+        Ok(RunningRelease { observed, node, hooks })
     }
 }
 

@@ -89,9 +89,15 @@ impl<'a> ApprovedPlan<'a> {
         drop(preview);
         let deletions = engine.sites.ask_before_deleting_machines();
         let evacuations = can_move_volumes(context.platform()).then(|| engine.ask_for_evacuations());
-        let requires_health = intent.goal.requires_health();
-        let execution =
-            Execution { operation, engine, plan: &report, software, bundle: intent.bundle, requires_health };
+        let execution = Execution {
+            operation,
+            engine,
+            plan: &report,
+            software,
+            bundle: intent.bundle,
+            requires_health: intent.goal.requires_health(),
+            is_unattended: intent.goal.is_unattended(),
+        };
         let deleted = RefCell::default();
         let evacuator = Evacuator {
             context,
@@ -133,6 +139,7 @@ struct Execution<'a> {
     bundle: Option<&'a OfflineBundle>,
     /// Whether the run fails unless all Nodes and releases become healthy.
     requires_health: bool,
+    is_unattended: bool,
 }
 
 impl Execution<'_> {
@@ -232,7 +239,7 @@ impl Execution<'_> {
         }
 
         let scope = if errors.is_empty() { scope } else { ReleaseScope::Uninstalls };
-        let failures = Box::pin(software.apply(operation, engine, plan, scope)).await;
+        let failures = Box::pin(software.apply(operation, engine, plan, scope, self.is_unattended)).await;
         errors.extend(failures.unwrap_or_else(|error| vec![error]));
         errors
     }

@@ -46,6 +46,7 @@ impl Software {
         engine: &Engine,
         approved: &PlanReport,
         scope: ReleaseScope,
+        is_unattended: bool,
     ) -> Result<Vec<Error>, Error> {
         if self.pins.charts.is_empty() {
             return Ok(Vec::new());
@@ -66,6 +67,13 @@ impl Software {
         let mut plan = plan_deployments(&deployments, &observed);
         refuse_conflicts(&plan)?;
         let mut failures = skip_unapproved(&mut plan, &approved.software);
+        // `watch` reports skipped releases as waiting. A failure would delay its repairs of the others.
+        if !is_unattended {
+            failures.extend(plan.skipped.iter().map(|skipped| {
+                Error::new(ErrorClass::Software, skipped.to_string()).hint(skipped.conflict.hint())
+            }));
+        }
+
         let mut has_images = true;
         if scope == ReleaseScope::Uninstalls {
             plan.changes.retain(|change| change.action == ReleaseAction::Uninstall);

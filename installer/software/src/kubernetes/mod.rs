@@ -161,9 +161,11 @@ impl Kubernetes {
         guard.reserve(&id).await?;
         if let Some(secret) = adoption::reserved_secrets(&self.client, &id).await?.first() {
             guard::end_reservation(&self.client, &id).await?;
-            return Err(
-                untrusted(&id).hint(format!("if the Secret `{}` is unused, delete it", secret.name()))
+            let hint = format!(
+                "give the entry another name, or delete the Secret `{}` if it is unused",
+                secret.name()
             );
+            return Err(Error { hints: vec![hint], ..untrusted(&id) });
         }
         guard.trust(&id).await?;
         Ok(None)

@@ -104,16 +104,22 @@ fn status_after_restart(world: &TestCluster, component: &str) -> String {
     world.exec("masters-1", &format!("systemctl restart castrum-{component} && ({wait}) && cat {file}"))
 }
 
-pub fn date_in_a_node_does_not_stop_the_controllers(world: &TestCluster) {
-    let report = |condition: Value| {
-        let patch = json!({ "status": { "conditions": [condition] } });
-        patch_own_node(world, "/status", &patch).expect("a kubelet may report conditions")
-    };
-    let node = report(json!({ "type": "Odd", "status": "False", "lastHeartbeatTime": LAST_DATE }));
+fn report_condition(world: &TestCluster, condition: &Value) -> String {
+    let patch = json!({ "status": { "conditions": [condition] } });
+    patch_own_node(world, "/status", &patch).expect("a kubelet may report conditions")
+}
+
+pub fn report_odd_date(world: &TestCluster) {
+    let condition = json!({ "type": "Odd", "status": "False", "lastHeartbeatTime": LAST_DATE });
+    let node = report_condition(world, &condition);
     assert!(node.contains(LAST_DATE), "{node}");
+}
+
+pub fn date_in_a_node_does_not_stop_the_controllers(world: &TestCluster) {
+    report_odd_date(world);
 
     let status = status_after_restart(world, "node-metadata");
-    report(json!({ "type": "Odd", "$patch": "delete" }));
+    report_condition(world, &json!({ "type": "Odd", "$patch": "delete" }));
     assert_eq!(status.trim(), "ok");
 }
 

@@ -205,6 +205,11 @@ impl Watch {
         let api = observe_api(context, &preview.desired, &preview.observed, plan.now).await;
         let health = ClusterHealth::new(&preview.desired, &preview.observed, &api, plan.now);
         pass.alerts.extend(policy::health_alerts(&health, &mut self.unhealthy));
+        for (name, release) in &context.blueprint.software {
+            if let Some(message) = pass.alerts.get_mut(&WatchAlert::ReleaseUnhealthy(name.to_string())) {
+                *message = format!("{message} (in the namespace `{}`)", release.namespace);
+            }
+        }
         pass.has_checked_api = health.api_error.is_none();
         pass.problems.clone_from(&self.unhealthy);
 
