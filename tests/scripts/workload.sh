@@ -27,7 +27,8 @@ for node in json.load(sys.stdin)["items"]:
     print(node.get(sys.argv[1]) or "")' "$2"
 }
 
-if [[ $blueprint -ef $here/../../blueprints/examples/demo.yaml ]]; then
+# The demo, or a copy of it, has an app of its own. The test workload would take over that app's address.
+if grep -qx '  visits:' "$blueprint"; then
     source "$here/workload/demo.sh"
     exit
 fi
