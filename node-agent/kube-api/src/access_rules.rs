@@ -18,8 +18,8 @@
 //! - `kubernetes/ingress-gce`: `pkg/annotations/service.go`
 //! - `Azure/application-gateway-kubernetes-ingress`: `pkg/annotations/ingress_annotations.go`
 //! - `kubernetes-sigs/cloud-provider-azure`: `pkg/consts/consts.go`
-//! - `projectcontour/contour`: `internal/annotation/annotations.go`, which has no access rule
-//! - `cilium/cilium`: `operator/pkg/ingress/annotations/annotations.go`, which has none either
+//! - `projectcontour/contour`: `internal/annotation/annotations.go`
+//! - `cilium/cilium`: `operator/pkg/ingress/annotations/annotations.go`, which has no access rule
 
 use std::collections::BTreeMap;
 
@@ -80,7 +80,7 @@ const HOST_RULES: &[&str] = &[
 ];
 
 /// Parts of keys whose names or prefixes alone would be too common.
-const RESTRICTING_KEYS: [&str; 7] = [
+const RESTRICTING_KEYS: [&str; 8] = [
     "alb.ingress.kubernetes.io/conditions.",
     // It may turn on Identity-Aware Proxy or Cloud Armor.
     "cloud.google.com/backend-config",
@@ -89,7 +89,12 @@ const RESTRICTING_KEYS: [&str; 7] = [
     "konghq.com/methods",
     "konghq.com/override",
     "kubernetes.io/elb.acl-id",
+    "kubernetes.io/ingress.allow-http",
 ];
+
+/// Parts of names whose value names an object, like those of `OPAQUE_RULES`. An object may be called `off`.
+const REFERENCES: &[&str] =
+    &["clientca", "jwtkey", "override", "policy", "profile", "secret", "securitygroup", "tlsoption"];
 
 /// Parts of names that match a table above, but restrict no client.
 const LOOKALIKES: &[&str] =
@@ -165,7 +170,13 @@ fn restricts_ingress(name: &str, value: &str) -> bool {
 
 /// Whether an annotation admits every client, whatever its name suggests.
 fn is_harmless(name: &str, value: &str) -> bool {
-    let is_off = matches!(value.trim().to_lowercase().as_str(), "" | "false" | "no" | "none" | "off");
+    let is_reference = contains_any(name, REFERENCES) || contains_any(name, OPAQUE_RULES);
+    let is_off = match value.trim().to_lowercase().as_str() {
+        "" => true,
+        allowed if name == "ingressallowhttp" => allowed == "true",
+        other => !is_reference && matches!(other, "false" | "no" | "none" | "off"),
+    };
+
     // cert-manager puts such a list on the Ingress of each HTTP-01 challenge. In HAProxy, `!` starts an exception.
     let allows_all = contains_any(name, &["allowedipranges", "allowlist", "inboundcidrs", "whitelist"])
         && value.split([',', ' ']).any(|range| range.trim() == "0.0.0.0/0")
@@ -235,6 +246,27 @@ mod tests {
         ] {
             assert!(find_rule(annotation).is_some_and(|rule| !rule.covers_host), "{annotation}");
         }
+    }
+
+    #[test]
+    fn name_of_an_object_does_not_turn_a_rule_off() {
+        for key in [
+            "nginx.org/basic-auth-secret",
+            "nginx.com/jwt-key",
+            "haproxy.org/client-ca",
+            "konghq.com/plugins",
+        ] {
+            for name in ["false", "no", "none", "off"] {
+                assert!(find_rule(&format!("{key}: {name}")).is_some(), "{key}: {name}");
+            }
+            assert_eq!(find_rule(&format!("{key}: ")), None, "{key}");
+        }
+    }
+
+    #[test]
+    fn forbidding_plain_http_is_a_rule() {
+        assert!(find_rule("kubernetes.io/ingress.allow-http: false").is_some());
+        assert_eq!(find_rule("kubernetes.io/ingress.allow-http: true"), None);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use k8s_openapi::api::networking::v1::{
 use kube::ResourceExt as _;
 use kube::api::ObjectMeta;
 
-use super::closed_paths::{ALL_PATHS, ENCODED_SLASH, PathSyntax};
+use super::closed_paths::{ALL_PATHS, AMBIGUOUS_PATHS, PathSyntax};
 use super::collections::hash;
 use super::identity;
 use crate::api::SYSTEM_NAMESPACE;
@@ -139,7 +139,7 @@ impl Hosts {
             if covers_host || rule.http.is_none() {
                 close(ALL_PATHS.to_owned(), PRIORITIES - 1);
             } else {
-                close(ENCODED_SLASH.to_owned(), PRIORITIES - 1);
+                close(AMBIGUOUS_PATHS.to_owned(), PRIORITIES - 1);
                 paths(rule).for_each(|path| close(syntax.pattern(path), rank(requested, path) + 1));
             }
         }
@@ -403,8 +403,14 @@ mod tests {
             ("/", "/a|/b", ["^/", "/"]),
             ("/", "/a`) && Host(`b.test", ["(?i)^/a", "/"]),
         ] {
-            assert_eq!(routes(open, annotated("shop", refused, PASSWORD)), [ENCODED_SLASH, first, second]);
+            assert_eq!(routes(open, annotated("shop", refused, PASSWORD)), [AMBIGUOUS_PATHS, first, second]);
         }
+    }
+
+    #[test]
+    fn path_parameters_are_closed_before_a_longer_open_path() {
+        let ordered = routes("/public/files", annotated("shop", "/admin", PASSWORD));
+        assert!(ordered[0].split('|').any(|alternative| alternative == ";"), "{ordered:?}");
     }
 
     #[test]

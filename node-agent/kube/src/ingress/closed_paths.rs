@@ -6,7 +6,8 @@ use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress};
 
 pub const ALL_PATHS: &str = "^/";
 /// Traefik does not decode a slash, but many backends take `/a/..%2Fadmin` for `/admin`.
-pub const ENCODED_SLASH: &str = "(?i)%2f";
+/// Tomcat also drops the parameters of each segment, as in `/admin;a` and `/a/..;/admin`.
+pub const AMBIGUOUS_PATHS: &str = "(?i)%2f|%3b|;";
 
 /// How the Ingress's own controller would read its paths.
 #[derive(Clone, Copy, PartialEq)]

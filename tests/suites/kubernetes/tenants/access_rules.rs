@@ -16,7 +16,7 @@ use crate::world::{SETTLE_TIMEOUT, TestCluster, ok_if, poll_until};
 const ALLOW_LIST: &str = "nginx.ingress.kubernetes.io/whitelist-source-range";
 const PASSWORD: &str = "nginx.ingress.kubernetes.io/auth-type";
 
-/// Creates a namespace with the pod and the Service `web`, which also has the pages `/admin` and `/healthz`.
+/// Creates a namespace with the pod and the Service `web`, which also has the pages `/admin`, `/admin;a` and `/healthz`.
 /// Returns the pod's URL.
 fn deploy_web(world: &TestCluster, namespace: &str, node: &str) -> String {
     world.kubectl_line(&format!("create namespace {namespace}"));
@@ -24,7 +24,11 @@ fn deploy_web(world: &TestCluster, namespace: &str, node: &str) -> String {
         world.try_kubectl_line(&format!("get -n {namespace} serviceaccount/default"))
     });
 
-    let mut pod = web_pod(namespace, "web", "busybox cp index.html admin; busybox cp index.html healthz");
+    let mut pod = web_pod(
+        namespace,
+        "web",
+        "for page in admin 'admin;a' healthz; do busybox cp index.html $page; done",
+    );
     pod["spec"]["nodeName"] = json!(node);
     start_pod(world, &pod);
     world.kubectl_line(&format!("expose -n {namespace} pod/web --port=80 --target-port=http"));
@@ -56,10 +60,17 @@ pub fn protected_path_is_closed_and_reported(world: &TestCluster) {
     ));
     world.kubectl_line("create -n guarded ingress admin --rule=guarded.invalid/admin*=web:80");
     await_page(page, || get("/admin"));
+    await_page(page, || get("/admin;a"));
 
-    for (key, value) in [(ALLOW_LIST, "192.0.2.0/24"), (PASSWORD, "basic")] {
+    for (key, value) in [
+        (ALLOW_LIST, "192.0.2.0/24"),
+        (PASSWORD, "basic"),
+        ("nginx.org/basic-auth-secret", "off"),
+        ("kubernetes.io/ingress.allow-http", "false"),
+    ] {
         annotate(&format!("{key}={value}"));
         await_page(None, || get("/admin"));
+        await_page(None, || get("/admin;a"));
         await_page(page, || get("/"));
 
         await_event(world, &format!("the annotation {key} may restrict access"));
