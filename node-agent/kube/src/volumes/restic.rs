@@ -85,9 +85,7 @@ pub async fn run(args: &Args) -> Result<()> {
 impl Args {
     fn inventory(&self) -> Result<Inventory> {
         let inventory = Inventory::read(&self.disks)?;
-        if let Some(disk) = inventory.unmounted.first() {
-            bail!("no disk is mounted at {}", disk.display());
-        }
+        inventory.ensure_complete()?;
         Ok(inventory)
     }
 
