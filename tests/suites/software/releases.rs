@@ -186,7 +186,10 @@ fn upgrade_shows_its_diff_without_secrets(world: &TestCluster) {
 }
 
 fn foreign_release_is_adopted_on_request(world: &TestCluster) {
-    world.write("legacy/Chart.yaml", "{apiVersion: v2, name: legacy, version: 1.0.0}");
+    let name_chart = |name: &str| {
+        world.write("legacy/Chart.yaml", &format!("{{apiVersion: v2, name: {name}, version: 1.0.0}}"));
+    };
+    name_chart("legacy");
     world.write("legacy/crds/bolt.yaml", &crd("bolt", &json!({})));
     let optional = ["{{ if .Values.nuts }}\n", &crd("nut", &json!({})), "{{ end }}"].concat();
     world.write("legacy/templates/nut.yaml", &optional);
@@ -198,6 +201,10 @@ fn foreign_release_is_adopted_on_request(world: &TestCluster) {
     world.set("software", json!({ "legacy": { "chart": "./legacy" } }));
     assert_printed(&world.apply(), &["Castrum did not install it", "adopt: true"]);
     world.set("software.legacy.adopt", json!(true));
+
+    name_chart("other");
+    assert_printed(&world.apply(), &["the installed chart is `legacy`, not `other`"]);
+    name_chart("legacy");
 
     // The new values leave the CRD out, which must not delete it.
     let hand_over = "annotate --overwrite crd bolts.example.org castrum.internal/release=legacy";

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::kubernetes::workloads::{start_pod, web_pod};
 use crate::kubernetes::{apply, await_ready_nodes, printed};
 use crate::world::{
     APPLY_TIMEOUT, Partition, RunOutput, RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, ok_if,
@@ -31,6 +32,7 @@ fn volumes_move_with_their_workloads() {
         scenario("attributes", &move_keeps_every_attribute),
         scenario("refusals", &impossible_moves_are_refused_before_anything_stops),
         scenario("access", &nodes_reach_only_their_own_moves),
+        scenario("lookalike mount", &mount_with_the_path_of_a_volume_does_not_block_its_move),
         scenario("killed CLI", &cli_is_killed_at_each_stage),
         scenario("full disk", &full_target_returns_the_volume),
         scenario("power cuts", &power_cut_of_either_node_loses_nothing),
@@ -249,6 +251,23 @@ fn nodes_reach_only_their_own_moves(world: &TestCluster) {
     world.exec(control.other, "systemctl kill --signal=CONT castrum-local-volumes");
     assert_ends(command, FAILED, "cancelled");
     assert_settles_on(world, control.node);
+}
+
+fn mount_with_the_path_of_a_volume_does_not_block_its_move(world: &TestCluster) {
+    let Placement { volume, node, other } = locate(world, FILES);
+    let sub_path = format!("kubernetes.io~local-volume/{volume}/data");
+    let mut pod = web_pod("default", "lookalike", "");
+    pod["spec"]["nodeSelector"] = json!({ "castrum.internal/node": node });
+    pod["spec"]["volumes"] = json!([{ "name": "own", "emptyDir": { "medium": "Memory" } }]);
+    pod["spec"]["containers"][0]["volumeMounts"] =
+        json!([{ "name": "own", "mountPath": "/own", "subPath": sub_path }]);
+    start_pod(world, &pod);
+
+    assert_ends(start_move(world), 0, "moved to");
+    assert_settles_on(world, other);
+
+    assert!(world.exec(node, "cat /proc/1/mountinfo").contains(&sub_path), "the pod has no such mount");
+    world.kubectl_line("delete pod/lookalike");
 }
 
 /// Each stage lasts until the test resumes the controller that ends it, or removes the obstacle.
