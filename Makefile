@@ -32,7 +32,7 @@ BOOTED := $(filter $(CLOUDS),$(or $(PROVIDERS),$(CLOUDS)))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 # The suites on real nodes. `make test-NAME` runs the module tests/suites/NAME.
-NODE_SUITES := e2e kubernetes upgrade resilience ssh distributions software catalog volumes sources conformance vm platforms
+NODE_SUITES := e2e kubernetes upgrade resilience ssh distributions software catalog volumes backups sources conformance vm platforms
 # `make test-all` runs these after `make test` and `make test-providers`.
 SLOW_SUITES := $(NODE_SUITES) openstack clouds-boot
 
@@ -162,7 +162,7 @@ docs: ## Build the documentation site
 
 # ONLY=scale,fleet selects benchmarks. Only the programs that `bench` measures need an optimized build.
 COMMA := ,
-bench: setup-vm build $(if $(ONLY),,bench-clouds) ## Run the benchmarks
+bench: setup-test setup-vm build $(if $(ONLY),,bench-clouds) ## Run the benchmarks
 	$(CARGO) build --bin bench --test clouds
 	$(TARGET)/debug/bench $(subst $(COMMA), ,$(ONLY))
 
@@ -323,7 +323,7 @@ run-sim run-docs:
 
 # The number of tests that run at once. Those that mostly wait for timers and rollouts leave room for a second cluster.
 CLUSTERS := 1
-run-e2e run-kubernetes run-resilience run-ssh run-software run-volumes run-boot-aws: CLUSTERS := 2
+run-e2e run-kubernetes run-resilience run-ssh run-software run-boot-aws: CLUSTERS := 2
 # The programs that a suite takes from the release build: to check the agent's size and memory use, or for emulated machines.
 run-e2e run-kubernetes: OPTIMIZED := agent
 run-vm: OPTIMIZED := agent kube imager

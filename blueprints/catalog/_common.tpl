@@ -183,6 +183,17 @@ spec:
 {{- end }}
 
 {{- /*
+The chart's `backup-check.sh`, which tests a restored copy of /data. It has no /config, and can call two functions:
+`fail MESSAGE`, and `await COMMAND`, which repeats the command while the last background process is starting.
+*/ -}}
+{{- define "castrum.backupCheck" -}}
+set -uo pipefail
+fail() { echo "$1" >&2; exit 1; }
+await() { until "$@" >/dev/null 2>&1; do kill -0 $! 2>/dev/null || fail "the server cannot load the data"; sleep 1; done; }
+{{ .Files.Get "backup-check.sh" }}
+{{- end }}
+
+{{- /*
 A StatefulSet with the volume `data`. The caller continues with `containers:`, indented by 6 spaces. Options: those of
 `castrum.pod`; `replicas`; `storage`, which defaults to the value of that name. Uses the value `storageClass`.
 
@@ -210,7 +221,8 @@ spec:
         {{- end }}
         resources:
           requests: {storage: {{ .storage | default .Values.storage | quote }}}
-  template: {{- include "castrum.pod" . | nindent 4 }}
+  {{- $check := dict "castrum.internal/backup-check" (include "castrum.backupCheck" .) }}
+  template: {{- include "castrum.pod" (merge (dict "annotations" $check) .) | nindent 4 }}
 {{- end }}
 
 {{- /* Like `castrum.statefulSet`, without a volume. Its containers need the option `stateless`. */ -}}

@@ -1,9 +1,10 @@
 //! `make bench`: measures the cost of planning and applying, and compares boot time with its critical path.
 //!
 //! Goals are printed next to the measurements. With `--check`, a missed goal gives exit code 1. Other arguments select
-//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `kubeadm`, `nodes`, `controllers`, `policies`, `software`, `volumes` and `fleet` need root. `clouds CLOUD..` counts the API calls
+//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `kubeadm`, `nodes`, `controllers`, `policies`, `software`, `volumes`, `backups` and `fleet` need root. `clouds CLOUD..` counts the API calls
 //! of these providers instead.
 
+mod backups;
 mod controllers;
 mod fleet;
 mod footprint;
@@ -49,6 +50,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("policies", report_policies),
     ("software", report_software),
     ("volumes", report_volumes),
+    ("backups", report_backups),
     ("fleet", report_fleet),
 ];
 
@@ -175,6 +177,21 @@ fn report_volumes(table: &mut Table) -> Result<(), Error> {
     let label = format!("move of 2 GiB: {:.1} s / {:.1} s for rsync", cost.command, cost.plain);
     table.print_row(&label, cost.command / cost.plain, "", 1.5);
     table.print_row("  longest downtime of its pod", cost.downtime, "s", 20.0);
+    Ok(())
+}
+
+fn report_backups(table: &mut Table) -> Result<(), Error> {
+    let cost = backups::cost(&binary_path("castrum"))?;
+    for (first, (name, goal)) in cost.first_backups.iter().zip([("XFS", 1.5), ("ext4", f64::INFINITY)]) {
+        let label =
+            format!("backup of 2 GiB on {name}: {:.1} s / {:.1} s for restic", first.command, first.plain);
+        table.print_row(&label, first.command / first.plain, "", goal);
+        table.print_row("  peak memory on the master and the agent", first.memory, "MiB", 512.0);
+    }
+
+    table.print_row("longest pause on XFS, 1,000 files", cost.pauses[0], "s", 1.0);
+    table.print_row("longest pause on ext4, 100 MiB of changed files", cost.pauses[1], "s", 3.0);
+    table.print_row("requests to list 2,000 backups", cost.listing_requests, "", 20.0);
     Ok(())
 }
 

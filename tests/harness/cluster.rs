@@ -67,6 +67,7 @@ impl Cluster {
             limits: Limits::default(),
             access: Access::default(),
             state: None,
+            backup: None,
         };
         Self { blueprint, stack, record }
     }

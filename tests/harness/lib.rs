@@ -1,6 +1,7 @@
 //! Test support: fixtures, harnesses and simulation tests.
 
 pub mod assertions;
+pub mod backups;
 pub mod cloud;
 pub mod clouds;
 pub mod cluster;

@@ -9,6 +9,7 @@
 #[path = "../harness/world/mod.rs"]
 mod world;
 
+mod backups;
 mod catalog;
 #[path = "clouds-boot/mod.rs"]
 mod clouds_boot;

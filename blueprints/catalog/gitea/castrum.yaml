@@ -1,6 +1,7 @@
 category: source-control
 secrets: [password]
 immutable: [storage, storageClass]
+formatValue: .Chart.AppVersion
 images:
   - name: "gitea:1.25"
     value: image
@@ -24,4 +25,3 @@ images:
           file: gitea-1.25.5-h6950dcc_0.conda
           sha256: cc3c56f4561c7ca362adb860708c3b686ff3ecaa31d70242cd59a77dd6c820ec
           keep: [bin/gitea]
-backup: {container: gitea, take: hooks/take.sh, verify: hooks/verify.sh, restore: hooks/restore.sh}

@@ -5,4 +5,8 @@ images:
   - name: "nats:2"
     value: image
     layers:
-      - deb: {release: trixie, packages: [nats-server], without: [adduser]}
+      - deb:
+          release: trixie
+          packages: [nats-server, busybox-static]
+          without: [adduser]
+          links: {usr/bin/sh: busybox}

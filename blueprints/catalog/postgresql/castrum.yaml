@@ -1,7 +1,7 @@
 category: database
 secrets: [password]
 immutable: [storage, storageClass]
-backup: {container: postgresql, take: hooks/take.sh, verify: hooks/verify.sh, restore: hooks/restore.sh, formatValue: majorVersion}
+formatValue: majorVersion
 images:
   - name: "postgresql:17"
     value: image

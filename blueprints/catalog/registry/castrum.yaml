@@ -5,4 +5,8 @@ images:
   - name: "registry:2"
     value: image
     layers:
-      - deb: {release: trixie, packages: [docker-registry], without: [adduser]}
+      - deb:
+          release: trixie
+          packages: [docker-registry, busybox-static]
+          without: [adduser]
+          links: {usr/bin/sh: busybox}

@@ -7,6 +7,7 @@ images:
     layers:
       - deb:
           release: trixie
-          packages: [victoria-metrics]
+          packages: [victoria-metrics, busybox-static]
           without: [adduser, init-system-helpers]
           drop: [usr/bin/vm*, usr/lib/*/gconv]
+          links: {usr/bin/sh: busybox}

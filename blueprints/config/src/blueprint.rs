@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_model::backup::BackupSettings;
 use castrum_model::hooks::Hooks;
 use castrum_model::names::{ClusterName, Digest, GroupName, ReleaseName, Role, SiteName};
 use castrum_model::network::{Ipv4Net, parse_cidr};
@@ -48,6 +49,9 @@ pub struct Blueprint {
     /// The remote state backend. `None` means the local `.castrum/` directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<StateBackendConfig>,
+    /// The scheduled backups. `None` means that no backup leaves the cluster by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupSettings>,
 }
 
 impl Blueprint {

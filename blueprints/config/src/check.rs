@@ -3,6 +3,7 @@
 //! All checks run, even after an error. A check that depends on a missing or invalid value is skipped,
 //! because that value has already been reported. Only a document without errors becomes a blueprint.
 
+mod buckets;
 mod cloud_init;
 mod groups;
 mod host;
@@ -18,7 +19,7 @@ use std::collections::BTreeMap;
 use castrum_model::diagnostic::quote;
 use castrum_model::names::{ComponentName, Role};
 
-use crate::blueprint::{Blueprint, ObjectStoreKind, Site};
+use crate::blueprint::{Blueprint, Site};
 use crate::document::path::{Step, show, steps};
 use crate::document::raw::{FieldValue, RawBlueprint, RawGroup, RawSite};
 use crate::document::{Code, DiagnosticCollector, Document, Findings, SpanDiagnostic};
@@ -26,11 +27,6 @@ use crate::software::BundleConfig;
 use crate::stack::custom_check_name;
 
 const MAX_NODES: u64 = 100_000;
-/// The minimum lease in seconds. A shorter lease would expire during any pause and need constant renewal.
-const MIN_LEASE_SECONDS: u32 = 3;
-/// The maximum lease in seconds. After a command is killed, the next command must wait for the lease to
-/// expire.
-const MAX_LEASE_SECONDS: u32 = 600;
 
 /// A valid blueprint and its warnings.
 #[derive(Debug, Clone, PartialEq)]
@@ -57,6 +53,7 @@ pub fn check(document: &Document) -> Result<ValidatedBlueprint, Findings> {
         validator.access();
         validator.unsupported_access();
         validator.state();
+        validator.backup();
         validator.mirrors();
         validator.software();
 
@@ -286,27 +283,6 @@ impl<'a> Validator<'a> {
         self.check_unique(steps!["access", "authorizedKeys"], keys, body);
     }
 
-    fn state(&mut self) {
-        let Some(state) = &self.raw.state else { return };
-        if state.region.is_some() && state.store != ObjectStoreKind::S3 {
-            let message = format!("`{}://` has no regions", state.store.scheme());
-            self.error(Code::Conflict, steps!["state", "region"], &message, "remove it");
-        }
-        if !(MIN_LEASE_SECONDS..=MAX_LEASE_SECONDS).contains(&state.lease_seconds) {
-            let length = if state.lease_seconds < MIN_LEASE_SECONDS { "short" } else { "long" };
-            let message = format!("a lease of {} seconds is too {length}", state.lease_seconds);
-            let hint = format!("use {MIN_LEASE_SECONDS}s to {}m; 30s is usual", MAX_LEASE_SECONDS / 60);
-            self.error(Code::BadValue, steps!["state", "lease"], &message, &hint);
-        }
-        let is_loopback = |host: &str| {
-            host == "localhost" || host.parse().is_ok_and(|ip: std::net::Ipv4Addr| ip.is_loopback())
-        };
-        if state.endpoint.as_deref().and_then(plain_http_host).is_some_and(|host| !is_loopback(host)) {
-            let message = "the journal and the lock file are sent to this endpoint unencrypted";
-            self.warn(steps!["state", "endpoint"], message, "use `https://`");
-        }
-    }
-
     /// Builds the blueprint. Returns `None` only if the document has an error.
     fn blueprint(&self) -> Option<Blueprint> {
         let raw = self.raw;
@@ -344,6 +320,7 @@ impl<'a> Validator<'a> {
             limits: raw.limits,
             access: raw.access.clone(),
             state: raw.state.clone(),
+            backup: raw.backup.clone(),
         })
     }
 }

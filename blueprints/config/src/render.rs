@@ -214,8 +214,7 @@ impl PreparedComponent {
         let component = &stack.components[name];
         let read = stack.variables(component);
         let settings = stack.settings(name.as_str(), &blueprint.stack);
-        let references =
-            component.credentials.iter().flat_map(|credentials| credentials.secret_references(&settings));
+        let references = stack.secret_references(name, &settings).into_iter();
         let provided_secrets = references.map(|(name, reference)| {
             (name, ProvidedSecret { fingerprint: inputs.secrets.get(&reference).cloned(), reference })
         });
@@ -780,6 +779,7 @@ mod tests {
 
     fn renderer(blueprint: &Blueprint, files: &StackFiles) -> Result<Renderer, RenderError> {
         let stack = Stack::read(files).expect("a valid stack").without_disabled(&blueprint.stack);
+        let stack = stack.with_backup(blueprint.backup.clone());
         let unpinned = ComponentInputs::default();
         let inputs = RenderInputs {
             os_update: None,
@@ -1018,6 +1018,43 @@ mod tests {
                 "{name} is rendered for each node"
             );
         }
+    }
+
+    #[test]
+    fn backup_section_and_its_credential_reach_only_the_backup_component() {
+        let names: [NodeName; 2] = ["masters-1", "masters-2"].map(|name| name.parse().unwrap());
+        let labels = BTreeMap::new();
+        let masters = names.each_ref().map(|name| NodeContext { role: Role::Master, ..agent(name, &labels) });
+        let base =
+            "apiVersion: castrum/v1\nname: a\nsites: {a: {provider: sim}}\ngroups: {a: {role: master}}";
+
+        let [without, with] = ["", "backup: {to: 's3://safe'}"].map(|section| {
+            let blueprint =
+                check(&read("a.yaml", format!("{base}\n{section}").as_bytes())).unwrap().blueprint;
+            let renderer = renderer(&blueprint, &crate::stacks::files("kubernetes").unwrap()).unwrap();
+            let cluster = ClusterContext::new(&masters);
+            let mut session = renderer.session(&cluster);
+
+            let mut manifests = BTreeMap::new();
+            for name in renderer.names().filter(|name| renderer.roles(name).contains(&Role::Master)) {
+                manifests.insert(
+                    name.to_string(),
+                    Arc::clone(session.render(name, &masters[0]).unwrap().manifest()),
+                );
+            }
+
+            let config: Value =
+                serde_json::from_str(&manifests["backup"].live_config["config.json"]).unwrap();
+            assert_eq!(config["settings"], json!(blueprint.backup));
+            assert_eq!(config["masters"]["masters-2"], "192.0.2.1");
+            manifests
+        });
+
+        let changed: Vec<_> =
+            with.keys().filter(|name| with[*name].digest != without[*name].digest).collect();
+        assert_eq!(changed, ["backup"]);
+        let provided = &with["backup"].secrets.as_ref().unwrap().provided;
+        assert_eq!(provided["bucket"].reference, "env:CASTRUM_BACKUP_CREDENTIALS");
     }
 
     #[test]

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use castrum_model::settings::{SettingProblem, Settings, check_range, suggestion};
 use serde_json::Value;
 
-use crate::blueprint::StackConfig;
+use crate::blueprint::{Blueprint, StackConfig};
 use crate::document::{Code, Problem, is_zone};
-use crate::stack::{Source, Stack};
+use crate::stack::{KubernetesComponent, Source, Stack};
 
 /// Checks the values of the [`CommonSettings`](crate::blueprint::CommonSettings).
 pub fn check_site(settings: &Settings) -> Vec<SettingProblem> {
@@ -52,10 +52,35 @@ pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
         let unknown = SettingProblem::unknown(&format!("component `{name}`"), values, &known);
         let malformed =
             values.iter().filter_map(|(key, value)| component.settings.get(key)?.check(key, value));
-        let invalid = unknown.into_iter().chain(malformed);
+        let invalid = unknown.into_iter().map(explain_removal).chain(malformed);
         problems.extend(invalid.map(|problem| locate(problem, &["stack", "settings", name])));
     }
     problems
+}
+
+/// Names the replacement of a setting from an earlier version of Castrum.
+fn explain_removal(mut problem: SettingProblem) -> SettingProblem {
+    if problem.path == ["maxBackupAgeHours"] {
+        let hint = "remove it; the alert `BackupOverdue` now follows the blueprint's `backup.schedule`";
+        problem.hint = Some(hint.to_owned());
+    }
+    problem
+}
+
+/// Rejects a `backup` section that no component of the stack would act on.
+pub fn check_backup(blueprint: &Blueprint, stack: &Stack) -> Option<Problem> {
+    if blueprint.backup.is_none() || stack.runs(KubernetesComponent::Backup) {
+        return None;
+    }
+    Some(Problem {
+        keys: vec!["backup".to_owned()],
+        code: Code::Conflict,
+        message: format!(
+            "the stack `{}` takes no scheduled backups, because it lacks the Kubernetes stack's component `backup`",
+            stack.name
+        ),
+        hint: Some("remove the section, and run `castrum backup create` from a timer".to_owned()),
+    })
 }
 
 /// Checks `stack.version`, `stack.channel` and `stack.sources`.

@@ -27,6 +27,7 @@ mod versions;
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::availability::AvailabilityScripts;
+use castrum_model::backup::BackupSettings;
 use castrum_model::manifest::{Assertion, HttpAssertion};
 use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::network::{ContainerRange, Port, PortRange, Protocol, parse_cidr};
@@ -88,6 +89,8 @@ pub struct Stack {
     pub components: BTreeMap<ComponentName, Component>,
     /// The components that [`Stack::without_disabled`] removed from `components`.
     pub disabled: BTreeMap<ComponentName, Component>,
+    /// The blueprint's `backup` section, which [`Stack::with_backup`] adds.
+    backup: Option<BackupSettings>,
     /// The path of each `component.yaml`.
     pub(crate) component_files: BTreeMap<ComponentName, String>,
     /// The boot wave of each component, starting at 1: one more than the highest wave of its dependencies.
@@ -467,6 +470,7 @@ impl Stack {
             declares_restarts: document.components.values().any(|component| component.restart_on.is_some()),
             components: document.components,
             disabled: BTreeMap::new(),
+            backup: None,
             component_files,
             waves,
             templates,

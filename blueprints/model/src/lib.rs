@@ -3,6 +3,7 @@
 //! This crate does no I/O and reads no clock. `blueprints/clippy.toml` enforces that.
 
 pub mod availability;
+pub mod backup;
 pub mod boot;
 pub mod boot_log;
 pub mod diagnostic;
@@ -16,7 +17,6 @@ pub mod os;
 pub mod package;
 pub mod preflight;
 pub mod resource;
-pub mod restic;
 pub mod secrets;
 pub mod settings;
 pub mod status;

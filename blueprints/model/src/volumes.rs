@@ -1,11 +1,26 @@
 //! The report of `castrum-kube` about local volumes, from which the planner chooses moves.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::names::NodeName;
+use crate::units::bytes;
+
+/// The number of rejected nodes that a message lists.
+const MAX_REASONS: usize = 4;
+
+/// A volume that outlives its release, such as a `PersistentVolumeClaim`.
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, derive_more::Display,
+)]
+#[display("{namespace}/{name}")]
+pub struct ClaimName {
+    pub namespace: String,
+    pub name: String,
+}
 
 /// The output of `castrum-kube inspect-volumes`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -16,6 +31,55 @@ pub struct StorageReport {
     pub targets: BTreeMap<NodeName, Resources>,
     /// Why each of the other schedulable nodes accepts none, such as `is cordoned`.
     pub unavailable: BTreeMap<NodeName, String>,
+}
+
+impl StorageReport {
+    /// The suitable candidate with the most free disk space, or the reason why there is none. A node in `avoided` is the
+    /// last resort.
+    pub fn best_target(
+        &self,
+        needs: Resources,
+        unsuitable: &BTreeMap<NodeName, String>,
+        is_candidate: impl Fn(&NodeName) -> bool,
+        avoided: &BTreeSet<NodeName>,
+    ) -> Result<NodeName, String> {
+        let mut suitable = Vec::new();
+        let mut reasons = Vec::new();
+        for (node, free) in self.targets.iter().filter(|(node, _)| is_candidate(node)) {
+            match unsuitable.get(node).cloned().or_else(|| shortage(needs, *free)) {
+                Some(reason) => reasons.push(format!("{node} {reason}")),
+                None => suitable.push((avoided.contains(node), Reverse(free.disk_bytes), node)),
+            }
+        }
+        if let Some((_, _, node)) = suitable.into_iter().min() {
+            return Ok(node.clone());
+        }
+
+        let unavailable = self.unavailable.iter().filter(|(node, _)| is_candidate(node));
+        reasons.extend(unavailable.map(|(node, reason)| format!("{node} {reason}")));
+        reasons.truncate(MAX_REASONS);
+        Err(if reasons.is_empty() {
+            "no other schedulable node remains".to_owned()
+        } else {
+            reasons.join("; ")
+        })
+    }
+}
+
+fn shortage(needs: Resources, free: Resources) -> Option<String> {
+    if needs.disk_bytes > free.disk_bytes {
+        Some(format!("has room for {} of {}", bytes(free.disk_bytes), bytes(needs.disk_bytes)))
+    } else if needs.memory_bytes > free.memory_bytes {
+        Some(format!(
+            "has {} of the requested {} of memory",
+            bytes(free.memory_bytes),
+            bytes(needs.memory_bytes)
+        ))
+    } else if needs.cpu_millis > free.cpu_millis {
+        Some(format!("has {}m of the requested {}m of CPU", free.cpu_millis, needs.cpu_millis))
+    } else {
+        (needs.pods > free.pods).then(|| "has reached its limit of pods".to_owned())
+    }
 }
 
 /// Volumes that can only move together, because pods share them.

@@ -1,29 +1,21 @@
 //! Finds the data that a plan would delete. Such a plan needs its own consent.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 
 use castrum_model::names::{NodeName, ReleaseName, ResourceKind, ResourcePath};
+use castrum_model::volumes::ClaimName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::claim_backups::{ClaimPlan, PlannedBackup};
 use crate::desired::Desired;
 use crate::observed::Observed;
-
-/// A volume that outlives its release, such as a `PersistentVolumeClaim`.
-#[derive(
-    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, derive_more::Display,
-)]
-#[display("{namespace}/{name}")]
-pub struct Volume {
-    pub namespace: String,
-    pub name: String,
-}
 
 /// A claim that the change of a release deletes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct DeletedClaim {
-    pub claim: Volume,
+    pub claim: ClaimName,
     pub release: ReleaseName,
     pub cause: String,
 }
@@ -33,7 +25,7 @@ pub struct DeletedClaim {
 pub struct ObservedVolume {
     pub name: String,
     /// `None` if the volume has outlived its claim.
-    pub claim: Option<Volume>,
+    pub claim: Option<ClaimName>,
     /// The node whose disks hold the data. `None` for network storage.
     pub node: Option<NodeName>,
     pub disk: Disk,
@@ -67,7 +59,7 @@ pub enum Disk {
 #[serde(tag = "kind", rename_all = "kebab-case")]
 pub enum Data {
     #[display("the claim {_0}")]
-    Claim(Volume),
+    Claim(ClaimName),
     /// A `PersistentVolume` without a claim.
     #[display("the retained volume {name}")]
     Volume { name: String },
@@ -100,26 +92,35 @@ impl fmt::Display for DataLoss {
     }
 }
 
-/// Whether a release is backed up before it loses data.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-#[serde(tag = "kind", rename_all = "kebab-case")]
-pub enum PlannedBackup {
-    Verified,
-    Impossible { reason: String },
-}
-
 /// All data that a plan deletes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct DataLossPlan {
     pub losses: Vec<DataLoss>,
-    /// One entry for each release in `losses`.
-    pub backups: BTreeMap<String, PlannedBackup>,
+    /// The backups of the claims in `losses`, and of those that are already lost. Empty for a simulated cluster.
+    pub claims: Vec<ClaimPlan>,
+    /// Whether `--skip-backup` is set.
+    pub skips_backup: bool,
     /// The names of the volumes that the claims in `losses` are bound to.
     #[serde(skip)]
     pub claimed_volumes: BTreeSet<String>,
 }
 
 impl DataLossPlan {
+    pub fn deletes_claims(&self) -> bool {
+        self.losses.iter().any(|loss| matches!(loss.data, Data::Claim(_)))
+    }
+
+    pub fn restores_claims(&self) -> bool {
+        self.claims.iter().any(ClaimPlan::is_restored)
+    }
+
+    pub fn claims_to_back_up(&self) -> impl Iterator<Item = &ClaimName> {
+        self.claims
+            .iter()
+            .filter(|planned| planned.backup == PlannedBackup::New)
+            .map(|planned| &planned.claim)
+    }
+
     /// A claim also stands for its volume, which a run that deletes the claim may leave behind.
     pub fn names(&self, data: &Data) -> bool {
         self.losses.iter().any(|loss| loss.data == *data)
@@ -167,10 +168,7 @@ pub fn lost_with_resources(
 
     for volume in volumes.unwrap_or_default() {
         let Some(node) = &volume.node else { continue };
-        // Some providers keep data disks inside the machine, and not as resources.
-        let outlives_machine =
-            || volume.disk == Disk::Data && observed.resources.keys().any(|path| is_data_disk_of(path, node));
-        let cause = if removed_nodes.contains(node) && !outlives_machine() {
+        let cause = if removed_nodes.contains(node) && !outlives_machine(volume, node, observed) {
             format!("the machine of {node} is deleted")
         } else if volume.disk != Disk::Root && removals.iter().any(|path| is_data_disk_of(path, node)) {
             format!("a data disk of {node} is deleted")
@@ -205,6 +203,18 @@ pub fn lost_with_drains(drained: &BTreeSet<NodeName>, volumes: &[ObservedVolume]
         Some(DataLoss { data: volume.data(), release: None, cause })
     });
     losses.collect()
+}
+
+/// Whether the providers have neither the machine nor the data disk that held a local volume.
+pub fn has_vanished(volume: &ObservedVolume, observed: &Observed) -> bool {
+    let Some(node) = &volume.node else { return false };
+    let has_machine = observed.machine_paths().any(|path| path.node().as_ref() == Some(node));
+    observed.unobserved.is_empty() && !has_machine && !outlives_machine(volume, node, observed)
+}
+
+/// Some providers keep data disks inside the machine, and not as resources.
+fn outlives_machine(volume: &ObservedVolume, node: &NodeName, observed: &Observed) -> bool {
+    volume.disk == Disk::Data && observed.resources.keys().any(|path| is_data_disk_of(path, node))
 }
 
 /// A data disk is named `NODE-NUMBER`, followed by its zone.

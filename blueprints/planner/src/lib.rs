@@ -7,6 +7,7 @@
 
 pub mod backup;
 pub mod change;
+pub mod claim_backups;
 pub mod clocks;
 pub mod cluster;
 pub mod data_loss;

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{Digest, ReleaseName, Timestamp};
+use castrum_model::volumes::ClaimName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::backup::is_newer;
 use crate::data_loss::DataLoss;
-pub use crate::data_loss::{DeletedClaim, Volume};
+pub use crate::data_loss::DeletedClaim;
 use crate::diff::ObjectChange;
 pub use crate::plan::ReleaseAction;
 
@@ -82,7 +83,7 @@ pub struct DesiredRelease {
     /// The paths of the values that cannot change after the installation.
     pub immutable: BTreeSet<String>,
     pub needs: BTreeSet<ReleaseName>,
-    /// The format of the stored data, if the package can back that data up.
+    /// The format of the stored data, if the package declares one.
     pub data_format: Option<String>,
     /// Whether to take over a release that Castrum did not install.
     pub adopt: bool,
@@ -126,9 +127,6 @@ pub struct ObservedRelease {
     #[serde(skip)]
     pub defaults: ValueDigests,
     pub data_format: Option<String>,
-    /// Whether the installed chart has backup hooks.
-    #[serde(skip)]
-    pub has_backup_hooks: bool,
     pub installed_at: Option<Timestamp>,
     pub workloads: Vec<Workload>,
     /// The objects that belong to the release but do not exist, as `KIND/NAME`.
@@ -140,7 +138,7 @@ pub struct ObservedRelease {
     pub faults: Vec<WorkloadFault>,
     /// Why some objects could not be looked up, for example because their conversion webhook is down.
     pub unreadable: Option<String>,
-    pub volumes: Vec<Volume>,
+    pub volumes: Vec<ClaimName>,
     /// The URLs of the release's Ingress rules. The host is `*` if a rule has none.
     pub urls: Vec<String>,
 }
@@ -259,7 +257,7 @@ pub struct ReleaseChange {
     /// Whether the data format changes, so that a verified backup comes first.
     pub backup: bool,
     /// The volumes of an uninstalled release.
-    pub volumes: Vec<Volume>,
+    pub volumes: Vec<ClaimName>,
 }
 
 impl ReleaseChange {

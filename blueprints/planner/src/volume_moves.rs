@@ -13,9 +13,6 @@ use serde::Serialize;
 
 use crate::data_loss::{DataLoss, ObservedVolume};
 
-/// The number of rejected nodes that a message lists.
-const MAX_REASONS: usize = 4;
-
 /// The move of the volumes that some pods share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct PlannedMove {
@@ -147,39 +144,7 @@ pub fn choose_target(
         return Err(obstacle.clone());
     }
     let is_candidate = |node: &NodeName| *node != group.node && is_allowed(node);
-
-    let mut suitable = Vec::new();
-    let mut reasons = Vec::new();
-    for (node, free) in storage.targets.iter().filter(|(node, _)| is_candidate(node)) {
-        match group.unsuitable.get(node).cloned().or_else(|| shortage(group.needs, *free)) {
-            Some(reason) => reasons.push(format!("{node} {reason}")),
-            None => suitable.push((avoided.contains(node), Reverse(free.disk_bytes), node)),
-        }
-    }
-    if let Some((_, _, node)) = suitable.into_iter().min() {
-        return Ok(node.clone());
-    }
-
-    let unavailable = storage.unavailable.iter().filter(|(node, _)| is_candidate(node));
-    reasons.extend(unavailable.map(|(node, reason)| format!("{node} {reason}")));
-    reasons.truncate(MAX_REASONS);
-    Err(if reasons.is_empty() { "no other schedulable node remains".to_owned() } else { reasons.join("; ") })
-}
-
-fn shortage(needs: Resources, free: Resources) -> Option<String> {
-    if needs.disk_bytes > free.disk_bytes {
-        Some(format!("has room for {} of {}", bytes(free.disk_bytes), bytes(needs.disk_bytes)))
-    } else if needs.memory_bytes > free.memory_bytes {
-        Some(format!(
-            "has {} of the requested {} of memory",
-            bytes(free.memory_bytes),
-            bytes(needs.memory_bytes)
-        ))
-    } else if needs.cpu_millis > free.cpu_millis {
-        Some(format!("has {}m of the requested {}m of CPU", free.cpu_millis, needs.cpu_millis))
-    } else {
-        (needs.pods > free.pods).then(|| "has reached its limit of pods".to_owned())
-    }
+    storage.best_target(group.needs, &group.unsuitable, is_candidate, avoided)
 }
 
 #[cfg(test)]

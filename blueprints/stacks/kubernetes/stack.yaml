@@ -144,8 +144,9 @@ authorities:
   alerts: {description: "The Alertmanagers and their clients, which can silence alerts."}
   policy: {description: "The policy servers and the nodes that get their network rules from them."}
   registry: {description: "The image registries and the nodes that pull from them."}
-  volumes: {description: "The nodes that copy volumes from each other, and the masters that measure them."}
+  volumes: {description: "The nodes that copy volumes from each other, and the masters that measure them and back them up."}
 
 secrets:
   service-account: {type: signingKey, description: Signs service account tokens.}
   encryption: {type: encryptionKey, description: Encrypts Secrets in etcd.}
+  backup: {type: encryptionKey, description: Encrypts and authenticates backups.}

@@ -22,7 +22,7 @@ use clap_complete::Shell;
 
 use crate::view::graph::GraphFormat;
 
-pub use backup::{Backup, BackupCreate, BackupVerify, Restore};
+pub use backup::{Backup, BackupCancel, BackupCreate, BackupDelete, BackupSource, BackupVerify, Restore};
 pub use bundle::{Bundle, BundleCreate};
 pub use conflicts::reject_ignored;
 pub use help::{usage_hint, with_headings};
@@ -141,6 +141,16 @@ pub struct PlanApproval {
     /// Approve the loss of the claims and data disks that the plan names; `--yes` does not
     #[arg(long)]
     pub allow_data_loss: bool,
+    #[command(flatten)]
+    pub skip_backup: SkipBackup,
+}
+
+/// The flag of a command whose plan can include backups of claims.
+#[derive(Debug, Clone, Copy, Args)]
+pub struct SkipBackup {
+    /// Do not back up claims before the plan deletes them or changes their data format
+    #[arg(id = "skip_backup", long = "skip-backup")]
+    pub is_set: bool,
 }
 
 impl From<DryRun> for Approval {
@@ -209,7 +219,7 @@ pub enum Command {
     /// List local volumes, or move them to other nodes
     #[command(subcommand)]
     Volume(Volume),
-    /// Create, list, verify and restore backups of etcd and of releases
+    /// Create, list, verify and restore backups of etcd, claims and images
     #[command(subcommand)]
     Backup(Backup),
     /// List and rotate the cluster's keys, or issue a certificate
@@ -321,6 +331,8 @@ pub struct Plan {
     /// Take all versions and files from this offline bundle
     #[arg(long, value_name = "FILE", conflicts_with = "out")]
     pub bundle: Option<PathBuf>,
+    #[command(flatten)]
+    pub skip_backup: SkipBackup,
 }
 
 /// Arguments of `castrum apply`.

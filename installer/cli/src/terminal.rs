@@ -38,6 +38,7 @@ pub struct Terminal<'a> {
     pub yes: bool,
     pub dry_run: bool,
     pub allow_data_loss: bool,
+    pub skip_backup: bool,
     /// Trust unknown SSH host keys without prompting.
     pub accept_host_keys: bool,
     /// The message to print at the first Ctrl-C.
@@ -52,6 +53,7 @@ impl<'a> Terminal<'a> {
             yes: false,
             dry_run: false,
             allow_data_loss: false,
+            skip_backup: false,
             accept_host_keys: false,
             interrupt_message: STOPPING,
         }
@@ -62,7 +64,11 @@ impl<'a> Terminal<'a> {
     }
 
     pub fn approving_plan(global: &'a Global, flags: PlanApproval) -> Self {
-        Self { allow_data_loss: flags.allow_data_loss, ..Self::approving(global, flags.approval) }
+        Self {
+            allow_data_loss: flags.allow_data_loss,
+            skip_backup: flags.skip_backup.is_set,
+            ..Self::approving(global, flags.approval)
+        }
     }
 
     fn is_table(&self) -> bool {
@@ -78,6 +84,18 @@ impl<'a> Terminal<'a> {
     fn confirm_action(&self, sentence: &str) -> Result<(), Error> {
         self.describe_in_dry_run(sentence);
         self.prompt_yes(sentence)
+    }
+
+    fn confirm_backup_deletion(&self, names: &[String]) -> Result<(), Error> {
+        let sentence = format!("This deletes the backups {}.", style::comma_list(names));
+        if self.allow_data_loss || self.dry_run {
+            return self.confirm_action(&sentence);
+        }
+        if self.yes || !std::io::stdin().is_terminal() {
+            return Err(Error::refused("the command deletes backups; nothing was changed")
+                .hint("pass `--allow-data-loss` to delete them"));
+        }
+        self.prompt_for(&format!("{sentence} Type `delete data` to allow that: "), "delete data")
     }
 
     fn describe_in_dry_run(&self, sentence: &str) {
@@ -227,10 +245,12 @@ impl Frontend for Terminal<'_> {
                 note(&restore_text(preview, opts.now));
                 self.prompt_for_name(cluster.as_str())
             }
-            Confirmation::RestoreData { cluster, restores } => {
-                note(&data_restore_text(restores, opts.now));
+            Confirmation::RestoreData { cluster, restores, save_first } => {
+                note(&data_restore_text(restores, save_first, opts.now));
                 self.prompt_for_name(cluster.as_str())
             }
+            Confirmation::DeleteBackups(names) => self.confirm_backup_deletion(names),
+            Confirmation::CancelBackupJobs(sentences) => self.confirm_action(&clean_lines(sentences)),
             Confirmation::CheckProvider(name) => self.prompt_for(
                 &format!(
                     "This creates, updates and deletes machines with the provider `{name}`. Type its name \
@@ -243,6 +263,10 @@ impl Frontend for Terminal<'_> {
 
     fn is_dry_run(&self) -> bool {
         self.dry_run
+    }
+
+    fn skips_backup(&self) -> bool {
+        self.skip_backup
     }
 
     fn accept_host_keys(&self, fingerprints: &BTreeMap<ResourcePath, String>) -> Result<bool, Error> {

@@ -8,6 +8,7 @@
 
 pub(crate) mod applied;
 pub(crate) mod approve;
+pub(crate) mod backups;
 pub(crate) mod billing;
 pub(crate) mod check;
 pub(crate) mod data_loss;
@@ -40,7 +41,11 @@ pub(crate) async fn checked_plan<'a>(
     intent: Intent<'a>,
 ) -> Result<CheckedPlan<'a>, Error> {
     let plan = Box::pin(prepare::prepare(operation.context, operation.frontend, intent)).await?;
-    Box::pin(plan.check()).await
+    let checked = Box::pin(plan.check()).await?;
+    if !operation.frontend.is_dry_run() {
+        Box::pin(backups::bucket::check(checked.plan(), operation.frontend)).await?;
+    }
+    Ok(checked)
 }
 
 /// Runs all four stages.

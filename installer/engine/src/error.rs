@@ -5,7 +5,6 @@ use castrum_model::names::NodeName;
 use castrum_planner::lock::LockError;
 use castrum_provider::{Failure, FailureClass};
 use castrum_software::ErrorKind;
-use castrum_state::backup::BackupFileError;
 use castrum_state::keyring::KeyringError;
 use castrum_state::store::{ProjectError, StateError};
 use itertools::Itertools;
@@ -269,12 +268,11 @@ impl From<ScriptError> for Error {
     }
 }
 
-impl From<BackupFileError> for Error {
-    fn from(error: BackupFileError) -> Self {
-        match error {
-            BackupFileError::State(state) => state.into(),
-            _ => Self::from_error(ErrorClass::Other, &error).hint(error.hint()),
-        }
+impl From<castrum_backup::Error> for Error {
+    fn from(error: castrum_backup::Error) -> Self {
+        let is_fenced = matches!(error, castrum_backup::Error::Fenced { .. });
+        let class = if is_fenced { ErrorClass::Refused } else { ErrorClass::Other };
+        Self::from_error(class, &error).with_hints(error.hint())
     }
 }
 

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use castrum_backup::snapshot::SCRIPT_PROLOGUE;
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_state::text::clean;
 use castrum_transport::{Chunk, Session, SshError, Stdin, Streaming, command_line};
@@ -15,13 +16,6 @@ use tokio::time::timeout;
 const IDLE_TIMEOUT: Duration = Duration::from_mins(20);
 /// How many trailing bytes of a script's stderr are retained.
 const STDERR_TAIL_BYTES: usize = 2000;
-
-/// Removes abandoned scratch directories, then creates, locks and enters a new one, which is deleted on exit.
-const SCRIPT_PROLOGUE: &str = "set -eu; umask 077; base=/var/lib/castrum/script; exec 8>/run/castrum-script.lock; flock 8; \
-    for old in $base.scratch-*; do [ -d $old ] || continue; \
-    if [ ! -e $old/.lock ] || flock --nonblock $old/.lock true; then rm -rf $old; fi; done; \
-    dir=$(mktemp -d $base.scratch-XXXXXXXX); exec 9>$dir/.lock; flock 9; exec 8>&-; \
-    trap 'rm -rf $dir' EXIT; trap 'exit 1' HUP INT TERM PIPE; cd $dir; ";
 
 #[derive(Debug, thiserror::Error)]
 pub enum ScriptError {
@@ -63,23 +57,17 @@ pub struct ScriptOutput<'a> {
     runner: &'a ScriptRunner<'a>,
     script_name: &'static str,
     streaming: Streaming,
-    /// Stdout that the caller has put back, and that is returned first.
-    pub unread: Option<Bytes>,
     stderr_tail: Vec<u8>,
 }
 
 impl ScriptOutput<'_> {
-    pub fn last_stderr_line(&self) -> Option<String> {
+    fn last_stderr_line(&self) -> Option<String> {
         let stderr = String::from_utf8_lossy(&self.stderr_tail);
         stderr.lines().map(str::trim).rfind(|line| !line.is_empty()).map(clean)
     }
 
     /// Returns the next chunk of stdout, or `None` at the end. Fails if the script exits with an error.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ScriptError> {
-        if let Some(bytes) = self.unread.take() {
-            return Ok(Some(bytes));
-        }
-
         let ScriptRunner { node, component, .. } = *self.runner;
         let timed_out = |_| ScriptError::IdleTimeout { node: node.clone(), seconds: IDLE_TIMEOUT.as_secs() };
         loop {
@@ -123,7 +111,7 @@ impl ScriptRunner<'_> {
         let line = command_line(&words).map_err(failed)?;
         let command = self.session.as_root(&format!("{SCRIPT_PROLOGUE}{line} {suffix}")).map_err(failed)?;
         let streaming = self.session.exec_streaming(&command, stdin).await.map_err(failed)?;
-        Ok(ScriptOutput { runner: self, script_name, streaming, unread: None, stderr_tail: Vec::new() })
+        Ok(ScriptOutput { runner: self, script_name, streaming, stderr_tail: Vec::new() })
     }
 
     /// Runs `script` to its end, and returns its stdout.

@@ -149,7 +149,7 @@ impl Software {
                 immutable: chart.package.immutable.iter().filter(is_known).cloned().collect(),
                 needs: release.needs.clone(),
                 adopt: release.adopt,
-                data_format: data_format(chart, &release.values)?,
+                data_format: chart.data_format(&release.values)?,
             };
             Ok((name.clone(), Deployment { release, chart: Arc::clone(chart), desired, values, secrets }))
         };
@@ -392,13 +392,6 @@ fn read_secret(base_dir: &Path, keyring: Option<&Keyring>, source: &SecretSource
         .resolve(base_dir)
         .map_err(|failure| Error { class: ErrorClass::Preflight, ..failure.into() })?;
     Ok(secret.expose().to_owned())
-}
-
-fn data_format(chart: &Chart, values: &Map<String, Value>) -> Result<Option<String>, Error> {
-    let Some(hooks) = &chart.package.backup else { return Ok(None) };
-    let Some(path) = &hooks.format_value else { return Ok(Some(chart.metadata.app_version.clone())) };
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    Ok(value_at(&chart.with_defaults(values)?, path).map(text))
 }
 
 /// Removes the secrets of all releases from an error, because Helm and a container's log may print them.

@@ -25,6 +25,9 @@ const MAX_CHART_BYTES: u64 = 100 << 20;
 /// How deep packed subcharts may be nested. An archive can contain itself.
 const MAX_SUBCHART_DEPTH: u32 = 16;
 
+/// The `formatValue` of a package whose data format is the version of its application.
+pub const APP_VERSION_FORMAT: &str = ".Chart.AppVersion";
+
 /// File contents by relative path.
 pub type Files = BTreeMap<String, Vec<u8>>;
 
@@ -57,7 +60,10 @@ pub struct Package {
     pub secrets: BTreeSet<String>,
     /// The paths of the values that cannot change after the installation.
     pub immutable: BTreeSet<String>,
-    pub backup: Option<BackupHooks>,
+    /// The path of the value that selects the format of the stored data, or `.Chart.AppVersion`.
+    pub format_value: Option<String>,
+    /// The backup hooks of Castrum 0.1.0. Validation rejects them, and names their replacement.
+    pub backup: Option<Value>,
     pub add_on: Option<AddOn>,
 }
 
@@ -89,18 +95,6 @@ pub struct AddOn {
     pub kernel_modules: Vec<String>,
     /// Whether all other releases wait for this one, as they must for a pod network.
     pub install_first: bool,
-}
-
-/// The paths in the chart of the scripts that back up a release. They run in one of its containers.
-#[derive(Debug, Clone, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct BackupHooks {
-    pub container: String,
-    pub take: String,
-    pub verify: String,
-    pub restore: String,
-    /// The path of the value that selects the data format. Without it, the format is the chart's `appVersion`.
-    pub format_value: Option<String>,
 }
 
 impl Chart {
@@ -206,6 +200,16 @@ impl Chart {
         let mut merged = defaults.flatten().unwrap_or_default();
         merge(&mut merged, values);
         Ok(merged)
+    }
+
+    /// The format of the data that a release with `values` stores. `None` if the package declares none.
+    pub fn data_format(&self, values: &Map<String, Value>) -> Result<Option<String>, Error> {
+        let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        Ok(match self.package.format_value.as_deref() {
+            None => None,
+            Some(APP_VERSION_FORMAT) => Some(self.metadata.app_version.clone()),
+            Some(path) => value_at(&self.with_defaults(values)?, path).map(text),
+        })
     }
 
     /// The content of `values.schema.json`, if the chart has one.
@@ -476,7 +480,19 @@ mod tests {
             );
             let has_storage = chart.with_defaults(&Map::new()).unwrap().contains_key("storage");
             assert_eq!(chart.package.immutable.contains("storage"), has_storage, "{name}");
+            assert_eq!(chart.files.contains_key("backup-check.sh"), has_storage, "{name}");
         }
+    }
+
+    #[test]
+    fn data_format_is_a_value_or_the_version_of_the_application() {
+        let format_of = |name, values| {
+            Chart::built_in(name).unwrap().data_format(&parse_document(values).unwrap()).unwrap()
+        };
+        assert_eq!(format_of("postgresql", "{}").as_deref(), Some("17"));
+        assert_eq!(format_of("postgresql", "majorVersion: 15").as_deref(), Some("15"));
+        assert_eq!(format_of("gitea", "{}").as_deref(), Some("1.25"));
+        assert_eq!(format_of("valkey", "{}"), None);
     }
 
     #[test]

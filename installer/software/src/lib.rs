@@ -22,10 +22,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use castrum_config::software::Release;
+use castrum_model::volumes::ClaimName;
 use castrum_planner::data_loss::{DataLoss, DataLossPlan, ObservedVolume};
 use castrum_planner::diff::ObjectChange;
 use castrum_planner::software::{
-    DeletedClaim, DesiredRelease, ObservedRelease, ReleaseChange, ReleaseSummary, Volume,
+    DeletedClaim, DesiredRelease, ObservedRelease, ReleaseChange, ReleaseSummary,
 };
 use serde_json::{Map, Value};
 
@@ -96,7 +97,7 @@ pub trait Installer {
     async fn protect(&self, volumes: &[&str]) -> Result<(), Error>;
 
     /// Returns the protected claims that were deleted. A new claim with the same name gets their data back.
-    async fn end_protection(&self) -> Result<Vec<Volume>, Error>;
+    async fn end_protection(&self) -> Result<Vec<ClaimName>, Error>;
 
     /// Installs, upgrades or repairs a release, and waits until it is ready. If it does not become ready, rolls it back
     /// and returns an error whose causes have the events and log lines of its containers.

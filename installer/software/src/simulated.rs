@@ -9,8 +9,9 @@ use std::path::PathBuf;
 use async_trait::async_trait;
 use castrum_artifacts::atomic;
 use castrum_model::names::NodeName;
+use castrum_model::volumes::ClaimName;
 use castrum_planner::data_loss::{DataLossPlan, Disk, ObservedVolume};
-use castrum_planner::software::{DesiredRelease, ObservedRelease, ReleaseChange, ReleaseOwner, Volume};
+use castrum_planner::software::{DesiredRelease, ObservedRelease, ReleaseChange, ReleaseOwner};
 use serde::{Deserialize, Serialize};
 
 use crate::chart::value_at;
@@ -88,7 +89,7 @@ impl Installer for SimulatedInstaller {
         Ok(())
     }
 
-    async fn end_protection(&self) -> Result<Vec<Volume>, Error> {
+    async fn end_protection(&self) -> Result<Vec<ClaimName>, Error> {
         Ok(Vec::new())
     }
 
@@ -108,7 +109,10 @@ impl Installer for SimulatedInstaller {
         if has_claim && let Some((node, disk)) = self.nodes.iter().min_by_key(|(node, _)| load(*node)) {
             state.volumes.entry(name.clone()).or_insert(ObservedVolume {
                 name: format!("pvc-{name}"),
-                claim: Some(Volume { namespace: change.namespace.clone(), name: format!("data-{name}-0") }),
+                claim: Some(ClaimName {
+                    namespace: change.namespace.clone(),
+                    name: format!("data-{name}-0"),
+                }),
                 node: Some(node.clone()),
                 disk: *disk,
                 replicated_by: None,

@@ -1,7 +1,6 @@
-//! Everything that Castrum stores about a cluster: the lock file, the journal, the keyring and backups, in the project's
+//! Everything that Castrum stores about a cluster: the lock file, the state, the journal and the keyring, in the project's
 //! directory or in a bucket.
 
-pub mod backup;
 pub mod clock;
 pub mod events;
 pub mod keyring;

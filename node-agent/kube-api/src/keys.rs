@@ -15,15 +15,10 @@ pub const STAGE_NEW: &str = "new";
 pub const STAGE_READY: &str = "ready";
 /// On a local volume: the kind of disk that the node chose, `root` or `data`. Data disks can outlive their machine.
 pub const DISK_ANNOTATION: &str = "castrum.internal/disk";
-/// On a local volume: no new pod may get the volume until this time, in Unix seconds.
-pub const HELD_UNTIL_ANNOTATION: &str = "castrum.internal/held-until";
 /// On a volume: the provisioner that created it. No other provisioner deletes it.
 pub const PROVISIONED_BY_ANNOTATION: &str = "pv.kubernetes.io/provisioned-by";
 /// On a claim: the Node that the scheduler chose for the first pod that mounts it.
 pub const SELECTED_NODE_ANNOTATION: &str = "volume.kubernetes.io/selected-node";
-
-/// On [`SYSTEM_NAMESPACE`]: the end of the last complete backup, in Unix seconds.
-pub const LAST_BACKUP_ANNOTATION: &str = "castrum.internal/last-backup";
 
 /// The `ConfigMap` in [`SYSTEM_NAMESPACE`] that says, by namespace, why its network policies are refused.
 pub const POLICY_REFUSALS: &str = "network-policy-refusals";

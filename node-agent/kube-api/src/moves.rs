@@ -105,7 +105,7 @@ pub enum MoveStage {
     Pending,
     /// The target copies the files while the pods run.
     Copying,
-    /// The move waits until the disruption budgets let the pods stop.
+    /// The move waits until the disruption budgets let the pods stop. While one does not, the source is cordoned.
     Waiting,
     /// The pods are evicted, and the source unmounts the volumes.
     Stopping,

@@ -22,7 +22,9 @@ use crate::readiness::LEAVING_ANNOTATION;
 use crate::status::describe;
 
 /// Marks Castrum's cordons, so that Castrum never undoes an operator's `kubectl cordon`.
-const CORDON_ANNOTATION: &str = "castrum.internal/cordoned";
+pub const CORDON_ANNOTATION: &str = "castrum.internal/cordoned";
+/// The value of [`CORDON_ANNOTATION`] for a cordon that ends with a volume move.
+pub const CORDONED_FOR_MOVE: &str = "volume-move";
 /// How long load balancers need to act on a failing health check.
 const BALANCER_DELAY: Duration = Duration::from_secs(20);
 const CONCURRENT_EVICTIONS: usize = 16;
@@ -40,10 +42,17 @@ pub enum Availability {
     Drained,
 }
 
+pub fn is_cordoned_for_move(node: &Node) -> bool {
+    node.annotations().get(CORDON_ANNOTATION).is_some_and(|value| value == CORDONED_FOR_MOVE)
+}
+
 fn cordon_patch(node: &Node, availability: Availability) -> Option<MergePatch> {
     let cordon = availability != Availability::Active;
-    let is_needed =
-        if cordon { !is_cordoned(node) } else { node.annotations().contains_key(CORDON_ANNOTATION) };
+    let is_needed = if cordon {
+        !is_cordoned(node) || is_cordoned_for_move(node)
+    } else {
+        node.annotations().contains_key(CORDON_ANNOTATION)
+    };
     is_needed.then(|| MergePatch {
         spec: Some(NodeSpecPatch::Unschedulable(cordon)),
         ..MergePatch::annotation(CORDON_ANNOTATION, cordon.then_some("true"))
@@ -229,6 +238,9 @@ mod tests {
         assert_eq!(change(by_castrum, Availability::Active), Some(NodeSpecPatch::Unschedulable(false)));
         assert_eq!(change("{}", Availability::Cordoned), Some(NodeSpecPatch::Unschedulable(true)));
         assert_eq!(change("{}", Availability::Active), None);
+
+        let by_move = by_castrum.replace("'true'", CORDONED_FOR_MOVE);
+        assert!(change(&by_move, Availability::Cordoned).is_some(), "the cordon must outlast the move");
     }
 
     #[test]

@@ -5,6 +5,7 @@
 
 mod api;
 mod apply;
+mod backup;
 mod controller;
 mod drain;
 mod etcd;
@@ -26,6 +27,7 @@ mod server;
 mod status;
 mod tls;
 mod volumes;
+mod wire;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -42,6 +44,9 @@ const FAILURE: u8 = 2;
 enum Role {
     /// Keep the objects in a file applied, and delete those that the file no longer has
     Apply(apply::Args),
+    /// Take, test and restore backups
+    #[command(subcommand)]
+    Backup(backup::Command),
     /// Print a controller's status file, and fail if it reports a problem
     Check {
         file: PathBuf,
@@ -83,10 +88,6 @@ enum Role {
     Registry(registry::Args),
     /// Delete a Node
     RemoveNode { node: String },
-    /// Back up or restore files with restic, whose repository is behind standard input and output
-    Restic(volumes::restic::Args),
-    /// Connect restic to the role that has started it
-    ResticTunnel(volumes::restic::TunnelArgs),
     /// Run a container runtime without resource limits
     RunWithoutLimits(runtime::Args),
     /// Cordon, drain or uncordon a Node
@@ -104,6 +105,7 @@ enum Role {
 async fn run(role: Role) -> Result<()> {
     match role {
         Role::Apply(args) => apply::run(args).await,
+        Role::Backup(command) => backup::run(command).await,
         Role::Check { file, after } => status::check(&file, &after).await,
         Role::Etcd(args) => etcd::run(args).await,
         Role::ExternalNetwork(args) => network::external::run(args).await,
@@ -122,8 +124,6 @@ async fn run(role: Role) -> Result<()> {
         Role::Registration(args) => registration::run(args).await,
         Role::Registry(args) => registry::run(args).await,
         Role::RemoveNode { node } => drain::remove(&node).await,
-        Role::Restic(args) => volumes::restic::run(&args).await,
-        Role::ResticTunnel(args) => volumes::restic::tunnel(&args),
         Role::RunWithoutLimits(args) => runtime::run(args),
         Role::SetAvailability { node, availability, no_leader_election } => {
             drain::set(&node, availability, !no_leader_election).await

@@ -1,4 +1,4 @@
-//! Exports the facts for the default alerts that no engine exports: restarts, certificate expiry and the last backup.
+//! Exports the facts for the default alerts that no engine exports: restarts, certificate expiry and backups.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use axum::Router;
-use castrum_kube_api::keys::LAST_BACKUP_ANNOTATION;
+use castrum_kube_api::backups::{BackupStatus, DATA_KEY, STATUS_CONFIG_MAP};
 use futures_util::{StreamExt as _, stream};
 use http::header::CONTENT_TYPE;
-use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
 use kube::{Api, ResourceExt as _};
 use reqwest::Certificate;
 use reqwest::redirect::Policy;
@@ -27,6 +27,7 @@ const PORT: u16 = 6448;
 const CERTIFICATE_INTERVAL: Duration = Duration::from_mins(10);
 const KUBELET_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_KUBELETS: usize = 100;
+const MAX_LABEL_CHARS: usize = 1000;
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -46,12 +47,43 @@ fn restarts(pod: &Pod) -> Option<String> {
     (count > 0).then(|| format!("castrum_pod_restarts_total{{{labels}}} {count}\n"))
 }
 
-/// A cluster without a backup counts from its creation.
-fn last_backup(namespace: &Namespace) -> Option<String> {
-    let recorded =
-        namespace.annotations().get(LAST_BACKUP_ANNOTATION).and_then(|seconds| seconds.parse().ok());
-    let seconds = recorded.or_else(|| Some(namespace.creation_timestamp()?.0.as_second()))?;
-    Some(format!("castrum_last_backup_timestamp_seconds {seconds}\n"))
+fn backup_status(map: &ConfigMap) -> Option<String> {
+    if map.name_any() != STATUS_CONFIG_MAP {
+        return None;
+    }
+    let status: BackupStatus = serde_json::from_str(map.data.as_ref()?.get(DATA_KEY)?).ok()?;
+    Some(backup_metrics(&status))
+}
+
+fn backup_metrics(status: &BackupStatus) -> String {
+    let mut series = BTreeMap::new();
+    series.insert("status_timestamp_seconds".to_owned(), status.updated_at.0 / 1000);
+
+    for entry in &status.subjects {
+        let subject = label_value(&entry.subject.to_string());
+        for (event, time) in [("taken", entry.last_backup), ("verified", entry.last_verified)] {
+            let seconds = time.map_or(0, |time| time.0 / 1000);
+            series.insert(format!("last_{event}_timestamp_seconds{{subject={subject}}}"), seconds);
+        }
+    }
+
+    for problem in &status.problems {
+        let subject = label_value(&problem.subject);
+        let message = label_value(&problem.message);
+        series
+            .insert(format!(r#"problem{{kind="{}",subject={subject},message={message}}}"#, problem.kind), 1);
+    }
+
+    let lines: Vec<_> =
+        series.iter().map(|(name, value)| format!("castrum_backup_{name} {value}\n")).collect();
+    lines.concat()
+}
+
+/// Quotes a text that a tenant may have written.
+fn label_value(text: &str) -> String {
+    let short: String = text.chars().take(MAX_LABEL_CHARS).collect();
+    let escaped = short.replace('\\', r"\\").replace('"', "\\\"").replace(char::is_control, " ");
+    format!("\"{escaped}\"")
 }
 
 /// In Unix seconds. All certificates of a node expire with that of its kubelet.
@@ -70,11 +102,7 @@ pub async fn run(args: Args) -> Result<()> {
     let client = api::client().await?;
     let controller = Controller::default();
     let restarts = controller.watch(Api::all(client.clone()), "", restarts);
-    let backup = controller.watch(
-        Api::all(client.clone()),
-        &format!("kubernetes.io/metadata.name={SYSTEM_NAMESPACE}"),
-        last_backup,
-    );
+    let backups = controller.watch(Api::namespaced(client.clone(), SYSTEM_NAMESPACE), "", backup_status);
     let nodes = controller.watch(Api::all(client.clone()), NODE_LABEL, |node: &Node| {
         Some((node.labels().get(NODE_LABEL)?.clone(), api::address(node, "InternalIP")?))
     });
@@ -93,7 +121,8 @@ pub async fn run(args: Args) -> Result<()> {
         let found: Vec<_> = found.buffer_unordered(CONCURRENT_KUBELETS).collect().await;
         expiries.extend(found.into_iter().flatten());
 
-        let mut text = restarts.list()?.concat() + &backup.list()?.concat();
+        // An unreadable status raises the alert `BackupStatusStale`.
+        let mut text = restarts.list()?.concat() + &backups.list().unwrap_or_default().concat();
         for (node, seconds) in &expiries {
             writeln!(text, r#"castrum_certificate_expiry_timestamp_seconds{{node="{node}"}} {seconds}"#)?;
         }
@@ -105,5 +134,29 @@ pub async fn run(args: Args) -> Result<()> {
     tokio::select! {
         result = controller.run(reconcile) => result,
         result = server::serve(&client, &args.tls, PORT, Router::new().fallback(metrics)) => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::from_yaml;
+
+    #[test]
+    fn backup_metrics_are_in_seconds_and_a_message_cannot_add_a_series() {
+        let status: BackupStatus = from_yaml(
+            r#"
+updated_at: 9000
+subjects: [{subject: {kind: images}, last_backup: 5000}]
+problems: [{kind: verification-failed, subject: shop/db, message: "a\\\"} 1\nup 0"}]
+"#,
+        );
+
+        let expected = r#"castrum_backup_last_taken_timestamp_seconds{subject="images"} 5
+castrum_backup_last_verified_timestamp_seconds{subject="images"} 0
+castrum_backup_problem{kind="verification-failed",subject="shop/db",message="a\\\"} 1 up 0"} 1
+castrum_backup_status_timestamp_seconds 9
+"#;
+        assert_eq!(backup_metrics(&status), expected);
     }
 }

@@ -4,35 +4,34 @@
 //! ([`node`]). A volume has the same path on every node, and an affinity to a Node label of its own. So its immutable
 //! fields name neither a node nor a disk, and its data can move ([`moves`]).
 
-mod consumers;
-mod disks;
+pub mod consumers;
+pub mod disks;
+pub mod holds;
 pub mod inspect;
-mod moves;
+pub mod moves;
 pub mod node;
 pub mod provisioner;
-pub mod restic;
 pub mod rsync;
 mod scheduling;
 mod server;
 
-use castrum_kube_api::keys::{
-    HELD_UNTIL_ANNOTATION, NODE_LABEL, PROVISIONED_BY_ANNOTATION, STAGE_ANNOTATION, STAGE_NEW,
-};
+use castrum_kube_api::keys::{NODE_LABEL, PROVISIONED_BY_ANNOTATION, STAGE_ANNOTATION, STAGE_NEW};
+use castrum_model::volumes::ClaimName;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::ResourceExt as _;
 
-const PROVISIONER: &str = "castrum.internal/local-volumes";
+pub const PROVISIONER: &str = "castrum.internal/local-volumes";
 /// A volume's name is this prefix and the UID of its first claim.
-const NAME_PREFIX: &str = "pvc-";
+pub const NAME_PREFIX: &str = "pvc-";
 
 /// Marks the Nodes that accept new volumes.
-const STORAGE_NODE_LABEL: &str = "node-restriction.kubernetes.io/castrum-storage";
+pub const STORAGE_NODE_LABEL: &str = "node-restriction.kubernetes.io/castrum-storage";
 
 /// The directory in which a node bind-mounts each of its volumes.
 const MOUNT_ROOT: &str = "/var/lib/castrum/volumes";
 /// The subdirectory of a volume that pods get. It exists only while the volume is mounted, so the kubelet cannot give a
 /// pod the empty mount point.
-const DATA_DIRECTORY: &str = "data";
+pub const DATA_DIRECTORY: &str = "data";
 
 /// A `PersistentVolume` of this provisioner.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,8 +40,8 @@ struct Volume {
     /// Castrum's name for the node that has the data.
     node: String,
     state: VolumeState,
-    /// Until this time in Unix seconds, the CLI keeps pods off the volume for a backup or a restore.
-    held_until: Option<i64>,
+    /// The claim for which the volume is reserved. It may no longer exist.
+    claim: Option<ClaimName>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -68,8 +67,10 @@ impl Volume {
             (_, _, Some(STAGE_NEW)) => VolumeState::New,
             _ => VolumeState::Ready,
         };
-        let held_until = annotation(HELD_UNTIL_ANNOTATION).and_then(|time| time.parse().ok());
-        Some(Self { name, node: volume.labels().get(NODE_LABEL)?.clone(), state, held_until })
+        let claim = volume.spec.as_ref()?.claim_ref.as_ref().and_then(|claim| {
+            Some(ClaimName { namespace: claim.namespace.clone()?, name: claim.name.clone()? })
+        });
+        Some(Self { name, node: volume.labels().get(NODE_LABEL)?.clone(), state, claim })
     }
 }
 

@@ -21,8 +21,8 @@ const BASE_PACKAGES: &str = "ca-certificates cloud-init dbus iproute2 iputils-pi
 /// Debian's kernels enable `AppArmor`, and Docker then starts no container without `apparmor_parser`.
 const BOOTABLE_PACKAGES: &str = "apparmor cloud-guest-utils e2fsprogs \
     initramfs-tools kmod systemd-resolved systemd-timesyncd udev zstd";
-const AMD64_VM_PACKAGES: &str = "grub-efi-amd64-bin grub-pc-bin linux-image-cloud-amd64";
-const ARM64_VM_PACKAGES: &str = "grub-efi-arm64-bin linux-image-cloud-arm64";
+const AMD64_VM_PACKAGES: &str = "grub-efi-amd64-bin grub-pc-bin linux-image-cloud-amd64 xfsprogs";
+const ARM64_VM_PACKAGES: &str = "grub-efi-arm64-bin linux-image-cloud-arm64 xfsprogs";
 /// The imager runs in this image's initramfs and needs `busybox` and `efibootmgr`. Cloud-init needs netplan for bonds
 /// and VLANs.
 const METAL_PACKAGES: &str = "busybox efibootmgr grub-efi-amd64-bin grub-pc-bin linux-image-amd64 netplan.io";

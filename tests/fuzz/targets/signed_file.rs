@@ -1,8 +1,8 @@
-//! Reads backup files and offline bundles, which must be accepted only as they were written.
+//! Reads encrypted backup keys and offline bundles, which must be accepted only as they were written.
 //!
 //! Each line of the input is a step:
 //!
-//! - `backup JSON` or `bundle JSON` writes a file with this metadata or index, encrypted or signed with a valid key.
+//! - `backup JSON` or `bundle JSON` writes a file with this key ID or index, encrypted or signed with a valid key.
 //! - `edit [OFFSET, LENGTH, BYTES]` replaces a range of that file.
 //!
 //! An input that starts with the magic of age or with the name of the index is instead the file itself.
@@ -34,6 +34,7 @@ mod store {
 
 #[path = "../../../installer/state/src/keyring"]
 mod keyring {
+    pub mod backup_keys;
     pub mod encryption;
     mod encryption_key;
     mod error;
@@ -42,21 +43,9 @@ mod keyring {
     pub use error::KeyringError;
     pub use unlock::Unlock;
 
-    pub struct KeyringFile(pub Unlock);
-
-    impl KeyringFile {
-        pub fn load(&self) -> Result<((), encryption_key::EncryptionKey), KeyringError> {
-            Ok(((), self.0.initial_key()?))
-        }
+    pub fn encrypt(unlock: &Unlock, key_id: &str, keys: &str) -> Vec<u8> {
+        backup_keys::encrypt(&unlock.initial_key().unwrap(), key_id, keys).unwrap()
     }
-}
-
-#[path = "../../../installer/state/src/backup"]
-mod backup {
-    mod error;
-    pub mod file;
-
-    pub use error::BackupFileError;
 }
 
 #[path = "../../../installer/engine/src/offline_bundle/file.rs"]
@@ -67,19 +56,18 @@ use std::path::Path;
 use std::slice;
 use std::sync::LazyLock;
 
-use backup::file::{BackupReader, BackupWriter};
 use castrum_fuzz::{digest_of, mutate_json_lines, tagged_lines, write_seeds};
 use castrum_model::names::Digest;
-use castrum_planner::backup::Backup;
-use keyring::{KeyringFile, Unlock};
+use keyring::Unlock;
+use keyring::backup_keys::BackupKeysFile;
 use offline_bundle::BundleIndex;
 use serde_json::json;
 
 const CONTENT: &[u8] = b"content";
 
 /// Uses a key file, because a passphrase would spend all time in scrypt.
-static KEYRING: LazyLock<KeyringFile> =
-    LazyLock::new(|| KeyringFile(Unlock::KeyFile(tempfile::tempdir().unwrap().keep().join("key"))));
+static UNLOCK: LazyLock<Unlock> =
+    LazyLock::new(|| Unlock::KeyFile(tempfile::tempdir().unwrap().keep().join("key")));
 static SIGNER: LazyLock<keys::PrivateKey> =
     LazyLock::new(|| ssh_key::private::Ed25519Keypair::from_seed(&[7; 32]).into());
 
@@ -90,7 +78,7 @@ libfuzzer_sys::fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, see
 
 fn run(input: &[u8]) {
     if input.starts_with(b"age-") {
-        return assert!(read_backup(input).is_none_or(|snapshot| snapshot == CONTENT));
+        return assert!(read_backup(input).is_none_or(|keys| keys == CONTENT));
     }
     if input.starts_with(b"index.json") {
         return assert!(
@@ -100,15 +88,10 @@ fn run(input: &[u8]) {
     let mut steps = tagged_lines(input);
     match steps.next() {
         Some((b"backup", json)) => {
-            let Ok(metadata) = serde_json::from_slice::<Backup>(json) else { return };
-            let written = write_backup(&metadata);
+            let Ok(key_id) = serde_json::from_slice::<String>(json) else { return };
+            let written = write_backup(&key_id);
             let file = edited(&written, steps);
-            let describes_content =
-                metadata.size == CONTENT.len() as u64 && metadata.sha256 == Digest::of(CONTENT);
-            assert_eq!(
-                read_backup(&file).as_deref(),
-                (describes_content && file == written).then_some(CONTENT)
-            );
+            assert_eq!(read_backup(&file).as_deref(), (file == written).then_some(CONTENT));
         }
         Some((b"bundle", json)) => {
             let Ok(index) = serde_json::from_slice(json) else { return };
@@ -131,17 +114,13 @@ fn edited<'a>(file: &[u8], steps: impl Iterator<Item = (&'a [u8], &'a [u8])>) ->
     file
 }
 
-fn write_backup(metadata: &Backup) -> Vec<u8> {
-    let mut writer = BackupWriter::new(&KEYRING, metadata, Path::new("backup"), Vec::new()).unwrap();
-    writer.write(CONTENT).unwrap();
-    writer.finish().unwrap()
+fn write_backup(key_id: &str) -> Vec<u8> {
+    keyring::encrypt(&UNLOCK, key_id, str::from_utf8(CONTENT).unwrap())
 }
 
 fn read_backup(file: &[u8]) -> Option<Vec<u8>> {
-    let mut snapshot = Vec::new();
-    let reader = BackupReader::new(slice::from_ref(&KEYRING.0), Path::new("backup"), file).ok()?;
-    reader.read_all(|chunk| snapshot.extend_from_slice(chunk)).ok()?;
-    Some(snapshot)
+    let file = BackupKeysFile::open(Path::new("keys.age"), file).ok()?;
+    Some(file.decrypt(slice::from_ref(&*UNLOCK)).ok()?.as_bytes().to_vec())
 }
 
 /// `None` if the index lists a blob other than [`CONTENT`].
@@ -160,11 +139,6 @@ fn read_bundle(mut file: &[u8]) -> Option<BundleIndex> {
 fn seeds() -> Vec<Vec<u8>> {
     let digest = Digest::of(CONTENT);
     let size = CONTENT.len();
-    let metadata = json!({
-        "name": "etcd-1", "cluster": "070707070707", "cluster_name": "demo", "component": "etcd", "version": "3",
-        "node": "masters-1", "members": ["masters-1"], "taken_at": 1, "size": size, "sha256": digest,
-        "content": { "revision": 1 }, "verified": true,
-    });
     let blob = json!({ "digest": digest, "size": size });
     let index = json!({
         "castrum_version": "1", "stack": { "name": "a", "version": "1", "digest": digest }, "agent": blob,
@@ -172,13 +146,11 @@ fn seeds() -> Vec<Vec<u8>> {
         "software": {}, "helm": digest, "node_image": { "recipe": digest, "archive": digest },
         "images": { "a": { "digest": digest, "archive": digest } }, "blobs": { digest.as_str(): size },
     });
-    let mut seeds = vec![
-        write_backup(&serde_json::from_value(metadata.clone()).unwrap()),
-        write_bundle(&serde_json::from_value(index.clone()).unwrap()).unwrap(),
-    ];
+    let mut seeds =
+        vec![write_backup("0707"), write_bundle(&serde_json::from_value(index.clone()).unwrap()).unwrap()];
     for edit in ["", "edit [100,1,\"x\"]", "edit [1000,0,\"\\n\"]"] {
         seeds.extend([
-            format!("backup {metadata}\n{edit}").into_bytes(),
+            format!("backup \"0707\"\n{edit}").into_bytes(),
             format!("bundle {index}\n{edit}").into_bytes(),
         ]);
     }

@@ -10,7 +10,7 @@ mod counters;
 mod faults;
 mod final_checks;
 mod invariants;
-mod rng;
+pub mod rng;
 mod run;
 mod scenario;
 

@@ -243,7 +243,7 @@ fn recent_node_logs(project: &Path) -> String {
     let Some(id) = cluster_id(project) else { return String::new() };
     let root = format!("/var/lib/castrum/local/{id}");
     let script = "find \"$0\" -path '*/upper/var/log/journal/*' -type d | sort | while read -r dir; do \
-        echo \"-- $dir\"; for unit in castrum-agent 'castrum-*'; do \
+        echo \"-- $dir\"; for unit in castrum-agent 'castrum-*backup.service' 'castrum-*'; do \
         journalctl -D \"$dir\" -u \"$unit\" --no-pager -n 60 -o short-precise | cut -c1-400; done; done";
     let output = Command::new("bash").args(["-c", script, &root]).output();
     output
@@ -293,14 +293,15 @@ fn leftovers(id: &ClusterId) -> Vec<String> {
     castrum_provider_local::leftovers(id, &castrum_provider_local::LocalOptions::default())
 }
 
-/// Removes the `state` section from the blueprint. The test's S3 emulator is gone, and the local lock file is
+/// Removes the sections with buckets from the blueprint. The test's S3 emulator is gone, and the local lock file is
 /// enough for `destroy`.
-fn remove_state_backend(dir: &Path) {
+fn remove_buckets(dir: &Path) {
     let path = dir.join("cluster.yaml");
     let text = fs::read_to_string(&path).expect("a blueprint");
     let kept = match serde_json::from_str(&text) {
         Ok(serde_json::Value::Object(mut blueprint)) => {
             blueprint.remove("state");
+            blueprint.remove("backup");
             serde_json::Value::Object(blueprint).to_string()
         }
         _ => text.split_inclusive('\n').filter(|line| !line.starts_with("state:")).collect(),
@@ -313,7 +314,7 @@ fn remove_state_backend(dir: &Path) {
 fn clean_up(dir: &Path) -> Vec<String> {
     let mut left = Vec::new();
     if let Some(id) = cluster_id(dir).filter(|id| !leftovers(id).is_empty()) {
-        remove_state_backend(dir);
+        remove_buckets(dir);
         // Retries while the cluster is locked, because the `apply` of a killed test may still be running.
         poll_until(APPLY_TIMEOUT, "the cluster to be destroyed", || {
             let mut command = castrum(dir, &dir.join("config"));

@@ -4,7 +4,7 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use super::{fail_to_install, install, shell};
+use super::{back_up_and_verify, fail_to_install, install, shell};
 use crate::kubernetes::http::curl;
 use crate::kubernetes::printed;
 use crate::kubernetes::workloads::SYSTEM_IMAGE;
@@ -50,6 +50,7 @@ pub(super) fn app(world: &TestCluster) {
             .expect("the command succeeds"),
         "new kept"
     );
+    back_up_and_verify(world, "worker");
 
     let ran = fail_to_install(world, entries("new", 2));
     assert!(printed(&ran, "only one pod can use `volume`"), "{}", ran.tail());
@@ -74,7 +75,7 @@ fn entries(token: &str, workers: u32) -> Value {
             "port": 0,
             "user": 0,
             "env": { "TOKEN": token },
-            "volume": { "mountPath": "/state", "size": "1Gi" },
+            "volume": { "mountPath": "/state", "size": "1Gi", "backupCheck": "test -s /state/file" },
         } },
     })
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{gitea, install, secret_value};
+use super::{back_up_and_verify, gitea, install, secret_value};
 use crate::kubernetes::http::{Response, curl};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
@@ -50,6 +50,8 @@ pub(super) fn buildbot(world: &TestCluster) {
     for path in ["/api/v2/builds", "/change_hook/poller"] {
         assert_eq!(request(world, path, &[]).status, 401, "{path}");
     }
+
+    back_up_and_verify(world, "ci");
 }
 
 fn request(world: &TestCluster, path: &str, args: &[&str]) -> Response {

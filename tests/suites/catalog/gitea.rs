@@ -5,7 +5,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{backups, install, kill_pod, secret_value};
+use super::{back_up_and_verify, install, kill_pod, restore, secret_value, shell};
 use crate::kubernetes::http::{Response, curl};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
@@ -23,13 +23,16 @@ pub(super) fn gitea(world: &TestCluster) {
     let sign_up = client.request("/user/sign_up", &["--data", "user_name=eve"]);
     assert_eq!(sign_up.status, 403, "{sign_up:?}");
 
-    world.run_ok(&["backup", "create"]);
-    let [backup] = backups(world, "git").try_into().expect("one backup");
-    assert_eq!(backup["content"], json!({ "users": 1, "repositories": 1, "issues": 0 }));
+    // A backup during a push has this file.
+    let lock = "/data/gitea/repositories/admin/notes.git/refs/heads/main.lock";
+    shell(world, "git-0", &format!("touch {lock}")).expect("the file is created");
+    back_up_and_verify(world, "git");
+    shell(world, "git-0", &format!("rm {lock}")).expect("the file is deleted");
+
     client.push("notes", "second");
     client.create_repository("later");
     assert_eq!(client.read("notes"), "second");
-    world.run_ok(&["backup", "restore", backup["name"].as_str().expect("a name"), "--yes"]);
+    restore(world, "git", "git-0");
     assert_eq!(client.read("notes"), "first");
     assert_eq!(client.api("/repos/admin/later", &[]).status, 404);
     client.push("notes", "third");

@@ -76,15 +76,27 @@ fn cluster_ip(world: &TestCluster, service: &str) -> String {
     world.kubectl(&["get", "service", service, "--output=jsonpath={.spec.clusterIP}"])
 }
 
-/// The entries of `castrum backup list` for one release.
-fn backups(world: &TestCluster, release: &str) -> Vec<serde_json::Value> {
-    let printed = world.run_ok(&["backup", "list", "-o", "json"]).stdout;
+/// Runs a subcommand of `castrum backup`, and returns the backups that it prints.
+fn backups(world: &TestCluster, args: &[&str]) -> Vec<serde_json::Value> {
+    let printed = world.run_ok(&[&["backup", "-o", "json"], args].concat()).stdout;
     let list: serde_json::Value = serde_json::from_str(&printed).expect("JSON");
-    list["items"]
-        .as_array()
-        .expect("a list")
-        .iter()
-        .filter(|backup| backup["component"] == release)
-        .cloned()
-        .collect()
+    list["items"].as_array().expect("a list").clone()
+}
+
+/// Backs up the claims of a release. The package's check must accept each.
+fn back_up_and_verify(world: &TestCluster, release: &str) {
+    let created = backups(world, &["create", "--release", release]);
+    assert!(!created.is_empty(), "`{release}` has no backup");
+
+    for backup in created {
+        assert_eq!(backup["content"]["consistency"]["method"], "frozen", "{backup}");
+        let tested = backups(world, &["verify", backup["name"].as_str().expect("a name")]);
+        assert_eq!(tested[0]["verification"]["checked"], true, "{tested:?}");
+    }
+}
+
+/// Restores the newest backups of a release, and waits until its pod `pod` is ready again.
+fn restore(world: &TestCluster, release: &str, pod: &str) {
+    world.run_ok(&["backup", "restore", "--release", release, "--yes"]);
+    world.await_field(&format!("pod/{pod}"), "{.status.containerStatuses[0].ready}", "true");
 }

@@ -4,7 +4,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use super::{cluster_ip, install, kill_pod, secret_value};
+use super::{back_up_and_verify, cluster_ip, install, kill_pod, secret_value};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
 pub(super) fn nats(world: &TestCluster) {
@@ -24,6 +24,7 @@ pub(super) fn nats(world: &TestCluster) {
     };
     let url = secret_value(world, "queue", "NATS_URL").replace("queue.default.svc", &address);
     poll_until(SETTLE_TIMEOUT, "a message to be published", || client(&url, "publish"));
+    back_up_and_verify(world, "queue");
     kill_pod(world, "queue-0");
     assert_eq!(poll_until(SETTLE_TIMEOUT, "a message to be consumed", || client(&url, "consume")), "order 1");
     let refusal =

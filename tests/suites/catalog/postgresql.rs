@@ -2,11 +2,15 @@
 
 use serde_json::{Value, json};
 
-use super::{backups, fail_to_install, install, kill_pod, secret_value, shell};
+use super::{back_up_and_verify, backups, fail_to_install, install, kill_pod, restore, secret_value, shell};
 use crate::kubernetes::printed;
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
 const NOTES: &str = "SELECT string_agg(text, ' ' ORDER BY id) FROM notes";
+const ADD_ROLE_AND_DATABASE: &str = "
+psql --command='CREATE ROLE reader LOGIN; GRANT SELECT ON notes TO reader'
+createdb reports
+psql reports --command='CREATE TABLE totals AS SELECT 42'";
 
 pub(super) fn postgresql(world: &TestCluster) {
     install(world, entries(&json!({ "majorVersion": 15 })));
@@ -19,12 +23,13 @@ pub(super) fn postgresql(world: &TestCluster) {
     kill_pod(world, "db-0");
     assert_eq!(query(world, NOTES), "first");
 
-    world.run_ok(&["backup", "create"]);
-    let [backup] = backups(world, "db").try_into().expect("one backup");
-    assert_eq!(backup["content"], json!({ "tables": 1, "rows": 1 }));
+    shell(world, "db-0", ADD_ROLE_AND_DATABASE).expect("the superuser's commands succeed");
+    back_up_and_verify(world, "db");
     query(world, "DROP TABLE notes");
-    world.run_ok(&["backup", "restore", backup["name"].as_str().expect("a name"), "--yes"]);
+    shell(world, "db-0", "dropdb reports; dropuser reader").expect("both are dropped");
+    restore(world, "db", "db-0");
     assert_eq!(query(world, NOTES), "first");
+    assert_role_and_database_exist(world);
 
     failed_upgrade_is_rolled_back(world);
     query(world, "INSERT INTO notes (text) VALUES ('second')");
@@ -34,16 +39,28 @@ pub(super) fn postgresql(world: &TestCluster) {
     install(world, entries(&json!({ "password": password })));
     assert!(query(world, "SHOW server_version").starts_with("17."));
     assert_eq!(query(world, NOTES), "first second");
+    assert_role_and_database_exist(world);
+
     let is_automatic = |backup: &Value| {
-        backup["version"] == "15" && backup["verified"] == true && backup["content"]["rows"] == 2
+        backup["name"].as_str().is_some_and(|name| name.contains("data-db-0"))
+            && backup["reason"] == "before_change"
+            && backup["verification"]["checked"] == true
     };
-    assert!(backups(world, "db").iter().any(is_automatic), "{:#?}", backups(world, "db"));
+    let listed = backups(world, &["list"]);
+    assert!(listed.iter().any(is_automatic), "{listed:#?}");
+    back_up_and_verify(world, "db");
+
     let refusal = psql(world, &old_url, NOTES).expect_err("the old password is refused");
     assert!(refusal.contains("password authentication failed"), "{refusal}");
 
     let ran = fail_to_install(world, entries(&json!({ "majorVersion": 15, "password": password })));
     assert!(printed(&ran, "cannot be downgraded from the data format 17 to 15"), "{}", ran.tail());
     assert_eq!(query(world, NOTES), "first second");
+}
+
+fn assert_role_and_database_exist(world: &TestCluster) {
+    assert_eq!(psql(world, "user=reader", "SELECT text FROM notes WHERE id = 1").as_deref(), Ok("first"));
+    assert_eq!(psql(world, "reports", "TABLE totals").as_deref(), Ok("42"));
 }
 
 fn failed_upgrade_is_rolled_back(world: &TestCluster) {

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{cluster_ip, install, kill_pod, secret_value};
+use super::{back_up_and_verify, cluster_ip, install, kill_pod, secret_value};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
 pub(super) fn registry(world: &TestCluster) {
@@ -29,4 +29,6 @@ pub(super) fn registry(world: &TestCluster) {
     kill_pod(world, "artifacts-0");
     await_refusal();
     assert_eq!(run(&format!("crane export {host}/team/tool:1 - | tar -xO file")).trim(), "artifact");
+
+    back_up_and_verify(world, "artifacts");
 }

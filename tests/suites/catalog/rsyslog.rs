@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{cluster_ip, install, kill_pod};
+use super::{back_up_and_verify, cluster_ip, install, kill_pod};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
 pub(super) fn rsyslog(world: &TestCluster) {
@@ -28,4 +28,6 @@ pub(super) fn rsyslog(world: &TestCluster) {
     assert!(all.contains("shop notice order") && all.contains("billing notice order"), "{all}");
     let shop = search(&["order", "shop"]).expect("a search of one app");
     assert!(!shop.contains("billing"), "{shop}");
+
+    back_up_and_verify(world, "logs");
 }

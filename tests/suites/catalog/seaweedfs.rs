@@ -5,7 +5,7 @@ use std::process::Command;
 use castrum_tests::moto;
 use serde_json::json;
 
-use super::{install, secret_value, shell};
+use super::{back_up_and_verify, install, restore, secret_value, shell};
 use crate::kubernetes::http::{curl, curl_from};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
@@ -39,6 +39,11 @@ pub(super) fn seaweedfs(world: &TestCluster) {
     s3("put", "before");
     assert_eq!(curl(world, &[&format!("{endpoint}/photos/before")]).status, 403);
     assert_internal_ports_need_a_certificate(world);
+
+    back_up_and_verify(world, "s3");
+    restore(world, "s3", "s3-node-0");
+    world.await_field("statefulset/s3-node", "{.status.readyReplicas}", "3");
+    s3("get", "before");
 
     world.cut_power(&agent_with_a_copy(world));
     s3("get", "before");

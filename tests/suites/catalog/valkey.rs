@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{install, kill_pod, secret_value, shell};
+use super::{back_up_and_verify, install, kill_pod, restore, secret_value, shell};
 use crate::kubernetes::workloads::{await_page, start_pod, web_pod};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
@@ -17,6 +17,11 @@ pub(super) fn valkey(world: &TestCluster) {
     kill_pod(world, "cache-0");
     assert_eq!(cli(&format!("-u {url} get color")), "blue");
     assert!(cli("-h cache get color").starts_with("NOAUTH"));
+
+    back_up_and_verify(world, "cache");
+    assert_eq!(cli(&format!("-u {url} set color red")), "OK");
+    restore(world, "cache", "cache-0");
+    assert_eq!(cli(&format!("-u {url} get color")), "blue");
 
     let connect = |namespace: &str| {
         world.try_kubectl_line(&format!(

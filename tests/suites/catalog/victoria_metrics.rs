@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{install, shell};
+use super::{back_up_and_verify, install, shell};
 use crate::kubernetes::workloads::SYSTEM_IMAGE;
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
@@ -44,4 +44,6 @@ pub(super) fn victoria_metrics(world: &TestCluster) {
 
     let refusal = query("").expect_err("a query needs the password");
     assert!(refusal.contains("401 Unauthorized"), "{refusal}");
+
+    back_up_and_verify(world, "metrics");
 }

@@ -2,26 +2,29 @@
 //! masters.
 
 use std::cell::LazyCell;
-use std::fs::File;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use async_trait::async_trait;
+use castrum_backup::snapshot::{self, Origin, Script, Scripts};
+use castrum_backup::{Keys, Store, storage};
+use castrum_model::backup::{Backup, BackupReason};
 use castrum_model::names::Digest;
-use castrum_planner::backup::Backup;
 use castrum_provider::PowerState;
-use castrum_state::backup::BackupWriter;
-use castrum_state::keyring::trust::unix_seconds;
+use hyper::body::Bytes;
 use serde_json::Value;
+use tokio::sync::mpsc::{Receiver, Sender};
 
 use super::full::assert_workload_runs;
 use super::{APPLY, DESTROY, PAIR, concurrent_apply, frozen, with_edit};
 use crate::world::{
-    APPLY_TIMEOUT, LARGE, RunOutput, TestCluster, is_step_event, ok_if, poll_fast_until, poll_until,
+    APPLY_TIMEOUT, LARGE, RunOutput, RunningProcess, TestCluster, block_on, is_step_event, ok_if, poll_until,
     run_scenarios, scenario, setup,
 };
 
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(2);
+const DEFAULT_STORE: &str = ".castrum/backups";
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
 
 #[test]
@@ -63,12 +66,16 @@ fn back_up_then_overwrite(world: &TestCluster) -> Value {
     backup_for(&backups, "etcd").clone()
 }
 
-fn name_of(backup: &Value) -> &str {
+pub(crate) fn name_of(backup: &Value) -> &str {
     backup["name"].as_str().expect("the name is a string")
 }
 
+fn cluster_directory(world: &TestCluster) -> PathBuf {
+    world.dir().join(format!("{DEFAULT_STORE}/cluster-{}", world.id()))
+}
+
 fn backup_path(world: &TestCluster, name: &str) -> PathBuf {
-    world.dir().join(format!(".castrum/backups/{name}.castrum-backup"))
+    cluster_directory(world).join(format!("snapshots/{name}.age"))
 }
 
 fn backup_is_encrypted(world: &TestCluster, item: &Value) {
@@ -77,10 +84,15 @@ fn backup_is_encrypted(world: &TestCluster, item: &Value) {
     assert!(!encrypted.windows(6).any(|window| window == b"legion"), "the backup is not encrypted");
 
     let key = world.dir().join("config/castrum/keys").join(world.id().as_str());
-    let snapshot = Command::new("age").args(["-d", "-i"]).args([&key, &path]).output().expect("`age` runs");
+    let plaintext = world.dir().join("snapshot.db");
+    let mut decrypt = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/suites/e2e/decrypt-snapshot.sh"));
+    decrypt.arg(key).arg(name_of(item)).arg(&plaintext).current_dir(cluster_directory(world));
+    let ran = RunningProcess::start(decrypt, world.dir()).wait(COMMAND_TIMEOUT);
+    assert_eq!(ran.code, 0, "{}", ran.tail());
+
     assert_eq!(
-        item["sha256"],
-        Digest::of(&snapshot.stdout).as_str(),
+        item["content"]["sha256"],
+        Digest::of(&std::fs::read(plaintext).expect("the snapshot")).as_str(),
         "`age` should decrypt the backup to the original snapshot"
     );
     assert_no_scratch_left(world);
@@ -102,22 +114,25 @@ fn verify_rejects_a_tampered_backup(world: &TestCluster, name: &str) {
     assert_eq!(refused.code, 1, "{}", refused.tail());
     assert!(refused.stderr.contains("modified or truncated"), "{}", refused.tail());
     assert_no_scratch_left(world);
+
+    // The record keeps the failure until a test succeeds.
+    let listed = json(&run(world, &["backup", "list", "-o", "json"]));
+    assert_eq!(backup_for(&listed, "etcd")["verification"]["result"], "failed");
+    world.run_ok(&["backup", "verify", name]);
 }
 
 fn only_the_newest_backup_is_kept(world: &TestCluster, item: &Value) {
     let elsewhere = world.dir().join("elsewhere");
     let elsewhere = elsewhere.to_str().expect("a path");
-    let options = ["--to", elsewhere, "--keep", "1", "--no-verify"];
+    let options = ["--to", elsewhere, "--keep", "1"];
     take_backup(world, &options);
-    // The name of a backup contains its time in seconds.
-    let taken = unix_seconds();
-    poll_fast_until(COMMAND_TIMEOUT, "the next second", || ok_if(unix_seconds() > taken));
-    take_backup(world, &options);
+    let newest = take_backup(world, &options);
 
     let listed = json(&run(world, &["backup", "list", "--from", elsewhere, "-o", "json"]));
     let items = listed["items"].as_array().expect("a list");
-    assert!(items.len() == 1 && items[0]["verified"] == false, "{listed}");
-    let revision = |value: &Value| value["content"]["revision"].as_u64().expect("a revision");
+    assert!(items.len() == 1 && items[0]["verification"]["result"] == "restored", "{listed}");
+    assert_eq!(name_of(&items[0]), name_of(backup_for(&newest, "etcd")));
+    let revision = |value: &Value| value["content"]["summary"]["revision"].as_u64().expect("a revision");
     assert!(revision(backup_for(&listed, "etcd")) > revision(item), "{listed}");
 }
 
@@ -182,10 +197,8 @@ fn backup_restores_into_a_new_cluster(world: &TestCluster) {
     // An earlier scenario may have restarted the master.
     world.await_healthy(COMMAND_TIMEOUT, &["masters-1", "agents-1"], |_| true);
     put(world, "legion", "tenth");
-    let backup_dir = world.dir().join("kept");
-    let backups = take_backup(world, &["--to", backup_dir.to_str().expect("a path")]);
+    let backups = take_backup(world, &["--to", "kept"]);
     let name = name_of(backup_for(&backups, "etcd"));
-    let store = format!("{}/{name}.castrum-backup", backup_dir.display());
 
     let old_cluster_id = world.id().to_string();
     world.destroy_ok();
@@ -194,32 +207,66 @@ fn backup_restores_into_a_new_cluster(world: &TestCluster) {
     world.apply_ok();
     assert_ne!(world.id().as_str(), old_cluster_id);
 
-    let refused = run(world, &["backup", "restore", &store, "--yes"]);
-    assert_eq!(refused.code, 24, "{}", refused.tail());
+    let refused = run(world, &["backup", "restore", name, "--from=kept", "--yes"]);
+    assert_eq!(refused.code, 1, "{}", refused.tail());
     assert!(refused.stderr.contains(&format!("--from-cluster {old_cluster_id}")), "{}", refused.tail());
     assert_eq!(get(world, "masters-1", "legion"), "");
 
-    let restoring = world.start(&["backup", "restore", &store, "--from-cluster", &old_cluster_id, "--yes"]);
+    let restoring =
+        world.start(&["backup", "restore", name, "--from=kept", "--from-cluster", &old_cluster_id, "--yes"]);
     let restored = restoring.wait(APPLY_TIMEOUT);
     assert_eq!(restored.code, 0, "{}", restored.tail());
     assert_eq!(get(world, "masters-1", "legion"), "tenth");
     world.assert_converged();
 }
 
+/// Scripts whose snapshot passes their own test, but has no etcd data.
+struct InvalidSnapshot;
+
+#[async_trait]
+impl Scripts for InvalidSnapshot {
+    async fn run(
+        &self,
+        script: Script,
+        stdin: Receiver<Bytes>,
+        stdout: Sender<Bytes>,
+    ) -> castrum_backup::Result<()> {
+        drop(stdin);
+
+        let data = "not a snapshot";
+        let header =
+            serde_json::json!({ "size": data.len(), "sha256": Digest::of(data.as_bytes()), "content": {} });
+        let output = match script {
+            Script::Snapshot => format!("{header}\n{data}"),
+            Script::Verify => "{}".to_owned(),
+        };
+        stdout.send(output.into()).await.expect("the output is read");
+        Ok(())
+    }
+}
+
+fn store_invalid_backup(world: &TestCluster, template: &Value) -> Backup {
+    let template: Backup = serde_json::from_value(template.clone()).expect("a record");
+    let content = template.component().expect("a snapshot").clone();
+    let origin = Origin {
+        component: content.component,
+        version: content.version,
+        node: template.node,
+        reason: BackupReason::Request,
+        taken_at: template.taken_at,
+    };
+
+    let keyring = world.keyring().open().expect("the keyring opens");
+    let keys = Keys::parse(&keyring.seeds().backup_keys()).expect("the backup keys");
+    let store = Store::new(storage::directory(&world.dir().join(DEFAULT_STORE)), world.id(), keys);
+    block_on(snapshot::take(&store, &InvalidSnapshot, origin)).expect("the backup is stored")
+}
+
 /// Restores a validly encrypted backup that contains no etcd data, and kills the CLI once a master
 /// has failed on it.
 fn start_and_kill_invalid_restore(world: &TestCluster, template: &Value) {
-    let bytes = b"not a snapshot";
-    let metadata: Backup = serde_json::from_value(template.clone()).expect("backup metadata");
-    let name = "etcd-20200101T000000Z".to_owned();
-    let size = bytes.len() as u64;
-    let metadata = Backup { name, size, sha256: Digest::of(bytes), ..metadata };
-    let path = backup_path(world, &metadata.name);
-    let out = File::create_new(&path).expect("a file");
-    let mut writer = BackupWriter::new(&world.keyring(), &metadata, &path, out).expect("a writer");
-    writer.write(bytes).expect("encrypted");
-    writer.finish().expect("complete");
-    let restore = world.start(&["backup", "restore", &metadata.name, "--yes"]);
+    let invalid = store_invalid_backup(world, template);
+    let restore = world.start(&["backup", "restore", &invalid.name, "--yes"]);
     poll_until(APPLY_TIMEOUT, "a master to fail", || {
         let statuses = world.statuses();
         let mut notes = statuses.values().filter_map(|it| it.status.components.get("etcd")?.note.as_ref());
@@ -243,7 +290,7 @@ fn assert_restore_with_one_surviving_master(world: &TestCluster, name: &str) {
 /// Returns the only backup of `component` in the list.
 pub(crate) fn backup_for<'a>(listed: &'a Value, component: &str) -> &'a Value {
     let items = listed["items"].as_array().expect("a list").iter();
-    let mut own = items.filter(|item| item["component"] == component);
+    let mut own = items.filter(|item| item["content"]["component"] == component);
     own.next()
         .filter(|_| own.next().is_none())
         .unwrap_or_else(|| panic!("expected exactly one backup of {component}: {listed:#}"))
@@ -256,10 +303,10 @@ fn assert_etcd_restore(world: &TestCluster, name: &str) {
     let refused = run(world, &["backup", "restore", name]);
     assert_eq!(refused.code, 64, "`restore` should require confirmation\n{}", refused.tail());
     assert_eq!(get(world, "masters-2", "legion"), "ninth");
-    // Passes the backup by path, like one stored outside the project.
-    let elsewhere = world.dir().join("elsewhere.castrum-backup");
-    std::fs::copy(backup_path(world, name), &elsewhere).expect("copied");
-    let restored = run(world, &["backup", "restore", elsewhere.to_str().expect("a path"), "--yes"]);
+
+    // The restore copies the backup into the default store, where later scenarios find it.
+    std::fs::rename(world.dir().join(DEFAULT_STORE), world.dir().join("moved")).expect("the store is moved");
+    let restored = run(world, &["backup", "restore", name, "--from=moved", "--yes"]);
     assert_eq!(restored.code, 0, "{}", restored.tail());
     eprintln!("a restore took {:?}", restored.took);
     assert_etcd_matches_backup(world);
@@ -348,9 +395,11 @@ pub(crate) fn put(world: &TestCluster, key: &str, value: &str) {
 
 /// Asserts that backup verification left no scratch directory or scratch etcd process on the master.
 pub(crate) fn assert_no_scratch_left(world: &TestCluster) {
-    let left = world.ssh(
-        "masters-1",
-        "sudo sh -c 'ls -d /var/lib/castrum/script.scratch-* 2>/dev/null; pgrep -f \"name scratc[h]\"; true'",
-    );
-    assert_eq!(left.trim(), "", "backup verification left files or processes on the master");
+    let find =
+        "sudo sh -c 'ls -d /var/lib/castrum/script.scratch-* 2>/dev/null; pgrep -f \"name scratc[h]\"; true'";
+    // A Kubernetes master may be taking its local snapshot just now.
+    poll_until(Duration::from_secs(30), "the master to have no scratch files or processes", || {
+        let left = world.ssh("masters-1", find);
+        if left.trim().is_empty() { Ok(()) } else { Err(left) }
+    });
 }

@@ -1,9 +1,10 @@
 //! Tests key rotation during continuous etcd writes, and recovery after node certificates have expired.
 
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use castrum_model::names::Role;
-use castrum_state::keyring::{EnrollError, NodeIdentity};
+use castrum_state::keyring::{EnrollError, KeyringFile, NodeIdentity};
 use ring::rand::SystemRandom;
 use serde_json::Value;
 
@@ -91,19 +92,24 @@ pub(super) fn assert_key_list_shows_new_ca(world: &TestCluster) {
 
 /// Replaces the node's certificate with one that was issued `age_days` ago. The node reads it when its agent restarts.
 pub(crate) fn backdate_certificate(world: &TestCluster, node: &str, age_days: u64) {
+    let issued = issue_old_certificate(&world.keyring(), node, world.address(node), age_days);
+    world.ssh(node, &format!("sudo tee /var/lib/castrum/pki/node.crt >/dev/null <<'END'\n{issued}END"));
+}
+
+pub(super) fn issue_old_certificate(
+    file: &KeyringFile,
+    node: &str,
+    address: IpAddr,
+    age_days: u64,
+) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs();
     let role = if node.starts_with("masters-") { Role::Master } else { Role::Agent };
-    let identity = NodeIdentity {
-        node: node.parse().expect("a valid name"),
-        role,
-        addresses: vec![world.address(node)],
-    };
+    let identity = NodeIdentity { node: node.parse().expect("a valid name"), role, addresses: vec![address] };
     let rng = SystemRandom::new();
-    let issued = world.keyring().update(|keyring| {
+    let issued = file.update(|keyring| {
         keyring.renew(&identity, now - age_days * 24 * 3600, &rng).map(|issued| issued.pem)
     });
-    let issued = issued.map_err(|error: EnrollError| error.to_string()).expect("a certificate");
-    world.ssh(node, &format!("sudo tee /var/lib/castrum/pki/node.crt >/dev/null <<'END'\n{issued}END"));
+    issued.map_err(|error: EnrollError| error.to_string()).expect("a certificate")
 }
 
 /// Installs a certificate that expired a year ago on every node, and restarts the units that read it.

@@ -16,6 +16,9 @@ use crate::world::{
 };
 use s3::S3Emulator;
 
+/// The end of a snapshot's time, and its extension.
+const SNAPSHOT_SUFFIX: &str = "Z.age";
+
 /// A user with a separate checkout and configuration directory.
 struct Operator<'a> {
     world: &'a TestCluster,
@@ -61,11 +64,11 @@ impl<'a> Operator<'a> {
     }
 }
 
-/// Counts the backup chunks in the bucket, and asserts that they are encrypted.
-fn backup_chunks(s3: &S3Emulator) -> usize {
+/// Counts the snapshots in the bucket, and asserts that they are encrypted.
+fn stored_snapshots(s3: &S3Emulator) -> usize {
     let stored = s3.dump();
     assert!(stored.values().all(|text| !text.contains("tenth")), "the bucket contains plaintext");
-    stored.keys().filter(|name| name.contains("/backup/") && !name.ends_with("/index")).count()
+    stored.keys().filter(|name| name.ends_with(SNAPSHOT_SUFFIX)).count()
 }
 
 #[test]
@@ -85,7 +88,7 @@ fn fresh_checkout_restores_a_lost_master_from_s3() {
                 ada.run(0, &["apply", "--yes"]);
                 world.exec("masters-1", &format!("{ETCDCTL} put legion tenth"));
             }),
-            scenario("killed backup", &|_| killed_backup_leaves_nothing(&s3, &ada)),
+            scenario("killed backup", &|_| killed_backup_is_not_listed(&s3, &ada)),
             scenario("restore", &|world| other_operator_restores(world, &s3, &ben, &ada.backups()))
                 .needs(&["killed backup"]),
             teardown("destroy", &|_| drop(ben.run(0, &["destroy", "--yes"]))),
@@ -93,17 +96,17 @@ fn fresh_checkout_restores_a_lost_master_from_s3() {
     );
 }
 
-/// Kills the backup after its first chunk is uploaded. The partial backup is not listed, and the next backup deletes it.
-fn killed_backup_leaves_nothing(s3: &S3Emulator, ada: &Operator) {
-    s3.control("rule?part=/backup/&do=after");
+/// Kills the backup after its snapshot is uploaded. The snapshot stays for a day, because its writer might still run.
+fn killed_backup_is_not_listed(s3: &S3Emulator, ada: &Operator) {
+    s3.control(&format!("rule?part={SNAPSHOT_SUFFIX}&do=after"));
     let cut_off = ada.spawn(&["backup", "create"]);
     s3.wait_for_held_request();
     cut_off.kill();
     s3.control("open");
-    assert_eq!((backup_chunks(s3), ada.backups()), (1, vec![]));
+    assert_eq!((stored_snapshots(s3), ada.backups()), (1, vec![]));
     ada.run(0, &["backup", "create"]);
     let backups = ada.backups();
-    assert_eq!((backup_chunks(s3), backups.len()), (1, 1), "{backups:?}");
+    assert_eq!((stored_snapshots(s3), backups.len()), (2, 1), "{backups:?}");
 }
 
 fn other_operator_restores(world: &TestCluster, s3: &S3Emulator, ben: &Operator, backups: &[String]) {

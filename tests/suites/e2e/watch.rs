@@ -1,20 +1,26 @@
 //! Runs the example systemd unit for `watch`.
 
+use std::ffi::OsString;
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use castrum_state::keyring::{KeyringFile, Unlock};
+
 use super::APPLY;
+use super::keys::issue_old_certificate;
 use crate::world::{
     ExistingHosts, RunningProcess, TestCluster, castrum_binary, poll_until, run_scenarios, scenario, setup,
 };
 
 const MASTER: usize = 1;
 const OPERATOR: usize = 2;
+const CERTIFICATE: &str = "var/lib/castrum/pki/node.crt";
 
 /// Follows "Run under systemd" in `docs/guides/unattended.md`, with a keyring passphrase and a relative path to the SSH key.
 #[test]
-fn example_unit_takes_a_backup_and_stops_cleanly() {
+fn example_unit_renews_a_certificate_and_stops_cleanly() {
     let mut world = TestCluster::with_blueprint("unit", "");
     let hosts = ExistingHosts::create(world.dir(), 2);
     let dir = world.dir().display().to_string();
@@ -35,8 +41,9 @@ fn example_unit_takes_a_backup_and_stops_cleanly() {
         &[
             APPLY,
             setup("install unit", &|world| install_unit(world, &hosts)),
-            scenario("backup", &|_| unit_takes_a_backup(&hosts)),
-            scenario("stop", &|_| unit_stops_cleanly(&hosts)).needs(&["backup"]),
+            setup("old certificate", &|world| backdate_master(world, &hosts)),
+            scenario("repair", &|_| unit_renews_a_certificate(&hosts)),
+            scenario("stop", &|_| unit_stops_cleanly(&hosts)).needs(&["repair"]),
         ],
     );
 }
@@ -63,16 +70,45 @@ fn install_unit(world: &TestCluster, hosts: &ExistingHosts) {
             CASTRUM_KEYRING_PASSPHRASE='correct horse battery' runuser -u castrum -- \
                 /usr/local/bin/castrum apply /srv/castrum/cluster.yaml --yes
             sed -E 's/^#(LoadCredential|Environment)=/\\1=/' >/etc/systemd/system/castrum-watch.service <<'UNIT'\n{unit}UNIT
-            systemctl enable --now castrum-watch"
+            systemctl enable castrum-watch"
         ),
     );
 }
 
-fn unit_takes_a_backup(hosts: &ExistingHosts) {
-    poll_until(Duration::from_mins(4), "the unit to take a backup", || {
+/// Gives the master a certificate that is due for renewal, and enters it in the operator's keyring.
+fn backdate_master(world: &TestCluster, hosts: &ExistingHosts) {
+    let original = hosts.root(OPERATOR).join("srv/castrum/.castrum/keyring");
+    let copy = world.dir().join(".castrum/keyring");
+    fs::copy(&original, &copy).expect("the keyring is copied");
+
+    let environment = |name: &str| world.environment.get(name).map(OsString::from);
+    let unlock = Unlock::from_env(&world.id(), &environment).expect("a passphrase");
+    let keyring = KeyringFile::new(copy.clone(), world.id(), unlock);
+    let issued = issue_old_certificate(&keyring, "masters-1", hosts.address(MASTER), 300);
+    fs::copy(copy, original).expect("the keyring is copied back");
+
+    fs::write(hosts.root(MASTER).join(CERTIFICATE), issued).expect("the file is written");
+    hosts.exec(MASTER, "systemctl restart castrum-agent");
+    assert!(!certificate_lasts_100_days(&hosts.root(MASTER)));
+
+    // The unit would raise an alert for a master that has not reported yet.
+    world.run_ok(&["wait-for", "node/masters-1/healthy"]);
+}
+
+fn unit_renews_a_certificate(hosts: &ExistingHosts) {
+    hosts.exec(OPERATOR, "systemctl start castrum-watch");
+    poll_until(Duration::from_mins(4), "the unit to repair the cluster", || {
         let log = hosts.exec(OPERATOR, "journalctl --unit castrum-watch");
-        if log.contains("created backup") { Ok(()) } else { Err(log) }
+        if log.contains("repaired the cluster") { Ok(()) } else { Err(log) }
     });
+    assert!(certificate_lasts_100_days(&hosts.root(MASTER)));
+}
+
+/// `root` is the root directory of a node.
+pub(crate) fn certificate_lasts_100_days(root: &Path) -> bool {
+    let mut openssl = Command::new("openssl");
+    openssl.args(["x509", "-checkend", "8640000", "-in"]).arg(root.join(CERTIFICATE));
+    openssl.output().expect("`openssl` starts").status.success()
 }
 
 fn unit_stops_cleanly(hosts: &ExistingHosts) {

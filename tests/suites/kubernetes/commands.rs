@@ -75,7 +75,7 @@ pub fn run_every_command(world: &TestCluster, backups: &[&str]) {
     run(&["rollback", "--yes"]);
     assert_eq!(version(), "1.0.0");
 
-    assert_printed(&run(&["backup", "create", "--no-verify"]), backups);
+    assert_printed(&run(&["backup", "create"]), backups);
     run(&["destroy", "--dry-run"]);
 }
 

@@ -5,12 +5,12 @@ use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use castrum_provider::PowerState;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::http::{admin_certificate, curl, host_address};
 use super::workloads::{self, SYSTEM_IMAGE};
 use super::{apply, await_log_line, await_ready_nodes, printed, second_apply_changes_nothing};
-use crate::e2e::backup::{backup_for, take_backup};
+use crate::e2e::backup::{backup_for, name_of, take_backup};
 use crate::e2e::recover::{UserSshKey, delete_local_state, recover};
 use crate::world::{
     SETTLE_TIMEOUT, SMALL, Scenario, TestCluster, ok_if, poll_until, run_scenarios, scenario, setup, teardown,
@@ -20,6 +20,8 @@ use crate::world::{
 const HEALTH: i32 = 23;
 /// The upstream DNS server's answer to every question.
 const UPSTREAM_ANSWER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 53);
+/// A master takes its first local snapshot ten minutes after its backup controller starts.
+const LOCAL_SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(15);
 
 const SCENARIOS: &[Scenario] = &[
     setup("apply", &apply),
@@ -34,6 +36,7 @@ const SCENARIOS: &[Scenario] = &[
     scenario("host settings", &pods_follow_the_host_settings).needs(&["DNS forwarding"]),
     scenario("bad flag", &bad_flag_rolls_back),
     scenario("alert", &alert_reaches_a_webhook),
+    scenario("local snapshot", &local_snapshot_of_the_master_is_restored),
     scenario("backup and restore", &restore_returns_to_the_backup),
     scenario("key rotation", &rotation_keeps_secrets_and_revokes_kubeconfigs),
     scenario("power cut", &cluster_returns_after_a_power_cut),
@@ -184,6 +187,29 @@ fn alert_reaches_a_webhook(world: &TestCluster) {
     });
 }
 
+/// The blueprint has no `backup` section, and no command has taken a backup.
+fn local_snapshot_of_the_master_is_restored(world: &TestCluster) {
+    poll_until(LOCAL_SNAPSHOT_TIMEOUT, "the master's first snapshot", || {
+        ok_if(world.exec("masters-1", "find /var/lib/castrum/backups -type f").contains("/records/etcd-"))
+    });
+    let listed = world.run_ok(&["backup", "list", "--from-node=masters-1", "--output=json"]);
+    let listed: Value = serde_json::from_str(&listed.stdout).expect("JSON");
+
+    world.kubectl_line("create configmap after-snapshot");
+    world.kubectl_line("delete deployment/hello");
+    world.run_ok(&[
+        "backup",
+        "restore",
+        name_of(backup_for(&listed, "etcd")),
+        "--from-node=masters-1",
+        "--yes",
+    ]);
+
+    assert_eq!(world.kubectl_line("get configmap/after-snapshot --ignore-not-found"), "");
+    workloads::assert_secret_is_encrypted(world);
+    assert_workloads_work(world, "after-local-restore");
+}
+
 fn restore_returns_to_the_backup(world: &TestCluster) {
     world.kubectl(&["create", "configmap", "before-backup"]);
     world.set("groups.agents.taints", json!(["old=yes:PreferNoSchedule"]));
@@ -198,12 +224,7 @@ fn restore_returns_to_the_backup(world: &TestCluster) {
     poll_until(SETTLE_TIMEOUT, "etcd to refuse to start", || {
         ok_if(world.exec("masters-1", "journalctl -u castrum-etcd -n 20").contains("etcd has lost its data"))
     });
-    world.run_ok(&[
-        "backup",
-        "restore",
-        backup_for(&backups, "etcd")["name"].as_str().expect("a name"),
-        "--yes",
-    ]);
+    world.run_ok(&["backup", "restore", name_of(backup_for(&backups, "etcd")), "--yes"]);
     let names = world.kubectl(&["get", "configmaps", "--output=name"]);
     assert!(names.contains("before-backup") && !names.contains("after-backup"), "{names}");
     assert!(!world.kubectl(&["get", "node/agents-1", "--output=jsonpath={.spec.taints}"]).contains("old"));

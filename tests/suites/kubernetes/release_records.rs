@@ -9,10 +9,11 @@ use super::forgery::{
 };
 use super::workloads::{start_pod, web_pod};
 use super::{apply, assert_printed, printed};
+use crate::e2e::backup::{name_of, take_backup};
 use crate::e2e::watch::await_output;
 use crate::world::{SETTLE_TIMEOUT, Scenario, TestCluster, run_scenarios, scenario, setup, teardown};
 
-const BACKUPS: &[&str] = &["etcd-", "db-"];
+const BACKUPS: &[&str] = &["etcd-", "default--data-db-0-"];
 
 const SCENARIOS: &[Scenario] = &[
     setup("apply", &install),
@@ -20,7 +21,7 @@ const SCENARIOS: &[Scenario] = &[
     scenario("forged release", &forged_release_is_not_uninstalled),
     scenario("tampered record", &records_of_a_declared_release_cannot_be_changed),
     scenario("undecodable record", &undecodable_record_stops_nothing),
-    scenario("stalled hook", &stalled_hook_fails_only_its_backup),
+    scenario("stalled check", &stalled_check_holds_up_no_other_backup),
     scenario("own release", &tenant_can_use_helm),
     scenario("taken name", &taken_name_skips_only_its_release_until_it_is_adopted),
     scenario("failed adoption", &failed_adoption_is_neither_rolled_back_nor_uninstalled),
@@ -65,28 +66,37 @@ fn forged_release_is_not_uninstalled(world: &TestCluster) {
     assert_printed(&world.run_ok(&["plan"]), &["left alone", "tenant/older-cache"]);
 }
 
-fn stalled_hook_fails_only_its_backup(world: &TestCluster) {
-    // This pod sorts before the database's, and its `sh` never returns.
-    let mut pod = web_pod(
-        "default",
-        "a-db",
-        r"printf '#!/bin/sh\nbusybox sleep 900' >/bait/sh; busybox chmod +x /bait/sh",
-    );
+fn stalled_check_holds_up_no_other_backup(world: &TestCluster) {
+    world.apply_object(&json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": { "name": "bait" },
+        "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } },
+    }));
+    // This pod poses as one of the database's, and its check outlasts the test.
+    let mut pod = web_pod("default", "a-db", "echo bait >/bait/file");
     pod["metadata"]["labels"]["app.kubernetes.io/instance"] = json!("db");
-    pod["spec"]["volumes"] = json!([{ "name": "bait", "emptyDir": {} }]);
-    let container = &mut pod["spec"]["containers"][0];
-    container["name"] = json!("postgresql");
-    container["env"] = json!([{ "name": "PATH", "value": "/bait:/usr/bin:/bin" }]);
-    container["volumeMounts"] = json!([{ "name": "bait", "mountPath": "/bait" }]);
+    pod["metadata"]["annotations"] = json!({ "castrum.internal/backup-check": "busybox sleep 900" });
+    pod["spec"]["volumes"] = json!([{ "name": "bait", "persistentVolumeClaim": { "claimName": "bait" } }]);
+    pod["spec"]["containers"][0]["volumeMounts"] = json!([{ "name": "bait", "mountPath": "/bait" }]);
     start_pod(world, &pod);
 
-    world.set("software.db.timeout", json!("1s"));
-    let ran = world.start(&["backup", "create", "--no-verify"]).wait(SETTLE_TIMEOUT);
-    world.set("software.db", json!({ "chart": "castrum/postgresql" }));
-    world.kubectl_line("delete pod/a-db");
+    let bait = take_backup(world, &["--claim=default/bait"]);
+    let mut verify = world.start(&["backup", "verify", name_of(&bait["items"][0])]);
+    let checks = ["get", "pods", "--namespace=castrum-verify", "--output=jsonpath={.items[*].status.phase}"];
+    world.await_kubectl(&checks, |phases| phases == "Running");
 
-    assert_printed(&ran, &["were saved: etcd-", "failed in the pod default/a-db: it ran for 12s"]);
-    assert_printed(&world.run_ok(&["backup", "create", "--no-verify"]), BACKUPS);
+    let ran = world.start(&["backup", "create", "--component=etcd", "--release=db"]).wait(SETTLE_TIMEOUT);
+    assert!(!verify.has_ended(), "{}", verify.output(0).tail());
+    verify.interrupt();
+    let cancelled = verify.wait(SETTLE_TIMEOUT);
+    world.kubectl_line("delete pod/a-db pvc/bait");
+
+    assert_eq!(ran.code, 0, "{}", ran.tail());
+    assert_printed(&ran, BACKUPS);
+    assert_printed(&cancelled, &["was cancelled"]);
+    world.await_kubectl(&checks, str::is_empty);
+    assert_printed(&world.run_ok(&["backup", "create"]), BACKUPS);
 }
 
 fn records_of_a_declared_release_cannot_be_changed(world: &TestCluster) {

@@ -1,11 +1,9 @@
 //! `watch`, expired certificates and the loss of the only master, on one cluster.
 
-use std::process::Command;
-
 use crate::e2e::access::assert_admin_certificate_opens_the_router;
 use crate::e2e::backup::assert_no_scratch_left;
 use crate::e2e::keys::{assert_expired_certificates_are_renewed, backdate_certificate};
-use crate::e2e::watch::await_output;
+use crate::e2e::watch::{await_output, certificate_lasts_100_days};
 use crate::kubernetes::{apply, workloads};
 use crate::world::{APPLY_TIMEOUT, Scenario, TestCluster, run_scenarios, scenario, setup, teardown};
 
@@ -34,12 +32,14 @@ fn neglected_cluster_is_repaired() {
 fn watch_repairs_the_cluster_and_leaves_an_edit_alone(world: &TestCluster) {
     backdate_certificate(world, "agents-1", 300);
     world.exec("agents-1", "systemctl restart castrum-agent");
-    assert!(!certificate_lasts_100_days(world));
-    let options = "watch --interval 1s --backup-every 1h --replace-after 1s";
+    assert!(!certificate_lasts_100_days(&world.root("agents-1")));
+    let options = "watch --interval 1s --replace-after 1s";
     let watch = world.start(&options.split(' ').collect::<Vec<_>>());
-    await_output(&watch, "created backup");
     await_output(&watch, "repaired the cluster");
-    assert!(certificate_lasts_100_days(world));
+    assert!(certificate_lasts_100_days(&world.root("agents-1")));
+
+    // `watch` holds the cluster's lock most of the time, but a backup does not need it.
+    world.run_ok(&["backup", "create"]);
 
     // The machine keeps running, so only a replacement brings the node back. The mask survives a new enrollment.
     world.exec(
@@ -54,13 +54,6 @@ fn watch_repairs_the_cluster_and_leaves_an_edit_alone(world: &TestCluster) {
     await_output(&watch, "waiting for `castrum apply`");
     assert_eq!(world.machines().len(), 2);
     watch.kill();
-}
-
-fn certificate_lasts_100_days(world: &TestCluster) -> bool {
-    let certificate = world.root("agents-1").join("var/lib/castrum/pki/node.crt");
-    let output =
-        Command::new("openssl").args(["x509", "-checkend", "8640000", "-in"]).arg(certificate).output();
-    output.expect("`openssl` starts").status.success()
 }
 
 fn deleted_only_master_is_diagnosed(world: &TestCluster) {

@@ -95,7 +95,7 @@ fn volumes_are_found_by_the_link_names_of_every_cloud() {
     }
     let mounted = run(dir.path(), "1", "for mount in data-*; do findmnt -no SOURCE $mount; done");
     let expected: Vec<_> = devices.iter().map(|device| device.0.as_str()).collect();
-    assert_eq!(output_text(&mounted).lines().collect::<Vec<_>>(), expected);
+    assert_eq!(String::from_utf8_lossy(&mounted.stdout).lines().collect::<Vec<_>>(), expected);
 }
 
 /// Doubles the disk behind `data-0` while it is mounted, and asserts that the file system follows and keeps its data.
@@ -117,10 +117,24 @@ umount data-0; e2fsck -fp $1; /sbin/resize2fs $1; mount $1 data-0
 ";
 
 #[test]
-fn ext4_file_system_grows_with_its_volume() {
+fn new_volume_has_reflinks_and_grows() {
     let dir = machine_with(&["one"]);
     let device = Device::attach(&dir.path().join("image"), 400);
     symlink(&device.0, dir.path().join("devices/virtio-one")).expect("a link");
+
+    let cloned = run(dir.path(), "1", "echo a > data-0/a && cp --reflink=always data-0/a data-0/b");
+    assert!(cloned.status.success(), "{}", output_text(&cloned));
+    assert_grows(dir.path(), &device);
+}
+
+#[test]
+fn existing_ext4_file_system_is_kept_and_grows() {
+    let dir = machine_with(&["one"]);
+    let device = Device::attach(&dir.path().join("image"), 400);
+    symlink(&device.0, dir.path().join("devices/virtio-one")).expect("a link");
+    assert!(Command::new("mkfs.ext4").args(["-q", &device.0]).status().expect("mkfs runs").success());
+    assert_eq!(output_text(&run(dir.path(), "1", "findmnt -no FSTYPE data-0")), "ext4\n");
+
     let capabilities = rustix::thread::capabilities(None).expect("the capabilities");
     if !capabilities.effective.contains(rustix::thread::CapabilitySet::SYS_RESOURCE) {
         let wrapper = dir.path().join("bin/resize2fs");
@@ -160,7 +174,8 @@ fn volume_is_mounted_and_keeps_its_data() {
     assert_eq!(missing.status.code(), Some(1), "{}", output_text(&missing));
     assert!(output_text(&missing).contains("cannot mount vol-0a1b2c on"), "{}", output_text(&missing));
 
-    let device = Device::attach(&root.join("image"), 32);
+    // This size is too small for XFS.
+    let device = Device::attach(&root.join("image"), 8);
     let link = "devices/nvme-Amazon_Elastic_Block_Store_vol0a1b2c";
     symlink(&device.0, root.join(link)).expect("a link");
     let first = run(root, "5", "mountpoint data && echo kept > data/word");

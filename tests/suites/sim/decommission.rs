@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{NodeName, Role};
-use castrum_model::resource::{ExistingMachine, ListedHost};
+use castrum_model::resource::{ExistingMachine, ListedHost, UnobservedSite};
 use castrum_model::status::Phase;
-use castrum_planner::data_loss::lost_with_resources;
+use castrum_planner::data_loss::{Disk, ObservedVolume, has_vanished, lost_with_resources};
 use castrum_planner::forecast::forecast;
 use castrum_planner::lock::{ClusterRecord, declared_nodes};
 use castrum_planner::membership::masters_to_pin;
@@ -464,4 +464,26 @@ fn interrupted_replacement_recreates_the_machine_once() {
             );
         });
     }
+}
+
+#[test]
+fn volume_vanishes_with_its_machine_only_if_the_site_was_observed() {
+    let mut observed = PlanFixture::converged(&small(1)).observed;
+    let volume = ObservedVolume {
+        name: "pvc-1".to_owned(),
+        claim: None,
+        node: machine("agents-1").node(),
+        disk: Disk::Root,
+        replicated_by: None,
+        is_retained: false,
+        deleted_claim_users: BTreeSet::new(),
+    };
+    assert!(!has_vanished(&volume, &observed));
+
+    observed.record_deletion(&machine("agents-1"));
+    assert!(has_vanished(&volume, &observed));
+
+    let site = machine("agents-1").site;
+    observed.unobserved.push(UnobservedSite { site, kind: None, reason: "timeout".to_owned() });
+    assert!(!has_vanished(&volume, &observed));
 }

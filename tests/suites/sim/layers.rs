@@ -1,4 +1,4 @@
-//! Checks that the engine's imports run one way.
+//! Checks that imports run one way.
 
 use crate::markdown::{files, read, root};
 
@@ -51,4 +51,12 @@ fn engine_modules_import_only_lower_layers() {
         }
     }
     assert!(upward.is_empty(), "{upward:#?}");
+}
+
+/// Nodes run this crate, so it must bring none of the installer's code with it.
+#[test]
+fn backup_crate_imports_only_the_model() {
+    let manifest = read(root().join("node-agent/backup/Cargo.toml"));
+    let imports: Vec<_> = manifest.lines().filter(|line| line.starts_with("castrum")).collect();
+    assert_eq!(imports, ["castrum-model.workspace = true"]);
 }

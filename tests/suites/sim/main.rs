@@ -3,6 +3,7 @@
 
 mod agent_update;
 mod availability;
+mod backups;
 mod batch_rollback;
 mod blocked_members;
 mod boot;
@@ -45,7 +46,3 @@ mod small_groups;
 mod suite_runner;
 mod upgrade_order;
 mod waits;
-
-/// The allocator of the CLI. The C library's takes a tenth of these tests' time.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName, Timestamp};
+use castrum_model::backup::ComponentSnapshot;
+use castrum_model::names::{ComponentName, Digest, NodeName};
 use castrum_model::package::LockedPackage;
 use castrum_model::resource::UnobservedSite;
 use castrum_model::status::NodeStatus;
 use castrum_planner::backup::{
-    Backup, RestoreRefusal, SnapshotSummary, abandoned_restores, all_masters_lost, check_restorable,
-    lost_members,
+    RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable, lost_members,
 };
 use castrum_planner::forecast::forecast;
 use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
@@ -216,26 +216,6 @@ fn a_restore_killed_at_any_call_or_write_is_completed_by_one_more_run() {
     }
 }
 
-fn backup(cluster: &ClusterId, version: &str) -> Backup {
-    Backup {
-        name: "store-1".to_owned(),
-        cluster: cluster.clone(),
-        cluster_name: "demo".parse().expect("a valid name"),
-        component: store(),
-        chart: None,
-        version: version.to_owned(),
-        node: "masters-1".parse().expect("a valid name"),
-        members: Vec::new(),
-        taken_at: Timestamp(1),
-        size: 1,
-        sha256: Digest::of(b"x"),
-        content: SnapshotSummary::new(),
-        verified: true,
-        seed: None,
-        files: None,
-    }
-}
-
 #[test]
 fn pending_restore_is_abandoned_once_a_majority_of_masters_has_no_machine() {
     let mut fixture = PlanFixture::converged(&small(1));
@@ -251,7 +231,7 @@ fn pending_restore_is_abandoned_once_a_majority_of_masters_has_no_machine() {
 }
 
 #[test]
-fn a_backup_of_another_cluster_or_a_newer_engine_is_refused() {
+fn a_backup_of_a_newer_engine_or_an_unsupported_component_is_refused() {
     let cluster = small(1);
     let desired = cluster.desired();
     let mut record = cluster.record.clone();
@@ -264,20 +244,20 @@ fn a_backup_of_another_cluster_or_a_newer_engine_is_refused() {
         path: None,
     };
     record.pins.components.get_mut("store").expect("pinned").packages.push(engine);
-    let own = record.pins.cluster_id.clone();
-    let other: ClusterId = "ba9876543210".parse().expect("a valid id");
-    let refused = |backup: &Backup, record: &ClusterRecord, from| {
-        check_restorable(backup, &desired, &record.pins, from).err()
+    let refused = |component: &str, version: &str| {
+        let snapshot = ComponentSnapshot {
+            component: component.parse().expect("a valid name"),
+            version: version.to_owned(),
+            bytes: 1,
+            sha256: Digest::of(b"x"),
+            summary: BTreeMap::new(),
+        };
+        check_restorable(&snapshot, &desired, &record.pins).err()
     };
-    assert_eq!(refused(&backup(&own, "3.4.23-1"), &record, None), None);
-    let foreign = backup(&other, "3.4.23-1");
-    assert!(matches!(refused(&foreign, &record, None), Some(RestoreRefusal::OtherCluster { .. })));
-    assert!(matches!(refused(&foreign, &record, Some(&own)), Some(RestoreRefusal::OtherCluster { .. })));
-    assert_eq!(refused(&foreign, &record, Some(&other)), None);
-    let newer = refused(&backup(&own, "3.5.16-1"), &record, None);
-    assert!(matches!(newer, Some(RestoreRefusal::Newer { .. })), "{newer:?}");
-    let unknown = Backup { component: "runtime".parse().expect("a valid name"), ..backup(&own, "1") };
-    assert!(matches!(refused(&unknown, &record, None), Some(RestoreRefusal::Unsupported { .. })));
+
+    assert_eq!(refused("store", "3.4.23-1"), None);
+    assert!(matches!(refused("store", "3.5.16-1"), Some(RestoreRefusal::Newer { .. })));
+    assert!(matches!(refused("runtime", "1"), Some(RestoreRefusal::Unsupported { .. })));
 }
 
 #[test]

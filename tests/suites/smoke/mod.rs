@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 
 use self::isolation::TLS_SECRET;
+use crate::e2e::backup::take_backup;
 use crate::kubernetes::http::{create_server_certificate, curl};
 use crate::kubernetes::workloads::{self, SECRET, SECRET_VALUE};
 use crate::kubernetes::{await_log_line, printed, second_apply_changes_nothing};
@@ -32,6 +33,7 @@ const SCENARIOS: &[Scenario] = &[
     scenario("Ingress", &workloads::await_ingress).needs(&["deploy app"]),
     scenario("Ingress with TLS", &ingress_serves_the_certificate_that_it_names).needs(&["deploy app"]),
     scenario("volume", &volume_survives_a_pod_restart).needs(&["deploy StatefulSet"]),
+    scenario("backup", &claim_returns_to_its_backup).needs(&["deploy StatefulSet"]),
     scenario("user", &user_has_only_the_declared_rights),
     scenario("Secrets", &secret_is_encrypted_and_audited).needs(&["deploy StatefulSet"]),
     scenario("root on the public agent", &isolation::root_on_the_public_agent_gains_nothing)
@@ -144,6 +146,19 @@ fn volume_survives_a_pod_restart(world: &TestCluster) {
     workloads::write_to_volume(world);
     world.kubectl(&["delete", "pod", "store-0"]);
     workloads::assert_volume_has_data(world);
+}
+
+fn claim_returns_to_its_backup(world: &TestCluster) {
+    let claim = "--claim=default/data-store-0";
+    workloads::write_to_volume(world);
+    let created = take_backup(world, &[claim]);
+    assert_eq!(created["items"][0]["content"]["consistency"]["method"], "frozen", "{created:#}");
+
+    world.kubectl(&["exec", "store-0", "--", "/bin/sh", "-c", "echo changed >/data/file; echo >/data/later"]);
+    world.run_ok(&["backup", "restore", claim, "--yes"]);
+
+    workloads::assert_volume_has_data(world);
+    assert_eq!(world.kubectl_line("exec store-0 -- busybox ls -A /data"), "file\n");
 }
 
 fn user_has_only_the_declared_rights(world: &TestCluster) {

@@ -82,10 +82,11 @@ fn retention_policy_needs_consent(world: &TestCluster) {
 
     world.set("software", json!({}));
     let ran = world.apply();
-    assert_ran(&ran, REFUSED, &["default/data-store-0", "whenDeleted", "`store` cannot be backed up"]);
+    assert_ran(&ran, REFUSED, &["default/data-store-0", "whenDeleted", "It is backed up first"]);
     assert!(!printed(&ran, "keeps the volumes"), "{}", ran.tail());
 
-    world.run_ok(&["apply", "--yes", "--allow-data-loss"]);
+    let ran = world.run_ok(&["apply", "--yes", "--allow-data-loss"]);
+    assert_ran(&ran, 0, &["default/data-store-0: backed up", "default/data-store-1: backed up"]);
     await_no_volumes(world);
 }
 
@@ -138,6 +139,14 @@ fn node_that_got_a_volume_after_approval_is_not_deleted(world: &TestCluster) {
         &["the approved plan did not name the claim default/data-late-0"],
     );
     assert_ran(&world.apply(), REFUSED, &["default/data-late-0"]);
+
+    // With consent, the replacement ends, and the new machine gets the data of both claims.
+    let ran = world.run_ok(&["apply", "--yes", "--allow-data-loss"]);
+    assert_ran(&ran, 0, &["default/data-late-0: restored", "default/data-store-0: restored"]);
+    world.await_kubectl(&["exec", "store-0", "--", "busybox", "cat", "/data/starts"], |starts| {
+        starts.lines().count() > 2
+    });
+    world.kubectl(&["delete", "pvc/data-late-0"]);
 }
 
 fn database_is_backed_up_before_its_node_is_deleted(world: &TestCluster) {
@@ -145,17 +154,19 @@ fn database_is_backed_up_before_its_node_is_deleted(world: &TestCluster) {
     // The taint keeps the volume from moving.
     let workers = json!({ "role": "agent", "taints": ["gpu:NoSchedule"] });
     world.set("groups", json!({ "masters": { "role": "master" }, "workers": workers }));
-    let texts = ["of the release `db`: the machine of agents-1 is deleted", "`db` is backed up first"];
+    let texts = ["of the release `db`: the machine of agents-1 is deleted", "It is backed up first"];
     assert_ran(&world.apply(), REFUSED, &texts);
 
-    // The hooks then come from Helm's copy of the chart.
+    // The taint would also keep the volume from being restored, so the run deletes the claim.
     world.set("software", json!({}));
+    std::fs::remove_dir_all(world.dir().join(".castrum/backups")).ok();
     world.write(".castrum/backups", "This file blocks the directory.");
-    let apply = || world.start(&["apply", "--yes", "--allow-data-loss"]).wait(APPLY_TIMEOUT);
+    let apply =
+        || world.start(&["apply", "--yes", "--delete-volumes", "--allow-data-loss"]).wait(APPLY_TIMEOUT);
     assert_ran(&apply(), 1, &["its backup failed"]);
     world.kubectl(&["get", "node/agents-1", "statefulset/db"]);
 
     std::fs::remove_file(world.dir().join(".castrum/backups")).expect("the file is removed");
-    assert_ran(&apply(), 0, &["db: backed up"]);
-    assert!(printed(&world.run_ok(&["backup", "list"]), "db-"));
+    assert_ran(&apply(), 0, &["default/data-db-0: backed up"]);
+    assert!(printed(&world.run_ok(&["backup", "list"]), "default--data-db-0-"));
 }

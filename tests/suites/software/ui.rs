@@ -92,7 +92,7 @@ fn every_page_shows_data(browser: &Browser) {
         ("ge", "events", &["Scheduled default pod/db-0"]),
         ("gl", "logs", &["300 lines"]),
         ("ga", "alerts", &["Heartbeat info", "Always fires."]),
-        ("gb", "backups", &["db-20", "etcd-20", "verified"]),
+        ("gb", "backups", &["default--data-db-0-20", "frozen", "etcd-20", "restored in"]),
         (
             "go",
             "overview",

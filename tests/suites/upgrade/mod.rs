@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
+use crate::e2e::backup::name_of;
 use crate::kubernetes::forgery::{
     assert_no_harm, declare_tenant, forged_secret, prepare_attack, tampered_secret, try_as_tenant,
     undecodable,
@@ -18,13 +19,16 @@ use crate::world::{
 
 const SCENARIOS: &[Scenario] = &[
     setup("old version", &create_with_old_version),
+    setup("old backups", &back_up_with_old_version),
     setup("attack", &forge_releases),
     scenario("plan", &plan_names_what_is_no_longer_trusted),
     scenario("changed namespace", &plan_warns_of_a_release_that_would_stay_behind),
     setup("upgrade", &|world| assert_keeps_acknowledged_rows(world, || apply(world))),
     scenario("workloads", &workloads_answer),
     scenario("second apply", &second_apply_changes_nothing),
-    scenario("backup", &|world| assert_printed(&world.run_ok(&["backup", "create"]), &["etcd-", "db-"])),
+    scenario("new backup", &|world| drop(only_backups(world))),
+    scenario("retention", &retention_spares_the_old_backups),
+    scenario("verify", &new_backups_are_restorable),
     scenario("records", &forged_records_stay_harmless),
     teardown("destroy", &TestCluster::destroy_ok),
 ];
@@ -48,15 +52,31 @@ fn first_release_upgrades_in_place() {
     run_scenarios("upgrade", &world, SCENARIOS);
 }
 
-fn create_with_old_version(world: &TestCluster) {
+#[track_caller]
+fn run_in_project(world: &TestCluster, mut command: Command) {
+    command.current_dir(world.dir());
+    let ran = RunningProcess::start(command, world.dir()).wait(2 * APPLY_TIMEOUT);
+    assert_eq!(ran.code, 0, "{}", ran.tail());
+}
+
+#[track_caller]
+fn run_shell(world: &TestCluster, script: &str) {
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", script]);
+    run_in_project(world, shell);
+}
+
+fn run_old_version(world: &TestCluster, args: &[&str]) {
     let program = std::env::var_os("CASTRUM_OLD_BIN").expect("`make test-upgrade` sets CASTRUM_OLD_BIN");
     let current = world.castrum_in(world.dir());
     let mut old = Command::new(program);
     old.envs(current.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    old.args(["apply", "cluster.yaml", "--yes"]).current_dir(world.dir());
+    old.args(args);
+    run_in_project(world, old);
+}
 
-    let ran = RunningProcess::start(old, world.dir()).wait(2 * APPLY_TIMEOUT);
-    assert_eq!(ran.code, 0, "{}", ran.tail());
+fn create_with_old_version(world: &TestCluster) {
+    run_old_version(world, &["apply", "cluster.yaml", "--yes"]);
     sql(world, "CREATE TABLE earlier AS SELECT generate_series(1, 1000) AS n");
 
     // The old version serves this Ingress to everyone.
@@ -65,6 +85,15 @@ fn create_with_old_version(world: &TestCluster) {
          --annotation=nginx.ingress.kubernetes.io/whitelist-source-range=192.0.2.0/24",
     );
     await_page(Some("hello"), || through_ingress(world, "private.test", "/"));
+}
+
+fn back_up_with_old_version(world: &TestCluster) {
+    run_old_version(world, &["backup", "create", "--no-verify"]);
+    run_shell(
+        world,
+        "ls .castrum/backups/etcd-* .castrum/backups/db-*
+        find .castrum/backups -type f -exec sha256sum {} + >old-backups.sha256",
+    );
 }
 
 fn sql(world: &TestCluster, statement: &str) -> String {
@@ -93,6 +122,8 @@ fn plan_names_what_is_no_longer_trusted(world: &TestCluster) {
         "tenant/junk, tenant/old-cache",
         "whitelist-source-range",
         "namespace tenant: Service/all is an alias",
+        "the backups of Castrum 0.1.0 are not readable by this version, and are never pruned",
+        "the run ends with a new backup",
     ];
     assert_printed(&world.run_ok(&["plan"]), &expected);
 }
@@ -111,6 +142,34 @@ fn workloads_answer(world: &TestCluster) {
 
     await_page(Some("hello"), || through_ingress(world, "web.test", "/"));
     await_page(None, || through_ingress(world, "private.test", "/"));
+}
+
+/// The names of the backups of etcd and of the database. Each must have exactly one, apart from any from before a change.
+fn only_backups(world: &TestCluster) -> [String; 2] {
+    let listed: Value =
+        serde_json::from_str(&world.run_ok(&["backup", "list", "-o", "json"]).stdout).expect("JSON");
+    let items = listed["items"].as_array().expect("a list");
+
+    ["etcd-", "default--data-db-0-"].map(|prefix| {
+        let regular = items.iter().filter(|item| item["reason"] != "before_change");
+        let names: Vec<_> = regular.map(name_of).filter(|name| name.starts_with(prefix)).collect();
+        assert_eq!(names.len(), 1, "{prefix}: {listed:#}");
+        names[0].to_owned()
+    })
+}
+
+fn new_backups_are_restorable(world: &TestCluster) {
+    let [etcd, database] = only_backups(world);
+    world.run_ok(&["backup", "verify", &etcd, &database]);
+}
+
+fn retention_spares_the_old_backups(world: &TestCluster) {
+    let before = only_backups(world);
+    world.run_ok(&["backup", "create", "--keep", "1"]);
+
+    let after = only_backups(world);
+    assert!(before.iter().all(|name| !after.contains(name)), "{before:?} were not replaced: {after:?}");
+    run_shell(world, "sha256sum --check --quiet old-backups.sha256");
 }
 
 fn forged_records_stay_harmless(world: &TestCluster) {

@@ -1,7 +1,5 @@
 //! Moves local volumes between real nodes, by hand and in plans, with faults at each stage.
 
-mod backups;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -19,7 +17,7 @@ use crate::world::{
 
 const FILES: &str = "files-store-0";
 const CONTROL: &str = "control-store-0";
-const POOL: &str = "/var/lib/castrum/volume-data";
+pub(crate) const POOL: &str = "/var/lib/castrum/volume-data";
 const MOUNTS: &str = "/var/lib/castrum/volumes";
 const AGENTS: [&str; 2] = ["agents-1", "agents-2"];
 const REFUSED: i32 = 24;
@@ -88,7 +86,7 @@ fn run_files_script(world: &TestCluster, action: &str) -> String {
     run_files_script_in(world, action, &locate(world, FILES).files(world, ""))
 }
 
-fn run_files_script_in(world: &TestCluster, action: &str, directory: &Path) -> String {
+pub(crate) fn run_files_script_in(world: &TestCluster, action: &str, directory: &Path) -> String {
     let mut python = Command::new("python3");
     python.args(["-c", include_str!("files.py"), action]).arg(directory);
     let ran = RunningProcess::start(python, world.dir()).wait(SETTLE_TIMEOUT);
@@ -119,6 +117,14 @@ fn await_stage(world: &TestCluster, stage: &str) {
     world.await_kubectl(&["get", "volumemoves", stages], |printed| printed.contains(stage));
 }
 
+fn await_cordon(world: &TestCluster, node: &str, is_cordoned: bool) {
+    world.await_field(
+        &format!("node/{node}"),
+        "{.spec.unschedulable}",
+        if is_cordoned { "true" } else { "" },
+    );
+}
+
 fn start_move(world: &TestCluster) -> RunningProcess {
     world.start(&["volume", "move", FILES, "--yes"])
 }
@@ -133,7 +139,7 @@ fn start_held_move(world: &TestCluster) -> (Placement, RunningProcess) {
 }
 
 #[track_caller]
-fn assert_ends(command: RunningProcess, code: i32, text: &str) -> RunOutput {
+pub(crate) fn assert_ends(command: RunningProcess, code: i32, text: &str) -> RunOutput {
     let ran = command.wait(APPLY_TIMEOUT);
     assert!(ran.code == code && printed(&ran, text), "expected `{text}`\n{}", ran.tail());
     ran
@@ -186,7 +192,7 @@ fn impossible_moves_are_refused_before_anything_stops(world: &TestCluster) {
     };
 
     world.kubectl_line("create poddisruptionbudget hold --selector=app=store --min-available=1");
-    assert_refused("PodDisruptionBudget default/hold");
+    assert_ends(start_move(world), REFUSED, "PodDisruptionBudget default/hold");
     world.kubectl_line("delete poddisruptionbudget hold");
 
     world.kubectl(&["taint", "node", other, "gpu:NoSchedule"]);
@@ -299,6 +305,7 @@ fn cli_is_killed_at_each_stage(world: &TestCluster) {
     world.kubectl_line("create poddisruptionbudget hold --selector=app=store --min-available=1");
     signal(target, "CONT");
     kill_at("checking disruption budgets", &[source]);
+    await_cordon(world, source, true);
 
     fs::write(control.files(world, "").join("hold"), "").expect("the file is written");
     world.kubectl_line("delete poddisruptionbudget hold");
@@ -321,6 +328,7 @@ fn cli_is_killed_at_each_stage(world: &TestCluster) {
 
     signal(source, "CONT");
     assert_settles_on(world, target);
+    await_cordon(world, source, false);
 }
 
 fn apply_finishes_the_move_of_a_killed_replacement(world: &TestCluster) {
@@ -328,7 +336,20 @@ fn apply_finishes_the_move_of_a_killed_replacement(world: &TestCluster) {
     let marker = world.root(control.node).join("old-machine");
     fs::write(&marker, "").expect("the file is written");
     fs::write(control.files(world, "").join("hold"), "").expect("the file is written");
+
+    // A budget does not refuse the plan, but keeps the pod running on the cordoned node.
+    world.kubectl_line("create poddisruptionbudget hold --selector=app=store --min-available=1");
     let command = world.start(&["node", "replace", control.node, "--yes"]);
+    let blockers = [
+        "get",
+        "volumemoves",
+        "--output=jsonpath={.items[?(@.status.progress.stage=='Waiting')].status.progress.message}",
+    ];
+    world.await_kubectl(&blockers, |messages| messages.contains("PodDisruptionBudget default/hold"));
+    await_cordon(world, control.node, true);
+    await_store(world, control.node);
+
+    world.kubectl_line("delete poddisruptionbudget hold");
     poll_until(SETTLE_TIMEOUT, "the frozen copy", || ok_if(control.files(world, "frozen-").exists()));
     command.kill();
 
@@ -377,7 +398,8 @@ fn power_cut_of_either_node_loses_nothing(world: &TestCluster) {
 fn restore_of_etcd_follows_the_disks(world: &TestCluster) {
     let target = locate(world, FILES).other;
     let created: Value =
-        serde_json::from_str(&world.run_ok(&["backup", "create", "-o", "json"]).stdout).expect("JSON");
+        serde_json::from_str(&world.run_ok(&["backup", "create", "--component=etcd", "-o", "json"]).stdout)
+            .expect("JSON");
     assert_ends(start_move(world), 0, "moved to");
 
     let backup = created["items"][0]["name"].as_str().expect("a name");

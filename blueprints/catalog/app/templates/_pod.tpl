@@ -28,6 +28,9 @@ metadata:
   labels: {{- include "castrum.labels" . | nindent 4 }}
   annotations:
     checksum/config: {{ include "castrum.checksum" . | quote }}
+    {{- with (.Values.volume).backupCheck }}
+    castrum.internal/backup-check: {{ toJson . }}
+    {{- end }}
     {{- with .Values.metrics }}
     prometheus.io/scrape: "true"
     prometheus.io/port: {{ int $.Values.port | quote }}

@@ -11,6 +11,8 @@ fi
 if [ "$1" = master ]; then
   ln -sf /config/master.tac /data/buildbot.tac
   ln -sf /config/master.cfg /data/master.cfg
+  # A backup or a power cut can catch Git with lock files, which would block every poll.
+  [ ! -d /data/repositories ] || find /data/repositories -type f -name '*.lock' -exec rm {} +
   buildbot upgrade-master --quiet /data &
   wait $!
 elif [ ! -x /bin/rm ]; then

@@ -1,4 +1,4 @@
-# Runs Gitea. This shell stays PID 1, so that the restore hook can restart Gitea without ending the container.
+# Runs Gitea. This shell stays PID 1 to reap the processes that Git leaves behind.
 set -eu
 
 start_gitea() {
@@ -53,22 +53,16 @@ trap '[ -z "$server" ] || kill "$server"; wait; exit' TERM
 umask 077
 mkdir -p "$GITEA_WORK_DIR/custom/conf"
 cat /usr/share/ca-certificates/mozilla/*.crt >/etc/ssl/certs/ca-certificates.crt
-rm -rf /data/scratch.*
+mkdir -p /data/gitea/keys /data/gitea/repositories
+create_keys
 
-while :; do
-  if [ -d /data/restored ]; then
-    rm -rf /data/gitea /data/cache
-    mv /data/restored /data/gitea
-  fi
-  mkdir -p /data/gitea/keys /data/gitea/repositories
-  create_keys
-  fingerprint=$(printf %s "$GITEA_PASSWORD" | cat /data/gitea/keys/secret - | sha256sum)
-  if [ "$fingerprint" != "$(cat /data/gitea/keys/password-fingerprint 2>/dev/null)" ]; then
-    set_admin_password
-    echo "$fingerprint" >/data/gitea/keys/password-fingerprint
-  fi
-  start_gitea
-  echo "$server" >/tmp/gitea.pid
-  wait "$server" || true
-  [ -d /data/restored ] || exit 1
-done
+# A backup or a power cut can catch Git with lock files, which would block pushes.
+find /data/gitea/repositories -type f \( -name '*.lock' -o -path '*.git/packed-refs.new' -o -path '*.git/gc.pid' \) -exec rm {} +
+
+fingerprint=$(printf %s "$GITEA_PASSWORD" | cat /data/gitea/keys/secret - | sha256sum)
+if [ "$fingerprint" != "$(cat /data/gitea/keys/password-fingerprint 2>/dev/null)" ]; then
+  set_admin_password
+  echo "$fingerprint" >/data/gitea/keys/password-fingerprint
+fi
+start_gitea
+wait "$server"

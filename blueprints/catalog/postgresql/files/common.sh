@@ -4,6 +4,11 @@ set -o pipefail
 live=$(ls /data | sed -n '/^[0-9][0-9]*$/p' | sort -n | tail -n 1)
 dump=/data/upgrade.sql
 
+fail() {
+  echo "error: $1" >&2
+  exit 1
+}
+
 # start_private DIRECTORY [OPTIONS]: starts a server that listens only on its socket.
 start_private() {
   # Process ids in old lock files may belong to other processes of this container.

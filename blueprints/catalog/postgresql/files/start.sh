@@ -6,11 +6,6 @@ sql() {
   psql --quiet --set=ON_ERROR_STOP=1 --dbname=postgres --output=/dev/null
 }
 
-refuse() {
-  echo "error: the volume holds data of PostgreSQL $live, but \`majorVersion\` is $MAJOR_VERSION. $1" >&2
-  exit 1
-}
-
 set_password() {
   sql <<'SQL'
 SET log_statement = none;
@@ -19,8 +14,6 @@ SET log_min_duration_statement = -1;
 \set VERBOSITY terse
 \getenv password APP_PASSWORD
 ALTER ROLE app PASSWORD :'password';
--- A restore that was killed may have left the database closed.
-ALTER DATABASE app ALLOW_CONNECTIONS true;
 SQL
 }
 
@@ -32,11 +25,20 @@ if [ "$live" = "$MAJOR_VERSION" ]; then
   set_password
   stop_private "$PGDATA"
 else
-  if [ -n "$live" ]; then
-    [ "$live" -lt "$MAJOR_VERSION" ] || refuse "A downgrade is not possible: set it to $live."
-    [ -f "$dump" ] || refuse "Set it to $live and apply. Then you can upgrade."
+  if [ -z "$live" ]; then
+    others=$(ls /data | sed '/^lost+found$/d' | xargs)
+    [ -z "$others" ] || fail "the volume holds no data of this package, but other files: $others. Restore a backup of castrum/postgresql."
+  elif [ "$live" -gt "$MAJOR_VERSION" ] || [ ! -f "$dump" ]; then
+    fail "the volume holds data of PostgreSQL $live, but \`majorVersion\` is $MAJOR_VERSION. Remove the release from the \
+blueprint and apply, which keeps the volume. Then add it again with \`majorVersion: $live\`."
+  else
+    # A failed upgrade leaves its part of each tablespace behind.
+    rm -rf "/data/$live"/pg_tblspc/*/"PG_${MAJOR_VERSION}_"*
   fi
+
   initdb --pgdata=/data/new --username=postgres --auth=trust --locale=C.UTF-8 --data-checksums >/dev/null
+  # The settings of ALTER SYSTEM are in no dump.
+  [ -z "$live" ] || cp "/data/$live/postgresql.auto.conf" /data/new
   start_private /data/new "$config"
   if [ -n "$live" ]; then
     echo "loading the data of PostgreSQL $live"

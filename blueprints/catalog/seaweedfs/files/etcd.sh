@@ -1,6 +1,7 @@
 # Runs this pod's member of the etcd cluster that holds the filers' metadata. The filers' own replication is not used:
 # it is asynchronous, and a filer can miss the changes that were made while it was down.
 . /config/common.sh
+trap exit TERM
 
 cluster= others=
 for pod in $pods; do
@@ -11,14 +12,75 @@ member() {
   etcdctl --endpoints="${others#,}" --cacert=/tmp/ca.crt --cert=/tmp/tls.crt --key=/tmp/tls.key member "$@"
 }
 
-state=new
-if [ ! -d /data/etcd/member ] && members=$(member list --command-timeout=3s 2>/dev/null); then
-  state=existing
-  # Only a member that has run has a client URL. It has lost its volume, so it must join again with a new ID.
+has_quorum() {
+  member list --command-timeout=3s >/dev/null 2>&1
+}
+
+# Changes when the files are restored or moved.
+identity() {
+  echo "$self" "$(stat -c %i /data/etcd /data/identity)"
+}
+
+# A pod listens on this port while it waits with copied files.
+copied_port=2381
+all_are_copied() {
+  for pod in $pods; do
+    nc -w 3 "$pod.$domain" $copied_port </dev/null 2>/dev/null || return
+  done
+}
+
+# Each volume is backed up at another instant, perhaps under other host names, so copied files must not take part in
+# Raft. This pod gets the metadata from a running majority. If all pods have copies, the first starts a new cluster.
+replace_copied_member() {
+  nc -ll -p $copied_port -e true &
+  rm -rf /data/etcd.new
+  until has_quorum; do
+    if [ "${HOSTNAME##*-}" = 0 ] && all_are_copied; then
+      etcdctl snapshot restore /data/etcd/member/snap/db --skip-hash-check --data-dir=/data/etcd.new --name="$HOSTNAME" \
+        --initial-cluster="$HOSTNAME=https://$self:2380" --initial-advertise-peer-urls="https://$self:2380"
+      break
+    fi
+    echo "this volume was restored or moved: waiting for a majority of the pods, or for all volumes to be restored"
+    sleep 1
+  done
+  kill $!
+  wait
+
+  rm -rf /data/etcd /data/master /data/members
+  [ ! -d /data/etcd.new ] || mv /data/etcd.new /data/etcd
+  rm /data/identity
+}
+
+# Adds this member to the running cluster, and saves the peer URLs of all members.
+join() {
+  members=$(member list) || return
+  # Only a member that has run has a client URL. It has lost its data, so it must join again with a new ID.
   if lost=$(echo "$members" | grep -F "//$self:2379"); then
-    member remove "${lost%%,*}"
+    member remove "${lost%%,*}" && members=$(member list) || return
   fi
-  member list | grep -qF "//$self:2380" || member add "$HOSTNAME" --peer-urls="https://$self:2380"
+  echo "$members" | grep -qF "//$self:2380" || members=$(member add "$HOSTNAME" --peer-urls="https://$self:2380") || return
+  echo "$members" | grep -oE 'https://[a-z0-9.-]+:2380' | sort -u >/data/members
+}
+
+if [ -s /data/identity ] && [ "$(cat /data/identity)" != "$(identity)" ]; then
+  replace_copied_member
+fi
+
+# A pod that has volumes never starts an empty cluster.
+state=new
+if [ -d /data/etcd/member/wal ]; then
+  rm -f /data/members
+elif [ -d /data/volumes ] || has_quorum; then
+  state=existing
+  # A cluster of two has no quorum until this member runs, so a restart needs the saved URLs.
+  until join || [ -s /data/members ]; do sleep 1; done
+  cluster=$(sed -E 's|https://([^.]+).*|,\1=&|' /data/members | tr -d '\n')
+fi
+
+if [ ! -s /data/identity ]; then
+  [ -d /data/etcd ] || mkdir -m 0700 /data/etcd
+  identity >/data/identity
+  sync /data/identity
 fi
 
 exec etcd --name="$HOSTNAME" --data-dir=/data/etcd --log-level=warn \

@@ -1,5 +1,6 @@
 //! Tests for cross-field validation.
 
+use castrum_model::backup::Retention;
 use castrum_model::diagnostic::Severity;
 
 use crate::blueprint::{Blueprint, Limits};
@@ -282,5 +283,40 @@ fn remote_mirror_without_tls_is_a_warning() {
             "  m: {{ role: master, count: 3 }}\n  a: {{ role: agent }}\nstack: {{ mirrors: {{ etcd: '{url}' }} }}"
         );
         assert_eq!(valid_blueprint(&blueprint_with_groups(&rest)).1.list.len(), warnings, "{url}");
+    }
+}
+
+fn blueprint_with_backup(fields: &str) -> String {
+    let base = blueprint_with_groups("  masters: { role: master }");
+    format!("{base}state: {{ url: s3://ours/state }}\nbackup: {{ {fields} }}\n")
+}
+
+#[test]
+fn written_retention_replaces_the_whole_default() {
+    let keep = |fields: &str| valid_blueprint(&blueprint_with_backup(fields)).0.backup.unwrap().keep;
+    assert_eq!(keep("to: s3://ours/state-backups"), Retention { last: 3, daily: 7, weekly: 4, monthly: 6 });
+    assert_eq!(keep("to: gs://ours, keep: { daily: 2 }"), Retention { daily: 2, ..Retention::default() });
+}
+
+#[test]
+fn unusable_backup_section_has_one_error_that_shows_no_secret() {
+    for (fields, code) in [
+        ("to: s3://ours", Code::Conflict),
+        ("to: s3://ours/state", Code::Conflict),
+        ("to: s3://ours/state/backups", Code::Conflict),
+        ("to: gs://b, region: north", Code::Conflict),
+        ("to: s3://b, keep: {}", Code::BadValue),
+        ("to: s3://b, keep: 3", Code::WrongType),
+        ("to: s3://b, endpoint: 'https://127.0.0.2:9000'", Code::BadValue),
+        ("to: s3://b, credentials: 'generated:a'", Code::BadSecret),
+        ("to: s3://b, credentials: 'id:hunter2'", Code::BadSecret),
+        ("to: s3://b, credentials: { key: hunter2 }", Code::BadSecret),
+        ("to: 's3://id:a/hunter2@b'", Code::BadSecret),
+    ] {
+        let text = blueprint_with_backup(fields);
+        assert_eq!(codes(&text), [code], "{fields}");
+
+        let shown = check(&read("test.yaml", text.as_bytes())).unwrap_err().render();
+        assert!(!shown.contains("hunter2"), "{shown}");
     }
 }

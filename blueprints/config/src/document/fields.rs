@@ -1,5 +1,6 @@
 //! The table of blueprint fields, which drives parsing, the JSON schema, `explain` and `fmt`.
 
+mod backup;
 mod host;
 
 use castrum_model::diagnostic::did_you_mean;
@@ -183,6 +184,7 @@ pub(crate) static BLUEPRINT: Record = Record {
                  journal and the lease that locks out concurrent commands.",
             example: "{ url: \"s3://our-clusters/demo\" }",
         },
+        backup::BACKUP_FIELD,
     ],
 };
 
@@ -946,7 +948,7 @@ static STATE: Record = Record {
     fields: &[
         Field {
             key: "url",
-            shape: Shape::Text(StringFormat::StateUrl),
+            shape: Shape::Text(StringFormat::BucketUrl),
             presence: Presence::Required,
             description: "The bucket or container, and a prefix that only this cluster uses. Credentials come from \
                  the environment, never from the blueprint.",

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use castrum_model::names::{LABEL_PATTERN, LABEL_RULE, is_label};
 use castrum_model::network::{Port, Protocol, parse_cidr, reserved};
+use chrono::DateTime;
+use croner::parser::{CronParser, Seconds};
 
 use crate::blueprint::ObjectStoreKind;
 use crate::open_port::OpenPort;
@@ -47,7 +49,7 @@ pub(crate) enum StringFormat {
     Setting,
     /// The name of a variable.
     Variable,
-    StateUrl,
+    BucketUrl,
     Endpoint,
     /// The URL of a file to download.
     Url,
@@ -76,6 +78,10 @@ pub(crate) enum StringFormat {
     ValuePath,
     /// See [`SecretSource`]. An invalid value may be the secret itself.
     Secret,
+    /// Like `Secret`, but another service has issued the value, so it cannot be generated.
+    Credential,
+    /// A cron expression.
+    Schedule,
     /// The URL of an HTTP proxy, without credentials.
     Proxy,
     /// An entry of `NO_PROXY`.
@@ -196,8 +202,8 @@ impl StringFormat {
                 "^[^\\u0000-\\u001f\\u007f]{1,200}$",
                 "write a single line of at most 200 characters",
             ),
-            Self::StateUrl => (
-                "a state backend URL",
+            Self::BucketUrl => (
+                "a bucket URL",
                 "^(s3|gs|az)://[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){0,8}$",
                 "write `s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX` or `az://CONTAINER/PREFIX`",
             ),
@@ -279,6 +285,16 @@ impl StringFormat {
                 "^(env:[A-Za-z_][A-Za-z0-9_]*|file:[^\\u0000-\\u001f\\u007f]{1,1024}|generated:[A-Za-z0-9._-]{1,200})$",
                 "write `env:NAME`, `file:PATH` or `generated:NAME`, never the secret itself",
             ),
+            Self::Credential => (
+                "a secret reference",
+                "^(env:[A-Za-z_][A-Za-z0-9_]*|file:[^\\u0000-\\u001f\\u007f]{1,1024})$",
+                "write `env:NAME` or `file:PATH`, never the secret itself",
+            ),
+            Self::Schedule => (
+                "a schedule",
+                "^[ -~]{1,200}$",
+                "write minute, hour, day, month and weekday in quotes, as in `\"0 3 * * *\"`, for a date that exists; or `\"@hourly\"`, `\"@daily\"`, `\"@weekly\"` or `\"@monthly\"`",
+            ),
             Self::Proxy => (
                 "a proxy URL",
                 "^https?://[A-Za-z0-9.-]+(:[0-9]+)?/?$",
@@ -354,7 +370,7 @@ impl StringFormat {
                 text.starts_with(|c: char| c.is_ascii_alphabetic())
                     && matches_charset(text, 63, dotted, dotted)
             }
-            Self::StateUrl => parse_state_url(text).is_some(),
+            Self::BucketUrl => parse_bucket_url(text).is_some(),
             Self::Endpoint => endpoint(text),
             Self::Proxy => endpoint(text.strip_suffix('/').unwrap_or(text)),
             Self::NoProxy => {
@@ -392,6 +408,10 @@ impl StringFormat {
                     && segments.iter().all(|segment| matches_charset(&segment.key, 200, dotted, dotted))
             }
             Self::Secret => parse_secret(text).is_some(),
+            Self::Credential => {
+                matches!(parse_secret(text), Some(SecretSource::Env(_) | SecretSource::File(_)))
+            }
+            Self::Schedule => is_schedule(text),
             Self::Image => matches_charset(text, 512, alphanumeric, |b| dotted(b) || b":/@".contains(&b)),
         }
     }
@@ -427,6 +447,16 @@ pub(crate) fn parse_secret(text: &str) -> Option<SecretSource> {
     }
 }
 
+/// Whether `text` is a cron expression with five fields, or a nickname, that matches any time at all.
+fn is_schedule(text: &str) -> bool {
+    if text.len() > 200 || !text.is_ascii() || !printable(text) {
+        return false;
+    }
+
+    let cron = CronParser::builder().seconds(Seconds::Disallowed).build().parse(text);
+    cron.is_ok_and(|cron| cron.find_next_occurrence(&DateTime::UNIX_EPOCH, true).is_ok())
+}
+
 fn is_variable_name(text: &str) -> bool {
     text.starts_with(|c: char| !c.is_ascii_digit()) && text.bytes().all(|b| alphanumeric(b) || b == b'_')
 }
@@ -451,7 +481,7 @@ pub(crate) fn parse_taint(text: &str) -> Option<(&str, &str)> {
 }
 
 /// Splits `s3://bucket/prefix` into store kind, bucket and prefix.
-pub(crate) fn parse_state_url(text: &str) -> Option<(ObjectStoreKind, &str, &str)> {
+pub(crate) fn parse_bucket_url(text: &str) -> Option<(ObjectStoreKind, &str, &str)> {
     let (scheme, rest) = text.split_once("://")?;
     let store = ObjectStoreKind::ALL.into_iter().find(|store| store.scheme() == scheme)?;
     let (bucket, prefix) =
@@ -617,6 +647,16 @@ mod tests {
     }
 
     #[test]
+    fn schedule_has_five_fields_and_a_date_that_exists() {
+        for valid in ["0 3 * * *", "*/5 * * * mon-fri", "0 0 29 2 *", "@daily"] {
+            assert!(is_schedule(valid), "{valid}");
+        }
+        for bad in ["", "6h", "0 3 * *", "0 0 3 * * *", "60 * * * *", "0 0 30 2 *", "@reboot", "@often"] {
+            assert!(!is_schedule(bad), "{bad}");
+        }
+    }
+
+    #[test]
     fn taint_follows_the_kubernetes_syntax() {
         assert_eq!(parse_taint("example.com/gpu=A100:NoExecute"), Some(("example.com/gpu", "NoExecute")));
         assert_eq!(parse_taint("CriticalAddonsOnly:NoSchedule"), Some(("CriticalAddonsOnly", "NoSchedule")));
@@ -648,9 +688,9 @@ mod tests {
     }
 
     #[test]
-    fn state_url_needs_a_supported_scheme_and_valid_bucket() {
-        assert_eq!(parse_state_url("s3://b-1/a/b"), Some((ObjectStoreKind::S3, "b-1", "a/b")));
-        assert_eq!(parse_state_url("az://box"), Some((ObjectStoreKind::Azure, "box", "")));
+    fn bucket_url_needs_a_supported_scheme_and_valid_bucket() {
+        assert_eq!(parse_bucket_url("s3://b-1/a/b"), Some((ObjectStoreKind::S3, "b-1", "a/b")));
+        assert_eq!(parse_bucket_url("az://box"), Some((ObjectStoreKind::Azure, "box", "")));
         for bad in [
             "ftp://b/a",
             "s3:/b",
@@ -661,7 +701,7 @@ mod tests {
             "s3://u:p@b/a",
             "gs://b?x=1",
         ] {
-            assert_eq!(parse_state_url(bad), None, "{bad}");
+            assert_eq!(parse_bucket_url(bad), None, "{bad}");
         }
     }
 

@@ -7,6 +7,7 @@ mod ssh;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_model::backup::{BackupSettings, Retention};
 use castrum_model::hooks::Hooks;
 use castrum_model::names::Role;
 use castrum_model::os::Architecture;
@@ -16,7 +17,7 @@ use castrum_model::settings::Settings;
 use serde_json::Value;
 
 use super::fields::BLUEPRINT;
-use super::formats::{gibibytes, mebibytes, parse_chart, parse_secret, parse_state_url, seconds};
+use super::formats::{gibibytes, mebibytes, parse_bucket_url, parse_chart, parse_secret, seconds};
 use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
 use super::types::{Presence, Record, Shape};
@@ -26,6 +27,8 @@ use crate::blueprint::{
 use crate::host::HostConfig;
 use crate::open_port::OpenPort;
 use crate::software::{Release, ReleaseSource, RepositoryCredentials};
+
+const DEFAULT_RETENTION: Retention = Retention { last: 3, daily: 7, weekly: 4, monthly: 6 };
 
 /// A blueprint as written.
 #[derive(Debug, Clone)]
@@ -44,6 +47,7 @@ pub(crate) struct RawBlueprint {
     pub(crate) limits: Limits,
     pub(crate) access: Access,
     pub(crate) state: Option<StateBackendConfig>,
+    pub(crate) backup: Option<BackupSettings>,
 }
 
 /// A site as written.
@@ -239,6 +243,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         limits: read_limits(view.record("rollout"), view.record("timeouts")),
         access: Access { authorized_keys: view.record("access").texts("authorizedKeys") },
         state: read_state(view.record("state")),
+        backup: read_backup(view.record("backup")),
     };
     ssh::with_defaults(view, blueprint)
 }
@@ -312,7 +317,7 @@ fn preflight_category(text: &str) -> Option<PreflightCategory> {
 }
 
 fn read_state(state: View<'_>) -> Option<StateBackendConfig> {
-    let (store, bucket, prefix) = parse_state_url(state.text("url")?)?;
+    let (store, bucket, prefix) = parse_bucket_url(state.text("url")?)?;
     Some(StateBackendConfig {
         store,
         bucket: bucket.to_owned(),
@@ -320,6 +325,30 @@ fn read_state(state: View<'_>) -> Option<StateBackendConfig> {
         endpoint: state.owned("endpoint"),
         region: state.owned("region"),
         lease_seconds: state.read("lease", seconds)?,
+    })
+}
+
+fn read_backup(backup: View<'_>) -> Option<BackupSettings> {
+    Some(BackupSettings {
+        to: backup.owned("to")?,
+        endpoint: backup.owned("endpoint"),
+        region: backup.owned("region"),
+        credentials: backup.owned("credentials")?,
+        schedule: backup.owned("schedule")?,
+        verify: backup.owned("verify")?,
+        keep: read_retention(backup.record("keep")).unwrap_or(DEFAULT_RETENTION),
+    })
+}
+
+fn read_retention(keep: View<'_>) -> Option<Retention> {
+    if !matches!(keep.node?.kind, Kind::Map(..)) {
+        return None;
+    }
+    Some(Retention {
+        last: keep.number("last")?,
+        daily: keep.number("daily")?,
+        weekly: keep.number("weekly")?,
+        monthly: keep.number("monthly")?,
     })
 }
 

@@ -14,12 +14,12 @@ use crate::check::check;
 
 const STRING_FORMATS: [StringFormat; 20] = {
     use StringFormat::{
-        Address, Directory, Disk, Duration, Endpoint, File, Host, LabelKey, LabelValue, Memory, Name, Port,
-        PublicKey, Script, Sentence, Setting, Stack, StateUrl, User, Zone,
+        Address, BucketUrl, Directory, Disk, Duration, Endpoint, File, Host, LabelKey, LabelValue, Memory,
+        Name, Port, PublicKey, Script, Sentence, Setting, Stack, User, Zone,
     };
     [
         Name, Duration, Memory, Disk, Port, Zone, LabelKey, LabelValue, Host, User, File, Directory, Script,
-        Sentence, PublicKey, Address, Stack, Setting, StateUrl, Endpoint,
+        Sentence, PublicKey, Address, Stack, Setting, BucketUrl, Endpoint,
     ]
 };
 
@@ -198,6 +198,7 @@ repositoryCredentials: { acme: { username: robot, password: env:TOKEN } }
 software: { db: { chart: castrum/postgresql }, extra: { manifests: ./k8s } }
 checks: { c: { description: It passes., run: c.sh } }
 state: { url: \"s3://b/p\" }
+backup: { to: s3://safe, keep: { last: 9 } }
 ";
     let blueprint = |text: &str| check(&read("test", text.as_bytes())).expect("a blueprint").blueprint;
     let workers = "role: agent, site: here";
@@ -394,6 +395,16 @@ state: { url: \"s3://b/p\" }
         ("state.endpoint", "b/p\"", "b/p\", endpoint: \"https://h\""),
         ("state.region", "b/p\"", "b/p\", region: north"),
         ("state.lease", "b/p\"", "b/p\", lease: 9s"),
+        ("backup.to", "s3://safe", "s3://other"),
+        ("backup.endpoint", "s3://safe", "s3://safe, endpoint: https://h"),
+        ("backup.region", "s3://safe", "s3://safe, region: north"),
+        ("backup.credentials", "s3://safe", "s3://safe, credentials: file:c"),
+        ("backup.schedule", "s3://safe", "s3://safe, schedule: '@daily'"),
+        ("backup.verify", "s3://safe", "s3://safe, verify: '@daily'"),
+        ("backup.keep.last", "last: 9", "last: 8"),
+        ("backup.keep.daily", "last: 9", "last: 9, daily: 1"),
+        ("backup.keep.weekly", "last: 9", "last: 9, weekly: 1"),
+        ("backup.keep.monthly", "last: 9", "last: 9, monthly: 1"),
     ];
     for (path, from, to) in changes {
         assert!(base.contains(from), "{from}");

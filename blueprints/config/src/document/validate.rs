@@ -58,7 +58,9 @@ impl<'a> Walker<'a> {
             (Shape::Map(map), Kind::Map(..)) => self.map(node, map, at),
             (Shape::List(item), Kind::List(..)) => self.list(node, item),
             (Shape::Free, _) => self.free(node, at),
-            (Shape::Text(StringFormat::Secret), _) => self.secret(node, at),
+            (Shape::Text(format @ (StringFormat::Secret | StringFormat::Credential)), _) => {
+                self.secret(node, *format, at);
+            }
             (Shape::Map(Map { value: Shape::Text(StringFormat::Secret), .. }), _) => self.report(|path| {
                 let message = format!("{path} must be a map of keys and values");
                 SpanDiagnostic::new(Code::BadSecret, at, message)
@@ -97,12 +99,13 @@ impl<'a> Walker<'a> {
     }
 
     /// Never shows an invalid reference, because it may be the secret itself.
-    fn secret(&mut self, node: &Node, at: Span) {
-        if node.text().is_some_and(|text| StringFormat::Secret.accepts(text)) {
+    fn secret(&mut self, node: &Node, format: StringFormat, at: Span) {
+        if node.text().is_some_and(|text| format.accepts(text)) {
             return;
         }
-        let spec = StringFormat::Secret.spec();
-        let hint = if node.entries().is_empty() { spec.rule } else { StringFormat::ValuePath.spec().rule };
+        let spec = format.spec();
+        let is_nested_path = format == StringFormat::Secret && !node.entries().is_empty();
+        let hint = if is_nested_path { StringFormat::ValuePath.spec().rule } else { spec.rule };
         self.report(|path| {
             SpanDiagnostic::new(Code::BadSecret, at, format!("{path} must be {}", spec.title)).hint(hint)
         });
@@ -122,6 +125,9 @@ impl<'a> Walker<'a> {
             StringFormat::Proxy => {
                 Some("allow the nodes' addresses on the proxy, or use a relay that adds the login")
             }
+            StringFormat::BucketUrl | StringFormat::Endpoint => Some(
+                "`state` takes its credentials from the environment, and `backup` from `backup.credentials`",
+            ),
             StringFormat::Download | StringFormat::Channel => {
                 Some("put the login for the server into `~/.netrc`")
             }

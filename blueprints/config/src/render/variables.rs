@@ -41,6 +41,7 @@ pub(super) fn constants(
     }
 
     json!({
+        "backup": stack.backup_settings(),
         "cluster": { "id": inputs.cluster, "name": inputs.name },
         "component": name,
         "components": components,

@@ -1,8 +1,29 @@
-//! The backup scripts that a stack declares for a component. They are rendered for the master that runs them.
+//! Passes the blueprint's `backup` section to the stack, and defines the backup scripts that a component can declare.
 //!
-//! Each script runs with `sh -eu` as root in a temporary directory, which is always removed afterwards.
+//! Each script runs with `sh -eu` as root on a master, in a temporary directory, which is always removed afterwards.
 
+use castrum_model::backup::BackupSettings;
+use castrum_model::names::ComponentName;
 use serde::{Deserialize, Serialize};
+
+use super::{KubernetesComponent, Stack};
+
+impl Stack {
+    /// Provides the template variable `backup`, and gives the bucket's credential to the component `backup`.
+    #[must_use]
+    pub fn with_backup(self, backup: Option<BackupSettings>) -> Self {
+        Self { backup, ..self }
+    }
+
+    pub fn backup_settings(&self) -> Option<&BackupSettings> {
+        self.backup.as_ref()
+    }
+
+    /// Whether the component `name` connects to the bucket of the `backup` section.
+    pub(super) fn uses_backup_bucket(&self, name: &ComponentName) -> bool {
+        self.backup.is_some() && name.as_str() == KubernetesComponent::Backup.as_str()
+    }
+}
 
 /// The script templates that back up and restore a component's data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

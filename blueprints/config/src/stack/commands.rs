@@ -1,4 +1,4 @@
-//! The scripts that implement CLI commands. Each is rendered for a node, usually a master, and runs there with `sh -eu` as root, in a
+//! The scripts that implement CLI commands. Each is rendered for a master, and runs there with `sh -eu` as root, in a
 //! temporary directory.
 
 use serde::{Deserialize, Serialize};
@@ -13,16 +13,12 @@ pub struct CommandScripts {
     /// every line. `TIME` is RFC 3339 in UTC, and is the same for a line on all masters. With `$HIDE_OWN_ACCESS`, it leaves
     /// out Castrum's own logins.
     pub search_logs: Option<String>,
-    /// For `castrum backup`, on any node: reads a `ResticRequest` from the first line of standard input, and then reaches the
-    /// repository through standard input and output. `node-agent/kube-api/src/requests.rs` defines the messages.
-    pub run_restic: Option<String>,
 }
 
 /// Identifies one of the command scripts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandKind {
     SearchLogs,
-    RunRestic,
 }
 
 impl CommandKind {
@@ -30,20 +26,18 @@ impl CommandKind {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::SearchLogs => "searchLogs",
-            Self::RunRestic => "runRestic",
         }
     }
 }
 
 impl CommandScripts {
     pub fn templates(&self) -> impl Iterator<Item = &String> {
-        [&self.search_logs, &self.run_restic].into_iter().flatten()
+        self.search_logs.iter()
     }
 
     pub fn template(&self, kind: CommandKind) -> Option<&String> {
         match kind {
             CommandKind::SearchLogs => self.search_logs.as_ref(),
-            CommandKind::RunRestic => self.run_restic.as_ref(),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_model::names::Role;
+use castrum_model::names::{ComponentName, Role};
 use castrum_model::secrets::{CertificateUsage, SecretType};
 use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,7 @@ pub struct ComponentCredentials {
 
 impl ComponentCredentials {
     /// The references in the setting `from_setting`, by name.
-    pub fn secret_references(&self, settings: &Settings) -> BTreeMap<String, String> {
+    fn secret_references(&self, settings: &Settings) -> BTreeMap<String, String> {
         let map = self.from_setting.as_ref().and_then(|name| settings.get(name)?.as_object());
         map.into_iter()
             .flatten()
@@ -86,6 +86,20 @@ pub struct CertificateTemplate {
 const MAX_NAME_LENGTH: usize = 32;
 
 impl Stack {
+    /// The references to the user's secrets that the component `name` gets with these `settings`, by the secret's name.
+    pub fn secret_references(&self, name: &ComponentName, settings: &Settings) -> BTreeMap<String, String> {
+        let credentials = self.components.get(name).and_then(|component| component.credentials.as_ref());
+        let Some(credentials) = credentials else { return BTreeMap::new() };
+
+        let mut references = credentials.secret_references(settings);
+        if let Some(backup) = &self.backup
+            && self.uses_backup_bucket(name)
+        {
+            references.insert("bucket".to_owned(), backup.credentials.clone());
+        }
+        references
+    }
+
     /// Whether any component has credentials, which are derived from the keyring's seeds.
     pub fn has_credentials(&self) -> bool {
         self.components.values().any(|component| component.credentials.is_some())

@@ -75,9 +75,10 @@ impl Stack {
             // A needless restart does less harm than a process that keeps a stale setting.
             let has_unknown_inputs = !self.declares_restarts && component.restart_on.is_none();
             let reads_resolvers = restart_on.dns || is_runtime || has_unknown_inputs;
+            let connects_outside = is_runtime || self.uses_backup_bucket(&name);
             let additions = [
-                (is_runtime && uses(|host| host.proxy.is_some()), proxy.as_str()),
-                (is_runtime && uses(|host| !host.ca_certificates.is_empty()), CA_COMMENT),
+                (connects_outside && uses(|host| host.proxy.is_some()), proxy.as_str()),
+                (connects_outside && uses(|host| !host.ca_certificates.is_empty()), CA_COMMENT),
                 (reads_resolvers && uses(|host| host.dns.is_some()), DNS_COMMENT),
                 ((restart_on.mtu || has_unknown_inputs) && mtu.is_some(), MTU_COMMENT),
             ];

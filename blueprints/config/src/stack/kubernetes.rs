@@ -17,6 +17,7 @@ use crate::blueprint::StackConfig;
 pub enum KubernetesComponent {
     AdminRouter,
     Alertmanager,
+    Backup,
     CastrumKube,
     Crane,
     IngressGateway,
@@ -31,6 +32,7 @@ pub enum KubernetesComponent {
     Registry,
     RegistryMirror,
     Security,
+    VolumeBackup,
     VolumeProvisioner,
 }
 

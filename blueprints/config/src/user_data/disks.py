@@ -3,6 +3,7 @@
 Usage: python3 disks.py DISKS_JSON [DEVICE_DIR [FSTAB [SECONDS]]]. Standard library only; idempotent.
 Existing data is never overwritten. Waits at most SECONDS for missing devices.
 """
+import functools
 import json
 import os
 import re
@@ -32,11 +33,24 @@ def probe(device):
     return dict(line.split("=", 1) for line in result.stdout.splitlines() if "=" in line)
 
 
+@functools.lru_cache(None)
+def install_xfs():
+    """Debian's cloud images lack xfsprogs. An offline machine does without."""
+    script = """grep -qw xfs /proc/filesystems || modprobe xfs || exit
+command -v mkfs.xfs && exit
+timeout 45 sh -c 'apt-get -qq update; apt-get -qqd install xfsprogs' && apt-get -qq install xfsprogs"""
+    return subprocess.call(script, shell=True, stdout=subprocess.DEVNULL) == 0
+
+
 def prepare(device, mount, fstab):
     info = probe(device)
     if not info:
-        subprocess.run(["mkfs.ext4", "-q", device], check=True)
+        if not install_xfs() or subprocess.call(["mkfs.xfs", "-qm", "reflink=1", device]):
+            print(f"castrum: cannot create XFS on {device}; using ext4", file=sys.stderr)
+            subprocess.run(["mkfs.ext4", "-q", device], check=True)
         info = probe(device)
+    elif info.get("TYPE") == "xfs":
+        install_xfs()  # For xfs_growfs.
     if info.get("USAGE") != "filesystem":
         raise OSError(f"{device} has data but no file system, so it was not formatted")
     line = f"UUID={info['UUID']} {mount} {info['TYPE']} defaults,nofail 0 2\n"

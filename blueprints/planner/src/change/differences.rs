@@ -83,7 +83,7 @@ impl ComponentComparison<'_> {
         if applied.is_empty() && differing > 0 {
             return vec![self.unrecorded()];
         }
-        let nodes = (worst.is_empty() && differing > deployment.rekeyed).then(|| self.node_list_difference());
+        let nodes = (worst.is_empty() && differing > deployment.rekeyed).then(|| self.outside_difference());
         let keys = (deployment.rekeyed > 0 && !worst.contains_key(&Attribute::Credentials))
             .then(|| Difference::new(Attribute::Credentials, self.process_impact(), KEYS));
         worst.into_values().chain(nodes).chain(keys).collect()
@@ -308,9 +308,14 @@ impl ComponentComparison<'_> {
         all
     }
 
-    /// The difference when the component's own configuration is unchanged, so the cause must be the node data
-    /// in its templates.
-    fn node_list_difference(&self) -> Difference {
+    /// The difference when the component's own configuration is unchanged, so the cause must be a secret's value,
+    /// or the node data in its templates.
+    fn outside_difference(&self) -> Difference {
+        if !self.stack.secret_references(self.name, &self.desired.settings).is_empty() {
+            let reason = "the value of one of its secrets, or the node's address, has changed";
+            return Difference::new(Attribute::Credentials, self.process_impact(), reason);
+        }
+
         let reads =
             |read: &Variables| ["node", "masters", "nodes", "cluster"].iter().any(|name| read.contains(name));
         let (class, _) = self.variable_impact(reads);

@@ -115,7 +115,7 @@ pub struct AppliedConfig {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: BTreeMap<String, Value>,
     /// The values outside the component that its templates read. The keys are `components.NAME.enabled`,
-    /// `components.NAME.settings.SETTING` and `groups.NAME.FIELD`.
+    /// `components.NAME.settings.SETTING`, `backup.FIELD` and `groups.NAME.FIELD`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub inputs: BTreeMap<String, Value>,
     /// The digest of the templates of the live config files.
@@ -204,7 +204,7 @@ fn component_config(
     }
 }
 
-/// The values of other components and of node groups that the templates of the component `name` read.
+/// The values of other components, of node groups and of the `backup` section that the templates of the component `name` read.
 fn inputs(
     stack: &Stack,
     name: &ComponentName,
@@ -238,6 +238,14 @@ fn inputs(
         ];
         let fields = fields.into_iter().filter(|(field, _)| read.contains_node_field(field));
         inputs.extend(fields.map(|(field, value)| (format!("groups.{group_name}.{field}"), value)));
+    }
+
+    if read.contains("backup") {
+        // Without the section, each field is null, so that a plan also shows its addition and its removal.
+        let section = json!(stack.backup_settings());
+        for field in ["to", "endpoint", "region", "credentials", "schedule", "verify", "keep"] {
+            inputs.insert(format!("backup.{field}"), section[field].clone());
+        }
     }
 
     if read.contains("node.host") {

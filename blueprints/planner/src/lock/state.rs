@@ -25,6 +25,8 @@ pub struct ClusterState {
     restores: BTreeMap<ComponentName, PendingRestore>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rebuild: Option<PendingRebuild>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup_epoch: Option<u64>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     abandoned_sites: BTreeSet<SiteName>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -53,11 +55,7 @@ pub struct PendingRestore {
 
 /// The rebuild of a lost cluster, from its start until all data is back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PendingRebuild {
-    /// The releases that have got empty volumes, and whose restore hook has not run yet.
-    pub empty_releases: BTreeSet<String>,
-}
+pub struct PendingRebuild {}
 
 /// A transition of the [`ClusterState`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,12 +85,9 @@ pub enum StateChange {
     BeginRebuild {
         abandoned: BTreeSet<SiteName>,
     },
-    /// During a rebuild, records whether a release still lacks its data.
-    SetReleaseEmpty {
-        release: String,
-        is_empty: bool,
-    },
     EndRebuild,
+    /// Records the epoch of a restored cluster, unless the current one is higher.
+    RaiseBackupEpoch(u64),
     /// Records that the operator wants a node cordoned or drained.
     Cordon {
         node: NodeName,
@@ -166,6 +161,11 @@ impl ClusterState {
 
     pub fn rebuild(&self) -> Option<&PendingRebuild> {
         self.rebuild.as_ref()
+    }
+
+    /// Grows with each restore of a component. Masters with a lower epoch than the backup bucket's cannot change it.
+    pub fn backup_epoch(&self) -> u64 {
+        self.backup_epoch.unwrap_or_default()
     }
 
     /// The sites that a rebuild has stopped managing, although they may still have machines with this cluster's keys.
@@ -253,13 +253,12 @@ impl ClusterState {
                 self.rebuild.get_or_insert_default();
                 self.abandoned_sites.extend(abandoned);
             }
-            StateChange::SetReleaseEmpty { release, is_empty } => {
-                if let Some(rebuild) = &mut self.rebuild {
-                    rebuild.empty_releases.retain(|other| *other != release);
-                    rebuild.empty_releases.extend(is_empty.then_some(release));
+            StateChange::EndRebuild => self.rebuild = None,
+            StateChange::RaiseBackupEpoch(epoch) => {
+                if epoch > self.backup_epoch() {
+                    self.backup_epoch = Some(epoch);
                 }
             }
-            StateChange::EndRebuild => self.rebuild = None,
             StateChange::Cordon { node, cordon } => {
                 self.cordons.insert(node, cordon);
             }

@@ -1,5 +1,5 @@
 category: logging-and-metrics
-description: Exports the restarts of pods, the expiry of certificates and the time of the last backup.
+description: Exports the restarts of pods, the expiry of certificates and the status of backups.
 roles: [master]
 requires: [api-proxy, castrum-kube, kube-apiserver]
 enabledBy: prometheus.enabled

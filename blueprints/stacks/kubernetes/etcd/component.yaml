@@ -44,6 +44,10 @@ bootstrapConfig:
   initial.env: etcd/initial.env.hbs
 liveConfig:
   reload.sh: etcd/reload.sh.hbs
+  # The component `backup` runs these.
+  snapshot.sh: etcd/snapshot.sh.hbs
+  verify.sh: etcd/verify.sh.hbs
+  version.sh: etcd/version.sh.hbs
 unit: etcd/unit.service.hbs
 members:
   add: etcd/add-member.sh.hbs

@@ -34,7 +34,6 @@ settings:
     type: integer
     min: 64
     default: 1024
-  maxBackupAgeHours: {description: "The age of the last backup that raises an alert, or 0 for no alert.", type: integer, min: 0, default: 48}
   rules:
     description: Additional rule groups, as under `groups` in a Prometheus rule file.
     default: []

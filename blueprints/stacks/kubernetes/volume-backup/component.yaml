@@ -1,5 +1,5 @@
 category: storage
-description: The program restic, with which `castrum backup` saves and restores the files of volumes and the pushed images.
+description: Clones volumes, and saves and restores their files and the pushed images with restic, on behalf of the masters.
 roles: [master, agent, public-agent]
 enabledBy: enabled
 requires: [castrum-kube]
@@ -8,8 +8,18 @@ source:
     release: trixie
     packages: [restic]
     keep: [usr/bin/restic]
-requirements: {programs: [unshare]}
+ports:
+  - {number: 6451, protocol: tcp, from: masters, purpose: backups of volumes}
+requirements: {memoryMiB: 4, programs: [timeout, unshare]}
 settings:
   enabled: {description: Whether backups include volumes and images., type: boolean, default: true}
-commands:
-  runRestic: volume-backup/restic.sh.hbs
+credentials:
+  trust: [volumes]
+  certificates:
+    server: {authority: volumes, commonName: "castrum:volume-backup:{{node.name}}", usages: [server], names: ["{{node.address}}"]}
+unit: volume-backup/unit.service.hbs
+checks:
+  - name: listens
+    description: The worker accepts connections.
+    every: 30
+    assert: {tcp: "127.0.0.1:6451"}

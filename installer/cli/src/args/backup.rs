@@ -2,81 +2,137 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use castrum_model::names::{ClusterId, ComponentName, NodeName};
+use castrum_model::volumes::ClaimName;
+use clap::{ArgGroup, Args, Subcommand};
 
-use super::{DryRun, PlanApproval};
-
-/// Arguments of `castrum backup create`.
-#[derive(Debug, Args)]
-pub struct BackupCreate {
-    /// Directory to store the backup in (default: next to the cluster state)
-    #[arg(long, value_name = "DIR")]
-    pub to: Option<PathBuf>,
-    /// After taking the backups, keep only the newest N backups of each component, release and volume
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    pub keep: Option<u32>,
-    /// Skip the test restore that verifies the backup
-    #[arg(long)]
-    pub no_verify: bool,
-    #[command(flatten)]
-    pub dry_run: DryRun,
-}
+use super::{Approval, DryRun};
 
 /// Subcommands of `castrum backup`.
 #[derive(Debug, Subcommand)]
 pub enum Backup {
-    /// Back up etcd, releases, volumes and images
+    /// Back up etcd, claims and images now
     Create(BackupCreate),
     /// List backups
-    List(BackupList),
-    /// Decrypt backups and test-restore them without affecting the cluster
+    List(BackupSource),
+    /// Restore backups as a test, without affecting the cluster's data
     Verify(BackupVerify),
-    /// Restore etcd, releases, volumes or images, or rebuild a lost cluster
+    /// Restore etcd, releases, claims or images, or rebuild a lost cluster
     Restore(Restore),
+    /// Delete backups, and free their space
+    Delete(BackupDelete),
+    /// Cancel backup jobs, and release the claims that a failed restore holds
+    Cancel(BackupCancel),
 }
 
-/// Arguments of `castrum backup list`.
+/// Arguments of `castrum backup create`.
 #[derive(Debug, Args)]
-pub struct BackupList {
-    /// Directory that contains the backups (default: next to the cluster state)
+pub struct BackupCreate {
+    /// Back up the claims of this release, instead of everything (repeatable)
+    #[arg(long = "release", value_name = "NAME")]
+    pub releases: Vec<String>,
+    /// Back up this claim and those that share pods with it, instead of everything (repeatable)
+    #[arg(long = "claim", value_name = "NAMESPACE/NAME", value_parser = parse_claim)]
+    pub claims: Vec<ClaimName>,
+    /// Back up this component, such as etcd, instead of everything (repeatable)
+    #[arg(long = "component", value_name = "NAME")]
+    pub components: Vec<ComponentName>,
+    /// Directory to store the backups in (default: `backup.to`, or else next to the cluster state)
     #[arg(long, value_name = "DIR")]
-    pub from: Option<PathBuf>,
+    pub to: Option<PathBuf>,
+    /// Keep only the newest N backups of the data that this command backs up; not for the bucket in `backup.to`
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub keep: Option<u32>,
+    #[command(flatten)]
+    pub dry_run: DryRun,
+}
+
+/// The flags that select a backup store to read.
+#[derive(Debug, Args)]
+pub struct BackupSource {
+    /// Directory that contains the backups (default: `backup.to`, or else next to the cluster state)
+    #[arg(long = "from", value_name = "DIR")]
+    pub directory: Option<PathBuf>,
+    /// Use the etcd snapshots that this master keeps on its own disk
+    #[arg(long, value_name = "MASTER", conflicts_with_all = ["directory", "from_cluster"])]
+    pub from_node: Option<NodeName>,
+    /// Use the backups of the cluster with this ID, which needs that cluster's key file or passphrase
+    #[arg(long, value_name = "ID")]
+    pub from_cluster: Option<ClusterId>,
 }
 
 /// Arguments of `castrum backup verify`.
 #[derive(Debug, Args)]
 pub struct BackupVerify {
-    /// Backups to verify (default: the newest of each component, release and volume)
+    /// Backups to verify (default: the newest of each component, of each existing claim, and of the images)
+    #[arg(value_name = "BACKUP")]
     pub names: Vec<String>,
-    /// Directory that contains the backups (default: next to the cluster state)
+    /// Directory that contains the backups (default: `backup.to`, or else next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
 }
 
 /// Arguments of `castrum backup restore`.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("selection").required(true).args(["backups", "release", "claim", "all"]))]
 pub struct Restore {
-    /// Names or file paths of the backups, one per component, release or claim
-    #[arg(required_unless_present_any = ["release", "all"], value_name = "BACKUP")]
-    pub backups: Vec<PathBuf>,
-    /// Restore the newest backups of this release
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["backups", "from_cluster"])]
+    /// Names of the backups, one per component or claim
+    #[arg(value_name = "BACKUP")]
+    pub backups: Vec<String>,
+    /// Restore the newest backups of the claims of this release
+    #[arg(long, value_name = "NAME")]
     pub release: Option<String>,
+    /// Restore the newest backup of this claim
+    #[arg(long, value_name = "NAMESPACE/NAME", value_parser = parse_claim)]
+    pub claim: Option<ClaimName>,
     /// Restore into another release, or into another claim, which is created if it does not exist
     #[arg(long = "as", value_name = "NAME")]
     pub rename: Option<String>,
     /// Rebuild a lost cluster on new machines, from the newest backups
-    #[arg(long, conflicts_with_all = ["backups", "release", "rename", "from_cluster"])]
+    #[arg(long, conflicts_with_all = ["rename", "from_node", "from_cluster"])]
     pub all: bool,
     /// With `--all`: stop managing the sites and hosts that the blueprint no longer declares, without evidence that they are gone
-    #[arg(long, conflicts_with_all = ["backups", "release"])]
+    #[arg(long, conflicts_with_all = ["backups", "release", "claim"])]
     pub confirm_lost: bool,
-    /// Directory that contains the backups (default: next to the cluster state)
+    #[command(flatten)]
+    pub source: BackupSource,
+    #[command(flatten)]
+    pub approval: Approval,
+    /// Replace the files of claims without backing them up first, and approve the losses that the plan names
+    #[arg(long)]
+    pub allow_data_loss: bool,
+}
+
+/// Arguments of `castrum backup delete`.
+#[derive(Debug, Args)]
+pub struct BackupDelete {
+    /// Backups to delete
+    #[arg(required = true, value_name = "BACKUP")]
+    pub names: Vec<String>,
+    /// Directory that contains the backups (default: `backup.to`, or else next to the cluster state)
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
-    /// Also accept backups taken from the cluster with this ID
-    #[arg(long, value_name = "ID")]
-    pub from_cluster: Option<String>,
     #[command(flatten)]
-    pub approval: PlanApproval,
+    pub approval: Approval,
+    /// Approve the loss of the backups; `--yes` does not
+    #[arg(long)]
+    pub allow_data_loss: bool,
+}
+
+/// Arguments of `castrum backup cancel`.
+#[derive(Debug, Args)]
+pub struct BackupCancel {
+    /// Job to cancel (default: all that are unfinished or hold claims)
+    pub job: Option<String>,
+    #[command(flatten)]
+    pub approval: Approval,
+}
+
+fn parse_claim(text: &str) -> Result<ClaimName, &'static str> {
+    match text.split_once('/') {
+        Some((namespace, name)) if !namespace.is_empty() && !name.is_empty() && !name.contains('/') => {
+            Ok(ClaimName { namespace: namespace.to_owned(), name: name.to_owned() })
+        }
+        _ => Err("expected NAMESPACE/NAME, as in `castrum volume list`"),
+    }
 }

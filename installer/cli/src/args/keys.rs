@@ -13,7 +13,7 @@ pub enum Keys {
     List,
     /// Replace all keys with new ones while the cluster keeps running
     Rotate(PlanApproval),
-    /// Re-encrypt the keyring with a new passphrase or key, which future backups also use
+    /// Re-encrypt the keyring with a new passphrase or key, also in the backup store
     ///
     /// The new passphrase is read from `CASTRUM_KEYRING_NEW_PASSPHRASE`, or from the file named by
     /// `CASTRUM_KEYRING_NEW_PASSPHRASE_FILE`. If neither is set, a new key is generated.

@@ -14,7 +14,7 @@ pub enum Package {
         /// Text to find in the name, description, category or keywords (default: list all)
         term: Option<String>,
     },
-    /// Show a chart's values, images, generated passwords and backup support
+    /// Show a chart's values, images and generated passwords
     Describe {
         /// Package of the catalog, `REPOSITORY/NAME`, `oci://HOST/PATH`, or a path relative to the blueprint
         chart: String,

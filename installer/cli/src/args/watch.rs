@@ -12,16 +12,16 @@ pub struct Watch {
     /// The pause between passes
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration)]
     pub interval: Duration,
-    /// Take a backup when the newest one is this old, such as `6h`
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    /// Replaced by the blueprint's `backup` section
+    #[arg(long, hide = true, value_parser = parse_duration)]
     pub backup_every: Option<Duration>,
-    /// With `--backup-every`: keep only the newest N backups of each component, release and volume
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "backup_every")]
+    /// Replaced by the blueprint's `backup` section
+    #[arg(long, hide = true, value_parser = clap::value_parser!(u32).range(1..), requires = "backup_every")]
     pub keep: Option<u32>,
     /// Replace the machine of an agent that has been down for this long, such as `10m`
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub replace_after: Option<Duration>,
-    /// With `--replace-after`: also replace a node whose volumes are then lost
+    /// With `--replace-after`: also replace a node whose volumes are then lost, and restore them from their backups
     #[arg(long, requires = "replace_after")]
     pub allow_data_loss: bool,
     /// Pause all repairs while more than this number or percentage of nodes is down

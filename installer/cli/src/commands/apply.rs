@@ -25,7 +25,8 @@ pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
         bundle: args.bundle.clone(),
         saved: None,
     };
-    let plan = ops::plan(&context, &Terminal::new(global), options).await?;
+    let terminal = Terminal { skip_backup: args.skip_backup.is_set, ..Terminal::new(global) };
+    let plan = ops::plan(&context, &terminal, options).await?;
     print_plan(&plan, global);
     plan.check()?;
     if let Some(path) = &args.out {
@@ -139,7 +140,8 @@ pub fn summarize(platform: PlatformSpec<'_>, result: &ApplyResult, global: &Glob
     if global.output == Format::Table {
         let observed = &run.outcome.observed;
         let plan = &run.outcome.plan;
-        let cluster = ClusterView { desired, observed, api, plan, record, stack: platform.stack };
+        let cluster =
+            ClusterView { desired, observed, api, plan, record, stack: platform.stack, backups: None };
         let blueprint = global.file.display().to_string();
         let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };
         note(&finish_text(&finish, &opts));

@@ -1,94 +1,135 @@
 //! `castrum backup`.
 
 use castrum_engine::ops::{
-    self, BackupList, BackupOptions, Error, ErrorClass, RestoreOptions, RestoreSelection, Restored,
+    self, BackupList, BackupOptions, BackupSource, Error, RestoreOptions, RestoreSelection, Restored,
 };
 use castrum_provider::Clock as _;
 use castrum_state::clock::SystemClock;
 
 use super::apply::summarize;
 use super::{load, load_quietly};
-use crate::args::{self, Format, Global};
+use crate::args::{self, Approval, Format, Global};
 use crate::exit;
-use crate::interrupt::interruptible;
-use crate::output::{note, opts, print, print_json, print_lines};
+use crate::output::{note, opts, print, print_json, print_lines, print_result};
 use crate::terminal::Terminal;
-use crate::view::backup::{backups_json, backups_text};
-use crate::view::style::json_line;
+use crate::view::backup::{backups_json, backups_text, causes_text};
+use crate::view::style::{comma_list, json_line};
 
 pub async fn backup(args: &args::Backup, global: &Global) -> Result<u8, Error> {
     match args {
-        args::Backup::Restore(args) => restore(args, global).await,
-        args::Backup::Create(args) => run_interruptible(Box::pin(create(args, global))).await,
-        args::Backup::List(args) => {
-            show(&ops::list_backups(&load_quietly(global)?, args.from.as_deref())?, global);
-            Ok(exit::SUCCESS)
-        }
-        args::Backup::Verify(args) => run_interruptible(Box::pin(verify(args, global))).await,
+        args::Backup::Create(args) => Box::pin(create(args, global)).await,
+        args::Backup::List(args) => Box::pin(list(args, global)).await,
+        args::Backup::Verify(args) => Box::pin(verify(args, global)).await,
+        args::Backup::Restore(args) => Box::pin(restore(args, global)).await,
+        args::Backup::Delete(args) => Box::pin(delete(args, global)).await,
+        args::Backup::Cancel(args) => Box::pin(cancel(args, global)).await,
     }
 }
 
-/// Abandons `work` at the first Ctrl-C, which leaves no partial backup.
-async fn run_interruptible(work: impl Future<Output = Result<(), Error>>) -> Result<u8, Error> {
-    let cancel = interruptible("\nstopping: incomplete backups are discarded\n");
-    tokio::select! {
-        result = work => result.map(|()| exit::SUCCESS),
-        () = cancel.wait() => Ok(ErrorClass::Interrupted.code()),
-    }
-}
-
-async fn create(args: &args::BackupCreate, global: &Global) -> Result<(), Error> {
+async fn create(args: &args::BackupCreate, global: &Global) -> Result<u8, Error> {
     let options = BackupOptions {
-        directory: args.to.as_deref(),
+        releases: args.releases.clone(),
+        claims: args.claims.clone(),
+        components: args.components.clone(),
+        directory: args.to.clone(),
         keep: args.keep,
-        verify: !args.no_verify,
-        skip_younger_than: None,
     };
-    let backups =
-        ops::take_backups(&load(global)?, &Terminal::approving(global, args.dry_run.into()), options).await?;
-    show(&backups, global);
-    Ok(())
+    let terminal = terminal(global, args.dry_run.into());
+    let created = Box::pin(ops::take_backups(&load(global)?, &terminal, &options)).await?;
+
+    show(&created, !created.backups.is_empty(), global);
+    exit_code(created)
 }
 
-async fn verify(args: &args::BackupVerify, global: &Global) -> Result<(), Error> {
-    let context = load(global)?;
-    let verified =
-        ops::verify_backups(&context, &Terminal::new(global), args.from.as_deref(), &args.names).await?;
-    match global.output {
-        Format::Table => note("backups verified\n"),
-        _ => show(&verified, global),
+async fn list(args: &args::BackupSource, global: &Global) -> Result<u8, Error> {
+    let list = Box::pin(ops::list_backups(&load_quietly(global)?, &source(args))).await?;
+
+    show(&list, true, global);
+    note(&causes_text(&list));
+    if !list.other_clusters.is_empty() {
+        note(&format!(
+            "note: the store has backups of other clusters: {}\nhint: list them with `--from-cluster ID`\n",
+            comma_list(&list.other_clusters)
+        ));
     }
-    Ok(())
+    exit_code(list)
 }
 
-fn show(list: &BackupList, global: &Global) {
-    match global.output {
-        Format::Table => print(&backups_text(&list.backups, &list.store, &opts(global, SystemClock.now()))),
-        format => print_json(&backups_json(&list.backups, &list.store), format),
-    }
+async fn verify(args: &args::BackupVerify, global: &Global) -> Result<u8, Error> {
+    let source = BackupSource { directory: args.from.clone(), ..BackupSource::default() };
+    let terminal = terminal(global, Approval::default());
+    let tested = Box::pin(ops::verify_backups(&load(global)?, &terminal, &source, &args.names)).await?;
+
+    show(&tested, !tested.backups.is_empty(), global);
+    exit_code(tested)
 }
 
 async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error> {
     let context = load(global)?;
-    let selection = match &args.release {
+    let selection = match (&args.release, &args.claim) {
         _ if args.all => RestoreSelection::All { confirm_lost: args.confirm_lost },
-        Some(release) => RestoreSelection::Release(release.clone()),
-        None => RestoreSelection::Backups(args.backups.clone()),
+        (Some(release), _) => RestoreSelection::Release(release.clone()),
+        (None, Some(claim)) => RestoreSelection::Claim(claim.clone()),
+        (None, None) => RestoreSelection::Backups(args.backups.clone()),
     };
     let options = RestoreOptions {
         selection,
         rename: args.rename.clone(),
-        from: args.from.clone(),
-        from_cluster: args.from_cluster.clone(),
+        source: source(&args.source),
+        save_first: !args.allow_data_loss,
     };
-    match Box::pin(ops::restore(&context, &Terminal::approving_plan(global, args.approval), &options)).await?
-    {
-        Restored::Components(result) => return Ok(summarize(context.platform(), &result, global)),
-        Restored::Data(_) if global.output == Format::Table => {}
-        // Print a single line, because the restore of a component prints one event per line.
+    let terminal =
+        Terminal { allow_data_loss: args.allow_data_loss, ..Terminal::approving(global, args.approval) };
+
+    match Box::pin(ops::restore(&context, &terminal, &options)).await? {
+        Restored::Components(result) => Ok(summarize(context.platform(), &result, global)),
         Restored::Data(restored) => {
-            print_lines(&json_line(&backups_json(&restored.backups, &restored.store)), global.output);
+            // Print a single line, because the restore of a component prints one event per line.
+            if global.output != Format::Table {
+                print_lines(&json_line(&backups_json(&restored)), global.output);
+            }
+            exit_code(*restored)
         }
     }
+}
+
+async fn delete(args: &args::BackupDelete, global: &Global) -> Result<u8, Error> {
+    let source = BackupSource { directory: args.from.clone(), ..BackupSource::default() };
+    let terminal = Terminal { allow_data_loss: args.allow_data_loss, ..terminal(global, args.approval) };
+    let deleted = Box::pin(ops::delete_backups(&load(global)?, &terminal, &source, &args.names)).await?;
+
+    show(&deleted, false, global);
+    exit_code(deleted)
+}
+
+async fn cancel(args: &args::BackupCancel, global: &Global) -> Result<u8, Error> {
+    let terminal = Terminal::approving(global, args.approval);
+    let changed = Box::pin(ops::cancel_backup_jobs(&load(global)?, &terminal, args.job.as_deref())).await?;
+    print_result(changed, global);
     Ok(exit::SUCCESS)
+}
+
+fn terminal(global: &Global, approval: Approval) -> Terminal<'_> {
+    let interrupt_message = "\nstopping: unfinished work is discarded\n";
+    Terminal { interrupt_message, ..Terminal::approving(global, approval) }
+}
+
+fn source(args: &args::BackupSource) -> BackupSource {
+    BackupSource {
+        directory: args.directory.clone(),
+        node: args.from_node.clone(),
+        cluster: args.from_cluster.clone(),
+    }
+}
+
+fn show(list: &BackupList, has_table: bool, global: &Global) {
+    if global.output != Format::Table {
+        print_json(&backups_json(list), global.output);
+    } else if has_table {
+        print(&backups_text(list, &opts(global, SystemClock.now())));
+    }
+}
+
+fn exit_code(list: BackupList) -> Result<u8, Error> {
+    list.failure.map_or(Ok(exit::SUCCESS), Err)
 }

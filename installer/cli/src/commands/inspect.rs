@@ -35,10 +35,11 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     let now = inspection.preview.clock.now();
     inspection.observe_api(&context).await;
     inspection.observe_refusals(&context).await;
+    inspection.observe_backups(&context).await;
 
     let cluster = view(&context.stack, &inspection);
     note(&context.platform().version_notes(cluster.record));
-    note(&inspection.warnings(&context).await);
+    note(&inspection.warnings());
 
     let only: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     // During a run, nodes are expected to boot and restart.
@@ -209,7 +210,8 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
 
 fn view<'a>(stack: &'a Stack, inspection: &'a Inspection) -> ClusterView<'a> {
     let Inspection { preview, plan, record, api, .. } = inspection;
-    ClusterView { desired: &preview.desired, observed: &preview.observed, api, plan, record, stack }
+    let backups = inspection.backups.as_ref();
+    ClusterView { desired: &preview.desired, observed: &preview.observed, api, plan, record, stack, backups }
 }
 
 pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8, Error> {
@@ -219,6 +221,7 @@ pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8,
         let now = inspection.preview.clock.now();
         inspection.observe_api(&context).await;
         inspection.observe_refusals(&context).await;
+        inspection.observe_backups(&context).await;
         let cluster = view(&context.stack, &inspection);
         let diagnoses =
             ops::diagnose_nodes(&context, cluster.record, cluster.desired, cluster.observed, now, None).await;

@@ -22,7 +22,7 @@ pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
             Ok(summarize(context.platform(), &result, global))
         }
         args::Keys::Reseal(approval) => {
-            ops::reseal_keyring(&load_quietly(global)?, &Terminal::approving(global, *approval))?;
+            ops::reseal_keyring(&load_quietly(global)?, &Terminal::approving(global, *approval)).await?;
             note_summary("re-encrypted the keyring\n", global);
             print_result(true, global);
             Ok(exit::SUCCESS)

@@ -28,6 +28,13 @@ use crate::view::style::json_line;
 const ALERT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
+    if let Some(interval) = args.backup_every {
+        note(&backup_section(interval, args.keep));
+        return Err(Error::usage("`watch` no longer takes backups, because the masters do")
+            .hint("add the section above to the blueprint, with your bucket and credential, and run `castrum apply`")
+            .hint("remove `--backup-every` and `--keep` from this command"));
+    }
+
     let allow_data_loss = args.allow_data_loss;
     // Signals, pauses and alerts use real time, even if the passes use a simulation's virtual time.
     let runtime = ops::runtime_for_provider(None)?;
@@ -35,8 +42,6 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
         Unattended { global, allow_data_loss, cancel: runtime.block_on(async { interruptible(STOPPING) }) };
 
     let options = WatchOptions {
-        backup_every: args.backup_every,
-        keep: args.keep,
         replace_after: args.replace_after,
         allow_data_loss,
         max_unhealthy: args.max_unhealthy,
@@ -63,6 +68,21 @@ pub fn run(args: &args::Watch, global: &Global) -> Result<u8, Error> {
         });
     }
     Ok(exit::SUCCESS)
+}
+
+/// The section that takes backups at least every `interval`, as far as cron can express that.
+fn backup_section(interval: Duration, keep: Option<u32>) -> String {
+    let minutes = interval.as_secs() / 60;
+    let schedule = match minutes / 60 {
+        0 => format!("*/{} * * * *", minutes.max(1)),
+        hours @ 1..24 => format!("0 */{hours} * * *"),
+        24..48 => "0 3 * * *".to_owned(),
+        hours => format!("0 3 */{} * *", (hours / 24).min(28)),
+    };
+    let keep = keep.map(|count| format!("  keep: {{ last: {count} }}\n")).unwrap_or_default();
+    format!(
+        "backup:\n  to: s3://BUCKET\n  credentials: env:BACKUP_CREDENTIALS\n  schedule: \"{schedule}\"\n{keep}\n"
+    )
 }
 
 /// Whether `pass` checked the cause of `alert` and no longer found it.

@@ -1,7 +1,7 @@
 //! Extends the JSON views of the CLI with what only the dashboard shows.
 
 use castrum_config::stack::Stack;
-use castrum_engine::ops::{self, Context, Error, Frontend, Inspection};
+use castrum_engine::ops::{self, BackupHealth, Context, Error, Frontend, Inspection};
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
@@ -30,6 +30,7 @@ pub struct Snapshot {
     desired: Desired,
     observed: Observed,
     api: ObservedApi,
+    backups: Option<BackupHealth>,
     plan: Plan,
     record: ClusterRecord,
     stack: Stack,
@@ -42,18 +43,19 @@ impl Snapshot {
         let mut inspection = ops::inspect(context, frontend, context.record()?).await?;
         let now = inspection.preview.clock.now();
         inspection.observe_api(context).await;
+        inspection.observe_backups(context).await;
 
-        let Inspection { preview, plan, record, is_running, api } = inspection;
+        let Inspection { preview, plan, record, is_running, api, backups } = inspection;
         ops::warn_about_state(&context.project, frontend, &preview)?;
         let stack = context.stack.clone();
         let desired = preview.desired;
         let observed = preview.observed;
-        Ok(Self { desired, observed, api, plan, record, stack, now, is_running })
+        Ok(Self { desired, observed, api, backups, plan, record, stack, now, is_running })
     }
 
     fn view(&self) -> ClusterView<'_> {
         let Self { desired, observed, api, plan, record, stack, .. } = self;
-        ClusterView { desired, observed, api, plan, record, stack }
+        ClusterView { desired, observed, api, plan, record, stack, backups: self.backups.as_ref() }
     }
 
     pub fn status(&self) -> Value {

@@ -46,7 +46,9 @@ impl Topic {
     fn pauses(self) -> [Duration; 2] {
         let seconds = match self {
             Self::Run => [1, 5],
-            Self::Status | Self::Software | Self::Backups => [2, 5],
+            Self::Status | Self::Software => [2, 5],
+            // Clouds charge for listing a bucket.
+            Self::Backups => [5, 30],
             Self::Pods | Self::Events | Self::Claims | Self::Volumes => [5, 5],
             Self::Usage | Self::Alerts => [15, 15],
             // A diagnosis logs in to the failing nodes.
@@ -158,8 +160,7 @@ impl Feeds {
             Topic::Claims => json!(ops::list_objects(context, &resource::<PersistentVolumeClaim>()).await?),
             Topic::Volumes => json!(ops::list_objects(context, &resource::<PersistentVolume>()).await?),
             Topic::Backups => {
-                let list = ops::list_backups(context, None)?;
-                backups_json(&list.backups, &list.store)
+                backups_json(&Box::pin(ops::list_backups(context, &ops::BackupSource::default())).await?)
             }
         })
     }

@@ -64,7 +64,7 @@ pub fn reencrypt_text(next: &Unlock) -> String {
         }
     };
     format!(
-        "The keyring and future backups will be encrypted with {secret}.\nExisting backups and copies of the \
-         keyring are unchanged and still need the current key or passphrase.\n"
+        "The keyring, and its copy in the backup store, will be encrypted with {secret}.\nOther copies, \
+         such as those from `backup create --to`, still need the current key or passphrase.\n"
     )
 }

@@ -1,60 +1,99 @@
-//! The list of backups and their metadata.
+//! The list of backups.
 
-use castrum_planner::backup::Backup;
-use castrum_state::backup::BackupEntry;
+use castrum_engine::ops::BackupList;
+use castrum_model::backup::{Backup, BackupContent, BackupReason, Consistency, Verification};
 use castrum_state::text::{clean, utc};
 use serde_json::Value;
 
 use super::Opts;
-use super::json::{self, Document};
-use super::style::{Tone, bytes, comma_list};
-use super::table::{Table, cell, toned};
+use super::json::{self, Document, ListedBackup};
+use super::style::{Tone, bytes, duration};
+use super::table::{Cell, Table, cell, toned};
 
-pub fn backups_text(listed: &[BackupEntry], store: &str, opts: &Opts) -> String {
-    if listed.is_empty() {
-        return format!("there is no backup in `{}`\n", clean(store));
+pub fn backups_text(list: &BackupList, opts: &Opts) -> String {
+    if list.backups.is_empty() && list.unreadable.is_empty() {
+        return format!("there is no backup in `{}`\n", clean(&list.store));
     }
 
-    let mut table = Table::new(&["NAME", "TAKEN", "CONTENTS", "SIZE", "VERIFIED", "NODE", "VERSION"])
-        .optional_columns(&["VERSION", "NODE", "TAKEN"]);
-    for BackupEntry { name, metadata } in listed {
-        match metadata {
-            Ok(backup) => table.row([
-                cell(name),
-                cell(utc(backup.taken_at)),
-                cell(contents_summary(backup)),
-                cell(bytes(backup.files.as_ref().map_or(backup.size, |files| files.snapshot.bytes))),
-                if backup.verified { toned(Tone::Good, "yes") } else { toned(Tone::Warn, "no") },
-                cell(backup.node.to_string()),
-                cell(&backup.version),
-            ]),
-            Err(error) => {
-                let dash = || cell("");
-                let message = toned(Tone::Bad, error.to_string());
-                table.row([cell(name), dash(), message, dash(), dash(), dash(), dash()]);
-            }
-        }
+    let mut table =
+        Table::new(&["NAME", "SUBJECT", "TAKEN", "SIZE", "CONSISTENCY", "REASON", "VERIFICATION"])
+            .optional_columns(&["REASON", "TAKEN", "SUBJECT"]);
+    for backup in &list.backups {
+        table.row([
+            cell(&backup.name),
+            cell(backup.subject().to_string()),
+            cell(utc(backup.taken_at)),
+            cell(bytes(backup.bytes())),
+            consistency(backup),
+            cell(reason(backup.reason)),
+            verification(&backup.verification),
+        ]);
+    }
+    for entry in &list.unreadable {
+        let empty = || cell("");
+        table.row([
+            cell(&entry.name),
+            empty(),
+            empty(),
+            empty(),
+            empty(),
+            empty(),
+            toned(Tone::Bad, "unreadable"),
+        ]);
     }
     table.render(opts)
 }
 
-/// Formats the summary that the snapshot script printed, such as `revision 7`, without its `hash` entry. For a volume,
-/// names its claim and whether its pods ran during the backup.
-pub(super) fn contents_summary(backup: &Backup) -> String {
-    if let Some(volume) = backup.volume() {
-        return clean(&format!("{}, {}", volume.claim, if volume.was_stopped { "stopped" } else { "live" }));
-    }
-    if backup.files.is_some() {
-        return "pushed images".to_owned();
-    }
-    let entries = backup.content.iter().filter(|(key, _)| *key != "hash");
-    comma_list(entries.map(|(key, value)| format!("{key} {value}")))
+/// One line for each backup that is unreadable or has not passed its test, with the cause.
+pub fn causes_text(list: &BackupList) -> String {
+    let tested = list.backups.iter().filter_map(|backup| match &backup.verification {
+        Verification::NotVerified { cause, .. } | Verification::Failed { cause, .. } => {
+            Some((&backup.name, cause))
+        }
+        Verification::Readable | Verification::Restored { .. } => None,
+    });
+    let unreadable = list.unreadable.iter().map(|entry| (&entry.name, &entry.cause));
+    tested.chain(unreadable).map(|(name, cause)| clean(&format!("warning: {name}: {cause}")) + "\n").collect()
 }
 
-pub fn backups_json(listed: &[BackupEntry], store: &str) -> Value {
-    let items = listed.iter().map(|BackupEntry { name, metadata }| match metadata {
-        Ok(backup) => json::ListedBackup::Readable(backup),
-        Err(error) => json::ListedBackup::Unreadable { name, error: error.to_string() },
-    });
-    Document::Backups(json::Backups { store, items: items.collect() }).to_value()
+fn consistency(backup: &Backup) -> Cell {
+    match &backup.content {
+        BackupContent::Component(_) => cell("snapshot"),
+        BackupContent::Images(_) => cell(""),
+        BackupContent::Claim(claim) => match claim.consistency {
+            Consistency::Frozen { pause_millis } => cell(format!("frozen {}", duration(pause_millis))),
+            Consistency::Snapshot => cell("snapshot"),
+            Consistency::Live { .. } => toned(Tone::Warn, "live"),
+        },
+    }
+}
+
+fn reason(reason: BackupReason) -> &'static str {
+    match reason {
+        BackupReason::Schedule => "schedule",
+        BackupReason::Request => "request",
+        BackupReason::BeforeChange => "before change",
+        BackupReason::BeforeRestore => "before restore",
+    }
+}
+
+fn verification(result: &Verification) -> Cell {
+    match *result {
+        Verification::Readable => cell("readable"),
+        Verification::Restored { restore_millis, checked, .. } => {
+            let check = if checked { "checked" } else { "no check" };
+            toned(Tone::Good, format!("restored in {}, {check}", duration(restore_millis)))
+        }
+        Verification::NotVerified { .. } => toned(Tone::Warn, "not verified"),
+        Verification::Failed { .. } => toned(Tone::Bad, "failed"),
+    }
+}
+
+pub fn backups_json(list: &BackupList) -> Value {
+    let unreadable = list
+        .unreadable
+        .iter()
+        .map(|entry| ListedBackup::Unreadable { name: &entry.name, error: &entry.cause });
+    let items = list.backups.iter().map(ListedBackup::Readable).chain(unreadable).collect();
+    Document::Backups(json::Backups { store: &list.store, items }).to_value()
 }

@@ -76,7 +76,7 @@ impl<'a> Changes<'a> {
         }
         change_lines(text, self.components, self.machines);
         disruption_lines(text, self.disruption);
-        super::software::plan_lines(text, self.software);
+        super::software::plan_lines(text, self.software, self.data_loss.skips_backup);
         billed_lines(text, self.billed);
     }
 }

@@ -10,6 +10,7 @@ pub mod boot;
 pub mod bundle;
 pub mod changes;
 pub mod condition;
+mod data_loss;
 pub mod diagnosis;
 mod diff;
 mod endpoints;
@@ -42,6 +43,7 @@ pub mod timeline;
 pub mod volume;
 
 use castrum_config::stack::Stack;
+use castrum_engine::ops::BackupHealth;
 use castrum_model::names::Timestamp;
 use castrum_planner::desired::Desired;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
@@ -59,6 +61,7 @@ pub struct ClusterView<'a> {
     pub plan: &'a Plan,
     pub record: &'a ClusterRecord,
     pub stack: &'a Stack,
+    pub backups: Option<&'a BackupHealth>,
 }
 
 impl ClusterView<'_> {

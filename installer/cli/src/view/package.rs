@@ -33,7 +33,6 @@ pub fn details_text(details: &PackageDetails, opts: &Opts) -> String {
         ("Category", info.category.clone().unwrap_or_default()),
         ("Images", comma_list(&details.images)),
         ("Passwords", comma_list(details.secrets.iter().map(|path| format!("RELEASE.{path}")))),
-        ("Backup", if details.backup { "supported" } else { "not supported" }.to_owned()),
     ] {
         if !detail.is_empty() {
             text.wrapped(15, &format!("  {label:<12} {}", clean(&detail)));

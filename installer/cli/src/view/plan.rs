@@ -10,7 +10,6 @@ use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Digest, NodeName};
 use castrum_model::resource::ResourceSpec;
 use castrum_planner::clocks::check_clock_skew;
-use castrum_planner::data_loss::{DataLossPlan, PlannedBackup};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::{Action, EnsureStep, Forecast, Progress, Step, StepReason, WithText};
 use castrum_state::text::clean;
@@ -19,6 +18,7 @@ use serde_json::Value;
 use super::Opts;
 use super::blocked::{failure_section, wait_lines, wait_section};
 use super::changes::Changes;
+use super::data_loss::data_loss_lines;
 use super::events::is_routine;
 use super::json::{self, Document};
 use super::names::ranges;
@@ -55,7 +55,7 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
     let software = super::software::plan_summary(changes.software);
     let is_converged = forecast.progress == Progress::Converged
         && forecast.rounds.iter().all(|round| round.steps.is_empty());
-    if !is_converged || changes.software.is_empty() {
+    if !is_converged || (changes.software.is_empty() && changes.data_loss.claims.is_empty()) {
         text.wrapped(0, &tracker.totals.summary(forecast, &changes, opts));
     }
     if let Some(summary) = software {
@@ -128,24 +128,6 @@ fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker<'_
             2,
             "  These steps run in several rounds; `-v` shows which nodes change together.",
         );
-    }
-}
-
-/// This list comes last, next to the prompt, and is never shortened.
-fn data_loss_lines(text: &mut Text, plan: &DataLossPlan) {
-    if plan.losses.is_empty() {
-        return;
-    }
-    text.heading("DATA LOSS (`--allow-data-loss` approves it)");
-    for loss in &plan.losses {
-        text.styled(Tone::Bad, 4, &format!("  - {}", clean(&loss.to_string())));
-    }
-    for (release, backup) in &plan.backups {
-        let line = match backup {
-            PlannedBackup::Verified => format!("  `{release}` is backed up first."),
-            PlannedBackup::Impossible { reason } => format!("  `{release}` cannot be backed up: {reason}"),
-        };
-        text.wrapped(4, &clean(&line));
     }
 }
 

@@ -1,50 +1,61 @@
 //! The confirmation text of `castrum backup restore`: which data is replaced and which is kept.
 
 use castrum_engine::ops::{DataRestore, RestorePreview};
-use castrum_model::names::{ComponentName, Timestamp};
-use castrum_planner::backup::{Backup, BackupSubject};
+use castrum_model::backup::{Backup, BackupSubject};
+use castrum_model::names::Timestamp;
 use castrum_state::text::{clean, utc};
 use itertools::Itertools;
 
-use super::backup::contents_summary;
 use super::names::ranges;
 use super::style::duration;
 
 /// Describes which data is lost, which services stop and for how long, and which keep running.
 pub fn restore_text(view: &RestorePreview<'_>, now: Timestamp) -> String {
     let describe = |backup: &&Backup| {
-        let Backup { name, component, taken_at, .. } = backup;
+        let Backup { name, taken_at, .. } = backup;
+        let component = backup.subject();
         let at = utc(*taken_at);
         let age = duration(now.since(*taken_at));
         let contents = clean(&contents_summary(backup));
         let impact = if view.lost == view.masters {
             format!("  lost:    data written to {component} since then\n")
         } else {
-            in_place_impact(component, &ranges(view.masters.difference(&view.lost), usize::MAX))
+            in_place_impact(&component, &ranges(view.masters.difference(&view.lost), usize::MAX))
         };
         format!("`{}` rolls {component} back by {age}, to {at} ({contents}).\n{impact}\n", clean(name))
     };
     view.backups.iter().map(describe).collect::<String>() + &lost_masters_text(view) + &removals_text(view)
 }
 
-/// Describes which data the restore of releases, claims and images replaces.
-pub fn data_restore_text(restores: &[DataRestore<'_>], now: Timestamp) -> String {
+/// Formats the summary that the snapshot script printed, such as `revision 7`, without its `hash` entry.
+fn contents_summary(backup: &Backup) -> String {
+    let entries = backup.component().into_iter().flat_map(|snapshot| &snapshot.summary);
+    entries.filter(|(key, _)| *key != "hash").map(|(key, value)| format!("{key} {value}")).join(", ")
+}
+
+/// Describes which data the restore of claims and images replaces.
+pub fn data_restore_text(restores: &[DataRestore<'_>], save_first: bool, now: Timestamp) -> String {
     let describe = |DataRestore { backup, target }: &DataRestore<'_>| {
         let effect = match target {
-            BackupSubject::Images => "adds the missing images of the backup".to_owned(),
-            BackupSubject::Claim(_) => {
-                format!("stops the pods of {target}, and replaces its files with the backup")
-            }
-            _ => format!("replaces the data of {target} with the backup"),
+            None => "adds the missing images of the backup".to_owned(),
+            Some(claim) => format!("stops the pods of {claim}, and replaces its files with the backup"),
         };
         let age = duration(now.since(backup.taken_at));
         clean(&format!("`{}` {effect} from {} ({age} ago).", backup.name, utc(backup.taken_at)))
     };
     let lines = restores.iter().map(describe).join("\n");
-    format!("{lines}\n  lost:    the replaced data; no copy is kept\n  keeps:   etcd and all other data\n\n")
+
+    let replaced = if restores.iter().all(|restore| restore.target.is_none()) {
+        ""
+    } else if save_first {
+        "  saves:   the replaced files, in a new backup\n"
+    } else {
+        "  lost:    the replaced files; no copy is kept\n"
+    };
+    format!("{lines}\n{replaced}  keeps:   etcd and all other data\n\n")
 }
 
-fn in_place_impact(component: &ComponentName, masters: &str) -> String {
+fn in_place_impact(component: &BackupSubject, masters: &str) -> String {
     format!(
         "  lost:    data written to {component} since then; each master keeps a copy of its previous \
          data until you delete it\n  stops:   {component} on {masters}, all at once, for a few seconds. Requests fail during \
@@ -77,8 +88,8 @@ fn removals_text(view: &RestorePreview<'_>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use castrum_model::backup::{BackupContent, BackupReason, ComponentSnapshot, Verification};
     use castrum_model::names::Digest;
-    use castrum_planner::backup::SnapshotSummary;
 
     use super::*;
 
@@ -86,19 +97,18 @@ mod tests {
         Backup {
             name: format!("{component}-20261127T000831Z"),
             cluster: "0123456789ab".parse().unwrap(),
-            cluster_name: "demo".parse().unwrap(),
-            component: component.parse().unwrap(),
-            chart: None,
-            version: "1".to_owned(),
-            node: "masters-1".parse().unwrap(),
-            members: Vec::new(),
             taken_at: Timestamp(1_795_738_111_000),
-            size: 1,
-            sha256: Digest::of(b"x"),
-            content: SnapshotSummary::from(content.map(|(key, value)| (key.to_owned(), value.into()))),
-            verified: true,
-            seed: None,
-            files: None,
+            node: "masters-1".parse().unwrap(),
+            reason: BackupReason::Request,
+            key: String::new(),
+            content: BackupContent::Component(ComponentSnapshot {
+                component: component.parse().unwrap(),
+                version: "1".to_owned(),
+                bytes: 1,
+                sha256: Digest::of(b"x"),
+                summary: content.map(|(key, value)| (key.to_owned(), value.into())).into(),
+            }),
+            verification: Verification::Readable,
         }
     }
 

@@ -19,13 +19,13 @@ fn warning_lines(text: &mut Text, plan: &SoftwarePlan, release: &str) {
     }
 }
 
-pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
+pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan, skips_backup: bool) {
     if plan.is_empty() && plan.kept_edits.is_empty() && plan.ignored.is_empty() {
         return;
     }
     text.heading("Software");
     for change in &plan.changes {
-        change_lines(text, change, plan);
+        change_lines(text, change, plan, skips_backup);
         object_lines(text, plan.objects.get(&change.name).map_or(&[], Vec::as_slice), 6);
         warning_lines(text, plan, change.name.as_str());
     }
@@ -56,7 +56,7 @@ pub(crate) fn plan_lines(text: &mut Text, plan: &SoftwarePlan) {
     }
 }
 
-fn change_lines(text: &mut Text, change: &ReleaseChange, plan: &SoftwarePlan) {
+fn change_lines(text: &mut Text, change: &ReleaseChange, plan: &SoftwarePlan, skips_backup: bool) {
     let (sign, tone) = match change.action {
         ReleaseAction::Install => ('+', Tone::Good),
         ReleaseAction::Upgrade | ReleaseAction::Adopt | ReleaseAction::Repair => ('~', Tone::Warn),
@@ -76,7 +76,11 @@ fn change_lines(text: &mut Text, change: &ReleaseChange, plan: &SoftwarePlan) {
     let deleted: BTreeSet<_> = deleted.map(|deleted| &deleted.claim).collect();
     let kept = change.volumes.iter().filter(|volume| !deleted.contains(volume));
     let summary = plan.summaries.get(&change.name).cloned().unwrap_or_default();
-    let backup = if change.backup { "a verified backup, because the data format changes" } else { "" };
+    let backup = match (change.backup, skips_backup) {
+        (true, false) => "a verified backup, because the data format changes",
+        (true, true) => "NO backup (`--skip-backup`), although the data format changes",
+        (false, _) => "",
+    };
 
     for (label, detail) in [
         ("namespace", change.namespace.clone()),

@@ -1,5 +1,6 @@
 //! `castrum status`: nodes, components, failures and blocked work.
 
+mod backups;
 mod node;
 
 use std::collections::BTreeMap;
@@ -47,6 +48,9 @@ pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
     endpoint_section(&mut text, cluster);
     warning_section(&mut text, cluster, &all);
     certificates(&mut text, &all);
+    if let Some(state) = cluster.backups {
+        backups::backup_section(&mut text, state);
+    }
 
     if !cluster.observed.unobserved.is_empty() {
         text.heading("Not observed");
@@ -297,6 +301,7 @@ pub fn status_json(cluster: &ClusterView<'_>, diagnoses: &[Diagnosis], now: Time
         progress: cluster.plan.progress(),
         health: health.report(),
         software: cluster.api.releases(),
+        backups: cluster.backups,
         now,
         taken_at: cluster.observed.taken_at,
         nodes: all.iter().map(|node| node_fields(node, now)).collect(),

@@ -28,7 +28,7 @@ fn status(info: &VolumeInfo) -> String {
         return format!("the data is on {node}: run `castrum volume repair`");
     }
     if info.volume.is_lost {
-        return "the data is lost: see `castrum backup list`".to_owned();
+        return "the data is lost: `castrum apply` restores its newest backup".to_owned();
     }
     match (&info.last_move, &info.obstacle) {
         (Some(last), _) if !last.stage.has_ended() => last.message.clone(),
@@ -52,6 +52,12 @@ pub fn move_text(planned: &PlannedMove) -> String {
         parts.push(format!(
             "this deletes {}, which no controller recreates",
             comma_list(&planned.unmanaged_pods)
+        ));
+    }
+    if let Some(budget) = &planned.blocking_budget {
+        parts.push(format!(
+            "this cordons {}, and fails unless the PodDisruptionBudget {budget} then lets the pods stop",
+            planned.source
         ));
     }
     clean(&parts.join("; "))

@@ -13,12 +13,12 @@ use castrum_config::document::VariableInputs;
 use castrum_model::names::Digest;
 use castrum_planner::lock::{ClusterRecord, Pins, upgrade_pins};
 use castrum_provider::Fleet;
-use castrum_state::backup::Snapshots;
 use castrum_state::events::Events;
 use castrum_state::keyring::trust::Trust;
 use castrum_state::store::{is_stream, read_blueprint};
 use tokio::runtime::{Builder, Runtime};
 
+use super::backup_store::{default_storage, own_store};
 use super::upstream::{pin_upstream_variants, resolve_for_apply};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
@@ -113,7 +113,13 @@ pub(crate) fn run_fleet(
     if let Some(fleet) = sites.simulated_fleet() {
         return Ok(fleet);
     }
-    let snapshots = Snapshots::from_record(record, &context.project);
+
+    let mut snapshots = BTreeMap::new();
+    for restore in record.state.restores().values() {
+        let store = own_store(context, record, default_storage(context)?)?;
+        snapshots.insert(restore.snapshot.digest.clone(), (store, restore.backup.clone()));
+    }
+
     let options = fleet_options(context, record, trust)?;
     Ok(Arc::new(RealFleet::new(FleetOptions { snapshots, manifest_sync_scope, compare_state, ..options })))
 }
@@ -138,7 +144,7 @@ fn fleet_options(
         cluster: record.pins.cluster_id.clone(),
         trust: Arc::clone(trust),
         blobs: cache()?,
-        snapshots: Snapshots::default(),
+        snapshots: BTreeMap::new(),
         ssh: ssh_options(context.base_dir.clone())?,
         bastions: context.bastions(record).clone(),
         tls,

@@ -148,7 +148,8 @@ async fn lost_data_error(context: &Context, api: &ObservedApi) -> Option<Error> 
         })
         .collect();
     let error = Error::new(ErrorClass::Software, "some releases cannot start")
-        .hint("run `castrum backup restore --release NAME`; without a backup, delete the claim and its pods");
+        .hint("run `castrum apply` to restore the newest backups, or `castrum backup restore --from DIRECTORY` for others")
+        .hint("without a backup, delete the claim and its pods");
     (!causes.is_empty()).then_some(Error { causes, ..error })
 }
 

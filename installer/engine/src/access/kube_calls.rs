@@ -5,15 +5,19 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use castrum_backup::remote::WINDOW_BYTES;
 use castrum_config::stack::KubernetesComponent;
 use castrum_kube_api::images::StoredImage;
 use castrum_kube_api::requests::StorageQuery;
 use castrum_model::manifest::ACTIVE_DIR;
+use castrum_model::names::NodeName;
 use castrum_model::secrets::SECRETS_DIR;
 use castrum_model::volumes::StorageReport;
 use castrum_state::text::clean;
-use castrum_transport::{Stdin, command_line};
+use castrum_transport::{Chunk, Session, Stdin, command_line};
+use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
+use tokio::io::{AsyncWriteExt as _, DuplexStream};
 
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::script::ScriptRunner;
@@ -131,6 +135,47 @@ async fn registry(
         ("REGISTRY", &program(KubernetesComponent::Registry, "usr/bin/docker-registry")),
     ];
     Ok(master.run(operation, REGISTRY_SCRIPT, &[&common, arguments].concat(), input).await?)
+}
+
+/// Returns a stream to the standard input and output of `castrum-kube backup SUBCOMMAND`, and the future that runs the
+/// command. There is no idle timeout, because a job may wait for others.
+pub(crate) fn pipe_backup_command(
+    session: Session,
+    master: NodeName,
+    subcommand: &'static str,
+) -> (DuplexStream, BoxFuture<'static, Result<(), Error>>) {
+    // Unread output would block the whole SSH session, so the buffer holds all that the protocol lets the master send.
+    let (local_end, master_end) = tokio::io::duplex(2 * WINDOW_BYTES as usize);
+    let (stdin, mut stdout) = tokio::io::split(master_end);
+
+    let relay = async move {
+        let command = format!("exec {} backup {subcommand}", castrum_kube());
+        let command = session.as_root(&command).with_class(ErrorClass::Other)?;
+        let started = Box::pin(session.exec_streaming(&command, Stdin::reader(stdin))).await;
+        let mut output = started.with_class(ErrorClass::Other)?;
+
+        let mut stderr = String::new();
+        while let Some(chunk) = output.next().await.with_class(ErrorClass::Other)? {
+            match chunk {
+                Chunk::Stdout(bytes) => {
+                    if stdout.write_all(&bytes).await.is_err() {
+                        break;
+                    }
+                }
+                Chunk::Stderr(bytes) => {
+                    stderr = clean(&format!("{stderr} {}", String::from_utf8_lossy(&bytes)))
+                }
+                Chunk::Exit(status) if status.is_success() => {}
+                Chunk::Exit(status) => {
+                    let text =
+                        format!("`castrum-kube backup {subcommand}` failed on {master} ({status}):{stderr}");
+                    return Err(Error::new(ErrorClass::Platform, text));
+                }
+            }
+        }
+        Ok(())
+    };
+    (local_end, Box::pin(relay))
 }
 
 fn castrum_kube() -> String {

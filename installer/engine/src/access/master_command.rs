@@ -91,11 +91,7 @@ pub(crate) async fn call_any_master<C: KubeCall>(context: &Context, call: &C) ->
     Err(failure.expect("a cluster has a master"))
 }
 
-pub(crate) fn render(
-    access: &NodeAccess<'_>,
-    runner: &ScriptRunner<'_>,
-    kind: CommandKind,
-) -> Result<String, Error> {
+fn render(access: &NodeAccess<'_>, runner: &ScriptRunner<'_>, kind: CommandKind) -> Result<String, Error> {
     let script = with_contexts(&access.desired, &access.observed, runner.node, |own, cluster| {
         access.desired.renderer.command_script(runner.component, kind, own, cluster)
     });

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use castrum_config::stack::Stack;
 use castrum_model::names::{ComponentName, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::resource::PowerState;
-use castrum_planner::desired::{Desired, DesiredNode};
+use castrum_planner::desired::Desired;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_provider::{Clock, FailureClass, Provider};
@@ -111,19 +111,6 @@ impl<'a> NodeAccess<'a> {
         // A node whose group has a new site is still on its old machine.
         let desired = desired.adjusted_to(&observed).into_owned();
         Ok(Self { context, record, desired, observed })
-    }
-
-    /// Adds the nodes that a moving group still has in its old site, and that the blueprint thus no longer declares.
-    pub(crate) fn with_departing_nodes(mut self) -> Self {
-        let nodes = Arc::make_mut(&mut self.desired.nodes);
-        for (site, group) in &self.desired.site_moves.departures {
-            let Some(successor) = nodes.values().find(|node| node.group == *group).cloned() else { continue };
-            for machine in self.observed.machines_of_group(site, group) {
-                let node = DesiredNode { machine: machine.clone(), ..successor.clone() };
-                nodes.extend(machine.node().map(|name| (name, node)));
-            }
-        }
-        self
     }
 
     /// The first master that accepts a session.

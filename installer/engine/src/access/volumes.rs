@@ -8,15 +8,12 @@ use castrum_kube_api::moves::{MoveSpec, MoveStage, VolumeMove};
 use castrum_kube_api::requests::StorageQuery;
 use castrum_model::names::NodeName;
 use castrum_model::units::bytes;
-use castrum_model::volumes::{LocalVolume, StorageReport};
-use castrum_planner::software::Volume;
+use castrum_model::volumes::{ClaimName, LocalVolume, StorageReport};
 use castrum_planner::volume_moves::PlannedMove;
-use castrum_software::kubernetes::claim_access::Claim;
 use castrum_software::kubernetes::ext::{ApiExt as _, ClientExt as _};
 use castrum_software::kubernetes::volume_moves;
 use castrum_state::text::clean;
 use k8s_openapi::api::core::v1::Pod;
-use kube::Client;
 use tokio::time::{Instant, sleep};
 
 use super::environment::Environment;
@@ -37,29 +34,14 @@ pub(crate) fn can_move_volumes(platform: PlatformSpec<'_>) -> bool {
         && platform.stack.runs(KubernetesComponent::VolumeProvisioner)
 }
 
-fn stop_seconds(blueprint: &Blueprint) -> u32 {
+/// How long the pods of a volume may take to stop.
+pub(crate) fn stop_seconds(blueprint: &Blueprint) -> u32 {
     blueprint.limits.drain_seconds.max(MIN_STOP_SECONDS)
 }
 
 /// How long a pod may take to start.
 pub(crate) fn ready_timeout(blueprint: &Blueprint) -> Duration {
     Duration::from_secs(blueprint.limits.ready_seconds.into())
-}
-
-/// How long the pods of a volume may take to stop.
-pub(crate) fn stop_timeout(blueprint: &Blueprint) -> Duration {
-    Duration::from_secs(stop_seconds(blueprint).into())
-}
-
-pub(crate) async fn refuse_moving_volumes(client: &Client, claim: &Claim) -> Result<(), Error> {
-    let Some((volume, _)) = claim.local_volume() else { return Ok(()) };
-    let moves = volume_moves::list(client).await?;
-    if moves.iter().any(|other| other.is_moving(volume)) {
-        return Err(
-            Error::refused(format!("{} is being moved", claim.name)).hint("wait until the move has ended")
-        );
-    }
-    Ok(())
 }
 
 pub(crate) async fn inspect_volumes(context: &Context, query: &StorageQuery) -> Result<StorageReport, Error> {
@@ -72,16 +54,16 @@ pub(crate) async fn list_moves(context: &Context) -> Result<Vec<VolumeMove>, Err
 }
 
 /// The claims whose local volume no node has, although the volume's own node answers.
-pub(crate) fn lost_claims(storage: &StorageReport) -> Vec<Volume> {
+pub(crate) fn lost_claims(storage: &StorageReport) -> Vec<ClaimName> {
     let lost = storage.groups.iter().flat_map(|group| &group.volumes).filter(|volume| volume.is_lost);
     let claims = lost.filter_map(|volume| volume.claim.as_ref()?.split_once('/'));
     claims
-        .map(|(namespace, name)| Volume { namespace: namespace.to_owned(), name: name.to_owned() })
+        .map(|(namespace, name)| ClaimName { namespace: namespace.to_owned(), name: name.to_owned() })
         .collect()
 }
 
 /// Those of `claims` whose data is lost.
-pub(crate) async fn lost_among(context: &Context, claims: &[Volume]) -> Result<Vec<Volume>, Error> {
+pub(crate) async fn lost_among(context: &Context, claims: &[ClaimName]) -> Result<Vec<ClaimName>, Error> {
     if claims.is_empty() || !can_move_volumes(context.platform()) {
         return Ok(Vec::new());
     }
@@ -119,19 +101,20 @@ pub(crate) async fn reassign_misplaced(
     Ok(())
 }
 
-/// Fails if a disruption budget blocks any of the moves now.
-pub(crate) fn refuse_blocked_moves(moves: &[PlannedMove]) -> Result<(), Error> {
-    for planned in moves {
-        if let Some(budget) = &planned.blocking_budget {
-            let text = format!(
-                "{} cannot move, because the PodDisruptionBudget {budget} does not let its pods stop",
-                planned.subject()
-            );
-            return Err(Error::refused(text)
-                .hint("wait until the workload is healthy, add a replica, or relax the budget"));
-        }
-    }
-    Ok(())
+/// Fails if a disruption budget blocks the move now.
+pub(crate) fn refuse_blocked_move(planned: &PlannedMove) -> Result<(), Error> {
+    let Some(budget) = &planned.blocking_budget else { return Ok(()) };
+
+    let text = format!(
+        "{} cannot move, because the PodDisruptionBudget {budget} does not let its pods stop",
+        planned.subject()
+    );
+    Err(Error::refused(text)
+        .hint("wait until the workload is healthy, add a replica, or relax the budget")
+        .hint(format!(
+            "a database operator may switch its primary after `castrum node cordon {}`",
+            planned.source
+        )))
 }
 
 /// Follows moves for one command.
@@ -237,6 +220,9 @@ pub(crate) fn describe(volume_move: &VolumeMove) -> String {
             Some(copied) => format!("copied {} to {target}", bytes(copied)),
             None => format!("copying to {target}"),
         },
+        MoveStage::Waiting if message.is_some() => {
+            format!("checking disruption budgets, with {source} cordoned")
+        }
         MoveStage::Waiting => "checking disruption budgets".to_owned(),
         MoveStage::Stopping => format!("stopping on {source}"),
         MoveStage::Verifying => "copying the rest, and verifying".to_owned(),

@@ -1,179 +1,145 @@
-//! Backups of replicated stores such as etcd, stored outside the cluster.
+//! The CLI's part in backups. It snapshots components over SSH, and leaves claims and images to the masters' controller.
 //!
 //! ```text
-//! healthy master ──snapshot──▶ encrypted temp file ──▶ test restore on a master ──▶ backup store
+//! components:      master ──SSH──▶ CLI ──▶ store
+//! claims, images:  CLI ──BackupJob──▶ controller ──▶ the bucket, or through SSH and the CLI to another store
 //! ```
 //!
-//! The snapshot is streamed through this process and never written to the local disk in plaintext. A backup
-//! that fails verification is discarded. The user can skip verification.
+//! Every future here may be dropped. That leaves no partial backup, but a job continues in the cluster.
 
-pub(crate) mod cluster;
-mod error;
-pub(crate) mod files;
-mod hooks;
-pub(crate) mod releases;
-mod restic;
-pub(crate) mod schedule;
-mod script;
+mod choice;
+mod components;
+mod epoch;
+mod job;
+mod recovery;
+mod runner;
 
-use std::fs::File;
-use std::path::Path;
-use std::slice;
-
-use castrum_config::stack::ScriptKind;
-use castrum_model::names::{ComponentName, Digest, Timestamp};
-use castrum_planner::backup::{Backup, healthy_masters, masters, running_version, script};
-use castrum_planner::desired::Desired;
+use castrum_config::stack::KubernetesComponent;
+use castrum_kube_api::backups::{BackupStatus, RestoreItem};
+use castrum_model::backup::{Backup, BackupReason};
+use castrum_model::names::ComponentName;
+use castrum_model::volumes::ClaimName;
 use castrum_planner::lock::ClusterRecord;
-use castrum_planner::observed::Observed;
-use castrum_state::backup::{
-    BackupFileError, BackupReader, BackupStore, BackupWriter, Checksum, backup_name, unlocks,
-};
-use castrum_state::keyring::{KeyringFile, Unlock};
+use castrum_software::kubernetes::backups;
 
-use crate::fleet::RealFleet;
-use crate::reconcile::reach;
-use crate::script::ScriptRunner;
-use script::SnapshotHeader;
+use crate::access::backup_store::BackupSource;
+use crate::access::kubernetes::kubernetes;
+use crate::error::Error;
+use crate::notifier::Notifier;
+use crate::project::context::Context;
 
-pub use error::BackupError;
-pub(crate) use hooks::ReleaseHooks;
+pub(crate) use crate::access::backup_store::OpenStore;
+pub(crate) use choice::{choose_by_name, choose_newest, defect_warning};
+pub(crate) use epoch::{adopt_epoch, bucket_epoch, fence_masters, publish_epoch};
+pub(crate) use recovery::{check_bucket, fetch_keyring, store_recovery_files, store_recovery_files_of};
+pub(crate) use runner::{BackupRunner, Outcomes};
 
-/// An observed cluster whose backups can be created and verified.
-pub(crate) struct BackupContext<'a> {
-    pub desired: Desired,
-    pub observed: Observed,
-    pub record: ClusterRecord,
-    pub fleet: RealFleet,
-    /// Backups are encrypted with the same key as this keyring.
-    pub keyring: KeyringFile,
-    /// The value for [`Backup::seed`].
-    pub seed: Option<Digest>,
-    pub store: &'a BackupStore,
-    /// Receives progress messages.
-    pub progress: Box<dyn Fn(String) + Sync + 'a>,
+const FINISH_REBUILD: &str = "run `castrum backup restore --all` again";
+
+/// The data to back up.
+pub(crate) enum Selection {
+    All,
+    Components,
+    Claims(Vec<ClaimName>),
+    Named { components: Vec<ComponentName>, claims: Vec<ClaimName> },
 }
 
-impl BackupContext<'_> {
-    /// Snapshots `component` on a healthy master, test-restores it if `verify`, and stores the backup.
-    pub async fn create(
-        &self,
-        component: &ComponentName,
-        now: Timestamp,
-        verify: bool,
-    ) -> Result<Backup, BackupError> {
-        let master = self.connect_to_master(component).await?;
-        (self.progress)(format!("{component}: taking a snapshot on {}", master.node));
+/// The bucket of the `backup` section, or else the store beside the project's state.
+pub(crate) async fn default_store(context: &Context) -> Result<OpenStore, Error> {
+    OpenStore::open(context, &BackupSource::default()).await
+}
 
-        let draft = self.store.create_temp_file()?;
-        let path = draft.path();
-        let describe = |header: SnapshotHeader| Backup {
-            name: backup_name(component, now),
-            cluster: self.desired.cluster.clone(),
-            cluster_name: self.desired.name.clone(),
-            component: component.clone(),
-            chart: None,
-            version: running_version(
-                &self.desired,
-                &self.observed,
-                &self.record.pins,
-                component,
-                master.node,
-            ),
-            node: master.node.clone(),
-            members: masters(&self.desired).cloned().collect(),
-            taken_at: now,
-            size: header.size,
-            sha256: header.sha256,
-            content: header.content,
-            verified: verify,
-            seed: self.seed.clone(),
-            files: None,
-        };
-        let metadata = self.receive(&master, path, draft.as_file(), describe).await?;
+/// Whether the blueprint has the components that back up claims and images.
+pub(crate) fn backs_up_volumes(context: &Context) -> bool {
+    declares_controller(context) && context.stack.runs(KubernetesComponent::VolumeBackup)
+}
 
-        if verify {
-            let file = File::open(path).map_err(BackupFileError::file(path))?;
-            self.test_restore(&metadata, &master, slice::from_ref(self.keyring.unlock()), path, file).await?;
-        }
-        self.store.commit(draft, &metadata)?;
-        Ok(metadata)
+pub(crate) fn require_volume_backups(context: &Context) -> Result<(), Error> {
+    if backs_up_volumes(context) {
+        return Ok(());
     }
+    Err(Error::usage("this cluster's stack does not back up claims and images")
+        .hint("use the Kubernetes stack, and do not disable its component `volume-backup`"))
+}
 
-    /// Verifies a stored backup: decrypts the whole file and test-restores it on a master.
-    pub async fn verify(&self, name: &str) -> Result<Backup, BackupError> {
-        let metadata = self.store.metadata(name)?;
-        let master = self.connect_to_master(&metadata.component).await?;
-        let (path, file) = self.store.open(name)?;
-        self.test_restore(&metadata, &master, &unlocks(&self.desired.cluster)?, &path, file).await?;
-        Ok(metadata)
-    }
+pub(crate) fn components_with_backups(context: &Context) -> Vec<ComponentName> {
+    let components = context.stack.components.iter().filter(|(_, component)| component.backup.is_some());
+    components.map(|(name, _)| name.clone()).collect()
+}
 
-    /// Connects to the first reachable master on which the component is healthy.
-    async fn connect_to_master<'s>(
-        &'s self,
-        component: &'s ComponentName,
-    ) -> Result<ScriptRunner<'s>, BackupError> {
-        let Self { desired, observed, .. } = self;
-        let mut last_error = BackupError::NoMaster { component: component.clone() };
-        for node in healthy_masters(desired, observed, component) {
-            let Some(endpoint) = reach(node, &desired.nodes[node], desired, observed) else { continue };
-            match self.fleet.session(&endpoint).await {
-                Ok(session) => return Ok(ScriptRunner { session, node, component }),
-                Err(failure) => {
-                    last_error = BackupError::Node { node: node.clone(), failure: failure.into() }
-                }
-            }
-        }
-        Err(last_error)
-    }
+fn declares_controller(context: &Context) -> bool {
+    context.has_kubernetes_api() && context.stack.runs(KubernetesComponent::Backup)
+}
 
-    fn script(&self, master: &ScriptRunner<'_>, kind: ScriptKind) -> Result<String, BackupError> {
-        let script = script(&self.desired, &self.observed, master.node, master.component, kind)?;
-        script.ok_or_else(|| BackupError::NoMaster { component: master.component.clone() })
-    }
+/// Whether the running cluster accepts backup jobs. One that Castrum 0.1.0 has installed does not.
+pub(crate) async fn has_controller(context: &Context) -> Result<bool, Error> {
+    Ok(declares_controller(context) && backups::accepts_jobs(&kubernetes(context).await?.client).await?)
+}
 
-    /// Takes a snapshot on `master` and encrypts it into `file`. Fails unless it has the size and digest that
-    /// the master announced.
-    async fn receive(
-        &self,
-        master: &ScriptRunner<'_>,
-        path: &Path,
-        file: &File,
-        describe: impl Fn(SnapshotHeader) -> Backup,
-    ) -> Result<Backup, BackupError> {
-        let (header, mut output) = master.snapshot(&self.script(master, ScriptKind::Snapshot)?).await?;
-        let metadata = describe(header);
-        let mut checksum = Checksum::default();
-        let mut writer = BackupWriter::new(&self.keyring, &metadata, path, file)?;
-        while let Some(bytes) = output.next().await? {
-            checksum.update(&bytes);
-            writer.write(&bytes)?;
-        }
-        writer.finish()?;
-        checksum.compare(&metadata).map_err(|reason| master.invalid_output(reason))?;
-        Ok(metadata)
+/// `None` if no controller has published a status.
+pub(crate) async fn status(context: &Context) -> Result<Option<BackupStatus>, Error> {
+    if !declares_controller(context) {
+        return Ok(None);
     }
+    Ok(backups::status(&kubernetes(context).await?.client).await?)
+}
 
-    /// Restores a backup in a scratch directory on the master. Fails if the summary of the restored data
-    /// differs from the one in `metadata`.
-    async fn test_restore(
-        &self,
-        metadata: &Backup,
-        master: &ScriptRunner<'_>,
-        unlocks: &[Unlock],
-        path: &Path,
-        file: File,
-    ) -> Result<(), BackupError> {
-        (self.progress)(format!("{}: verifying {} on {}", metadata.component, metadata.name, master.node));
-        let script = self.script(master, ScriptKind::Verify)?;
-        let (chunks, decryption) = BackupReader::new(unlocks, path, file)?.stream(metadata)?;
-        let found = master.verify(&script, chunks).await;
-        // A damaged file also makes the script fail, so report the damage first.
-        decryption.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))?;
-        let mismatch = metadata.describe_mismatch(&found?);
-        mismatch.map_or(Ok(()), |reason| {
-            Err(BackupFileError::Mismatch { name: metadata.name.clone(), reason }.into())
-        })
+/// Takes backups into the default store. Fails if that of any subject fails.
+pub(crate) async fn back_up(
+    context: &Context,
+    notifier: &dyn Notifier,
+    selection: Selection,
+    reason: BackupReason,
+) -> Result<Vec<Backup>, Error> {
+    let runner = BackupRunner::open(context, notifier, &BackupSource::default()).await?;
+    Box::pin(runner.create(selection, reason)).await?.into_result("failed to back up some data")
+}
+
+/// Restores backups of the default store as a test, and returns their new records. Fails unless all were restored.
+pub(crate) async fn verify(
+    context: &Context,
+    notifier: &dyn Notifier,
+    backups: &[Backup],
+) -> Result<Vec<Backup>, Error> {
+    let runner = BackupRunner::open(context, notifier, &BackupSource::default()).await?;
+    Box::pin(runner.verify(backups)).await.into_result("some backups were not verified")
+}
+
+/// Restores lost volumes from the default store. Does not wait for their pods.
+pub(crate) async fn restore_lost(
+    context: &Context,
+    notifier: &dyn Notifier,
+    items: Vec<RestoreItem>,
+) -> Result<(), Error> {
+    let runner = BackupRunner::open(context, notifier, &BackupSource::default()).await?;
+    Box::pin(runner.restore_lost(items)).await
+}
+
+/// Returns the record. Fails if the cluster does not exist, or is simulated and thus has no data.
+pub(crate) fn require_data(context: &Context) -> Result<ClusterRecord, Error> {
+    let record = context.existing_record()?;
+    context.require_machines("have no data to back up")?;
+    Ok(record)
+}
+
+/// Empty unless a rebuild was interrupted.
+pub(crate) fn rebuild_warning(record: &ClusterRecord) -> String {
+    if record.state.rebuild().is_none() {
+        return String::new();
     }
+    format!(
+        "warning: the rebuild of the cluster has not ended, so data may be missing\nhint: {FINISH_REBUILD}\n"
+    )
+}
+
+/// The backups of a cluster that still lacks its data would displace the good ones.
+pub(crate) fn refuse_during_restore(record: &ClusterRecord) -> Result<(), Error> {
+    if record.state.rebuild().is_some() {
+        return Err(Error::refused("the rebuild of the cluster has not ended").hint(FINISH_REBUILD));
+    }
+    if let Some(component) = record.state.restores().keys().next() {
+        return Err(Error::refused(format!("the restore of {component} has not ended"))
+            .hint("run `castrum apply` to finish it"));
+    }
+    Ok(())
 }

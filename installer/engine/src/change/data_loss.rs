@@ -1,4 +1,4 @@
-//! Finds the data that a plan deletes, backs it up, and keeps the run from deleting any other.
+//! Finds the data that a plan deletes, and keeps the run from deleting any other.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -8,12 +8,10 @@ use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath, Role};
 use castrum_planner::change::DeployedVersions;
 use castrum_planner::data_loss::{
-    Data, DataLossPlan, ObservedVolume, PlannedBackup, lost_with_claims, lost_with_drains,
-    lost_with_resources,
+    Data, DataLossPlan, ObservedVolume, lost_with_claims, lost_with_drains, lost_with_resources,
 };
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::plan::{Action, Forecast};
-use castrum_planner::software::ObservedRelease;
 use castrum_provider::{Failure, FailureClass};
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -22,9 +20,7 @@ use super::volume_moves::Removals;
 use crate::access::kubernetes::installer;
 use crate::access::preview::Preview;
 use crate::access::volumes::can_move_volumes;
-use crate::backup::releases::Releases;
 use crate::error::Error;
-use crate::notifier::Notifier;
 use crate::project::context::Context;
 use crate::reconcile::DeletionRequest;
 
@@ -49,7 +45,6 @@ pub(crate) async fn observe_volumes(context: &Context, desired: &Desired) -> Opt
 /// releases, and the moves that save the other volumes.
 pub(super) async fn plan_data_changes(
     context: &Context,
-    notifier: &dyn Notifier,
     preview: &Preview,
     report: &mut PlanReport,
 ) -> Result<(), Error> {
@@ -84,25 +79,19 @@ pub(super) async fn plan_data_changes(
             plan.claimed_volumes.insert(volume.name);
         }
     }
-    if !plan.losses.iter().any(|loss| matches!(loss.data, Data::Claim(_))) {
-        return Ok(());
-    }
-    plan_backups(context, notifier, plan).await
+    name_releases(context, plan).await
 }
 
 /// The data that is lost if `node` is drained and nothing else changes.
 pub(crate) async fn plan_drain_losses(
     context: &Context,
-    notifier: &dyn Notifier,
     desired: &Desired,
     node: &NodeName,
 ) -> Result<DataLossPlan, Error> {
     let volumes = observe_volumes(context, desired).await.unwrap_or_default();
     let losses = lost_with_drains(&[node.clone()].into(), &volumes);
     let mut plan = DataLossPlan { losses, ..DataLossPlan::default() };
-    if !plan.losses.is_empty() {
-        plan_backups(context, notifier, &mut plan).await?;
-    }
+    name_releases(context, &mut plan).await?;
     Ok(plan)
 }
 
@@ -135,56 +124,17 @@ fn is_workload_process(desired: &Desired, node: &DesiredNode, component: &Compon
     needed.contains(component) && desired.renderer.has_process(component)
 }
 
-/// Finds the release of each lost claim, and whether it can be backed up.
-async fn plan_backups(
-    context: &Context,
-    notifier: &dyn Notifier,
-    plan: &mut DataLossPlan,
-) -> Result<(), Error> {
+/// Finds the release of each lost claim.
+async fn name_releases(context: &Context, plan: &mut DataLossPlan) -> Result<(), Error> {
+    if !plan.deletes_claims() {
+        return Ok(());
+    }
     for release in installer(context).await?.observe().await? {
         for loss in &mut plan.losses {
             if matches!(&loss.data, Data::Claim(claim) if release.volumes.contains(claim)) {
                 loss.release = Some(release.name.clone());
             }
         }
-        if release.is_managed() && plan.losses.iter().any(|loss| loss.release.as_ref() == Some(&release.name))
-        {
-            plan.backups.insert(release.name.clone(), plan_backup(context, notifier, &release).await);
-        }
-    }
-    Ok(())
-}
-
-async fn plan_backup(context: &Context, notifier: &dyn Notifier, release: &ObservedRelease) -> PlannedBackup {
-    if !release.has_backup_hooks {
-        return PlannedBackup::Impossible { reason: "it has no backup hooks".to_owned() };
-    }
-    let check = async { Releases::connect(context, notifier).await?.check_installed(&release.name).await };
-    match check.await {
-        Ok(()) => PlannedBackup::Verified,
-        Err(error) => PlannedBackup::Impossible { reason: error.summary() },
-    }
-}
-
-/// Takes the backups that the plan promised.
-pub(crate) async fn back_up_before_loss(
-    context: &Context,
-    notifier: &dyn Notifier,
-    plan: &DataLossPlan,
-) -> Result<(), Error> {
-    for (name, _) in plan.backups.iter().filter(|(_, backup)| **backup == PlannedBackup::Verified) {
-        let backup = async { Releases::connect(context, notifier).await?.back_up_installed(name).await };
-        let backup = backup.await.map_err(|error| {
-            let message =
-                format!("nothing was changed, because `{name}` would lose data and its backup failed");
-            let hint =
-                "remove the cause, and run the command again; `castrum backup create` tries the same backup";
-            error.context(message).hint(hint)
-        })?;
-        notifier.note(&format!(
-            "{name}: backed up; `castrum backup restore {}` restores this data\n",
-            backup.name
-        ));
     }
     Ok(())
 }

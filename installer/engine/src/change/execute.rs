@@ -1,17 +1,16 @@
-//! The last stage of a change: backups, pinning, the reconcile loop, the software steps and the final health check.
+//! The last stage of a change: backups, pinning, the reconcile loop, restores, the software steps and the final health check.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
 use castrum_model::names::{ResourceKind, Timestamp};
-use castrum_planner::change::{begin_decommissions, begin_rollout, forget_deleted_nodes, to_back_up};
+use castrum_planner::change::{begin_decommissions, begin_rollout, forget_deleted_nodes};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, ImageKey, StateChange, machine_configs};
 use castrum_planner::plan::{Action, Forecast, Progress, Step};
-use castrum_state::backup::BackupStore;
 use castrum_state::events::Events;
 use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::Project;
@@ -19,7 +18,10 @@ use ring::rand::SystemRandom;
 
 use super::applied::record_applied;
 use super::approve::{Approval, ApprovedPlan};
-use super::data_loss::{back_up_before_loss, guard_deletions};
+use super::backups::restore::restore_claims;
+use super::backups::take::{back_up_before_irreversible, back_up_before_loss};
+use super::backups::{bucket, upgrade};
+use super::data_loss::guard_deletions;
 use super::evacuation::Evacuator;
 use super::infrastructure::declared_values;
 use super::operation::{Operation, RunResult, classify};
@@ -34,8 +36,8 @@ use crate::access::environment::{pin_artifacts, run_fleet};
 use crate::access::health::{await_health, observe_api, repeat_probes};
 use crate::access::site_identity::pin_identities;
 use crate::access::site_preflight::NewImages;
-use crate::access::volumes::can_move_volumes;
-use crate::backup::cluster::back_up_all;
+use crate::access::volumes::{can_move_volumes, ready_timeout};
+use crate::backup::{adopt_epoch, publish_epoch};
 use crate::error::{Error, ErrorClass};
 use crate::files::{read_blueprint, write_blueprint};
 use crate::fleet::ManifestSyncScope;
@@ -77,12 +79,15 @@ impl<'a> ApprovedPlan<'a> {
         let context = operation.context;
 
         let Plan { intent, report, .. } = &mut plan;
-        Box::pin(back_up_before_loss(context, operation.frontend, &report.data_loss)).await?;
+        Box::pin(back_up_before_loss(context, operation.frontend, &mut report.data_loss)).await?;
         if let Some(edit) = intent.edit {
             write_edit(&context.project, edit)?;
         }
-        intent.next = Box::pin(back_up_before(operation, intent.next.take(), report)).await?;
+        intent.next =
+            Box::pin(back_up_before_irreversible(context, operation.frontend, intent.next.take(), report))
+                .await?;
         let (mut engine, desired, record) = Box::pin(start(operation, &approval, &mut plan, images)).await?;
+        Box::pin(bucket::store_keyring_before_run(&plan, operation.frontend)).await?;
 
         let Plan { intent, preview, software, report, .. } = plan;
         // A simulated site saves its state when it is dropped, which after the run would undo the change.
@@ -108,10 +113,20 @@ impl<'a> ApprovedPlan<'a> {
         };
         let result = tokio::select! {
             biased;
-            result = Box::pin(execution.run(desired.clone(), record)) => result?,
+            result = Box::pin(execution.run(desired.clone(), record)) => result,
             never = Box::pin(guard_deletions(context, &desired, &report, deletions, &deleted)) => match never {},
             never = Box::pin(evacuator.serve(evacuations)) => match never {},
         };
+
+        // A failed run may have changed the keyring too. But a forced exit must not wait, and a stale copy must not be stored.
+        let aborted = result.as_ref().err().map(|error| error.class);
+        let may_be_outdated = report.may_change() || context.blueprint.backup.is_some();
+        if may_be_outdated
+            && !matches!(aborted, Some(ErrorClass::Interrupted | ErrorClass::Locked | ErrorClass::Stale))
+        {
+            bucket::update_keyring(context, operation.frontend).await;
+        }
+        let result = result?;
 
         // `watch` must not resume a change that a person has interrupted.
         if intent.goal.is_unattended() || result.run.failure != Some(ErrorClass::Interrupted) {
@@ -159,6 +174,12 @@ impl Execution<'_> {
         let mut observed_at = engine.clock.now();
         let mut failure = classify(&outcome, &desired);
 
+        let is_converged = failure.is_none();
+        let mut restored = Ok(());
+        if is_converged || failure == Some(ErrorClass::Partial) {
+            restored = self.unless_cancelled(Box::pin(self.resume_backups_and_restore(is_converged))).await?;
+        }
+
         // A second attempt can only do better on a platform that has recovered.
         let is_due = failure.is_none() || (early != Some(ReleaseScope::All) && !plan.software.is_empty());
         if is_due && !engine.cancel.is_set() {
@@ -168,6 +189,7 @@ impl Execution<'_> {
             let scope = if has_halted { ReleaseScope::Uninstalls } else { ReleaseScope::All };
             errors = operation.run(engine, Box::pin(self.change_releases(scope))).await?;
         }
+        errors.extend(restored.err());
         if !errors.is_empty() {
             failure.get_or_insert(ErrorClass::Software);
         }
@@ -188,6 +210,14 @@ impl Execution<'_> {
             errors.extend(error);
         } else if !engine.cancel.is_set() {
             api = operation.run(engine, observe_api(context, &desired, observed, observed_at)).await?;
+        }
+
+        if is_converged && self.requires_health && upgrade::is_pending(context, &desired.state) {
+            let backup = upgrade::finish(context, operation.frontend, plan.data_loss.skips_backup);
+            if let Err(error) = self.unless_cancelled(Box::pin(backup)).await? {
+                failure.get_or_insert(ErrorClass::Software);
+                errors.push(error);
+            }
         }
 
         let mut diagnoses = Vec::new();
@@ -211,8 +241,38 @@ impl Execution<'_> {
         })
     }
 
+    /// Drops `work` at the first cancellation. The outer error ends the run, as that of [`Operation::run`] does.
+    async fn unless_cancelled(
+        &self,
+        work: impl Future<Output = Result<(), Error>>,
+    ) -> Result<Result<(), Error>, Error> {
+        let cancellable = async {
+            tokio::select! {
+                biased;
+                result = work => result,
+                () = self.engine.cancel.wait() => Err(Error::new(ErrorClass::Interrupted, "interrupted")),
+            }
+        };
+        self.operation.run(&self.engine, cancellable).await
+    }
+
+    /// Lets the masters take backups again after a restore of etcd, and restores the lost claims of the plan.
+    async fn resume_backups_and_restore(&self, is_converged: bool) -> Result<(), Error> {
+        let Operation { context, frontend, .. } = *self.operation;
+        if let Err(error) = Box::pin(publish_epoch(context)).await {
+            frontend.note(&format!(
+                "warning: the masters may take no backups until the next `castrum apply`: {}\n",
+                error.summary()
+            ));
+        }
+
+        // A node that has failed in this run will not report its volumes.
+        let patience = if is_converged { ready_timeout(&context.blueprint) } else { Duration::ZERO };
+        Box::pin(restore_claims(context, frontend, &self.plan.data_loss.claims, patience)).await
+    }
+
     /// The releases to change before the platform. A release can be the reason why the platform is unhealthy, for example
-    /// through a webhook. Steps of the platform still precede installs and upgrades, which may need them.
+    /// through a webhook. Steps of the platform and restores still precede installs and upgrades, which may need them.
     fn early_scope(&self, desired: &Desired) -> Option<ReleaseScope> {
         let plan = self.plan;
         if plan.software.changes.is_empty() {
@@ -222,7 +282,8 @@ impl Execution<'_> {
         if health.nodes.values().all(|node| node.components.is_empty()) {
             return None;
         }
-        Some(if plan.has_steps() { ReleaseScope::Uninstalls } else { ReleaseScope::All })
+        let must_wait = plan.has_steps() || plan.data_loss.restores_claims();
+        Some(if must_wait { ReleaseScope::Uninstalls } else { ReleaseScope::All })
     }
 
     /// Runs the software steps, and returns their failures.
@@ -250,7 +311,7 @@ impl Execution<'_> {
         if !self.plan.has_differences() {
             return HEALTH_TIMEOUT_WITHOUT_CHANGE;
         }
-        if !self.plan.has_steps() {
+        if !self.plan.has_steps() && !self.plan.data_loss.restores_claims() {
             return HEALTH_TIMEOUT_AFTER_CHANGE;
         }
         let releases = self.operation.context.blueprint.software.values();
@@ -281,6 +342,7 @@ async fn start(
     }
     context.project.keyring(&record.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
     pin_secrets(context.platform(), &context.project, &context.base_dir, &mut record.pins)?;
+    Box::pin(adopt_epoch(context, &mut record)).await?;
     let trust = context.trust(&record.pins.cluster_id)?;
     let events = operation.start_run(&record.pins.cluster_id, &preview.clock)?;
     record.pins.images.extend(images);
@@ -355,31 +417,6 @@ async fn build_node_images(
     Ok(())
 }
 
-/// Backs up all components that support it, and verifies the backups, if an irreversible change puts their
-/// data at risk. Returns the record to continue with, which records the backup.
-async fn back_up_before(
-    operation: &Operation<'_>,
-    next: Option<ClusterRecord>,
-    plan: &PlanReport,
-) -> Result<Option<ClusterRecord>, Error> {
-    let Operation { context, frontend, .. } = *operation;
-    if !context.environment().has_machines() {
-        return Ok(next);
-    }
-    let Some(pinned) = context.record()? else { return Ok(next) };
-    let mut next = next.unwrap_or_else(|| pinned.clone());
-    let irreversible = to_back_up(&context.stack, &plan.changes, &plan.deployed_versions, &next.state);
-    if !irreversible.is_empty() {
-        let store = BackupStore::for_project(&context.project, None);
-        let location = store.name();
-        for backup in back_up_all(context, frontend, pinned, &store, true).await? {
-            frontend.note(&format!("created backup {} in `{location}` before the change\n", backup.name));
-        }
-        next.state.apply(StateChange::RecordBackup(irreversible));
-    }
-    Ok(Some(next))
-}
-
 /// Updates the record after a run: drops the state of deleted nodes, records the addresses of SSH hosts, and ends the
 /// rollout if the cluster converged.
 fn record_outcome(
@@ -399,7 +436,10 @@ fn record_outcome(
     if outcome.progress == Some(Progress::Converged) {
         let machines = machine_configs(&context.blueprint, &sites.capabilities());
         record.state.apply(StateChange::EndRollout { components, machines });
-        let values = declared_values(&context.blueprint, &context.document, desired);
+        let mut values = declared_values(&context.blueprint, &context.document, desired);
+        if upgrade::is_pending(context, &record.state) {
+            values.remove(bucket::SECTION);
+        }
         record.state.apply(StateChange::SetAppliedInfrastructure(values));
         let stale_sites = sites.possibly_stale(&outcome.observed);
         record.pins.forget_unused(&context.blueprint, &outcome.observed, &stale_sites);

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_model::backup::Backup;
 use castrum_model::names::{ClusterName, NodeName, ResourcePath, Timestamp};
-use castrum_model::volumes::LocalVolume;
-use castrum_planner::backup::{Backup, BackupSubject};
+use castrum_model::volumes::{ClaimName, LocalVolume};
 use castrum_planner::data_loss::DataLoss;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
@@ -30,6 +30,11 @@ pub trait Frontend: Notifier {
 
     /// Whether the user only wants to see the change. The operation then ends after [`Self::confirm`].
     fn is_dry_run(&self) -> bool {
+        false
+    }
+
+    /// Whether the user waives the backups of claims that precede their loss, or a change of their format.
+    fn skips_backup(&self) -> bool {
         false
     }
 
@@ -113,11 +118,17 @@ pub enum Confirmation<'a> {
         cluster: &'a ClusterName,
         preview: &'a RestorePreview<'a>,
     },
-    /// Replace the data of releases or claims with backups, or add images.
+    /// Replace the files of claims with backups, or add images.
     RestoreData {
         cluster: &'a ClusterName,
         restores: &'a [DataRestore<'a>],
+        /// Whether the replaced files are backed up first.
+        save_first: bool,
     },
+    /// Delete the backups with these names. That counts as a loss of data.
+    DeleteBackups(&'a [String]),
+    /// Cancel backup jobs, as described in one sentence each.
+    CancelBackupJobs(&'a str),
     /// Run the conformance suite, which creates and deletes machines, against the named provider.
     CheckProvider(&'a str),
 }
@@ -158,5 +169,6 @@ pub struct RestorePreview<'a> {
 /// A backup, and the data that it replaces.
 pub struct DataRestore<'a> {
     pub backup: &'a Backup,
-    pub target: BackupSubject,
+    /// `None` for the images.
+    pub target: Option<ClaimName>,
 }

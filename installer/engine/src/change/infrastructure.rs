@@ -13,6 +13,8 @@ use castrum_planner::diff::{FieldChange, Fields, ObjectAction, ObjectChange, com
 use castrum_planner::observed::Observed;
 use serde_json::json;
 
+use super::backups::bucket::{SECTION, section_values};
+
 /// Precedes the digest that stands for a file that may hold a secret.
 const HIDDEN: &str = "hidden:";
 
@@ -22,7 +24,7 @@ pub(super) fn declared_values(
     document: &Document,
     desired: &Desired,
 ) -> BTreeMap<String, Fields> {
-    let mut all = BTreeMap::new();
+    let mut all = BTreeMap::from([(SECTION.to_owned(), section_values(blueprint))]);
     for (name, site) in &blueprint.sites {
         all.insert(format!("site {name}"), fields(&json!({ "settings": site.settings })));
     }
@@ -85,14 +87,17 @@ pub(super) fn changed_values(
     document: &Document,
     desired: &Desired,
 ) -> Vec<ObjectChange> {
-    let changes =
-        declared_values(blueprint, document, desired).into_iter().filter_map(|(object, declared)| {
-            let applied = desired.state.applied_infrastructure().get(&object)?;
-            let fields = compare(applied, &declared, |_, value| {
-                value.as_str().is_some_and(|text| text.starts_with(HIDDEN))
-            });
-            (!fields.is_empty()).then_some(ObjectChange { object, action: ObjectAction::Update, fields })
+    let mut all = declared_values(blueprint, document, desired);
+    // The plan shows the section among the changes of the component that reads it.
+    all.remove(SECTION);
+
+    let changes = all.into_iter().filter_map(|(object, declared)| {
+        let applied = desired.state.applied_infrastructure().get(&object)?;
+        let fields = compare(applied, &declared, |_, value| {
+            value.as_str().is_some_and(|text| text.starts_with(HIDDEN))
         });
+        (!fields.is_empty()).then_some(ObjectChange { object, action: ObjectAction::Update, fields })
+    });
     changes.collect()
 }
 

@@ -58,6 +58,8 @@ impl Goal {
 pub(crate) struct Intent<'a> {
     pub(crate) goal: Goal,
     pub(crate) options: ApplyOptions,
+    /// Whether an unattended run may replace lost volumes with their backups, which gives up the later writes.
+    pub(crate) allows_restores: bool,
     /// A changed record.
     pub(crate) next: Option<ClusterRecord>,
     /// Changes to the recorded state, such as the start of a restore.

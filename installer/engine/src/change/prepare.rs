@@ -9,9 +9,12 @@ use castrum_software::kubernetes::inventory::exceptions_in_use;
 use castrum_software::kubernetes::refusals;
 use castrum_software::security;
 
+use super::backups::plan::plan_claims;
+use super::backups::upgrade;
 use super::billing::billed_items;
 use super::data_loss::plan_data_changes;
 use super::emulation::{review_minor_upgrade, select_emulation};
+use super::frontend::Frontend;
 use super::intent::{Goal, Intent};
 use super::report::PlanReport;
 use super::safeguards::{refuse_fixed_settings, refuse_overlaps};
@@ -23,7 +26,7 @@ use crate::access::refusals::find_refusals;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::access::sites::refuse_renamed;
 use crate::access::upstream::resolve_for_apply;
-use crate::backup::cluster::rebuild_warning;
+use crate::backup::rebuild_warning;
 use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
@@ -44,11 +47,14 @@ pub(crate) struct Plan<'a> {
 /// Fails only if no plan can be computed. An unsafe plan is returned, so that it can be shown.
 pub(crate) async fn prepare<'a>(
     context: &'a Context,
-    notifier: &dyn Notifier,
+    frontend: &dyn Frontend,
     mut intent: Intent<'a>,
 ) -> Result<Plan<'a>, Error> {
+    let notifier: &dyn Notifier = frontend;
+    let mut skips_backup = frontend.skips_backup();
     let options = &mut intent.options;
     if let Some(saved) = &options.saved {
+        skips_backup |= saved.skip_backup;
         options.retry |= saved.retry;
         options.delete_volumes = saved.delete_volumes;
     }
@@ -70,7 +76,15 @@ pub(crate) async fn prepare<'a>(
         }
     }
     report.billed = billed_items(&preview.sites, &report.forecast, notifier).await;
-    Box::pin(plan_data_changes(context, notifier, &preview, &mut report)).await?;
+
+    report.data_loss.skips_backup = skips_backup;
+    Box::pin(plan_data_changes(context, &preview, &mut report)).await?;
+    let may_restore = intent.goal.requires_health() || intent.allows_restores;
+    Box::pin(plan_claims(context, notifier, &preview, &mut report, may_restore)).await?;
+    if intent.goal.requires_health() && upgrade::is_pending(context, &preview.desired.state) {
+        notifier.note(&upgrade::plan_note(skips_backup));
+    }
+
     notifier.note(&context.platform().release_mismatch_notes(record.as_ref()));
     if may_refuse_more(&report) && context.has_kubernetes_api() {
         for refusal in find_refusals(context, &preview).await {

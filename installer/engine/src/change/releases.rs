@@ -18,11 +18,11 @@ use futures_util::stream::FuturesUnordered;
 use itertools::Itertools;
 use rustix::io::{FdFlags, fcntl_setfd};
 
+use super::backups::take::back_up_before_upgrade;
 use super::operation::Operation;
 use super::report::PlanReport;
 use super::safeguards::refuse_conflicts;
 use crate::access::kubernetes::{installer, release_infos};
-use crate::backup::releases::back_up_before_upgrade;
 use crate::error::{Error, ErrorClass};
 use crate::files::cannot_write;
 use crate::reconcile::Engine;
@@ -261,10 +261,10 @@ impl Run<'_> {
                 return Err(Error::new(ErrorClass::Software, text));
             }
 
-            if change.backup {
+            if change.backup && !self.approved_losses.skips_backup {
                 report("taking a backup, because the data format changes".to_owned());
                 let Operation { context, frontend, .. } = *self.operation;
-                back_up_before_upgrade(context, frontend, &change.name, deployment).await?;
+                back_up_before_upgrade(context, frontend, &change.name, &change.namespace).await?;
             }
 
             self.installer.deploy(change, deployment, self.approved_losses, &report).await?;

@@ -19,7 +19,6 @@ use super::infrastructure::{changed_addresses, changed_values};
 use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
 use crate::access::preview::Preview;
 use crate::access::site_preflight::{SiteFailure, refuse_failures};
-use crate::access::volumes::refuse_blocked_moves;
 use crate::error::Error;
 use crate::project::platform::PlatformSpec;
 
@@ -58,6 +57,7 @@ impl PlanReport {
         self.has_steps()
             || self.forecast.progress == Progress::Pending
             || !self.blocked_removals.is_empty()
+            || self.data_loss.restores_claims()
             || !self.software.is_empty()
     }
 
@@ -66,6 +66,7 @@ impl PlanReport {
         let has_failures = self.forecast.rounds.iter().any(|round| !round.failures.is_empty());
         self.has_steps()
             || has_failures
+            || self.data_loss.restores_claims()
             || !self.software.is_empty()
             || self.forecast.progress == Progress::Pending
     }
@@ -75,7 +76,6 @@ impl PlanReport {
         refuse_forbidden(&self.changes)?;
         refuse_violations(&self.disruption)?;
         refuse_conflicts(&self.software)?;
-        refuse_blocked_moves(&self.volume_moves)?;
         refuse_failures(&self.preflight)
     }
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use castrum_config::document::Document;
 use castrum_model::names::Digest;
+use castrum_planner::claim_backups::ClaimPlan;
 use castrum_planner::volume_moves::PlannedMove;
 use castrum_state::store::{Project, is_stream};
 use serde::{Deserialize, Serialize};
@@ -31,6 +32,8 @@ pub struct SavedPlan {
     pub(crate) retry: bool,
     #[serde(default)]
     pub(crate) delete_volumes: bool,
+    #[serde(default)]
+    pub(crate) skip_backup: bool,
 }
 
 impl SavedPlan {
@@ -53,6 +56,7 @@ impl SavedPlan {
             digest: plan_digest(document, project, plan)?,
             retry,
             delete_volumes: plan.software.delete_volumes,
+            skip_backup: plan.data_loss.skips_backup,
         };
         let text = serde_json::to_vec_pretty(&saved).with_class(ErrorClass::Other)?;
         write_file(path, &text, 0o600)
@@ -89,7 +93,9 @@ pub(crate) fn plan_digest(
     // Sizes change all the time, and with them the targets of moves and the causes of losses.
     let moved: BTreeSet<_> = plan.volume_moves.iter().map(PlannedMove::subject).collect();
     let lost: Vec<_> = plan.data_loss.losses.iter().map(|loss| &loss.data).collect();
-    let all = serde_json::to_vec(&(blueprint, record, steps, software, moved, lost, &plan.data_loss.backups))
+    let claims: Vec<_> = plan.data_loss.claims.iter().map(ClaimPlan::approved_facts).collect();
+    let backups = (claims, plan.data_loss.skips_backup);
+    let all = serde_json::to_vec(&(blueprint, record, steps, software, moved, lost, backups))
         .with_class(ErrorClass::Other)?;
     Ok(Digest::of(&all))
 }

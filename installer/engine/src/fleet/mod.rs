@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
 use castrum_artifacts::Cache;
+use castrum_backup::Store;
 use castrum_model::availability::{DecommissionProgress, DecommissionStep};
 use castrum_model::hooks::HookRun;
 use castrum_model::manifest::{Blob, SignedManifest};
@@ -25,7 +26,6 @@ use castrum_model::names::{ClusterId, Digest, NodeName, Role, SiteName};
 use castrum_model::wire::StateCopy;
 use castrum_provider::{Enrollment, Failure, Fleet, FleetEvent, NodeEndpoint, Publication};
 use castrum_provider_ssh::SshOptions;
-use castrum_state::backup::Snapshots;
 use castrum_state::keyring::tls::ClientTls;
 use castrum_state::keyring::trust::Trust;
 use castrum_state::text::chain;
@@ -71,8 +71,8 @@ pub struct FleetOptions {
     pub trust: Arc<Trust>,
     /// The local cache of bundles.
     pub blobs: Cache,
-    /// The snapshots of pending restores.
-    pub snapshots: Snapshots,
+    /// The store and the name of each pending restore's backup, by the digest of its snapshot.
+    pub snapshots: BTreeMap<Digest, (Store, String)>,
     /// The user's SSH configuration and identities, for existing hosts.
     pub ssh: SshOptions,
     pub bastions: Bastions,

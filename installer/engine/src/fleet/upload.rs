@@ -4,13 +4,15 @@
 
 use std::time::Duration;
 
+use castrum_backup::{Error, Store, snapshot};
 use castrum_model::boot::AGENT_FILE;
 use castrum_model::manifest::Blob;
 use castrum_model::names::NodeName;
-use castrum_provider::Failure;
-use castrum_state::backup::BackupFileError;
+use castrum_provider::{Failure, FailureClass};
 use castrum_state::text::chain;
 use castrum_transport::{Limits, Session, Stdin};
+use futures_util::TryStreamExt as _;
+use tokio::sync::mpsc;
 
 use super::FleetShared;
 use super::login::classify;
@@ -26,8 +28,8 @@ pub(super) async fn upload_blobs(
         .ok_or_else(|| Failure::not_ready(format!("the address of {node} is not known yet")))?;
     let session = shared.session(&endpoint).await?;
     for blob in blobs {
-        if shared.options.snapshots.contains(&blob.digest) {
-            put_snapshot(shared, &session, blob).await?;
+        if let Some((store, name)) = shared.options.snapshots.get(&blob.digest) {
+            Box::pin(put_snapshot(store, name, &session, blob)).await?;
         } else {
             put(&session, blob, bundle(shared, blob).await?).await?;
         }
@@ -53,12 +55,25 @@ async fn bundle(shared: &FleetShared, blob: &Blob) -> Result<Stdin, Failure> {
     Ok(Stdin::reader(file))
 }
 
-async fn put_snapshot(shared: &FleetShared, session: &Session, blob: &Blob) -> Result<(), Failure> {
-    let failed = |error: BackupFileError| Failure::invalid(chain(&error)).with_hint(error.hint());
-    let (chunks, decryption) = shared.options.snapshots.open(&blob.digest).map_err(failed)?;
-    let put = put(session, blob, Stdin::pieces(chunks)).await;
-    // A damaged backup also makes the upload fail, so report the decryption error first.
-    let decrypted = decryption.await.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
-    decrypted.map_err(failed)?;
-    put
+async fn put_snapshot(store: &Store, name: &str, session: &Session, blob: &Blob) -> Result<(), Failure> {
+    let (sender, chunks) = mpsc::channel(4);
+    let download = async move {
+        let backup = store.get(name).await?;
+        let mut plaintext = snapshot::read(store, &backup);
+        while let Some(bytes) = plaintext.try_next().await? {
+            if sender.send(bytes).await.is_err() {
+                break;
+            }
+        }
+        Ok::<_, Error>(())
+    };
+    let (downloaded, uploaded) = tokio::join!(download, put(session, blob, Stdin::pieces(chunks)));
+
+    // A damaged backup also makes the upload fail, so report the download's error first.
+    if let Err(error) = downloaded {
+        let is_permanent = matches!(error, Error::Missing { .. } | Error::Damaged { .. });
+        let class = if is_permanent { FailureClass::Invalid } else { FailureClass::Transient };
+        return Err(Failure { hint: error.hint(), ..Failure::new(class, chain(&error)) });
+    }
+    uploaded
 }

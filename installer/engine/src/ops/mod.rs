@@ -14,7 +14,10 @@ mod package;
 mod provider_check;
 mod volume;
 
-pub use backup::create::{list_backups, take_backups, verify_backups};
+pub use backup::BackupList;
+pub use backup::create::{BackupOptions, take_backups};
+pub use backup::delete::{cancel_backup_jobs, delete_backups};
+pub use backup::inspect::{list_backups, verify_backups};
 pub use backup::restore::{RestoreOptions, RestoreSelection, Restored, restore};
 pub use cluster::apply::{apply, plan};
 pub use cluster::destroy::destroy;
@@ -55,6 +58,7 @@ pub use volume::{MoveInfo, VolumeInfo, cancel_move, list_volumes, move_volume, r
 
 // The types and the simple operations of the lower layers.
 pub use crate::access::admin_cert::{AdminCert, AdminCertOptions, Router, issue_admin_cert};
+pub use crate::access::backup_store::BackupSource;
 pub use crate::access::diagnose::{Cause, Diagnosis, diagnose_nodes};
 pub use crate::access::environment::{runtime_for_blueprint, runtime_for_loaded, runtime_for_provider};
 pub use crate::access::kubeconfig::{
@@ -63,7 +67,7 @@ pub use crate::access::kubeconfig::{
 pub use crate::access::node::{log_command, node_session};
 pub use crate::access::preview::Preview;
 pub use crate::access::site_preflight::SiteFailure;
-pub use crate::backup::cluster::{BackupList, BackupOptions};
+pub use crate::change::backups::health::BackupHealth;
 pub use crate::change::billing::BilledItem;
 pub use crate::change::execute::ApplyResult;
 pub use crate::change::frontend::{

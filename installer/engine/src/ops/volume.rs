@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::access::kubernetes::kubernetes;
 use crate::access::volumes::{
-    Mover, describe, inspect_volumes, list_moves, misplaced, reassign_misplaced, refuse_blocked_moves,
+    Mover, describe, inspect_volumes, list_moves, misplaced, reassign_misplaced, refuse_blocked_move,
 };
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
@@ -134,7 +134,7 @@ async fn plan_move(
             .hint("remove the cause, or add a node with `castrum scale`")
     })?;
     let planned = PlannedMove::new(group, chosen);
-    refuse_blocked_moves(std::slice::from_ref(&planned))?;
+    refuse_blocked_move(&planned)?;
     Ok(planned)
 }
 

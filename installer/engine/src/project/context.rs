@@ -125,6 +125,7 @@ impl Context {
                 stack.with_add_on(name, &add_on.ports, &add_on.kernel_modules)
             })
         });
+        let stack = stack.map(|stack| stack.with_backup(blueprint.backup.clone()));
         let stack = stack.and_then(|stack| stack.with_host_settings(&blueprint));
         let stack = stack.and_then(|stack| stack.with_checks(&blueprint.checks));
         let stack = stack.with_class(ErrorClass::InvalidBlueprint)?;

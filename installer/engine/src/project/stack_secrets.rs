@@ -20,10 +20,9 @@ pub(crate) fn pin_secrets(
     pins: &mut Pins,
 ) -> Result<(), Error> {
     pins.secrets.clear();
-    let references = platform.stack.components.iter().filter_map(|(name, component)| {
-        let credentials = component.credentials.as_ref()?;
+    let references = platform.stack.components.keys().map(|name| {
         let settings = platform.stack.settings(name.as_str(), &platform.blueprint.stack);
-        Some(credentials.secret_references(&settings))
+        platform.stack.secret_references(name, &settings)
     });
 
     let mut keyring = None;

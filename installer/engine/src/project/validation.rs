@@ -7,7 +7,7 @@ use castrum_config::blueprint::{Blueprint, Group, Site};
 use castrum_config::document::{Code, Problem};
 use castrum_config::overlaps::overlaps;
 use castrum_config::scheduling::check_scheduling;
-use castrum_config::settings::{check_site, check_stack, locate};
+use castrum_config::settings::{check_backup, check_site, check_stack, locate};
 use castrum_config::stack::Stack;
 use castrum_model::names::{GroupName, SiteName};
 use castrum_model::network::parse_cidr;
@@ -30,6 +30,7 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     let mut problems = check_stack(&blueprint.stack, stack);
     problems.extend(stack_settings::check_schemas(&blueprint.stack, stack));
     problems.extend(check_scheduling(blueprint, stack));
+    problems.extend(check_backup(blueprint, stack));
 
     let mut default_pools = BTreeMap::new();
     let mut answers = BTreeMap::new();

@@ -408,8 +408,7 @@ async fn decommission(
         {
             if timed_out {
                 let message = format!("{node} was not drained within {} s: {blocker}", timeout_ms / 1000);
-                let hint =
-                    "resolve that and run `castrum apply`, or set `timeouts.drain` to `0s` to override it";
+                let hint = "the node stays cordoned; resolve that and run `castrum apply`, or set `timeouts.drain` to `0s` to override it";
                 return Err(Failure::denied(message).with_hint(hint));
             }
             Progress::current().report(&blocker);

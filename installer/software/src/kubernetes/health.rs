@@ -181,16 +181,6 @@ pub(super) async fn events(
     Ok(events.into_iter().rev().take(count).map(describe).collect())
 }
 
-/// Castrum's name for the node that runs `pod`.
-pub async fn node_of(client: &Client, pod: &Pod) -> Result<NodeName, Error> {
-    let name = pods::node_name(pod).unwrap_or_default();
-    let Some(node) = client.all::<Meta<Node>>().find(name).await? else {
-        let text = format!("the Node `{name}` of the pod {}/{} is gone", pod.namespace_name(), pod.name());
-        return Err(Error::other(text).hint("run the command again once the pod has been replaced"));
-    };
-    node.label(NODE_LABEL).unwrap_or(name).parse().map_err(|error| Error::from_error(&error))
-}
-
 /// Deletes the Nodes that are not among Castrum's `nodes`, and returns their names.
 pub async fn delete_other_nodes(client: &Client, nodes: &[&NodeName]) -> Result<Vec<String>, Error> {
     let api = client.all::<Meta<Node>>();

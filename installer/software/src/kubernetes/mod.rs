@@ -1,6 +1,7 @@
 //! Installs releases on Kubernetes with Helm.
 
 mod adoption;
+pub mod backups;
 pub mod claim_access;
 mod claims;
 pub mod cloud;
@@ -36,10 +37,9 @@ use async_trait::async_trait;
 use castrum_artifacts::Cache;
 use castrum_config::blueprint::StackConfig;
 use castrum_config::software::Release;
+use castrum_model::volumes::ClaimName;
 use castrum_planner::data_loss::{DataLossPlan, ObservedVolume};
-use castrum_planner::software::{
-    ObservedRelease, ReleaseAction, ReleaseChange, ReleaseStatus, ScaledDown, Volume,
-};
+use castrum_planner::software::{ObservedRelease, ReleaseAction, ReleaseChange, ReleaseStatus, ScaledDown};
 use castrum_provider::poll::Poller;
 use futures_util::future::try_join;
 use itertools::Itertools;
@@ -55,7 +55,6 @@ use tokio::sync::{Mutex, OnceCell};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::chart::Chart;
 use crate::helm::{self, StagedChart};
 use crate::secrets::KnownSecrets;
 use crate::security::needed_exceptions;
@@ -237,13 +236,6 @@ impl Kubernetes {
             render(&[&mode]).await?
         };
         Ok(releases::parse_objects(&text))
-    }
-
-    /// The chart of an installed release, without its templates and values.
-    pub async fn installed_chart(&self, release: &ObservedRelease) -> Result<Option<Chart>, Error> {
-        let latest =
-            Revision::latest(&self.client, &ReleaseId::new(&release.namespace, &release.name)).await?;
-        Ok(latest.as_ref().and_then(Revision::chart))
     }
 
     /// Runs `helm uninstall`. A webhook without a server can reject that, so it is deleted first. A working one stays until
@@ -674,7 +666,7 @@ impl Installer for Kubernetes {
         volumes::protect(&self.client, volumes).await
     }
 
-    async fn end_protection(&self) -> Result<Vec<Volume>, Error> {
+    async fn end_protection(&self) -> Result<Vec<ClaimName>, Error> {
         volumes::end_protection(&self.client).await
     }
 }

@@ -29,7 +29,7 @@ use super::manifest::{list, name_of, namespace_of, string};
 use super::volumes::{ClaimMeta, claim_name};
 use super::workloads::{self, LiveWorkload, timestamp};
 use crate::Error;
-use crate::chart::{Chart, Files, documents, parse_document, parse_untrusted_document};
+use crate::chart::{documents, parse_document, parse_untrusted_document};
 
 /// The size limit of an untrusted revision. Anyone who may write Secrets can store 1 MiB that expands to almost 1 GiB.
 const MAX_UNTRUSTED_BYTES: u64 = 8 << 20;
@@ -136,26 +136,6 @@ impl Revision {
         }
     }
 
-    /// The chart as Helm stored it, without its templates and values. `None` for an untrusted record, because Castrum runs a
-    /// chart's backup hooks.
-    pub fn chart(&self) -> Option<Chart> {
-        if !self.history.is_trusted() {
-            return None;
-        }
-
-        let stored = list(&self.record, "/chart/files").iter();
-        let mut files: Files = stored
-            .filter_map(|file| {
-                Some((string(file, "/name").to_owned(), BASE64.decode(string(file, "/data")).ok()?))
-            })
-            .collect();
-        files.insert(
-            "Chart.yaml".to_owned(),
-            self.record.pointer("/chart/metadata")?.to_string().into_bytes(),
-        );
-        Chart::new(self.release(), files).ok()
-    }
-
     pub fn age(&self) -> Duration {
         let created = self.secret.metadata.creation_timestamp.as_ref().map(|time| time.0);
         created.and_then(|at| jiff::Timestamp::now().duration_since(at).try_into().ok()).unwrap_or_default()
@@ -177,9 +157,9 @@ impl Revision {
                     .iter()
                     .any(|volume| volume.get("persistentVolumeClaim").is_some())
         };
-        let is_reproducible = self.chart().is_some_and(|chart| {
-            chart.files.contains_key("castrum.yaml") || chart.metadata.name == "manifests"
-        });
+        let is_package = list(&self.record, "/chart/files").iter().any(|file| file["name"] == "castrum.yaml");
+        let is_manifests = string(&self.record, "/chart/metadata/name") == "manifests";
+        let is_reproducible = self.history.is_trusted() && (is_package || is_manifests);
         if is_reproducible || !self.objects.iter().any(has_claim) {
             return Vec::new();
         }
@@ -283,11 +263,6 @@ impl Revision {
             values: self.record["config"].as_object().map(ValueDigests::of).unwrap_or_default(),
             defaults: self.record["chart"]["values"].as_object().map(ValueDigests::of).unwrap_or_default(),
             data_format: self.history.data_format().map(str::to_owned),
-            has_backup_hooks: match self.chart() {
-                Some(chart) => chart.package.backup.is_some(),
-                // Only a package with hooks has a data format.
-                None => self.history.data_format().is_some(),
-            },
             installed_at: string(&self.record, "/info/first_deployed").parse().ok().and_then(timestamp),
             ..ObservedRelease::default()
         };

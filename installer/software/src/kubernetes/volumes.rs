@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use castrum_kube_api::backups::VERIFY_NAMESPACE;
 use castrum_kube_api::keys::{DISK_ANNOTATION, NODE_LABEL};
 use castrum_model::names::NodeName;
+use castrum_model::volumes::ClaimName;
 use castrum_planner::data_loss::{Disk, ObservedVolume};
-use castrum_planner::software::Volume;
 use castrum_provider::poll::Poller;
 use futures_util::future::try_join3;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec};
@@ -80,7 +81,8 @@ fn observed(
 
     let is_kept = spec.persistent_volume_reclaim_policy.as_deref() == Some("Retain");
     let is_temporary = claim.is_none_or(|claim| is_ending(claim) && users.is_none());
-    if is_temporary && !is_kept {
+    let is_scratch = spec.claim_ref.as_ref()?.namespace.as_deref() == Some(VERIFY_NAMESPACE);
+    if is_scratch || (is_temporary && !is_kept) {
         return None;
     }
 
@@ -116,8 +118,8 @@ fn node_by_affinity(spec: &PersistentVolumeSpec, nodes: &BTreeMap<String, NodeNa
     })
 }
 
-pub(super) fn claim_name(claim: &impl ResourceExt) -> Volume {
-    Volume { namespace: claim.namespace_name().to_owned(), name: claim.name_any() }
+pub(super) fn claim_name(claim: &impl ResourceExt) -> ClaimName {
+    ClaimName { namespace: claim.namespace_name().to_owned(), name: claim.name_any() }
 }
 
 fn is_ending(claim: &ClaimMeta) -> bool {
@@ -141,13 +143,13 @@ pub async fn protect(client: &Client, volumes: &[&str]) -> Result<(), Error> {
     Ok(())
 }
 
-pub async fn end_protection(client: &Client) -> Result<Vec<Volume>, Error> {
+pub async fn end_protection(client: &Client) -> Result<Vec<ClaimName>, Error> {
     let poller = Poller::new(POLL_INTERVAL, RELEASE_TIMEOUT);
     let mut deleted = Vec::new();
     for volume in client.all::<PersistentVolume>().list_labeled(PROTECTED_LABEL).await? {
         let name = &volume.name_any();
         let Some(reference) = volume.spec.and_then(|spec| spec.claim_ref) else { continue };
-        let bound = Volume {
+        let bound = ClaimName {
             namespace: reference.namespace.unwrap_or_default(),
             name: reference.name.unwrap_or_default(),
         };

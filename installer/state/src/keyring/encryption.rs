@@ -1,4 +1,4 @@
-//! The [age](https://age-encryption.org/v1) file format, as the keyring and backups use it.
+//! The [age](https://age-encryption.org/v1) file format, as the keyring and the backup keys use it.
 //!
 //! Both are ordinary age files, encrypted to one X25519 identity. With a key file, that identity is a line of the file:
 //!
@@ -17,7 +17,7 @@
 //! Castrum adds these stanzas to the age header. `age` ignores them, but its header MAC binds them to the content.
 //!
 //! ```text
-//! -> castrum-keyring VERSION BASE64    clear-text metadata in JSON; `castrum-backup` in a backup
+//! -> castrum-keyring VERSION BASE64    clear-text metadata in JSON; `castrum-backup-keys` for the backup keys
 //! -> castrum-identity BASE64           the identity as an age file encrypted to the passphrase, if there is one
 //! -> castrum-mac                       HMAC-SHA256 of the age file key, keyed with the secret identity
 //! ```
@@ -44,7 +44,7 @@ use super::encryption_key::EncryptionKey;
 use super::{KeyringError, Unlock};
 
 const AGE_MAGIC: &[u8] = b"age-encryption.org/v1\n";
-/// The start of a keyring or backup in format version 1, which was not an age file.
+/// The start of a keyring in format version 1, which was not an age file.
 const OLD_MAGIC: &[u8] = br#"{"format":"castrum-"#;
 const FORMAT_VERSION: u64 = 2;
 const IDENTITY_TAG: &str = "castrum-identity";
@@ -58,14 +58,14 @@ const MAX_HEADER_LINES: usize = 32;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum FileKind {
     Keyring,
-    Backup,
+    BackupKeys,
 }
 
 impl FileKind {
     fn tag(self) -> &'static str {
         match self {
             Self::Keyring => "castrum-keyring",
-            Self::Backup => "castrum-backup",
+            Self::BackupKeys => "castrum-backup-keys",
         }
     }
 }
@@ -78,12 +78,7 @@ impl EncryptionKey {
         metadata: &impl Serialize,
         output: W,
     ) -> io::Result<StreamWriter<W>> {
-        // A backup's metadata has the labels of a tenant's claim, which must not make the file unreadable.
         let metadata = STANDARD.encode(serde_json::to_vec(metadata)?);
-        if metadata.len() as u64 > MAX_HEADER_BYTES / 2 {
-            return Err(io::Error::other("its metadata, such as labels and annotations, is too large"));
-        }
-
         let recipient = Signer { key: self, kind, metadata };
         let encryptor = Encryptor::with_recipients(iter::once(&recipient as &dyn age::Recipient));
         encryptor.map_err(io::Error::other)?.wrap_output(output)
@@ -201,7 +196,7 @@ impl<R: BufRead, M: DeserializeOwned> EncryptedFile<R, M> {
 }
 
 /// Classifies an error from reading an age file.
-pub(crate) fn read_error(path: &Path, source: io::Error) -> KeyringError {
+fn read_error(path: &Path, source: io::Error) -> KeyringError {
     let path = path.to_owned();
     match source.kind() {
         io::ErrorKind::UnexpectedEof => KeyringError::Truncated { path },

@@ -1,4 +1,4 @@
-//! The key that encrypts a keyring and its backups, and its protection with a passphrase.
+//! The key that encrypts a keyring and the backup keys, and its protection with a passphrase.
 
 #![expect(
     deprecated,
@@ -21,7 +21,7 @@ const WORK_FACTOR: u8 = if cfg!(test) { 10 } else { 17 };
 /// The highest accepted scrypt cost as log2(N), so that a hostile file cannot take more than 1 GiB.
 const MAX_WORK_FACTOR: u8 = 20;
 
-/// The secret key that encrypts a keyring and its backups.
+/// The secret key that encrypts a keyring and the backup keys.
 #[derive(Clone)]
 pub(crate) struct EncryptionKey {
     pub(super) identity: x25519::Identity,

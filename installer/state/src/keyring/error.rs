@@ -183,7 +183,7 @@ impl KeyringError {
             }
             Self::WrongPassphrase { .. } | Self::NeedsPassphrase { .. } => {
                 "set CASTRUM_KEYRING_PASSPHRASE or CASTRUM_KEYRING_PASSPHRASE_FILE to the passphrase that \
-                 the file was encrypted with; for a backup created before `castrum keys reseal`, set \
+                 the file was encrypted with; for the backups of another cluster, set \
                  CASTRUM_BACKUP_PASSPHRASE"
             }
             Self::NeedsKeyFile { .. } => {

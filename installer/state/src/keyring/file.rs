@@ -16,7 +16,7 @@ use super::contents::Contents;
 use super::encryption::{EncryptedFile, FileKind};
 use super::encryption_key::EncryptionKey;
 use super::storage::Storage;
-use super::{Keyring, KeyringError, Seeds, Unlock};
+use super::{Keyring, KeyringError, Seeds, Unlock, backup_keys};
 
 /// How long to wait for another writer. An update takes about a second at most.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -138,11 +138,33 @@ impl KeyringFile {
         &self.unlock
     }
 
+    /// Stores the bytes of a keyring file, after it has authenticated them. `origin` names them in errors. Fails if a
+    /// keyring already exists.
+    pub fn import(&self, origin: &Path, bytes: &[u8]) -> Result<(), KeyringError> {
+        self.decrypt(origin, bytes)?;
+
+        let _lock = self.storage.lock(self.lock_timeout)?;
+        if self.exists()? {
+            return Err(KeyringError::Exists { path: self.path().to_path_buf() });
+        }
+        self.storage.write(bytes)
+    }
+
+    /// Encrypts the backup keys like the keyring. `key_id` is the public identifier of the active one.
+    pub fn export_backup_keys(&self, key_id: &str) -> Result<Vec<u8>, KeyringError> {
+        let (keyring, key) = self.load()?;
+        backup_keys::encrypt(&key, key_id, &keyring.seeds().backup_keys())
+            .map_err(|source| KeyringError::Write { path: self.path().to_path_buf(), source })
+    }
+
     /// Decrypts the keyring. Also returns the key that it is encrypted with.
     pub(crate) fn load(&self) -> Result<(Keyring, EncryptionKey), KeyringError> {
-        let path = || self.path().to_path_buf();
-        let bytes = self.storage.read()?;
-        let file = EncryptedFile::<_, Metadata>::open(FileKind::Keyring, self.path(), bytes.as_slice())?;
+        self.decrypt(self.path(), &self.storage.read()?)
+    }
+
+    fn decrypt(&self, origin: &Path, bytes: &[u8]) -> Result<(Keyring, EncryptionKey), KeyringError> {
+        let path = || origin.to_path_buf();
+        let file = EncryptedFile::<_, Metadata>::open(FileKind::Keyring, origin, bytes)?;
         if file.metadata.cluster != self.cluster {
             let found = file.metadata.cluster;
             let expected = self.cluster.clone();

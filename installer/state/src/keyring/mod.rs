@@ -5,6 +5,7 @@
 //! memory, and [`KeyringFile`] is the encrypted file.
 
 mod authority;
+mod backup_keys;
 mod certificate;
 mod contents;
 pub mod encryption;
@@ -40,6 +41,7 @@ use zeroize::Zeroizing;
 use contents::{Contents, NextKeys, Rotation};
 use secret::Secret;
 
+pub use backup_keys::BackupKeysFile;
 pub use certificate::{ClientIdentity, IssuedCertificate, NodeIdentity};
 pub use contents::{EnrolledKey, EnrollmentRecord};
 pub use error::{EnrollError, IssueError, KeyringError};

@@ -111,9 +111,7 @@ impl<'a> Sealer<'a> {
                     add(format!("{name}.pub"), public.collect::<Result<_, IssueError>>()?);
                 }
                 SecretType::EncryptionKey => {
-                    let keys = seeds.all().map(|seed| seed.derive(&format!("encryption key {name}")));
-                    let lines = keys.map(|key| STANDARD.encode(key.as_slice()) + "\n");
-                    add(format!("{name}.keys"), lines.collect());
+                    add(format!("{name}.keys"), seeds.encryption_keys(name));
                 }
             }
         }

@@ -6,6 +6,8 @@
 //! add ──▶ trusted ──activate_newest──▶ active ──the next rotation──▶ trusted ──retire_older──▶ retired
 //! ```
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use castrum_model::names::Digest;
 use p256::ecdsa::SigningKey;
 use ring::hkdf::{HKDF_SHA256, Salt};
@@ -90,13 +92,15 @@ impl Seeds {
         Digest::from_bytes(*self.all[0].derive(&format!("password {name}"))).as_str()[..32].to_owned()
     }
 
-    /// A public identifier of the active seed.
-    pub fn active_id(&self) -> Digest {
-        self.active().id()
+    /// The encryption keys `name`: one line of base64 for each seed, the active one first.
+    pub(super) fn encryption_keys(&self, name: &str) -> String {
+        let keys = self.all().map(|seed| seed.derive(&format!("encryption key {name}")));
+        keys.map(|key| STANDARD.encode(key.as_slice()) + "\n").collect()
     }
 
-    pub fn contains(&self, id: &Digest) -> bool {
-        self.all.iter().any(|seed| seed.id() == *id)
+    /// The keys that encrypt backups, as the masters get them in `backup.keys`.
+    pub fn backup_keys(&self) -> Zeroizing<String> {
+        self.encryption_keys("backup").into()
     }
 }
 

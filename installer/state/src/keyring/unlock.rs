@@ -30,7 +30,7 @@ const NEW_PASSPHRASE_VARS: [(&str, &str); 2] = [
     (PASSPHRASE_FILE_ENV, "CASTRUM_KEYRING_NEW_PASSPHRASE_FILE"),
 ];
 
-/// Maps each passphrase variable to the one that holds the passphrase of older backups.
+/// Maps each passphrase variable to the one that holds the passphrase of stored backup keys.
 const BACKUP_PASSPHRASE_VARS: [(&str, &str); 2] =
     [(PASSPHRASE_ENV, "CASTRUM_BACKUP_PASSPHRASE"), (PASSPHRASE_FILE_ENV, "CASTRUM_BACKUP_PASSPHRASE_FILE")];
 
@@ -115,7 +115,7 @@ impl Unlock {
         Self::from_other_env(cluster, env, &NEW_PASSPHRASE_VARS)
     }
 
-    /// Returns the secrets to try on a backup, in order: the keyring's current secret, the passphrase in
+    /// Returns the secrets to try on stored backup keys, in order: the keyring's current secret, the passphrase in
     /// `CASTRUM_BACKUP_PASSPHRASE` or `CASTRUM_BACKUP_PASSPHRASE_FILE`, and the cluster's key file.
     pub fn for_backups(cluster: &ClusterId, env: Env<'_>) -> Result<Vec<Self>, KeyringError> {
         let mut unlocks = vec![Self::from_env(cluster, env)?];

@@ -5,9 +5,7 @@
 //! Errors from the library may contain signed URLs and server responses, so they are never printed. Each is
 //! mapped to a fixed description.
 
-use std::collections::BTreeMap;
 use std::error::Error as _;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,9 +45,9 @@ impl Bucket {
         Self::with_limits(state, REQUEST_TIMEOUT, 2)
     }
 
-    /// Like [`Self::open`], for objects of many megabytes.
-    pub(crate) fn open_for_large_objects(state: &StateBackendConfig) -> Result<Self, BackendError> {
-        Self::with_limits(state, TRANSFER_TIMEOUT, 10)
+    /// A client for the whole bucket, with time limits for objects of many megabytes.
+    pub fn client_for_backups(state: &StateBackendConfig) -> Result<Arc<dyn ObjectStore>, BackendError> {
+        Ok(Self::with_limits(state, TRANSFER_TIMEOUT, 10)?.store)
     }
 
     fn with_limits(
@@ -72,32 +70,6 @@ impl Bucket {
     /// Uses `prefix` in `store`. `name` identifies the backend in messages.
     pub fn from_store(store: Arc<dyn ObjectStore>, name: String, prefix: &str) -> Self {
         Self { name, prefix: Path::from(prefix), store }
-    }
-
-    /// The size of an object in bytes; `None` if there is none.
-    pub(crate) async fn size(&self, name: &str) -> Result<Option<u64>, BackendError> {
-        Ok(self.if_present(name, self.store.head(&self.path(name)).await)?.map(|meta| meta.size))
-    }
-
-    /// Reads the part of `range` that an object has; `None` if there is no such object.
-    pub(crate) async fn read_range(
-        &self,
-        name: &str,
-        range: Range<u64>,
-    ) -> Result<Option<Bytes>, BackendError> {
-        self.if_present(name, self.store.get_range(&self.path(name), range).await)
-    }
-
-    /// The names of all objects under a prefix, each with its size in bytes.
-    pub(crate) async fn sizes(&self, prefix: &str) -> Result<BTreeMap<String, u64>, BackendError> {
-        let listed = self.store.list(Some(&self.path(prefix))).try_collect().await;
-        let all: Vec<_> = listed.map_err(|error| self.failed(prefix, &error))?;
-        let relative_name = |path: &Path| -> Option<String> {
-            let parts: Vec<_> =
-                path.prefix_match(&self.prefix)?.map(|part| part.as_ref().to_owned()).collect();
-            Some(parts.join("/"))
-        };
-        Ok(all.iter().filter_map(|meta| Some((relative_name(&meta.location)?, meta.size))).collect())
     }
 
     fn path(&self, name: &str) -> Path {
@@ -170,7 +142,17 @@ impl StateBackend for Bucket {
     }
 
     async fn list(&self, prefix: &str) -> Result<Vec<String>, BackendError> {
-        Ok(self.sizes(prefix).await?.into_keys().collect())
+        let listed = self.store.list(Some(&self.path(prefix))).try_collect().await;
+        let all: Vec<_> = listed.map_err(|error| self.failed(prefix, &error))?;
+
+        let relative_name = |path: &Path| -> Option<String> {
+            let parts: Vec<_> =
+                path.prefix_match(&self.prefix)?.map(|part| part.as_ref().to_owned()).collect();
+            Some(parts.join("/"))
+        };
+        let mut names: Vec<_> = all.iter().filter_map(|meta| relative_name(&meta.location)).collect();
+        names.sort();
+        Ok(names)
     }
 
     async fn remove(&self, name: &str) -> Result<(), BackendError> {

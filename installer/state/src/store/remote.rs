@@ -5,7 +5,7 @@
 //! state/DIGEST         every state file that was ever uploaded
 //! keyring/DIGEST       the encrypted keyring
 //! journal/TOKEN-RUN/   the events of a run, in chunks
-//! backup/NAME/         an encrypted backup, in parts
+//! backups/             a backup store, which needs no lease
 //! probe                used to test conditional writes
 //! ```
 //!
@@ -246,7 +246,7 @@ impl RemoteState {
         Ok(answered.await.map_err(|_| StateError::NoLease { backend: self.name() })??)
     }
 
-    fn object(&self, file: StateFile, digest: &Digest) -> Result<Option<Bytes>, StateError> {
+    pub(super) fn object(&self, file: StateFile, digest: &Digest) -> Result<Option<Bytes>, StateError> {
         let name = file.object(digest);
         if let Some(bytes) = lock(&self.cache).get(&name) {
             return Ok(Some(bytes.clone()));
@@ -320,34 +320,4 @@ fn random_suffix() -> String {
     // Fall back to the time. Mutual exclusion comes from the backend, not from this suffix.
     let number = random_bytes().map_or_else(|_| SystemClock.now().0, u64::from_le_bytes);
     format!("{:06x}", number & 0x00ff_ffff)
-}
-
-/// Other objects in the bucket, such as backups. Writing and removing them requires the lease.
-impl RemoteState {
-    /// Lists the names of all objects under a prefix, sorted.
-    pub fn objects(&self, prefix: &str) -> Result<Vec<String>, StateError> {
-        Ok(self.block(self.backend.list(prefix))?)
-    }
-
-    /// The bytes of an object; `None` if there is none.
-    pub fn read_object(&self, name: &str) -> Result<Option<Bytes>, StateError> {
-        Ok(self.block(self.backend.read(name))?.map(|stored| stored.bytes))
-    }
-
-    /// Creates an object. Fails if it exists with different content.
-    pub fn write_object(&self, name: &str, bytes: &Bytes) -> Result<(), StateError> {
-        self.require_lease()?;
-        match self.block(self.backend.write(name, bytes.clone(), WriteCondition::Absent)) {
-            Ok(_) => Ok(()),
-            // An earlier attempt may have succeeded although its response was lost.
-            Err(BackendError::Conflict { .. }) if self.read_object(name)?.as_ref() == Some(bytes) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
-    }
-
-    /// Deletes an object. Succeeds if it does not exist.
-    pub fn remove_object(&self, name: &str) -> Result<(), StateError> {
-        self.require_lease()?;
-        Ok(self.block(self.backend.remove(name))?)
-    }
 }

@@ -136,7 +136,7 @@ fn disconnected_holder_stops_before_takeover_and_cannot_write() {
     let refused = first.pin(StateFile::State, b"three").expect_err("the lease was taken over");
     assert!(matches!(refused, StateError::LeaseLost(_)), "{refused}");
     assert_eq!(second.pinned(StateFile::State).expect("read").expect("pinned"), "two");
-    assert_eq!(second.read_object(&StateFile::State.object(&Digest::of(b"three"))).expect("read"), None);
+    assert_eq!(second.object(StateFile::State, &Digest::of(b"three")).expect("read"), None);
 }
 
 #[test]

@@ -7,15 +7,19 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use nftables::expr::{Expression, MetaKey, Range};
+use nftables::expr::{Expression, MetaKey, NamedExpression, Prefix, Range};
 use nftables::stmt::Statement;
 use nftables::types::{NfChainType, NfFamily, NfHook};
 
 use super::{Direction, NodeRules, Ports, Rule};
 use crate::network::metadata;
 use crate::nft::{
-    ACCEPT, DROP, Ruleset, destination, field, goto, has_state, is, meta, number, prefix, source, text,
+    ACCEPT, DROP, Ruleset, destination, field, goto, has_state, is, is_not, meta, number, prefix, source,
+    text,
 };
+
+/// The protocol number of ICMP for IPv6, which neighbor discovery needs.
+const IPV6_ICMP: u16 = 58;
 
 /// A pod that is connected to this node's network.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -73,6 +77,12 @@ pub fn desired(rules: &NodeRules, pods: &[LocalPod], pod_cidr: Ipv4Net) -> Rules
         "ingress",
         [is(meta(MetaKey::Oifname), text("veth*")), is(destination(), prefix(pod_cidr)), DROP],
     );
+
+    // A new pod could also reach its node from its IPv6 link-local address.
+    let link_local = NamedExpression::Prefix(Prefix { addr: Box::new(text("fe80::")), len: 10 });
+    let from_link_local = is(field("ip6", "saddr"), Expression::Named(link_local));
+    let is_not_icmp = is_not(meta(MetaKey::L4proto), number(IPV6_ICMP));
+    table.rule("egress", [is(meta(MetaKey::Iifname), text("veth*")), from_link_local, is_not_icmp, DROP]);
     table
 }
 

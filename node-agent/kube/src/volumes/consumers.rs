@@ -35,6 +35,11 @@ pub fn claims(pod: &Pod) -> impl Iterator<Item = String> {
     claim_names(pod).filter_map(|name| Some(format!("{}/{name}", pod.namespace()?)))
 }
 
+/// A Job may finish or give up, and a pod without a controller does not return.
+pub fn is_long_running(pod: &Pod) -> bool {
+    pod.owner_references().iter().any(|owner| owner.controller == Some(true) && owner.kind != "Job")
+}
+
 /// A missing selector matches nothing, and an empty one everything.
 pub fn selects(selector: Option<&LabelSelector>, labels: &BTreeMap<String, String>) -> bool {
     selector

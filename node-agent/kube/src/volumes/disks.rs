@@ -15,9 +15,12 @@ use strum::VariantArray;
 use super::{DATA_DIRECTORY, MOUNT_ROOT, NAME_PREFIX};
 
 /// The directory for volumes on each data disk.
-const DISK_POOL: &str = "castrum-volumes";
+pub const DISK_POOL: &str = "castrum-volumes";
 /// The directory for volumes on a node without data disks.
-const ROOT_POOL: &str = "/var/lib/castrum/volume-data";
+pub const ROOT_POOL: &str = "/var/lib/castrum/volume-data";
+/// A file beside `data` with the ID of a restore and the inode of the directory that it has filled. The inode tells on which side
+/// of an exchange that directory is.
+const RESTORE_MARKER: &str = "restore";
 
 /// The state of one copy of a volume. It is part of the directory's name, so it changes atomically and survives a power cut.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
@@ -121,8 +124,15 @@ impl Inventory {
     /// The directory for a new copy: that of the active copy, or else the one with the most free space.
     pub fn pool_for(&self, name: &str) -> Result<&Path> {
         let own = self.get(CopyState::Active, name).and_then(|directory| directory.parent());
-        let emptiest = || self.pools.iter().map(PathBuf::as_path).max_by_key(|pool| free_bytes(pool));
-        own.or_else(emptiest).context("no disk is mounted")
+        own.map_or_else(|| self.emptiest_pool(), Ok)
+    }
+
+    pub fn emptiest_pool(&self) -> Result<&Path> {
+        self.pools
+            .iter()
+            .map(PathBuf::as_path)
+            .max_by_key(|pool| free_bytes(pool))
+            .context("no disk is mounted")
     }
 
     /// Creates an empty copy, and returns its directory.
@@ -137,15 +147,32 @@ impl Inventory {
         Ok(rename(&staged, state, name)?)
     }
 
-    /// Makes the restored copy the active one, and discards the previous files. Whenever the power fails, the volume has all of
-    /// one or all of the other. The controller mounts the copy.
-    pub fn activate_restored(&self, name: &str) -> Result<()> {
+    /// Whether the copy in `state` has the files of the restore `id`.
+    pub fn has_restored(&self, state: CopyState, name: &str, id: &str) -> bool {
+        self.get(state, name).is_some_and(|copy| {
+            let recorded = fs::read_to_string(copy.join(RESTORE_MARKER)).ok();
+            recorded.is_some() && recorded == restore_marker(copy, id).ok()
+        })
+    }
+
+    /// Makes the files of the restore `id` the active ones, unless they are, and discards the previous files. Whenever the power
+    /// fails, the volume has all of one or all of the other. The controller mounts the copy.
+    pub fn activate_restored(&mut self, name: &str, id: &str) -> Result<()> {
+        if self.has_restored(CopyState::Active, name, id) {
+            return self.change(name, CopyState::Restored, CopyState::Deleted);
+        }
+
         let restored = self.get(CopyState::Restored, name).context("the restored files are gone")?;
+        ensure!(
+            self.has_restored(CopyState::Restored, name, id),
+            "another restore has replaced the restored files"
+        );
         let Some(active) = self.get(CopyState::Active, name) else {
             rename(restored, CopyState::Active, name)?;
             return Ok(());
         };
 
+        write_marker(active, &restore_marker(restored, id)?)?;
         let from = restored.join(DATA_DIRECTORY);
         rustix::fs::renameat_with(CWD, from, CWD, active.join(DATA_DIRECTORY), RenameFlags::EXCHANGE)?;
         File::open(active)?.sync_all()?;
@@ -174,6 +201,23 @@ impl Inventory {
     }
 }
 
+/// Makes `directory`, which is in a pool and has all files of the restore `id`, the restored copy of a volume.
+pub fn stage_restored(directory: &Path, name: &str, id: &str) -> io::Result<()> {
+    write_marker(directory, &restore_marker(directory, id)?)?;
+    rename(directory, CopyState::Restored, name).map(drop)
+}
+
+fn restore_marker(copy: &Path, id: &str) -> io::Result<String> {
+    Ok(format!("{id} {}", copy.join(DATA_DIRECTORY).metadata()?.ino()))
+}
+
+fn write_marker(copy: &Path, text: &str) -> io::Result<()> {
+    let marker = copy.join(RESTORE_MARKER);
+    fs::write(&marker, text)?;
+    File::open(marker)?.sync_all()?;
+    File::open(copy)?.sync_all()
+}
+
 /// Durably gives `directory` the name for a copy in `state`, and returns its new path.
 fn rename(directory: &Path, state: CopyState, name: &str) -> io::Result<PathBuf> {
     let mut renamed = directory.with_file_name(format!("{}{name}", state.prefix()));
@@ -190,12 +234,26 @@ fn rename(directory: &Path, state: CopyState, name: &str) -> io::Result<PathBuf>
 /// the whole disk of its host, so its kubelet has a fixed threshold.
 pub fn free_bytes(pool: &Path) -> u64 {
     let Ok(disk) = rustix::fs::statvfs(pool) else { return 0 };
-    let percent = if pool == Path::new(ROOT_POOL) { 16 } else { 5 };
+    let percent = if is_on_root_disk(pool) { 16 } else { 5 };
     let mut reserve = disk.f_blocks * disk.f_frsize / 100 * percent;
     if Path::new("/run/systemd/container").exists() {
         reserve = reserve.min(1 << 30);
     }
     (disk.f_bavail * disk.f_frsize).saturating_sub(reserve)
+}
+
+/// A data disk can also be a bind mount from the disk that the kubelet watches.
+fn is_on_root_disk(directory: &Path) -> bool {
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    !directory.ends_with(DISK_POOL) || device(directory) == device(Path::new(ROOT_POOL))
+}
+
+/// The bytes that `du` counts with `flags`. Ignores the exit code, because `du` fails if a pod deletes a file meanwhile.
+pub async fn disk_usage(directory: &Path, flags: &[&str]) -> Option<u64> {
+    let mut command = tokio::process::Command::new("du");
+    let output = command.arg("-skx").args(flags).arg(directory).kill_on_drop(true).output().await.ok()?;
+    let kibibytes: u64 = String::from_utf8_lossy(&output.stdout).split_whitespace().next()?.parse().ok()?;
+    Some(kibibytes.saturating_mul(1024))
 }
 
 /// The value of the disk annotation for a volume in `directory`.
@@ -205,16 +263,18 @@ pub fn disk_kind(directory: &Path) -> &'static str {
 
 /// Whether a pod may still write to the volume. The kubelet removes its mounts only after all containers have exited.
 pub fn is_in_use(name: &str) -> io::Result<bool> {
-    // A backup has its own mount namespace.
-    let mounts = fs::read("/proc/1/mountinfo")?;
-    Ok(String::from_utf8_lossy(&mounts).lines().any(|line| is_pod_mount(line, name)))
+    Ok(host_mounts()?.lines().any(|line| is_pod_mount(line, name)))
+}
+
+pub fn host_mounts() -> io::Result<String> {
+    Ok(String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?).into_owned())
 }
 
 /// Whether a line of `mountinfo` (proc(5)) is the kubelet's mount of the volume for a pod.
 ///
 /// A tenant chooses parts of other mounts' paths, as with `subPath`, but cannot put a `~` into a mount point. The kubelet
 /// unmounts each `subPath` before its volume.
-fn is_pod_mount(line: &str, name: &str) -> bool {
+pub fn is_pod_mount(line: &str, name: &str) -> bool {
     let fields: Vec<_> = line.split(' ').collect();
     let [_, _, _, root, mount_point, ..] = fields[..] else { return false };
     mount_point.contains("/kubernetes.io~local-volume/") && root.contains(&format!("{name}/{DATA_DIRECTORY}"))
@@ -288,6 +348,32 @@ mod tests {
         let line =
             format!("56 25 8:1 {root} /srv/kubelet/pods/1/{path_in_pod} rw shared:1 - ext4 {source} rw");
         is_pod_mount(&line, "pvc-1")
+    }
+
+    #[test]
+    fn repeated_activation_never_brings_the_old_files_back() {
+        let pool = tempfile::tempdir().unwrap();
+        let path = |name: &str| pool.path().join(name);
+        let inventory = || {
+            let mut inventory = Inventory::default();
+            inventory.scan(pool.path()).unwrap();
+            inventory
+        };
+        fs::create_dir_all(path("pvc-1/data/old")).unwrap();
+        fs::create_dir_all(path("scratch/data/new")).unwrap();
+        stage_restored(&path("scratch"), "pvc-1", "job").unwrap();
+        assert!(inventory().activate_restored("pvc-1", "other").is_err());
+
+        // The power fails before the exchange, and the next time right after it.
+        fs::copy(path("restored-pvc-1/restore"), path("pvc-1/restore")).unwrap();
+        inventory().activate_restored("pvc-1", "job").unwrap();
+        fs::rename(inventory().in_state(CopyState::Deleted).next().unwrap().1, path("restored-pvc-1"))
+            .unwrap();
+
+        for _ in 0..2 {
+            inventory().activate_restored("pvc-1", "job").unwrap();
+            assert!(path("pvc-1/data/new").exists() && !path("restored-pvc-1").exists());
+        }
     }
 
     #[test]

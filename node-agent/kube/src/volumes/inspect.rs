@@ -1,9 +1,12 @@
 //! Tells the CLI which volumes belong together, how large they are, and which nodes could take them. It changes nothing.
 
+mod placement;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use castrum_kube_api::backups::VERIFY_NAMESPACE;
 use castrum_kube_api::moves::VolumeMove;
 use castrum_kube_api::pods::{is_live, node_name};
 use castrum_kube_api::requests::{PlannedNode, StorageQuery};
@@ -12,14 +15,15 @@ use castrum_model::volumes::{LocalVolume, Resources, StorageReport, VolumeGroup}
 use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
-use kube::{Api, ResourceExt as _};
+use kube::{Api, Client, ResourceExt as _};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::consumers::{blocking_budget, bound_claim, claims, full_name, pod_templates};
 use super::moves;
 use super::scheduling::{Cluster, allocatable, is_temporary, matches_selector, requests};
-use super::server::{self, Request, Usage};
+pub use super::server::Usage;
+use super::server::{self, Request};
 use super::{STORAGE_NODE_LABEL, Volume, VolumeState};
 use crate::api::{self, NODE_LABEL, is_cordoned, is_node_ready};
 use crate::controller::list;
@@ -27,13 +31,14 @@ use crate::nodes::parse_taint;
 use crate::status::describe;
 use crate::tls::TlsFiles;
 
-const CONCURRENT_NODES: usize = 64;
+pub const CONCURRENT_NODES: usize = 64;
 const MEASURE_TIMEOUT: Duration = Duration::from_mins(15);
 /// Every inspection asks every node, so a node that does not answer must not delay it for long.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 const ARCHITECTURE_LABEL: &str = "kubernetes.io/arch";
 
-struct Snapshot {
+/// The objects and node reports that decide where volumes can be.
+pub struct Snapshot {
     /// The existing Nodes, and then the planned ones.
     nodes: Vec<Node>,
     namespaces: Vec<Namespace>,
@@ -65,26 +70,12 @@ pub async fn run(tls: &TlsFiles) -> Result<()> {
     let planned = query.planned_nodes.iter().filter(|(name, _)| !usage.contains_key(*name));
     nodes.extend(planned.map(|(name, planned)| planned_node(name, planned)));
 
-    let volumes = list(Api::all(client.clone())).await?;
-    let claims: Vec<_> = volumes.iter().filter_map(bound_claim).collect();
-    let mut deleted_claims: Vec<PersistentVolumeClaim> = list(Api::all(client.clone())).await?;
-    deleted_claims.retain(|claim| claim.metadata.deletion_timestamp.is_some());
-    let snapshot = Snapshot {
-        deleted_claims: deleted_claims.iter().map(full_name).collect(),
-        namespaces: list(Api::all(client.clone())).await?,
-        pods: list(Api::all(client.clone())).await?.into_iter().filter(is_live).collect(),
-        templates: pod_templates(&client, &claims).await?,
-        budgets: list(Api::all(client.clone())).await?,
-        nodes,
-        volumes,
-        moves,
-        usage,
-    };
+    let snapshot = Snapshot { moves, ..Snapshot::read(&client, nodes, usage, Vec::new()).await? };
     println!("{}", serde_json::to_string(&snapshot.report(&query))?);
     Ok(())
 }
 
-fn castrum_name(node: &Node) -> Option<NodeName> {
+pub fn castrum_name(node: &Node) -> Option<NodeName> {
     node.labels().get(NODE_LABEL)?.parse().ok()
 }
 
@@ -114,6 +105,31 @@ fn planned_node(name: &NodeName, planned: &PlannedNode) -> Node {
 }
 
 impl Snapshot {
+    /// Reads all other objects except moves. `claims` has the full names of unbound claims whose workloads also matter.
+    pub async fn read(
+        client: &Client,
+        nodes: Vec<Node>,
+        usage: BTreeMap<NodeName, Result<Usage, String>>,
+        mut claims: Vec<String>,
+    ) -> Result<Self> {
+        let volumes: Vec<PersistentVolume> = list(Api::all(client.clone())).await?;
+        claims.extend(volumes.iter().filter_map(bound_claim));
+        let mut deleted_claims: Vec<PersistentVolumeClaim> = list(Api::all(client.clone())).await?;
+        deleted_claims.retain(|claim| claim.metadata.deletion_timestamp.is_some());
+
+        Ok(Self {
+            deleted_claims: deleted_claims.iter().map(full_name).collect(),
+            namespaces: list(Api::all(client.clone())).await?,
+            pods: list(Api::all(client.clone())).await?.into_iter().filter(is_live).collect(),
+            templates: pod_templates(client, &claims).await?,
+            budgets: list(Api::all(client.clone())).await?,
+            moves: Vec::new(),
+            nodes,
+            volumes,
+            usage,
+        })
+    }
+
     fn report(&self, query: &StorageQuery) -> StorageReport {
         let mut report = StorageReport::default();
         for node in self.nodes.iter().filter(|node| node.labels().contains_key(STORAGE_NODE_LABEL)) {
@@ -154,6 +170,10 @@ impl Snapshot {
 
     fn local_volume(&self, object: &PersistentVolume) -> Option<(NodeName, LocalVolume)> {
         let volume = Volume::from_object(object).filter(|volume| volume.state != VolumeState::Reclaimable)?;
+        if volume.claim.as_ref().is_some_and(|claim| claim.namespace == VERIFY_NAMESPACE) {
+            return None;
+        }
+
         let node: NodeName = volume.node.parse().ok()?;
         let holders: BTreeMap<_, _> = self
             .usage
@@ -206,7 +226,7 @@ impl Snapshot {
             obstacle: self.obstacle(node, &volumes, &templates),
             blocking_budget: blocking_budget(&self.budgets, &pods),
             unsuitable: if is_source {
-                self.unsuitable_nodes(node, &pods, &templates)
+                self.unsuitable_nodes(Some(node), &pods, &templates)
             } else {
                 BTreeMap::new()
             },
@@ -236,7 +256,7 @@ impl Snapshot {
 
     fn unsuitable_nodes(
         &self,
-        source: &NodeName,
+        source: Option<&NodeName>,
         pods: &[&Pod],
         templates: &[&Pod],
     ) -> BTreeMap<NodeName, String> {
@@ -261,7 +281,8 @@ impl Snapshot {
             })
             .filter(|(claim, _)| used.contains(claim))
             .collect();
-        let source = self.nodes.iter().find(|node| castrum_name(node).as_ref() == Some(source));
+        let source =
+            source.and_then(|name| self.nodes.iter().find(|node| castrum_name(node).as_ref() == Some(name)));
         let architecture = source.and_then(|node| node.labels().get(ARCHITECTURE_LABEL));
 
         let objection = |node: &Node| {

@@ -5,6 +5,7 @@
 //! ([`participant`]). [`protocol`] has the rules for both.
 
 pub mod coordinator;
+pub mod cordon;
 pub mod participant;
 mod protocol;
 

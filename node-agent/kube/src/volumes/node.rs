@@ -72,6 +72,7 @@ async fn execute(
     tracing::info!("{action:?} {}", volume.name);
 
     if action == Action::Delete {
+        inventory.change(&volume.name, CopyState::Restored, CopyState::Deleted)?;
         inventory.change(&volume.name, CopyState::Active, CopyState::Deleted)?;
         return Ok(ignore_race(api.delete(&volume.name, &only(&object)).await)?);
     }
@@ -135,10 +136,7 @@ mod tests {
     /// The actions for a new, a ready and a reclaimable volume.
     fn actions(inventory: &Inventory) -> [Option<Action>; 3] {
         [VolumeState::New, VolumeState::Ready, VolumeState::Reclaimable].map(|state| {
-            decide(
-                &Volume { name: "pvc-1".to_owned(), node: String::new(), state, held_until: None },
-                inventory,
-            )
+            decide(&Volume { name: "pvc-1".to_owned(), node: String::new(), state, claim: None }, inventory)
         })
     }
 

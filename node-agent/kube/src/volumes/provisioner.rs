@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
+use castrum_kube_api::backups::VERIFY_NAMESPACE;
 use castrum_kube_api::keys::{
     DISK_ANNOTATION, PROVISIONED_BY_ANNOTATION, SELECTED_NODE_ANNOTATION, STAGE_ANNOTATION, STAGE_NEW,
     VOLUME_LABEL_PREFIX,
@@ -17,10 +18,11 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 
-use super::moves::{self, coordinator};
-use super::{DATA_DIRECTORY, MOUNT_ROOT, NAME_PREFIX, PROVISIONER, STORAGE_NODE_LABEL, Volume};
+use super::moves::{self, coordinator, cordon};
+use super::{DATA_DIRECTORY, MOUNT_ROOT, NAME_PREFIX, PROVISIONER, STORAGE_NODE_LABEL, Volume, holds};
 use crate::api::{self, MergePatch, NODE_LABEL, ignore_race};
 use crate::controller::Controller;
+use crate::drain::is_cordoned_for_move;
 use crate::events::Warnings;
 use crate::status::describe;
 
@@ -31,6 +33,7 @@ struct StorageNode {
     object_name: String,
     castrum_name: String,
     accepts_volumes: bool,
+    is_cordoned_for_move: bool,
     /// The volumes whose label the Node has.
     volumes: BTreeSet<String>,
 }
@@ -42,6 +45,7 @@ impl StorageNode {
             object_name: node.name_any(),
             castrum_name: node.labels().get(NODE_LABEL)?.clone(),
             accepts_volumes: node.labels().contains_key(STORAGE_NODE_LABEL),
+            is_cordoned_for_move: is_cordoned_for_move(node),
             volumes: volumes.map(str::to_owned).collect(),
         })
     }
@@ -115,6 +119,8 @@ fn new_volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Storag
     };
     let term = NodeSelectorTerm { match_expressions: Some(vec![has_label]), match_fields: None };
 
+    let is_scratch = claim.metadata.namespace.as_deref() == Some(VERIFY_NAMESPACE);
+    let reclaim_policy = if is_scratch { Some("Delete".to_owned()) } else { class.reclaim_policy.clone() };
     let spec = PersistentVolumeSpec {
         access_modes: requested.access_modes,
         capacity: requested.resources.and_then(|resources| resources.requests),
@@ -127,7 +133,7 @@ fn new_volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Storag
         node_affinity: Some(VolumeNodeAffinity {
             required: Some(NodeSelector { node_selector_terms: vec![term] }),
         }),
-        persistent_volume_reclaim_policy: class.reclaim_policy.clone(),
+        persistent_volume_reclaim_policy: reclaim_policy,
         storage_class_name: class.metadata.name.clone(),
         ..PersistentVolumeSpec::default()
     };
@@ -158,6 +164,10 @@ fn label_patches<'a>(nodes: &'a [StorageNode], volumes: &[Volume]) -> BTreeMap<&
         }
     }
     patches
+}
+
+fn adds_label(patch: &MergePatch) -> bool {
+    patch.metadata.labels.values().any(Option::is_some)
 }
 
 /// Carries out a decision. A problem with one claim is an event on that claim, and no fault of the platform.
@@ -199,6 +209,7 @@ pub async fn run() -> Result<()> {
     let nodes = controller.watch(node_api.clone(), NODE_LABEL, StorageNode::from_node);
     let volumes = controller.watch(Api::all(client.clone()), NODE_LABEL, Volume::from_object);
     let moves = moves::watch(&controller, &client);
+    let held = holds::watch(&controller, &client);
     let claims = controller.watch(Api::all(client.clone()), "", pending_claim);
     let classes = controller.watch(Api::all(client.clone()), "", |class: &StorageClass| {
         (class.provisioner == PROVISIONER).then(|| class.clone())
@@ -223,8 +234,11 @@ pub async fn run() -> Result<()> {
 
         let moves = moves.list()?;
         volumes.retain(|volume| !moves.iter().any(|other| moves::blocks_scheduling(other, volume)));
-        let now = jiff::Timestamp::now().as_second();
-        volumes.retain(|volume| volume.held_until.is_none_or(|end| end < now));
+        holds::remove_held(&mut volumes, &held.list().unwrap_or_default().concat());
+        // The cache may be empty or behind, and a pod must not get a held volume even for a moment.
+        if label_patches(&nodes, &volumes).values().any(adds_label) {
+            holds::remove_held(&mut volumes, &holds::held_claims(&client).await?);
+        }
 
         // Labels come first, because the scheduler rejects a node that does not match the new volume's affinity.
         let mut outcome = Ok(());
@@ -236,6 +250,10 @@ pub async fn run() -> Result<()> {
         for (claim, decision) in decisions {
             execute(&client, &events, &claim, decision).await;
         }
+
+        let cordoned = nodes.iter().filter(|node| node.is_cordoned_for_move);
+        let cordoned: Vec<_> = cordoned.filter_map(|node| node.castrum_name.parse().ok()).collect();
+        outcome = outcome.and(cordon::reconcile(&client, &cordoned, &moves).await);
         for volume_move in &moves {
             let advanced = coordinator::advance(&client, &controller, volume_move).await;
             outcome = outcome.and(
@@ -258,6 +276,7 @@ mod tests {
             object_name: format!("{name}.example.org"),
             castrum_name: name.to_owned(),
             accepts_volumes: name.starts_with("agents"),
+            is_cordoned_for_move: false,
             volumes: volumes.iter().map(ToString::to_string).collect(),
         }
     }
@@ -282,7 +301,7 @@ mod tests {
             name: "pvc-u1".to_owned(),
             node: "agents-1".to_owned(),
             state: VolumeState::New,
-            held_until: None,
+            claim: None,
         };
         assert_eq!(Volume::from_object(&volume), Some(expected));
 
@@ -290,6 +309,13 @@ mod tests {
         assert!(!serde_json::to_string(&spec).unwrap().contains("agents-1"));
         assert_eq!(spec.claim_ref.unwrap().uid.unwrap(), "u1");
         assert_eq!(spec.persistent_volume_reclaim_policy.unwrap(), "Retain");
+    }
+
+    #[test]
+    fn scratch_volume_is_never_retained() {
+        let claim = from_yaml(&format!("metadata: {{namespace: {VERIFY_NAMESPACE}}}"));
+        let volume = new_volume(&claim, &from_yaml("reclaimPolicy: Retain"), &node("agents-1", &[]));
+        assert_eq!(volume.spec.unwrap().persistent_volume_reclaim_policy.unwrap(), "Delete");
     }
 
     #[test]
@@ -317,7 +343,7 @@ mod tests {
             name: "pvc-1".to_owned(),
             node: "agents-2".to_owned(),
             state: VolumeState::Ready,
-            held_until: None,
+            claim: None,
         };
 
         let patches = label_patches(&nodes, &[volume]);

@@ -4,23 +4,17 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use castrum_kube_api::moves::{MoveStage, VolumeMove};
 use kube::Client;
-use rustix::net::sockopt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{
-    AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader,
-};
+use tokio::io::BufReader;
 use tokio::net::TcpStream;
-use tokio::process::Command;
-use tokio::time::timeout;
-use tokio_rustls::{TlsConnector, client, server};
+use tokio_rustls::{TlsConnector, server};
 
 use super::disks::{self, CopyState, Inventory};
 use super::moves;
@@ -28,12 +22,9 @@ use super::node::Args;
 use super::rsync;
 use crate::server::accept_tls;
 use crate::status::describe;
+use crate::wire::{self, ClientStream, read_line, write_line};
 
 const PORT: u16 = 6450;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time between TCP keepalives. Rsync can be silent for long, so only they detect a power cut.
-const KEEPALIVE: Duration = Duration::from_secs(5);
-const MAX_LINE_BYTES: u64 = 1 << 20;
 /// The common names in the certificates of a master, and of a node before its name.
 const MASTER: &str = "castrum:volume-provisioner";
 const NODE_PREFIX: &str = "castrum:local-volumes:";
@@ -61,16 +52,8 @@ pub async fn call<T: DeserializeOwned>(
     connector: &TlsConnector,
     address: IpAddr,
     request: &Request,
-) -> Result<(T, BufReader<client::TlsStream<TcpStream>>)> {
-    let connect = async {
-        let socket = TcpStream::connect((address, PORT)).await?;
-        configure(&socket)?;
-        connector.connect(address.into(), socket).await
-    };
-    let stream = timeout(CONNECT_TIMEOUT, connect).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-    let mut stream =
-        BufReader::new(stream.with_context(|| format!("failed to connect to {address}:{PORT}"))?);
-
+) -> Result<(T, ClientStream)> {
+    let mut stream = wire::connect(connector, address, PORT).await?;
     write_line(&mut stream, request).await?;
     let response: Result<T, String> = read_line(&mut stream).await?;
     Ok((response.map_err(|refusal| anyhow!(refusal))?, stream))
@@ -82,12 +65,9 @@ pub async fn serve(args: Arc<Args>, client: Client) -> Result<()> {
 }
 
 async fn respond(args: &Args, client: &Client, stream: server::TlsStream<TcpStream>) -> Result<()> {
-    let (socket, session) = stream.get_ref();
-    configure(socket)?;
-    let caller = common_name(session).context("the caller's certificate has no name")?;
-
     let mut stream = BufReader::new(stream);
-    match timeout(CONNECT_TIMEOUT, read_line(&mut stream)).await?? {
+    let (caller, request) = wire::read_request(&mut stream).await?;
+    match request {
         Request::Usage { measure } => {
             let usage = usage(args, &caller, measure).await;
             write_line(&mut stream, &usage.as_ref().map_err(describe)).await
@@ -98,12 +78,6 @@ async fn respond(args: &Args, client: &Client, stream: server::TlsStream<TcpStre
             rsync::send(&args.rsync, &directory?, stream).await
         }
     }
-}
-
-fn common_name(session: &rustls::ServerConnection) -> Option<String> {
-    let (_, certificate) = x509_parser::parse_x509_certificate(session.peer_certificates()?.first()?).ok()?;
-    let name = certificate.subject().iter_common_name().next()?;
-    Some(name.as_str().ok()?.to_owned())
 }
 
 async fn readable_directory(args: &Args, client: &Client, caller: &str, volume: &str) -> Result<PathBuf> {
@@ -133,32 +107,7 @@ async fn usage(args: &Args, caller: &str, measure: bool) -> Result<Usage> {
 
     let mut volumes = BTreeMap::new();
     for (name, directory) in inventory.in_state(CopyState::Active) {
-        volumes.insert(name.clone(), if measure { disk_usage(directory).await } else { None });
+        volumes.insert(name.clone(), if measure { disks::disk_usage(directory, &[]).await } else { None });
     }
     Ok(Usage { free_bytes: inventory.free_bytes(), volumes })
-}
-
-/// Ignores the exit code, because `du` fails if a pod deletes a file meanwhile.
-pub(super) async fn disk_usage(directory: &Path) -> Option<u64> {
-    let output = Command::new("du").arg("-skx").arg(directory).output().await.ok()?;
-    let kibibytes: u64 = String::from_utf8_lossy(&output.stdout).split_whitespace().next()?.parse().ok()?;
-    Some(kibibytes << 10)
-}
-
-fn configure(socket: &TcpStream) -> std::io::Result<()> {
-    sockopt::set_socket_keepalive(socket, true)?;
-    sockopt::set_tcp_keepidle(socket, KEEPALIVE)?;
-    sockopt::set_tcp_keepintvl(socket, KEEPALIVE)?;
-    socket.set_nodelay(true)
-}
-
-async fn write_line(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> Result<()> {
-    stream.write_all((serde_json::to_string(message)? + "\n").as_bytes()).await?;
-    Ok(stream.flush().await?)
-}
-
-async fn read_line<T: DeserializeOwned>(stream: impl AsyncBufRead + Unpin) -> Result<T> {
-    let mut line = String::new();
-    stream.take(MAX_LINE_BYTES).read_line(&mut line).await?;
-    Ok(serde_json::from_str(&line)?)
 }

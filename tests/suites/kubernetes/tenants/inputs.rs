@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 
 use super::{BACKUPS, as_component, reported_refusals};
 use crate::kubernetes::commands::run_every_command;
-use crate::kubernetes::printed;
 use crate::kubernetes::workloads::CHANGE_TIMEOUT;
-use crate::world::{TestCluster, ok_if, poll_until};
+use crate::kubernetes::{assert_printed, printed};
+use crate::world::{Partition, TestCluster, ok_if, poll_until};
 
 /// The API server accepts this date, but `jiff` does not.
 const LAST_DATE: &str = "9999-12-31T23:59:59Z";
@@ -159,15 +159,21 @@ pub fn invalid_backup_annotation_does_not_end_retention(world: &TestCluster) {
         "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "1Mi" } } },
     }));
     world.kubectl_line("wait -n tenant pvc/mistyped --for=jsonpath={.status.phase}=Bound --timeout=90s");
-    let back_up = ["backup", "create", "--to", "retention", "--keep", "1", "--no-verify"];
+    let back_up = ["backup", "create", "--to", "retention", "--keep", "1"];
     world.run_ok(&back_up);
 
     world.kubectl_line(
         "annotate --kubeconfig=mallory.yaml -n tenant pvc/mistyped --overwrite castrum.internal/backup=x",
     );
+    let expected = ["`castrum.internal/backup` is invalid", "tenant/mistyped: saved as", "removed: etcd-"];
+    assert_printed(&world.run_ok(&back_up), &expected);
+
+    // A claim whose backup fails does not end the retention of others either.
+    world.partition("agents-1", Partition::Port(6451));
     let ran = world.start(&back_up).wait(BACKUP_TIMEOUT);
+    world.heal_partitions();
     world.kubectl_line("delete -n tenant pvc/mistyped");
 
-    assert!(ran.code != 0 && printed(&ran, "failed to back up tenant/mistyped"), "{}", ran.tail());
+    assert!(ran.code != 0 && printed(&ran, "tenant/mistyped: failed"), "{}", ran.tail());
     assert!(printed(&ran, "removed: etcd-"), "{}", ran.tail());
 }

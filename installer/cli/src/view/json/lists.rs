@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_model::backup::Backup;
 use castrum_model::keys::RotationStage;
 use castrum_model::names::{
     ComponentName, Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName, Timestamp,
@@ -9,7 +10,6 @@ use castrum_model::names::{
 use castrum_model::network::Protocol;
 use castrum_model::resource::Capabilities;
 use castrum_model::status::Verdict;
-use castrum_planner::backup::Backup;
 use castrum_provider::{Failure, PowerState};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -96,7 +96,7 @@ pub struct RequiredRule<'a> {
 #[serde(untagged)]
 pub enum ListedBackup<'a> {
     Readable(&'a Backup),
-    Unreadable { name: &'a str, error: String },
+    Unreadable { name: &'a str, error: &'a str },
 }
 
 #[derive(Serialize, JsonSchema)]

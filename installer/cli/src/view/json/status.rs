@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use castrum_engine::ops::{Diagnosis, SiteFailure};
+use castrum_engine::ops::{BackupHealth, Diagnosis, SiteFailure};
 use castrum_model::availability::Availability;
 use castrum_model::boot_log::BootDiagnosis;
 use castrum_model::names::{
@@ -48,6 +48,8 @@ pub struct Status<'a> {
     pub progress: Progress,
     pub health: HealthReport<'a>,
     pub software: &'a [ReleaseInfo],
+    /// Null for a simulated cluster, and for a stack without Kubernetes. It does not affect `health`.
+    pub backups: Option<&'a BackupHealth>,
     pub now: Timestamp,
     /// When the providers were observed.
     pub taken_at: Timestamp,

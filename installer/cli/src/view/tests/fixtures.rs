@@ -114,7 +114,7 @@ pub(super) struct Case {
 impl Case {
     pub(super) fn cluster(&self) -> ClusterView<'_> {
         let Self { desired, observed, plan, record, stack } = self;
-        ClusterView { desired, observed, api: &ObservedApi::Skipped, plan, record, stack }
+        ClusterView { desired, observed, api: &ObservedApi::Skipped, plan, record, stack, backups: None }
     }
 }
 

@@ -1,8 +1,8 @@
-//! Replaces the data of replicated stores, such as etcd, with backups. [`data`] restores releases, volumes and
+//! Replaces the data of replicated stores, such as etcd, with backups. [`data`] restores claims and
 //! images, and [`rebuild`] a whole cluster.
 //!
 //! ```text
-//! verify the files ──▶ safety checks ──▶ approval ──▶ copy to the backup store ──▶ record in the state file ──▶ apply
+//! read the snapshots ──▶ safety checks ──▶ approval ──▶ new epoch ──▶ copy to the default store ──▶ record in the state file ──▶ apply
 //! ```
 //!
 //! Nothing changes before the restore is recorded in the state file. After that, every `apply` continues it.
@@ -11,33 +11,36 @@ mod data;
 mod rebuild;
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::path::{Path, PathBuf};
 
-use castrum_artifacts::atomic::directory_of;
+use castrum_backup::{Store, snapshot};
 use castrum_kube_api::requests::StorageQuery;
+use castrum_model::backup::Backup;
 use castrum_model::manifest::Blob;
-use castrum_model::names::{ClusterId, ComponentName, ResourceKind, Timestamp};
+use castrum_model::names::{ComponentName, ResourceKind, Timestamp};
+use castrum_model::volumes::ClaimName;
 use castrum_planner::backup::{
-    Backup, BackupSubject, RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable,
-    lost_members,
+    RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable, lost_members,
 };
 use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
-use castrum_state::backup::{BackupFileError, BackupStore, authenticate};
-use castrum_state::store::{Project, random_bytes};
+use castrum_state::store::random_bytes;
 use castrum_state::text::utc;
+use futures_util::TryStreamExt as _;
 use itertools::Itertools;
 
+use super::{BackupList, find_by_name, installed_releases};
+use crate::access::backup_store::{BackupSource, own_keys};
 use crate::access::preview::{Preview, preview_with};
 use crate::access::volumes::{can_move_volumes, inspect_volumes, reassign_misplaced};
-use crate::backup::cluster::{BackupList, newest, require_data};
+use crate::backup::{
+    BackupRunner, bucket_epoch, default_store, defect_warning, fence_masters, fetch_keyring, require_data,
+};
 use crate::change::checked_plan;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend, RestorePreview};
 use crate::change::intent::{Goal, Intent};
 use crate::change::operation::Operation;
 use crate::change::report::removed_paths;
-use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
 use crate::reconcile::Engine;
 
@@ -45,18 +48,19 @@ pub struct RestoreOptions {
     pub selection: RestoreSelection,
     /// The name of the release or the claim to restore into, instead of the one that was backed up.
     pub rename: Option<String>,
-    /// The directory in which names are looked up. `None` uses the backups stored with the project's state.
-    pub from: Option<PathBuf>,
-    /// The id of another cluster whose backups are accepted too.
-    pub from_cluster: Option<String>,
+    pub source: BackupSource,
+    /// Whether the files that a restore replaces are backed up first.
+    pub save_first: bool,
 }
 
 /// The backups to restore.
 pub enum RestoreSelection {
-    /// Names or file paths, at most one per component, release or claim.
-    Backups(Vec<PathBuf>),
-    /// The newest backups of this release: that of its hook, or else those of its claims.
+    /// Names, at most one per component or claim.
+    Backups(Vec<String>),
+    /// The newest backups of the claims of this release.
     Release(String),
+    /// The newest backup of the claim with this name.
+    Claim(ClaimName),
     /// The newest backups of everything, on new machines. With `confirm_lost`, the sites and hosts that the blueprint no longer
     /// declares count as lost without evidence.
     All { confirm_lost: bool },
@@ -66,8 +70,8 @@ pub enum RestoreSelection {
 pub enum Restored {
     /// The run that restored components, or the last run of a rebuild.
     Components(Box<ApplyResult>),
-    /// The backups of releases, volumes and images that were restored.
-    Data(BackupList),
+    /// The backups of claims and images that were restored, and those of the data that they replaced.
+    Data(Box<BackupList>),
 }
 
 /// Restores backups, or continues a restore that has begun.
@@ -78,28 +82,36 @@ pub async fn restore(
 ) -> Result<Restored, Error> {
     require_data(context)?;
     let operation = Operation::begin(context, frontend, "restore")?;
-    let from = options.from_cluster.as_deref().map(str::parse::<ClusterId>).transpose();
-    let from = from
-        .with_class(ErrorClass::Usage)
-        .map_err(|error| error.hint("`castrum backup list -o json` shows the cluster IDs"))?;
-    let store = BackupStore::for_project(&context.project, options.from.as_deref());
-    let names = match &options.selection {
-        RestoreSelection::Backups(names) => names.clone(),
-        RestoreSelection::Release(release) => data::newest_of_release(context, &store, release)?,
+    if !frontend.is_dry_run() {
+        Box::pin(fetch_keyring(context, frontend, &options.source)).await?;
+    }
+    let runner = BackupRunner::open(context, frontend, &options.source).await?;
+    let store = runner.store();
+
+    let backups = match &options.selection {
+        RestoreSelection::Backups(names) => find_by_name(store, names).await?,
+        RestoreSelection::Release(name) => {
+            Box::pin(data::newest_of_release(&operation, &runner, name)).await?
+        }
+        RestoreSelection::Claim(claim) => Box::pin(data::newest_of_claim(frontend, store, claim)).await?,
         RestoreSelection::All { confirm_lost } => {
-            let result = Box::pin(rebuild::rebuild(&operation, options, *confirm_lost)).await?;
+            let result =
+                Box::pin(rebuild::rebuild(&operation, &runner, &options.source, *confirm_lost)).await?;
             return Ok(Restored::Components(Box::new(result)));
         }
     };
-
-    let (components, data): (Vec<_>, Vec<_>) = find_all(&names, options, &context.project)?
-        .into_iter()
-        .partition(|found| matches!(found.backup.subject(), BackupSubject::Component(_)));
-    if components.is_empty() {
-        let restored = Box::pin(data::restore_data(&operation, data, options, from.as_ref())).await?;
-        return Ok(Restored::Data(BackupList::new(&store, restored)));
+    refuse_same_target(&backups)?;
+    for backup in &backups {
+        frontend.note(&defect_warning(backup));
     }
-    if let Some(LocatedBackup { backup, .. }) = data.first() {
+
+    let (components, data): (Vec<_>, Vec<_>) =
+        backups.into_iter().partition(|backup| backup.component().is_some());
+    if components.is_empty() {
+        let restored = Box::pin(data::restore_data(&operation, &runner, &data, options)).await?;
+        return Ok(Restored::Data(Box::new(restored)));
+    }
+    if let Some(backup) = data.first() {
         let text = format!(
             "`{}` is a backup of {}, and cannot be restored together with a component",
             backup.name,
@@ -112,20 +124,22 @@ pub async fn restore(
         return Err(Error::usage("a component cannot be restored under another name").hint("remove `--as`"));
     }
 
-    let result = Box::pin(restore_components(&operation, components, from.as_ref(), None)).await?;
+    let result = Box::pin(restore_components(&operation, store, &components, None)).await?;
     if can_move_volumes(context.platform()) {
         Box::pin(locate_volumes(context, frontend)).await;
-    }
-    let backups = newest(context, &result.record, &store).unwrap_or_default();
-    let names =
-        backups.iter().filter(|backup| backup.chart.is_some()).map(|backup| backup.name.as_str()).join(" ");
-    if !names.is_empty() {
-        let from = options.from.as_ref().map_or_else(String::new, |dir| format!(" --from {}", dir.display()));
-        frontend.note(&format!(
-            "note: the data of releases was not changed; if it is lost too, run `castrum backup restore {names}{from}`\n"
-        ));
+        frontend.note(
+            "note: the files in claims were not changed; `castrum apply` restores those that are lost\n",
+        );
     }
     Ok(Restored::Components(Box::new(result)))
+}
+
+fn refuse_same_target(backups: &[Backup]) -> Result<(), Error> {
+    let Some(target) = backups.iter().map(|backup| backup.subject().to_string()).duplicates().next() else {
+        return Ok(());
+    };
+    Err(Error::usage(format!("several of the backups are of {target}"))
+        .hint("pass at most one backup per component or claim"))
 }
 
 /// A volume that has moved since the backup is no longer where the restored objects say.
@@ -142,36 +156,48 @@ async fn locate_volumes(context: &Context, frontend: &dyn Frontend) {
     }
 }
 
-/// `next` is a changed record to start from.
+/// `backups` are snapshots of components in `store`. `next` is a changed record to start from.
 async fn restore_components(
     operation: &Operation<'_>,
-    found: Vec<LocatedBackup>,
-    from: Option<&ClusterId>,
+    store: &Store,
+    backups: &[Backup],
     next: Option<ClusterRecord>,
 ) -> Result<ApplyResult, Error> {
     let context = operation.context;
     let frontend = operation.frontend;
     let pinned = next.clone().map_or_else(|| context.existing_record(), Ok)?;
+    for backup in backups {
+        refuse_unknown_encryption_key(context, &pinned, backup)?;
+        // Reading a snapshot to its end authenticates it.
+        let mut plaintext = snapshot::read(store, backup);
+        while plaintext.try_next().await?.is_some() {}
+    }
+
     // Observe with retries, because a master whose machine is not observed now is permanently removed from the
     // membership.
     let preview = preview_with(context, frontend, Some(pinned.clone()), Engine::observe_for_run).await?;
     let mut record = pinned.clone();
     let abandoned = abandoned_restores(&preview.desired, &preview.observed);
-    end_superseded_restores(frontend, &mut record, &found, &abandoned);
-    for LocatedBackup { backup, .. } in &found {
-        check_restorable(backup, &preview.desired, &record.pins, from)?;
+    end_superseded_restores(frontend, &mut record, backups, &abandoned);
+
+    let mut new = Vec::new();
+    for backup in backups {
+        let Some(snapshot) = backup.component() else { continue };
+        check_restorable(snapshot, &preview.desired, &record.pins)?;
+        if record.state.restores().contains_key(&snapshot.component) {
+            frontend.note(&format!("resuming the restore of {}\n", snapshot.component));
+        } else {
+            new.push(backup);
+        }
     }
-    let (in_progress, new): (Vec<_>, Vec<_>) =
-        found.into_iter().partition(|found| record.state.restores().contains_key(&found.backup.component));
-    for LocatedBackup { backup, .. } in &in_progress {
-        frontend.note(&format!("resuming the restore of {}\n", backup.component));
-    }
+
     preview.masters(Some(&record))?;
     // Refuse undeclared masters, which would keep running the old etcd after the restore.
     if preview.desired.adjusted_to(&preview.observed).nodes.len() > preview.desired.nodes.len() {
         return Err(Error::refused("the masters in the blueprint differ from the existing masters")
             .hint("run `castrum apply` first, or revert the blueprint change"));
     }
+
     let (mut effects, mut state_changes) = plan_restores(&new, &record, &preview)?;
     if record.serial == 0 {
         // The state was lost with the masters. The blueprint and the lock file are the best record of what the agents run.
@@ -182,12 +208,17 @@ async fn restore_components(
     }
     drop(preview);
 
+    let mut epoch = record.state.backup_epoch();
+    if !new.is_empty() {
+        let hint = "a restore needs the bucket in `backup.to`; if that is lost, name a new one, or remove the section";
+        let of_bucket = Box::pin(bucket_epoch(context)).await.map_err(|error| error.hint(hint))?;
+        epoch = epoch.max(of_bucket).max(store.epoch().await?) + 1;
+        state_changes.push(StateChange::RaiseBackupEpoch(epoch));
+    }
+
     let checked =
         checked_plan(operation, Intent { goal: Goal::Restore, next, state_changes, ..Intent::default() })
             .await?;
-    for LocatedBackup { backup, .. } in &new {
-        refuse_unknown_encryption_key(context, &record, backup)?;
-    }
     let plan = checked.plan();
     effects.removed = removed_paths(&plan.report.forecast)
         .filter(|path| {
@@ -202,9 +233,13 @@ async fn restore_components(
     };
     let approved = checked.approve(frontend, request)?;
 
-    // Later runs that resume the restore read the backups from the project's store.
-    for found in in_progress.into_iter().chain(new).filter(|found| found.external.is_some()) {
-        BackupStore::for_project(&context.project, None).import(&found.backup, found.file)?;
+    Box::pin(fence_masters(context, epoch)).await?;
+    // This run, and any that resumes the restore, reads the snapshots from the default store.
+    let default = default_store(context).await?.store.fenced(epoch);
+    if store.location() != default.location() || store.cluster() != default.cluster() {
+        for backup in backups {
+            Box::pin(snapshot::copy(store, &default, backup)).await?;
+        }
     }
     Box::pin(approved.execute(operation)).await
 }
@@ -215,31 +250,33 @@ fn refuse_unknown_encryption_key(
     record: &ClusterRecord,
     backup: &Backup,
 ) -> Result<(), Error> {
-    let Some(seed) = &backup.seed else { return Ok(()) };
-    if context.project.has_keyring()?
-        && context.project.keyring(&record.pins.cluster_id)?.open()?.seeds().contains(seed)
+    // A dry run does not fetch a missing keyring.
+    if !context.stack.has_encryption_key()
+        || !context.project.has_keyring()?
+        || own_keys(context, &record.pins.cluster_id)?.contains(&backup.key)
     {
         return Ok(());
     }
+
     let Backup { name, cluster, .. } = backup;
     let text = format!("cannot restore `{name}`: this keyring lacks the key that encrypts the secrets in it");
     Err(Error::refused(text).hint(format!(
-        "restore it with the lock file and the latest `.castrum/keyring` of cluster {cluster}; this also re-creates \
-         lost masters"
+        "restore it in a fresh checkout with the lock file of the cluster {cluster}; this also re-creates lost masters"
     )))
 }
 
-/// In `record`, cancels the pending restores that are `abandoned` or that another backup in `found` replaces.
+/// In `record`, cancels the pending restores that are `abandoned` or that another of `backups` replaces.
 fn end_superseded_restores(
     frontend: &dyn Frontend,
     record: &mut ClusterRecord,
-    found: &[LocatedBackup],
+    backups: &[Backup],
     abandoned: &BTreeSet<ComponentName>,
 ) {
     for (component, pending) in record.state.restores().clone() {
         let backup = &pending.backup;
-        let is_superseded =
-            found.iter().any(|next| next.backup.component == component && next.backup.name != *backup);
+        let is_superseded = backups.iter().any(|next| {
+            next.name != *backup && next.component().is_some_and(|snapshot| snapshot.component == component)
+        });
         if is_superseded {
             frontend.note(&format!("abandoning the unfinished restore of {component} from `{backup}`\n"));
         }
@@ -249,61 +286,10 @@ fn end_superseded_restores(
     }
 }
 
-/// A backup whose whole file is authenticated.
-struct LocatedBackup {
-    backup: Backup,
-    file: File,
-    /// The store that has the backup, unless that is the project's.
-    external: Option<BackupStore>,
-}
-
-/// Locates the requested backups. Fails if two have the same subject.
-fn find_all(
-    names: &[PathBuf],
-    options: &RestoreOptions,
-    project: &Project,
-) -> Result<Vec<LocatedBackup>, Error> {
-    if options.from.is_some() && names.iter().all(|backup| is_path(backup)) {
-        let text = "`--from` has no effect, because every backup is given as the path of a file";
-        return Err(Error::usage(text).hint("remove `--from`, or give the names of the backups"));
-    }
-    let mut all: Vec<LocatedBackup> = Vec::new();
-    for name in names {
-        let found = find(name, options, project)?;
-        let subject = found.backup.subject();
-        if let Some(other) = all.iter().find(|other| other.backup.subject() == subject) {
-            let text =
-                format!("`{}` and `{}` are both backups of {subject}", other.backup.name, found.backup.name);
-            return Err(Error::usage(text).hint("pass at most one backup per component, release or claim"));
-        }
-        all.push(found);
-    }
-    Ok(all)
-}
-
-/// Opens a backup given by its file path or by its name in a store, and authenticates the whole file.
-fn find(name: &Path, options: &RestoreOptions, project: &Project) -> Result<LocatedBackup, Error> {
-    let directory = if is_path(name) { Some(directory_of(name)) } else { options.from.as_deref() };
-    let store = BackupStore::for_project(project, directory);
-    let (path, file) = if is_path(name) {
-        (name.to_owned(), File::open(name).map_err(BackupFileError::file(name))?)
-    } else {
-        store.open(&name.to_string_lossy())?
-    };
-    Ok(LocatedBackup { backup: authenticate(&path, &file)?, file, external: directory.map(|_| store) })
-}
-
-fn is_path(backup: &Path) -> bool {
-    backup.components().count() > 1 || backup.is_file()
-}
-
 impl From<RestoreRefusal> for Error {
     fn from(refusal: RestoreRefusal) -> Self {
         let error = Self::from_error(ErrorClass::Refused, &refusal);
         match refusal {
-            RestoreRefusal::OtherCluster { found, .. } => {
-                error.hint(format!("to restore it anyway, pass `--from-cluster {found}`"))
-            }
             RestoreRefusal::Newer { .. } => error.hint("upgrade the cluster to that version first"),
             RestoreRefusal::NoQuorum { component, .. } => error
                 .hint(format!(
@@ -332,12 +318,13 @@ impl From<RestoreRefusal> for Error {
 /// Returns the effects of restoring the `new` backups, and the state changes that begin the restores. The
 /// caller fills in `RestorePreview::removed`.
 fn plan_restores<'a>(
-    new: &'a [LocatedBackup],
+    new: &[&'a Backup],
     record: &ClusterRecord,
     preview: &Preview,
 ) -> Result<(RestorePreview<'a>, Vec<StateChange>), Error> {
     let Preview { desired, observed, clock, .. } = preview;
-    let backups: Vec<&Backup> = new.iter().map(|found| &found.backup).collect();
+    let snapshots: Vec<_> =
+        new.iter().filter_map(|backup| Some((&backup.name, backup.component()?))).collect();
     let masters: BTreeSet<_> = desired.masters().map(|(name, _)| name.clone()).collect();
     let mut changes = Vec::new();
 
@@ -348,18 +335,22 @@ fn plan_restores<'a>(
         changes.push(StateChange::ClearMembers);
         masters.clone()
     } else {
-        lost_members(&backups.iter().map(|backup| backup.component.clone()).collect(), desired, observed)?
+        lost_members(
+            &snapshots.iter().map(|(_, stored)| stored.component.clone()).collect(),
+            desired,
+            observed,
+        )?
     };
 
-    for backup in &backups {
-        let snapshot = Blob { digest: backup.sha256.clone(), size: backup.size };
+    for (name, stored) in snapshots {
+        let snapshot = Blob { digest: stored.sha256.clone(), size: stored.bytes };
         changes.push(StateChange::BeginRestore {
-            component: backup.component.clone(),
-            restore: PendingRestore { id: new_id(clock.now())?, backup: backup.name.clone(), snapshot },
+            component: stored.component.clone(),
+            restore: PendingRestore { id: new_id(clock.now())?, backup: name.clone(), snapshot },
             lost: lost.clone(),
         });
     }
-    Ok((RestorePreview { backups, masters, lost, removed: BTreeSet::new() }, changes))
+    Ok((RestorePreview { backups: new.to_vec(), masters, lost, removed: BTreeSet::new() }, changes))
 }
 
 /// Generates a restore ID: a readable timestamp and a random suffix. Nodes use the ID in names.

@@ -60,6 +60,14 @@ pub async fn destroy(
             )),
         }
     }
+    if let Some(settings) = &context.blueprint.backup
+        && !inventory.resources.is_empty()
+    {
+        warnings.push(format!(
+            "the backups in `{}` stay, but no new one is taken; `castrum backup create` saves the current data",
+            settings.to
+        ));
+    }
     let approval = approve_destroy(frontend, &inventory, &record, &warnings)?;
 
     let events = operation.start_run(&record.pins.cluster_id, &sites.clock())?;

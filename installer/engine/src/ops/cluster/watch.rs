@@ -1,28 +1,24 @@
-//! The passes of `watch`. Each pass repairs drift, replaces at most one dead agent, and takes a backup if
-//! one is due. A pass that finds nothing to do starts no run, so it adds nothing to the journal.
+//! The passes of `watch`. Each pass repairs drift, replaces at most one dead agent, and checks the masters'
+//! backups. A pass that finds nothing to do starts no run, so it adds nothing to the journal.
 
 mod policy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use castrum_kube_api::backups::{BackupProblem, ProblemKind};
 use castrum_model::names::{ComponentName, NodeName};
-use castrum_planner::backup::BackupSubject;
 use castrum_planner::data_loss::{ObservedVolume, lost_with_resources};
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, NodeLifecycle, StateChange};
 use castrum_planner::plan::Action;
 use castrum_planner::software::{ReleaseChange, SoftwarePlan};
-use castrum_provider::Clock as _;
-use castrum_state::backup::BackupStore;
-use castrum_state::clock::SystemClock;
 use itertools::Itertools;
 
 use crate::access::health::observe_api;
 use crate::access::preview::{Preview, preview};
-use crate::backup::cluster::{BackupOptions, back_up_cluster, newest, require_data};
-use crate::backup::schedule::record_interval;
 use crate::change::applied::unapplied_input;
+use crate::change::backups::health::BackupHealth;
 use crate::change::checked_plan;
 use crate::change::data_loss::observe_volumes;
 use crate::change::frontend::{Confirmation, Frontend};
@@ -38,18 +34,14 @@ use policy::WatchedNode;
 
 pub use policy::MaxUnhealthy;
 
-/// After repeated failures, a repair or a backup is retried every 2 to the power of this many passes.
+/// After repeated failures, a repair is retried every 2 to the power of this many passes.
 const MAX_BACKOFF_EXPONENT: u32 = 6;
 
 #[derive(Debug, Clone, Copy)]
 pub struct WatchOptions {
-    /// `None` takes no backups.
-    pub backup_every: Option<Duration>,
-    /// How many backups of each component, release and volume to keep. `None` keeps all.
-    pub keep: Option<u32>,
     /// How long an agent must be down before its machine is replaced. `None` replaces none.
     pub replace_after: Option<Duration>,
-    /// Also replace agents whose machines may hold workload data.
+    /// Also replace agents whose machines may hold workload data, and restore lost volumes from their backups.
     pub allow_data_loss: bool,
     pub max_unhealthy: MaxUnhealthy,
 }
@@ -66,14 +58,15 @@ pub enum WatchAlert {
     ApiUnavailable,
     ReleaseUnhealthy(String),
     RepairFailed,
-    BackupFailed,
+    /// A problem with the backups of the named subject.
+    Backup(ProblemKind, String),
     CheckFailed,
 }
 
 impl WatchAlert {
     /// The stable name for scripts.
     pub fn name(&self) -> &'static str {
-        self.into()
+        if let Self::Backup(kind, _) = self { kind.into() } else { self.into() }
     }
 }
 
@@ -102,11 +95,11 @@ pub struct Watch {
     /// The health problems in the last pass that checked the nodes.
     unhealthy: BTreeSet<WatchAlert>,
     repairs: Backoff,
-    backups: Backoff,
-    has_recorded_interval: bool,
+    /// The problems that the masters last reported. They keep firing while the report cannot be read.
+    backup_problems: Vec<BackupProblem>,
 }
 
-/// Consecutive failures. Retries back off, because each one holds the lock and adds a run or a partial set of backups.
+/// Consecutive failures. Retries back off, because each one holds the lock and adds a run.
 #[derive(Default)]
 struct Backoff {
     /// The last error, until an attempt succeeds.
@@ -138,18 +131,16 @@ enum Repair {
 }
 
 impl Watch {
-    /// Fails if the cluster does not exist, if an applied variable is not set, or if backups are requested for a simulated one.
+    /// Fails if the cluster does not exist, or if an applied variable is not set.
     pub fn new(context: &Context, options: WatchOptions) -> Result<Self, Error> {
-        let record =
-            if options.backup_every.is_some() { require_data(context) } else { context.existing_record() }?;
+        let record = context.existing_record()?;
         refuse_omitted_variables(&context.document, &record.pins)?;
         Ok(Self {
             options,
             down_since: BTreeMap::new(),
             unhealthy: BTreeSet::new(),
             repairs: Backoff::default(),
-            backups: Backoff::default(),
-            has_recorded_interval: false,
+            backup_problems: Vec::new(),
         })
     }
 
@@ -164,20 +155,15 @@ impl Watch {
             Err(error) => drop(pass.alerts.insert(WatchAlert::CheckFailed, error.summary())),
         }
 
-        let cancel = frontend.cancellation();
-        let backup = tokio::select! {
-            biased;
-            () = cancel.wait() => Err(Error::new(ErrorClass::Interrupted, "interrupted")),
-            result = Box::pin(self.back_up_if_due(context, frontend)) => result,
-        };
-        match backup {
-            Ok(names) => pass.actions.extend(names.iter().map(|name| format!("created backup {name}"))),
-            Err(error) if matches!(error.class, ErrorClass::Locked | ErrorClass::Interrupted) => {
-                pass.is_complete = false;
+        if context.has_kubernetes_api() {
+            let health = BackupHealth::observe(context).await;
+            if health.unobserved.is_none() {
+                self.backup_problems = health.problems;
             }
-            Err(error) => self.backups.record_failure(&error),
         }
-        pass.alerts.extend(self.backups.failure.clone().map(|message| (WatchAlert::BackupFailed, message)));
+        for BackupProblem { kind, subject, message } in &self.backup_problems {
+            pass.alerts.insert(WatchAlert::Backup(*kind, subject.clone()), format!("{subject}: {message}"));
+        }
         pass
     }
 
@@ -308,8 +294,9 @@ impl Watch {
         };
         let goal =
             if matches!(repair, Repair::Software) { Goal::RepairSoftware } else { Goal::RepairPlatform };
-        let checked =
-            checked_plan(operation, Intent { goal, next: Some(record), ..Intent::default() }).await?;
+        let allows_restores = self.options.allow_data_loss;
+        let intent = Intent { goal, allows_restores, next: Some(record), ..Intent::default() };
+        let checked = checked_plan(operation, intent).await?;
 
         // This plan is from a new observation, so the policy must hold for it too.
         let Plan { preview, report, .. } = checked.plan();
@@ -332,44 +319,6 @@ impl Watch {
         let software = result.errors.iter().map(Error::summary);
         let causes = platform.chain(software).take(1).collect();
         Err(Error { causes, ..Error::new(class, "the repair did not complete") })
-    }
-
-    /// Returns the names of the new backups. The schedule follows the newest backup, so it survives a restart.
-    async fn back_up_if_due(
-        &mut self,
-        context: &Context,
-        frontend: &dyn Frontend,
-    ) -> Result<Vec<String>, Error> {
-        let Some(every) = self.options.backup_every else { return Ok(Vec::new()) };
-        if !self.has_recorded_interval {
-            // If the API is down, the next pass tries again.
-            self.has_recorded_interval = record_interval(context, every).await.is_ok();
-        }
-        if !self.backups.take_turn() {
-            return Ok(Vec::new());
-        }
-
-        let store = BackupStore::for_project(&context.project, None);
-        let backups = newest(context, &context.existing_record()?, &store)?;
-        // The last backup of a component that was since removed must not keep a backup due forever.
-        let current = backups.iter().filter(|backup| {
-            matches!(backup.subject(), BackupSubject::Component(name) if context.stack.components.contains_key(&name))
-        });
-        let last = current.map(|backup| backup.taken_at).min();
-        let is_recent = last.is_some_and(|last| Duration::from_millis(SystemClock.now().since(last)) < every);
-        // A failed attempt may have saved some of the backups.
-        if is_recent && self.backups.failure.is_none() {
-            return Ok(Vec::new());
-        }
-
-        // A retry repeats only what has failed. Otherwise it would stop pods again, and its copies would displace older backups.
-        let skip_younger_than = self.backups.failure.is_some().then_some(every);
-        let options =
-            BackupOptions { directory: None, keep: self.options.keep, verify: true, skip_younger_than };
-        let _operation = Operation::begin(context, frontend, "backup")?;
-        let created = back_up_cluster(context, frontend, require_data(context)?, options).await?;
-        self.backups = Backoff::default();
-        Ok(created.backups.into_iter().map(|backup| backup.name).collect())
     }
 }
 

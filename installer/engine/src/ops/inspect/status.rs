@@ -22,8 +22,8 @@ use crate::access::moved_hosts::find_moved_hosts;
 use crate::access::node::stop_times;
 use crate::access::preview::{Preview, preview};
 use crate::access::refusals::find_refusals;
-use crate::backup::cluster::rebuild_warning;
-use crate::backup::schedule::overdue_warning;
+use crate::backup::rebuild_warning;
+use crate::change::backups::health::BackupHealth;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
@@ -39,6 +39,8 @@ pub struct Inspection {
     pub is_running: bool,
     /// Skipped until [`Self::observe_api`] is called.
     pub api: ObservedApi,
+    /// `None` until [`Self::observe_backups`] is called, and for a cluster without a Kubernetes API.
+    pub backups: Option<BackupHealth>,
 }
 
 impl Inspection {
@@ -55,15 +57,20 @@ impl Inspection {
         }
     }
 
-    /// Lines that warn of an unfinished rebuild, refused objects or an overdue backup. Call it after [`Self::observe_refusals`].
-    pub async fn warnings(&self, context: &Context) -> String {
+    /// Adds the state of the scheduled backups. Call it after [`Self::observe_api`].
+    pub async fn observe_backups(&mut self, context: &Context) {
+        self.backups = match &self.api {
+            ObservedApi::Skipped => None,
+            ObservedApi::Failed(cause) => Some(BackupHealth::unknown(context, cause.clone())),
+            ObservedApi::Answered { .. } => Some(BackupHealth::observe(context).await),
+        };
+    }
+
+    /// Lines that warn of an unfinished rebuild or refused objects. Call it after [`Self::observe_refusals`].
+    pub fn warnings(&self) -> String {
         let mut text = rebuild_warning(&self.record);
         if let ObservedApi::Answered { refusals, .. } = &self.api {
             text.extend(refusals.iter().flat_map(|refusal| ["warning: ", refusal, "\n"]));
-            match overdue_warning(context, self.preview.clock.now()).await {
-                Ok(warning) => text.extend(warning),
-                Err(error) => tracing::warn!("cannot read the time of the last backup: {}", error.summary()),
-            }
         }
         text
     }
@@ -89,7 +96,7 @@ pub async fn inspect(
     let plan = plan(&preview.desired, &preview.observed, preview.clock.now());
     let mut plan = plan.with_class(ErrorClass::InvalidBlueprint)?;
     WaitTracker::from_journal(&events).track(&mut plan);
-    Ok(Inspection { preview, plan, record, is_running, api: ObservedApi::Skipped })
+    Ok(Inspection { preview, plan, record, is_running, api: ObservedApi::Skipped, backups: None })
 }
 
 /// Watches a cluster for a limited time.

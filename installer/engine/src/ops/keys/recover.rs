@@ -29,6 +29,7 @@ use crate::access::environment::real_fleet;
 use crate::access::preview::{Preview, preview};
 use crate::access::state_copy::newer_copy;
 use crate::change::approve::approve;
+use crate::change::backups::bucket::update_keyring;
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::{Operation, RunResult, classify_progress};
 use crate::error::{Error, ErrorClass, WithClass as _};
@@ -267,6 +268,7 @@ impl<'a> Discovery<'a> {
 
         let engine = operation.engine(&approval, preview.sites, fleet, Some(trust), events);
         let outcome = operation.run(&engine, engine.recover(desired, to_readmit)).await?;
+        update_keyring(context, frontend).await;
         let failure = classify_progress(&outcome);
         Ok(RunResult::finish(&engine, outcome, failure, &[]))
     }

@@ -6,6 +6,7 @@ use castrum_state::store::Project;
 
 use crate::access::preview::{Preview, preview};
 use crate::change::approve::approve;
+use crate::change::backups::bucket::update_resealed_keyring;
 use crate::change::checked_plan;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend};
@@ -60,23 +61,18 @@ pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<A
     Box::pin(approved.execute(&operation)).await
 }
 
-/// Encrypts the keyring and future backups with a new passphrase or key file. No node is contacted.
-pub fn reseal_keyring(context: &Context, frontend: &dyn Frontend) -> Result<(), Error> {
+/// Encrypts the keyring, and its copy in the backup store, with a new passphrase or key file. No node is contacted.
+pub async fn reseal_keyring(context: &Context, frontend: &dyn Frontend) -> Result<(), Error> {
     let _operation = Operation::begin(context, frontend, "keys reseal")?;
     let record = context.existing_record()?;
     refuse_without_keys(&context.project)?;
-    if !record.state.restores().is_empty() {
-        let blueprint = context.project.blueprint_path().display();
-        let text = "a restore is in progress, and its backup is encrypted with the current key";
-        return Err(
-            Error::refused(text).hint(format!("run `castrum apply {blueprint}` to finish the restore first"))
-        );
-    }
+
     let mut keyring = context.project.keyring(&record.pins.cluster_id)?;
     keyring.open()?;
     let next = Unlock::next_from_env(&record.pins.cluster_id, &|name| std::env::var_os(name))?;
     approve(frontend, Confirmation::Reseal(&next))?;
     keyring.reseal(next)?;
+    update_resealed_keyring(context, frontend, &keyring).await;
     Ok(())
 }
 

@@ -7,7 +7,9 @@ use castrum_planner::lock::{ClusterRecord, StateChange};
 use crate::access::environment::run_fleet;
 use crate::access::preview::{Preview, preview};
 use crate::change::approve::approve;
-use crate::change::data_loss::{back_up_before_loss, plan_drain_losses};
+use crate::change::backups::plan::plan_claims;
+use crate::change::backups::take::back_up_before_loss;
+use crate::change::data_loss::plan_drain_losses;
 use crate::change::frontend::{Confirmation, Frontend, Report};
 use crate::change::operation::{Operation, RunResult, classify};
 use crate::change::safeguards::refuse_without_keyring;
@@ -114,7 +116,9 @@ pub async fn set_availability(
 
     if plan.has_steps() {
         if options.want == Availability::Drained {
-            plan.data_loss = Box::pin(plan_drain_losses(context, frontend, &current.desired, node)).await?;
+            plan.data_loss = Box::pin(plan_drain_losses(context, &current.desired, node)).await?;
+            plan.data_loss.skips_backup = frontend.skips_backup();
+            Box::pin(plan_claims(context, frontend, &current, &mut plan, false)).await?;
         }
         frontend.report(Report::Plan { plan: &plan, for_approval: false });
     }
@@ -128,7 +132,7 @@ pub async fn set_availability(
         approve(frontend, Confirmation::Implied(&format!("This marks {node} as {}.", options.want)))?
     };
 
-    Box::pin(back_up_before_loss(context, frontend, &plan.data_loss)).await?;
+    Box::pin(back_up_before_loss(context, frontend, &mut plan.data_loss)).await?;
     context.project.update_state(|stored| stored.state = record.state.clone())?;
 
     let trust = context.trust(&record.pins.cluster_id)?;

@@ -31,8 +31,6 @@ pub struct PackageDetails {
     pub images: BTreeSet<String>,
     /// The paths of the values that get a generated password.
     pub secrets: BTreeSet<String>,
-    /// Whether `castrum backup create` covers the chart's releases.
-    pub backup: bool,
     /// For an add-on, where its chart comes from and what it changes in the platform, one sentence each.
     pub add_on: Vec<String>,
 }
@@ -100,7 +98,6 @@ pub async fn describe_package(
         managed: managed.into_iter().cloned().collect(),
         images: package.images.iter().map(|recipe| recipe.name.clone()).collect(),
         secrets: package.secrets.clone(),
-        backup: package.backup.is_some(),
         add_on: package.add_on.as_ref().map(describe_add_on).unwrap_or_default(),
     })
 }

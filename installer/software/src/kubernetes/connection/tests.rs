@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, Mutex};
 
-use castrum_planner::software::Volume;
 use k8s_openapi::api::core::v1::{Node, Pod, Secret};
 use kube::api::EvictParams;
 use serde_json::{Value, json};
@@ -11,7 +10,6 @@ use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use super::*;
-use crate::kubernetes::claim_access;
 use crate::kubernetes::ext::{ApiExt as _, ClientExt as _, ObjectExt as _};
 
 struct Stub {
@@ -129,15 +127,4 @@ async fn error_does_not_quote_a_secret() {
     for error in [secrets.find("a").await.unwrap_err(), secrets.get("a").await.unwrap_err().into()] {
         assert!(error.mentions("unexpected form") && !error.mentions("hunter2"), "{error}");
     }
-}
-
-#[tokio::test]
-async fn reading_one_claim_lists_nothing_outside_its_namespace() {
-    let stub = Stub::start(vec![ok(&json!({ "spec": { "volumeName": "pvc-1" } })), ok(&json!({}))]).await;
-    let name = Volume { namespace: "shop".to_owned(), name: "data".to_owned() };
-    assert!(Box::pin(claim_access::get(&stub.client, &name)).await.unwrap().unwrap().is_bound());
-
-    let mut outside = stub.targets();
-    outside.retain(|target| !target.starts_with("/api/v1/namespaces/shop/"));
-    assert_eq!(outside, ["/api/v1/persistentvolumes/pvc-1"]);
 }

@@ -376,3 +376,27 @@ fn environment_selects_passphrase_or_key_file() {
     assert_eq!(key(&[("XDG_CONFIG_HOME", "c"), ("HOME", "/h")]), "/h/.config/castrum/keys/0123456789ab");
     assert!(matches!(from_env(&[("HOME", Path::new("h"))]), Err(KeyringError::NoConfigDir)));
 }
+
+#[test]
+fn only_an_authentic_copy_is_imported_and_never_over_a_keyring() {
+    let fixture = KeyringFixture::new().with_keyring();
+    let file = fixture.file();
+    let origin = fixture.dir.path().join("keyring.age");
+    let copy = fs::read(file.path()).expect("the keyring");
+    let backup_keys = file.export_backup_keys("id").expect("the keys");
+    assert!(matches!(file.import(&origin, &copy), Err(KeyringError::Exists { .. })));
+
+    fs::remove_file(file.path()).expect("removed");
+    let mut altered = copy.clone();
+    *altered.last_mut().expect("a byte") ^= 1;
+    for wrong in [&altered, &backup_keys] {
+        assert!(file.import(&origin, wrong).is_err());
+        assert!(!file.path().exists());
+    }
+
+    file.import(&origin, &copy).expect("imported");
+    let stored = crate::keyring::BackupKeysFile::open(&origin, &backup_keys).expect("a header");
+    assert_eq!(stored.key_id(), "id");
+    let keys = stored.decrypt(std::slice::from_ref(file.unlock())).expect("the keys");
+    assert_eq!(*keys, *file.open().expect("the keyring").seeds().backup_keys());
+}

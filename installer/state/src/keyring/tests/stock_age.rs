@@ -8,7 +8,6 @@ use std::process::{Command, Stdio};
 
 use super::file::KeyringFixture;
 use super::*;
-use crate::backup::tests::{encrypt, pattern, sample_metadata};
 
 const PASSPHRASE: &str = "correct horse";
 
@@ -34,9 +33,8 @@ fn run(dir: &Path, commands: &str) {
 }
 
 #[test]
-fn age_decrypts_the_keyring_and_a_backup() {
+fn age_decrypts_the_keyring_and_the_backup_keys() {
     let decrypt = documented_commands(include_str!("../encryption.rs"));
-    let print_metadata = documented_commands(include_str!("../../backup/file.rs")).remove(0);
     let with_key = KeyringFixture::new();
     let with_passphrase = KeyringFixture::new();
     for (fixture, file, commands) in [
@@ -51,12 +49,9 @@ fn age_decrypts_the_keyring_and_a_backup() {
         run(dir, &commands.replace("FILE", ".castrum/keyring"));
         assert!(plaintext() == serde_json::to_vec(&keyring.contents).expect("json"));
 
-        let snapshot = pattern(200_000);
-        fs::write(dir.join("FILE"), encrypt(&file, &snapshot)).expect("written");
+        fs::write(dir.join("FILE"), file.export_backup_keys("id").expect("the keys")).expect("written");
         run(dir, &commands);
-        assert!(plaintext() == snapshot);
-        run(dir, &format!("{} > plaintext", print_metadata.trim_end()));
-        assert_eq!(plaintext(), serde_json::to_vec(&sample_metadata("etcd-1", &snapshot)).expect("json"));
+        assert_eq!(plaintext(), keyring.seeds().backup_keys().as_bytes());
     }
 }
 

@@ -18,8 +18,8 @@ use super::{unfinished, write_status};
 use crate::api::{MergePatch, NODE_LABEL, ignore_race, is_node_ready, node_selector, only};
 use crate::controller::{Controller, find, list, list_with};
 use crate::drain::evict;
-use crate::volumes::Volume;
-use crate::volumes::consumers::{blocking_budget, bound_claim, claims, full_name};
+use crate::volumes::consumers::{blocking_budget, bound_claim, claims, full_name, is_long_running};
+use crate::volumes::{Volume, holds};
 
 /// Turns the deletion of an unfinished move into a request to cancel it.
 const FINALIZER: &str = "castrum.internal/volume-move";
@@ -64,6 +64,9 @@ pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMo
         ..Observation::default()
     };
 
+    if stage == MoveStage::Pending && observed.conflict.is_none() {
+        observed.conflict = restore_conflict(client, &volumes).await?;
+    }
     if stage == MoveStage::Starting && assign_to_target(client, current, &volumes).await? {
         controller.poll_again();
         return Ok(());
@@ -112,7 +115,7 @@ fn finalizer_patch(volume_move: &VolumeMove) -> Option<MergePatch> {
     Some(patch)
 }
 
-async fn find_node(client: &Client, name: &NodeName) -> Result<Option<Node>> {
+pub async fn find_node(client: &Client, name: &NodeName) -> Result<Option<Node>> {
     let selected = ListParams::default().labels(&node_selector(name.as_str()));
     Ok(list_with(Api::all(client.clone()), &selected).await?.pop())
 }
@@ -139,6 +142,14 @@ fn conflict(own: &VolumeMove, moves: &[VolumeMove], volumes: &[PersistentVolume]
             None
         }
     })
+}
+
+/// A restore likewise looks for moves once its own object exists, so at most one of the two proceeds.
+async fn restore_conflict(client: &Client, volumes: &[PersistentVolume]) -> Result<Option<String>> {
+    let jobs = holds::jobs(client).await?;
+    let mut bound = volumes.iter().filter_map(|volume| Volume::from_object(volume)?.claim);
+    let restored = bound.find(|claim| jobs.iter().any(|job| holds::is_restoring(job, claim)));
+    Ok(restored.map(|claim| format!("{claim} is being restored")))
 }
 
 /// Returns whether a volume still named the source.
@@ -176,11 +187,6 @@ async fn find_pods(client: &Client, volumes: &[PersistentVolume]) -> Result<Vec<
 
 fn is_on(pod: &Pod, node: Option<&Node>) -> bool {
     node.is_some_and(|node| node_name(pod) == node.metadata.name.as_deref())
-}
-
-/// A Job may finish or give up, and a pod without a controller does not return.
-fn is_long_running(pod: &Pod) -> bool {
-    pod.owner_references().iter().any(|owner| owner.controller == Some(true) && owner.kind != "Job")
 }
 
 async fn budget_blocker(client: &Client, pods: &[Pod]) -> Result<Option<String>> {

@@ -1,20 +1,35 @@
 import { h } from "../dom.js";
-import { bytes, dateTime } from "../format.js";
-import { badge, card, errorNotice, loaded, prose, table, tags } from "../widgets.js";
+import { bytes, dateTime, duration } from "../format.js";
+import { badge, card, errorNotice, loaded, prose, table } from "../widgets.js";
 
 export default function backups() {
   return { topics: ["backups"], render: ({ backups }) => loaded(backups, content) };
 }
 
+const subject = ({ content: { claim, component } }) => (claim ? `${claim.namespace}/${claim.name}` : (component ?? "images"));
+
+export const backupSize = ({ content }) => bytes(content.bytes ?? content.files.bytes);
+
+function consistency({ content }) {
+  const method = content.consistency?.method ?? (content.component ? "snapshot" : "");
+  return method === "live" ? badge("warn", method) : method;
+}
+
+function testResult({ verification: { result, restore_millis, checked } }) {
+  if (result === "restored") return badge("good", `restored in ${duration(restore_millis)}, ${checked ? "checked" : "no check"}`);
+  if (result === "readable") return result;
+  return result === "failed" ? badge("bad", result) : badge("warn", "not verified");
+}
+
 function content({ store, items }) {
-  const contents = ({ content }) => Object.entries(content).filter(([name]) => name !== "hash");
   const columns = [
     ["Backup", ({ name }) => h("strong", name)],
+    ["Subject", subject],
     ["Taken", (backup) => dateTime(backup.taken_at)],
-    ["Test restore", ({ verified }) => (verified ? badge("good", "verified") : badge("warn", "not verified"))],
-    ["Version", ({ version }) => version, "mono"],
-    ["Contents", (backup) => tags(contents(backup).map((pair) => pair.join(" "))), "wrap"],
-    ["Size", ({ size }) => bytes(size), "number"],
+    ["Consistency", consistency],
+    ["Test restore", testResult],
+    ["Problem", (backup) => backup.verification.cause ?? backup.content.consistency?.cause ?? "", "wrap"],
+    ["Size", backupSize, "number"],
   ];
   const readable = items.filter(({ error }) => !error).sort((a, b) => b.taken_at - a.taken_at);
   return [

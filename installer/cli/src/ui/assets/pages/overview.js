@@ -2,6 +2,7 @@ import { h } from "../dom.js";
 import { ago, bytes, counted, duration, percent, sum } from "../format.js";
 import { badge, bar, card, diagnosisCard, empty, link, loaded, muted, nodeLink, prose, table, usageMeter } from "../widgets.js";
 import { alertName } from "./alerts.js";
+import { backupSize } from "./backups.js";
 import { nodeState } from "./nodes.js";
 import { runState } from "./runs.js";
 import { replicas } from "./software.js";
@@ -70,6 +71,7 @@ function problems(cluster) {
     ...cluster.unobserved.map(({ site, reason }) => [badge("bad", "Unknown"), `site ${site} was not observed: ${reason}`]),
     // During a run, nodes are expected to boot and restart.
     ...(cluster.running ? [] : [...findings("Node", nodes), ...findings("Platform", platform), ...findings("Release", releases)]),
+    ...(cluster.backups?.problems ?? []).map(({ subject, message }) => [badge("bad", "Backup"), `${subject}: ${message}`]),
     ...cluster.waits.map(({ subject, waits_for, since }) => [
       badge("warn", "Waiting"),
       `${subject} has waited ${duration(cluster.now - since)} for ${waits_for}`,
@@ -153,7 +155,7 @@ function backupsCard(result) {
   const columns = [
     ["Backup", (backup) => backup.name],
     ["Taken", (backup) => muted(ago(backup.taken_at))],
-    ["Size", (backup) => bytes(backup.size), "number"],
+    ["Size", backupSize, "number"],
   ];
   const newest = ({ items }) => items.filter((backup) => !backup.error).sort((a, b) => b.taken_at - a.taken_at).slice(0, 3);
   const content = (list) => table(newest(list), (backup) => backup.name, columns, "There is no backup. Take one with `castrum backup create`.");
@@ -169,10 +171,12 @@ function endpointsCard({ endpoints }) {
   return endpoints.length > 0 && card("Endpoints", table(endpoints.slice(0, MAX_ROWS), (endpoint) => endpoint.resource, columns));
 }
 
-function warningsCard({ warnings }, alerts) {
+function warningsCard({ warnings, backups }, alerts) {
   const items = [
     ...alerts.filter((alert) => alert.status.state !== "suppressed").map((alert) => [alertName(alert), alert.annotations.summary ?? ""]),
     ...warnings.map(({ message, nodes }) => [badge("warn", counted(nodes.length, "node")), message]),
   ];
+  if (backups?.bucket === null) items.push([badge("warn", "Backups"), "Without a `backup` section, nothing leaves the cluster."]);
+  else if (backups?.unobserved) items.push([badge("warn", "Backups"), `Their state is unknown: ${backups.unobserved}`]);
   return items.length > 0 && card("Alerts and warnings", messages(items));
 }

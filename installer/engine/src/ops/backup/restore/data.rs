@@ -1,252 +1,238 @@
-//! Restores releases, volumes and images in a running cluster.
+//! Restores claims and images in a running cluster.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::slice;
 
-use castrum_model::names::ClusterId;
-use castrum_planner::backup::{Backup, BackupSubject, RestoreRefusal};
-use castrum_planner::lock::StateChange;
-use castrum_planner::software::Volume;
-use castrum_state::backup::BackupStore;
+use castrum_backup::Store;
+use castrum_kube_api::backups::RestoreItem;
+use castrum_kube_api::pods;
+use castrum_model::backup::{Backup, ClaimBackup};
+use castrum_model::volumes::ClaimName;
+use castrum_planner::software::ObservedRelease;
+use castrum_provider::poll::Poller;
+use castrum_software::kubernetes::claim_access::long_running_pods;
+use itertools::Itertools;
+use kube::Client;
 
-use super::{LocatedBackup, RestoreOptions, RestoreSelection};
-use crate::access::volumes::lost_among;
-use crate::backup::cluster::newest_of_cluster;
-use crate::backup::files::{ClaimRestore, StoredFiles, VolumeRestorer};
-use crate::backup::releases::{Releases, RunningRelease, charts};
+use super::{BackupList, RestoreOptions, RestoreSelection, installed_releases};
+use crate::access::health::API_POLL_INTERVAL;
+use crate::access::kubernetes::kubernetes;
+use crate::access::volumes::ready_timeout;
+use crate::backup::{BackupRunner, choose_by_name, require_volume_backups};
 use crate::change::approve::approve;
-use crate::change::frontend::{Confirmation, DataRestore};
+use crate::change::frontend::{Confirmation, DataRestore, Frontend};
 use crate::change::operation::Operation;
 use crate::error::{Error, ErrorClass};
-use crate::project::context::Context;
 
-/// The name of the newest backup from the release's hook, or else those of the newest backups of its claims.
-pub(super) fn newest_of_release(
-    context: &Context,
-    store: &BackupStore,
-    release: &str,
-) -> Result<Vec<PathBuf>, Error> {
-    let mut backups = newest_of_cluster(&context.existing_record()?, store)?;
-    let subject = BackupSubject::Release(release.to_owned());
-    if backups.iter().any(|backup| backup.subject() == subject) {
-        backups.retain(|backup| backup.subject() == subject);
-    } else {
-        backups.retain(|backup| {
-            backup.volume().is_some_and(|volume| volume.release.as_deref() == Some(release))
-        });
+pub(super) async fn newest_of_claim(
+    frontend: &dyn Frontend,
+    store: &Store,
+    claim: &ClaimName,
+) -> Result<Vec<Backup>, Error> {
+    let choice = choose_by_name(&store.list().await?, slice::from_ref(claim))?;
+    frontend.note(&choice.notes.concat());
+    if choice.backups.is_empty() {
+        return Err(no_backup(store, &format!("the claim {claim}")));
     }
-    if backups.is_empty() {
-        return Err(Error::usage(format!(
-            "there is no backup of the release `{release}` in `{}`",
-            store.name()
-        ))
-        .hint("`castrum backup list` shows the backups"));
-    }
-    Ok(backups.into_iter().map(|backup| backup.name.into()).collect())
+    Ok(choice.backups)
 }
 
-/// After a confirmation, replaces data with authenticated backups. `from` is another cluster whose backups are accepted.
-pub(super) async fn restore_data(
+/// The newest backups of the claims that the release has now, and of those that their records attribute to it.
+pub(super) async fn newest_of_release(
     operation: &Operation<'_>,
-    found: Vec<LocatedBackup>,
-    options: &RestoreOptions,
-    from: Option<&ClusterId>,
+    runner: &BackupRunner<'_>,
+    name: &str,
 ) -> Result<Vec<Backup>, Error> {
     let Operation { context, frontend, .. } = *operation;
-    let pins = context.existing_record()?.pins;
-    let backups: Vec<_> = found.iter().map(|found| found.backup.clone()).collect();
-    if let Some(foreign) =
-        backups.iter().find(|backup| backup.cluster != pins.cluster_id && from != Some(&backup.cluster))
+    require_volume_backups(context)?;
+    let listing = runner.store().list().await?;
+    let recorded = listing.backups.iter().filter_map(Backup::claim).filter(|stored| belongs_to(stored, name));
+    let mut claims: BTreeSet<_> = recorded.map(|stored| stored.claim.clone()).collect();
+
+    // Any tenant can give its own claims the labels of a release.
+    if let Some(release) = installed_releases(context).await?.into_iter().find(|release| release.name == name)
     {
-        return Err(RestoreRefusal::OtherCluster {
-            found: foreign.cluster.clone(),
-            expected: pins.cluster_id,
-        }
-        .into());
+        claims.retain(|claim| claim.namespace == release.namespace);
+        claims.extend(release.volumes);
+    } else if !claims.iter().map(|claim| &claim.namespace).all_equal() {
+        let text = format!("several namespaces had a release `{name}`: {}", claims.iter().join(", "));
+        return Err(Error::refused(text).hint("restore each claim with `--claim`"));
     }
 
-    let releases = Releases::connect(context, frontend).await?;
-    let mut planned = Vec::new();
-    for backup in &backups {
-        planned.push(DataRestore { backup, target: target_of(backup, backups.len(), options, &releases)? });
+    let choice = choose_by_name(&listing, &claims.iter().cloned().collect_vec())?;
+    frontend.note(&choice.notes.concat());
+    if choice.backups.is_empty() {
+        return Err(no_backup(runner.store(), &format!("the release `{name}`")));
     }
 
-    let mut images = None;
-    let mut claims = Vec::new();
-    let mut hooks = Vec::new();
-    for (found, DataRestore { backup, target }) in found.into_iter().zip(&planned) {
-        let store =
-            found.external.clone().unwrap_or_else(|| BackupStore::for_project(&context.project, None));
-        match (target, backup.volume()) {
-            (BackupSubject::Release(name), _) => {
-                hooks.push((name, Box::pin(check_release(context, &releases, backup, name)).await?, found));
-            }
-            (BackupSubject::Claim(target), Some(origin)) => {
-                let files = StoredFiles::open(context, &store, &backup.name).await?;
-                claims.push(ClaimRestore { files, origin: origin.clone(), target: target.clone() });
-            }
-            _ => images = Some(StoredFiles::open(context, &store, &backup.name).await?),
-        }
-    }
-    let mut restorer = None;
-    if images.is_some() || !claims.is_empty() {
-        let connected = restorer.insert(Box::pin(VolumeRestorer::connect(context, frontend)).await?);
-        for claim in &claims {
-            connected.check(&claim.target).await?;
-        }
-    }
-
-    approve(frontend, Confirmation::RestoreData { cluster: &pins.cluster_name, restores: &planned })?;
-    if let Some(restorer) = &restorer {
-        if let Some(images) = &images {
-            restorer.restore_images(images).await?;
-        }
-        Box::pin(restorer.restore(&claims)).await?;
-    }
-    for (name, target, found) in hooks {
-        match target {
-            HookTarget::Running(release) => run_restore_hook(operation, name, &release, found).await?,
-            HookTarget::Lost(claims) => {
-                let hint = format!(
-                    "`{name}` may now run without its data; restore `{}` into it again",
-                    found.backup.name
-                );
-                let restored =
-                    Box::pin(restore_lost_release(operation, &releases, name, &claims, found)).await;
-                restored.map_err(|error| error.hint(hint))?;
-            }
-        }
-    }
-    Ok(backups)
-}
-
-/// A release into which a hook can restore a backup.
-enum HookTarget<'a> {
-    Running(RunningRelease<'a>),
-    /// Its pod cannot start until these claims have empty volumes.
-    Lost(Vec<Volume>),
-}
-
-async fn check_release<'a>(
-    context: &Context,
-    releases: &'a Releases<'_>,
-    backup: &Backup,
-    name: &str,
-) -> Result<HookTarget<'a>, Error> {
-    let error = match releases.target_of(backup, name, &charts(context).await?).await {
-        Ok(running) => return Ok(HookTarget::Running(running)),
-        Err(error) => error,
-    };
-    let Some(release) = releases.installed(name).filter(|_| error.class == ErrorClass::Software) else {
-        return Err(error);
-    };
-
-    let lost = lost_among(context, &release.volumes).await?;
-    if lost.is_empty() {
-        return Err(
-            error.hint("if its node is dead, first run `castrum node replace NODE --allow-data-loss`")
-        );
-    }
-    Ok(HookTarget::Lost(lost))
-}
-
-async fn restore_lost_release(
-    operation: &Operation<'_>,
-    releases: &Releases<'_>,
-    name: &str,
-    claims: &[Volume],
-    found: LocatedBackup,
-) -> Result<(), Error> {
-    let Operation { context, frontend, .. } = *operation;
-    let restorer = VolumeRestorer::connect(context, frontend).await?;
     for claim in claims {
-        frontend.note(&format!("{claim}: creating an empty volume\n"));
-        restorer.create_empty(claim).await?;
+        if choice.backups.iter().filter_map(Backup::claim).all(|stored| stored.claim != claim) {
+            frontend.note(&format!("warning: {claim} has no backup, so it stays as it is\n"));
+        }
     }
-
-    let release = releases.await_target(&found.backup, name, &charts(context).await?).await?;
-    run_restore_hook(operation, name, &release, found).await
+    Ok(choice.backups)
 }
 
-pub(super) async fn run_restore_hook(
-    operation: &Operation<'_>,
-    name: &str,
-    release: &RunningRelease<'_>,
-    found: LocatedBackup,
-) -> Result<(), Error> {
-    let Operation { context, frontend, .. } = *operation;
-    let LocatedBackup { backup, file, .. } = found;
-    frontend.note(&format!("{name}: restoring {} on {}\n", backup.name, release.node));
-    release.hooks.restore(&backup, Path::new(&backup.name), file).await?;
-    frontend.note(&format!("{name}: restored\n"));
+/// Helm annotates the claims of a chart. Those of a `StatefulSet` have only its selector's labels.
+fn belongs_to(stored: &ClaimBackup, release: &str) -> bool {
+    let owner = stored.annotations.get("meta.helm.sh/release-name");
+    owner.or_else(|| stored.labels.get("app.kubernetes.io/instance")).is_some_and(|owner| owner == release)
+}
 
-    if context.existing_record()?.state.rebuild().is_some() {
-        let change = StateChange::SetReleaseEmpty { release: name.to_owned(), is_empty: false };
-        context.project.update_state(|record| record.state.apply(change))?;
+fn no_backup(store: &Store, subject: &str) -> Error {
+    Error::usage(format!("there is no backup of {subject} in `{}`", store.location()))
+        .hint("`castrum backup list` shows the backups")
+}
+
+/// After a confirmation, lets the controller restore `backups`, and waits for the pods of the claims.
+pub(super) async fn restore_data(
+    operation: &Operation<'_>,
+    runner: &BackupRunner<'_>,
+    backups: &[Backup],
+    options: &RestoreOptions,
+) -> Result<BackupList, Error> {
+    let Operation { context, frontend, .. } = *operation;
+    require_volume_backups(context)?;
+    let releases = if options.rename.is_some() { installed_releases(context).await? } else { Vec::new() };
+    let mut restores = Vec::new();
+    for backup in backups {
+        restores.push(DataRestore { backup, target: target_of(backup, backups.len(), options, &releases)? });
+    }
+
+    let name = context.existing_record()?.pins.cluster_name;
+    let save_first = options.save_first;
+    approve(frontend, Confirmation::RestoreData { cluster: &name, restores: &restores, save_first })?;
+
+    let cluster = kubernetes(context).await?;
+    let mut wanted_pods = Vec::new();
+    for claim in restores.iter().filter_map(|restore| restore.target.as_ref()) {
+        wanted_pods.push((claim, count_pods(&cluster.client, claim).await?.wanted));
+    }
+
+    let work = async {
+        let mut outcomes = Box::pin(runner.restore(restores.iter().map(item).collect(), save_first)).await;
+        if !outcomes.backups.is_empty() {
+            let names = outcomes.backups.iter().map(|backup| &backup.name).join(" ");
+            let from = options.source.directory_flag();
+            frontend.note(&format!(
+                "note: the previous data was saved; `castrum backup restore {names}{from}` brings it back\n"
+            ));
+        }
+        if !outcomes.failures.is_empty() {
+            return Ok(BackupList::new(runner.store(), outcomes, "the restore failed"));
+        }
+
+        outcomes.backups = [backups, outcomes.backups.as_slice()].concat();
+        outcomes.failures.extend(Box::pin(await_pods(operation, &wanted_pods)).await.err());
+        Ok(BackupList::new(runner.store(), outcomes, "the data was restored, but its pods are not ready"))
+    };
+    runner.until_cancelled(&frontend.cancellation(), Box::pin(work)).await
+}
+
+fn item(restore: &DataRestore<'_>) -> RestoreItem {
+    let backup = restore.backup.name.clone();
+    match restore.target.clone() {
+        Some(target) => RestoreItem::Claim { backup, target },
+        None => RestoreItem::Images { backup },
+    }
+}
+
+struct PodCount {
+    ready: usize,
+    /// Like `ready`, but at least one if the claim has any pod.
+    wanted: usize,
+}
+
+async fn count_pods(client: &Client, claim: &ClaimName) -> Result<PodCount, Error> {
+    let all = Box::pin(long_running_pods(client, claim)).await?;
+    let ready = all.iter().filter(|pod| pods::is_ready(pod)).count();
+    Ok(PodCount { ready, wanted: ready.max(usize::from(!all.is_empty())) })
+}
+
+/// Waits until each claim has the given number of ready pods.
+async fn await_pods(operation: &Operation<'_>, claims: &[(&ClaimName, usize)]) -> Result<(), Error> {
+    let cluster = kubernetes(operation.context).await?;
+    let timeout = ready_timeout(&operation.context.blueprint);
+    let poller = Poller::new(API_POLL_INTERVAL, timeout);
+
+    for &(claim, wanted_before) in claims {
+        if wanted_before > 0 {
+            operation.frontend.note(&format!("{claim}: waiting for its pods\n"));
+        }
+        loop {
+            let PodCount { ready, wanted } = count_pods(&cluster.client, claim).await?;
+            let wanted = wanted.max(wanted_before);
+            if ready >= wanted {
+                break;
+            }
+            if !poller.wait().await {
+                let text =
+                    format!("{ready} of {wanted} pods of {claim} are ready after {} s", timeout.as_secs());
+                return Err(Error::new(ErrorClass::Software, text)
+                    .hint("see `castrum status` and the pods' logs; if they reject the data, restore another backup"));
+            }
+        }
     }
     Ok(())
 }
 
-/// The data that `backup` replaces. It is one of `count` backups.
+/// The claim that `backup` replaces, or `None` for the images. It is one of `count` backups.
 fn target_of(
     backup: &Backup,
     count: usize,
     options: &RestoreOptions,
-    releases: &Releases<'_>,
-) -> Result<BackupSubject, Error> {
-    let Some(name) = &options.rename else { return Ok(backup.subject()) };
-    match (backup.subject(), &options.selection) {
-        (BackupSubject::Claim(claim), RestoreSelection::Release(origin)) => {
-            let Some(release) = releases.installed(name) else {
-                return Err(Error::refused(format!("`{name}` is not installed")).hint(format!(
-                    "declare `software.{name}` with the same chart, and run `castrum apply` first"
-                )));
-            };
+    releases: &[ObservedRelease],
+) -> Result<Option<ClaimName>, Error> {
+    let Some(name) = &options.rename else { return Ok(backup.claim().map(|stored| stored.claim.clone())) };
+    let Some(stored) = backup.claim() else {
+        return Err(Error::usage("the images cannot be restored under another name").hint("remove `--as`"));
+    };
+    let claim = &stored.claim;
 
-            let chart = backup.volume().and_then(|volume| volume.chart.as_deref()).unwrap_or_default();
-            if release.chart != chart {
-                let text =
-                    format!("`{origin}` ran the chart `{chart}`, but `{name}` runs `{}`", release.chart);
-                return Err(Error::refused(text).hint("name a release of the same chart"));
-            }
+    let RestoreSelection::Release(origin) = &options.selection else {
+        if count > 1 {
+            return Err(Error::usage("`--as` names one claim, but there are several backups")
+                .hint("restore them one by one, or select them with `--release`"));
+        }
+        let (namespace, name) = name.split_once('/').unwrap_or((claim.namespace.as_str(), name));
+        return Ok(Some(ClaimName { namespace: namespace.to_owned(), name: name.to_owned() }));
+    };
 
-            corresponding_claim(&claim, count, origin, name, &release.volumes)
-                .map(BackupSubject::Claim)
-                .ok_or_else(|| {
-                    Error::refused(format!("cannot tell which claim of `{name}` corresponds to {claim}"))
-                        .hint(format!(
-                            "restore each claim alone, as in `castrum backup restore {} --as CLAIM`",
-                            backup.name
-                        ))
-                })
-        }
-        _ if count > 1 => {
-            Err(Error::usage("`--as` names one release or claim, but there are several backups")
-                .hint("restore them one by one, or select them with `--release`"))
-        }
-        (BackupSubject::Release(_), _) => Ok(BackupSubject::Release(name.clone())),
-        (BackupSubject::Claim(claim), _) => {
-            let (namespace, name) = name.split_once('/').unwrap_or((claim.namespace.as_str(), name));
-            Ok(BackupSubject::Claim(Volume { namespace: namespace.to_owned(), name: name.to_owned() }))
-        }
-        (other, _) => {
-            Err(Error::usage(format!("{other} cannot be restored under another name")).hint("remove `--as`"))
-        }
+    let Some(release) = releases.iter().find(|release| release.name == *name) else {
+        return Err(Error::refused(format!("`{name}` is not installed"))
+            .hint(format!("declare `software.{name}` with the same chart, and run `castrum apply` first")));
+    };
+    // The records do not name the chart, so it is known only while the release is installed in this cluster.
+    if options.source.cluster.is_none()
+        && let Some(other) =
+            releases.iter().find(|other| other.name == *origin && other.chart != release.chart)
+    {
+        let text =
+            format!("`{origin}` runs the chart `{}`, but `{name}` runs `{}`", other.chart, release.chart);
+        return Err(Error::refused(text).hint("name a release of the same chart"));
     }
+
+    corresponding_claim(claim, count, origin, name, &release.volumes).map(Some).ok_or_else(|| {
+        Error::refused(format!("cannot tell which claim of `{name}` corresponds to {claim}")).hint(format!(
+            "restore each claim alone, as in `castrum backup restore {} --as CLAIM`",
+            backup.name
+        ))
+    })
 }
 
 /// The one of `candidates` that has the role in the release `to` that `claim`, as one of `count`, has in the release `from`.
 fn corresponding_claim(
-    claim: &Volume,
+    claim: &ClaimName,
     count: usize,
     from: &str,
     to: &str,
-    candidates: &[Volume],
-) -> Option<Volume> {
+    candidates: &[ClaimName],
+) -> Option<ClaimName> {
     if let ([only], 1) = (candidates, count) {
         return Some(only.clone());
     }
     // Charts put the release's name into those of their claims.
-    let is_renamed = |candidate: &&Volume| {
+    let is_renamed = |candidate: &&ClaimName| {
         claim.name.match_indices(from).any(|(start, _)| {
             candidate.name == format!("{}{to}{}", &claim.name[..start], &claim.name[start + from.len()..])
         })
@@ -260,7 +246,7 @@ mod tests {
 
     #[test]
     fn claims_of_another_release_are_found_by_its_name() {
-        let claim = |name: &str| Volume { namespace: "shop".to_owned(), name: name.to_owned() };
+        let claim = |name: &str| ClaimName { namespace: "shop".to_owned(), name: name.to_owned() };
         let copies = ["data-copy-0", "data-copy-1"].map(claim);
         let find =
             |name, count, candidates| corresponding_claim(&claim(name), count, "data", "copy", candidates);

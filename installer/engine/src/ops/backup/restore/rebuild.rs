@@ -1,36 +1,34 @@
-//! Rebuilds a lost cluster from its newest backups. The cluster keeps its ID, its keys and its state bucket.
+//! Rebuilds a lost cluster from its newest backups. The cluster keeps its ID, its keys and its buckets.
 //!
 //! ```text
-//! prove the loss ──▶ new machines and etcd ──▶ images ──▶ lost volumes ──▶ restore hooks ──▶ apply
+//! prove the loss ──▶ new machines and etcd ──▶ images ──▶ lost volumes ──▶ apply
 //! ```
 //!
 //! The state records the rebuild, so that the same command continues it.
 
-use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_backup::Listing;
+use castrum_kube_api::backups::RestoreItem;
 use castrum_kube_api::requests::StorageQuery;
-use castrum_model::names::{NodeName, SiteName};
-use castrum_model::volumes::LocalVolume;
-use castrum_planner::backup::{Backup, BackupSubject};
+use castrum_model::backup::{Backup, BackupSubject};
+use castrum_model::names::{NodeName, SiteName, Timestamp};
+use castrum_model::volumes::{ClaimName, LocalVolume};
 use castrum_planner::lock::{ClusterRecord, StateChange};
-use castrum_planner::software::Volume;
 use castrum_provider::poll::Poller;
-use castrum_software::Installer as _;
-use castrum_software::kubernetes::claim_access::{self, BackupMode, Claim};
+use castrum_software::kubernetes::claim_access::{self, Claim};
 use castrum_software::kubernetes::health::delete_other_nodes;
-use castrum_state::backup::BackupStore;
 use itertools::Itertools;
 
-use super::{RestoreOptions, data, find, find_all, restore_components};
+use super::restore_components;
+use crate::access::backup_store::BackupSource;
 use crate::access::health::API_POLL_INTERVAL;
+use crate::access::kubernetes::kubernetes;
 use crate::access::preview::{Preview, preview_with};
 use crate::access::volumes::{
     can_move_volumes, inspect_volumes, lost_claims, ready_timeout, reassign_misplaced,
 };
-use crate::backup::cluster::newest;
-use crate::backup::files::{ClaimRestore, StoredFiles, VolumeRestorer, supports_file_backups};
-use crate::backup::releases::{Releases, charts};
+use crate::backup::{BackupRunner, backs_up_volumes, choose_newest, components_with_backups, defect_warning};
 use crate::change::approve::approve;
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
@@ -51,55 +49,76 @@ enum Masters {
 
 pub(super) async fn rebuild(
     operation: &Operation<'_>,
-    options: &RestoreOptions,
+    runner: &BackupRunner<'_>,
+    source: &BackupSource,
     confirm_lost: bool,
 ) -> Result<ApplyResult, Error> {
     let Operation { context, frontend, .. } = *operation;
     let record = context.existing_record()?;
-    let store = BackupStore::for_project(&context.project, options.from.as_deref());
-    let backups = newest(context, &record, &store)?;
-    let is_component = |backup: &&Backup| matches!(backup.subject(), BackupSubject::Component(_));
-    let components: Vec<PathBuf> =
-        backups.iter().filter(is_component).map(|backup| backup.name.clone().into()).collect();
-    if components.is_empty() {
-        return Err(Error::refused(format!("there is no backup of this cluster in `{}`", store.name()))
-            .hint("name the directory with the backups in `--from`"));
-    }
-    let components = find_all(&components, options, &context.project)?;
+    let store = runner.store();
+    let listing = store.list().await?;
+    let subjects =
+        components_with_backups(context).into_iter().map(|component| BackupSubject::Component { component });
+    let components = choose(operation, &listing, &subjects.collect_vec())?;
+    let Some(snapshot_time) = components.iter().map(|backup| backup.taken_at).min() else {
+        return Err(Error::refused(format!(
+            "there is no backup of this cluster's components in `{}`",
+            store.location()
+        ))
+        .hint("name the directory with the backups in `--from`"));
+    };
+    let continuation =
+        format!("hint: `castrum backup restore --all{}` continues the rebuild\n", source.directory_flag());
 
     let is_resumed = record.state.rebuild().is_some();
     let mut result = None;
     if is_resumed && !record.state.restores().is_empty() {
-        result = Some(Box::pin(restore_components(operation, components, None, None)).await?);
+        result = Some(Box::pin(restore_components(operation, store, &components, None)).await?);
     } else {
         let masters = Box::pin(observe_masters(operation, &record)).await;
         if is_resumed && !matches!(masters, Ok((Masters::Gone, _))) {
             approve(frontend, Confirmation::Implied("This continues the rebuild of the cluster."))?;
         } else {
             let next = Box::pin(begin(operation, record, masters, confirm_lost)).await?;
-            for backup in backups.iter().filter(|backup| !is_component(backup)) {
+            for backup in last_backups(&listing).filter(|backup| backup.component().is_none()) {
                 frontend.note(&format!("the newest backup of {} is {}\n", backup.subject(), backup.name));
             }
-            result = Some(Box::pin(restore_components(operation, components, None, Some(next))).await?);
+            result = Some(Box::pin(restore_components(operation, store, &components, Some(next))).await?);
         }
     }
     if let Some(failed) = result.filter(|result| result.run.failure.is_some()) {
-        frontend
-            .note("hint: once the cause is removed, `castrum backup restore --all` continues the rebuild\n");
+        frontend.note(&continuation);
         return Ok(failed);
     }
 
-    if supports_file_backups(context) {
-        let cancel = frontend.cancellation();
-        let data = Data { operation, options, store: &store, backups: &backups };
-        let restored = tokio::select! {
-            restored = Box::pin(data.restore()) => restored,
-            () = cancel.wait() => Err(Error::new(ErrorClass::Interrupted, "interrupted")),
-        };
-        restored.map_err(|error| error.hint("`castrum backup restore --all` continues the rebuild"))?;
+    if backs_up_volumes(context) {
+        let data = Data { operation, runner, source, listing: &listing, snapshot_time };
+        let restored = runner.until_cancelled(&frontend.cancellation(), Box::pin(data.restore())).await;
+        restored.inspect_err(|_| frontend.note(&continuation))?;
     }
     context.project.update_state(|record| record.state.apply(StateChange::EndRebuild))?;
     Box::pin(converge(operation, Intent::default())).await
+}
+
+/// Chooses the backups to restore, and tells the user what speaks against them.
+fn choose(
+    operation: &Operation<'_>,
+    listing: &Listing,
+    subjects: &[BackupSubject],
+) -> Result<Vec<Backup>, Error> {
+    let choice = choose_newest(listing, subjects)?;
+    operation.frontend.note(&choice.notes.concat());
+    for backup in &choice.backups {
+        operation.frontend.note(&defect_warning(backup));
+    }
+    Ok(choice.backups)
+}
+
+/// The last backup of each subject, whatever its quality.
+fn last_backups(listing: &Listing) -> impl Iterator<Item = &Backup> {
+    let by_subject: BTreeMap<_, _> =
+        listing.backups.iter().map(|backup| (backup.subject(), backup)).collect();
+    by_subject.into_values()
 }
 
 async fn observe_masters(
@@ -178,70 +197,95 @@ async fn begin(
 /// The restore of everything outside etcd.
 struct Data<'a> {
     operation: &'a Operation<'a>,
-    options: &'a RestoreOptions,
-    store: &'a BackupStore,
-    backups: &'a [Backup],
+    runner: &'a BackupRunner<'a>,
+    source: &'a BackupSource,
+    listing: &'a Listing,
+    /// When the restored snapshot of etcd was taken.
+    snapshot_time: Timestamp,
 }
 
 impl Data<'_> {
-    fn backup_of(&self, subject: &BackupSubject) -> Option<&Backup> {
-        self.backups.iter().find(|backup| backup.subject() == *subject)
-    }
-
     async fn restore(&self) -> Result<(), Error> {
         let Operation { context, frontend, .. } = *self.operation;
-        let restorer = VolumeRestorer::connect(context, frontend).await?;
+        let cluster = kubernetes(context).await?;
         // The pods have annotations for their claims, and are deleted with their Nodes.
-        let claims = claim_access::list(&restorer.cluster.client).await?;
+        let mut claims = Box::pin(claim_access::list(&cluster.client)).await?;
         let (_, desired) = context.resolve(Some(context.existing_record()?)).await?;
         let declared: Vec<_> = desired.nodes.keys().collect();
-        for name in delete_other_nodes(&restorer.cluster.client, &declared).await? {
+        for name in delete_other_nodes(&cluster.client, &declared).await? {
             frontend.note(&format!("deleted the Node {name}, whose machine is lost\n"));
         }
 
-        if let Err(error) = Box::pin(self.restore_images(&restorer)).await {
+        if let Err(error) = Box::pin(self.restore_images()).await {
             frontend.note(&format!(
                 "warning: the images were not restored: {}\nhint: restore an older backup of them, or push them again\n",
                 error.summary()
             ));
         }
-        for claim in claims.iter().filter(|claim| claim.local_volume().is_none()) {
-            if let Some(Backup { name, .. }) = self.backup_of(&BackupSubject::Claim(claim.name.clone())) {
-                frontend.note(&format!(
-                    "warning: {} is not a local volume, so it was not restored\nhint: if its data is lost, run `castrum backup restore {name}`\n",
-                    claim.name
-                ));
+        self.warn_about_other_claims(&claims);
+
+        let lost = Box::pin(self.lost_claims()).await?;
+        claims.retain(|claim| lost.contains(&claim.name));
+        Box::pin(self.restore_claims(&claims)).await
+    }
+
+    async fn restore_images(&self) -> Result<(), Error> {
+        let Some(backup) = choose(self.operation, self.listing, &[BackupSubject::Images])?.pop() else {
+            return Ok(());
+        };
+        Box::pin(self.runner.restore_lost(vec![RestoreItem::Images { backup: backup.name }])).await
+    }
+
+    /// Names the backups of the claims that have no local volume in the restored etcd.
+    fn warn_about_other_claims(&self, claims: &[Claim]) {
+        for backup in last_backups(self.listing).filter(|backup| backup.claim().is_some()) {
+            let subject = backup.subject();
+            let cause = match claims.iter().find(|claim| claim.subject() == subject) {
+                Some(claim) if claim.local_volume().is_some() => continue,
+                Some(claim) if claim.is_bound() => "is not a local volume",
+                None if backup.taken_at < self.snapshot_time => continue,
+                _ => "is newer than the snapshot of etcd",
+            };
+            self.operation.frontend.note(&format!(
+                "warning: {subject} {cause}, so it was not restored\nhint: if its data is lost, run `castrum backup restore {}{}`\n",
+                backup.name,
+                self.source.directory_flag()
+            ));
+        }
+    }
+
+    /// One claim that cannot be restored does not keep the others back.
+    async fn restore_claims(&self, lost: &[Claim]) -> Result<(), Error> {
+        let mut items = Vec::new();
+        let mut subjects = Vec::new();
+        let mut unreadable = Ok(());
+        for claim in lost {
+            if claim.is_skipped() {
+                items.push(RestoreItem::Empty { target: claim.name.clone() });
+            } else if let Err(error) = self.listing.newest_of(&claim.subject()) {
+                unreadable = Err(Error::from(error));
+            } else {
+                subjects.push(claim.subject());
             }
         }
 
-        // One volume that cannot be restored must not keep the others back.
-        let mut failures = Vec::new();
-        let lost = self.lost_claims().await?;
-        for claim in claims.iter().filter(|claim| lost.contains(&claim.name)) {
-            failures.extend(Box::pin(self.restore_claim(&restorer, claim)).await.err());
-        }
-        let record = context.existing_record()?;
-        for release in record.state.rebuild().into_iter().flat_map(|rebuild| &rebuild.empty_releases) {
-            failures.extend(Box::pin(self.restore_release(release)).await.err());
+        let backups = choose(self.operation, self.listing, &subjects)?;
+        for claim in lost.iter().filter(|claim| subjects.contains(&claim.subject())) {
+            let target = claim.name.clone();
+            match backups.iter().find(|backup| backup.subject() == claim.subject()) {
+                Some(backup) => items.push(RestoreItem::Claim { backup: backup.name.clone(), target }),
+                None => self.operation.frontend.note(&format!(
+                    "warning: {target} has no backup, so its pods cannot start\nhint: delete the claim and its pods to get an empty volume\n"
+                )),
+            }
         }
 
-        let Some(first) = failures.first() else { return Ok(()) };
-        let causes = failures.iter().map(Error::summary).collect();
-        Err(Error {
-            causes,
-            ..Error::new(ErrorClass::Partial, "some data was not restored").with_hints(first.hints.clone())
-        })
-    }
-
-    async fn restore_images(&self, restorer: &VolumeRestorer<'_>) -> Result<(), Error> {
-        let Some(backup) = self.backup_of(&BackupSubject::Images) else { return Ok(()) };
-        restorer
-            .restore_images(&StoredFiles::open(self.operation.context, self.store, &backup.name).await?)
-            .await
+        Box::pin(self.runner.restore_lost(items)).await?;
+        unreadable
     }
 
     /// Waits until every node has reported its volumes. Those that have survived keep their data.
-    async fn lost_claims(&self) -> Result<Vec<Volume>, Error> {
+    async fn lost_claims(&self) -> Result<Vec<ClaimName>, Error> {
         let Operation { context, frontend, .. } = *self.operation;
         if !can_move_volumes(context.platform()) {
             return Ok(Vec::new());
@@ -267,46 +311,5 @@ impl Data<'_> {
 
         reassign_misplaced(context, frontend, &storage).await?;
         Ok(lost_claims(&storage))
-    }
-
-    async fn restore_claim(&self, restorer: &VolumeRestorer<'_>, claim: &Claim) -> Result<(), Error> {
-        let Operation { context, frontend, .. } = *self.operation;
-        let name = claim.name.clone();
-        let releases = restorer.cluster.observe().await?;
-        let hooked = releases.iter().find(|release| {
-            release.volumes.contains(&name)
-                && self.backup_of(&BackupSubject::Release(release.name.clone())).is_some()
-        });
-        if let Some(release) = hooked {
-            let change = StateChange::SetReleaseEmpty { release: release.name.clone(), is_empty: true };
-            context.project.update_state(|record| record.state.apply(change))?;
-        }
-
-        let is_skipped = claim.backup_mode()? == BackupMode::Skip;
-        let backup = if is_skipped { None } else { self.backup_of(&BackupSubject::Claim(name.clone())) };
-        if let Some((backup, origin)) = backup.zip(backup.and_then(Backup::volume)) {
-            let files = StoredFiles::open(context, self.store, &backup.name).await?;
-            restorer.restore(&[ClaimRestore { files, origin: origin.clone(), target: name }]).await
-        } else if hooked.is_some() || is_skipped {
-            frontend.note(&format!("{name}: creating an empty volume\n"));
-            restorer.create_empty(&name).await
-        } else {
-            frontend.note(&format!(
-                "warning: {name} has no backup, so its pods cannot start\nhint: delete the claim and its pods to get an empty volume\n"
-            ));
-            Ok(())
-        }
-    }
-
-    /// Waits until the release runs on its empty volumes, and restores its backup.
-    async fn restore_release(&self, name: &str) -> Result<(), Error> {
-        let Operation { context, frontend, .. } = *self.operation;
-        // The release was removed from the blueprint meanwhile.
-        let Some(backup) = self.backup_of(&BackupSubject::Release(name.to_owned())) else { return Ok(()) };
-        let found = find(Path::new(&backup.name), self.options, &context.project)?;
-        let charts = charts(context).await?;
-        let releases = Releases::connect(context, frontend).await?;
-        let release = releases.await_target(backup, name, &charts).await?;
-        data::run_restore_hook(self.operation, name, &release, found).await
     }
 }

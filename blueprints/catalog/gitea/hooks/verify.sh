@@ -1,3 +1,0 @@
-copy=$(mktemp -d /data/scratch.XXXXXX)
-trap 'rm -rf "$copy"' EXIT
-sh /config/unpack.sh "$copy"

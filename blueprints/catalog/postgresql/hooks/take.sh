@@ -1,1 +1,0 @@
-exec pg_dump --format=custom app

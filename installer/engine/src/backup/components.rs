@@ -1,0 +1,157 @@
+//! Takes and tests the snapshots of components on a master, over SSH. Their plaintext never touches the local disk.
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use castrum_backup::Store;
+use castrum_backup::snapshot::{self, Origin, Script, Scripts};
+use castrum_config::stack::ScriptKind;
+use castrum_model::backup::{Backup, BackupReason};
+use castrum_model::names::ComponentName;
+use castrum_planner::backup::{healthy_masters, running_version, script};
+use castrum_planner::desired::Desired;
+use castrum_planner::lock::Pins;
+use castrum_planner::observed::Observed;
+use castrum_state::text::chain;
+use castrum_transport::Stdin;
+use tokio::sync::mpsc;
+
+use crate::access::environment::real_fleet;
+use crate::access::preview::{Preview, preview};
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::fleet::RealFleet;
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+use crate::reconcile::reach;
+use crate::script::{ScriptError, ScriptRunner};
+
+/// The observed masters of a cluster.
+pub(super) struct Snapshotter<'a> {
+    notifier: &'a dyn Notifier,
+    desired: Desired,
+    observed: Observed,
+    pins: Pins,
+    fleet: RealFleet,
+}
+
+impl<'a> Snapshotter<'a> {
+    /// Refuses the machines of a cluster that has since been rebuilt elsewhere.
+    pub(super) async fn observe(context: &Context, notifier: &'a dyn Notifier) -> Result<Self, Error> {
+        let record = context.existing_record()?;
+        let current = Box::pin(preview(context, notifier, Some(record.clone()))).await?;
+        current.refuse_abandoned_machines(&context.project)?;
+
+        let Preview { desired, observed, .. } = current;
+        let fleet = real_fleet(context, &record, &context.trust(&record.pins.cluster_id)?)?;
+        Ok(Self { notifier, desired, observed, pins: record.pins, fleet })
+    }
+
+    pub(super) async fn take(
+        &self,
+        store: &Store,
+        component: &ComponentName,
+        reason: BackupReason,
+    ) -> Result<Backup, Error> {
+        let master = Box::pin(self.connect(component)).await?;
+        let node = master.runner.node;
+        self.notifier.note(&format!("{component}: taking a snapshot on {node}, and verifying it\n"));
+
+        let origin = Origin {
+            component: component.clone(),
+            version: running_version(&self.desired, &self.observed, &self.pins, component, node),
+            node: node.clone(),
+            reason,
+            taken_at: castrum_backup::now(),
+        };
+        Ok(Box::pin(snapshot::take(store, &master, origin)).await?)
+    }
+
+    /// Returns the record with the result of the test.
+    pub(super) async fn verify(
+        &self,
+        store: &Store,
+        component: &ComponentName,
+        backup: &Backup,
+    ) -> Result<Backup, Error> {
+        let master = Box::pin(self.connect(component)).await?;
+        self.notifier.note(&format!("{component}: verifying {} on {}\n", backup.name, master.runner.node));
+        Ok(Box::pin(snapshot::verify(store, &master, backup)).await?)
+    }
+
+    /// Connects to the first reachable master on which the component is healthy.
+    async fn connect<'s>(&'s self, component: &'s ComponentName) -> Result<SshScripts<'s>, Error> {
+        let Self { desired, observed, .. } = self;
+        let mut error = Error::new(ErrorClass::Platform, format!("{component} is not healthy on any master"))
+            .hint(
+                "run `castrum status` to see why; if the component cannot recover, `castrum backup restore` \
+             re-creates it from an earlier backup",
+            );
+
+        for node in healthy_masters(desired, observed, component) {
+            let Some(endpoint) = reach(node, &desired.nodes[node], desired, observed) else { continue };
+            match self.fleet.session(&endpoint).await {
+                Ok(session) => return self.scripts(ScriptRunner { session, node, component }),
+                Err(failure) => {
+                    error = Error::from_failure(&format!("failed to connect to {node}: "), failure)
+                }
+            }
+        }
+        Err(error)
+    }
+
+    fn scripts<'s>(&self, runner: ScriptRunner<'s>) -> Result<SshScripts<'s>, Error> {
+        let ScriptRunner { node, component, .. } = runner;
+        let render = |kind| -> Result<String, Error> {
+            let text =
+                script(&self.desired, &self.observed, node, component, kind).with_class(ErrorClass::Other)?;
+            text.ok_or_else(|| {
+                Error::refused(format!("the stack does not define how to back up {component}"))
+            })
+        };
+        Ok(SshScripts {
+            snapshot: render(ScriptKind::Snapshot)?,
+            verify: render(ScriptKind::Verify)?,
+            runner,
+        })
+    }
+}
+
+struct SshScripts<'a> {
+    runner: ScriptRunner<'a>,
+    snapshot: String,
+    verify: String,
+}
+
+#[async_trait]
+impl Scripts for SshScripts<'_> {
+    async fn run(
+        &self,
+        script: Script,
+        stdin: mpsc::Receiver<Bytes>,
+        stdout: mpsc::Sender<Bytes>,
+    ) -> castrum_backup::Result<()> {
+        let text = match script {
+            Script::Snapshot => &self.snapshot,
+            Script::Verify => &self.verify,
+        };
+        let started = self.runner.start(script.name(), text, &[], script.suffix(), Stdin::pieces(stdin));
+        let mut output = Box::pin(started).await.map_err(|error| classify(&error))?;
+
+        while let Some(bytes) = output.next().await.map_err(|error| classify(&error))? {
+            // A receiver that has given up reports its own error.
+            if stdout.send(bytes).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn classify(error: &ScriptError) -> castrum_backup::Error {
+    let message = chain(error);
+    let hint = error.hint();
+    if matches!(error, ScriptError::Failed { .. }) {
+        castrum_backup::Error::ScriptFailed { message, hint }
+    } else {
+        castrum_backup::Error::ScriptInterrupted { message, hint }
+    }
+}

@@ -1,0 +1,159 @@
+//! The encrypted keyring in a backup store, with which a cluster is rebuilt after its project directory is lost.
+
+use castrum_backup::recovery::{self, RecoveryFile};
+use castrum_backup::storage::{self, Storage};
+use castrum_backup::{Keys, Store};
+use castrum_model::names::ClusterId;
+use castrum_state::keyring::{BackupKeysFile, KeyringFile, Unlock, storage_of};
+
+use crate::access::backup_store::{BackupSource, default_storage, own_keys, path_in};
+use crate::error::{Error, ErrorClass};
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+
+/// Fails unless the bucket of the `backup` section works, and the keyring can read the cluster's backups in it.
+pub(crate) async fn check_bucket(context: &Context) -> Result<(), Error> {
+    if context.blueprint.backup.is_none() || !context.environment().has_machines() {
+        return Ok(());
+    }
+
+    let bucket = default_storage(context)?;
+    let cluster = context.record()?.map(|record| record.pins.cluster_id);
+    let probed = storage::probe(&*bucket, cluster.as_ref()).await;
+    probed.map_err(|error| Error { class: ErrorClass::Preflight, ..error.into() })?;
+
+    let Some(cluster) = cluster else { return Ok(()) };
+    let keys = context.project.has_keyring()?.then(|| own_keys(context, &cluster)).transpose()?;
+    refuse_unknown_keys(&*bucket, &cluster, keys.as_ref()).await
+}
+
+/// Updates the keyring in the default store. Without a `backup` section, only the first backup puts one there.
+pub(crate) async fn store_recovery_files(context: &Context, notifier: &dyn Notifier) -> Result<(), Error> {
+    let keyring = context.project.keyring(&context.existing_record()?.pins.cluster_id)?;
+    store_recovery_files_of(context, notifier, &keyring).await
+}
+
+/// Like [`store_recovery_files`], for a keyring that the environment's passphrase may no longer unlock.
+pub(crate) async fn store_recovery_files_of(
+    context: &Context,
+    notifier: &dyn Notifier,
+    keyring: &KeyringFile,
+) -> Result<(), Error> {
+    if !context.environment().has_machines() {
+        return Ok(());
+    }
+
+    let storage = default_storage(context)?;
+    let record = context.existing_record()?;
+    let cluster = record.pins.cluster_id;
+    if context.blueprint.backup.is_none()
+        && recovery::read(&*storage, &cluster, RecoveryFile::Keyring).await?.is_none()
+    {
+        return Ok(());
+    }
+
+    let keys = Keys::parse(&keyring.open()?.seeds().backup_keys())?;
+    let store = Store::new(storage, cluster, keys).fenced(record.state.backup_epoch());
+    write_keyring(context, notifier, &store, keyring).await
+}
+
+/// Does nothing if `store` has the current keyring. Names the recovery key if it had none.
+pub(super) async fn write_recovery_files(
+    context: &Context,
+    notifier: &dyn Notifier,
+    store: &Store,
+) -> Result<(), Error> {
+    write_keyring(context, notifier, store, &context.project.keyring(store.cluster())?).await
+}
+
+async fn write_keyring(
+    context: &Context,
+    notifier: &dyn Notifier,
+    store: &Store,
+    keyring: &KeyringFile,
+) -> Result<(), Error> {
+    let storage = &**store.storage();
+    let cluster = store.cluster();
+    store.check_epoch().await?;
+
+    let current = storage_of(&context.project)?.read()?;
+    let stored = recovery::read(storage, cluster, RecoveryFile::Keyring).await?;
+    if stored.as_deref() == Some(current.as_slice()) {
+        return Ok(());
+    }
+    refuse_unknown_keys(storage, cluster, Some(store.keys())).await?;
+
+    // The keyring comes last, because it marks both files as current.
+    let keys = keyring.export_backup_keys(&store.keys().active_id())?;
+    recovery::write(storage, cluster, RecoveryFile::Keys, keys.into()).await?;
+    recovery::write(storage, cluster, RecoveryFile::Keyring, current.into()).await?;
+
+    if stored.is_none() {
+        let key = match keyring.unlock() {
+            Unlock::Passphrase(_) => "the keyring's passphrase".to_owned(),
+            Unlock::KeyFile(path) => format!("the file `{}`", path.display()),
+        };
+        notifier.note(&format!(
+            "note: the recovery key is {key}; store a copy away from this machine, because the backups in `{}` \
+             cannot be restored without it\n",
+            storage.location()
+        ));
+    }
+    Ok(())
+}
+
+/// The stored keyring may be the only one that decrypts the stored backups, so one that lacks its keys must not replace it.
+async fn refuse_unknown_keys(
+    storage: &dyn Storage,
+    cluster: &ClusterId,
+    keys: Option<&Keys>,
+) -> Result<(), Error> {
+    let Some(bytes) = recovery::read(storage, cluster, RecoveryFile::Keys).await? else { return Ok(()) };
+    let path = path_in(storage, cluster, RecoveryFile::Keys);
+    let stored = BackupKeysFile::open(&path, &bytes).map_err(|_| {
+        Error::other(format!("`{}` is damaged", path.display())).hint(
+            "if this project has the cluster's current keyring, delete that file and `keyring.age` beside it",
+        )
+    })?;
+    if keys.is_some_and(|keys| keys.contains(stored.key_id())) {
+        return Ok(());
+    }
+
+    let text = format!(
+        "`{}` has backups of the cluster {cluster}, but this project lacks their keys",
+        storage.location()
+    );
+    Err(Error::refused(text)
+        .hint("if the cluster is lost, run `castrum backup restore --all` in a fresh checkout")
+        .hint("if it still runs, use its current `.castrum/`, or run `castrum state recover`")
+        .hint(format!("to start over, store the backups elsewhere, or move `cluster-{cluster}` away")))
+}
+
+/// Gives a project without a keyring the one in the default store, or else that in the directory of `source`.
+pub(crate) async fn fetch_keyring(
+    context: &Context,
+    notifier: &dyn Notifier,
+    source: &BackupSource,
+) -> Result<(), Error> {
+    if context.project.has_keyring()? {
+        return Ok(());
+    }
+
+    let cluster = context.existing_record()?.pins.cluster_id;
+    let keyring = context.project.keyring(&cluster)?;
+    let mut candidates = vec![default_storage(context)?];
+    candidates.extend(source.directory.as_deref().map(storage::directory));
+
+    for candidate in candidates {
+        if let Some(bytes) = recovery::read(&*candidate, &cluster, RecoveryFile::Keyring).await? {
+            let path = path_in(&*candidate, &cluster, RecoveryFile::Keyring);
+            keyring.import(&path, &bytes)?;
+            notifier.note(&format!("fetched the keyring from `{}`\n", path.display()));
+            return Ok(());
+        }
+    }
+
+    let text =
+        format!("the keyring `{}` is missing, and no backup store has a copy", keyring.path().display());
+    Err(Error::refused(text).hint("check `backup.to`, or name the directory with the backups in `--from`"))
+}

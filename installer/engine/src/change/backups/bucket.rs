@@ -1,0 +1,118 @@
+//! Checks the bucket of the `backup` section, and keeps the encrypted keyring in it.
+
+use std::time::Duration;
+
+use castrum_config::blueprint::Blueprint;
+use castrum_model::keys::RotationStage;
+use castrum_planner::diff::{Fields, fields};
+use castrum_planner::lock::ClusterState;
+use castrum_state::keyring::KeyringFile;
+use serde_json::json;
+
+use super::within;
+use crate::backup::{check_bucket, store_recovery_files, store_recovery_files_of};
+use crate::change::intent::Goal;
+use crate::change::prepare::Plan;
+use crate::error::{Error, ErrorClass};
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+use crate::project::stack_secrets::pin_secrets;
+
+/// The key of the section among the values that the state records as applied.
+pub(crate) const SECTION: &str = "backup";
+/// How long a run waits for a bucket that it needs, and for one that it can do without.
+const REQUIRED_TIMEOUT: Duration = Duration::from_mins(1);
+const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Empty without the section.
+pub(crate) fn section_values(blueprint: &Blueprint) -> Fields {
+    fields(&json!(blueprint.backup))
+}
+
+fn is_applied(blueprint: &Blueprint, state: &ClusterState) -> bool {
+    state.applied_infrastructure().get(SECTION) == Some(&section_values(blueprint))
+}
+
+/// Whether the plan must not run without the bucket: it changes the section, its credential or the keys.
+fn is_required(plan: &Plan<'_>) -> Result<bool, Error> {
+    let Plan { context, intent, record, .. } = plan;
+    let Some(settings) = &context.blueprint.backup else { return Ok(false) };
+    if !intent.goal.requires_health() {
+        return Ok(intent.goal == Goal::RotateKeys);
+    }
+    let Some(record) = record else { return Ok(true) };
+    if !record.state.restores().is_empty() {
+        return Ok(false);
+    }
+
+    let mut pins = record.pins.clone();
+    pin_secrets(context.platform(), &context.project, &context.base_dir, &mut pins)?;
+    let is_same_credential =
+        pins.secrets.get(&settings.credentials) == record.pins.secrets.get(&settings.credentials);
+    Ok(!is_same_credential || !is_applied(&context.blueprint, &record.state))
+}
+
+/// Writes to the bucket as a test. Only warns about a bucket that has worked before, so that its outage blocks no repair.
+pub(crate) async fn check(plan: &Plan<'_>, notifier: &dyn Notifier) -> Result<(), Error> {
+    let Some(settings) = &plan.context.blueprint.backup else { return Ok(()) };
+    let must_work = is_required(plan)?;
+    let limit = if must_work { REQUIRED_TIMEOUT } else { OPTIONAL_TIMEOUT };
+    let Err(error) = within(limit, Box::pin(check_bucket(plan.context))).await else { return Ok(()) };
+
+    let bucket = &settings.to;
+    if must_work {
+        let error =
+            error.context(format!("nothing was changed, because backups cannot be stored in `{bucket}`"));
+        return Err(Error { class: ErrorClass::Preflight, ..error }
+            .hint("correct the `backup` section, or run the command again when the bucket works"));
+    }
+    notifier.note(&format!("warning: backups cannot be stored in `{bucket}`: {}\n", error.summary()));
+    Ok(())
+}
+
+/// Stores the keyring if the run gives the masters a new bucket or lets them encrypt with a new key. Without the keyring,
+/// nobody could read their backups after the loss of this machine.
+pub(crate) async fn store_keyring_before_run(plan: &Plan<'_>, notifier: &dyn Notifier) -> Result<(), Error> {
+    let Plan { context, intent, preview, .. } = plan;
+    let Some(settings) = &context.blueprint.backup else { return Ok(()) };
+    let activates_key = preview.desired.keys.stage == RotationStage::Overlap && intent.goal != Goal::Restore;
+    if !activates_key && !is_required(plan)? {
+        return Ok(());
+    }
+
+    within(REQUIRED_TIMEOUT, Box::pin(store_recovery_files(context, notifier))).await.map_err(|error| {
+        error
+            .context(format!(
+                "no node was changed, because the keyring cannot be stored in `{}`",
+                settings.to
+            ))
+            .hint("remove the cause, and run `castrum apply`")
+    })
+}
+
+/// Updates the backup store's copy of the keyring, or warns.
+pub(crate) async fn update_keyring(context: &Context, notifier: &dyn Notifier) {
+    let stored = within(OPTIONAL_TIMEOUT, Box::pin(store_recovery_files(context, notifier))).await;
+    warn_unless_stored(notifier, stored);
+}
+
+/// Like [`update_keyring`], for a keyring that has just got a new passphrase or key.
+pub(crate) async fn update_resealed_keyring(
+    context: &Context,
+    notifier: &dyn Notifier,
+    keyring: &KeyringFile,
+) {
+    let stored =
+        within(REQUIRED_TIMEOUT, Box::pin(store_recovery_files_of(context, notifier, keyring))).await;
+    warn_unless_stored(notifier, stored);
+}
+
+fn warn_unless_stored(notifier: &dyn Notifier, stored: Result<(), Error>) {
+    if let Err(error) = stored {
+        notifier.note(&format!(
+            "warning: the backup store's copy of the keyring was not updated: {}\n\
+             hint: remove the cause, and run `castrum backup create`; until then, keep any earlier recovery key\n",
+            error.summary()
+        ));
+    }
+}

@@ -1,0 +1,124 @@
+//! Decides which backups to take, test and prune. It does no I/O, and needs no memory beyond the store.
+
+mod retention;
+#[cfg(test)]
+mod tests;
+
+use castrum_model::backup::{Backup, BackupSettings, BackupSubject, Retention, Verification};
+use castrum_model::names::Timestamp;
+use croner::Cron;
+
+use crate::listing::is_regular;
+use crate::{Error, Listing, MINUTE_MILLIS, Result, is_future, utc};
+
+pub use retention::expired;
+
+/// A new subject gets its first backup after this time, unless the schedule comes first.
+const FIRST_BACKUP_MILLIS: u64 = 10 * MINUTE_MILLIS;
+/// A failed backup is repeated after this time, unless the schedule comes first.
+const RETRY_MILLIS: u64 = 10 * MINUTE_MILLIS;
+/// How long a backup may be due before it is overdue.
+const GRACE_MILLIS: u64 = 120 * MINUTE_MILLIS;
+
+#[derive(Debug, Clone)]
+pub struct Policy {
+    schedule: Cron,
+    verify: Cron,
+    keep: Retention,
+}
+
+impl Policy {
+    pub fn new(settings: &BackupSettings) -> Result<Self> {
+        let parse = |field: &str, text: &str| {
+            text.parse::<Cron>().map_err(|error| {
+                Error::Invalid(format!("`backup.{field}` is not a cron expression: {error}"))
+            })
+        };
+        Ok(Self {
+            schedule: parse("schedule", &settings.schedule)?,
+            verify: parse("verify", &settings.verify)?,
+            keep: settings.keep,
+        })
+    }
+}
+
+/// A subject that exists now, and should have backups.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SubjectState {
+    pub subject: BackupSubject,
+    pub created_at: Timestamp,
+    /// When the last attempt failed. Forgetting it only brings the next attempt forward.
+    pub failed_at: Option<Timestamp>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct BackupPlan {
+    pub take: Vec<BackupSubject>,
+    /// A backup stays here until its record has a new result, so the caller must space out its attempts.
+    pub verify: Vec<Backup>,
+    pub prune: Vec<Backup>,
+    pub overdue: Vec<BackupSubject>,
+}
+
+pub fn plan_backups(
+    subjects: &[SubjectState],
+    stored: &Listing,
+    policy: &Policy,
+    now: Timestamp,
+) -> BackupPlan {
+    let tick = last_tick(&policy.schedule, now);
+    let verify_tick = last_tick(&policy.verify, now);
+    let before_grace = Timestamp(now.0.saturating_sub(GRACE_MILLIS));
+    let tick_before_grace = last_tick(&policy.schedule, before_grace);
+
+    let mut groups = stored.by_subject();
+    let mut plan = BackupPlan { prune: expired(stored, policy.keep, now), ..BackupPlan::default() };
+    for state in subjects {
+        let backups = counted(&groups.remove(&state.subject).unwrap_or_default(), now);
+        let is_due = |tick: Timestamp, time: Timestamp| match backups.last() {
+            Some(newest) => tick > newest.taken_at,
+            None => {
+                tick > state.created_at
+                    || time.since(state.created_at) >= FIRST_BACKUP_MILLIS
+                    || is_future(state.created_at, now)
+            }
+        };
+        let has_just_failed =
+            state.failed_at.is_some_and(|at| (tick..=now).contains(&at) && now.since(at) < RETRY_MILLIS);
+
+        if is_due(tick, now) && !has_just_failed {
+            plan.take.push(state.subject.clone());
+        }
+        if is_due(tick_before_grace, before_grace) {
+            plan.overdue.push(state.subject.clone());
+        }
+        plan.verify.extend(due_for_test(&backups, verify_tick, now).cloned());
+    }
+    plan
+}
+
+/// The backups that count for the schedule and the retention.
+fn counted<'a>(backups: &[&'a Backup], now: Timestamp) -> Vec<&'a Backup> {
+    backups.iter().copied().filter(|backup| is_regular(backup) && !is_future(backup.taken_at, now)).collect()
+}
+
+fn due_for_test<'a>(backups: &[&'a Backup], tick: Timestamp, now: Timestamp) -> Option<&'a Backup> {
+    let newest = *backups.last()?;
+    let last_test = backups
+        .iter()
+        .filter_map(|backup| Some((backup.verification.at()?, &backup.verification)))
+        .filter(|(at, _)| !is_future(*at, now))
+        .max_by_key(|(at, _)| *at);
+
+    let is_due = last_test.is_none_or(|(at, result)| {
+        let has_passed = matches!(result, Verification::Restored { .. });
+        tick > at || (!has_passed && newest.verification == Verification::Readable)
+    });
+    is_due.then_some(newest)
+}
+
+/// The last time up to `now` that the schedule names, or 0 if there is none.
+fn last_tick(schedule: &Cron, now: Timestamp) -> Timestamp {
+    let millis = schedule.find_previous_occurrence(&utc(now), true).map_or(0, |tick| tick.timestamp_millis());
+    Timestamp(u64::try_from(millis).unwrap_or_default())
+}

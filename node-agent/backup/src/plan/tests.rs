@@ -1,0 +1,68 @@
+use castrum_model::backup::BackupReason;
+
+use super::*;
+use crate::DAY_MILLIS;
+use crate::testing::{backup, day, failed, listing, live, restored, settings};
+
+fn on_day(number: u64) -> Backup {
+    backup("a/db", day(number))
+}
+
+fn plan(stored: &Listing, failed_at: Option<Timestamp>, now: Timestamp) -> BackupPlan {
+    let state = SubjectState { subject: on_day(0).subject(), created_at: day(0), failed_at };
+    plan_backups(&[state], stored, &Policy::new(&settings()).expect("a policy"), now)
+}
+
+fn kept_days(stored: &Listing, keep: Retention, today: u64) -> Vec<u64> {
+    let gone = expired(stored, keep, day(today));
+    let kept = stored.backups.iter().filter(|backup| !gone.contains(backup));
+    kept.map(|backup| backup.taken_at.since(day(0)) / DAY_MILLIS).collect()
+}
+
+#[test]
+fn new_and_failed_subjects_wait_for_ten_minutes_or_the_schedule() {
+    let minute = |number: u64| day(0).plus(number * MINUTE_MILLIS);
+    let takes = |failed_at, now| plan(&Listing::default(), failed_at, now).take.len();
+
+    assert_eq!([9, 10].map(|now| takes(None, minute(now))), [0, 1]);
+    assert_eq!([29, 30].map(|now| takes(Some(minute(20)), minute(now))), [0, 1]);
+    assert_eq!([1439, 1440].map(|now| takes(Some(minute(1438)), minute(now))), [0, 1]);
+}
+
+#[test]
+fn newest_backup_is_tested_first_then_on_schedule_and_after_a_failure() {
+    assert_eq!(plan(&listing([on_day(0), on_day(1)]), None, day(2)).verify, [on_day(1)]);
+
+    let passed = listing([restored(on_day(0)), on_day(1)]);
+    assert!(plan(&passed, None, day(6)).verify.is_empty());
+    assert_eq!(plan(&passed, None, day(7)).verify, [on_day(1)]);
+
+    assert!(plan(&listing([failed(on_day(0))]), None, day(2)).verify.is_empty());
+    assert_eq!(plan(&listing([failed(on_day(0)), on_day(1)]), None, day(2)).verify, [on_day(1)]);
+}
+
+#[test]
+fn periods_count_only_if_they_have_a_backup() {
+    let keep = Retention { last: 1, daily: 2, weekly: 3, monthly: 3 };
+    // 31 January, 29 February, two Sundays, and two days.
+    assert_eq!(kept_days(&listing((0..=73).map(on_day)), keep, 500), [30, 59, 62, 69, 72, 73]);
+}
+
+#[test]
+fn worse_backups_displace_no_better_one() {
+    let stored = listing([
+        restored(on_day(0)),
+        Backup { reason: BackupReason::BeforeChange, ..on_day(1) },
+        on_day(2),
+        on_day(3),
+        live(on_day(4)),
+        live(on_day(5)),
+        failed(on_day(6)),
+        Backup { reason: BackupReason::BeforeRestore, ..on_day(7) },
+        on_day(900),
+    ]);
+    let keep = Retention { last: 1, ..Retention::default() };
+
+    assert_eq!(kept_days(&stored, keep, 14), [0, 1, 3, 5, 6, 7, 900]);
+    assert_eq!(kept_days(&stored, keep, 21), [0, 3, 5, 6, 900]);
+}

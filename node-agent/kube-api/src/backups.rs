@@ -1,0 +1,267 @@
+//! The custom resource `BackupJob`, and the status that the backup controller publishes.
+//!
+//! The CLI creates a job and follows it. The master that has the Lease carries it out, and its successor continues it.
+
+use castrum_model::backup::{BackupReason, BackupSubject};
+use castrum_model::names::{ClusterId, NodeName, Timestamp};
+use castrum_model::volumes::ClaimName;
+use k8s_openapi::ClusterResourceScope;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The Lease in the system namespace. Its holder is Castrum's name for a master.
+pub const LEASE: &str = "backup-controller";
+/// The `ConfigMap` in the system namespace that has a [`BackupStatus`] as JSON under [`DATA_KEY`].
+pub const STATUS_CONFIG_MAP: &str = "backup-status";
+/// The `ConfigMap` in the system namespace that has the cluster's epoch under [`DATA_KEY`]. Without it, the epoch is 0.
+pub const EPOCH_CONFIG_MAP: &str = "backup-epoch";
+pub const DATA_KEY: &str = "value";
+/// The namespace of the scratch volumes and pods that test backups.
+pub const VERIFY_NAMESPACE: &str = "castrum-verify";
+
+/// On a claim, or on a pod for all its claims: `freeze` (the default), `live` or `skip`.
+pub const MODE_ANNOTATION: &str = "castrum.internal/backup";
+/// On a claim or its pod: how long the pods may stay frozen, such as `30s`.
+pub const MAX_PAUSE_ANNOTATION: &str = "castrum.internal/backup-max-pause";
+/// On a claim or its pod: a script for `sh -ec`, or a command as a JSON array, that tests restored files.
+pub const CHECK_ANNOTATION: &str = "castrum.internal/backup-check";
+/// On a claim or its pod: the container whose image runs the check. The default is the first that mounts the claim.
+pub const CHECK_CONTAINER_ANNOTATION: &str = "castrum.internal/backup-check-container";
+
+/// Deleting the object cancels the job.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct BackupJob {
+    pub metadata: ObjectMeta,
+    pub spec: JobSpec,
+    #[serde(default)]
+    pub status: JobStatus,
+}
+
+impl BackupJob {
+    pub fn name(&self) -> &str {
+        self.metadata.name.as_deref().unwrap_or_default()
+    }
+}
+
+impl k8s_openapi::Resource for BackupJob {
+    const API_VERSION: &str = "castrum.internal/v1";
+    const GROUP: &str = "castrum.internal";
+    const KIND: &str = "BackupJob";
+    const VERSION: &str = "v1";
+    const URL_PATH_SEGMENT: &str = "backupjobs";
+    type Scope = ClusterResourceScope;
+}
+
+impl k8s_openapi::Metadata for BackupJob {
+    type Ty = ObjectMeta;
+
+    fn metadata(&self) -> &ObjectMeta {
+        &self.metadata
+    }
+
+    fn metadata_mut(&mut self) -> &mut ObjectMeta {
+        &mut self.metadata
+    }
+}
+
+/// The immutable `spec` of a `BackupJob`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct JobSpec {
+    pub store: JobStore,
+    pub task: JobTask,
+    /// How long a pod may take to stop, or to start.
+    pub timeout_seconds: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum JobStore {
+    /// The bucket of the blueprint's `backup` section.
+    Bucket,
+    /// A store that the CLI serves through `castrum-kube backup attach`, such as a directory.
+    Attached,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all_fields = "camelCase")]
+pub enum JobTask {
+    /// Backs up these claims and those that share pods with them. `None` selects all claims and the images.
+    Create { claims: Option<Vec<ClaimName>>, reason: BackupReason },
+    /// Restores these backups as a test.
+    Verify { backups: Vec<String> },
+    Restore {
+        items: Vec<RestoreItem>,
+        /// Whether the data that is replaced is backed up first.
+        save_first: bool,
+        /// The other cluster that has taken the backups.
+        from_cluster: Option<ClusterId>,
+    },
+    /// Deletes these backups, and frees their space.
+    Delete { backups: Vec<String> },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind")]
+pub enum RestoreItem {
+    /// Replaces the files of `target`, which is created if it does not exist.
+    Claim { backup: String, target: ClaimName },
+    /// Gives a lost local volume an empty directory.
+    Empty { target: ClaimName },
+    /// Adds the images that the registry lacks.
+    Images { backup: String },
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct JobStatus {
+    pub stage: JobStage,
+    /// When the stage began, in Unix seconds.
+    pub since: i64,
+    /// The work in progress, or the cause of the failure.
+    pub message: Option<String>,
+    /// Only grows.
+    pub results: Vec<JobResult>,
+    /// The claims that get neither pods nor backups. A failed restore keeps those that it has left empty or incomplete,
+    /// until another restore of them succeeds or this job is deleted.
+    pub held: Vec<ClaimName>,
+    /// Those of `held` that a restore has created empty, or has begun to change.
+    pub incomplete: Vec<ClaimName>,
+    /// The local volumes beside which a restore has put its files.
+    pub staged: Vec<StagedVolume>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StagedVolume {
+    pub claim: ClaimName,
+    /// The name of the `PersistentVolume`.
+    pub volume: String,
+    pub node: NodeName,
+    /// Whether the volume had no directory on any node.
+    pub is_lost: bool,
+}
+
+/// The stages of a job, in order. Only a restore has those between `Running` and `Succeeded`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum JobStage {
+    #[default]
+    Pending,
+    /// A restore downloads the files while the pods still run.
+    Running,
+    Stopping,
+    /// The data that will be replaced is backed up.
+    Saving,
+    /// The restored files replace the current ones. From here on, the job cannot be undone.
+    Switching,
+    Succeeded,
+    Failed,
+}
+
+impl JobStage {
+    pub fn has_ended(self) -> bool {
+        matches!(self, Self::Succeeded | Self::Failed)
+    }
+}
+
+/// The outcome for one subject.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobResult {
+    /// `NAMESPACE/CLAIM`, `images`, or the name of a component.
+    pub subject: String,
+    pub outcome: Outcome,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "kind")]
+pub enum Outcome {
+    Created {
+        backup: String,
+    },
+    /// The backup's record has the result of the test.
+    Tested {
+        backup: String,
+    },
+    /// `None` for an empty volume.
+    Restored {
+        backup: Option<String>,
+    },
+    Deleted {
+        backup: String,
+    },
+    /// Does not fail the job.
+    Warning {
+        message: String,
+    },
+    /// Names the cause and the next step.
+    Failed {
+        message: String,
+    },
+}
+
+/// The first line that the CLI sends to `castrum-kube backup attach`. It has no `Debug`, because it holds secrets.
+#[derive(Serialize, Deserialize)]
+pub struct Attachment {
+    pub job: String,
+    /// The store's location, for messages.
+    pub location: String,
+    /// The backup keys of the job's `from_cluster`.
+    pub foreign_keys: Option<String>,
+}
+
+/// The state of the scheduled backups.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct BackupStatus {
+    /// The controller renews the status at least every five minutes.
+    pub updated_at: Timestamp,
+    /// Null without a `backup` section.
+    pub bucket: Option<String>,
+    pub subjects: Vec<SubjectStatus>,
+    pub problems: Vec<BackupProblem>,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct SubjectStatus {
+    pub subject: BackupSubject,
+    pub last_backup: Option<Timestamp>,
+    /// The last successful test restore.
+    pub last_verified: Option<Timestamp>,
+}
+
+/// A condition that raises an alert.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct BackupProblem {
+    pub kind: ProblemKind,
+    /// As in a job's result, or the bucket's URL.
+    pub subject: String,
+    /// Names the cause and the remedy.
+    pub message: String,
+}
+
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+    strum::Display,
+    strum::IntoStaticStr,
+)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+pub enum ProblemKind {
+    BackupFailed,
+    BackupOverdue,
+    /// The newest backup is a `live` copy that nobody has asked for.
+    BackupInconsistent,
+    InvalidAnnotation,
+    VerificationFailed,
+    NotVerified,
+    RestoreUnfinished,
+}

@@ -1,0 +1,143 @@
+//! Takes, tests, prunes and restores backups.
+//!
+//! The master that has the Lease runs the [`schedule`] and the `BackupJob`s ([`jobs`]). It alone uses the store. The
+//! [`worker`] of each node reads and writes the files of volumes on its request.
+
+mod attach;
+mod capture;
+mod claims;
+mod client;
+mod cluster;
+mod components;
+mod csi;
+mod job;
+mod jobs;
+mod lease;
+mod locks;
+mod mount;
+mod operations;
+mod options;
+mod report;
+mod restore;
+mod schedule;
+mod take;
+mod tasks;
+mod temporary;
+mod verify;
+mod worker;
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::Result;
+use castrum_kube_api::backups::BackupJob;
+use futures_util::future::join3;
+use kube::Api;
+use tokio::time::sleep;
+
+use crate::controller::Controller;
+use crate::status::{StatusFile, describe};
+use cluster::Cluster;
+use job::Job;
+
+/// Messages can contain text from tenants and nodes.
+const MAX_MESSAGE_BYTES: usize = 800;
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Keep local snapshots. With the Lease, also run the schedule and the jobs
+    Controller(cluster::Args),
+    /// Connect standard input and output to this master's controller
+    Attach,
+    /// Serve this master's local snapshots on standard input and output
+    ServeLocal,
+    #[command(flatten)]
+    Node(worker::Command),
+}
+
+pub async fn run(command: Command) -> Result<()> {
+    match command {
+        Command::Controller(args) => Box::pin(run_controller(args)).await,
+        Command::Attach => attach::connect_stdio(),
+        Command::ServeLocal => Box::pin(components::serve_local()).await,
+        Command::Node(command) => Box::pin(worker::run(command)).await,
+    }
+}
+
+async fn run_controller(args: cluster::Args) -> Result<()> {
+    let cluster = Rc::new(Cluster::new(args).await?);
+    // Later problems raise alerts. A failing health check would block the rollout or the restore that solves them.
+    StatusFile::new()?.report(&Ok(()))?;
+
+    tokio::select! {
+        result = Box::pin(lead_when_elected(&cluster)) => result,
+        () = Box::pin(components::keep_local_snapshots(&cluster)) => Ok(()),
+    }
+}
+
+async fn lead_when_elected(cluster: &Rc<Cluster>) -> Result<()> {
+    let controller = Controller::default();
+    let cache = controller.watch(Api::all(cluster.client.clone()), "", |job: &BackupJob| Some(job.clone()));
+
+    loop {
+        let term = Box::pin(lease::acquire(cluster)).await;
+        tracing::info!("this master has the Lease");
+
+        let work = join3(
+            Box::pin(jobs::run(cluster, &controller, &cache)),
+            Box::pin(schedule::run(cluster, &cache)),
+            Box::pin(temporary::collect_garbage(cluster)),
+        );
+        tokio::select! {
+            // After a suspension of the process, the term must end before any work continues.
+            biased;
+            () = Box::pin(term.keep(cluster)) => tracing::warn!("lost the Lease, and stopped all work"),
+            result = cluster.attachments.listen() => result?,
+            _ = work => {}
+        }
+        cluster.attachments.close();
+    }
+}
+
+/// An error with its causes and the store's hint, as one line of bounded length.
+fn explain(error: &anyhow::Error) -> String {
+    let hint = error.chain().find_map(|cause| cause.downcast_ref::<castrum_backup::Error>()?.hint());
+    let cause = describe(error);
+    clean(&match hint {
+        Some(hint) => format!("{cause}; {hint}"),
+        None => cause,
+    })
+}
+
+/// Removes control characters. Shortens a long text in the middle, because the remedy is at its end.
+fn clean(text: &str) -> String {
+    let text = text.replace(char::is_control, " ");
+    if text.len() <= MAX_MESSAGE_BYTES {
+        return text;
+    }
+
+    let start = &text[..text.floor_char_boundary(MAX_MESSAGE_BYTES / 2)];
+    let end = &text[text.ceil_char_boundary(text.len() - MAX_MESSAGE_BYTES / 2)..];
+    format!("{start} ... {end}")
+}
+
+/// Waits for a value that another future of this process provides.
+async fn wait_for<T>(mut value: impl FnMut() -> Option<T>) -> T {
+    loop {
+        if let Some(value) = value() {
+            return value;
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_message_keeps_its_cause_and_its_remedy() {
+        let cleaned = clean(&format!("cause\x1b\n{}remedy", "€".repeat(9000)));
+        assert!(cleaned.starts_with("cause  €") && cleaned.ends_with("remedy") && cleaned.len() < 1000);
+    }
+}

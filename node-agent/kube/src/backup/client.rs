@@ -1,0 +1,261 @@
+//! The controller's side of the workers' protocol. Dropping a future closes its connection, which stops the work on the node.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use castrum_backup::Repository;
+use castrum_backup::restic::{Permission, Server};
+use castrum_model::backup::ResticSnapshot;
+use castrum_model::names::{NodeName, Timestamp};
+use futures_util::future::join;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncBufRead, AsyncWriteExt as _, BufReader};
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use super::worker::protocol::{
+    self, BUFFER_BYTES, CloneReport, Failure, PORT, Request, ResticAction, Source,
+};
+pub use super::worker::protocol::{Damaged, FileLocation, NoRoom, NodeVolumes};
+use crate::tls::TlsFiles;
+use crate::wire::{self, ClientStream};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// A worker sends the reason before it deletes clones, so the reason arrives at about the time at which their backup fails.
+const LOSS_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+#[derive(Clone)]
+pub struct Workers {
+    connector: TlsConnector,
+}
+
+impl Workers {
+    pub fn new(tls: &TlsFiles) -> Result<Self> {
+        Ok(Self { connector: tls.connector()? })
+    }
+
+    pub fn at(&self, node: NodeName, address: IpAddr) -> Worker {
+        Worker { node, address, connector: self.connector.clone() }
+    }
+}
+
+/// The worker of one node. Each `progress` function gets the number of bytes that were transferred so far.
+#[derive(Clone)]
+pub struct Worker {
+    pub node: NodeName,
+    address: IpAddr,
+    connector: TlsConnector,
+}
+
+impl Worker {
+    pub async fn inventory(&self) -> Result<NodeVolumes> {
+        self.call(&Request::Inventory).await
+    }
+
+    /// Captures the volumes at one instant. The inner error tells why the node cannot do that, and the remedy.
+    pub async fn clone_volumes(
+        &self,
+        locations: &[FileLocation],
+        max_pause: Duration,
+    ) -> Result<Result<Clones, String>> {
+        let requested_at = castrum_backup::now();
+        let mut connection = self.send(&Request::Clone { locations: locations.to_vec(), max_pause }).await?;
+        let report: Result<CloneReport, String> = self.receive(&mut connection).await?;
+
+        Ok(report.map(|CloneReport { delay, pause, sources }| {
+            // Retention depends on this time, so the node's clock has no say.
+            let delay = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
+            let taken_at = requested_at.plus(delay).min(castrum_backup::now());
+            Clones { taken_at, pause, sources, worker: self.clone(), connection, loss: None }
+        }))
+    }
+
+    /// Freezes the node's pods that mount the volumes, for at most `max_pause`.
+    pub async fn freeze(&self, locations: &[FileLocation], max_pause: Duration) -> Result<Frozen> {
+        let mut connection = self.send(&Request::Freeze { locations: locations.to_vec(), max_pause }).await?;
+        self.receive::<()>(&mut connection).await?;
+        Ok(Frozen { worker: self.clone(), connection })
+    }
+
+    /// Reads the files in place, while pods may change them.
+    pub async fn back_up(
+        &self,
+        location: &FileLocation,
+        repository: &Repository,
+        progress: &dyn Fn(u64),
+    ) -> Result<ResticSnapshot> {
+        self.back_up_source(Source::Live(location.clone()), repository, progress).await
+    }
+
+    /// A local volume is staged beside its current files under `id`, until [`Self::activate`] or [`Self::discard`]. Images are
+    /// added to the existing ones. A mounted volume is overwritten.
+    pub async fn restore(
+        &self,
+        repository: &Repository,
+        snapshot: &ResticSnapshot,
+        target: &FileLocation,
+        id: &str,
+        progress: &dyn Fn(u64),
+    ) -> Result<()> {
+        let action =
+            ResticAction::Restore { snapshot: snapshot.clone(), target: target.clone(), id: id.to_owned() };
+        self.run_restic(repository, action, progress).await.map(drop)
+    }
+
+    /// Replaces the files of a local volume by those staged under `id`, in one step, unless that has happened.
+    pub async fn activate(&self, volume: &str, id: &str) -> Result<()> {
+        self.call(&Request::Activate { volume: volume.to_owned(), id: id.to_owned() }).await
+    }
+
+    /// Deletes the staged files of a local volume, if there are any.
+    pub async fn discard(&self, volume: &str) -> Result<()> {
+        self.call(&Request::Discard { volume: volume.to_owned() }).await
+    }
+
+    /// Restores into a temporary directory.
+    pub async fn test_restore(&self, repository: &Repository, snapshot: &ResticSnapshot) -> Result<()> {
+        self.run_restic(repository, ResticAction::TestRestore(snapshot.clone()), &drop).await.map(drop)
+    }
+
+    /// Creates the repository, unless it exists.
+    pub async fn init(&self, repository: &Repository) -> Result<()> {
+        if !repository.exists().await? {
+            repository.prepare_init().await?;
+            self.run_restic(repository, ResticAction::Init, &drop).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks the repository's structure, and either all its data or a random sample.
+    pub async fn check(&self, repository: &Repository, all_data: bool) -> Result<()> {
+        self.run_restic(repository, ResticAction::Check { all_data }, &drop).await.map(drop)
+    }
+
+    /// Deletes the data that no snapshot refers to. The worker may then delete any file, so it must be a master's.
+    pub async fn prune(&self, repository: &Repository) -> Result<()> {
+        self.run_restic(repository, ResticAction::Prune, &drop).await.map(drop)
+    }
+
+    async fn back_up_source(
+        &self,
+        source: Source,
+        repository: &Repository,
+        progress: &dyn Fn(u64),
+    ) -> Result<ResticSnapshot> {
+        let snapshot = self.run_restic(repository, ResticAction::BackUp(source), progress).await?;
+        snapshot.with_context(|| format!("{} has not reported a snapshot", self.node))
+    }
+
+    /// Serves the repository to the node until the action ends.
+    async fn run_restic(
+        &self,
+        repository: &Repository,
+        action: ResticAction,
+        progress: &dyn Fn(u64),
+    ) -> Result<Option<ResticSnapshot>> {
+        let permission = match action {
+            ResticAction::Init | ResticAction::BackUp(_) => Permission::Append,
+            ResticAction::Prune => Permission::Delete,
+            _ => Permission::Read,
+        };
+        let server = Arc::new(Server::new(repository.clone(), permission));
+        let request = Request::Restic { password: repository.password().to_owned(), action };
+        let (mut from_node, to_node) = tokio::io::split(self.send(&request).await?);
+        // The server closes its end when restic exits, but the node may have more to do.
+        let (server_end, relay_end) = tokio::io::duplex(BUFFER_BYTES);
+        let (responses, requests) = tokio::io::split(relay_end);
+        let serving = Arc::clone(&server).serve_until_store_fails(server_end);
+
+        let outcome = async {
+            protocol::read_frames(&mut from_node, requests).await.with_context(|| self.disconnected())?;
+            self.receive::<Option<ResticSnapshot>>(BufReader::new(from_node)).await
+        };
+        let report_progress = async {
+            loop {
+                sleep(PROGRESS_INTERVAL).await;
+                progress(server.transferred_bytes());
+            }
+        };
+        let background = join(protocol::forward(responses, to_node), report_progress);
+        let snapshot = tokio::select! {
+            // A failure of the store must not pass for damage. Restic would also retry it for 15 minutes.
+            biased;
+            error = Box::pin(serving) => return Err(error.into()),
+            outcome = outcome => outcome?,
+            (_, never) = background => never,
+        };
+        Ok(snapshot.map(|snapshot| ResticSnapshot { added_bytes: server.added_bytes(), ..snapshot }))
+    }
+
+    async fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
+        self.receive(self.send(request).await?).await
+    }
+
+    async fn send(&self, request: &Request) -> Result<Box<ClientStream>> {
+        let send = async {
+            let mut connection = Box::new(wire::connect(&self.connector, self.address, PORT).await?);
+            protocol::limit_retransmissions(connection.get_ref().get_ref().0)?;
+            wire::write_line(&mut connection, request).await?;
+            anyhow::Ok(connection)
+        };
+        Box::pin(send).await.with_context(|| format!("volume-backup on {} is unreachable", self.node))
+    }
+
+    async fn receive<T: DeserializeOwned>(&self, connection: impl AsyncBufRead + Unpin) -> Result<T> {
+        let response: Result<T, Failure> =
+            wire::read_line(connection).await.with_context(|| self.disconnected())?;
+        response.map_err(|failure| failure.to_error(&self.node))
+    }
+
+    fn disconnected(&self) -> String {
+        format!("lost the connection to volume-backup on {}", self.node)
+    }
+}
+
+/// The files of several volumes at one instant. The node deletes them when this value is dropped.
+pub struct Clones {
+    pub taken_at: Timestamp,
+    /// How long the pods were frozen.
+    pub pause: Duration,
+    sources: Vec<Source>,
+    worker: Worker,
+    connection: Box<ClientStream>,
+    /// Why the node has deleted the clones early.
+    loss: Option<Failure>,
+}
+
+impl Clones {
+    /// Backs up the clone of the location at `index`. Fails with [`NoRoom`] if the node had to delete the clones.
+    pub async fn back_up(
+        &mut self,
+        index: usize,
+        repository: &Repository,
+        progress: &dyn Fn(u64),
+    ) -> Result<ResticSnapshot> {
+        let source = self.sources.get(index).context("the node has not cloned every volume")?;
+        let snapshot = self.worker.back_up_source(source.clone(), repository, progress).await;
+
+        if snapshot.is_err()
+            && let Ok(Ok(loss)) = timeout(LOSS_REPORT_TIMEOUT, wire::read_line(&mut self.connection)).await
+        {
+            self.loss = Some(loss);
+        }
+        snapshot.map_err(|error| self.loss.as_ref().map_or(error, |loss| loss.to_error(&self.worker.node)))
+    }
+}
+
+/// Frozen pods. Dropping this value also thaws them.
+pub struct Frozen {
+    worker: Worker,
+    connection: Box<ClientStream>,
+}
+
+impl Frozen {
+    /// Returns whether all pods of the volumes were frozen until now.
+    pub async fn thaw(mut self) -> Result<bool> {
+        self.connection.shutdown().await.with_context(|| self.worker.disconnected())?;
+        self.worker.receive(self.connection).await
+    }
+}

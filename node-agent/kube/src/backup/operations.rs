@@ -1,0 +1,305 @@
+//! The operations that the schedule and the jobs share. Each takes its locks, and fails if it stops making progress.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use castrum_backup::{Listing, Store};
+use castrum_kube_api::backups::MODE_ANNOTATION;
+use castrum_model::backup::{Backup, BackupReason, BackupSubject};
+use itertools::Itertools as _;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::claims::{self, Claim};
+use super::locks::Lock;
+use super::options::{self, BackupMode};
+use super::take::{self, Attempts};
+use super::{Cluster, components, explain, verify};
+use crate::volumes::{holds, moves};
+
+/// A node reports no progress while it clones or reads unchanged files. It gets this time, and more for a large subject.
+const BASE_SILENCE: Duration = Duration::from_hours(1);
+const MIN_BYTES_PER_SECOND: u64 = 10 << 20;
+/// For a subject that has no backup yet.
+const ASSUMED_BYTES: u64 = 100 << 30;
+/// A node can feign both progress and size.
+const MAX_DURATION: Duration = Duration::from_hours(48);
+const MOVE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy)]
+pub struct Operation<'a> {
+    pub cluster: &'a Cluster,
+    pub store: &'a Store,
+    /// How long a pod may take to start.
+    pub timeout: Duration,
+    pub progress: &'a dyn Fn(String),
+}
+
+/// Splits claims into the groups that are backed up at one instant. Claims that need no clone, or cannot have one, do
+/// not tie the others together.
+pub fn groups(claims: Vec<Claim>) -> Vec<Vec<Claim>> {
+    let (unreadable, readable): (Vec<_>, Vec<_>) =
+        claims.into_iter().partition(|claim| claim.obstacle().is_some());
+    let (live, frozen): (Vec<_>, Vec<_>) =
+        readable.into_iter().partition(|claim| options::mode(claim) == BackupMode::Live);
+    [frozen, live, unreadable].into_iter().flat_map(claims::connected).collect()
+}
+
+impl Operation<'_> {
+    /// Returns one attempt for each claim.
+    pub async fn back_up_group(self, group: &[Claim], reason: BackupReason) -> Attempts {
+        match Box::pin(self.try_group(group, reason)).await {
+            Ok(attempts) => attempts
+                .into_iter()
+                .map(|(subject, taken)| (subject, taken.map_err(|error| with_remedy(&error))))
+                .collect(),
+            Err(error) => group.iter().map(|claim| (claim.subject(), Err(with_remedy(&error)))).collect(),
+        }
+    }
+
+    async fn try_group(self, group: &[Claim], reason: BackupReason) -> Result<Attempts> {
+        let _locks = self.cluster.locks.acquire(group.iter().flat_map(upload_locks)).await;
+        Box::pin(self.wait_for_moves(group)).await?;
+
+        let (mut current, mut attempts) = (Vec::new(), Attempts::new());
+        for claim in group {
+            match Box::pin(self.read_again(claim)).await {
+                Ok(claim) => current.push(claim),
+                Err(error) => attempts.push((claim.subject(), Err(error))),
+            }
+        }
+
+        let watchdog = Watchdog::new(&self.store.list().await?, group.iter().map(Claim::subject));
+        let progress = watchdog.observe(self.progress);
+        let work = take::back_up_each(Operation { progress: &progress, ..self }, &current, reason);
+        attempts.extend(watchdog.guard(Box::pin(work)).await?);
+        Ok(attempts)
+    }
+
+    async fn wait_for_moves(self, group: &[Claim]) -> Result<()> {
+        let volumes = group.iter().filter_map(Claim::local_volume).map(|(volume, _)| volume).collect_vec();
+        if volumes.is_empty() {
+            return Ok(());
+        }
+
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            let all = moves::unfinished(&self.cluster.client).await?;
+            let Some(moving) = all.iter().find(|other| volumes.iter().any(|volume| other.is_moving(volume)))
+            else {
+                return Ok(());
+            };
+            ensure!(
+                Instant::now() < deadline,
+                "its volume is being moved; wait for the VolumeMove {}",
+                moving.name()
+            );
+            (self.progress)(format!("waiting for the VolumeMove {}", moving.name()));
+            sleep(MOVE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// The claim may have changed during the wait for its lock.
+    async fn read_again(self, claim: &Claim) -> Result<Claim> {
+        let client = &self.cluster.client;
+        let is_held = holds::held_claims(client).await?.contains(&claim.name);
+        ensure!(!is_held, "its restore is not finished; see `castrum status`");
+
+        let current = claims::get(client, &claim.name).await?;
+        current.filter(|current| current.uid() == claim.uid()).context("the claim was deleted")
+    }
+
+    pub async fn back_up_images(self, reason: BackupReason) -> Result<Backup> {
+        let _lock = self.cluster.locks.acquire([Lock::subject(&BackupSubject::Images)]).await;
+
+        let watchdog = Watchdog::new(&self.store.list().await?, [BackupSubject::Images]);
+        let progress = watchdog.observe(self.progress);
+        watchdog
+            .guard(Box::pin(take::back_up_images(Operation { progress: &progress, ..self }, reason)))
+            .await
+    }
+
+    /// Restores `backup` as a test, unless it has got another result since it was read. Returns it with the result.
+    pub async fn verify(self, backup: &Backup) -> Result<Backup> {
+        let Self { cluster, store, timeout, .. } = self;
+        // A check can mount the other backups of the same instant.
+        let listed = store.list().await?.backups.into_iter();
+        let subjects = listed
+            .filter(|other| other.taken_at == backup.taken_at)
+            .map(|other| other.subject())
+            .collect_vec();
+        let _locks =
+            cluster.locks.acquire(subjects.iter().map(Lock::subject).chain([Lock::Verification])).await;
+
+        let current = store.get(&backup.name).await?;
+        if current.verification != backup.verification {
+            return Ok(current);
+        }
+
+        let listing = store.list().await?;
+        let watchdog = Watchdog::new(&listing, subjects);
+        if let Some(snapshot) = backup.component() {
+            return watchdog
+                .guard(Box::pin(components::verify(cluster, store, &snapshot.component, backup)))
+                .await;
+        }
+
+        let progress = watchdog.observe(self.progress);
+        let tested =
+            watchdog.guard(Box::pin(verify::run(cluster, store, &listing, backup, timeout, &progress))).await;
+        tested
+            .inspect_err(|_| cluster.temporary.collect_soon())?
+            .into_iter()
+            .next()
+            .context("the test has no result")
+    }
+
+    /// Deletes the backups of `subject` that `choose` selects from a fresh listing, and frees their space.
+    pub async fn delete(
+        self,
+        subject: &BackupSubject,
+        choose: impl Fn(&Listing) -> Vec<Backup>,
+    ) -> Result<()> {
+        let Self { cluster, store, .. } = self;
+        let _subject = cluster.locks.acquire([Lock::subject(subject), Lock::Pruning]).await;
+        let listing = store.list().await?;
+        // A restore into another claim locks only the backup that it reads. It never waits while it has a lock.
+        let names = listing.of(subject).into_iter().map(|backup| Lock::Backup(backup.name.clone()));
+        let _backups = cluster.locks.acquire(names).await;
+
+        let mut keys = BTreeSet::new();
+        for backup in choose(&listing).into_iter().filter(|backup| backup.subject() == *subject) {
+            store.delete(&backup).await?;
+            tracing::info!("deleted the backup {}", backup.name);
+            if backup.files().is_some() {
+                keys.insert(backup.key);
+            }
+        }
+
+        for key in keys {
+            let watchdog = Watchdog::new(&listing, [subject.clone()]);
+            let freed = watchdog.guard(Box::pin(self.free_space(subject, &key))).await;
+            freed.context("failed to free the space of the deleted backups")?;
+        }
+        Ok(())
+    }
+
+    async fn free_space(self, subject: &BackupSubject, key: &str) -> Result<()> {
+        (self.progress)(format!("freeing the space of {subject}"));
+        let listing = self.store.list().await?;
+        ensure!(
+            !listing.has_unreadable(subject),
+            "an unreadable backup may need the data; see `castrum backup list`"
+        );
+
+        let remaining = listing.of(subject).into_iter().filter(|backup| backup.key == key);
+        let kept: BTreeSet<_> = remaining.filter_map(|backup| Some(backup.files()?.id.clone())).collect();
+        let repository = self.store.repository(subject, key)?;
+        if kept.is_empty() {
+            repository.remove_all().await?;
+        } else if repository.forget_others(&kept).await? {
+            Box::pin(self.cluster.own_worker().prune(&repository)).await?;
+        }
+        Ok(())
+    }
+}
+
+fn upload_locks(claim: &Claim) -> Vec<Lock> {
+    let namespace = &claim.name.namespace;
+    let mut locks = vec![Lock::subject(&claim.name), Lock::Upload, Lock::Namespace(namespace.clone())];
+
+    let of_pod = || claim.scheduled_pods().next()?.1.split('.').next()?.parse().ok();
+    if let Some(node) = claim.local_volume().map(|(_, node)| node).or_else(of_pod) {
+        locks.extend([Lock::NamespaceOnNode(namespace.clone(), node.clone()), Lock::Node(node)]);
+    }
+    locks
+}
+
+fn with_remedy(error: &anyhow::Error) -> anyhow::Error {
+    if error.is::<castrum_backup::Error>() {
+        anyhow!(explain(error))
+    } else {
+        anyhow!("{}; the annotation `{MODE_ANNOTATION}: skip` leaves a claim out of backups", explain(error))
+    }
+}
+
+struct Watchdog {
+    allowed_silence: Duration,
+    last_report: RefCell<String>,
+    changed_at: Cell<Instant>,
+}
+
+impl Watchdog {
+    fn new(stored: &Listing, subjects: impl IntoIterator<Item = BackupSubject>) -> Self {
+        let sizes = subjects
+            .into_iter()
+            .map(|subject| stored.of(&subject).pop().map_or(ASSUMED_BYTES, Backup::bytes));
+        let reading = Duration::from_secs(sizes.fold(0, u64::saturating_add) / MIN_BYTES_PER_SECOND);
+        let allowed_silence = (BASE_SILENCE + reading).min(MAX_DURATION);
+        Self { allowed_silence, last_report: RefCell::default(), changed_at: Cell::new(Instant::now()) }
+    }
+
+    /// Wraps `progress`. Only a report that differs from the last one counts.
+    fn observe(&self, progress: &dyn Fn(String)) -> impl Fn(String) {
+        move |text: String| {
+            if self.last_report.replace(text.clone()) != text {
+                self.changed_at.set(Instant::now());
+                progress(text);
+            }
+        }
+    }
+
+    async fn guard<T>(&self, mut work: impl Future<Output = Result<T>> + Unpin) -> Result<T> {
+        let started = Instant::now();
+        let deadline = || (self.changed_at.get() + self.allowed_silence).min(started + MAX_DURATION);
+        while Instant::now() < deadline() {
+            tokio::select! {
+                result = &mut work => return result,
+                () = sleep_until(deadline()) => {}
+            }
+        }
+        bail!(
+            "stopped after {} minutes for lack of progress; check the node's disk and network",
+            started.elapsed().as_secs() / 60
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn live_claim_does_not_tie_replicas_together() {
+        let (first, second) =
+            ("{metadata: {uid: p}, spec: {nodeName: a}}", "{metadata: {uid: q}, spec: {nodeName: b}}");
+        let count = |mode: &str| {
+            let shared = format!("metadata: {{annotations: {{{MODE_ANNOTATION}: {mode}}}}}");
+            let claims = vec![
+                Claim::example("{}", &format!("[{first}]")),
+                Claim::example("{}", &format!("[{second}]")),
+                Claim::example(&shared, &format!("[{first}, {second}]")),
+            ];
+            groups(claims).len()
+        };
+
+        assert_eq!((count("freeze"), count("live")), (1, 3));
+    }
+
+    #[tokio::test]
+    async fn repeated_report_is_no_progress() {
+        let watchdog =
+            Watchdog { allowed_silence: Duration::from_millis(20), ..Watchdog::new(&Listing::default(), []) };
+        let progress = watchdog.observe(&drop::<String>);
+        let work = async {
+            for _ in 0..1000 {
+                progress("1 MiB".to_owned());
+                sleep(Duration::from_millis(1)).await;
+            }
+            Ok(())
+        };
+
+        assert!(watchdog.guard(Box::pin(work)).await.is_err());
+    }
+}

@@ -1,0 +1,147 @@
+//! The stages `Saving` and `Switching`, during which the claims have no pods.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, Result, ensure};
+use castrum_kube_api::backups::{JobResult, JobStage, Outcome, RestoreItem, StagedVolume};
+use castrum_kube_api::keys::{STAGE_ANNOTATION, STAGE_NEW};
+use castrum_model::backup::BackupReason;
+use castrum_model::names::NodeName;
+use castrum_model::volumes::ClaimName;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kube::{Api, ResourceExt as _};
+
+use super::{StoredFiles, existing_claim, nodes, retry, with_hint};
+use crate::api::MergePatch;
+use crate::backup::claims::Claim;
+use crate::backup::{Cluster, Job, mount, take};
+use crate::volumes::{NAME_PREFIX, holds};
+
+/// False for a claim that a restore has left empty or incomplete.
+pub async fn has_data(cluster: &Cluster, claim: &Claim) -> Result<bool> {
+    let Some(volume) = claim.volume.as_deref() else { return Ok(false) };
+    // A new claim can bind to a retained volume.
+    let is_adopted = volume.name_any() != format!("{NAME_PREFIX}{}", claim.uid());
+
+    let jobs = holds::jobs(&cluster.client).await?;
+    Ok(is_adopted || !jobs.iter().any(|job| job.status.incomplete.contains(&claim.name)))
+}
+
+pub fn not_saved(cause: anyhow::Error) -> anyhow::Error {
+    let error = cause.context("nothing was replaced, because the current data could not be backed up");
+    with_hint(&error, "to restore without that backup, add `--allow-data-loss`")
+}
+
+/// Backs up the data that will be replaced.
+pub async fn save(cluster: &Cluster, job: &Job, targets: &[ClaimName]) -> Result<()> {
+    let staged = job.status().staged;
+    let mut by_node: BTreeMap<Option<NodeName>, Vec<Claim>> = BTreeMap::new();
+    for name in targets {
+        let claim = existing_claim(cluster, name).await?;
+        let is_lost = staged.iter().any(|volume| volume.claim == *name && volume.is_lost);
+        let is_saved = has_outcome(job, name, |outcome| matches!(outcome, Outcome::Created { .. }));
+        if !is_lost && !is_saved && has_data(cluster, &claim).await? {
+            let node = claim.local_volume().map(|(_, node)| node);
+            by_node.entry(node).or_default().push(claim);
+        }
+    }
+
+    let progress = |text: String| job.progress(text);
+    for claims in by_node.values() {
+        job.enter(JobStage::Saving).await?;
+        let store = job.store().await.map_err(not_saved)?;
+        let reason = BackupReason::BeforeRestore;
+        let saved =
+            Box::pin(take::back_up_claims(cluster, &store, claims, reason, job.timeout(), &progress)).await;
+
+        let results = saved.map_err(not_saved)?.into_iter().map(|backup| JobResult {
+            subject: backup.subject().to_string(),
+            outcome: Outcome::Created { backup: backup.name },
+        });
+        job.record_all(results.collect()).await?;
+    }
+    Ok(())
+}
+
+/// The last check while the restore can still be undone: each claim has the volume that was staged, and its node answers.
+pub async fn confirm(cluster: &Cluster, job: &Job, targets: &[ClaimName]) -> Result<()> {
+    let staged = job.status().staged;
+    for name in targets {
+        let claim = existing_claim(cluster, name).await?;
+        let volume = staged.iter().find(|volume| volume.claim == *name);
+        let expected = volume.map(|volume| (volume.volume.as_str(), volume.node.clone()));
+        ensure!(
+            claim.local_volume() == expected,
+            "the volume of {name} has changed meanwhile; restore it again"
+        );
+
+        if let Some(volume) = volume {
+            nodes::inventory(&cluster.worker(&volume.node).await?).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Replaces the files of all claims.
+pub async fn run(cluster: &Cluster, job: &Job, items: &[RestoreItem]) -> Result<()> {
+    let staged = job.status().staged;
+    for item in items {
+        let (name, backup) = match item {
+            RestoreItem::Claim { backup, target } => (target, Some(backup)),
+            RestoreItem::Empty { target } => (target, None),
+            RestoreItem::Images { .. } => continue,
+        };
+        if has_outcome(job, name, |outcome| matches!(outcome, Outcome::Restored { .. })) {
+            continue;
+        }
+
+        if let Some(volume) = staged.iter().find(|volume| volume.claim == *name) {
+            let activated = Box::pin(activate(cluster, job, volume, backup.is_some())).await;
+            activated.with_context(|| format!("failed to replace the files of {name}"))?;
+        } else if let Some(backup) = backup {
+            Box::pin(overwrite(cluster, job, name, backup)).await?;
+        }
+        job.record(name.to_string(), Outcome::Restored { backup: backup.cloned() }).await?;
+    }
+    Ok(())
+}
+
+async fn activate(cluster: &Cluster, job: &Job, staged: &StagedVolume, has_files: bool) -> Result<()> {
+    mark_incomplete(job).await?;
+    if has_files {
+        let swap = async || cluster.worker(&staged.node).await?.activate(&staged.volume, job.uid()).await;
+        retry(job.timeout(), swap).await?;
+    }
+
+    // For a new volume, the node mounts the directory that it finds, or else creates an empty one.
+    if staged.is_lost {
+        let api = Api::<PersistentVolume>::all(cluster.client.clone());
+        let patch = MergePatch::annotation(STAGE_ANNOTATION, Some(STAGE_NEW));
+        retry(job.timeout(), async || Ok(patch.send(&api, &staged.volume).await.map(drop)?)).await?;
+        nodes::await_volume(cluster, &staged.claim, job.timeout()).await?;
+    }
+    Ok(())
+}
+
+async fn overwrite(cluster: &Cluster, job: &Job, name: &ClaimName, backup: &str) -> Result<()> {
+    let files = Box::pin(StoredFiles::read(job, backup)).await?;
+    let claim = existing_claim(cluster, name).await?;
+    ensure!(claim.pods.is_empty(), "a pod has started to use {name}; stop it, and restore again");
+    let mount = Box::pin(mount::hold(cluster, &claim, job.timeout())).await?;
+
+    mark_incomplete(job).await?;
+    let restored =
+        files.download(&mount.worker, &mount.location, job.uid(), &|text| job.progress(text)).await;
+    mount.release().await;
+    restored
+}
+
+/// Precedes the first change. It covers all claims, because their files fit together again only after the last change.
+async fn mark_incomplete(job: &Job) -> Result<()> {
+    job.update(|status| status.incomplete.clone_from(&status.held)).await
+}
+
+fn has_outcome(job: &Job, claim: &ClaimName, is_wanted: fn(&Outcome) -> bool) -> bool {
+    let subject = claim.to_string();
+    job.status().results.iter().any(|result| result.subject == subject && is_wanted(&result.outcome))
+}

@@ -1,0 +1,164 @@
+//! Names the pods, claims and snapshots that exist in a tenant's namespace during one operation, and deletes them after it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use anyhow::Result;
+use castrum_model::names::Digest;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use kube::api::{ApiResource, DynamicObject, ListParams, ObjectMeta};
+use kube::{Api, ResourceExt};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::locks::Lock;
+use super::{Cluster, csi, explain, verify};
+use crate::api::{ignore_race, only};
+use crate::controller::Lenient;
+
+/// A tenant who gives an object this label and this prefix loses only that object.
+const LABEL: &str = "castrum.internal/volume-helper";
+const NAME_PREFIX: &str = "castrum-backup-";
+
+const INTERVAL: Duration = Duration::from_mins(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Lets a worker notice that its request has ended, before the kubelet unmounts the volume.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
+
+pub fn is_temporary(object: &impl ResourceExt) -> bool {
+    object.labels().contains_key(LABEL) && object.name_any().starts_with(NAME_PREFIX)
+}
+
+#[derive(Default)]
+pub struct TemporaryNames {
+    reserved: RefCell<BTreeSet<String>>,
+    count: Cell<u64>,
+    released: Notify,
+}
+
+/// Protects the objects with this name from the garbage collection.
+pub struct TemporaryName {
+    names: Rc<TemporaryNames>,
+    name: String,
+}
+
+impl TemporaryNames {
+    pub fn reserve(self: &Rc<Self>) -> TemporaryName {
+        self.count.set(self.count.get() + 1);
+        let name =
+            format!("{NAME_PREFIX}{}", Digest::of_json(&(castrum_backup::now(), self.count.get())).short());
+
+        self.reserved.borrow_mut().insert(name.clone());
+        TemporaryName { names: Rc::clone(self), name }
+    }
+
+    fn is_garbage(&self, object: &impl ResourceExt) -> bool {
+        is_temporary(object) && !self.reserved.borrow().contains(&object.name_any())
+    }
+
+    /// Starts a garbage collection.
+    pub fn collect_soon(&self) {
+        self.released.notify_one();
+    }
+}
+
+impl TemporaryName {
+    pub fn as_str(&self) -> &str {
+        &self.name
+    }
+
+    pub fn metadata(&self) -> ObjectMeta {
+        let labels = Some([(LABEL.to_owned(), "true".to_owned())].into());
+        ObjectMeta { name: Some(self.name.clone()), labels, ..ObjectMeta::default() }
+    }
+}
+
+impl Drop for TemporaryName {
+    fn drop(&mut self) {
+        self.names.reserved.borrow_mut().remove(&self.name);
+        self.names.collect_soon();
+    }
+}
+
+/// Deletes the objects of operations that have ended, including those of an earlier leader. Never returns.
+pub async fn collect_garbage(cluster: &Cluster) {
+    let kinds = [
+        ApiResource::erase::<Pod>(&()),
+        ApiResource::erase::<PersistentVolumeClaim>(&()),
+        csi::snapshot_kind(),
+    ];
+    loop {
+        sleep(GRACE_PERIOD).await;
+        let mut outcome = Box::pin(clean_up_verification(cluster)).await;
+        for kind in &kinds {
+            outcome = outcome.and(Box::pin(delete_garbage(cluster, kind)).await);
+        }
+
+        if let Err(error) = &outcome {
+            tracing::warn!("failed to delete temporary objects: {}", explain(error));
+        }
+        let delay = if outcome.is_ok() { INTERVAL } else { RETRY_INTERVAL };
+        let _ = timeout(delay, cluster.temporary.released.notified()).await;
+    }
+}
+
+async fn clean_up_verification(cluster: &Cluster) -> Result<()> {
+    // A running verification cleans up itself.
+    let lock = timeout(GRACE_PERIOD, cluster.locks.acquire([Lock::Verification])).await;
+    if lock.is_ok() && cluster.config()?.volumes {
+        Box::pin(verify::clean_up(cluster)).await?;
+    }
+    Ok(())
+}
+
+async fn delete_garbage(cluster: &Cluster, kind: &ApiResource) -> Result<()> {
+    let mut outcome = Ok(());
+    for object in list_if_defined(cluster, kind, &ListParams::default().labels(LABEL)).await? {
+        if cluster.temporary.is_garbage(&object) && object.metadata.deletion_timestamp.is_none() {
+            outcome = outcome.and(Box::pin(delete(cluster, kind, &object)).await);
+        }
+    }
+    outcome
+}
+
+async fn delete(cluster: &Cluster, kind: &ApiResource, object: &DynamicObject) -> Result<()> {
+    csi::disable_retention(cluster, object).await?;
+
+    let namespace = object.namespace().unwrap_or_default();
+    let api = Api::<DynamicObject>::namespaced_with(cluster.client.clone(), &namespace, kind);
+    Ok(ignore_race(api.delete(&object.name_any(), &only(object)).await)?)
+}
+
+/// Empty if the cluster lacks the kind's `CustomResourceDefinition`.
+pub async fn list_if_defined(
+    cluster: &Cluster,
+    kind: &ApiResource,
+    params: &ListParams,
+) -> Result<Vec<DynamicObject>> {
+    match Api::<Lenient<DynamicObject>>::all_with(cluster.client.clone(), kind).list(params).await {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(Vec::new()),
+        listed => Ok(listed?.into_iter().filter_map(|read| read.object).collect()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_own_objects_of_ended_operations_are_garbage() {
+        let names = Rc::new(TemporaryNames::default());
+        let name = names.reserve();
+        let mut claim =
+            PersistentVolumeClaim { metadata: name.metadata(), ..PersistentVolumeClaim::default() };
+        assert!(!names.is_garbage(&claim));
+
+        drop(name);
+        assert!(names.is_garbage(&claim));
+
+        claim.metadata.name = Some("data".to_owned());
+        assert!(!names.is_garbage(&claim));
+    }
+}

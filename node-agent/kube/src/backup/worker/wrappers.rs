@@ -1,0 +1,80 @@
+//! The subcommands that run before restic, and between restic and the worker.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+
+use anyhow::{Context as _, Result};
+use rustix::mount::MountFlags;
+
+use super::protocol::BUFFER_BYTES;
+use crate::volumes::{DATA_DIRECTORY, disks};
+
+/// The files are mounted at `data` in this directory, so every snapshot has the same path, with the owner and mode of its root.
+const MOUNT_PARENT: &str = "/run/castrum-restic";
+
+#[derive(clap::Args)]
+pub struct MountArgs {
+    #[arg(long)]
+    writable: bool,
+    directory: PathBuf,
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+/// Expects a mount namespace of its own.
+pub fn with_mount(MountArgs { writable, directory, command }: &MountArgs) -> Result<()> {
+    let mut flags = MountFlags::BIND | MountFlags::NODEV;
+    if !writable {
+        // A pod could swap a directory for a symbolic link while restic reads it, to get the node's files into its backup.
+        flags |= MountFlags::RDONLY | MountFlags::NOSYMFOLLOW;
+    }
+
+    let target = Path::new(MOUNT_PARENT).join(DATA_DIRECTORY);
+    disks::create_private(&target)?;
+    rustix::mount::mount_bind(directory, &target)
+        .and_then(|()| rustix::mount::mount_remount(&target, flags, ""))
+        .with_context(|| format!("failed to mount {}", directory.display()))?;
+
+    Err(Command::new(&command[0]).args(&command[1..]).current_dir(MOUNT_PARENT).exec())
+        .context("failed to run restic")
+}
+
+#[derive(clap::Args)]
+pub struct TunnelArgs {
+    socket: PathBuf,
+    /// The name that restic would give to rclone
+    remote: String,
+}
+
+/// Takes the place of `rclone serve restic --stdio`, with which restic speaks HTTP/2.
+pub fn tunnel(args: &TunnelArgs) -> Result<()> {
+    let requests = UnixStream::connect(&args.socket)?;
+    let responses = requests.try_clone()?;
+    let output = unbuffered_stdout()?;
+    thread::spawn(move || copy(responses, output));
+    copy(io::stdin(), &requests)?;
+    Ok(requests.shutdown(Shutdown::Write)?)
+}
+
+fn unbuffered_stdout() -> io::Result<File> {
+    Ok(io::stdout().as_fd().try_clone_to_owned()?.into())
+}
+
+/// `io::copy` would use splice(2), which locks a pipe for its reader while it waits for the socket.
+fn copy(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    loop {
+        match from.read(&mut buffer)? {
+            0 => return Ok(()),
+            length => to.write_all(&buffer[..length])?,
+        }
+    }
+}

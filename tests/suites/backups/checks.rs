@@ -1,0 +1,52 @@
+//! The checks that the owners of claims declare.
+
+use castrum_model::backup::Verification;
+
+use super::app::{App, IDLE};
+use super::{EXT4_NODE, FAILED, XFS_NODE};
+use crate::world::TestCluster;
+
+pub fn rejected_backup_is_passed_over(world: &TestCluster) {
+    let app = App::start(world, "checked", EXT4_NODE, IDLE);
+    app.annotate("backup-check", "text=$(busybox cat /data/file); echo found $text; test $text = good");
+    app.write("good");
+    let good = app.back_up("");
+    app.write("nonsense");
+    let bad = app.back_up("");
+
+    app.verify(&good, 0, ", checked");
+    app.verify(&bad, FAILED, "found nonsense");
+    let results: Vec<_> = app.backups().into_iter().map(|backup| backup.verification).collect();
+    assert!(
+        matches!(results[..], [Verification::Restored { checked: true, .. }, Verification::Failed { .. }]),
+        "{results:#?}"
+    );
+
+    app.restore(
+        "--claim default/data-checked-0 --allow-data-loss",
+        0,
+        &format!("{} (failed its test)", bad.name),
+    );
+    assert_eq!(app.read(), "good");
+}
+
+pub fn check_has_neither_network_nor_credentials(world: &TestCluster) {
+    let app = App::start(world, "curious", XFS_NODE, "exec busybox httpd -f -p 8080");
+    let owner = app.pod_field(".status.podIP");
+    let node = world.address(XFS_NODE);
+    let api = world.kubectl_line("get service/kubernetes --output=jsonpath={.spec.clusterIP}");
+    let probe = format!(
+        "reach() {{ if busybox nc -w 3 $2 $3 -e busybox true 2>/dev/null; then echo $1; fi; }}
+        token() {{ if test -e /var/run/secrets/kubernetes.io/serviceaccount/token; then echo token; fi; }}
+        echo user $(busybox id -u) has $(reach pod {owner} 8080; reach api {api} 443; reach node {node} 10250; token) $PASSWORD only"
+    );
+    assert_eq!(app.exec(&probe), "user 65535 has pod api node token of-the-owner only\n");
+
+    // Only a failed check shows its output.
+    app.annotate("backup-check", &format!("{probe}; echo changed >/data/file; exit 3"));
+    app.write("kept");
+    app.verify(&app.back_up(""), FAILED, "exit code 3: user 65535 has only");
+    assert_eq!(app.read(), "kept");
+
+    world.await_kubectl(&["get", "pods,persistentvolumeclaims", "--namespace=castrum-verify"], str::is_empty);
+}

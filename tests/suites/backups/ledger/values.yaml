@@ -1,0 +1,1 @@
+nodes: [agents-1, agents-2]

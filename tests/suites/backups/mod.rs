@@ -1,0 +1,79 @@
+//! Backs up and restores on real nodes: on request into directories, and on a schedule into a real S3 server.
+
+mod app;
+mod capture;
+mod checks;
+mod databases;
+mod restores;
+mod scheduled;
+
+use castrum_model::backup::Backup;
+use castrum_tests::backups::{mount_pool, parse_backups};
+
+use crate::kubernetes::{apply, assert_printed};
+use crate::volumes::{assert_ends, disable_monitoring};
+use crate::world::{
+    APPLY_TIMEOUT, RunOutput, RunningProcess, Scenario, TestCluster, run_scenarios, scenario, setup,
+};
+
+const XFS_NODE: &str = "agents-1";
+const EXT4_NODE: &str = "agents-2";
+const POOL_SIZE: &str = "2G";
+const FAILED: i32 = 1;
+const REFUSED: i32 = 24;
+
+#[test]
+fn claims_return_from_a_directory() {
+    const SCENARIOS: &[Scenario] = &[
+        setup("install", &install),
+        scenario("round trip", &restores::files_return_with_every_attribute),
+        scenario("undo", &restores::replaced_data_is_saved_first),
+        scenario("recreated claim", &restores::empty_successor_does_not_displace_the_backup),
+        scenario("failed restore", &restores::damaged_backup_neither_overwrites_nor_starts_a_pod),
+        scenario("failing check", &checks::rejected_backup_is_passed_over),
+        scenario("isolated check", &checks::check_has_neither_network_nor_credentials),
+        scenario("two volumes", &capture::volumes_of_a_pod_share_one_instant),
+        scenario("no room", &capture::live_copy_does_not_displace_the_consistent_one),
+        scenario("killed worker", &capture::pod_thaws_without_the_worker),
+        scenario("other volume", &restores::volume_of_another_provisioner_returns),
+        scenario("dead node", &restores::one_command_replaces_the_node_and_restores_its_claim),
+        scenario("release", &databases::release_is_restored_under_another_name),
+        scenario("transfers", &databases::every_backup_of_busy_databases_restores),
+    ];
+    let world = TestCluster::kubernetes("backups", &[("masters", "master", 1), ("agents", "agent", 2)]);
+    disable_monitoring(&world);
+    run_scenarios("directory", &world, SCENARIOS);
+}
+
+fn install(world: &TestCluster) {
+    apply(world);
+    mount_pool(&world.root(XFS_NODE), "xfs", POOL_SIZE);
+    mount_pool(&world.root(EXT4_NODE), "ext4", POOL_SIZE);
+    assert_printed(&start(world, "status").wait(APPLY_TIMEOUT), &["nothing leaves the cluster"]);
+}
+
+/// Starts `castrum` with arguments that have no spaces.
+fn start(world: &TestCluster, line: &str) -> RunningProcess {
+    world.start(&line.split_whitespace().collect::<Vec<_>>())
+}
+
+/// Runs `castrum`, which must exit with `code` and print `text`.
+#[track_caller]
+fn run(world: &TestCluster, line: &str, code: i32, text: &str) -> RunOutput {
+    assert_ends(start(world, line), code, text)
+}
+
+/// Runs a subcommand of `backup`, which must succeed, and returns the records that it prints.
+#[track_caller]
+fn records(world: &TestCluster, line: &str) -> Vec<Backup> {
+    parse_backups(&run(world, &format!("backup {line} -o json"), 0, "items").stdout)
+}
+
+fn backup_key(world: &TestCluster) -> String {
+    world.keyring().open().expect("the keyring opens").seeds().backup_keys().trim().to_owned()
+}
+
+#[track_caller]
+fn sql(world: &TestCluster, release: &str, statement: &str) -> String {
+    world.kubectl(&["exec", &format!("{release}-0"), "--", "psql", "-qtAc", statement])
+}
