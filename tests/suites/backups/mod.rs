@@ -27,6 +27,7 @@ fn claims_return_from_a_directory() {
     const SCENARIOS: &[Scenario] = &[
         setup("install", &install),
         scenario("round trip", &restores::files_return_with_every_attribute),
+        scenario("other file system", &restores::attributes_survive_a_change_from_ext4_to_xfs),
         scenario("undo", &restores::replaced_data_is_saved_first),
         scenario("recreated claim", &restores::empty_successor_does_not_displace_the_backup),
         scenario("failed restore", &restores::damaged_backup_neither_overwrites_nor_starts_a_pod),

@@ -47,6 +47,22 @@ pub fn files_return_with_every_attribute(world: &TestCluster) {
     world.kubectl_line("delete pvc/copy --wait=false");
 }
 
+pub fn attributes_survive_a_change_from_ext4_to_xfs(world: &TestCluster) {
+    world.kubectl(&["cordon", XFS_NODE]);
+    let app = App::start_with(world, "acl", None, IDLE, &["data"]);
+    world.kubectl(&["uncordon", XFS_NODE]);
+    run_files_script_in(world, "create", &app.files());
+    let expected = run_files_script_in(world, "describe", &app.files());
+    let backup = app.back_up("");
+    assert_eq!(backup.node.as_str(), EXT4_NODE);
+
+    run(world, &format!("volume move {} --to {XFS_NODE} --yes", app.claim), 0, XFS_NODE);
+    assert_eq!(run_files_script_in(world, "describe", &app.files()), expected);
+
+    app.restore(&format!("{} --allow-data-loss", backup.name), 0, "restored");
+    assert_eq!(run_files_script_in(world, "describe", &app.files()), expected);
+}
+
 pub fn replaced_data_is_saved_first(world: &TestCluster) {
     let app = App::start(world, "undo", EXT4_NODE, IDLE);
     app.write("old");

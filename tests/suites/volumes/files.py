@@ -40,7 +40,9 @@ def describe():
         if stat.S_ISREG(status.st_mode):
             is_sparse = status.st_blocks * 1024 < status.st_size
             facts += [status.st_nlink, is_sparse, hashlib.sha256(Path(name).read_bytes()).hexdigest()]
-            facts += [(key, os.getxattr(name, key)) for key in sorted(os.listxattr(name))]
+            # XFS lists each ACL a second time, under a name of its own.
+            keys = [key for key in os.listxattr(name) if not key.startswith("trusted.SGI_ACL_")]
+            facts += [(key, os.getxattr(name, key)) for key in sorted(keys)]
         print(ascii(facts))
 
 

@@ -174,7 +174,10 @@ impl Inventory {
 
         write_marker(active, &restore_marker(restored, id)?)?;
         let from = restored.join(DATA_DIRECTORY);
+        let modified = from.metadata()?.modified()?;
         rustix::fs::renameat_with(CWD, from, CWD, active.join(DATA_DIRECTORY), RenameFlags::EXCHANGE)?;
+        // XFS counts the new parent as a modification.
+        File::open(active.join(DATA_DIRECTORY))?.set_modified(modified)?;
         File::open(active)?.sync_all()?;
         rename(restored, CopyState::Deleted, name)?;
         Ok(())

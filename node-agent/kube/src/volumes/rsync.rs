@@ -24,7 +24,7 @@ use crate::tls::TlsFiles;
 
 const BUFFER_BYTES: usize = 256 << 10;
 /// The flags of every pass. A negative window compares times to the nanosecond.
-const FLAGS: [&str; 11] = [
+const FLAGS: [&str; 13] = [
     "--archive",
     "--acls",
     "--delete",
@@ -34,6 +34,10 @@ const FLAGS: [&str; 11] = [
     "--one-file-system",
     "--sparse",
     "--xattrs",
+    // XFS also lists an ACL under this name. Rsync would delete it, because a source on ext4 lacks the name.
+    "--filter=-x trusted.SGI_ACL_*",
+    // Rsync's default rule, which any other rule replaces.
+    "--filter=-x system.*",
     "--no-human-readable",
     "--outbuf=L",
 ];

@@ -84,7 +84,10 @@ impl Restic {
     }
 
     pub async fn restore(self, snapshot: &Digest, directory: Directory) -> Result<()> {
-        let arguments = ["restore", "--quiet", "--sparse", "--delete", "--target=.", snapshot.as_str()];
+        // XFS also lists an ACL under this name. Restic would delete it, because a backup from ext4 lacks the name.
+        let acl_alias = "--exclude-xattr=trusted.SGI_ACL_*";
+        let arguments =
+            ["restore", "--quiet", "--sparse", "--delete", acl_alias, "--target=.", snapshot.as_str()];
         self.run(mounting(&directory, &["--writable"])?, &arguments).await?;
         Ok(tokio::task::spawn_blocking(move || rustix::fs::syncfs(directory.file)).await??)
     }
