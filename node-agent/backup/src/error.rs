@@ -2,6 +2,10 @@
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Why a record from after a key rotation is unreadable with the keyring from before it.
+pub(crate) const KEY_MISSING: &str = "its record needs a backup key that this keyring lacks";
+const USE_CURRENT_KEYRING: &str = "use the keyring from after the last key rotation";
+
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     #[error("failed to access the backup store `{location}`: {cause}")]
@@ -54,13 +58,16 @@ impl Error {
                 "finish the restore with `castrum apply`; if these machines were replaced, shut them down"
             }
             Self::Missing { .. } => "run `castrum backup list` to see the available backups",
+            Self::Damaged { cause, .. } | Self::NewestUnknown { cause, .. } if cause == KEY_MISSING => {
+                USE_CURRENT_KEYRING
+            }
             Self::Damaged { .. } => {
                 "create a new backup or use an older one; this one would not restore the original data"
             }
             Self::NewestUnknown { name, .. } => {
                 &format!("name a backup from `castrum backup list`, or run `castrum backup delete {name}`")
             }
-            Self::UnknownKey { .. } => "use the keyring from after the last key rotation",
+            Self::UnknownKey { .. } => USE_CURRENT_KEYRING,
             Self::ScriptFailed { hint, .. } | Self::ScriptInterrupted { hint, .. } => hint.as_deref()?,
             Self::Invalid(_) => return None,
         };

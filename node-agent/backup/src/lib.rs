@@ -6,6 +6,7 @@
 //! cluster-ID/
 //!   epoch                   fences the masters from before a restore
 //!   keyring.age, keys.age   for a rebuild of the cluster
+//!   former/                 their copies for earlier recovery keys
 //!   records/NAME.DIGEST     one for each complete backup
 //!   index                   a cache of the records
 //!   snapshots/NAME.age      the data of a component

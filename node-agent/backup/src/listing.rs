@@ -5,7 +5,11 @@ use std::collections::BTreeMap;
 use castrum_model::backup::{Backup, BackupReason, BackupSubject, Consistency, Verification};
 use castrum_model::names::Timestamp;
 
+use crate::error::KEY_MISSING;
 use crate::{Error, Result, is_future, names, now};
+
+/// How many revisions a healthy member may be behind another.
+const MAX_REVISION_LAG: u64 = 100;
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Listing {
@@ -25,6 +29,11 @@ impl Unreadable {
     /// The name does not tell a claim from an earlier one of the same name.
     pub fn may_belong_to(&self, subject: &BackupSubject) -> bool {
         names::parse(&self.name).is_none_or(|(stem, _)| stem == names::stem(subject))
+    }
+
+    /// Whether the record is intact, and another keyring may read it.
+    pub fn needs_other_key(&self) -> bool {
+        self.cause == KEY_MISSING
     }
 
     fn may_follow(&self, backup: &Backup) -> bool {
@@ -81,6 +90,11 @@ impl Listing {
         backups
     }
 
+    /// The last snapshot of `subject` before each time that its data was replaced, as by a new, empty cluster.
+    pub fn before_resets(&self, subject: &BackupSubject) -> Vec<&Backup> {
+        resets(&self.of(subject)).into_iter().map(|[before, _]| before).collect()
+    }
+
     fn choose<'a>(&self, subject: &BackupSubject, backups: &[&'a Backup]) -> Result<Option<&'a Backup>> {
         let chosen = preferred(backups, now());
         for entry in &self.unreadable {
@@ -112,6 +126,16 @@ pub(crate) fn preferred<'a>(backups: &[&'a Backup], now: Timestamp) -> Option<&'
             backup.taken_at,
         )
     })
+}
+
+/// The consecutive snapshots of a component between which its revision has fallen.
+pub(crate) fn resets<'a>(backups: &[&'a Backup]) -> Vec<[&'a Backup; 2]> {
+    let revision = |backup: &Backup| backup.component()?.summary.get("revision")?.as_u64();
+    let has_fallen = |pair: &[&Backup; 2]| {
+        let revisions = revision(pair[0]).zip(revision(pair[1]));
+        revisions.is_some_and(|(before, after)| before.saturating_sub(after) > MAX_REVISION_LAG)
+    };
+    backups.windows(2).map(|pair| [pair[0], pair[1]]).filter(has_fallen).collect()
 }
 
 /// False for a copy of the data that a restore has replaced.

@@ -17,6 +17,8 @@ pub use retention::expired;
 const FIRST_BACKUP_MILLIS: u64 = 10 * MINUTE_MILLIS;
 /// A failed backup is repeated after this time, unless the schedule comes first.
 const RETRY_MILLIS: u64 = 10 * MINUTE_MILLIS;
+/// New claims cause at most one further snapshot of a component in this time.
+const CATCH_UP_MILLIS: u64 = 60 * MINUTE_MILLIS;
 /// How long a backup may be due before it is overdue.
 const GRACE_MILLIS: u64 = 120 * MINUTE_MILLIS;
 
@@ -72,6 +74,14 @@ pub fn plan_backups(
     let tick_before_grace = last_tick(&policy.schedule, before_grace);
 
     let mut groups = stored.by_subject();
+    // A rebuild restores only the claims that the snapshot of etcd has.
+    let last_claim_created_at = subjects
+        .iter()
+        .filter(|state| matches!(state.subject, BackupSubject::Claim { .. }))
+        .filter(|state| state.created_at <= now && groups.contains_key(&state.subject))
+        .map(|state| state.created_at)
+        .max();
+
     let mut plan = BackupPlan { prune: expired(stored, policy.keep, now), ..BackupPlan::default() };
     for state in subjects {
         let backups = counted(&groups.remove(&state.subject).unwrap_or_default(), now);
@@ -85,8 +95,13 @@ pub fn plan_backups(
         };
         let has_just_failed =
             state.failed_at.is_some_and(|at| (tick..=now).contains(&at) && now.since(at) < RETRY_MILLIS);
+        let lacks_claim = backups.last().is_some_and(|newest| {
+            newest.component().is_some()
+                && last_claim_created_at > Some(newest.taken_at)
+                && now.since(newest.taken_at) >= CATCH_UP_MILLIS
+        });
 
-        if is_due(tick, now) && !has_just_failed {
+        if (is_due(tick, now) || lacks_claim) && !has_just_failed {
             plan.take.push(state.subject.clone());
         }
         if is_due(tick_before_grace, before_grace) {

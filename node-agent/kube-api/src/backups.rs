@@ -125,8 +125,10 @@ pub struct JobStatus {
     /// The claims that get neither pods nor backups. A failed restore keeps those that it has left empty or incomplete,
     /// until another restore of them succeeds or this job is deleted.
     pub held: Vec<ClaimName>,
-    /// Those of `held` that a restore has created empty, or has begun to change.
+    /// Those of `held` that a restore has created empty, has found recreated, or has begun to change.
     pub incomplete: Vec<ClaimName>,
+    /// The claims whose volume this job has created, so that they have no data to save.
+    pub created: Vec<ClaimName>,
     /// The local volumes beside which a restore has put its files.
     pub staged: Vec<StagedVolume>,
 }

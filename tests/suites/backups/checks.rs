@@ -21,6 +21,7 @@ pub fn rejected_backup_is_passed_over(world: &TestCluster) {
         matches!(results[..], [Verification::Restored { checked: true, .. }, Verification::Failed { .. }]),
         "{results:#?}"
     );
+    assert!(!format!("{results:?}").contains("nonsense"), "the record quotes the data");
 
     app.restore(
         "--claim default/data-checked-0 --allow-data-loss",
@@ -45,7 +46,7 @@ pub fn check_has_neither_network_nor_credentials(world: &TestCluster) {
     // Only a failed check shows its output.
     app.annotate("backup-check", &format!("{probe}; echo changed >/data/file; exit 3"));
     app.write("kept");
-    app.verify(&app.back_up(""), FAILED, "exit code 3: user 65535 has only");
+    app.verify(&app.back_up(""), FAILED, "the check printed: user 65535 has only");
     assert_eq!(app.read(), "kept");
 
     world.await_kubectl(&["get", "pods,persistentvolumeclaims", "--namespace=castrum-verify"], str::is_empty);

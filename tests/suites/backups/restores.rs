@@ -101,6 +101,7 @@ pub fn empty_successor_does_not_displace_the_backup(world: &TestCluster) {
     assert_eq!(app.exec("busybox ls /data"), "");
     app.back_up("--keep 1");
 
+    app.restore("--claim default/data-again-0", REFUSED, &last.name);
     app.restore(&format!("{} --allow-data-loss", last.name), 0, "restored");
     assert_eq!(app.read(), "kept");
 }
@@ -125,14 +126,11 @@ pub fn damaged_backup_neither_overwrites_nor_starts_a_pod(world: &TestCluster) {
     assert_eq!(app.pod_field(".metadata.uid"), pod);
     assert_eq!(app.read(), "new");
 
-    let fail_into_new_claim = || {
-        app.stop();
-        world.kubectl(&["delete", "pvc", &app.claim]);
-        app.restore(&backup.name, FAILED, "castrum backup cancel");
-        app.resume();
-        world.await_field("pod/damage-0", "{.status.conditions[0].reason}", "Unschedulable");
-    };
-    fail_into_new_claim();
+    app.stop();
+    world.kubectl(&["delete", "pvc", &app.claim]);
+    app.restore(&backup.name, FAILED, "castrum backup cancel");
+    app.resume();
+    world.await_field("pod/damage-0", "{.status.conditions[0].reason}", "Unschedulable");
     run(
         world,
         "backup create --to damage --claim default/data-damage-0",
@@ -145,11 +143,13 @@ pub fn damaged_backup_neither_overwrites_nor_starts_a_pod(world: &TestCluster) {
     run(world, "backup cancel --yes", 0, "cancelled");
     app.await_ready();
 
-    fail_into_new_claim();
+    // The pod now runs on an empty successor of the claim.
+    app.restore(&backup.name, FAILED, "castrum backup cancel");
+    world.await_field("pod/damage-0", "{.status.conditions[0].reason}", "Unschedulable");
     flip_bit();
     app.restore(&backup.name, 0, "restored");
     assert_eq!(app.read(), "old");
-    assert_eq!(app.backups().len(), 1, "the empty volume was saved");
+    assert_eq!(app.backups().len(), 2, "a volume that the job has not created is saved");
 }
 
 pub fn volume_of_another_provisioner_returns(world: &TestCluster) {

@@ -81,7 +81,7 @@ fn backup_section(interval: Duration, keep: Option<u32>) -> String {
     };
     let keep = keep.map(|count| format!("  keep: {{ last: {count} }}\n")).unwrap_or_default();
     format!(
-        "backup:\n  to: s3://BUCKET\n  credentials: env:BACKUP_CREDENTIALS\n  schedule: \"{schedule}\"\n{keep}\n"
+        "backup:\n  to: s3://BUCKET\n  credentials: env:CASTRUM_BACKUP_CREDENTIALS\n  schedule: \"{schedule}\"\n{keep}\n"
     )
 }
 

@@ -52,10 +52,9 @@ fn backup_text(planned: &ClaimPlan, now: Timestamp) -> String {
             (format!("has the backup {name} ({age} old{caveat})"), "the run restores that backup")
         }
         PlannedBackup::Missing { store } => (format!("has no backup in `{store}`"), "its pods cannot start"),
-        PlannedBackup::Unknown { cause } => (
-            format!("may have a backup, but the store cannot be read ({cause})"),
-            "a later `castrum apply` can restore it",
-        ),
+        PlannedBackup::Unknown { cause } => {
+            (format!("may have a backup, but none can be chosen ({cause})"), "its volume stays lost for now")
+        }
     };
     if planned.needs_restore { format!("{backup}; {restore}") } else { backup }
 }

@@ -104,6 +104,11 @@ pub(crate) fn default_storage(context: &Context) -> Result<Arc<dyn Storage>, Err
     if let Some(settings) = &context.blueprint.backup {
         return bucket_storage(context, settings);
     }
+    project_storage(context)
+}
+
+/// The store beside the project's state.
+pub(crate) fn project_storage(context: &Context) -> Result<Arc<dyn Storage>, Error> {
     let Some(state) = &context.blueprint.state else {
         return Ok(storage::directory(&context.project.backup_dir()));
     };
@@ -164,5 +169,12 @@ async fn stored_keys(storage: &dyn Storage, cluster: &ClusterId) -> Result<Zeroi
     };
 
     let unlocks = Unlock::for_backups(cluster, &|name| std::env::var_os(name))?;
-    Ok(BackupKeysFile::open(&path, &bytes)?.decrypt(&unlocks)?)
+    let decrypt = |bytes: &[u8]| BackupKeysFile::open(&path, bytes)?.decrypt(&unlocks);
+    match decrypt(&bytes) {
+        Ok(keys) => Ok(keys),
+        Err(error) => {
+            let copies = recovery::read_former(storage, cluster, RecoveryFile::Keys).await?;
+            Ok(copies.iter().find_map(|copy| decrypt(copy).ok()).ok_or(error)?)
+        }
+    }
 }

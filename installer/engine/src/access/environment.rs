@@ -18,7 +18,7 @@ use castrum_state::keyring::trust::Trust;
 use castrum_state::store::{is_stream, read_blueprint};
 use tokio::runtime::{Builder, Runtime};
 
-use super::backup_store::{default_storage, own_store};
+use super::backup_store::{default_storage, own_store, project_storage};
 use super::upstream::{pin_upstream_variants, resolve_for_apply};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::fleet::{FleetOptions, ManifestSyncScope, RealFleet};
@@ -116,8 +116,11 @@ pub(crate) fn run_fleet(
 
     let mut snapshots = BTreeMap::new();
     for restore in record.state.restores().values() {
-        let store = own_store(context, record, default_storage(context)?)?;
-        snapshots.insert(restore.snapshot.digest.clone(), (store, restore.backup.clone()));
+        let stores = [
+            own_store(context, record, project_storage(context)?)?,
+            own_store(context, record, default_storage(context)?)?,
+        ];
+        snapshots.insert(restore.snapshot.digest.clone(), (stores, restore.backup.clone()));
     }
 
     let options = fleet_options(context, record, trust)?;

@@ -1,18 +1,40 @@
 //! Chooses the backups to restore, and names those that it passes over.
 
-use castrum_backup::Listing;
+use std::collections::BTreeMap;
+
+use castrum_backup::{Listing, now};
 use castrum_model::backup::{Backup, BackupReason, BackupSubject, Consistency, Verification};
+use castrum_model::units::bytes;
 use castrum_model::volumes::ClaimName;
 use castrum_state::text::clean;
 use itertools::Itertools;
 
 use crate::error::Error;
 
+const HOUR_MILLIS: u64 = 3_600_000;
+const DAY_MILLIS: u64 = 24 * HOUR_MILLIS;
+/// Only the user may give up more of a claim's history than this for a better backup.
+const MAX_SETBACK_MILLIS: u64 = 2 * DAY_MILLIS;
+/// How long after its last backup a deleted claim may be the one that its name means.
+const NAMESAKE_MILLIS: u64 = 30 * DAY_MILLIS;
+
 pub(crate) struct Choice {
     /// At most one for each subject.
     pub(crate) backups: Vec<Backup>,
     /// Whole lines for the user.
     pub(crate) notes: Vec<String>,
+    /// The claims whose backup the user must name, each with a text that names the candidates.
+    pub(crate) undecided: BTreeMap<BackupSubject, String>,
+}
+
+impl Choice {
+    pub(crate) fn require_decided(&self) -> Result<(), Error> {
+        if self.undecided.is_empty() {
+            return Ok(());
+        }
+        let causes = self.undecided.values().cloned().collect();
+        Err(Error { causes, ..Error::refused("cannot choose the backup to restore") })
+    }
 }
 
 /// Chooses the newest good backup of each subject that has one. Fails if an unreadable entry may be newer.
@@ -21,7 +43,7 @@ pub(crate) fn choose_newest(listing: &Listing, subjects: &[BackupSubject]) -> Re
     for subject in subjects {
         newest.extend(listing.newest_of(subject)?);
     }
-    let backups: Vec<_> =
+    let mut backups: Vec<_> =
         newest.iter().map(|backup| at_common_instant(listing, backup, &newest).clone()).collect();
 
     let mut notes = Vec::new();
@@ -30,18 +52,79 @@ pub(crate) fn choose_newest(listing: &Listing, subjects: &[BackupSubject]) -> Re
         notes.extend(passed_over_warning(listing, subject, chosen));
         notes.extend(namesake_note(listing, subject));
     }
-    Ok(Choice { backups, notes })
+
+    let undecided: BTreeMap<_, _> = backups
+        .iter()
+        .filter_map(|backup| Some((backup.subject(), describe_setback(listing, backup)?)))
+        .collect();
+    backups.retain(|backup| !undecided.contains_key(&backup.subject()));
+    Ok(Choice { backups, notes, undecided })
 }
 
-/// Like [`choose_newest`]. Of several claims that had the same name, takes the one that was backed up last.
+/// Like [`choose_newest`]. Fails if the user must name a backup, as when several claims have recently had one name.
 pub(crate) fn choose_by_name(listing: &Listing, claims: &[ClaimName]) -> Result<Choice, Error> {
+    for name in claims {
+        refuse_recent_namesakes(listing, name)?;
+    }
+
     let subject = |name: &ClaimName| {
         let of_name = listing.backups.iter().filter(|backup| claim_of(backup) == Some(name));
         let last =
             of_name.max_by_key(|backup| (backup.reason != BackupReason::BeforeRestore, backup.taken_at));
         last.map_or_else(|| BackupSubject::Claim { claim: name.clone(), uid: String::new() }, Backup::subject)
     };
-    choose_newest(listing, &claims.iter().map(subject).collect_vec())
+    let choice = choose_newest(listing, &claims.iter().map(subject).collect_vec())?;
+    choice.require_decided()?;
+    Ok(choice)
+}
+
+fn refuse_recent_namesakes(listing: &Listing, name: &ClaimName) -> Result<(), Error> {
+    let regular = listing.backups.iter().rev().filter(|backup| backup.reason != BackupReason::BeforeRestore);
+    let of_name = regular.filter(|backup| claim_of(backup) == Some(name));
+    let newest = of_name.unique_by(|backup| backup.claim().map(|content| content.uid.clone())).collect_vec();
+    if newest.get(1).is_none_or(|earlier| now().since(earlier.taken_at) > NAMESAKE_MILLIS) {
+        return Ok(());
+    }
+
+    let candidates = newest.into_iter().map(summarize).join(", ");
+    let text = format!("several claims have had the name {name}; their newest backups are {candidates}");
+    Err(Error::refused(text).hint("choose with `castrum backup restore NAME`; the latest claim may be empty"))
+}
+
+/// `None` unless the claim has a backup that is much newer than `chosen`.
+fn describe_setback(listing: &Listing, chosen: &Backup) -> Option<String> {
+    chosen.claim()?;
+    let newest = listing.passed_over(chosen).into_iter().rfind(|other| other.taken_at <= now())?;
+    (newest.taken_at.since(chosen.taken_at) > MAX_SETBACK_MILLIS).then(|| {
+        format!(
+            "{} is safer, but much older than {}; choose with `castrum backup restore NAME`",
+            summarize(chosen),
+            summarize(newest)
+        )
+    })
+}
+
+/// The name, with the age, the size and any flaw.
+fn summarize(backup: &Backup) -> String {
+    let age = match now().since(backup.taken_at) {
+        millis if millis < 2 * HOUR_MILLIS => format!("{} min", millis / 60_000),
+        millis if millis < 2 * DAY_MILLIS => format!("{} hours", millis / HOUR_MILLIS),
+        millis => format!("{} days", millis / DAY_MILLIS),
+    };
+    let caveat = flaw(backup).map(|text| format!(", {text}")).unwrap_or_default();
+    format!("{} ({age} old, {}{caveat})", backup.name, bytes(backup.bytes()))
+}
+
+/// Lines about a claim that gets an empty volume because it is annotated `skip`. Empty if it has no backup.
+pub(crate) fn skipped_warning(listing: &Listing, subject: &BackupSubject) -> String {
+    let newest = listing.of(subject).into_iter().rfind(|backup| backup.reason != BackupReason::BeforeRestore);
+    let Some(backup) = newest else { return String::new() };
+    format!(
+        "warning: {subject} is annotated `skip` and gets an empty volume, although it has the backup {}\n\
+         hint: `castrum backup restore {}` restores that data\n",
+        summarize(backup),
+        backup.name
+    )
 }
 
 /// A line about a backup that may not restore correct data. Empty for any other.
@@ -171,6 +254,26 @@ mod tests {
         let (chosen, notes) = choose(vec![backup("data", "old", 1), backup("data", "new", 2)], &["data"]);
         assert_eq!(chosen, "data-2");
         assert!(notes.contains("its last backup is data-1"), "{notes}");
+    }
+
+    #[test]
+    fn recently_recreated_claim_needs_a_name() {
+        let backups = vec![backup("data", "old", now().0 - 3 * DAY_MILLIS), backup("data", "new", now().0)];
+        let name = claim_of(&backups[0]).unwrap().clone();
+
+        let refusal = choose_by_name(&Listing { backups, unreadable: Vec::new() }, &[name]).err().unwrap();
+        assert!(refusal.message.contains("3 days old"), "{}", refusal.message);
+    }
+
+    #[test]
+    fn much_older_common_instant_is_not_chosen() {
+        let backups =
+            vec![backup("data", "a", 1), backup("wal", "b", 1), backup("data", "a", 3 * DAY_MILLIS)];
+        let subjects = [backups[0].subject(), backups[1].subject()];
+
+        let choice = choose_newest(&Listing { backups, unreadable: Vec::new() }, &subjects).unwrap();
+        assert_eq!(choice.backups, [backup("wal", "b", 1)]);
+        assert!(choice.undecided[&subjects[0]].starts_with("data-1 "));
     }
 
     #[test]

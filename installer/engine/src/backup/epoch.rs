@@ -9,34 +9,57 @@ use castrum_software::kubernetes::backups;
 
 use super::{declares_controller, default_store, refuse_during_restore};
 use crate::access::kubernetes::kubernetes;
+use crate::access::preview::Preview;
 use crate::error::Error;
 use crate::project::context::Context;
 
-/// 0 without a `backup` section.
-pub(crate) async fn bucket_epoch(context: &Context) -> Result<u64, Error> {
-    if context.blueprint.backup.is_none() || !context.environment().has_machines() {
-        return Ok(0);
+/// Gives a project without a state the bucket's epoch. A new cluster gets the next one if a former cluster with its ID
+/// has used the bucket, because those masters may return.
+pub(crate) async fn adopt_epoch(
+    context: &Context,
+    preview: &Preview,
+    record: &mut ClusterRecord,
+) -> Result<(), Error> {
+    let has_bucket = context.blueprint.backup.is_some() && context.environment().has_machines();
+    if !has_bucket || !record.state.applied_components().is_empty() {
+        return Ok(());
     }
-    Ok(default_store(context).await?.store.epoch().await?)
-}
 
-/// Gives a new cluster the bucket's epoch, which a destroyed cluster with the same ID may have raised.
-pub(crate) async fn adopt_epoch(context: &Context, record: &mut ClusterRecord) -> Result<(), Error> {
-    if record.state.applied_components().is_empty() {
-        record.state.apply(StateChange::RaiseBackupEpoch(bucket_epoch(context).await?));
-    }
+    let store = default_store(context).await?.store;
+    let is_successor = is_new_cluster(preview) && !store.list().await?.backups.is_empty();
+    record.state.apply(StateChange::RaiseBackupEpoch(store.epoch().await? + u64::from(is_successor)));
     Ok(())
 }
 
-/// Keeps all masters from changing the bucket until they get `epoch`.
-pub(crate) async fn fence_masters(context: &Context, epoch: u64) -> Result<(), Error> {
-    // The state comes first, so that `apply` lifts the fence if the restore fails before it has begun.
-    if context.project.read_state()?.is_some_and(|record| !record.state.applied_components().is_empty()) {
-        context.project.update_state(|record| record.state.apply(StateChange::RaiseBackupEpoch(epoch)))?;
+fn is_new_cluster(preview: &Preview) -> bool {
+    let Preview { desired, observed, .. } = preview;
+    desired.state.applied_components().is_empty()
+        && desired.masters().all(|(name, _)| observed.heartbeat(name).is_none())
+}
+
+/// Empty unless the plan creates an empty cluster in the place of one that has backups.
+pub(crate) async fn former_cluster_warning(context: &Context, preview: &Preview) -> Result<String, Error> {
+    if !context.environment().has_machines() || !is_new_cluster(preview) {
+        return Ok(String::new());
     }
 
-    if context.blueprint.backup.is_some() {
-        default_store(context).await?.store.fenced(epoch).raise_epoch(epoch).await?;
+    let store = default_store(context).await?.store;
+    let listing = store.list().await?;
+    let Some(last) = listing.backups.iter().rfind(|backup| backup.component().is_some()) else {
+        return Ok(String::new());
+    };
+    Ok(format!(
+        "warning: this creates an EMPTY cluster, although `{}` has the backups of a former one, up to {}\n\
+         hint: to get that cluster back, run `castrum backup restore --all` instead\n",
+        store.location(),
+        last.name
+    ))
+}
+
+/// Must precede raising the bucket's epoch, so that `apply` lifts the fence if the restore fails before it has begun.
+pub(crate) fn record_epoch(context: &Context, epoch: u64) -> Result<(), Error> {
+    if context.project.read_state()?.is_some_and(|record| !record.state.applied_components().is_empty()) {
+        context.project.update_state(|record| record.state.apply(StateChange::RaiseBackupEpoch(epoch)))?;
     }
     Ok(())
 }

@@ -29,9 +29,11 @@ use crate::notifier::Notifier;
 use crate::project::context::Context;
 
 pub(crate) use crate::access::backup_store::OpenStore;
-pub(crate) use choice::{choose_by_name, choose_newest, defect_warning};
-pub(crate) use epoch::{adopt_epoch, bucket_epoch, fence_masters, publish_epoch};
-pub(crate) use recovery::{check_bucket, fetch_keyring, store_recovery_files, store_recovery_files_of};
+pub(crate) use choice::{Choice, choose_by_name, choose_newest, defect_warning, skipped_warning};
+pub(crate) use epoch::{adopt_epoch, former_cluster_warning, publish_epoch, record_epoch};
+pub(crate) use recovery::{
+    check_bucket, fetch_keyring, refuse_outdated_keyring, store_recovery_files, store_recovery_files_of,
+};
 pub(crate) use runner::{BackupRunner, Outcomes};
 
 const FINISH_REBUILD: &str = "run `castrum backup restore --all` again";

@@ -30,14 +30,30 @@ pub(crate) async fn check_bucket(context: &Context) -> Result<(), Error> {
 /// Updates the keyring in the default store. Without a `backup` section, only the first backup puts one there.
 pub(crate) async fn store_recovery_files(context: &Context, notifier: &dyn Notifier) -> Result<(), Error> {
     let keyring = context.project.keyring(&context.existing_record()?.pins.cluster_id)?;
-    store_recovery_files_of(context, notifier, &keyring).await
+    update_default_store(context, notifier, &keyring, FormerKey::Keep).await
 }
 
-/// Like [`store_recovery_files`], for a keyring that the environment's passphrase may no longer unlock.
+/// Like [`store_recovery_files`], for a resealed keyring. Earlier recovery keys then open nothing in the store.
 pub(crate) async fn store_recovery_files_of(
     context: &Context,
     notifier: &dyn Notifier,
     keyring: &KeyringFile,
+) -> Result<(), Error> {
+    update_default_store(context, notifier, keyring, FormerKey::Revoke).await
+}
+
+/// What becomes of a recovery key that opens the stored keyring, but not the new one.
+#[derive(Clone, Copy, PartialEq)]
+enum FormerKey {
+    Keep,
+    Revoke,
+}
+
+async fn update_default_store(
+    context: &Context,
+    notifier: &dyn Notifier,
+    keyring: &KeyringFile,
+    former: FormerKey,
 ) -> Result<(), Error> {
     if !context.environment().has_machines() {
         return Ok(());
@@ -54,7 +70,13 @@ pub(crate) async fn store_recovery_files_of(
 
     let keys = Keys::parse(&keyring.open()?.seeds().backup_keys())?;
     let store = Store::new(storage, cluster, keys).fenced(record.state.backup_epoch());
-    write_keyring(context, notifier, &store, keyring).await
+    write_keyring(context, notifier, &store, keyring, former).await?;
+
+    // The bucket may be new, or may have been unreachable during a restore.
+    if context.blueprint.backup.is_some() {
+        store.raise_epoch(record.state.backup_epoch()).await?;
+    }
+    Ok(())
 }
 
 /// Does nothing if `store` has the current keyring. Names the recovery key if it had none.
@@ -63,7 +85,7 @@ pub(super) async fn write_recovery_files(
     notifier: &dyn Notifier,
     store: &Store,
 ) -> Result<(), Error> {
-    write_keyring(context, notifier, store, &context.project.keyring(store.cluster())?).await
+    write_keyring(context, notifier, store, &context.project.keyring(store.cluster())?, FormerKey::Keep).await
 }
 
 async fn write_keyring(
@@ -71,6 +93,7 @@ async fn write_keyring(
     notifier: &dyn Notifier,
     store: &Store,
     keyring: &KeyringFile,
+    former: FormerKey,
 ) -> Result<(), Error> {
     let storage = &**store.storage();
     let cluster = store.cluster();
@@ -83,16 +106,28 @@ async fn write_keyring(
     }
     refuse_unknown_keys(storage, cluster, Some(store.keys())).await?;
 
+    let key = match keyring.unlock() {
+        Unlock::Passphrase(_) => "the keyring's passphrase".to_owned(),
+        Unlock::KeyFile(path) => format!("the file `{}`", path.display()),
+    };
+    if former == FormerKey::Keep && stored.as_deref().is_some_and(|bytes| !keyring.can_decrypt(bytes)) {
+        recovery::keep_as_former(storage, cluster).await?;
+        notifier.note(&format!(
+            "warning: THE RECOVERY KEY HAS CHANGED: for `{}`, it is now {key} on this machine\n\
+             hint: store a copy elsewhere; the previous key works until the next rotation or reseal\n",
+            storage.location()
+        ));
+    }
+
     // The keyring comes last, because it marks both files as current.
     let keys = keyring.export_backup_keys(&store.keys().active_id())?;
     recovery::write(storage, cluster, RecoveryFile::Keys, keys.into()).await?;
     recovery::write(storage, cluster, RecoveryFile::Keyring, current.into()).await?;
 
+    if former == FormerKey::Revoke {
+        recovery::remove_former(storage, cluster).await?;
+    }
     if stored.is_none() {
-        let key = match keyring.unlock() {
-            Unlock::Passphrase(_) => "the keyring's passphrase".to_owned(),
-            Unlock::KeyFile(path) => format!("the file `{}`", path.display()),
-        };
         notifier.note(&format!(
             "note: the recovery key is {key}; store a copy away from this machine, because the backups in `{}` \
              cannot be restored without it\n",
@@ -129,6 +164,22 @@ async fn refuse_unknown_keys(
         .hint(format!("to start over, store the backups elsewhere, or move `cluster-{cluster}` away")))
 }
 
+/// To a keyring from before a key rotation, all later backups look damaged.
+pub(crate) async fn refuse_outdated_keyring(store: &Store) -> Result<(), Error> {
+    let storage = &**store.storage();
+    let Some(bytes) = recovery::read(storage, store.cluster(), RecoveryFile::Keys).await? else {
+        return Ok(());
+    };
+    let path = path_in(storage, store.cluster(), RecoveryFile::Keys);
+    if BackupKeysFile::open(&path, &bytes).is_ok_and(|stored| !store.keys().contains(stored.key_id())) {
+        let text = format!("this keyring lacks the key of the newest backups in `{}`", store.location());
+        return Err(Error::refused(text)
+            .hint("use the `.castrum/` from after the last key rotation")
+            .hint("if that is lost, restore in a fresh checkout with the current recovery key"));
+    }
+    Ok(())
+}
+
 /// Gives a project without a keyring the one in the default store, or else that in the directory of `source`.
 pub(crate) async fn fetch_keyring(
     context: &Context,
@@ -144,16 +195,45 @@ pub(crate) async fn fetch_keyring(
     let mut candidates = vec![default_storage(context)?];
     candidates.extend(source.directory.as_deref().map(storage::directory));
 
+    let mut failure = None;
     for candidate in candidates {
-        if let Some(bytes) = recovery::read(&*candidate, &cluster, RecoveryFile::Keyring).await? {
-            let path = path_in(&*candidate, &cluster, RecoveryFile::Keyring);
-            keyring.import(&path, &bytes)?;
-            notifier.note(&format!("fetched the keyring from `{}`\n", path.display()));
-            return Ok(());
+        match import_keyring(notifier, &*candidate, &cluster, &keyring).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            Err(error) => failure = Some(error),
         }
+    }
+    if let Some(error) = failure {
+        return Err(error);
     }
 
     let text =
         format!("the keyring `{}` is missing, and no backup store has a copy", keyring.path().display());
     Err(Error::refused(text).hint("check `backup.to`, or name the directory with the backups in `--from`"))
+}
+
+/// Imports the newest keyring that the recovery key opens. Returns false if `storage` has no keyring.
+async fn import_keyring(
+    notifier: &dyn Notifier,
+    storage: &dyn Storage,
+    cluster: &ClusterId,
+    keyring: &KeyringFile,
+) -> Result<bool, Error> {
+    let Some(bytes) = recovery::read(storage, cluster, RecoveryFile::Keyring).await? else {
+        return Ok(false);
+    };
+    let path = path_in(storage, cluster, RecoveryFile::Keyring);
+    let Err(error) = keyring.import(&path, &bytes) else {
+        notifier.note(&format!("fetched the keyring from `{}`\n", path.display()));
+        return Ok(true);
+    };
+
+    let copies = recovery::read_former(storage, cluster, RecoveryFile::Keyring).await?;
+    let former = copies.iter().find(|copy| keyring.can_decrypt(copy)).ok_or(error)?;
+    keyring.import(&path, former)?;
+    notifier.note(&format!(
+        "warning: this recovery key does not open `{}`, so an earlier keyring was fetched\n",
+        path.display()
+    ));
+    Ok(true)
 }

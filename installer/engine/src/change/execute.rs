@@ -24,6 +24,7 @@ use super::backups::{bucket, upgrade};
 use super::data_loss::guard_deletions;
 use super::evacuation::Evacuator;
 use super::infrastructure::declared_values;
+use super::intent::Goal;
 use super::operation::{Operation, RunResult, classify};
 use super::prepare::Plan;
 use super::releases::ReleaseScope;
@@ -342,7 +343,9 @@ async fn start(
     }
     context.project.keyring(&record.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
     pin_secrets(context.platform(), &context.project, &context.base_dir, &mut record.pins)?;
-    Box::pin(adopt_epoch(context, &mut record)).await?;
+    if intent.goal != Goal::Restore {
+        Box::pin(adopt_epoch(context, preview, &mut record)).await?;
+    }
     let trust = context.trust(&record.pins.cluster_id)?;
     let events = operation.start_run(&record.pins.cluster_id, &preview.clock)?;
     record.pins.images.extend(images);

@@ -10,7 +10,7 @@ use castrum_software::kubernetes::refusals;
 use castrum_software::security;
 
 use super::backups::plan::plan_claims;
-use super::backups::upgrade;
+use super::backups::{bucket, upgrade};
 use super::billing::billed_items;
 use super::data_loss::plan_data_changes;
 use super::emulation::{review_minor_upgrade, select_emulation};
@@ -81,6 +81,9 @@ pub(crate) async fn prepare<'a>(
     Box::pin(plan_data_changes(context, &preview, &mut report)).await?;
     let may_restore = intent.goal.requires_health() || intent.allows_restores;
     Box::pin(plan_claims(context, notifier, &preview, &mut report, may_restore)).await?;
+    if intent.goal.requires_health() && record.is_some() {
+        bucket::warn_of_former_cluster(context, notifier, &preview).await;
+    }
     if intent.goal.requires_health() && upgrade::is_pending(context, &preview.desired.state) {
         notifier.note(&upgrade::plan_note(skips_backup));
     }

@@ -72,7 +72,8 @@ pub struct FleetOptions {
     /// The local cache of bundles.
     pub blobs: Cache,
     /// The store and the name of each pending restore's backup, by the digest of its snapshot.
-    pub snapshots: BTreeMap<Digest, (Store, String)>,
+    /// The project's own store comes before the default one.
+    pub snapshots: BTreeMap<Digest, ([Store; 2], String)>,
     /// The user's SSH configuration and identities, for existing hosts.
     pub ssh: SshOptions,
     pub bastions: Bastions,

@@ -28,7 +28,9 @@ pub(super) async fn upload_blobs(
         .ok_or_else(|| Failure::not_ready(format!("the address of {node} is not known yet")))?;
     let session = shared.session(&endpoint).await?;
     for blob in blobs {
-        if let Some((store, name)) = shared.options.snapshots.get(&blob.digest) {
+        if let Some(([own, default], name)) = shared.options.snapshots.get(&blob.digest) {
+            // The project has the snapshot if the bucket was unreachable when the restore began.
+            let store = if own.get(name).await.is_ok() { own } else { default };
             Box::pin(put_snapshot(store, name, &session, blob)).await?;
         } else {
             put(&session, blob, bundle(shared, blob).await?).await?;

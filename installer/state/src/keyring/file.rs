@@ -138,6 +138,11 @@ impl KeyringFile {
         &self.unlock
     }
 
+    /// Whether this keyring's passphrase or key file opens the bytes of another keyring file.
+    pub fn can_decrypt(&self, bytes: &[u8]) -> bool {
+        self.decrypt(self.path(), bytes).is_ok()
+    }
+
     /// Stores the bytes of a keyring file, after it has authenticated them. `origin` names them in errors. Fails if a
     /// keyring already exists.
     pub fn import(&self, origin: &Path, bytes: &[u8]) -> Result<(), KeyringError> {

@@ -7,7 +7,7 @@ use castrum_model::names::Timestamp;
 use chrono::Datelike as _;
 
 use super::counted;
-use crate::listing::{has_failed, is_good, preferred};
+use crate::listing::{has_failed, is_good, preferred, resets};
 use crate::{DAY_MILLIS, Listing, is_future, utc};
 
 /// How long the backup from before a restore or a change is kept at least.
@@ -44,6 +44,8 @@ fn retained<'a>(all: &[&'a Backup], keep: Retention, now: Timestamp) -> Vec<&'a 
     kept.extend(backups.iter().rfind(is_sound).or_else(|| all.iter().rfind(is_sound)).copied());
     kept.extend(backups.iter().rfind(is_restored).copied());
     kept.extend(preferred(&backups, now));
+    // The last snapshot of a former cluster stays, and so does the next one, by which it is recognized.
+    kept.extend(resets(&backups).into_iter().flatten());
 
     // The counts apply again without the worse backups, so that those never displace a better one.
     kept.extend(by_counts(&backups, keep));

@@ -8,6 +8,14 @@ fn on_day(number: u64) -> Backup {
     backup("a/db", day(number))
 }
 
+fn snapshot(number: u64, revision: u64) -> Backup {
+    let content = serde_json::json!({
+        "kind": "component", "component": "etcd", "version": "3", "bytes": 1,
+        "sha256": crate::sha256(b""), "summary": { "revision": revision },
+    });
+    Backup { content: serde_json::from_value(content).expect("a snapshot"), ..on_day(number) }
+}
+
 fn plan(stored: &Listing, failed_at: Option<Timestamp>, now: Timestamp) -> BackupPlan {
     let state = SubjectState { subject: on_day(0).subject(), created_at: day(0), failed_at };
     plan_backups(&[state], stored, &Policy::new(&settings()).expect("a policy"), now)
@@ -65,4 +73,29 @@ fn worse_backups_displace_no_better_one() {
 
     assert_eq!(kept_days(&stored, keep, 14), [0, 1, 3, 5, 6, 7, 900]);
     assert_eq!(kept_days(&stored, keep, 21), [0, 3, 5, 6, 900]);
+}
+
+#[test]
+fn first_backup_of_a_new_claim_brings_the_next_snapshot_forward() {
+    let minute = |number: u64| day(0).plus(number * MINUTE_MILLIS);
+    let stored = listing([snapshot(0, 1), backup("a/db", minute(15))]);
+    let takes = |created_at, now| {
+        let states = [0, 1].map(|index: usize| SubjectState {
+            subject: stored.backups[index].subject(),
+            created_at,
+            failed_at: None,
+        });
+        plan_backups(&states, &stored, &Policy::new(&settings()).expect("a policy"), now).take
+    };
+
+    assert_eq!(takes(minute(5), minute(60)), [stored.backups[0].subject()]);
+    assert!(takes(minute(5), minute(59)).is_empty() && takes(minute(0), minute(60)).is_empty());
+}
+
+#[test]
+fn last_snapshot_of_a_former_cluster_is_kept() {
+    let stored = listing(
+        (0..).zip([8000, 9000, 500, 7000, 9500]).map(|(number, revision)| snapshot(number, revision)),
+    );
+    assert_eq!(kept_days(&stored, Retention { last: 1, ..Retention::default() }, 500), [1, 2, 4]);
 }

@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 
 use super::Store;
+use crate::error::KEY_MISSING;
 use crate::storage::MAX_OBJECT_BYTES;
 use crate::{Error, Listing, Result, Unreadable, names, sha256};
 
@@ -49,7 +50,7 @@ impl Record {
         let (mac, json) = rest.split_once(' ').ok_or(ALTERED)?;
 
         // The time that a comparison of digests takes reveals nothing about the expected MAC.
-        let key = store.keys.get(key).map_err(|_| "its record needs a backup key that this keyring lacks")?;
+        let key = store.keys.get(key).map_err(|_| KEY_MISSING)?;
         if sha256(key.derive(&format!("record {json}")).as_bytes()) != sha256(mac.as_bytes()) {
             return Err(ALTERED);
         }

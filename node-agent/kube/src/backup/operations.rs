@@ -1,6 +1,6 @@
 //! The operations that the schedule and the jobs share. Each takes its locks, and fails if it stops making progress.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -49,12 +49,15 @@ pub fn groups(claims: Vec<Claim>) -> Vec<Vec<Claim>> {
 impl Operation<'_> {
     /// Returns one attempt for each claim.
     pub async fn back_up_group(self, group: &[Claim], reason: BackupReason) -> Attempts {
+        let has_obstacle = group.iter().all(|claim| claim.obstacle().is_some());
         match Box::pin(self.try_group(group, reason)).await {
             Ok(attempts) => attempts
                 .into_iter()
-                .map(|(subject, taken)| (subject, taken.map_err(|error| with_remedy(&error))))
+                .map(|(subject, taken)| (subject, taken.map_err(|error| with_remedy(&error, has_obstacle))))
                 .collect(),
-            Err(error) => group.iter().map(|claim| (claim.subject(), Err(with_remedy(&error)))).collect(),
+            Err(error) => {
+                group.iter().map(|claim| (claim.subject(), Err(with_remedy(&error, has_obstacle)))).collect()
+            }
         }
     }
 
@@ -121,7 +124,8 @@ impl Operation<'_> {
     }
 
     /// Restores `backup` as a test, unless it has got another result since it was read. Returns it with the result.
-    pub async fn verify(self, backup: &Backup) -> Result<Backup> {
+    /// `output` gets what a failed check has printed.
+    pub async fn verify(self, backup: &Backup, output: &OnceCell<String>) -> Result<Backup> {
         let Self { cluster, store, timeout, .. } = self;
         // A check can mount the other backups of the same instant.
         let listed = store.list().await?.backups.into_iter();
@@ -146,8 +150,9 @@ impl Operation<'_> {
         }
 
         let progress = watchdog.observe(self.progress);
-        let tested =
-            watchdog.guard(Box::pin(verify::run(cluster, store, &listing, backup, timeout, &progress))).await;
+        let tested = watchdog
+            .guard(Box::pin(verify::run(cluster, store, &listing, backup, timeout, &progress, output)))
+            .await;
         tested
             .inspect_err(|_| cluster.temporary.collect_soon())?
             .into_iter()
@@ -216,8 +221,9 @@ fn upload_locks(claim: &Claim) -> Vec<Lock> {
     locks
 }
 
-fn with_remedy(error: &anyhow::Error) -> anyhow::Error {
-    if error.is::<castrum_backup::Error>() {
+/// Recommends `skip` only for a permanent obstacle, because a skipped claim returns empty after a loss.
+fn with_remedy(error: &anyhow::Error, has_obstacle: bool) -> anyhow::Error {
+    if !has_obstacle || error.is::<castrum_backup::Error>() {
         anyhow!(explain(error))
     } else {
         anyhow!("{}; the annotation `{MODE_ANNOTATION}: skip` leaves a claim out of backups", explain(error))

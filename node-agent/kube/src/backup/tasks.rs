@@ -1,5 +1,6 @@
 //! Carries out the task of a `BackupJob`. Subjects that already have a result are skipped.
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
@@ -163,7 +164,8 @@ async fn verify(operation: Operation<'_>, job: &Job, names: &[String]) -> Result
         job.progress(format!("testing `{}`", backup.name));
         let keeps_old_result =
             matches!(backup.verification, Verification::Restored { .. } | Verification::Failed { .. });
-        let outcome = match Box::pin(operation.verify(&backup)).await {
+        let output = OnceCell::new();
+        let outcome = match Box::pin(operation.verify(&backup, &output)).await {
             Ok(Backup { name, verification: Verification::NotVerified { cause, .. }, .. })
                 if keeps_old_result =>
             {
@@ -172,6 +174,10 @@ async fn verify(operation: Operation<'_>, job: &Job, names: &[String]) -> Result
             Ok(tested) => Outcome::Tested { backup: tested.name },
             Err(error) => failure(&error),
         };
+        if let Some(text) = output.get() {
+            let message = format!("the check printed: {text}");
+            job.record(backup.subject().to_string(), Outcome::Warning { message }).await?;
+        }
         job.record(backup.subject().to_string(), outcome).await?;
     }
     Ok(())

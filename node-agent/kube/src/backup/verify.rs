@@ -4,6 +4,7 @@ mod declaration;
 mod pod;
 mod scratch;
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -28,6 +29,7 @@ struct Test<'a> {
     /// How long a volume or a pod may take to start.
     timeout: Duration,
     progress: &'a dyn Fn(String),
+    output: &'a OnceCell<String>,
 }
 
 /// Tests the backup of a claim or of the images, and stores the result. Returns its record, followed by those of the
@@ -39,13 +41,18 @@ pub async fn run(
     backup: &Backup,
     timeout: Duration,
     progress: &dyn Fn(String),
+    output: &OnceCell<String>,
 ) -> Result<Vec<Backup>> {
-    let test = Test { cluster, store, backup, timeout, progress };
-    let mounted = mounted_backups(&listing.backups, backup);
-    let result = match check_of(backup) {
+    let test = Test { cluster, store, backup, timeout, progress, output };
+    let can_check = cluster.config()?.network_policy && scratch::has_local_volumes(cluster).await?;
+    let mounted = if can_check { mounted_backups(&listing.backups, backup) } else { BTreeMap::new() };
+    let result = match check_of(backup).filter(|_| can_check) {
         Some(check) => Box::pin(test.restore_and_check(check, &mounted)).await,
         None => Box::pin(test.restore_only()).await,
     };
+    if let Some(text) = output.get() {
+        tracing::warn!("the check of {} printed: {text}", backup.name);
+    }
     // The controller repeats this regularly.
     if let Err(error) = Box::pin(clean_up(cluster)).await {
         tracing::warn!("{}", explain(&error));
@@ -122,7 +129,7 @@ impl Test<'_> {
 
         (self.progress)(format!("checking `{}` on {}", self.backup.name, host.worker.node));
         let pod = CheckPod { check, node: &host.node, volumes: &volumes, bytes, start_timeout: self.timeout };
-        let verdict = Box::pin(pod.run(cluster, &host.worker))
+        let verdict = Box::pin(pod.run(cluster, &host.worker, self.output))
             .await
             .context("the files were restored, but not checked")?;
         let Verdict::Rejected(cause) = verdict else {

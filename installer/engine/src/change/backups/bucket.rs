@@ -10,7 +10,8 @@ use castrum_state::keyring::KeyringFile;
 use serde_json::json;
 
 use super::within;
-use crate::backup::{check_bucket, store_recovery_files, store_recovery_files_of};
+use crate::access::preview::Preview;
+use crate::backup::{check_bucket, former_cluster_warning, store_recovery_files, store_recovery_files_of};
 use crate::change::intent::Goal;
 use crate::change::prepare::Plan;
 use crate::error::{Error, ErrorClass};
@@ -68,6 +69,13 @@ pub(crate) async fn check(plan: &Plan<'_>, notifier: &dyn Notifier) -> Result<()
     }
     notifier.note(&format!("warning: backups cannot be stored in `{bucket}`: {}\n", error.summary()));
     Ok(())
+}
+
+/// Stays silent if the store cannot be read, which [`check`] reports.
+pub(crate) async fn warn_of_former_cluster(context: &Context, notifier: &dyn Notifier, preview: &Preview) {
+    if let Ok(warning) = within(REQUIRED_TIMEOUT, Box::pin(former_cluster_warning(context, preview))).await {
+        notifier.note(&warning);
+    }
 }
 
 /// Stores the keyring if the run gives the masters a new bucket or lets them encrypt with a new key. Without the keyring,

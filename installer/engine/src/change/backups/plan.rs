@@ -19,7 +19,7 @@ use crate::access::backup_store::default_storage;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
 use crate::access::volumes::lost_among;
-use crate::backup::{backs_up_volumes, choose_newest, default_store, has_controller};
+use crate::backup::{backs_up_volumes, choose_newest, default_store, has_controller, skipped_warning};
 use crate::change::report::PlanReport;
 use crate::error::Error;
 use crate::notifier::Notifier;
@@ -168,13 +168,18 @@ async fn list_backups(context: &Context) -> Result<(Listing, String), Error> {
 
 /// Looks up the newest backup of each claim that cannot get a new one.
 async fn fall_back_to_stored(context: &Context, notifier: &dyn Notifier, plan: &mut DataLossPlan) {
+    let is_emptied = |planned: &&ClaimPlan| planned.needs_restore && planned.backup == PlannedBackup::Exempt;
+    let emptied = plan.claims.iter().filter(is_emptied).map(ClaimPlan::subject).collect_vec();
     let mut claims: Vec<_> = plan.claims.iter_mut().collect();
     claims.retain(|planned| planned.obstacle.is_some() && planned.backup == PlannedBackup::New);
-    if claims.is_empty() {
+    if claims.is_empty() && emptied.is_empty() {
         return;
     }
 
     let listed = list_backups(context).await;
+    if let Ok((listing, _)) = &listed {
+        notifier.note(&emptied.iter().map(|subject| skipped_warning(listing, subject)).join(""));
+    }
     let chosen = listed.and_then(|(listing, store)| choose_stored(notifier, &listing, &store, &mut claims));
     if let Err(error) = chosen {
         for planned in claims {
@@ -204,6 +209,8 @@ fn choose_stored(
     for planned in claims {
         if let Some(backup) = choice.backups.iter().find(|backup| backup.subject() == planned.subject()) {
             planned.backup = PlannedBackup::stored(backup);
+        } else if let Some(cause) = choice.undecided.get(&planned.subject()) {
+            planned.backup = PlannedBackup::Unknown { cause: cause.clone() };
         }
     }
     Ok(())

@@ -113,9 +113,7 @@ fn decide(planned: &ClaimPlan, volume: Option<&LocalVolume>) -> Decision {
             Decision::Restore(RestoreItem::Claim { backup: name.clone(), target })
         }
         PlannedBackup::Exempt => Decision::Restore(RestoreItem::Empty { target }),
-        PlannedBackup::Unknown { cause } => {
-            Decision::Fail(format!("its backups could not be listed: {cause}"))
-        }
+        PlannedBackup::Unknown { cause } => Decision::Fail(format!("no backup was chosen: {cause}")),
         PlannedBackup::New | PlannedBackup::Missing { .. } => {
             Decision::Leave("it has no backup; delete the claim and its pods to get an empty volume")
         }

@@ -1,10 +1,11 @@
 //! The upgrade from version 0.1.0, whose backups this version cannot read.
 
-use castrum_model::backup::BackupReason;
+use castrum_model::backup::{Backup, BackupReason};
 use castrum_planner::lock::{ClusterState, StateChange};
 
 use super::bucket::{SECTION, section_values};
-use crate::backup::{Selection, back_up};
+use crate::access::backup_store::BackupSource;
+use crate::backup::{BackupRunner, Selection, components_with_backups};
 use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
@@ -36,7 +37,7 @@ pub(crate) async fn finish(
     skips_backup: bool,
 ) -> Result<(), Error> {
     if !skips_backup {
-        let taken = Box::pin(back_up(context, notifier, Selection::All, BackupReason::Request)).await;
+        let taken = Box::pin(back_up_all(context, notifier)).await;
         let backups = taken.map_err(|error| {
             error
                 .context("the cluster is upgraded, but its first new backup failed")
@@ -53,4 +54,22 @@ pub(crate) async fn finish(
         record.state.apply(StateChange::SetAppliedInfrastructure(applied));
     })?;
     Ok(())
+}
+
+/// Fails only for a component, because any tenant can create a claim that cannot be backed up.
+async fn back_up_all(context: &Context, notifier: &dyn Notifier) -> Result<Vec<Backup>, Error> {
+    let runner = BackupRunner::open(context, notifier, &BackupSource::default()).await?;
+    let outcomes = Box::pin(runner.create(Selection::All, BackupReason::Request)).await?;
+    if outcomes.backups.iter().filter_map(Backup::component).count() < components_with_backups(context).len()
+    {
+        return outcomes.into_result("failed to back up some data");
+    }
+
+    for failure in &outcomes.failures {
+        notifier.note(&format!("warning: not backed up: {}\n", failure.summary()));
+    }
+    if !outcomes.failures.is_empty() {
+        notifier.note("hint: remove the cause, and run `castrum backup create`\n");
+    }
+    Ok(outcomes.backups)
 }

@@ -11,7 +11,7 @@ use crate::access::backup_store::BackupSource;
 use crate::access::health::API_POLL_INTERVAL;
 use crate::access::kubernetes::kubernetes;
 use crate::access::volumes::ready_timeout;
-use crate::backup::{BackupRunner, require_data, require_volume_backups};
+use crate::backup::{BackupRunner, refuse_outdated_keyring, require_data, require_volume_backups};
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::error::{Error, ErrorClass};
@@ -32,6 +32,7 @@ pub async fn delete_backups(
 
     let runner = BackupRunner::open(context, frontend, source).await?;
     let store = runner.store();
+    refuse_outdated_keyring(store).await?;
     let Listing { mut backups, mut unreadable } = store.list().await?;
     backups.retain(|backup| names.contains(&backup.name));
     unreadable.retain(|entry| names.contains(&entry.name));

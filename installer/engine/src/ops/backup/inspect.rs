@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use castrum_backup::{Listing, Store, recovery};
+use castrum_backup::{Listing, Store, Unreadable, recovery};
 use castrum_model::backup::{Backup, BackupReason, BackupSubject};
 use castrum_software::kubernetes::claim_access::{self, Claim};
 
@@ -34,8 +34,12 @@ pub async fn list_backups(context: &Context, source: &BackupSource) -> Result<Ba
     let store = storage.location().to_owned();
     let other_clusters = if backups.is_empty() { others } else { Vec::new() };
     let failure = (!unreadable.is_empty()).then(|| {
-        Error::other(format!("some entries of `{store}` cannot be read"))
-            .hint("try again; `castrum backup delete NAME` removes an entry that is damaged")
+        let hint = if unreadable.iter().any(Unreadable::needs_other_key) {
+            "use the keyring from after the last key rotation"
+        } else {
+            "try again; `castrum backup delete NAME` removes an entry that is damaged"
+        };
+        Error::other(format!("some entries of `{store}` cannot be read")).hint(hint)
     });
     Ok(BackupList { store, backups, unreadable, other_clusters, failure })
 }

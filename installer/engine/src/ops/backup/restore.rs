@@ -8,6 +8,7 @@
 //! Nothing changes before the restore is recorded in the state file. After that, every `apply` continues it.
 
 mod data;
+mod handover;
 mod rebuild;
 
 use std::collections::BTreeSet;
@@ -31,9 +32,7 @@ use super::{BackupList, find_by_name, installed_releases};
 use crate::access::backup_store::{BackupSource, own_keys};
 use crate::access::preview::{Preview, preview_with};
 use crate::access::volumes::{can_move_volumes, inspect_volumes, reassign_misplaced};
-use crate::backup::{
-    BackupRunner, bucket_epoch, default_store, defect_warning, fence_masters, fetch_keyring, require_data,
-};
+use crate::backup::{BackupRunner, defect_warning, fetch_keyring, refuse_outdated_keyring, require_data};
 use crate::change::checked_plan;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend, RestorePreview};
@@ -43,6 +42,7 @@ use crate::change::report::removed_paths;
 use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
 use crate::reconcile::Engine;
+use handover::Handover;
 
 pub struct RestoreOptions {
     pub selection: RestoreSelection,
@@ -87,6 +87,7 @@ pub async fn restore(
     }
     let runner = BackupRunner::open(context, frontend, &options.source).await?;
     let store = runner.store();
+    refuse_outdated_keyring(store).await?;
 
     let backups = match &options.selection {
         RestoreSelection::Backups(names) => find_by_name(store, names).await?,
@@ -208,11 +209,10 @@ async fn restore_components(
     }
     drop(preview);
 
+    let handover = Box::pin(Handover::prepare(operation, store)).await?;
     let mut epoch = record.state.backup_epoch();
     if !new.is_empty() {
-        let hint = "a restore needs the bucket in `backup.to`; if that is lost, name a new one, or remove the section";
-        let of_bucket = Box::pin(bucket_epoch(context)).await.map_err(|error| error.hint(hint))?;
-        epoch = epoch.max(of_bucket).max(store.epoch().await?) + 1;
+        epoch = epoch.max(handover.bucket_epoch.unwrap_or_default()).max(store.epoch().await?) + 1;
         state_changes.push(StateChange::RaiseBackupEpoch(epoch));
     }
 
@@ -233,14 +233,7 @@ async fn restore_components(
     };
     let approved = checked.approve(frontend, request)?;
 
-    Box::pin(fence_masters(context, epoch)).await?;
-    // This run, and any that resumes the restore, reads the snapshots from the default store.
-    let default = default_store(context).await?.store.fenced(epoch);
-    if store.location() != default.location() || store.cluster() != default.cluster() {
-        for backup in backups {
-            Box::pin(snapshot::copy(store, &default, backup)).await?;
-        }
-    }
+    Box::pin(handover.run(operation, backups, epoch)).await?;
     Box::pin(approved.execute(operation)).await
 }
 
@@ -290,7 +283,10 @@ impl From<RestoreRefusal> for Error {
     fn from(refusal: RestoreRefusal) -> Self {
         let error = Self::from_error(ErrorClass::Refused, &refusal);
         match refusal {
-            RestoreRefusal::Newer { .. } => error.hint("upgrade the cluster to that version first"),
+            RestoreRefusal::Newer { .. } => error
+                .hint("use the blueprint and `castrum.lock` from after the cluster's last upgrade")
+                .hint("without them, run `castrum upgrade` first, and then restore the backups by name")
+                .hint("if the cluster and its state are lost, `castrum apply` creates one to upgrade"),
             RestoreRefusal::NoQuorum { component, .. } => error
                 .hint(format!(
                     "also pass a backup of {component}; both are then restored on the remaining masters"

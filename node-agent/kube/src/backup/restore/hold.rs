@@ -67,8 +67,17 @@ pub async fn stop_pods(cluster: &Cluster, job: &Job, targets: &[ClaimName]) -> R
         check_stoppable(&volume.claim, &existing_claim(cluster, &volume.claim).await?.pods, true)?;
     }
     job.update(|status| status.held = targets.to_vec()).await?;
+    stop_held(cluster, job, &staged, targets).await
+}
 
-    let stopped = retry(job.timeout(), async || try_to_stop(cluster, &staged, targets).await).await;
+/// Like [`stop_pods`], for claims that are already held. `staged` has their local volumes.
+pub async fn stop_held(
+    cluster: &Cluster,
+    job: &Job,
+    staged: &[StagedVolume],
+    targets: &[ClaimName],
+) -> Result<()> {
+    let stopped = retry(job.timeout(), async || try_to_stop(cluster, staged, targets).await).await;
     stopped
         .with_context(|| format!("the pods did not stop within {} s", job.timeout().as_secs()))
         .map_err(|error| with_hint(&error, "remove the cause, or raise `timeouts.drain`"))

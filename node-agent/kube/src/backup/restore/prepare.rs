@@ -1,4 +1,5 @@
-//! The stage `Running`: refuses a restore that cannot work, and then downloads or checks all data. It stops no pod.
+//! The stage `Running`: refuses a restore that cannot work, and then downloads or checks all data.
+//! It stops only the pods of recreated claims.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use castrum_kube_api::backups::{Outcome, RestoreItem, StagedVolume};
@@ -71,6 +72,7 @@ pub async fn run(cluster: &Cluster, job: &Job, items: &[RestoreItem], save_first
     for target in &targets {
         Box::pin(check(cluster, job, target, save_first)).await?;
     }
+    Box::pin(stop_recreated(cluster, job, &targets)).await?;
 
     for files in &images {
         Box::pin(restore_images(cluster, job, files)).await?;
@@ -108,11 +110,43 @@ async fn check(cluster: &Cluster, job: &Job, target: &Target<'_>, save_first: bo
     ensure!(target.files.is_some(), "the volume of {name} is not lost, so it keeps its files");
     hold::check_stoppable(name, &claim.pods, provision::is_local(&cluster.client, &claim).await?)?;
 
-    if save_first && switch::has_data(cluster, &claim).await? {
+    if save_first && switch::has_data(job, &claim) {
         let fence = job.store().await?.check_epoch().await;
         fence.map_err(|error| switch::not_saved(error.into()))?;
     }
     Ok(())
+}
+
+/// A claim that was created again since its backup is probably empty, and must not serve clients if the restore fails.
+async fn stop_recreated(cluster: &Cluster, job: &Job, targets: &[Target<'_>]) -> Result<()> {
+    let mut names = Vec::new();
+    let mut volumes = Vec::new();
+    for target in targets {
+        let Ok(origin) = target.origin() else { continue };
+        let Some(claim) = Box::pin(claims::get(&cluster.client, target.name)).await? else { continue };
+        if origin.claim != claim.name || origin.uid == claim.uid() || claim.is_pending() {
+            continue;
+        }
+
+        if let Some((volume, node)) = claim.local_volume() {
+            let is_lost = nodes::is_lost(cluster, &claim).await?;
+            volumes.push(StagedVolume {
+                claim: claim.name.clone(),
+                volume: volume.to_owned(),
+                node,
+                is_lost,
+            });
+        }
+        names.push(claim.name);
+    }
+
+    for name in &names {
+        hold::add(job, name).await?;
+        if !job.status().incomplete.contains(name) {
+            job.update(|status| status.incomplete.push(name.clone())).await?;
+        }
+    }
+    Box::pin(hold::stop_held(cluster, job, &volumes, &names)).await
 }
 
 /// Adds the images that a master lacks. Tags that exist keep their image.

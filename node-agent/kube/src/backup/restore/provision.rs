@@ -74,7 +74,11 @@ pub async fn run(
         return Ok(());
     }
     if !job.status().incomplete.contains(name) {
-        job.update(|status| status.incomplete.push(name.clone())).await?;
+        job.update(|status| {
+            status.incomplete.push(name.clone());
+            status.created.push(name.clone());
+        })
+        .await?;
     }
 
     if current.is_none() {

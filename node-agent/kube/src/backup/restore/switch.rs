@@ -15,16 +15,14 @@ use super::{StoredFiles, existing_claim, nodes, retry, with_hint};
 use crate::api::MergePatch;
 use crate::backup::claims::Claim;
 use crate::backup::{Cluster, Job, mount, take};
-use crate::volumes::{NAME_PREFIX, holds};
+use crate::volumes::NAME_PREFIX;
 
-/// False for a claim that a restore has left empty or incomplete.
-pub async fn has_data(cluster: &Cluster, claim: &Claim) -> Result<bool> {
-    let Some(volume) = claim.volume.as_deref() else { return Ok(false) };
+/// False for a claim without a volume, or with one that this job has created. The marks of other jobs may be outdated.
+pub fn has_data(job: &Job, claim: &Claim) -> bool {
+    let Some(volume) = claim.volume.as_deref() else { return false };
     // A new claim can bind to a retained volume.
     let is_adopted = volume.name_any() != format!("{NAME_PREFIX}{}", claim.uid());
-
-    let jobs = holds::jobs(&cluster.client).await?;
-    Ok(is_adopted || !jobs.iter().any(|job| job.status.incomplete.contains(&claim.name)))
+    is_adopted || !job.status().created.contains(&claim.name)
 }
 
 pub fn not_saved(cause: anyhow::Error) -> anyhow::Error {
@@ -40,7 +38,7 @@ pub async fn save(cluster: &Cluster, job: &Job, targets: &[ClaimName]) -> Result
         let claim = existing_claim(cluster, name).await?;
         let is_lost = staged.iter().any(|volume| volume.claim == *name && volume.is_lost);
         let is_saved = has_outcome(job, name, |outcome| matches!(outcome, Outcome::Created { .. }));
-        if !is_lost && !is_saved && has_data(cluster, &claim).await? {
+        if !is_lost && !is_saved && has_data(job, &claim) {
             let node = claim.local_volume().map(|(_, node)| node);
             by_node.entry(node).or_default().push(claim);
         }

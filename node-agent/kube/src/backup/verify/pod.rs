@@ -1,5 +1,6 @@
 //! Runs a check in a pod that has neither network nor credentials.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -28,6 +29,8 @@ const TEMPORARY_SPACE: &str = "1Gi";
 const BASE_DEADLINE: Duration = Duration::from_mins(10);
 const MIN_BYTES_PER_SECOND: u64 = 10 << 20;
 const MAX_OUTPUT_BYTES: usize = 600;
+/// The output can quote data, so it must stay out of the records and the alerts, which are not encrypted.
+const SEE_OUTPUT: &str = "`castrum backup verify` and the log of the component `backup` show its output";
 
 #[derive(Debug, PartialEq)]
 pub enum Verdict {
@@ -48,11 +51,6 @@ pub struct CheckPod<'a> {
 
 /// A node drops the packets of a new pod until it has the pod's rules, so the policy holds from the pod's start.
 pub async fn require_isolation(cluster: &Cluster) -> Result<()> {
-    ensure!(
-        cluster.config()?.network_policy,
-        "the check must run without a network, but this cluster does not enforce network policies; enable them"
-    );
-
     // Any further policy could only allow traffic.
     let policies = list(Api::<NetworkPolicy>::namespaced(cluster.client.clone(), VERIFY_NAMESPACE)).await?;
     ensure!(
@@ -64,7 +62,12 @@ pub async fn require_isolation(cluster: &Cluster) -> Result<()> {
 
 impl CheckPod<'_> {
     /// Fails if the check cannot give a verdict. The caller deletes the pod.
-    pub async fn run(&self, cluster: &Cluster, worker: &Worker) -> Result<Verdict> {
+    pub async fn run(
+        &self,
+        cluster: &Cluster,
+        worker: &Worker,
+        output: &OnceCell<String>,
+    ) -> Result<Verdict> {
         let api = Api::<Pod>::namespaced(cluster.client.clone(), VERIFY_NAMESPACE);
         let created = api.create(&PostParams::default(), &self.object()?).await;
         let name = created.context("failed to create the pod")?.name_any();
@@ -73,6 +76,9 @@ impl CheckPod<'_> {
         loop {
             sleep(POLL_INTERVAL).await;
             let pod = find(api.clone(), &name).await?.context("the pod was deleted")?;
+            if let Some(text) = failure_output(&pod) {
+                output.get_or_init(|| text);
+            }
             let verdict = verdict(&pod)?;
 
             // A check that has failed on a full disk says nothing about the data.
@@ -193,19 +199,23 @@ fn verdict(pod: &Pod) -> Result<Option<Verdict>> {
         return Ok(None);
     }
     let ended = state.terminated.context("the check did not run")?;
-    let output = end_of(ended.message.as_deref().unwrap_or_default());
     match (ended.reason.as_deref().unwrap_or_default(), ended.exit_code) {
         (_, 0) => Ok(Some(Verdict::Accepted)),
         ("OOMKilled", _) | ("Error", 137) => {
             bail!("the check was killed, probably for lack of memory; raise the limit of its container")
         }
         // A shell has these codes for a command that it cannot find or execute.
-        ("StartError", _) | ("Error", 126 | 127) => bail!("the check's command cannot run: {output}"),
+        ("StartError", _) | ("Error", 126 | 127) => bail!("the check's command cannot run; {SEE_OUTPUT}"),
         ("Error", code) => {
-            Ok(Some(Verdict::Rejected(format!("the check failed with exit code {code}: {output}"))))
+            Ok(Some(Verdict::Rejected(format!("the check failed with exit code {code}; {SEE_OUTPUT}"))))
         }
         (reason, _) => bail!("the check was interrupted ({reason})"),
     }
+}
+
+fn failure_output(pod: &Pod) -> Option<String> {
+    let ended = container_statuses(pod).find_map(|container| container.state.clone()?.terminated)?;
+    ended.message.as_deref().filter(|_| ended.exit_code != 0).map(end_of)
 }
 
 /// The end of a tenant's output, as one printable line.
@@ -228,7 +238,7 @@ mod tests {
     #[test]
     fn only_a_command_that_ends_by_itself_gives_a_verdict() {
         let error = r#"reason: Error, exitCode: 1, message: "page 7\nis corrupt\n""#;
-        let rejected = Verdict::Rejected("the check failed with exit code 1: page 7 is corrupt".to_owned());
+        let rejected = Verdict::Rejected(format!("the check failed with exit code 1; {SEE_OUTPUT}"));
         assert_eq!(ended("phase: Failed", error).unwrap(), Some(rejected));
         assert_eq!(ended("phase: Succeeded", "exitCode: 0").unwrap(), Some(Verdict::Accepted));
         assert_eq!(ended("phase: Running", error).unwrap(), None);

@@ -85,12 +85,13 @@ async fn host_with_room(cluster: &Cluster, node: &Node, needed: u64) -> Result<H
     Ok(Host { node: node.name_any(), worker })
 }
 
+pub async fn has_local_volumes(cluster: &Cluster) -> Result<bool> {
+    let classes = list(Api::<StorageClass>::all(cluster.client.clone())).await?;
+    Ok(classes.iter().any(|class| class.name_any() == STORAGE_CLASS))
+}
+
 /// Creates an empty volume on the Node with this name.
 pub async fn create(cluster: &Cluster, node: &str, size: u64, timeout: Duration) -> Result<Volume> {
-    let classes = list(Api::<StorageClass>::all(cluster.client.clone())).await?;
-    let has_class = classes.iter().any(|class| class.name_any() == STORAGE_CLASS);
-    ensure!(has_class, "a check needs a local volume; set `stack.settings.local-volumes.enabled` to true");
-
     let claim: PersistentVolumeClaim = serde_json::from_value(json!({
         "metadata": { "generateName": "scratch-", "annotations": { SELECTED_NODE_ANNOTATION: node } },
         "spec": {

@@ -37,7 +37,7 @@ pub(super) async fn newest_of_claim(
     Ok(choice.backups)
 }
 
-/// The newest backups of the claims that the release has now, and of those that their records attribute to it.
+/// The newest backups of the claims that the release has now, or else of those that their records attribute to it.
 pub(super) async fn newest_of_release(
     operation: &Operation<'_>,
     runner: &BackupRunner<'_>,
@@ -52,8 +52,11 @@ pub(super) async fn newest_of_release(
     // Any tenant can give its own claims the labels of a release.
     if let Some(release) = installed_releases(context).await?.into_iter().find(|release| release.name == name)
     {
-        claims.retain(|claim| claim.namespace == release.namespace);
-        claims.extend(release.volumes);
+        if release.volumes.is_empty() {
+            claims.retain(|claim| claim.namespace == release.namespace);
+        } else {
+            claims = release.volumes.into_iter().collect();
+        }
     } else if !claims.iter().map(|claim| &claim.namespace).all_equal() {
         let text = format!("several namespaces had a release `{name}`: {}", claims.iter().join(", "));
         return Err(Error::refused(text).hint("restore each claim with `--claim`"));

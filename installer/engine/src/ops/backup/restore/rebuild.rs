@@ -28,7 +28,10 @@ use crate::access::preview::{Preview, preview_with};
 use crate::access::volumes::{
     can_move_volumes, inspect_volumes, lost_claims, ready_timeout, reassign_misplaced,
 };
-use crate::backup::{BackupRunner, backs_up_volumes, choose_newest, components_with_backups, defect_warning};
+use crate::backup::{
+    BackupRunner, Choice, backs_up_volumes, choose_newest, components_with_backups, defect_warning,
+    skipped_warning,
+};
 use crate::change::approve::approve;
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
@@ -59,7 +62,7 @@ pub(super) async fn rebuild(
     let listing = store.list().await?;
     let subjects =
         components_with_backups(context).into_iter().map(|component| BackupSubject::Component { component });
-    let components = choose(operation, &listing, &subjects.collect_vec())?;
+    let components = choose(operation, &listing, &subjects.collect_vec())?.backups;
     let Some(snapshot_time) = components.iter().map(|backup| backup.taken_at).min() else {
         return Err(Error::refused(format!(
             "there is no backup of this cluster's components in `{}`",
@@ -80,6 +83,13 @@ pub(super) async fn rebuild(
             approve(frontend, Confirmation::Implied("This continues the rebuild of the cluster."))?;
         } else {
             let next = Box::pin(begin(operation, record, masters, confirm_lost)).await?;
+            for former in components.iter().flat_map(|backup| listing.before_resets(&backup.subject())) {
+                frontend.note(&format!(
+                    "warning: the snapshots after {0} may be of a new, empty cluster\n\
+                     hint: to get the former one back, run `castrum backup restore {0}` after the rebuild\n",
+                    former.name
+                ));
+            }
             for backup in last_backups(&listing).filter(|backup| backup.component().is_none()) {
                 frontend.note(&format!("the newest backup of {} is {}\n", backup.subject(), backup.name));
             }
@@ -91,27 +101,35 @@ pub(super) async fn rebuild(
         return Ok(failed);
     }
 
+    let mut commands = Vec::new();
     if backs_up_volumes(context) {
         let data = Data { operation, runner, source, listing: &listing, snapshot_time };
         let restored = runner.until_cancelled(&frontend.cancellation(), Box::pin(data.restore())).await;
-        restored.inspect_err(|_| frontend.note(&continuation))?;
+        commands = restored.inspect_err(|_| frontend.note(&continuation))?;
     }
     context.project.update_state(|record| record.state.apply(StateChange::EndRebuild))?;
-    Box::pin(converge(operation, Intent::default())).await
+    let mut result = Box::pin(converge(operation, Intent::default())).await?;
+    if commands.is_empty() {
+        return Ok(result);
+    }
+
+    let text = "the cluster is rebuilt, but claims newer than the snapshot of etcd are empty or missing";
+    let error = Error::new(ErrorClass::Partial, text).with_hints(commands);
+    if result.run.failure.is_none() {
+        return Err(error);
+    }
+    result.errors.push(error);
+    Ok(result)
 }
 
 /// Chooses the backups to restore, and tells the user what speaks against them.
-fn choose(
-    operation: &Operation<'_>,
-    listing: &Listing,
-    subjects: &[BackupSubject],
-) -> Result<Vec<Backup>, Error> {
+fn choose(operation: &Operation<'_>, listing: &Listing, subjects: &[BackupSubject]) -> Result<Choice, Error> {
     let choice = choose_newest(listing, subjects)?;
     operation.frontend.note(&choice.notes.concat());
     for backup in &choice.backups {
         operation.frontend.note(&defect_warning(backup));
     }
-    Ok(choice.backups)
+    Ok(choice)
 }
 
 /// The last backup of each subject, whatever its quality.
@@ -205,7 +223,8 @@ struct Data<'a> {
 }
 
 impl Data<'_> {
-    async fn restore(&self) -> Result<(), Error> {
+    /// Returns the hints of [`Self::warn_about_other_claims`].
+    async fn restore(&self) -> Result<Vec<String>, Error> {
         let Operation { context, frontend, .. } = *self.operation;
         let cluster = kubernetes(context).await?;
         // The pods have annotations for their claims, and are deleted with their Nodes.
@@ -222,36 +241,44 @@ impl Data<'_> {
                 error.summary()
             ));
         }
-        self.warn_about_other_claims(&claims);
+        let commands = self.warn_about_other_claims(&claims);
 
         let lost = Box::pin(self.lost_claims()).await?;
         claims.retain(|claim| lost.contains(&claim.name));
-        Box::pin(self.restore_claims(&claims)).await
+        Box::pin(self.restore_claims(&claims)).await?;
+        Ok(commands)
     }
 
     async fn restore_images(&self) -> Result<(), Error> {
-        let Some(backup) = choose(self.operation, self.listing, &[BackupSubject::Images])?.pop() else {
+        let Some(backup) = choose(self.operation, self.listing, &[BackupSubject::Images])?.backups.pop()
+        else {
             return Ok(());
         };
         Box::pin(self.runner.restore_lost(vec![RestoreItem::Images { backup: backup.name }])).await
     }
 
     /// Names the backups of the claims that have no local volume in the restored etcd.
-    fn warn_about_other_claims(&self, claims: &[Claim]) {
+    /// Returns a hint with the command for each that is newer than it.
+    fn warn_about_other_claims(&self, claims: &[Claim]) -> Vec<String> {
+        let mut commands = Vec::new();
         for backup in last_backups(self.listing).filter(|backup| backup.claim().is_some()) {
             let subject = backup.subject();
+            let name = &self.listing.newest_of(&subject).ok().flatten().unwrap_or(backup).name;
+            let command = format!("run `castrum backup restore {name}{}`", self.source.directory_flag());
             let cause = match claims.iter().find(|claim| claim.subject() == subject) {
                 Some(claim) if claim.local_volume().is_some() => continue,
                 Some(claim) if claim.is_bound() => "is not a local volume",
                 None if backup.taken_at < self.snapshot_time => continue,
-                _ => "is newer than the snapshot of etcd",
+                _ => {
+                    commands.push(format!("for {subject}, {command}"));
+                    "is newer than the snapshot of etcd"
+                }
             };
             self.operation.frontend.note(&format!(
-                "warning: {subject} {cause}, so it was not restored\nhint: if its data is lost, run `castrum backup restore {}{}`\n",
-                backup.name,
-                self.source.directory_flag()
+                "warning: {subject} {cause}, so it was not restored\nhint: if its data is lost, {command}\n"
             ));
         }
+        commands
     }
 
     /// One claim that cannot be restored does not keep the others back.
@@ -261,6 +288,7 @@ impl Data<'_> {
         let mut unreadable = Ok(());
         for claim in lost {
             if claim.is_skipped() {
+                self.operation.frontend.note(&skipped_warning(self.listing, &claim.subject()));
                 items.push(RestoreItem::Empty { target: claim.name.clone() });
             } else if let Err(error) = self.listing.newest_of(&claim.subject()) {
                 unreadable = Err(Error::from(error));
@@ -269,10 +297,11 @@ impl Data<'_> {
             }
         }
 
-        let backups = choose(self.operation, self.listing, &subjects)?;
+        let choice = choose(self.operation, self.listing, &subjects)?;
+        subjects.retain(|subject| !choice.undecided.contains_key(subject));
         for claim in lost.iter().filter(|claim| subjects.contains(&claim.subject())) {
             let target = claim.name.clone();
-            match backups.iter().find(|backup| backup.subject() == claim.subject()) {
+            match choice.backups.iter().find(|backup| backup.subject() == claim.subject()) {
                 Some(backup) => items.push(RestoreItem::Claim { backup: backup.name.clone(), target }),
                 None => self.operation.frontend.note(&format!(
                     "warning: {target} has no backup, so its pods cannot start\nhint: delete the claim and its pods to get an empty volume\n"
@@ -281,6 +310,7 @@ impl Data<'_> {
         }
 
         Box::pin(self.runner.restore_lost(items)).await?;
+        choice.require_decided()?;
         unreadable
     }
 
