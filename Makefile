@@ -323,7 +323,7 @@ run-sim run-docs:
 
 # The number of tests that run at once. Those that mostly wait for timers and rollouts leave room for a second cluster.
 CLUSTERS := 1
-run-e2e run-kubernetes run-resilience run-ssh run-software run-boot-aws: CLUSTERS := 2
+run-backups run-e2e run-kubernetes run-resilience run-ssh run-software run-boot-aws: CLUSTERS := 2
 # The programs that a suite takes from the release build: to check the agent's size and memory use, or for emulated machines.
 run-e2e run-kubernetes: OPTIMIZED := agent
 run-vm: OPTIMIZED := agent kube imager

@@ -63,9 +63,10 @@ pub fn pod_thaws_without_the_worker(world: &TestCluster) {
     let size = || large.metadata().expect("the file").len();
 
     let container = app.pod_field(".status.containerStatuses[0].containerID");
-    let pod = find_cgroup(world, &format!("*pod{}*", app.pod_field(".metadata.uid").replace('-', "?")));
+    // Pods have no cgroups on a node without cgroup controllers.
+    let cgroup = find_cgroup(world, &format!("*{}*", container.trim_start_matches("containerd://")));
     let is_frozen =
-        || fs::read_to_string(pod.join("cgroup.events")).expect("the cgroup").contains("frozen 1");
+        || fs::read_to_string(cgroup.join("cgroup.events")).expect("the cgroup").contains("frozen 1");
 
     let faults = [
         ("5m", format!("systemctl kill --signal=KILL --kill-whom=main {WORKER}")),

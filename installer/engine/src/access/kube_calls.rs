@@ -163,7 +163,7 @@ pub(crate) fn pipe_backup_command(
                     }
                 }
                 Chunk::Stderr(bytes) => {
-                    stderr = clean(&format!("{stderr} {}", String::from_utf8_lossy(&bytes)))
+                    stderr = clean(&format!("{stderr} {}", String::from_utf8_lossy(&bytes)));
                 }
                 Chunk::Exit(status) if status.is_success() => {}
                 Chunk::Exit(status) => {

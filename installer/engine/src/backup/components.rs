@@ -91,7 +91,7 @@ impl<'a> Snapshotter<'a> {
             match self.fleet.session(&endpoint).await {
                 Ok(session) => return self.scripts(ScriptRunner { session, node, component }),
                 Err(failure) => {
-                    error = Error::from_failure(&format!("failed to connect to {node}: "), failure)
+                    error = Error::from_failure(&format!("failed to connect to {node}: "), failure);
                 }
             }
         }

@@ -102,6 +102,7 @@ impl<'a> ApprovedPlan<'a> {
             software,
             bundle: intent.bundle,
             requires_health: intent.goal.requires_health(),
+            awaits_recovery: intent.has_restored_claims || report.data_loss.restores_claims(),
             is_unattended: intent.goal.is_unattended(),
         };
         let deleted = RefCell::default();
@@ -155,6 +156,8 @@ struct Execution<'a> {
     bundle: Option<&'a OfflineBundle>,
     /// Whether the run fails unless all Nodes and releases become healthy.
     requires_health: bool,
+    /// Whether pods start on restored claims.
+    awaits_recovery: bool,
     is_unattended: bool,
 }
 
@@ -309,10 +312,10 @@ impl Execution<'_> {
     /// How long to wait for health. A change of the platform may have moved the pods of any release, so each gets its
     /// `timeout`. Helm has already waited for the releases that changed.
     fn health_timeout(&self) -> Duration {
-        if !self.plan.has_differences() {
+        if !self.plan.has_differences() && !self.awaits_recovery {
             return HEALTH_TIMEOUT_WITHOUT_CHANGE;
         }
-        if !self.plan.has_steps() && !self.plan.data_loss.restores_claims() {
+        if !self.plan.has_steps() && !self.awaits_recovery {
             return HEALTH_TIMEOUT_AFTER_CHANGE;
         }
         let releases = self.operation.context.blueprint.software.values();

@@ -60,6 +60,8 @@ pub(crate) struct Intent<'a> {
     pub(crate) options: ApplyOptions,
     /// Whether an unattended run may replace lost volumes with their backups, which gives up the later writes.
     pub(crate) allows_restores: bool,
+    /// Whether the operation has just restored claims, whose pods may need long to recover.
+    pub(crate) has_restored_claims: bool,
     /// A changed record.
     pub(crate) next: Option<ClusterRecord>,
     /// Changes to the recorded state, such as the start of a restore.

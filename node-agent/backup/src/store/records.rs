@@ -119,7 +119,7 @@ impl Records {
             match self.current(name) {
                 Some(Ok(backup)) => listing.backups.push(backup.clone()),
                 Some(Err(cause)) => {
-                    listing.unreadable.push(Unreadable { name: name.to_owned(), cause: cause.to_owned() })
+                    listing.unreadable.push(Unreadable { name: name.to_owned(), cause: cause.to_owned() });
                 }
                 None => {}
             }

@@ -43,7 +43,7 @@ pub(crate) async fn restore_claims(
         match decide(planned, volume_of(&storage, claim)) {
             Decision::Restore(item) => items.push(item),
             Decision::Leave(reason) => {
-                notifier.note(&format!("warning: {claim} is not restored: {reason}\n"))
+                notifier.note(&format!("warning: {claim} is not restored: {reason}\n"));
             }
             Decision::Fail(cause) => failure.causes.push(format!("{claim}: {cause}")),
         }

@@ -108,7 +108,8 @@ pub(super) async fn rebuild(
         commands = restored.inspect_err(|_| frontend.note(&continuation))?;
     }
     context.project.update_state(|record| record.state.apply(StateChange::EndRebuild))?;
-    let mut result = Box::pin(converge(operation, Intent::default())).await?;
+    let intent = Intent { has_restored_claims: true, ..Intent::default() };
+    let mut result = Box::pin(converge(operation, intent)).await?;
     if commands.is_empty() {
         return Ok(result);
     }
