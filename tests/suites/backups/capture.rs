@@ -13,13 +13,14 @@ use crate::kubernetes::assert_printed;
 use crate::volumes::POOL;
 use crate::world::{APPLY_TIMEOUT, SETTLE_TIMEOUT, TestCluster, ok_if, poll_fast_until, poll_until};
 
-const WORKER: &str = "castrum-volume-backup.service";
+/// At any instant, the sizes of its two files differ by at most one.
+pub const COUNTER: &str = "while :; do echo >>/data/count; echo >>/other/count; busybox usleep 2000; done";
+pub const WORKER: &str = "castrum-volume-backup.service";
 const WORKER_PORT: u16 = 6451;
 const THAW_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub fn volumes_of_a_pod_share_one_instant(world: &TestCluster) {
-    let writer = "while :; do echo >>/data/count; echo >>/other/count; busybox usleep 2000; done";
-    let app = App::start_with(world, "pair", Some(EXT4_NODE), writer, &["data", "other"]);
+    let app = App::start_with(world, "pair", Some(EXT4_NODE), COUNTER, &["data", "other"]);
     let check =
         "set -x -- $(busybox stat -c %s /data/count /other/count); test $1 = $2 || test $1 = $(($2 + 1))";
     app.annotate("backup-check", check);
@@ -103,10 +104,10 @@ pub fn pod_thaws_without_the_worker(world: &TestCluster) {
 }
 
 /// The process continues when this value is dropped.
-struct StoppedProcess(Pid);
+pub struct StoppedProcess(Pid);
 
 impl StoppedProcess {
-    fn new(pid: Pid) -> Self {
+    pub fn new(pid: Pid) -> Self {
         kill_process(pid, Signal::STOP).expect("the process exists");
         Self(pid)
     }
@@ -118,7 +119,7 @@ impl Drop for StoppedProcess {
     }
 }
 
-fn find_cgroup(world: &TestCluster, pattern: &str) -> PathBuf {
+pub fn find_cgroup(world: &TestCluster, pattern: &str) -> PathBuf {
     let found = world.exec(EXT4_NODE, &format!("find /sys/fs/cgroup -name '{pattern}' -print -quit || true"));
     world.root(EXT4_NODE).join(Path::new(found.trim()).strip_prefix("/").expect(pattern))
 }

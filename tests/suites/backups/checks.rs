@@ -3,8 +3,10 @@
 use castrum_model::backup::Verification;
 
 use super::app::{App, IDLE};
-use super::{EXT4_NODE, FAILED, XFS_NODE};
-use crate::world::TestCluster;
+use super::{EXT4_NODE, FAILED, XFS_NODE, run, start};
+use crate::kubernetes::assert_printed;
+use crate::volumes::POOL;
+use crate::world::{APPLY_TIMEOUT, TestCluster};
 
 pub fn rejected_backup_is_passed_over(world: &TestCluster) {
     let app = App::start(world, "checked", EXT4_NODE, IDLE);
@@ -50,4 +52,30 @@ pub fn check_has_neither_network_nor_credentials(world: &TestCluster) {
     assert_eq!(app.read(), "kept");
 
     world.await_kubectl(&["get", "pods,persistentvolumeclaims", "--namespace=castrum-verify"], str::is_empty);
+}
+
+pub fn lack_of_room_is_no_verdict(world: &TestCluster) {
+    let app = App::start(world, "cramped", XFS_NODE, IDLE);
+    app.annotate("backup-check", "busybox grep kept /data/file");
+    app.write("kept");
+    let backup = app.back_up("");
+
+    let agents = [XFS_NODE, EXT4_NODE];
+    for node in agents {
+        let disk = rustix::fs::statvfs(world.root(node).join(format!(".{POOL}"))).expect("the file system");
+        let filler = (disk.f_bavail - disk.f_blocks / 50) * disk.f_frsize;
+        world.exec(node, &format!("fallocate --length {filler} {POOL}/filled"));
+    }
+    let ran = start(world, &format!("backup verify --from cramped {}", backup.name)).wait(APPLY_TIMEOUT);
+    for node in agents {
+        world.free_disk(node, POOL);
+    }
+
+    assert_eq!(ran.code, FAILED, "{}", ran.tail());
+    assert_printed(&ran, &["was not verified", "free some space"]);
+    run(world, "backup list --from cramped", 0, "not verified");
+
+    app.verify(&backup, 0, ", checked");
+    let result = app.backups().remove(0).verification;
+    assert!(matches!(result, Verification::Restored { checked: true, .. }), "{result:?}");
 }

@@ -4,8 +4,10 @@ mod app;
 mod capture;
 mod checks;
 mod databases;
+mod interruptions;
 mod restores;
 mod scheduled;
+mod snapshots;
 
 use castrum_model::backup::Backup;
 use castrum_tests::backups::{mount_pool, parse_backups};
@@ -33,10 +35,14 @@ fn claims_return_from_a_directory() {
         scenario("failed restore", &restores::damaged_backup_neither_overwrites_nor_starts_a_pod),
         scenario("failing check", &checks::rejected_backup_is_passed_over),
         scenario("isolated check", &checks::check_has_neither_network_nor_credentials),
+        scenario("not verified", &checks::lack_of_room_is_no_verdict),
         scenario("two volumes", &capture::volumes_of_a_pod_share_one_instant),
         scenario("no room", &capture::live_copy_does_not_displace_the_consistent_one),
         scenario("killed worker", &capture::pod_thaws_without_the_worker),
         scenario("other volume", &restores::volume_of_another_provisioner_returns),
+        scenario("deleted pod", &interruptions::volume_stays_mounted_after_its_pod_is_deleted),
+        scenario("killed controller", &interruptions::restore_outlives_the_controller),
+        scenario("snapshots", &snapshots::backup_has_the_instant_of_the_snapshots),
         scenario("dead node", &restores::one_command_replaces_the_node_and_restores_its_claim),
         scenario("release", &databases::release_is_restored_under_another_name),
         scenario("transfers", &databases::every_backup_of_busy_databases_restores),

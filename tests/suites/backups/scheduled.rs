@@ -13,8 +13,9 @@ use castrum_provider::PowerState;
 use castrum_tests::backups::{BUCKET_URL, Bucket, KEY_ID, SECRET, own_address_for};
 use serde_json::{Value, json};
 
-use super::{REFUSED, backup_key, records, run, sql};
-use crate::kubernetes::{apply, printed, workloads};
+use super::app::{App, IDLE};
+use super::{FAILED, REFUSED, backup_key, records, run, sql};
+use crate::kubernetes::{apply, assert_printed, printed, workloads};
 use crate::volumes::{assert_ends, disable_monitoring};
 use crate::world::{
     ExistingHosts, RunningProcess, SETTLE_TIMEOUT, TestCluster, ok_if, poll_until, run_scenarios, scenario,
@@ -49,6 +50,7 @@ fn cluster_returns_from_its_bucket() {
             scenario("agents", &|world| only_masters_have_the_credential(world, &bucket)),
             scenario("late answer", &|world| late_answer_hides_no_backup(world, &bucket)),
             scenario("verification", &masters_restore_each_subject_as_a_test),
+            scenario("alerts", &|world| problems_of_one_claim_fire_and_clear(world, &bucket)),
             scenario("power cut", &|world| backups_outlive_the_leader_and_a_stall(world, &bucket)),
             scenario("retention", &|world| old_backups_are_pruned(world, &bucket)),
             scenario("rebuild", &|world| cluster_is_rebuilt_on_another_provider(world, &bucket)),
@@ -156,6 +158,57 @@ fn masters_restore_each_subject_as_a_test(world: &TestCluster) {
             matches!(result, Verification::Restored { checked, .. } if checked || subject != DATABASE);
         assert!(has_passed, "{subject}: {result:?}");
     }
+}
+
+fn problems_of_one_claim_fire_and_clear(world: &TestCluster, bucket: &Bucket) {
+    let app = App::start(world, "faulty", "agents-1", IDLE);
+    let subject = format!("default/{}", app.claim);
+    let back_up_and_verify = |code: i32, text: &str| {
+        let backup = records(world, &format!("create --claim {subject}")).remove(0);
+        run(world, &format!("backup verify {}", backup.name), code, text);
+    };
+    app.write("nonsense");
+    app.annotate("backup-check", "busybox grep good /data/file");
+    app.annotate("backup", "sometimes");
+    back_up_and_verify(FAILED, "failed its test");
+    let time = current_time();
+
+    let command = r#"echo "$CASTRUM_ALERT_STATUS $CASTRUM_ALERT $CASTRUM_ALERT_MESSAGE" >>alerts"#;
+    let watch = world.start(&["watch", "--interval=5s", "--alert-command", command]);
+    await_alerts(world, "firing", &subject);
+    let status = world.start(&["status"]).wait(SETTLE_TIMEOUT);
+    assert_printed(&status, &[&format!("! {subject}: the annotation"), "has failed its test"]);
+    assert_eq!(subjects_with_problems(world), [subject.as_str(); 2]);
+    await_backups_after(world, bucket, &time);
+
+    app.write("good");
+    app.annotate("backup", "freeze");
+    back_up_and_verify(0, ", checked");
+    await_alerts(world, "resolved", &subject);
+    assert_eq!(subjects_with_problems(world), Vec::<Value>::new());
+
+    watch.interrupt();
+    watch.wait(SETTLE_TIMEOUT);
+    drop(app);
+    world.kubectl_line("wait --for=delete --timeout=3m pvc/data-faulty-0");
+}
+
+fn await_alerts(world: &TestCluster, status: &str, subject: &str) {
+    for name in ["invalid-annotation", "verification-failed"] {
+        let line = format!("{status} {name} {subject}: ");
+        poll_until(SETTLE_TIMEOUT, &line, || {
+            let alerts = fs::read_to_string(world.dir().join("alerts")).unwrap_or_default();
+            if alerts.contains(&line) { Ok(()) } else { Err(alerts) }
+        });
+    }
+}
+
+/// The subject of each problem in `castrum status`.
+fn subjects_with_problems(world: &TestCluster) -> Vec<Value> {
+    let ran = world.start(&["status", "-o", "json"]).wait(SETTLE_TIMEOUT);
+    let status: Value = serde_json::from_str(&ran.stdout).expect("JSON");
+    let problems = status["backups"]["problems"].as_array().expect("a list");
+    problems.iter().map(|problem| problem["subject"].clone()).collect()
 }
 
 /// Runs no CLI. The leader stays off.
