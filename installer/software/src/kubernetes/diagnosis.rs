@@ -110,17 +110,12 @@ async fn last_log_lines(client: &Client, pod: &Pod) -> Vec<String> {
     let mut lines = Vec::new();
     for container in unready_containers(pod) {
         let has_exited = container.last_state.as_ref().is_some_and(|state| state.terminated.is_some());
-        let params = LogParams {
-            container: Some(container.name.clone()),
-            tail_lines: Some(LOG_LINES),
-            previous: has_exited && pods::waiting_reason(container).is_some(),
-            ..LogParams::default()
-        };
-        let log = match client.within::<Pod>(pod.namespace_name()).logs(pod.name(), &params).await {
-            Err(kube::Error::FromUtf8(binary)) => String::from_utf8_lossy(binary.as_bytes()).into_owned(),
-            // A container that never started has no log.
-            other => other.unwrap_or_default(),
-        };
+        let is_backing_off = has_exited && pods::waiting_reason(container).is_some();
+        let mut log = read_log(client, pod, &container.name, is_backing_off).await;
+        // A container that has just restarted has not logged the cause of its crashes yet.
+        if log.is_empty() && has_exited {
+            log = read_log(client, pod, &container.name, true).await;
+        }
 
         if !log.is_empty() {
             lines.push(format!("last log lines of the container {}:", container.name));
@@ -128,6 +123,16 @@ async fn last_log_lines(client: &Client, pod: &Pod) -> Vec<String> {
         }
     }
     lines
+}
+
+async fn read_log(client: &Client, pod: &Pod, container: &str, previous: bool) -> String {
+    let container = Some(container.to_owned());
+    let params = LogParams { container, tail_lines: Some(LOG_LINES), previous, ..LogParams::default() };
+    match client.within::<Pod>(pod.namespace_name()).logs(pod.name(), &params).await {
+        Err(kube::Error::FromUtf8(binary)) => String::from_utf8_lossy(binary.as_bytes()).into_owned(),
+        // A container that never started has no log.
+        other => other.unwrap_or_default(),
+    }
 }
 
 fn unready_containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
