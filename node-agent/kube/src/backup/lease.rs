@@ -126,7 +126,8 @@ async fn try_to_write(cluster: &Cluster, is_available: impl FnOnce(&Lease) -> bo
         ..LeaseSpec::default()
     });
 
-    let (params, renewed_at) = (PostParams::default(), Instant::now());
+    let params = PostParams::default();
+    let renewed_at = Instant::now();
     let written = if lease.resource_version().is_some() {
         timeout(REQUEST_TIMEOUT, Box::pin(api.replace(LEASE, &params, &lease))).await??
     } else {

@@ -65,7 +65,8 @@ impl Operation<'_> {
         let _locks = self.cluster.locks.acquire(group.iter().flat_map(upload_locks)).await;
         Box::pin(self.wait_for_moves(group)).await?;
 
-        let (mut current, mut attempts) = (Vec::new(), Attempts::new());
+        let mut current = Vec::new();
+        let mut attempts = Attempts::new();
         for claim in group {
             match Box::pin(self.read_again(claim)).await {
                 Ok(claim) => current.push(claim),

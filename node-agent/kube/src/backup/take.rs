@@ -54,7 +54,8 @@ pub async fn back_up_each(
     reason: BackupReason,
 ) -> Result<Attempts> {
     let mut attempts = Attempts::new();
-    let (mut readable, mut repositories) = (Vec::new(), Vec::new());
+    let mut readable = Vec::new();
+    let mut repositories = Vec::new();
     for claim in claims {
         match Box::pin(prepare(operation, claim)).await {
             Ok(repository) => {
@@ -100,7 +101,8 @@ pub async fn back_up_each(
 pub async fn back_up_images(operation: Operation<'_>, reason: BackupReason) -> Result<Backup> {
     let repository = Box::pin(open_repository(operation, &BackupSubject::Images)).await?;
 
-    let (worker, taken_at) = (operation.cluster.own_worker(), now());
+    let worker = operation.cluster.own_worker();
+    let taken_at = now();
     let report = |count: u64| (operation.progress)(format!("backing up the images: {}", bytes(count)));
     let files = Box::pin(worker.back_up(&FileLocation::Images, &repository, &report)).await?;
 

@@ -213,7 +213,8 @@ mod tests {
         write_frames(&data[..], &mut sent).await.unwrap();
         sent.extend(b"response");
 
-        let (mut rest, mut received) = (&sent[..], Vec::new());
+        let mut rest = &sent[..];
+        let mut received = Vec::new();
         read_frames(&mut rest, &mut received).await.unwrap();
         assert_eq!((received, rest), (data, &b"response"[..]));
         assert!(read_frames(&sent[..BUFFER_BYTES + 8], Vec::new()).await.is_err());
