@@ -24,6 +24,7 @@ mod take;
 mod tasks;
 mod temporary;
 mod verify;
+mod watchdog;
 mod worker;
 
 use std::rc::Rc;

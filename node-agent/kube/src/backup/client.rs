@@ -16,12 +16,15 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::worker::protocol::{
-    self, BUFFER_BYTES, CloneReport, Failure, PORT, Request, ResticAction, Source,
+    self, BUFFER_BYTES, CloneReport, Failure, NodeVolumes, PORT, Request, ResticAction, Source,
 };
-pub use super::worker::protocol::{Damaged, FileLocation, NoRoom, NodeVolumes};
+pub use super::worker::protocol::{Damaged, FileLocation, NoRoom};
 use crate::tls::TlsFiles;
 use crate::wire::{self, ClientStream};
 
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The worker first waits up to a minute for the kubelet to unmount the volume.
+const ACTIVATE_TIMEOUT: Duration = Duration::from_mins(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A worker sends the reason before it deletes clones, so the reason arrives at about the time at which their backup fails.
 const LOSS_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -51,7 +54,7 @@ pub struct Worker {
 
 impl Worker {
     pub async fn inventory(&self) -> Result<NodeVolumes> {
-        self.call(&Request::Inventory).await
+        self.call(&Request::Inventory, CALL_TIMEOUT).await
     }
 
     /// Captures the volumes at one instant. The inner error tells why the node cannot do that, and the remedy.
@@ -106,17 +109,23 @@ impl Worker {
 
     /// Replaces the files of a local volume by those staged under `id`, in one step, unless that has happened.
     pub async fn activate(&self, volume: &str, id: &str) -> Result<()> {
-        self.call(&Request::Activate { volume: volume.to_owned(), id: id.to_owned() }).await
+        let request = Request::Activate { volume: volume.to_owned(), id: id.to_owned() };
+        self.call(&request, ACTIVATE_TIMEOUT).await
     }
 
     /// Deletes the staged files of a local volume, if there are any.
     pub async fn discard(&self, volume: &str) -> Result<()> {
-        self.call(&Request::Discard { volume: volume.to_owned() }).await
+        self.call(&Request::Discard { volume: volume.to_owned() }, CALL_TIMEOUT).await
     }
 
     /// Restores into a temporary directory.
-    pub async fn test_restore(&self, repository: &Repository, snapshot: &ResticSnapshot) -> Result<()> {
-        self.run_restic(repository, ResticAction::TestRestore(snapshot.clone()), &drop).await.map(drop)
+    pub async fn test_restore(
+        &self,
+        repository: &Repository,
+        snapshot: &ResticSnapshot,
+        progress: &dyn Fn(u64),
+    ) -> Result<()> {
+        self.run_restic(repository, ResticAction::TestRestore(snapshot.clone()), progress).await.map(drop)
     }
 
     /// Creates the repository, unless it exists.
@@ -128,14 +137,18 @@ impl Worker {
         Ok(())
     }
 
-    /// Checks the repository's structure, and either all its data or a random sample.
-    pub async fn check(&self, repository: &Repository, all_data: bool) -> Result<()> {
-        self.run_restic(repository, ResticAction::Check { all_data }, &drop).await.map(drop)
+    /// Checks the repository's structure, and a random sample of its data.
+    pub async fn check_sample(&self, repository: &Repository) -> Result<()> {
+        self.run_restic(repository, ResticAction::Check { all_data: false }, &drop).await.map(drop)
+    }
+
+    pub async fn check_all(&self, repository: &Repository, progress: &dyn Fn(u64)) -> Result<()> {
+        self.run_restic(repository, ResticAction::Check { all_data: true }, progress).await.map(drop)
     }
 
     /// Deletes the data that no snapshot refers to. The worker may then delete any file, so it must be a master's.
-    pub async fn prune(&self, repository: &Repository) -> Result<()> {
-        self.run_restic(repository, ResticAction::Prune, &drop).await.map(drop)
+    pub async fn prune(&self, repository: &Repository, progress: &dyn Fn(u64)) -> Result<()> {
+        self.run_restic(repository, ResticAction::Prune, progress).await.map(drop)
     }
 
     async fn back_up_source(
@@ -189,8 +202,9 @@ impl Worker {
         Ok(snapshot.map(|snapshot| ResticSnapshot { added_bytes: server.added_bytes(), ..snapshot }))
     }
 
-    async fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T> {
-        self.receive(self.send(request).await?).await
+    async fn call<T: DeserializeOwned>(&self, request: &Request, limit: Duration) -> Result<T> {
+        let response = Box::pin(async { self.receive::<T>(self.send(request).await?).await });
+        timeout(limit, response).await.with_context(|| format!("{} does not answer", self.node))?
     }
 
     async fn send(&self, request: &Request) -> Result<Box<ClientStream>> {

@@ -1,30 +1,25 @@
 //! The operations that the schedule and the jobs share. Each takes its locks, and fails if it stops making progress.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use castrum_backup::{Listing, Store};
 use castrum_kube_api::backups::MODE_ANNOTATION;
 use castrum_model::backup::{Backup, BackupReason, BackupSubject};
+use castrum_model::units::bytes;
 use itertools::Itertools as _;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use super::claims::{self, Claim};
 use super::locks::Lock;
 use super::options::{self, BackupMode};
 use super::take::{self, Attempts};
+use super::watchdog::Watchdog;
 use super::{Cluster, components, explain, verify};
 use crate::volumes::{holds, moves};
 
-/// A node reports no progress while it clones or reads unchanged files. It gets this time, and more for a large subject.
-const BASE_SILENCE: Duration = Duration::from_hours(1);
-const MIN_BYTES_PER_SECOND: u64 = 10 << 20;
-/// For a subject that has no backup yet.
-const ASSUMED_BYTES: u64 = 100 << 30;
-/// A node can feign both progress and size.
-const MAX_DURATION: Duration = Duration::from_hours(48);
 const MOVE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy)]
@@ -74,11 +69,16 @@ impl Operation<'_> {
             }
         }
 
-        let watchdog = Watchdog::new(&self.store.list().await?, group.iter().map(Claim::subject));
-        let progress = watchdog.observe(self.progress);
-        let work = take::back_up_each(Operation { progress: &progress, ..self }, &current, reason);
-        attempts.extend(watchdog.guard(Box::pin(work)).await?);
+        attempts.extend(Box::pin(self.back_up_locked(&current, reason)).await?);
         Ok(attempts)
+    }
+
+    /// Backs up `claims` at one instant, regardless of `skip` and of holds. The caller has their locks.
+    pub async fn back_up_locked(self, claims: &[Claim], reason: BackupReason) -> Result<Attempts> {
+        let watchdog = Watchdog::new(&self.store.list().await?, claims.iter().map(Claim::subject));
+        let progress = watchdog.observe(self.progress);
+        let work = Box::pin(take::back_up_claims(Operation { progress: &progress, ..self }, claims, reason));
+        watchdog.guard(work).await
     }
 
     async fn wait_for_moves(self, group: &[Claim]) -> Result<()> {
@@ -184,8 +184,7 @@ impl Operation<'_> {
         }
 
         for key in keys {
-            let watchdog = Watchdog::new(&listing, [subject.clone()]);
-            let freed = watchdog.guard(Box::pin(self.free_space(subject, &key))).await;
+            let freed = Box::pin(self.free_space(subject, &key)).await;
             freed.context("failed to free the space of the deleted backups")?;
         }
         Ok(())
@@ -205,7 +204,10 @@ impl Operation<'_> {
         if kept.is_empty() {
             repository.remove_all().await?;
         } else if repository.forget_others(&kept).await? {
-            Box::pin(self.cluster.own_worker().prune(&repository)).await?;
+            let watchdog = Watchdog::new(&listing, [subject.clone()]);
+            let progress = watchdog.observe(self.progress);
+            let report = |count: u64| progress(format!("freeing the space of {subject}: {}", bytes(count)));
+            watchdog.guard(Box::pin(self.cluster.own_worker().prune(&repository, &report))).await?;
         }
         Ok(())
     }
@@ -231,48 +233,6 @@ fn with_remedy(error: &anyhow::Error, has_obstacle: bool) -> anyhow::Error {
     }
 }
 
-struct Watchdog {
-    allowed_silence: Duration,
-    last_report: RefCell<String>,
-    changed_at: Cell<Instant>,
-}
-
-impl Watchdog {
-    fn new(stored: &Listing, subjects: impl IntoIterator<Item = BackupSubject>) -> Self {
-        let sizes = subjects
-            .into_iter()
-            .map(|subject| stored.of(&subject).pop().map_or(ASSUMED_BYTES, Backup::bytes));
-        let reading = Duration::from_secs(sizes.fold(0, u64::saturating_add) / MIN_BYTES_PER_SECOND);
-        let allowed_silence = (BASE_SILENCE + reading).min(MAX_DURATION);
-        Self { allowed_silence, last_report: RefCell::default(), changed_at: Cell::new(Instant::now()) }
-    }
-
-    /// Wraps `progress`. Only a report that differs from the last one counts.
-    fn observe(&self, progress: &dyn Fn(String)) -> impl Fn(String) {
-        move |text: String| {
-            if self.last_report.replace(text.clone()) != text {
-                self.changed_at.set(Instant::now());
-                progress(text);
-            }
-        }
-    }
-
-    async fn guard<T>(&self, mut work: impl Future<Output = Result<T>> + Unpin) -> Result<T> {
-        let started = Instant::now();
-        let deadline = || (self.changed_at.get() + self.allowed_silence).min(started + MAX_DURATION);
-        while Instant::now() < deadline() {
-            tokio::select! {
-                result = &mut work => return result,
-                () = sleep_until(deadline()) => {}
-            }
-        }
-        bail!(
-            "stopped after {} minutes for lack of progress; check the node's disk and network",
-            started.elapsed().as_secs() / 60
-        )
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -292,21 +252,5 @@ mod tests {
         };
 
         assert_eq!((count("freeze"), count("live")), (1, 3));
-    }
-
-    #[tokio::test]
-    async fn repeated_report_is_no_progress() {
-        let watchdog =
-            Watchdog { allowed_silence: Duration::from_millis(20), ..Watchdog::new(&Listing::default(), []) };
-        let progress = watchdog.observe(&drop::<String>);
-        let work = async {
-            for _ in 0..1000 {
-                progress("1 MiB".to_owned());
-                sleep(Duration::from_millis(1)).await;
-            }
-            Ok(())
-        };
-
-        assert!(watchdog.guard(Box::pin(work)).await.is_err());
     }
 }

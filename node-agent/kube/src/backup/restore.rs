@@ -20,16 +20,16 @@ use castrum_model::backup::{Backup, ResticSnapshot};
 use castrum_model::units::bytes;
 use castrum_model::volumes::ClaimName;
 use itertools::Itertools as _;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::claims::{self, Claim};
 use super::client::{FileLocation, Worker};
+use super::watchdog::Watchdog;
 use super::{Cluster, Job, explain};
 use crate::volumes::holds::target;
 pub use hold::reconcile_holds;
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Continues the restore from the job's stage. The pods stop once for all claims.
 pub async fn run(cluster: &Cluster, job: &Job, items: &[RestoreItem], save_first: bool) -> Result<()> {
@@ -86,7 +86,7 @@ async fn discard_staged(cluster: &Cluster, job: &Job) -> Result<()> {
     for staged in job.status().staged {
         let discard = async { cluster.worker(&staged.node).await?.discard(&staged.volume).await };
         // The next restore of the volume also discards the files, and so does its deletion.
-        if !matches!(timeout(DISCARD_TIMEOUT, Box::pin(discard)).await, Ok(Ok(()))) {
+        if Box::pin(discard).await.is_err() {
             tracing::warn!("{} may still have the restored files of {}", staged.node, staged.claim);
         }
     }
@@ -125,12 +125,24 @@ impl StoredFiles {
         progress: &dyn Fn(String),
     ) -> Result<()> {
         let subject = format!("`{}` on {}", self.backup.name, worker.node);
+        let watchdog = Watchdog::for_bytes(self.snapshot.bytes);
+        let progress = watchdog.observe(progress);
         let report = |count: u64| progress(format!("restoring {subject}: {}", bytes(count)));
         report(0);
 
-        let restored =
-            Box::pin(worker.restore(&self.repository, &self.snapshot, location, id, &report)).await;
-        restored.with_context(|| format!("failed to restore {subject}"))
+        let work = Box::pin(worker.restore(&self.repository, &self.snapshot, location, id, &report));
+        watchdog.guard(work).await.with_context(|| format!("failed to restore {subject}"))
+    }
+
+    /// Reads all data of the repository.
+    async fn check(&self, worker: &Worker, progress: &dyn Fn(String)) -> Result<()> {
+        let name = &self.backup.name;
+        let watchdog = Watchdog::for_bytes(self.snapshot.bytes);
+        let progress = watchdog.observe(progress);
+        let report = |count: u64| progress(format!("checking `{name}`: {}", bytes(count)));
+
+        let work = Box::pin(worker.check_all(&self.repository, &report));
+        watchdog.guard(work).await.with_context(|| format!("failed to check `{name}`"))
     }
 }
 

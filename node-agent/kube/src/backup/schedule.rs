@@ -24,7 +24,6 @@ use super::cluster::Config;
 use super::operations::{Operation, groups};
 use super::options::{self, BackupMode};
 use super::report::{self, Activity, Report, problem};
-use super::restore::nodes;
 use super::take::Attempts;
 use super::{Cluster, components, explain};
 use crate::controller::Cache;
@@ -225,8 +224,7 @@ async fn observe(cluster: &Cluster, config: &Config, store: &Store) -> Result<(O
     let mut claims = Vec::new();
     if config.volumes {
         let had_images = !listing.of(&BackupSubject::Images).is_empty();
-        if nodes::inventory(&cluster.own_worker()).await.map_or(had_images, |inventory| inventory.has_images)
-        {
+        if cluster.own_worker().inventory().await.map_or(had_images, |inventory| inventory.has_images) {
             subjects.push((BackupSubject::Images, Timestamp(0)));
         }
 

@@ -1,7 +1,6 @@
 //! Takes the backups of claims and of the images. The caller keeps other users away from their repositories.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use castrum_backup::{Listing, Repository, Store, now};
@@ -20,8 +19,7 @@ use super::capture::Capture;
 use super::claims::Claim;
 use super::client::{Damaged, FileLocation};
 use super::operations::Operation;
-use super::restore::nodes;
-use super::{Cluster, explain, verify};
+use super::{explain, verify};
 
 /// Tenants write labels and annotations, and every listing reads all records.
 const MAX_LABEL_BYTES: usize = 4 << 10;
@@ -30,25 +28,8 @@ const MAX_ANNOTATION_BYTES: usize = 18 << 10;
 /// The outcome for each subject.
 pub type Attempts = Vec<(BackupSubject, Result<Backup>)>;
 
-/// Backs up `claims` at one instant, regardless of `skip` and of holds. Fails if any of them does.
-pub async fn back_up_claims(
-    cluster: &Cluster,
-    store: &Store,
-    claims: &[Claim],
-    reason: BackupReason,
-    timeout: Duration,
-    progress: &dyn Fn(String),
-) -> Result<Vec<Backup>> {
-    let attempts =
-        Box::pin(back_up_each(Operation { cluster, store, timeout, progress }, claims, reason)).await?;
-    attempts
-        .into_iter()
-        .map(|(subject, taken)| taken.with_context(|| format!("failed to back up {subject}")))
-        .collect()
-}
-
 /// Backs up `claims` at one instant. An error of one claim does not stop the others.
-pub async fn back_up_each(
+pub async fn back_up_claims(
     operation: Operation<'_>,
     claims: &[Claim],
     reason: BackupReason,
@@ -118,7 +99,7 @@ async fn prepare(operation: Operation<'_>, claim: &Claim) -> Result<Repository> 
         bail!("its files cannot be read, because {obstacle}");
     }
     if let Some((volume, node)) = claim.local_volume() {
-        let inventory = nodes::inventory(&operation.cluster.worker(&node).await?).await?;
+        let inventory = operation.cluster.worker(&node).await?.inventory().await?;
         ensure!(
             inventory.volumes.contains(volume),
             "{node} lacks its volume; if that is lost, run `castrum apply` to restore its newest backup"
@@ -167,7 +148,7 @@ async fn confirm(operation: Operation<'_>, draft: Backup) -> Result<Backup> {
     ensure!(is_stored, "{} has not stored the snapshot that it reported", draft.node);
 
     (operation.progress)(format!("checking the backup of {subject}"));
-    Box::pin(operation.cluster.own_worker().check(&repository, false)).await.map_err(|error| {
+    Box::pin(operation.cluster.own_worker().check_sample(&repository)).await.map_err(|error| {
         if !error.is::<Damaged>() {
             return error;
         }

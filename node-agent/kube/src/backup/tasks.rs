@@ -14,7 +14,6 @@ use super::claims::{self, Claim};
 use super::operations::{Operation, groups};
 use super::options::{self, BackupMode};
 use super::report::inconsistency;
-use super::restore::nodes;
 use super::{Cluster, Job, explain, restore};
 use crate::volumes::holds;
 
@@ -84,7 +83,7 @@ async fn create(
 }
 
 async fn create_images(operation: Operation<'_>, job: &Job, reason: BackupReason) -> Result<()> {
-    let taken = match nodes::inventory(&operation.cluster.own_worker()).await {
+    let taken = match operation.cluster.own_worker().inventory().await {
         Ok(inventory) if inventory.has_images => operation.back_up_images(reason).await,
         Ok(_) => return Ok(()),
         Err(error) => Err(error),

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use castrum_backup::{Listing, Store, now};
 use castrum_model::backup::{Backup, DataCheck, Verification};
+use castrum_model::units;
 
 use super::client::{Damaged, FileLocation};
 use super::restore::StoredFiles;
@@ -102,10 +103,11 @@ impl Test<'_> {
             }
             None => self.cluster.own_worker(),
         };
-        (self.progress)(format!("restoring `{}` on {}", self.backup.name, worker.node));
+        let step = format!("restoring `{}` on {}", self.backup.name, worker.node);
+        let report = |count: u64| (self.progress)(format!("{step}: {}", units::bytes(count)));
 
         let start = Instant::now();
-        Box::pin(worker.test_restore(&files.repository, &files.snapshot)).await?;
+        Box::pin(worker.test_restore(&files.repository, &files.snapshot, &report)).await?;
         Ok(Verification::Restored { at: now(), restore_millis: millis_since(start), checked: false })
     }
 

@@ -11,12 +11,10 @@ use castrum_model::volumes::ClaimName;
 use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::{Api, ResourceExt as _};
-use tokio::time::timeout;
 
 use super::{existing_claim, retry, with_hint};
 use crate::api::{MergePatch, NODE_LABEL, is_node_ready};
 use crate::backup::claims::Claim;
-use crate::backup::client::{NodeVolumes, Worker};
 use crate::backup::{Cluster, explain};
 use crate::controller::list;
 use crate::volumes::holds;
@@ -25,7 +23,6 @@ use crate::volumes::moves::coordinator::find_node;
 
 /// How long a node that was just created may take to answer, and to lose its temporary taints.
 const NODE_TIMEOUT: Duration = Duration::from_secs(45);
-const INVENTORY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The needs of a claim without data. Claims have their full names.
 pub struct Demand {
@@ -33,11 +30,6 @@ pub struct Demand {
     pub together: BTreeSet<String>,
     /// The bytes that the job restores into each claim.
     pub sizes: BTreeMap<String, u64>,
-}
-
-pub async fn inventory(worker: &Worker) -> Result<NodeVolumes> {
-    let answer = timeout(INVENTORY_TIMEOUT, Box::pin(worker.inventory())).await;
-    answer.with_context(|| format!("{} does not answer", worker.node))?
 }
 
 /// Whether the claim has a local volume whose Node is gone, or lacks its directory. Fails if the node does not answer.
@@ -48,7 +40,7 @@ pub async fn is_lost(cluster: &Cluster, claim: &Claim) -> Result<bool> {
         if find_node(&cluster.client, &node).await?.is_none() {
             return Ok(true);
         }
-        let exists = inventory(&cluster.worker(&node).await?).await?.volumes.contains(volume);
+        let exists = cluster.worker(&node).await?.inventory().await?.volumes.contains(volume);
         ensure!(exists || !is_new(claim), "{node} has not created the directory");
         Ok(!exists)
     };
@@ -131,7 +123,7 @@ async fn read_usage(cluster: &Cluster, node: &Node, staged: &[StagedVolume]) -> 
     }
     let silent = |error: anyhow::Error| format!("does not report its volumes ({})", explain(&error));
     let worker = cluster.worker_of(node).map_err(silent)?;
-    let found = inventory(&worker).await.map_err(silent)?;
+    let found = worker.inventory().await.map_err(silent)?;
 
     let own = staged.iter().filter(|volume| volume.node == worker.node).map(|volume| volume.volume.clone());
     let volumes = found.volumes.into_iter().chain(own).map(|name| (name, None)).collect();

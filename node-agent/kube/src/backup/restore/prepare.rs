@@ -188,8 +188,5 @@ async fn stage(cluster: &Cluster, job: &Job, target: &Target<'_>, demand: &Deman
 async fn prepare_overwrite(cluster: &Cluster, job: &Job, target: &Target<'_>) -> Result<()> {
     let files = target.files.as_ref().with_context(|| format!("{} has no local volume", target.name))?;
     Box::pin(hold::refuse_new_pods(cluster, job, target.name)).await?;
-
-    job.progress(format!("checking `{}`", files.backup.name));
-    let checked = Box::pin(cluster.own_worker().check(&files.repository, true)).await;
-    checked.with_context(|| format!("failed to check `{}`", files.backup.name))
+    files.check(&cluster.own_worker(), &|text| job.progress(text)).await
 }

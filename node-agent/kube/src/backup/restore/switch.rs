@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, ensure};
-use castrum_kube_api::backups::{JobResult, JobStage, Outcome, RestoreItem, StagedVolume};
+use castrum_kube_api::backups::{JobStage, Outcome, RestoreItem, StagedVolume};
 use castrum_kube_api::keys::{STAGE_ANNOTATION, STAGE_NEW};
 use castrum_model::backup::BackupReason;
 use castrum_model::names::NodeName;
@@ -14,7 +14,8 @@ use kube::{Api, ResourceExt as _};
 use super::{StoredFiles, existing_claim, nodes, retry, with_hint};
 use crate::api::MergePatch;
 use crate::backup::claims::Claim;
-use crate::backup::{Cluster, Job, mount, take};
+use crate::backup::operations::Operation;
+use crate::backup::{Cluster, Job, mount};
 use crate::volumes::NAME_PREFIX;
 
 /// False for a claim without a volume, or with one that this job has created. The marks of other jobs may be outdated.
@@ -48,15 +49,13 @@ pub async fn save(cluster: &Cluster, job: &Job, targets: &[ClaimName]) -> Result
     for claims in by_node.values() {
         job.enter(JobStage::Saving).await?;
         let store = job.store().await.map_err(not_saved)?;
-        let reason = BackupReason::BeforeRestore;
-        let saved =
-            Box::pin(take::back_up_claims(cluster, &store, claims, reason, job.timeout(), &progress)).await;
+        let operation = Operation { cluster, store: &store, timeout: job.timeout(), progress: &progress };
+        let attempts = Box::pin(operation.back_up_locked(claims, BackupReason::BeforeRestore)).await;
 
-        let results = saved.map_err(not_saved)?.into_iter().map(|backup| JobResult {
-            subject: backup.subject().to_string(),
-            outcome: Outcome::Created { backup: backup.name },
-        });
-        job.record_all(results.collect()).await?;
+        for (subject, taken) in attempts.map_err(not_saved)? {
+            let backup = taken.with_context(|| format!("failed to back up {subject}")).map_err(not_saved)?;
+            job.record(subject.to_string(), Outcome::Created { backup: backup.name }).await?;
+        }
     }
     Ok(())
 }
@@ -74,7 +73,7 @@ pub async fn confirm(cluster: &Cluster, job: &Job, targets: &[ClaimName]) -> Res
         );
 
         if let Some(volume) = volume {
-            nodes::inventory(&cluster.worker(&volume.node).await?).await?;
+            cluster.worker(&volume.node).await?.inventory().await?;
         }
     }
     Ok(())

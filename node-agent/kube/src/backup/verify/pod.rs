@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::scratch::Volume;
 use crate::backup::Cluster;
 use crate::backup::client::Worker;
-use crate::backup::restore::{POLL_INTERVAL, nodes};
+use crate::backup::restore::POLL_INTERVAL;
 use crate::controller::{find, list};
 
 const NETWORK_POLICY: &str = "deny-all";
@@ -83,7 +83,7 @@ impl CheckPod<'_> {
 
             // A check that has failed on a full disk says nothing about the data.
             if verdict != Some(Verdict::Accepted) {
-                let full = nodes::inventory(worker).await?.full;
+                let full = worker.inventory().await?.full;
                 let has_room = self.volumes.values().all(|volume| !full.contains(&volume.name));
                 ensure!(has_room, "{} has no room left for the check; free some space", worker.node);
             }

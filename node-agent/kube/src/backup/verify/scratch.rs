@@ -80,7 +80,7 @@ fn candidates<'a>(nodes: &'a [Node], home: &NodeName) -> Vec<&'a Node> {
 
 async fn host_with_room(cluster: &Cluster, node: &Node, needed: u64) -> Result<Host> {
     let worker = cluster.worker_of(node)?;
-    let free = nodes::inventory(&worker).await?.free_bytes;
+    let free = worker.inventory().await?.free_bytes;
     ensure!(needed <= free, "{} has room for {} of {}", worker.node, bytes(free), bytes(needed));
     Ok(Host { node: node.name_any(), worker })
 }
