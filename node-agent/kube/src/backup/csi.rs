@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use castrum_model::volumes::ClaimName;
 use futures_util::future::{join_all, try_join_all};
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
-use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams, PostParams};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams, PostParams};
 use kube::{Api, ResourceExt as _};
 use serde::Deserialize;
 use serde_json::json;
@@ -18,7 +18,6 @@ use super::client::{FileLocation, Frozen};
 use super::mount::{self, Mount};
 use super::temporary::{TemporaryName, list_if_defined};
 use super::{Cluster, options};
-use crate::api::ignore_race;
 
 const GROUP: &str = "snapshot.storage.k8s.io";
 const DEFAULT_CLASS_ANNOTATION: &str = "snapshot.storage.kubernetes.io/is-default-class";
@@ -173,20 +172,6 @@ impl Snapshot {
         ensure!(is_new, "the claim for the VolumeSnapshot was bound to an existing volume");
         Ok(mount)
     }
-}
-
-/// Makes the new volume of a temporary claim end with it. The policy `Retain` would keep one disk for each backup.
-pub async fn disable_retention(cluster: &Cluster, claim: &DynamicObject) -> Result<()> {
-    // A provisioner names a volume after its first claim. A tenant can put any other text into this field.
-    if let (Some(volume), Some(uid)) = (claim.data["spec"]["volumeName"].as_str(), claim.uid())
-        && volume.ends_with(&uid)
-        && volume.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
-    {
-        let patch = Patch::Merge(json!({ "spec": { "persistentVolumeReclaimPolicy": "Delete" } }));
-        let api = Api::<PersistentVolume>::all(cluster.client.clone());
-        ignore_race(api.patch(volume, &PatchParams::default(), &patch).await)?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]
