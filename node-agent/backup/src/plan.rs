@@ -11,7 +11,7 @@ use croner::Cron;
 use crate::listing::is_regular;
 use crate::{Error, Listing, MINUTE_MILLIS, Result, is_future, utc};
 
-pub use retention::expired;
+pub use retention::{expired, prunable};
 
 /// A new subject gets its first backup after this time, unless the schedule comes first.
 const FIRST_BACKUP_MILLIS: u64 = 10 * MINUTE_MILLIS;
@@ -82,7 +82,9 @@ pub fn plan_backups(
         .map(|state| state.created_at)
         .max();
 
-    let mut plan = BackupPlan { prune: expired(stored, policy.keep, now), ..BackupPlan::default() };
+    let is_scheduled = |subject: &BackupSubject| subjects.iter().any(|state| state.subject == *subject);
+    let prune = prunable(stored, policy.keep, is_scheduled, now);
+    let mut plan = BackupPlan { prune, ..BackupPlan::default() };
     for state in subjects {
         let backups = counted(&groups.remove(&state.subject).unwrap_or_default(), now);
         let is_due = |tick: Timestamp, time: Timestamp| match backups.last() {

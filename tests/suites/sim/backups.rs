@@ -261,6 +261,12 @@ impl World {
             }
 
             later.retain(|backup| is_good(backup));
+            let is_deleted = self.subjects.iter().all(|state| state.subject != subject);
+            if is_deleted && later.iter().all(|backup| self.now.since(backup.taken_at) >= 90 * DAY) {
+                assert!(!later.is_empty(), "the last good backup of a deleted claim: {gone:?}");
+                continue;
+            }
+
             let is_replaced = |period: fn(Timestamp) -> u64, count: u32| {
                 let periods: BTreeSet<_> = later.iter().map(|backup| period(backup.taken_at)).collect();
                 periods.contains(&period(gone.taken_at)) || periods.len() >= count as usize

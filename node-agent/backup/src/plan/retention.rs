@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use castrum_model::backup::{Backup, BackupReason, Retention, Verification};
+use castrum_model::backup::{Backup, BackupReason, BackupSubject, Retention, Verification};
 use castrum_model::names::Timestamp;
 use chrono::Datelike as _;
 
@@ -12,14 +12,34 @@ use crate::{DAY_MILLIS, Listing, is_future, utc};
 
 /// How long the backup from before a restore or a change is kept at least.
 const UNDO_MILLIS: u64 = 14 * DAY_MILLIS;
+/// How long a deleted claim keeps its whole history at least.
+const MIN_HISTORY_DAYS: u64 = 90;
 
 /// The backups that `keep` does not retain. A subject never loses its last backup, even if it no longer exists.
 pub fn expired(stored: &Listing, keep: Retention, now: Timestamp) -> Vec<Backup> {
+    prunable(stored, keep, |_| true, now)
+}
+
+/// Like [`expired`], but a claim that has left the schedule keeps only its newest backups once all periods have passed.
+pub fn prunable(
+    stored: &Listing,
+    keep: Retention,
+    is_scheduled: impl Fn(&BackupSubject) -> bool,
+    now: Timestamp,
+) -> Vec<Backup> {
+    let periods = [u64::from(keep.daily), u64::from(keep.weekly) * 7, u64::from(keep.monthly) * 31];
+    let history_days = periods.into_iter().fold(MIN_HISTORY_DAYS, u64::max);
+
     let mut expired = Vec::new();
     for (subject, backups) in stored.by_subject() {
         if stored.has_unreadable(&subject) {
             continue;
         }
+
+        let is_retired = matches!(subject, BackupSubject::Claim { .. })
+            && backups.iter().all(|backup| now.since(backup.taken_at) / DAY_MILLIS >= history_days)
+            && !is_scheduled(&subject);
+        let keep = if is_retired { Retention { last: 1, ..Retention::default() } } else { keep };
 
         let kept: BTreeSet<_> =
             retained(&backups, keep, now).into_iter().map(|backup| &backup.name).collect();

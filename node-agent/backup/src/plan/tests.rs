@@ -57,6 +57,19 @@ fn periods_count_only_if_they_have_a_backup() {
 }
 
 #[test]
+fn deleted_claim_keeps_only_its_best_backups_after_the_longest_period() {
+    let stored = listing([on_day(0), restored(on_day(1)), on_day(2), on_day(3), failed(on_day(4))]);
+    let pruned = |monthly: u32, exists: bool, today: u64| {
+        prunable(&stored, Retention { last: 9, monthly, ..Retention::default() }, |_| exists, day(today))
+    };
+
+    assert_eq!(pruned(6, false, 190), [on_day(0), on_day(2)]);
+    assert!(pruned(6, false, 189).is_empty());
+    assert!(pruned(0, false, 93).is_empty());
+    assert!(pruned(6, true, 900).is_empty());
+}
+
+#[test]
 fn worse_backups_displace_no_better_one() {
     let stored = listing([
         restored(on_day(0)),

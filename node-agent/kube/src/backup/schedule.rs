@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
-use castrum_backup::plan::{BackupPlan, Policy, SubjectState, expired, plan_backups};
+use castrum_backup::plan::{BackupPlan, Policy, SubjectState, plan_backups, prunable};
 use castrum_backup::{Listing, Store, now};
 use castrum_kube_api::backups::{BackupJob, BackupProblem, ProblemKind};
 use castrum_model::backup::{Backup, BackupReason, BackupSettings, BackupSubject, Verification};
@@ -54,7 +54,8 @@ enum Work {
     /// A component or the images.
     Take(BackupSubject),
     Verify(Box<Backup>),
-    Prune(BackupSubject),
+    /// With whether the schedule still backs the subject up.
+    Prune(BackupSubject, bool),
 }
 
 struct Schedule<'a> {
@@ -248,19 +249,19 @@ async fn observe(cluster: &Cluster, config: &Config, store: &Store) -> Result<(O
 }
 
 fn to_work(plan: BackupPlan, claims: Vec<Claim>) -> Vec<Work> {
+    let scheduled: BTreeSet<_> = claims.iter().map(Claim::subject).collect();
     let due_groups = groups(claims)
         .into_iter()
         .filter(|group| group.iter().any(|claim| plan.take.contains(&claim.subject())));
     let mut work = due_groups.map(Work::TakeClaims).collect_vec();
 
-    work.extend(
-        plan.take
-            .into_iter()
-            .filter(|subject| !matches!(subject, BackupSubject::Claim { .. }))
-            .map(Work::Take),
-    );
+    let is_claim = |subject: &BackupSubject| matches!(subject, BackupSubject::Claim { .. });
+    work.extend(plan.take.into_iter().filter(|subject| !is_claim(subject)).map(Work::Take));
     work.extend(plan.verify.into_iter().map(Box::new).map(Work::Verify));
-    work.extend(plan.prune.iter().map(Backup::subject).sorted().dedup().map(Work::Prune));
+    for subject in plan.prune.iter().map(Backup::subject).sorted().dedup() {
+        let is_scheduled = !is_claim(&subject) || scheduled.contains(&subject);
+        work.push(Work::Prune(subject, is_scheduled));
+    }
     work
 }
 
@@ -270,7 +271,7 @@ impl Work {
             Self::TakeClaims(group) => group.iter().map(|claim| (Activity::Take, claim.subject())).collect(),
             Self::Take(subject) => vec![(Activity::Take, subject.clone())],
             Self::Verify(backup) => vec![(Activity::Verify, backup.subject())],
-            Self::Prune(subject) => vec![(Activity::Prune, subject.clone())],
+            Self::Prune(subject, _) => vec![(Activity::Prune, subject.clone())],
         }
     }
 
@@ -293,9 +294,8 @@ impl Work {
             Self::Verify(backup) => {
                 vec![(Activity::Verify, backup.subject(), verify(operation, &backup).await)]
             }
-            Self::Prune(subject) => {
-                let pruned =
-                    Box::pin(prune(operation, &subject)).await.context("failed to prune the old backups");
+            Self::Prune(subject, is_scheduled) => {
+                let pruned = Box::pin(prune(operation, &subject, is_scheduled)).await;
                 vec![(Activity::Prune, subject, pruned)]
             }
         }
@@ -325,10 +325,10 @@ async fn verify(operation: Operation<'_>, backup: &Backup) -> Result<()> {
 }
 
 /// Decides again once it has the lock, because a test may have failed meanwhile, or the retention may have changed.
-async fn prune(operation: Operation<'_>, subject: &BackupSubject) -> Result<()> {
+async fn prune(operation: Operation<'_>, subject: &BackupSubject, is_scheduled: bool) -> Result<()> {
     let choose = |listing: &Listing| {
         let settings = operation.cluster.config().ok().and_then(|config| config.settings);
-        settings.map_or_else(Vec::new, |settings| expired(listing, settings.keep, now()))
+        settings.map_or_else(Vec::new, |settings| prunable(listing, settings.keep, |_| is_scheduled, now()))
     };
-    operation.delete(subject, choose).await
+    operation.delete(subject, choose).await.context("failed to prune the old backups")
 }
