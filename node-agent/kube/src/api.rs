@@ -97,6 +97,11 @@ pub fn ignore_race<T>(result: kube::Result<T>) -> kube::Result<()> {
     }
 }
 
+/// Whether the object only waits for its finalizers or its grace period.
+pub fn is_deleted(object: &impl Resource) -> bool {
+    object.meta().deletion_timestamp.is_some()
+}
+
 /// Limits a deletion to `object`, so that it spares a later object with the same name.
 pub fn only(object: &impl ResourceExt) -> DeleteParams {
     DeleteParams::background().preconditions(Preconditions { uid: object.uid(), resource_version: None })

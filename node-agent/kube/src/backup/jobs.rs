@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::lease::spans_restore;
 use super::locks::{Lock, LockGuard};
 use super::{Cluster, Job, clean, explain, restore, tasks, wait_for};
-use crate::api::{MergePatch, ignore_race, only};
+use crate::api::{MergePatch, ignore_race, is_deleted, only};
 use crate::controller::{Cache, Controller, RESYNC};
 
 /// Turns the deletion of a job into a request to cancel it.
@@ -77,10 +77,6 @@ async fn dispatch(cluster: &Rc<Cluster>, controller: &Controller, cache: &Cache<
             () = controller.wait_for_change(RESYNC) => {}
         }
     }
-}
-
-fn is_deleted(job: &BackupJob) -> bool {
-    job.metadata.deletion_timestamp.is_some()
 }
 
 fn needs_visit(job: &BackupJob, now: i64) -> bool {

@@ -1,8 +1,8 @@
-//! Finds the pods that use volumes, and the budgets that protect those pods.
+//! Finds and stops the pods that use volumes, and finds the budgets that protect those pods.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, bail};
 use castrum_kube_api::pods::{claim_names, is_ready, is_running};
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
@@ -14,7 +14,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use kube::core::{Selector, SelectorExt as _};
 use kube::{Api, Client, ResourceExt};
 
+use crate::api::{ignore_race, is_deleted, only};
 use crate::controller::list;
+use crate::drain::evict;
 
 /// `NAMESPACE/NAME`.
 pub fn full_name(object: &impl ResourceExt) -> String {
@@ -38,6 +40,32 @@ pub fn claims(pod: &Pod) -> impl Iterator<Item = String> {
 /// A Job may finish or give up, and a pod without a controller does not return.
 pub fn is_long_running(pod: &Pod) -> bool {
     pod.owner_references().iter().any(|owner| owner.controller == Some(true) && owner.kind != "Job")
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub enum Budgets {
+    Respect,
+    Ignore,
+}
+
+/// Asks the pods of a volume to stop. Their replacements stay pending while no Node has the volume's label.
+pub async fn stop_pods(client: &Client, pods: &[Pod], budgets: Budgets) -> Result<()> {
+    for pod in pods.iter().filter(|pod| !is_deleted(*pod)) {
+        if budgets == Budgets::Respect {
+            Box::pin(evict(client, pod)).await.map_err(anyhow::Error::msg)?;
+        } else {
+            let api = Api::<Pod>::namespaced(client.clone(), &pod.namespace().unwrap_or_default());
+            ignore_race(api.delete(&pod.name_any(), &only(pod)).await)
+                .with_context(|| format!("failed to delete the pod {}", full_name(pod)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails with the name of a remaining pod.
+pub fn require_stopped(remaining: &[Pod]) -> Result<()> {
+    let Some(pod) = remaining.first() else { return Ok(()) };
+    bail!("the pod {} has not stopped yet", full_name(pod))
 }
 
 /// A missing selector matches nothing, and an empty one everything.

@@ -19,10 +19,10 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::{existing_claim, provision, retry, with_hint};
-use crate::api::{MergePatch, ignore_race, only};
+use crate::api::{MergePatch, ignore_race, is_deleted};
 use crate::backup::{Cluster, Job, claims, explain};
 use crate::controller::{list, list_with};
-use crate::volumes::consumers::{full_name, is_long_running};
+use crate::volumes::consumers::{self, Budgets, is_long_running};
 
 /// On a namespace: the label that enables the admission policy, and the annotation with the claims' names.
 const HELD_CLAIMS_KEY: &str = "castrum.internal/held-claims";
@@ -48,8 +48,7 @@ pub async fn refuse_new_pods(cluster: &Cluster, job: &Job, claim: &ClaimName) ->
 /// Fails if one of the claim's `pods` cannot be kept off the volume, or would not return after its deletion.
 pub fn check_stoppable(claim: &ClaimName, pods: &[Pod], is_local: bool) -> Result<()> {
     let is_stoppable = |pod: &Pod| is_local && (is_long_running(pod) || node_name(pod).is_none());
-    let mut remaining = pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none());
-    let Some(pod) = remaining.find(|pod| !is_stoppable(pod)) else { return Ok(()) };
+    let Some(pod) = pods.iter().find(|pod| !is_deleted(*pod) && !is_stoppable(pod)) else { return Ok(()) };
 
     let reason =
         if is_local { "it has no controller, or belongs to a Job" } else { "that needs a local volume" };
@@ -94,26 +93,20 @@ async fn try_to_stop(cluster: &Cluster, staged: &[StagedVolume], targets: &[Clai
 
     let mut remaining = Vec::new();
     for name in targets {
-        let pods = existing_claim(cluster, name).await?.pods;
-        let Some(volume) = staged.iter().find(|volume| volume.claim == *name) else {
-            remaining.extend(pods.iter().map(full_name));
-            continue;
-        };
+        let mut pods = existing_claim(cluster, name).await?.pods;
+        if let Some(volume) = staged.iter().find(|volume| volume.claim == *name) {
+            pods.retain(|pod| node_name(pod).is_some());
+            let returning = pods.iter().filter(|pod| is_long_running(pod)).cloned().collect_vec();
+            Box::pin(consumers::stop_pods(client, &returning, Budgets::Ignore)).await?;
 
-        for pod in pods.iter().filter(|pod| node_name(pod).is_some()) {
-            if is_long_running(pod) && pod.metadata.deletion_timestamp.is_none() {
-                let api = Api::<Pod>::namespaced(client.clone(), &name.namespace);
-                ignore_race(api.delete(&pod.name_any(), &only(pod)).await)?;
-            }
             // No pod runs on a lost volume. It is replaced because it may be on a dead node, or in a long backoff.
-            if !volume.is_lost {
-                remaining.push(full_name(pod));
+            if volume.is_lost {
+                continue;
             }
         }
+        remaining.extend(pods);
     }
-
-    let Some(pod) = remaining.first() else { return Ok(()) };
-    bail!("the pod {pod} is still there")
+    consumers::require_stopped(&remaining)
 }
 
 /// Ends this job's holds, and those that failed jobs have on the same claims.

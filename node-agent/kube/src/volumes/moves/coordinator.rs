@@ -15,10 +15,12 @@ use kube::{Api, Client, ResourceExt as _};
 
 use super::protocol::{NodeHealth, Observation, next_progress};
 use super::{unfinished, write_status};
-use crate::api::{MergePatch, NODE_LABEL, ignore_race, is_node_ready, node_selector, only};
+use crate::api::{MergePatch, NODE_LABEL, ignore_race, is_deleted, is_node_ready, node_selector, only};
 use crate::controller::{Controller, find, list, list_with};
-use crate::drain::evict;
-use crate::volumes::consumers::{blocking_budget, bound_claim, claims, full_name, is_long_running};
+use crate::status::describe;
+use crate::volumes::consumers::{
+    Budgets, blocking_budget, bound_claim, claims, full_name, is_long_running, require_stopped, stop_pods,
+};
 use crate::volumes::{Volume, holds};
 
 /// Turns the deletion of an unfinished move into a request to cancel it.
@@ -56,7 +58,7 @@ pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMo
     let mut observed = Observation {
         now,
         created: current.creation_timestamp().map_or(0, |time| time.0.as_second()),
-        is_cancelled: current.metadata.deletion_timestamp.is_some(),
+        is_cancelled: is_deleted(current),
         source: health(source.as_ref()),
         target: health(target.as_ref()),
         conflict: conflict(current, &moves, &volumes),
@@ -196,16 +198,9 @@ async fn budget_blocker(client: &Client, pods: &[Pod]) -> Result<Option<String>>
 
 /// Evicts those of `pods` that are on `node`, and describes one that is still there.
 async fn evict_from(client: &Client, pods: &[Pod], node: Option<&Node>) -> Option<String> {
-    let mut remaining = None;
-    for pod in pods.iter().filter(|pod| is_on(pod, node)) {
-        if pod.metadata.deletion_timestamp.is_none()
-            && let Err(refusal) = evict(client, pod).await
-        {
-            return Some(refusal);
-        }
-        remaining = Some(format!("the pod {} is terminating", full_name(pod)));
-    }
-    remaining
+    let pods: Vec<_> = pods.iter().filter(|pod| is_on(pod, node)).cloned().collect();
+    let evicted = Box::pin(stop_pods(client, &pods, Budgets::Respect)).await;
+    evicted.and_then(|()| require_stopped(&pods)).err().as_ref().map(describe)
 }
 
 fn describe_unready(pods: &[Pod]) -> String {
