@@ -189,10 +189,6 @@ impl Storage for Remote {
         &self.location
     }
 
-    fn is_connected(&self) -> bool {
-        !self.sender.is_closed()
-    }
-
     async fn directories(&self) -> Result<Vec<String>> {
         self.query("directories", "all").await
     }

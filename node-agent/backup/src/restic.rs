@@ -20,7 +20,6 @@ use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
-pub use crate::http::WINDOW_BYTES;
 use crate::http::{self, requested_range};
 use crate::repository::RepositoryFile;
 use crate::storage::MAX_OBJECT_BYTES;

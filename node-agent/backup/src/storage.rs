@@ -30,11 +30,6 @@ pub trait Storage: Send + Sync {
     /// The URL or path, for messages.
     fn location(&self) -> &str;
 
-    /// False once the peer of a remote storage is gone.
-    fn is_connected(&self) -> bool {
-        true
-    }
-
     /// The names of the top-level directories.
     async fn directories(&self) -> Result<Vec<String>>;
 

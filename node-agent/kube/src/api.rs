@@ -7,18 +7,22 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 pub use castrum_kube_api::keys::{NODE_LABEL, SYSTEM_NAMESPACE};
 use castrum_kube_api::tolerant::DepthLimit;
+use castrum_model::names::NodeName;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Bytes};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::client::ClientBuilder;
 use kube::config::KubeConfigOptions;
 use kube::{Api, Client, Config, Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tokio::time::timeout;
 use tower::util::MapResponseLayer;
+
+use crate::controller::list_with;
 
 /// A kubelet cannot give its Node this label.
 pub const PUBLIC_AGENT_LABEL: &str = "node-role.kubernetes.io/public-agent";
@@ -55,6 +59,11 @@ pub fn node_selector(node: &str) -> String {
     format!("{NODE_LABEL}={node}")
 }
 
+pub async fn find_node(client: &Client, name: &NodeName) -> Result<Option<Node>> {
+    let selected = ListParams::default().labels(&node_selector(name.as_str()));
+    Ok(list_with(Api::all(client.clone()), &selected).await?.pop())
+}
+
 pub fn conditions(node: &Node) -> impl Iterator<Item = &NodeCondition> {
     node.status.iter().flat_map(|status| status.conditions.iter().flatten())
 }
@@ -81,6 +90,15 @@ where
     let api = Api::<K>::namespaced(client.clone(), &object.namespace().unwrap_or_default());
     let replaced = api.replace_status(&object.name_any(), &PostParams::default(), object).await;
     ignore_race(replaced).context("failed to write the status")
+}
+
+/// Merges fields into the status of `object`. Fails with a conflict if the object has changed since it was read.
+pub async fn merge_status<K>(api: &Api<K>, object: &K, status: &impl Serialize) -> kube::Result<()>
+where
+    K: Resource + Clone + DeserializeOwned + std::fmt::Debug,
+{
+    let patch = json!({ "metadata": { "resourceVersion": object.resource_version() }, "status": status });
+    api.patch_status(&object.name_any(), &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
 }
 
 pub fn is_cordoned(node: &Node) -> bool {
@@ -166,6 +184,21 @@ impl MergePatch {
         let mut patch = Self::default();
         patch.metadata.annotations.insert(key.to_owned(), value.map(str::to_owned));
         patch
+    }
+
+    /// Adds or removes a finalizer. `None` if nothing would change, or if the API accepts no new finalizer.
+    pub fn finalizer(object: &impl ResourceExt, name: &str, is_wanted: bool) -> Option<Self> {
+        let mut finalizers = object.finalizers().to_vec();
+        match finalizers.iter().position(|other| other == name) {
+            Some(index) if !is_wanted => drop(finalizers.remove(index)),
+            None if is_wanted && !is_deleted(object) => finalizers.push(name.to_owned()),
+            _ => return None,
+        }
+
+        let mut patch = Self::default();
+        patch.metadata.finalizers = Some(finalizers);
+        patch.metadata.resource_version = object.resource_version();
+        Some(patch)
     }
 
     pub async fn send<K>(&self, api: &Api<K>, name: &str) -> kube::Result<K>

@@ -30,11 +30,11 @@ mod worker;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 use castrum_kube_api::backups::BackupJob;
 use futures_util::future::join3;
 use kube::Api;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::controller::Controller;
 use crate::status::{StatusFile, describe};
@@ -43,6 +43,7 @@ use job::Job;
 
 /// Messages can contain text from tenants and nodes.
 const MAX_MESSAGE_BYTES: usize = 800;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -110,6 +111,10 @@ fn explain(error: &anyhow::Error) -> String {
     })
 }
 
+fn with_hint(error: &anyhow::Error, hint: &str) -> anyhow::Error {
+    anyhow!("{}; {hint}", explain(error))
+}
+
 /// Removes control characters. Shortens a long text in the middle, because the remedy is at its end.
 fn clean(text: &str) -> String {
     let text = text.replace(char::is_control, " ");
@@ -120,6 +125,18 @@ fn clean(text: &str) -> String {
     let start = &text[..text.floor_char_boundary(MAX_MESSAGE_BYTES / 2)];
     let end = &text[text.ceil_char_boundary(text.len() - MAX_MESSAGE_BYTES / 2)..];
     format!("{start} ... {end}")
+}
+
+/// Repeats `attempt` until it succeeds. After `limit`, returns its last error.
+async fn retry<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + limit;
+    loop {
+        match Box::pin(attempt()).await {
+            Err(_) if Instant::now() < deadline => {}
+            result => return result,
+        }
+        sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// Waits for a value that another future of this process provides.

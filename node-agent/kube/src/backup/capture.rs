@@ -12,7 +12,7 @@ use futures_util::future::try_join_all;
 use itertools::Itertools as _;
 
 use super::claims::Claim;
-use super::client::{Clones, NoRoom};
+use super::client::{Clones, NoRoom, Source};
 use super::mount::{self, Mount};
 use super::options::{self, BackupMode};
 use super::{Cluster, clean, csi, explain};
@@ -64,11 +64,8 @@ impl Capture {
             let locations = mounts.iter().map(|mount| mount.location.clone()).collect_vec();
             match worker.clone_volumes(&locations, options::max_pause(claims)).await? {
                 Ok(clones) => {
-                    return Ok(Self {
-                        taken_at: clones.taken_at,
-                        method: Method::Clones(Box::new(clones)),
-                        mounts,
-                    });
+                    let taken_at = clones.taken_at;
+                    return Ok(Self { taken_at, method: Method::Clones(Box::new(clones)), mounts });
                 }
                 Err(cause) => causes.push(cause),
             }
@@ -116,7 +113,8 @@ impl Capture {
         };
 
         let mount = &self.mounts[index];
-        let files = Box::pin(mount.worker.back_up(&mount.location, repository, progress)).await?;
+        let source = Source::Live(mount.location.clone());
+        let files = Box::pin(mount.worker.back_up(source, repository, progress)).await?;
         Ok((files, consistency))
     }
 }

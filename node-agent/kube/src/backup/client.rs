@@ -16,10 +16,9 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use super::worker::protocol::{
-    self, BUFFER_BYTES, CloneReport, Failure, NodeVolumes, PORT, Request, ResticAction, Source,
+    self, BUFFER_BYTES, CloneReport, Failure, NodeVolumes, PORT, Request, ResticAction,
 };
-pub use super::worker::protocol::{Damaged, FileLocation, NoRoom};
-use crate::tls::TlsFiles;
+pub use super::worker::protocol::{Damaged, FileLocation, NoRoom, Source};
 use crate::wire::{self, ClientStream};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,27 +28,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A worker sends the reason before it deletes clones, so the reason arrives at about the time at which their backup fails.
 const LOSS_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-#[derive(Clone)]
-pub struct Workers {
-    connector: TlsConnector,
-}
-
-impl Workers {
-    pub fn new(tls: &TlsFiles) -> Result<Self> {
-        Ok(Self { connector: tls.connector()? })
-    }
-
-    pub fn at(&self, node: NodeName, address: IpAddr) -> Worker {
-        Worker { node, address, connector: self.connector.clone() }
-    }
-}
-
 /// The worker of one node. Each `progress` function gets the number of bytes that were transferred so far.
 #[derive(Clone)]
 pub struct Worker {
     pub node: NodeName,
-    address: IpAddr,
-    connector: TlsConnector,
+    pub address: IpAddr,
+    pub connector: TlsConnector,
 }
 
 impl Worker {
@@ -80,16 +64,6 @@ impl Worker {
         let mut connection = self.send(&Request::Freeze { locations: locations.to_vec(), max_pause }).await?;
         self.receive::<()>(&mut connection).await?;
         Ok(Frozen { worker: self.clone(), connection })
-    }
-
-    /// Reads the files in place, while pods may change them.
-    pub async fn back_up(
-        &self,
-        location: &FileLocation,
-        repository: &Repository,
-        progress: &dyn Fn(u64),
-    ) -> Result<ResticSnapshot> {
-        self.back_up_source(Source::Live(location.clone()), repository, progress).await
     }
 
     /// A local volume is staged beside its current files under `id`, until [`Self::activate`] or [`Self::discard`]. Images are
@@ -151,7 +125,7 @@ impl Worker {
         self.run_restic(repository, ResticAction::Prune, progress).await.map(drop)
     }
 
-    async fn back_up_source(
+    pub async fn back_up(
         &self,
         source: Source,
         repository: &Repository,
@@ -249,7 +223,7 @@ impl Clones {
         progress: &dyn Fn(u64),
     ) -> Result<ResticSnapshot> {
         let source = self.sources.get(index).context("the node has not cloned every volume")?;
-        let snapshot = self.worker.back_up_source(source.clone(), repository, progress).await;
+        let snapshot = self.worker.back_up(source.clone(), repository, progress).await;
 
         if snapshot.is_err()
             && let Ok(Ok(loss)) = timeout(LOSS_REPORT_TIMEOUT, wire::read_line(&mut self.connection)).await

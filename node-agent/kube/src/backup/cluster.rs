@@ -14,17 +14,17 @@ use castrum_kube_api::backups::{DATA_KEY, EPOCH_CONFIG_MAP};
 use castrum_model::backup::BackupSettings;
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
-use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 use serde::Deserialize;
+use tokio_rustls::TlsConnector;
 
 use super::attach::Attachments;
-use super::client::{Worker, Workers};
+use super::client::Worker;
 use super::components::ComponentScripts;
 use super::locks::Locks;
 use super::temporary::TemporaryNames;
-use crate::api::{self, NODE_LABEL, SYSTEM_NAMESPACE, node_selector};
-use crate::controller::{find, list_with};
+use crate::api::{self, NODE_LABEL, SYSTEM_NAMESPACE};
+use crate::controller::find;
 use crate::tls::TlsFiles;
 
 #[derive(clap::Args)]
@@ -75,7 +75,7 @@ pub struct Cluster {
     pub has_changed: Cell<bool>,
     /// A store caches its records. The digest covers the inputs from which it was opened.
     open_bucket: RefCell<Option<(Digest, Store)>>,
-    workers: Workers,
+    connector: TlsConnector,
     args: Args,
 }
 
@@ -90,7 +90,7 @@ impl Cluster {
             temporary: Rc::default(),
             has_changed: Cell::new(false),
             open_bucket: RefCell::new(None),
-            workers: Workers::new(&args.tls)?,
+            connector: args.tls.connector()?,
             args,
         };
 
@@ -115,18 +115,21 @@ impl Cluster {
         Ok(Keys::parse(&read(&self.args.keys)?)?)
     }
 
+    fn worker_at(&self, node: NodeName, address: IpAddr) -> Worker {
+        Worker { node, address, connector: self.connector.clone() }
+    }
+
     pub fn own_worker(&self) -> Worker {
-        self.workers.at(self.node.clone(), self.args.address)
+        self.worker_at(self.node.clone(), self.args.address)
     }
 
     pub fn masters(&self) -> Result<Vec<Worker>> {
-        Ok(self.config()?.masters.into_iter().map(|(name, address)| self.workers.at(name, address)).collect())
+        Ok(self.config()?.masters.into_iter().map(|(name, address)| self.worker_at(name, address)).collect())
     }
 
     /// Fails if the node has no Node. A worker may answer although its Node is not ready.
     pub async fn worker(&self, node: &NodeName) -> Result<Worker> {
-        let selected = ListParams::default().labels(&node_selector(node.as_str()));
-        let object = list_with(Api::<Node>::all(self.client.clone()), &selected).await?.pop();
+        let object = api::find_node(&self.client, node).await?;
         self.worker_of(&object.with_context(|| format!("the node {node} is not in the cluster"))?)
     }
 
@@ -139,7 +142,7 @@ impl Cluster {
     pub fn worker_of(&self, node: &Node) -> Result<Worker> {
         let name: NodeName = node.labels().get(NODE_LABEL).unwrap_or(&node.name_any()).parse()?;
         let address = api::address(node, "InternalIP").with_context(|| format!("{name} has no address"))?;
-        Ok(self.workers.at(name, address.into()))
+        Ok(self.worker_at(name, address.into()))
     }
 
     /// This cluster's backups in `storage`, without a fence.

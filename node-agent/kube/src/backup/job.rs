@@ -11,13 +11,12 @@ use castrum_backup::{Keys, Store};
 use castrum_kube_api::backups::{
     BackupJob, JobResult, JobSpec, JobStage, JobStatus, JobStore, JobTask, Outcome,
 };
-use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
-use serde_json::json;
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use super::{Cluster, clean, wait_for};
+use super::{Cluster, clean, retry, wait_for};
+use crate::api::merge_status;
 
 const ATTACH_TIMEOUT: Duration = Duration::from_mins(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,15 +80,10 @@ impl Job {
         let mut status = self.status();
         change(&mut status);
 
-        let deadline = Instant::now() + RETRY_PERIOD;
-        loop {
-            let written = timeout(WRITE_TIMEOUT, Box::pin(self.write(&status))).await;
-            match written.unwrap_or_else(|_| Err(anyhow!("the API did not answer"))) {
-                Ok(()) => break,
-                Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(500)).await,
-                Err(error) => return Err(error.context("failed to write the status of the BackupJob")),
-            }
-        }
+        let write = async || -> Result<()> {
+            timeout(WRITE_TIMEOUT, Box::pin(self.write(&status))).await.context("the API did not answer")?
+        };
+        retry(RETRY_PERIOD, write).await.context("failed to write the status of the BackupJob")?;
 
         self.status.replace(status);
         Ok(())
@@ -99,11 +93,7 @@ impl Job {
     async fn write(&self, status: &JobStatus) -> Result<()> {
         let api = Api::<BackupJob>::all(self.cluster.client.clone());
         let current = api.get_opt(self.name()).await?.filter(|current| current.uid() == self.object.uid());
-        let version = current.context("the object is gone")?.resource_version();
-
-        let patch = json!({ "metadata": { "resourceVersion": version }, "status": status });
-        api.patch_status(self.name(), &PatchParams::default(), &Patch::Merge(patch)).await?;
-        Ok(())
+        Ok(merge_status(&api, &current.context("the object is gone")?, status).await?)
     }
 
     /// Does nothing if the job has already reached `stage`.
@@ -124,11 +114,11 @@ impl Job {
     }
 
     pub async fn record(&self, subject: String, outcome: Outcome) -> Result<()> {
-        self.record_all(vec![JobResult { subject, outcome }]).await
+        self.record_all([JobResult { subject, outcome }]).await
     }
 
     /// Adds the results that the job lacks, in one write.
-    pub async fn record_all(&self, results: Vec<JobResult>) -> Result<()> {
+    pub async fn record_all(&self, results: impl IntoIterator<Item = JobResult>) -> Result<()> {
         self.update(|status| {
             for mut result in results {
                 if let Outcome::Warning { message } | Outcome::Failed { message } = &mut result.outcome {

@@ -144,17 +144,9 @@ async fn visit(cluster: &Rc<Cluster>, cached: &BackupJob, is_cancelled: &Cell<bo
 
 async fn set_finalizer(api: &Api<BackupJob>, job: &Job, is_wanted: bool) -> Result<()> {
     let current = api.get(job.name()).await?;
-    let mut finalizers = current.finalizers().to_vec();
-    match finalizers.iter().position(|name| name == FINALIZER) {
-        Some(index) if !is_wanted => drop(finalizers.remove(index)),
-        None if is_wanted && !is_deleted(&current) => finalizers.push(FINALIZER.to_owned()),
-        _ => return Ok(()),
+    if let Some(patch) = MergePatch::finalizer(&current, FINALIZER, is_wanted) {
+        patch.send(api, job.name()).await?;
     }
-
-    let mut patch = MergePatch::default();
-    patch.metadata.finalizers = Some(finalizers);
-    patch.metadata.resource_version = current.resource_version();
-    patch.send(api, job.name()).await?;
     Ok(())
 }
 

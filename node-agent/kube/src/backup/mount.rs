@@ -13,13 +13,11 @@ use kube::{Api, ResourceExt as _};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::Cluster;
 use super::claims::{self, Claim};
 use super::client::{FileLocation, Worker};
 use super::temporary::TemporaryName;
+use super::{Cluster, POLL_INTERVAL};
 use crate::controller::find;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The place at which a node has the files of a claim. Dropping it deletes the helper pod within seconds.
 pub struct Mount {

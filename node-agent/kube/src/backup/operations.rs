@@ -4,23 +4,20 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use castrum_backup::{Listing, Store};
 use castrum_kube_api::backups::MODE_ANNOTATION;
 use castrum_model::backup::{Backup, BackupReason, BackupSubject};
 use castrum_model::units::bytes;
 use itertools::Itertools as _;
-use tokio::time::{Instant, sleep};
 
 use super::claims::{self, Claim};
 use super::locks::Lock;
 use super::options::{self, BackupMode};
 use super::take::{self, Attempts};
 use super::watchdog::Watchdog;
-use super::{Cluster, components, explain, verify};
+use super::{Cluster, components, explain, retry, verify};
 use crate::volumes::{holds, moves};
-
-const MOVE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy)]
 pub struct Operation<'a> {
@@ -44,21 +41,15 @@ pub fn groups(claims: Vec<Claim>) -> Vec<Vec<Claim>> {
 impl Operation<'_> {
     /// Returns one attempt for each claim.
     pub async fn back_up_group(self, group: &[Claim], reason: BackupReason) -> Attempts {
-        let has_obstacle = group.iter().all(|claim| claim.obstacle().is_some());
-        match Box::pin(self.try_group(group, reason)).await {
-            Ok(attempts) => attempts
-                .into_iter()
-                .map(|(subject, taken)| (subject, taken.map_err(|error| with_remedy(&error, has_obstacle))))
-                .collect(),
-            Err(error) => {
-                group.iter().map(|claim| (claim.subject(), Err(with_remedy(&error, has_obstacle)))).collect()
-            }
-        }
+        let attempts = Box::pin(self.try_group(group, reason)).await;
+        attempts.unwrap_or_else(|error| {
+            group.iter().map(|claim| (claim.subject(), Err(anyhow!(explain(&error))))).collect()
+        })
     }
 
     async fn try_group(self, group: &[Claim], reason: BackupReason) -> Result<Attempts> {
         let _locks = self.cluster.locks.acquire(group.iter().flat_map(upload_locks)).await;
-        Box::pin(self.wait_for_moves(group)).await?;
+        retry(self.timeout, async || self.require_no_move(group).await).await?;
 
         let mut current = Vec::new();
         let mut attempts = Attempts::new();
@@ -73,7 +64,8 @@ impl Operation<'_> {
         Ok(attempts)
     }
 
-    /// Backs up `claims` at one instant, regardless of `skip` and of holds. The caller has their locks.
+    /// Backs up `claims` at one instant, regardless of `skip` and of holds. The caller has their locks, and has
+    /// checked [`Claim::obstacle`].
     pub async fn back_up_locked(self, claims: &[Claim], reason: BackupReason) -> Result<Attempts> {
         let watchdog = Watchdog::new(&self.store.list().await?, claims.iter().map(Claim::subject));
         let progress = watchdog.observe(self.progress);
@@ -81,27 +73,19 @@ impl Operation<'_> {
         watchdog.guard(work).await
     }
 
-    async fn wait_for_moves(self, group: &[Claim]) -> Result<()> {
+    async fn require_no_move(self, group: &[Claim]) -> Result<()> {
         let volumes = group.iter().filter_map(Claim::local_volume).map(|(volume, _)| volume).collect_vec();
         if volumes.is_empty() {
             return Ok(());
         }
 
-        let deadline = Instant::now() + self.timeout;
-        loop {
-            let all = moves::unfinished(&self.cluster.client).await?;
-            let Some(moving) = all.iter().find(|other| volumes.iter().any(|volume| other.is_moving(volume)))
-            else {
-                return Ok(());
-            };
-            ensure!(
-                Instant::now() < deadline,
-                "its volume is being moved; wait for the VolumeMove {}",
-                moving.name()
-            );
-            (self.progress)(format!("waiting for the VolumeMove {}", moving.name()));
-            sleep(MOVE_POLL_INTERVAL).await;
+        for other in moves::unfinished(&self.cluster.client).await? {
+            if volumes.iter().any(|volume| other.is_moving(volume)) {
+                (self.progress)(format!("waiting for the VolumeMove {}", other.name()));
+                bail!("its volume is being moved; wait for the VolumeMove {}", other.name());
+            }
         }
+        Ok(())
     }
 
     /// The claim may have changed during the wait for its lock.
@@ -111,7 +95,13 @@ impl Operation<'_> {
         ensure!(!is_held, "its restore is not finished; see `castrum status`");
 
         let current = claims::get(client, &claim.name).await?;
-        current.filter(|current| current.uid() == claim.uid()).context("the claim was deleted")
+        let current = current.filter(|found| found.uid() == claim.uid()).context("the claim was deleted")?;
+        // Only a permanent obstacle gets this hint, because a skipped claim returns empty after a loss.
+        if let Some(obstacle) = current.obstacle() {
+            let hint = format!("the annotation `{MODE_ANNOTATION}: skip` leaves a claim out of backups");
+            bail!("its files cannot be read, because {obstacle}; {hint}");
+        }
+        Ok(current)
     }
 
     pub async fn back_up_images(self, reason: BackupReason) -> Result<Backup> {
@@ -119,9 +109,8 @@ impl Operation<'_> {
 
         let watchdog = Watchdog::new(&self.store.list().await?, [BackupSubject::Images]);
         let progress = watchdog.observe(self.progress);
-        watchdog
-            .guard(Box::pin(take::back_up_images(Operation { progress: &progress, ..self }, reason)))
-            .await
+        let work = Box::pin(take::back_up_images(Operation { progress: &progress, ..self }, reason));
+        watchdog.guard(work).await
     }
 
     /// Restores `backup` as a test, unless it has got another result since it was read. Returns it with the result.
@@ -145,20 +134,14 @@ impl Operation<'_> {
         let listing = store.list().await?;
         let watchdog = Watchdog::new(&listing, subjects);
         if let Some(snapshot) = backup.component() {
-            return watchdog
-                .guard(Box::pin(components::verify(cluster, store, &snapshot.component, backup)))
-                .await;
+            let work = Box::pin(components::verify(cluster, store, &snapshot.component, backup));
+            return watchdog.guard(work).await;
         }
 
         let progress = watchdog.observe(self.progress);
-        let tested = watchdog
-            .guard(Box::pin(verify::run(cluster, store, &listing, backup, timeout, &progress, output)))
-            .await;
-        tested
-            .inspect_err(|_| cluster.temporary.collect_soon())?
-            .into_iter()
-            .next()
-            .context("the test has no result")
+        let work = Box::pin(verify::run(cluster, store, &listing, backup, timeout, &progress, output));
+        let tested = watchdog.guard(work).await.inspect_err(|_| cluster.temporary.collect_soon())?;
+        tested.into_iter().next().context("the test has no result")
     }
 
     /// Deletes the backups of `subject` that `choose` selects from a fresh listing, and frees their space.
@@ -222,15 +205,6 @@ fn upload_locks(claim: &Claim) -> Vec<Lock> {
         locks.extend([Lock::NamespaceOnNode(namespace.clone(), node.clone()), Lock::Node(node)]);
     }
     locks
-}
-
-/// Recommends `skip` only for a permanent obstacle, because a skipped claim returns empty after a loss.
-fn with_remedy(error: &anyhow::Error, has_obstacle: bool) -> anyhow::Error {
-    if !has_obstacle || error.is::<castrum_backup::Error>() {
-        anyhow!(explain(error))
-    } else {
-        anyhow!("{}; the annotation `{MODE_ANNOTATION}: skip` leaves a claim out of backups", explain(error))
-    }
 }
 
 #[cfg(test)]

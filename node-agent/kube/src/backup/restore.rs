@@ -11,25 +11,20 @@ mod prepare;
 mod provision;
 mod switch;
 
-use std::time::Duration;
-
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use castrum_backup::{Repository, Store};
 use castrum_kube_api::backups::{JobStage, RestoreItem};
 use castrum_model::backup::{Backup, ResticSnapshot};
 use castrum_model::units::bytes;
 use castrum_model::volumes::ClaimName;
 use itertools::Itertools as _;
-use tokio::time::{Instant, sleep};
 
 use super::claims::{self, Claim};
 use super::client::{FileLocation, Worker};
 use super::watchdog::Watchdog;
-use super::{Cluster, Job, explain};
+use super::{Cluster, Job, with_hint};
 use crate::volumes::holds::target;
 pub use hold::reconcile_holds;
-
-pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Continues the restore from the job's stage. The pods stop once for all claims.
 pub async fn run(cluster: &Cluster, job: &Job, items: &[RestoreItem], save_first: bool) -> Result<()> {
@@ -146,23 +141,7 @@ impl StoredFiles {
     }
 }
 
-/// Repeats `attempt` until it succeeds. After `limit`, returns its last error.
-pub async fn retry<T>(limit: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + limit;
-    loop {
-        match Box::pin(attempt()).await {
-            Err(_) if Instant::now() < deadline => {}
-            result => return result,
-        }
-        sleep(POLL_INTERVAL).await;
-    }
-}
-
 async fn existing_claim(cluster: &Cluster, name: &ClaimName) -> Result<Claim> {
     let claim = Box::pin(claims::get(&cluster.client, name)).await?.filter(|claim| !claim.is_deleted());
     claim.with_context(|| format!("the claim {name} was deleted during its restore"))
-}
-
-fn with_hint(error: &anyhow::Error, hint: &str) -> anyhow::Error {
-    anyhow!("{}; {hint}", explain(error))
 }

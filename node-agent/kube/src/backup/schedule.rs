@@ -24,7 +24,6 @@ use super::cluster::Config;
 use super::operations::{Operation, groups};
 use super::options::{self, BackupMode};
 use super::report::{self, Activity, Report, problem};
-use super::take::Attempts;
 use super::{Cluster, components, explain};
 use crate::controller::Cache;
 use crate::volumes::holds;
@@ -206,12 +205,8 @@ impl Schedule<'_> {
     /// Without an observation, the findings of the previous leader remain.
     fn update_report(&mut self, settings: &BackupSettings) {
         if let (Ok(plan), Some(observed)) = (self.plan(settings), &self.observed) {
-            self.report.assess(
-                &observed.subjects,
-                &observed.listing,
-                &plan.overdue,
-                &observed.invalid_annotations,
-            );
+            let Observation { subjects, listing, invalid_annotations, .. } = observed;
+            self.report.assess(subjects, listing, &plan.overdue, invalid_annotations);
         }
     }
 }
@@ -280,7 +275,8 @@ impl Work {
         let operation = Operation { cluster, store: &store, timeout: POD_TIMEOUT, progress: &drop::<String> };
         match self {
             Self::TakeClaims(group) => {
-                log_taken(operation.back_up_group(&group, BackupReason::Schedule).await)
+                let attempts = operation.back_up_group(&group, BackupReason::Schedule).await;
+                attempts.into_iter().map(log_taken).collect()
             }
             Self::Take(subject) => {
                 let taken = match &subject {
@@ -289,7 +285,7 @@ impl Work {
                     }
                     _ => Box::pin(operation.back_up_images(BackupReason::Schedule)).await,
                 };
-                log_taken(vec![(subject, taken)])
+                vec![log_taken((subject, taken))]
             }
             Self::Verify(backup) => {
                 vec![(Activity::Verify, backup.subject(), verify(operation, &backup).await)]
@@ -302,15 +298,8 @@ impl Work {
     }
 }
 
-fn log_taken(attempts: Attempts) -> Vec<Finished> {
-    let mut finished = Vec::new();
-    for (subject, taken) in attempts {
-        if let Ok(backup) = &taken {
-            tracing::info!("took the backup {}", backup.name);
-        }
-        finished.push((Activity::Take, subject, taken.map(drop)));
-    }
-    finished
+fn log_taken((subject, taken): (BackupSubject, Result<Backup>)) -> Finished {
+    (Activity::Take, subject, taken.map(|backup| tracing::info!("took the backup {}", backup.name)))
 }
 
 /// Fails if the test could not run. The record tells whether it has passed.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use castrum_backup::{Listing, Repository, Store, now};
 use castrum_kube_api::backups::MODE_ANNOTATION;
 use castrum_kube_api::pods;
@@ -17,7 +17,7 @@ use kube::ResourceExt as _;
 
 use super::capture::Capture;
 use super::claims::Claim;
-use super::client::{Damaged, FileLocation};
+use super::client::{Damaged, FileLocation, Source};
 use super::operations::Operation;
 use super::{explain, verify};
 
@@ -85,7 +85,7 @@ pub async fn back_up_images(operation: Operation<'_>, reason: BackupReason) -> R
     let worker = operation.cluster.own_worker();
     let taken_at = now();
     let report = |count: u64| (operation.progress)(format!("backing up the images: {}", bytes(count)));
-    let files = Box::pin(worker.back_up(&FileLocation::Images, &repository, &report)).await?;
+    let files = Box::pin(worker.back_up(Source::Live(FileLocation::Images), &repository, &report)).await?;
 
     let backup = draft(operation.store, BackupContent::Images(files), taken_at, worker.node, reason);
     let backup = Box::pin(confirm(operation, backup)).await?;
@@ -95,9 +95,6 @@ pub async fn back_up_images(operation: Operation<'_>, reason: BackupReason) -> R
 
 /// Fails if the claim's files are out of reach.
 async fn prepare(operation: Operation<'_>, claim: &Claim) -> Result<Repository> {
-    if let Some(obstacle) = claim.obstacle() {
-        bail!("its files cannot be read, because {obstacle}");
-    }
     if let Some((volume, node)) = claim.local_volume() {
         let inventory = operation.cluster.worker(&node).await?.inventory().await?;
         ensure!(

@@ -71,10 +71,7 @@ async fn create(
 
     let of_claims = groups(selected).into_iter().map(|group| async move {
         let attempts = operation.back_up_group(&group, reason).await;
-        job.record_all(
-            attempts.into_iter().flat_map(|(subject, taken)| results_of(&subject, taken)).collect(),
-        )
-        .await
+        job.record_all(attempts.into_iter().flat_map(|(subject, taken)| results_of(&subject, taken))).await
     });
     let wants_images = named.is_none() && !done.contains(&BackupSubject::Images.to_string());
     let of_images =
@@ -104,29 +101,31 @@ fn select(all: Vec<Claim>, named: Option<&[ClaimName]>, held: &[ClaimName]) -> (
         claims::connected(all).into_iter().filter(|group| named.is_none() || group.iter().any(is_named));
     let mut selected = Vec::new();
     for claim in wanted.flatten() {
-        let mut warnings = Vec::new();
-        let name = claim.name.to_string();
+        let subject = claim.name.to_string();
+        let mut warn = |message: String| {
+            remarks.push(JobResult { subject: subject.clone(), outcome: Outcome::Warning { message } });
+        };
+
+        let is_skipped = options::mode(&claim) == BackupMode::Skip;
+        if (claim.is_pending() || is_skipped) && !is_named(&claim) {
+            continue;
+        }
+
         if claim.is_pending() {
-            warnings.extend(is_named(&claim).then(|| "it has no volume yet, and so no data".to_owned()));
-        } else if options::mode(&claim) == BackupMode::Skip {
-            warnings.extend(
-                is_named(&claim).then(|| format!("the annotation `{MODE_ANNOTATION}: skip` leaves it out")),
-            );
+            warn("it has no volume yet, and so no data".to_owned());
+        } else if is_skipped {
+            warn(format!("the annotation `{MODE_ANNOTATION}: skip` leaves it out"));
         } else if held.contains(&claim.name) && !is_named(&claim) {
-            warnings.push("it is left out until its restore is finished or cancelled".to_owned());
+            warn("it is left out until its restore is finished or cancelled".to_owned());
         } else {
-            warnings.extend(options::mistakes(&claim));
+            if let Some(mistakes) = options::mistakes(&claim) {
+                warn(mistakes);
+            }
             if claim.is_deleted() {
-                warnings.push("the claim was deleted, and its data is lost when its pods stop".to_owned());
+                warn("the claim was deleted, and its data is lost when its pods stop".to_owned());
             }
             selected.push(claim);
         }
-
-        remarks.extend(
-            warnings
-                .into_iter()
-                .map(|message| JobResult { subject: name.clone(), outcome: Outcome::Warning { message } }),
-        );
     }
     (selected, remarks)
 }
@@ -190,11 +189,8 @@ async fn delete(operation: Operation<'_>, job: &Job, names: &[String]) -> Result
     for name in names.iter().filter(|name| chosen.iter().all(|backup| backup.name != **name)) {
         let done = Outcome::Deleted { backup: name.clone() };
         if job.status().results.iter().all(|result| result.outcome != done) {
-            operation
-                .store
-                .delete_by_name(name)
-                .await
-                .with_context(|| format!("failed to delete `{name}`"))?;
+            let deleted = operation.store.delete_by_name(name).await;
+            deleted.with_context(|| format!("failed to delete `{name}`"))?;
             job.record(name.clone(), done).await?;
         }
     }
@@ -206,10 +202,8 @@ async fn delete(operation: Operation<'_>, job: &Job, names: &[String]) -> Result
             Ok(()) => own.map(|backup| Outcome::Deleted { backup: backup.name.clone() }).collect_vec(),
             Err(error) => vec![failure(&error)],
         };
-        job.record_all(
-            outcomes.into_iter().map(|outcome| JobResult { subject: subject.to_string(), outcome }).collect(),
-        )
-        .await?;
+        let results = outcomes.into_iter().map(|outcome| JobResult { subject: subject.to_string(), outcome });
+        job.record_all(results).await?;
     }
     Ok(())
 }

@@ -11,13 +11,12 @@ mod protocol;
 
 use anyhow::{Context as _, Result};
 use castrum_kube_api::moves::{MoveStage, VolumeMove};
-use kube::api::{Patch, PatchParams};
-use kube::{Api, Client, ResourceExt as _};
+use kube::{Api, Client};
 use serde::Serialize;
 use serde_json::json;
 
 use super::Volume;
-use crate::api::ignore_race;
+use crate::api::{ignore_race, merge_status};
 use crate::controller::{Cache, Controller, list};
 
 pub fn watch(controller: &Controller, client: &Client) -> Cache<VolumeMove> {
@@ -50,9 +49,6 @@ async fn write_status(
     field: &str,
     value: &impl Serialize,
 ) -> Result<()> {
-    let metadata = json!({ "resourceVersion": current.resource_version() });
-    let patch = json!({ "metadata": metadata, "status": { field: value } });
-    let api = Api::<VolumeMove>::all(client.clone());
-    let written = api.patch_status(current.name(), &PatchParams::default(), &Patch::Merge(patch)).await;
+    let written = merge_status(&Api::all(client.clone()), current, &json!({ field: value })).await;
     ignore_race(written).context("failed to write the status of the VolumeMove")
 }

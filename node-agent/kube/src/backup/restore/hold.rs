@@ -13,14 +13,14 @@ use castrum_kube_api::pods::node_name;
 use castrum_model::volumes::ClaimName;
 use itertools::Itertools as _;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod};
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{existing_claim, provision, retry, with_hint};
-use crate::api::{MergePatch, ignore_race, is_deleted};
-use crate::backup::{Cluster, Job, claims, explain};
+use super::{existing_claim, provision};
+use crate::api::{MergePatch, ignore_race, is_deleted, merge_status};
+use crate::backup::{Cluster, Job, claims, explain, retry, with_hint};
 use crate::controller::{list, list_with};
 use crate::volumes::consumers::{self, Budgets, is_long_running};
 
@@ -121,9 +121,7 @@ async fn release_in_ended_jobs(client: &Client, restored: &[ClaimName]) -> Resul
     for other in list(api.clone()).await? {
         let kept: Vec<_> = other.status.held.iter().filter(|claim| !restored.contains(claim)).collect();
         if other.status.stage.has_ended() && kept.len() < other.status.held.len() {
-            let metadata = json!({ "resourceVersion": other.resource_version() });
-            let patch = json!({ "metadata": metadata, "status": { "held": kept, "incomplete": kept } });
-            api.patch_status(other.name(), &PatchParams::default(), &Patch::Merge(patch)).await?;
+            merge_status(&api, &other, &json!({ "held": kept, "incomplete": kept })).await?;
         }
     }
     Ok(())

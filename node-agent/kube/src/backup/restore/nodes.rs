@@ -12,14 +12,13 @@ use futures_util::{StreamExt as _, stream};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::{Api, ResourceExt as _};
 
-use super::{existing_claim, retry, with_hint};
-use crate::api::{MergePatch, NODE_LABEL, is_node_ready};
+use super::existing_claim;
+use crate::api::{MergePatch, NODE_LABEL, find_node, is_node_ready};
 use crate::backup::claims::Claim;
-use crate::backup::{Cluster, explain};
+use crate::backup::{Cluster, explain, retry, with_hint};
 use crate::controller::list;
 use crate::volumes::holds;
 use crate::volumes::inspect::{CONCURRENT_NODES, Snapshot, Usage, castrum_name};
-use crate::volumes::moves::coordinator::find_node;
 
 /// How long a node that was just created may take to answer, and to lose its temporary taints.
 const NODE_TIMEOUT: Duration = Duration::from_secs(45);

@@ -8,10 +8,10 @@ use castrum_model::names::Timestamp;
 use castrum_model::volumes::ClaimName;
 
 use super::nodes::{self, Demand};
-use super::{StoredFiles, existing_claim, hold, provision, switch, with_hint};
+use super::{StoredFiles, existing_claim, hold, provision, switch};
 use crate::backup::claims::{self, Claim};
 use crate::backup::client::{Damaged, FileLocation};
-use crate::backup::{Cluster, Job};
+use crate::backup::{Cluster, Job, with_hint};
 use crate::volumes::moves;
 
 struct Target<'a> {

@@ -12,12 +12,11 @@ use serde_json::json;
 
 use super::nodes::{self, Demand};
 use super::{existing_claim, hold};
-use crate::api::{MergePatch, ignore_race};
+use crate::api::{MergePatch, find_node, ignore_race};
 use crate::backup::claims::{self, Claim};
 use crate::backup::{Cluster, Job, mount};
 use crate::controller::list;
 use crate::volumes::PROVISIONER;
-use crate::volumes::moves::coordinator::find_node;
 
 /// Whether the claim has a local volume, or will get one.
 pub async fn is_local(client: &Client, claim: &Claim) -> Result<bool> {

@@ -11,11 +11,11 @@ use castrum_model::volumes::ClaimName;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use kube::{Api, ResourceExt as _};
 
-use super::{StoredFiles, existing_claim, nodes, retry, with_hint};
+use super::{StoredFiles, existing_claim, nodes};
 use crate::api::MergePatch;
 use crate::backup::claims::Claim;
 use crate::backup::operations::Operation;
-use crate::backup::{Cluster, Job, mount};
+use crate::backup::{Cluster, Job, mount, retry, with_hint};
 use crate::volumes::NAME_PREFIX;
 
 /// False for a claim without a volume, or with one that this job has created. The marks of other jobs may be outdated.

@@ -18,9 +18,8 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::scratch::Volume;
-use crate::backup::Cluster;
 use crate::backup::client::Worker;
-use crate::backup::restore::POLL_INTERVAL;
+use crate::backup::{Cluster, POLL_INTERVAL};
 use crate::controller::{find, list};
 
 const NETWORK_POLICY: &str = "deny-all";

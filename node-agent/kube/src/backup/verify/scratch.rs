@@ -17,8 +17,8 @@ use serde_json::json;
 
 use crate::api::{ignore_race, is_cordoned, is_node_ready, only};
 use crate::backup::client::Worker;
-use crate::backup::restore::{nodes, retry};
-use crate::backup::{Cluster, claims, explain};
+use crate::backup::restore::nodes;
+use crate::backup::{Cluster, claims, explain, retry};
 use crate::controller::list;
 use crate::volumes::STORAGE_NODE_LABEL;
 use crate::volumes::inspect::castrum_name;

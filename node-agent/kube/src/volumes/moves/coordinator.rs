@@ -8,15 +8,13 @@ use anyhow::Result;
 use castrum_kube_api::keys::DISK_ANNOTATION;
 use castrum_kube_api::moves::{MoveStage, VolumeMove};
 use castrum_kube_api::pods::{is_live, is_ready, node_name};
-use castrum_model::names::NodeName;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
-use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt as _};
 
 use super::protocol::{NodeHealth, Observation, next_progress};
 use super::{unfinished, write_status};
-use crate::api::{MergePatch, NODE_LABEL, ignore_race, is_deleted, is_node_ready, node_selector, only};
-use crate::controller::{Controller, find, list, list_with};
+use crate::api::{MergePatch, NODE_LABEL, find_node, ignore_race, is_deleted, is_node_ready, only};
+use crate::controller::{Controller, find, list};
 use crate::status::describe;
 use crate::volumes::consumers::{
     Budgets, blocking_budget, bound_claim, claims, full_name, is_long_running, require_stopped, stop_pods,
@@ -35,7 +33,9 @@ pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMo
     let stage = cached.stage();
     let age = now - cached.status.progress.since;
     let api = Api::<VolumeMove>::all(client.clone());
-    if let Some(patch) = finalizer_patch(cached) {
+    if (stage == MoveStage::Pending || stage.has_ended())
+        && let Some(patch) = MergePatch::finalizer(cached, FINALIZER, !stage.has_ended())
+    {
         return Ok(ignore_race(patch.send(&api, &cached.name_any()).await)?);
     }
     if stage.has_ended() {
@@ -101,25 +101,6 @@ pub async fn advance(client: &Client, controller: &Controller, cached: &VolumeMo
         write_status(current, client, "progress", &next).await?;
     }
     Ok(())
-}
-
-/// Gives an unfinished move the finalizer, and removes it from a finished one.
-fn finalizer_patch(volume_move: &VolumeMove) -> Option<MergePatch> {
-    let mut finalizers = volume_move.finalizers().to_vec();
-    match finalizers.iter().position(|name| name == FINALIZER) {
-        Some(index) if volume_move.stage().has_ended() => drop(finalizers.remove(index)),
-        None if volume_move.stage() == MoveStage::Pending => finalizers.push(FINALIZER.to_owned()),
-        _ => return None,
-    }
-    let mut patch = MergePatch::default();
-    patch.metadata.finalizers = Some(finalizers);
-    patch.metadata.resource_version = volume_move.resource_version();
-    Some(patch)
-}
-
-pub async fn find_node(client: &Client, name: &NodeName) -> Result<Option<Node>> {
-    let selected = ListParams::default().labels(&node_selector(name.as_str()));
-    Ok(list_with(Api::all(client.clone()), &selected).await?.pop())
 }
 
 fn health(node: Option<&Node>) -> NodeHealth {

@@ -11,9 +11,8 @@ use castrum_model::names::NodeName;
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt as _};
 
-use super::coordinator::find_node;
 use super::unfinished;
-use crate::api::{MergePatch, NodeSpecPatch, ignore_race, is_cordoned};
+use crate::api::{MergePatch, NodeSpecPatch, find_node, ignore_race, is_cordoned};
 use crate::drain::{CORDON_ANNOTATION, CORDONED_FOR_MOVE, is_cordoned_for_move};
 
 /// `cordoned` has the nodes that are cordoned for a move. It and `cached` only select the nodes to read again.
