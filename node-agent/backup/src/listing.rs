@@ -106,7 +106,7 @@ impl Listing {
     }
 
     /// The backups of each subject, oldest first.
-    pub(crate) fn by_subject(&self) -> BTreeMap<BackupSubject, Vec<&Backup>> {
+    pub fn by_subject(&self) -> BTreeMap<BackupSubject, Vec<&Backup>> {
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for backup in &self.backups {
             groups.entry(backup.subject()).or_default().push(backup);

@@ -71,12 +71,9 @@ pub fn unfinished_restores(jobs: &[BackupJob]) -> Vec<BackupProblem> {
             "its restore has failed, so it gets neither pods nor backups; restore it again, or run `castrum backup cancel {}`",
             job.name()
         );
-        problems.extend(
-            job.status
-                .incomplete
-                .iter()
-                .map(|claim| problem(ProblemKind::RestoreUnfinished, claim, &message)),
-        );
+        for claim in &job.status.incomplete {
+            problems.push(problem(ProblemKind::RestoreUnfinished, claim, &message));
+        }
     }
     problems
 }
@@ -129,9 +126,10 @@ impl Report {
 
     /// Forgets the failures of subjects that are gone, and those that a later backup or test has made up for.
     pub fn forget_solved(&mut self, subjects: &[(BackupSubject, Timestamp)], stored: &Listing) {
+        let stored = regular_backups(stored);
         self.memory.failures.retain(|failure| {
             let exists = subjects.iter().any(|(subject, _)| *subject == failure.subject);
-            let backups = regular_backups(stored, &failure.subject);
+            let backups = stored.get(&failure.subject).cloned().unwrap_or_default();
             let is_open = exists && backups.iter().all(|backup| backup.taken_at <= failure.at);
             match failure.activity {
                 Activity::Take => is_open,
@@ -172,20 +170,19 @@ impl Report {
             problems.push(problem(ProblemKind::VerificationFailed, &entry.name, &message));
         }
 
+        let mut stored = regular_backups(stored);
         self.status.subjects.clear();
         for (subject, _) in subjects {
-            let backups = regular_backups(stored, subject);
+            let backups = stored.remove(subject).unwrap_or_default();
             problems.extend(
                 findings(&backups).into_iter().map(|(kind, message)| problem(kind, subject, &message)),
             );
+
+            let passed = backups.iter().filter(|backup| has_passed(backup));
             self.status.subjects.push(SubjectStatus {
                 subject: subject.clone(),
                 last_backup: backups.last().map(|backup| backup.taken_at),
-                last_verified: backups
-                    .iter()
-                    .filter(|backup| has_passed(backup))
-                    .filter_map(|backup| backup.verification.at())
-                    .max(),
+                last_verified: passed.filter_map(|backup| backup.verification.at()).max(),
             });
         }
         self.status.problems = problems;
@@ -223,8 +220,12 @@ impl Report {
     }
 }
 
-fn regular_backups<'a>(stored: &'a Listing, subject: &BackupSubject) -> Vec<&'a Backup> {
-    stored.of(subject).into_iter().filter(|backup| backup.reason != BackupReason::BeforeRestore).collect()
+fn regular_backups(stored: &Listing) -> BTreeMap<BackupSubject, Vec<&Backup>> {
+    let mut groups = stored.by_subject();
+    for backups in groups.values_mut() {
+        backups.retain(|backup| backup.reason != BackupReason::BeforeRestore);
+    }
+    groups
 }
 
 fn has_passed(backup: &Backup) -> bool {
@@ -240,13 +241,9 @@ pub fn inconsistency(backup: &Backup) -> Option<String> {
 /// The problems in the records of one subject, newest first. A test counts until a later backup passes one.
 fn findings(backups: &[&Backup]) -> Vec<(ProblemKind, String)> {
     let mut found = Vec::new();
-    found.extend(
-        backups
-            .last()
-            .copied()
-            .and_then(inconsistency)
-            .map(|message| (ProblemKind::BackupInconsistent, message)),
-    );
+    if let Some(message) = backups.last().copied().and_then(inconsistency) {
+        found.push((ProblemKind::BackupInconsistent, message));
+    }
 
     for Backup { name, verification, .. } in backups.iter().copied().rev() {
         match verification {
@@ -257,10 +254,8 @@ fn findings(backups: &[&Backup]) -> Vec<(ProblemKind, String)> {
             }
             Verification::Failed { cause, .. } => {
                 let remedy = "check the data, then run `castrum backup create` and `castrum backup verify`";
-                found.push((
-                    ProblemKind::VerificationFailed,
-                    format!("`{name}` has failed its test: {cause}; {remedy}"),
-                ));
+                let message = format!("`{name}` has failed its test: {cause}; {remedy}");
+                found.push((ProblemKind::VerificationFailed, message));
                 break;
             }
         }
