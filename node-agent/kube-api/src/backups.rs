@@ -237,7 +237,7 @@ pub struct BackupProblem {
     pub kind: ProblemKind,
     /// As in a job's result, or the bucket's URL.
     pub subject: String,
-    /// Names the cause and the remedy.
+    /// Names the cause and the next step.
     pub message: String,
 }
 
@@ -260,7 +260,7 @@ pub struct BackupProblem {
 pub enum ProblemKind {
     BackupFailed,
     BackupOverdue,
-    /// The newest backup is a `live` copy that nobody has asked for.
+    /// The newest backup is a `live` copy that the claim's owner has not asked for.
     BackupInconsistent,
     InvalidAnnotation,
     VerificationFailed,

@@ -115,7 +115,7 @@ fn with_hint(error: &anyhow::Error, hint: &str) -> anyhow::Error {
     anyhow!("{}; {hint}", explain(error))
 }
 
-/// Removes control characters. Shortens a long text in the middle, because the remedy is at its end.
+/// Removes control characters. Shortens a long text in the middle, because the hint is at its end.
 fn clean(text: &str) -> String {
     let text = text.replace(char::is_control, " ");
     if text.len() <= MAX_MESSAGE_BYTES {
@@ -154,8 +154,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_message_keeps_its_cause_and_its_remedy() {
-        let cleaned = clean(&format!("cause\x1b\n{}remedy", "€".repeat(9000)));
-        assert!(cleaned.starts_with("cause  €") && cleaned.ends_with("remedy") && cleaned.len() < 1000);
+    fn long_message_keeps_its_cause_and_its_hint() {
+        let cleaned = clean(&format!("cause\x1b\n{}hint", "€".repeat(9000)));
+        assert!(cleaned.starts_with("cause  €") && cleaned.ends_with("hint") && cleaned.len() < 1000);
     }
 }

@@ -41,7 +41,7 @@ impl Worker {
         self.call(&Request::Inventory, CALL_TIMEOUT).await
     }
 
-    /// Captures the volumes at one instant. The inner error tells why the node cannot do that, and the remedy.
+    /// Captures the volumes at one instant. The inner error tells why the node cannot do that, with a hint.
     pub async fn clone_volumes(
         &self,
         locations: &[FileLocation],

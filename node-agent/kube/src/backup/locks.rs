@@ -49,7 +49,7 @@ pub struct LockGuard<'a> {
 }
 
 impl Locks {
-    /// Takes all locks at once. An operation has none of them while it waits, so a queue delays nobody else.
+    /// Takes all locks at once. An operation has none of them while it waits, so a queue delays no other operation.
     pub async fn acquire(&self, wanted: impl IntoIterator<Item = Lock>) -> LockGuard<'_> {
         let wanted: BTreeSet<_> = wanted.into_iter().collect();
         while !wanted.iter().all(|lock| self.is_free(lock)) {

@@ -232,7 +232,7 @@ fn has_passed(backup: &Backup) -> bool {
     matches!(backup.verification, Verification::Restored { .. })
 }
 
-/// Describes a `live` copy that nobody has asked for.
+/// Describes a `live` copy that the claim's owner has not asked for.
 pub fn inconsistency(backup: &Backup) -> Option<String> {
     let Consistency::Live { cause: Some(cause) } = &backup.claim()?.consistency else { return None };
     Some(format!("`{}` is a live copy, from which a database may not start: {cause}", backup.name))
@@ -253,8 +253,8 @@ fn findings(backups: &[&Backup]) -> Vec<(ProblemKind, String)> {
                 found.push((ProblemKind::NotVerified, format!("`{name}` was not verified: {cause}")));
             }
             Verification::Failed { cause, .. } => {
-                let remedy = "check the data, then run `castrum backup create` and `castrum backup verify`";
-                let message = format!("`{name}` has failed its test: {cause}; {remedy}");
+                let hint = "check the data, then run `castrum backup create` and `castrum backup verify`";
+                let message = format!("`{name}` has failed its test: {cause}; {hint}");
                 found.push((ProblemKind::VerificationFailed, message));
                 break;
             }

@@ -32,7 +32,7 @@ impl Monitor {
         };
         let task = tokio::spawn(async move {
             if let Err(error) = watch(&patterns, report).await {
-                tracing::warn!("failed to watch nftables for changes: {error}");
+                tracing::warn!("failed to monitor nftables: {error}");
             }
         });
         Self { has_changed, task }

@@ -48,8 +48,8 @@ impl Scratch {
 
     /// Fails with [`NoRoom`] unless the disk has more than `needed` bytes above its reserve.
     pub fn require_room(&self, needed: u64) -> Result<()> {
-        let no_room = |lack: &str| {
-            NoRoom(format!("{} {lack}: free space on its disk, or enlarge it", self.parent.display()))
+        let no_room = |cause: &str| {
+            NoRoom(format!("{} {cause}: free space on its disk, or enlarge it", self.parent.display()))
         };
 
         let free = disks::free_bytes(&self.parent);

@@ -76,7 +76,7 @@ fn open_child(directory: &File, name: &OsStr) -> Result<Option<File>> {
     }
 }
 
-/// Tells a thread whether anybody still waits for its result.
+/// Tells a thread whether its caller still waits for its result.
 pub struct Cancellation(Weak<()>);
 
 impl Cancellation {
