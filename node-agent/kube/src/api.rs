@@ -33,6 +33,8 @@ pub async fn client() -> Result<Client> {
     let mut config = config.context("failed to read the file in $KUBECONFIG")?;
     config.proxy_url = None;
     config.connect_timeout = Some(Duration::from_secs(10));
+    // A request that is never answered must not keep its locks for ever. An idle watch ends after five minutes.
+    config.read_timeout = Some(Duration::from_mins(10));
     // Callers retry. The client would also retry status 429, which is how a disruption budget refuses an eviction.
     config.default_retry = false;
 
