@@ -31,20 +31,25 @@ pub struct MountArgs {
 
 /// Expects a mount namespace of its own.
 pub fn with_mount(MountArgs { writable, directory, command }: &MountArgs) -> Result<()> {
-    let mut flags = MountFlags::BIND | MountFlags::NODEV;
-    if !writable {
-        // A pod could swap a directory for a symbolic link while restic reads it, to get the node's files into its backup.
-        flags |= MountFlags::RDONLY | MountFlags::NOSYMFOLLOW;
-    }
-
-    let target = Path::new(MOUNT_PARENT).join(DATA_DIRECTORY);
+    let parent = Path::new(MOUNT_PARENT);
+    let target = parent.join(DATA_DIRECTORY);
     disks::create_private(&target)?;
-    rustix::mount::mount_bind(directory, &target)
-        .and_then(|()| rustix::mount::mount_remount(&target, flags, ""))
-        .with_context(|| format!("failed to mount {}", directory.display()))?;
+
+    // A forged snapshot can have entries beside `data`.
+    bind(parent, parent, MountFlags::RDONLY)?;
+    bind(directory, &target, if *writable { MountFlags::empty() } else { MountFlags::RDONLY })?;
 
     Err(Command::new(&command[0]).args(&command[1..]).current_dir(MOUNT_PARENT).exec())
         .context("failed to run restic")
+}
+
+/// Restic runs as root, and would follow a symbolic link out of the volume. A pod can swap a directory for a link, and a
+/// forged snapshot can have both under one name.
+fn bind(source: &Path, target: &Path, access: MountFlags) -> Result<()> {
+    let limits = MountFlags::NOSYMFOLLOW | MountFlags::NODEV | MountFlags::NOSUID | MountFlags::NOEXEC;
+    rustix::mount::mount_bind(source, target)
+        .and_then(|()| rustix::mount::mount_remount(target, MountFlags::BIND | limits | access, ""))
+        .with_context(|| format!("failed to mount {}", source.display()))
 }
 
 #[derive(clap::Args)]
