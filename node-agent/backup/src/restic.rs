@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, get, post};
 use axum::{Json, Router};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use castrum_model::names::Digest;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use hyper::{Method, StatusCode};
@@ -35,8 +35,10 @@ const LIST_TYPE: &str = "application/vnd.x.restic.rest.v2";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Permission {
     Read,
+    /// Adds data, but no key: one invalid key can keep restic from opening the repository.
     Append,
-    Delete,
+    /// Also adds keys, and deletes. Only for a master.
+    Manage,
 }
 
 pub struct Server {
@@ -85,11 +87,12 @@ impl Server {
     }
 
     fn router(self: Arc<Self>, failed: mpsc::UnboundedSender<Error>) -> Router {
-        let lock = async |server: State<Arc<Self>>, Path(name), method, body| {
-            server.answer_for_lock(name, &method, body)
+        // The extractor `Bytes` would keep the buffer of every frame, so tiny frames could evade the body's limit.
+        let lock = async |server: State<Arc<Self>>, Path(name), method, body: BytesMut| {
+            server.answer_for_lock(name, &method, body.freeze())
         };
-        let file = |server: State<Arc<Self>>, request: Parts, body: Bytes| async move {
-            server.answer(&request, body).await.map_err(|error| {
+        let file = |server: State<Arc<Self>>, request: Parts, body: BytesMut| async move {
+            server.answer(&request, body.freeze()).await.map_err(|error| {
                 let _ = failed.send(error);
                 StatusCode::INTERNAL_SERVER_ERROR
             })
@@ -114,6 +117,10 @@ impl Server {
             });
         };
 
+        let needed_to_add = match file {
+            RepositoryFile::Config | RepositoryFile::Hashed { directory: "keys", .. } => Permission::Manage,
+            RepositoryFile::Hashed { .. } => Permission::Append,
+        };
         Ok(match request.method {
             Method::HEAD => size(self.repository.size(&file).await?),
             Method::GET => {
@@ -123,7 +130,7 @@ impl Server {
                     .fetch_add(found.as_ref().map_or(0, |bytes| bytes.len() as u64), Ordering::Relaxed);
                 content(found)
             }
-            Method::POST if self.permission >= Permission::Append => {
+            Method::POST if self.permission >= needed_to_add => {
                 if !file.matches(bytes.clone()).await {
                     return Ok(StatusCode::BAD_REQUEST.into_response());
                 }
@@ -131,7 +138,7 @@ impl Server {
                 self.repository.create(&file, bytes).await?;
                 StatusCode::OK.into_response()
             }
-            Method::DELETE if self.permission == Permission::Delete => {
+            Method::DELETE if self.permission == Permission::Manage => {
                 self.repository.remove(&file).await?;
                 StatusCode::OK.into_response()
             }
@@ -207,14 +214,18 @@ mod tests {
         assert_eq!(send(Permission::Read, "POST", &lock, "lock").await.0, 200);
         assert_eq!(send(Permission::Read, "GET", "/locks/", "").await.1, "[]");
 
-        assert_eq!(send(Permission::Append, "POST", "/?create=true", "").await.0, 200);
-        send(Permission::Append, "POST", "/config", "first").await;
-        send(Permission::Append, "POST", "/config", "second").await;
+        let key = format!("/keys/{}", Digest::of(b"key"));
+        assert_eq!(send(Permission::Append, "POST", &key, "key").await.0, 403);
+        assert_eq!(send(Permission::Manage, "POST", &key, "key").await.0, 200);
+
+        assert_eq!(send(Permission::Manage, "POST", "/?create=true", "").await.0, 200);
+        send(Permission::Manage, "POST", "/config", "first").await;
+        send(Permission::Manage, "POST", "/config", "second").await;
         assert_eq!(send(Permission::Read, "GET", "/config", "").await.1, "first");
         assert_eq!(send(Permission::Read, "GET", "/data/../config", "").await.0, 404);
         assert_eq!(send(Permission::Read, "GET", "/../", "").await.1, "[]");
 
-        assert_eq!(send(Permission::Delete, "DELETE", &pack, "").await.0, 200);
+        assert_eq!(send(Permission::Manage, "DELETE", &pack, "").await.0, 200);
         assert_eq!(send(Permission::Read, "HEAD", &pack, "").await.0, 404);
     }
 }

@@ -102,7 +102,7 @@ impl Worker {
         self.run_restic(repository, ResticAction::TestRestore(snapshot.clone()), progress).await.map(drop)
     }
 
-    /// Creates the repository, unless it exists.
+    /// Creates the repository, unless it exists. The worker must be a master's.
     pub async fn init(&self, repository: &Repository) -> Result<()> {
         if !repository.exists().await? {
             repository.prepare_init().await?;
@@ -143,8 +143,8 @@ impl Worker {
         progress: &dyn Fn(u64),
     ) -> Result<Option<ResticSnapshot>> {
         let permission = match action {
-            ResticAction::Init | ResticAction::BackUp(_) => Permission::Append,
-            ResticAction::Prune => Permission::Delete,
+            ResticAction::BackUp(_) => Permission::Append,
+            ResticAction::Init | ResticAction::Prune => Permission::Manage,
             _ => Permission::Read,
         };
         let server = Arc::new(Server::new(repository.clone(), permission));
