@@ -1,6 +1,7 @@
 //! Finds claims with their volumes and pods.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 
 use anyhow::{Context as _, Result};
 use castrum_kube_api::backups::VERIFY_NAMESPACE;
@@ -24,8 +25,9 @@ pub struct Claim {
     pub name: ClaimName,
     pub object: PersistentVolumeClaim,
     pub volume: Option<Box<PersistentVolume>>,
-    /// The pods that run or may still start, except those of [`super::mount`].
-    pub pods: Vec<Pod>,
+    /// The pods that run or may still start, except those of [`super::mount`]. Claims share them, because one pod can
+    /// name thousands of claims.
+    pub pods: Vec<Rc<Pod>>,
 }
 
 /// Lists all claims, except our scratch claims, those that end with their pod, and deleted ones that no running pod uses.
@@ -63,7 +65,7 @@ pub async fn get(client: &Client, name: &ClaimName) -> Result<Option<Claim>> {
 }
 
 /// The current value of [`Claim::pods`].
-pub async fn users(client: &Client, name: &ClaimName) -> Result<Vec<Pod>> {
+pub async fn users(client: &Client, name: &ClaimName) -> Result<Vec<Rc<Pod>>> {
     let mut pods = pods_by_claim(Api::namespaced(client.clone(), &name.namespace)).await?;
     Ok(pods.remove(name).unwrap_or_default())
 }
@@ -77,18 +79,18 @@ fn phase(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.status.as_ref()?.phase.as_deref()
 }
 
-async fn pods_by_claim(api: Api<Pod>) -> Result<BTreeMap<ClaimName, Vec<Pod>>> {
+async fn pods_by_claim(api: Api<Pod>) -> Result<BTreeMap<ClaimName, Vec<Rc<Pod>>>> {
     let api = Lenient::api(api);
     let mut params = ListParams::default().limit(PODS_PER_PAGE);
-    let mut users: BTreeMap<ClaimName, Vec<Pod>> = BTreeMap::new();
+    let mut users: BTreeMap<ClaimName, Vec<Rc<Pod>>> = BTreeMap::new();
     loop {
         let page = api.list(&params).await.context("failed to list the pods")?;
-        let listed = page.items.iter().filter_map(|read| read.object.as_ref());
-        for pod in listed.filter(|pod| pods::is_live(pod) && !is_temporary(*pod)) {
-            for name in pods::claim_names(pod).collect::<BTreeSet<_>>() {
+        let listed = page.items.into_iter().filter_map(|read| read.object);
+        for pod in listed.filter(|pod| pods::is_live(pod) && !is_temporary(pod)).map(Rc::new) {
+            for name in pods::claim_names(&pod).collect::<BTreeSet<_>>() {
                 let claim =
                     ClaimName { namespace: pod.namespace().unwrap_or_default(), name: name.to_owned() };
-                users.entry(claim).or_default().push(pod.clone());
+                users.entry(claim).or_default().push(Rc::clone(&pod));
             }
         }
 
@@ -145,7 +147,14 @@ impl Claim {
 
     /// The pods that can write to the volume, each with the name of its Node.
     pub fn scheduled_pods(&self) -> impl Iterator<Item = (&Pod, &str)> {
-        self.pods.iter().filter_map(|pod| Some((pod, pods::node_name(pod)?)))
+        self.pods.iter().filter_map(|pod| Some((&**pod, pods::node_name(pod)?)))
+    }
+
+    /// Replaces each pod by the copy that `known` has under its UID, and adds the others there.
+    pub fn share_pods(mut self, known: &mut BTreeMap<Option<String>, Rc<Pod>>) -> Self {
+        self.pods =
+            self.pods.into_iter().map(|pod| Rc::clone(known.entry(pod.uid()).or_insert(pod))).collect();
+        self
     }
 
     /// The name and the node of the volume, if the built-in provisioner has created it.

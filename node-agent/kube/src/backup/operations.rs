@@ -1,7 +1,7 @@
 //! The operations that the schedule and the jobs share. Each takes its locks, and fails if it stops making progress.
 
 use std::cell::OnceCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -52,10 +52,11 @@ impl Operation<'_> {
         retry(self.timeout, async || self.require_no_move(group).await).await?;
 
         let mut current = Vec::new();
+        let mut pods = BTreeMap::new();
         let mut attempts = Attempts::new();
         for claim in group {
             match Box::pin(self.read_again(claim)).await {
-                Ok(claim) => current.push(claim),
+                Ok(claim) => current.push(claim.share_pods(&mut pods)),
                 Err(error) => attempts.push((claim.subject(), Err(error))),
             }
         }

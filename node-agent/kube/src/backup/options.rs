@@ -54,7 +54,7 @@ pub fn max_pause(claims: &[&Claim]) -> Duration {
         declared_pause(claim.object.annotations()).or(of_pods)
     });
 
-    let probes = claims.iter().flat_map(|claim| &claim.pods).flat_map(fatal_probes);
+    let probes = claims.iter().flat_map(|claim| &claim.pods).flat_map(|pod| fatal_probes(pod));
     declared.min().unwrap_or_else(|| probes.map(tolerated_pause).fold(DEFAULT_PAUSE, Duration::min))
 }
 
@@ -89,7 +89,8 @@ fn tolerated_pause(probe: &Probe) -> Duration {
 /// Describes the invalid annotations of the claim and its pods.
 pub fn mistakes(claim: &Claim) -> Option<String> {
     let mut found = Vec::new();
-    for annotations in once(claim.object.annotations()).chain(claim.pods.iter().map(Pod::annotations)) {
+    for annotations in once(claim.object.annotations()).chain(claim.pods.iter().map(|pod| pod.annotations()))
+    {
         if annotations.contains_key(MODE_ANNOTATION) && declared_mode(annotations).is_none() {
             found.push(format!(
                 "the annotation `{MODE_ANNOTATION}` is invalid, so `freeze` applies; set it to `freeze`, `live` or `skip`"

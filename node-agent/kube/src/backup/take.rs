@@ -184,7 +184,7 @@ fn describe(claim: &Claim, files: ResticSnapshot, consistency: Consistency, stor
 /// Only a running pod shows that the owner has removed a check.
 fn current_check(claim: &Claim, previous: Option<DataCheck>) -> Option<DataCheck> {
     let declared = verify::declared_check(claim).ok().flatten();
-    if claim.pods.iter().any(pods::is_running) { declared } else { declared.or(previous) }
+    if claim.pods.iter().any(|pod| pods::is_running(pod)) { declared } else { declared.or(previous) }
 }
 
 /// The entries that fit into `budget` bytes. Those that name the claim's release come first.

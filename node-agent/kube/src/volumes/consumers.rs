@@ -49,8 +49,8 @@ pub enum Budgets {
 }
 
 /// Asks the pods of a volume to stop. Their replacements stay pending while no Node has the volume's label.
-pub async fn stop_pods(client: &Client, pods: &[Pod], budgets: Budgets) -> Result<()> {
-    for pod in pods.iter().filter(|pod| !is_deleted(*pod)) {
+pub async fn stop_pods(client: &Client, pods: &[&Pod], budgets: Budgets) -> Result<()> {
+    for pod in pods.iter().copied().filter(|pod| !is_deleted(*pod)) {
         if budgets == Budgets::Respect {
             Box::pin(evict(client, pod)).await.map_err(anyhow::Error::msg)?;
         } else {
@@ -63,8 +63,8 @@ pub async fn stop_pods(client: &Client, pods: &[Pod], budgets: Budgets) -> Resul
 }
 
 /// Fails with the name of a remaining pod.
-pub fn require_stopped(remaining: &[Pod]) -> Result<()> {
-    let Some(pod) = remaining.first() else { return Ok(()) };
+pub fn require_stopped(remaining: Option<&Pod>) -> Result<()> {
+    let Some(pod) = remaining else { return Ok(()) };
     bail!("the pod {} has not stopped yet", full_name(pod))
 }
 

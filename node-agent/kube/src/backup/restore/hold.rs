@@ -4,6 +4,7 @@
 //! `castrum-held-claims` refuses new pods.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -46,9 +47,10 @@ pub async fn refuse_new_pods(cluster: &Cluster, job: &Job, claim: &ClaimName) ->
 }
 
 /// Fails if one of the claim's `pods` cannot be kept off the volume, or would not return after its deletion.
-pub fn check_stoppable(claim: &ClaimName, pods: &[Pod], is_local: bool) -> Result<()> {
+pub fn check_stoppable(claim: &ClaimName, pods: &[Rc<Pod>], is_local: bool) -> Result<()> {
     let is_stoppable = |pod: &Pod| is_local && (is_long_running(pod) || node_name(pod).is_none());
-    let Some(pod) = pods.iter().find(|pod| !is_deleted(*pod) && !is_stoppable(pod)) else { return Ok(()) };
+    let mut remaining = pods.iter().map(Rc::as_ref).filter(|pod| !is_deleted(*pod));
+    let Some(pod) = remaining.find(|pod| !is_stoppable(pod)) else { return Ok(()) };
 
     let reason =
         if is_local { "it has no controller, or belongs to a Job" } else { "that needs a local volume" };
@@ -96,7 +98,7 @@ async fn try_to_stop(cluster: &Cluster, staged: &[StagedVolume], targets: &[Clai
         let mut pods = existing_claim(cluster, name).await?.pods;
         if let Some(volume) = staged.iter().find(|volume| volume.claim == *name) {
             pods.retain(|pod| node_name(pod).is_some());
-            let returning = pods.iter().filter(|pod| is_long_running(pod)).cloned().collect_vec();
+            let returning = pods.iter().map(Rc::as_ref).filter(|pod| is_long_running(pod)).collect_vec();
             Box::pin(consumers::stop_pods(client, &returning, Budgets::Ignore)).await?;
 
             // No pod runs on a lost volume. It is replaced because it may be on a dead node, or in a long backoff.
@@ -106,7 +108,7 @@ async fn try_to_stop(cluster: &Cluster, staged: &[StagedVolume], targets: &[Clai
         }
         remaining.extend(pods);
     }
-    consumers::require_stopped(&remaining)
+    consumers::require_stopped(remaining.first().map(Rc::as_ref))
 }
 
 /// Ends this job's holds, and those that failed jobs have on the same claims.
@@ -190,7 +192,7 @@ mod tests {
             ("", "", [true, false]),
             ("deletionTimestamp: '2026-01-01T00:00:00Z'", "nodeName: a", [true, true]),
         ] {
-            let pods: [Pod; 1] = [from_yaml(&format!("metadata: {{{metadata}}}\nspec: {{{spec}}}"))];
+            let pods: [Rc<Pod>; 1] = [from_yaml(&format!("metadata: {{{metadata}}}\nspec: {{{spec}}}"))];
             let allowed = [true, false].map(|is_local| check_stoppable(&claim, &pods, is_local).is_ok());
             assert_eq!(allowed, expected, "{metadata} {spec}");
         }

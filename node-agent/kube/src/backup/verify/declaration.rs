@@ -3,6 +3,8 @@
 //! An annotation gives only the command. The image, the user and the mounts come from a container that admission and the
 //! kubelet have accepted, so a check gains no right that its owner lacks.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context as _, Result, ensure};
 use castrum_kube_api::backups::{CHECK_ANNOTATION, CHECK_CONTAINER_ANNOTATION};
 use castrum_kube_api::pods::container_statuses;
@@ -35,7 +37,8 @@ fn check_in(claim: &Claim, pod: &Pod) -> Result<Option<DataCheck>> {
             "the pod has no container `{name}`; correct `{CHECK_CONTAINER_ANNOTATION}`"
         );
     }
-    containers.retain(|container| claim_mounts(spec, container).any(|(name, _)| name == claim.name.name));
+    let claims = claims_by_volume(spec);
+    containers.retain(|container| claim_mounts(&claims, container).any(|(name, _)| name == claim.name.name));
     let Some(container) = containers.first() else {
         // A pod's check need not cover the claims of its other containers.
         let is_own = claim.object.annotations().contains_key(CHECK_ANNOTATION);
@@ -43,7 +46,7 @@ fn check_in(claim: &Claim, pod: &Pod) -> Result<Option<DataCheck>> {
         return Ok(None);
     };
     ensure!(
-        claim_mounts(spec, container).all(|(_, mount)| mount.sub_path_expr.is_none()),
+        claim_mounts(&claims, container).all(|(_, mount)| mount.sub_path_expr.is_none()),
         "a check has no environment variables for `subPathExpr`; use `subPath`"
     );
 
@@ -71,15 +74,21 @@ fn parse_command(text: &str) -> Result<Vec<String>> {
     Ok(command)
 }
 
+/// A pod can have thousands of volumes and of mounts, so a search for each mount would stall the controller.
+fn claims_by_volume(spec: &PodSpec) -> BTreeMap<&str, &str> {
+    let claims = spec.volumes.iter().flatten().filter_map(|volume| {
+        Some((volume.name.as_str(), volume.persistent_volume_claim.as_ref()?.claim_name.as_str()))
+    });
+    claims.collect()
+}
+
 /// The container's mounts of claims, each with the claim's name.
 fn claim_mounts<'a>(
-    spec: &'a PodSpec,
+    claims: &'a BTreeMap<&'a str, &'a str>,
     container: &'a Container,
 ) -> impl Iterator<Item = (&'a str, &'a VolumeMount)> {
-    container.volume_mounts.iter().flatten().filter_map(move |mount| {
-        let volume = spec.volumes.iter().flatten().find(|volume| volume.name == mount.name)?;
-        Some((volume.persistent_volume_claim.as_ref()?.claim_name.as_str(), mount))
-    })
+    let mounts = container.volume_mounts.iter().flatten();
+    mounts.filter_map(move |mount| Some((*claims.get(mount.name.as_str())?, mount)))
 }
 
 fn describe(
@@ -96,7 +105,8 @@ fn describe(
     let resources = spec.resources.iter().chain(&container.resources);
     let limits = resources.flat_map(|resources| resources.limits.iter().flatten());
     let limits = limits.filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"));
-    let mounts = claim_mounts(spec, container).map(|(claim, mount)| CheckMount {
+    let claims = claims_by_volume(spec);
+    let mounts = claim_mounts(&claims, container).map(|(claim, mount)| CheckMount {
         claim: claim.to_owned(),
         path: mount.mount_path.clone(),
         sub_path: mount.sub_path.clone(),
