@@ -13,6 +13,8 @@ pub enum Lock {
     /// The data of the backup with this name, which a restore reads or a prune rewrites.
     Backup(String),
     Verification,
+    /// A namespace's one place in the queue for [`Self::Verification`]. `None` is the platform.
+    VerificationQueue(Option<String>),
     Pruning,
     /// A backup of claims takes one of each of the following. So neither a node nor a tenant can take all of another's.
     Upload,
@@ -31,7 +33,11 @@ impl Lock {
         match self {
             Self::Upload => 4,
             Self::Node(_) | Self::Namespace(_) | Self::Pruning => 2,
-            Self::Subject(_) | Self::Backup(_) | Self::Verification | Self::NamespaceOnNode(..) => 1,
+            Self::Subject(_)
+            | Self::Backup(_)
+            | Self::Verification
+            | Self::VerificationQueue(_)
+            | Self::NamespaceOnNode(..) => 1,
         }
     }
 }

@@ -118,10 +118,14 @@ impl Operation<'_> {
     /// `output` gets what a failed check has printed.
     pub async fn verify(self, backup: &Backup, output: &OnceCell<String>) -> Result<Backup> {
         let Self { cluster, store, timeout, .. } = self;
+        let namespace = |of: &Backup| of.claim().map(|content| content.claim.namespace.clone());
+        // The namespaces take turns, because another gets the lock during the listing below.
+        let _place = cluster.locks.acquire([Lock::VerificationQueue(namespace(backup))]).await;
+
         // A check can mount the other backups of the same instant.
         let listed = store.list().await?.backups.into_iter();
         let subjects = listed
-            .filter(|other| other.taken_at == backup.taken_at)
+            .filter(|other| other.taken_at == backup.taken_at && namespace(other) == namespace(backup))
             .map(|other| other.subject())
             .collect_vec();
         let _locks =
