@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use castrum_kube_api::backups::BackupJob;
+use castrum_model::diagnostic::is_unprintable;
 use futures_util::future::join3;
 use kube::Api;
 use tokio::time::{Instant, sleep};
@@ -117,7 +118,7 @@ fn with_hint(error: &anyhow::Error, hint: &str) -> anyhow::Error {
 
 /// Removes control characters. Shortens a long text in the middle, because the hint is at its end.
 fn clean(text: &str) -> String {
-    let text = text.replace(char::is_control, " ");
+    let text = text.replace(is_unprintable, " ");
     if text.len() <= MAX_MESSAGE_BYTES {
         return text;
     }
@@ -155,7 +156,7 @@ mod tests {
 
     #[test]
     fn long_message_keeps_its_cause_and_its_hint() {
-        let cleaned = clean(&format!("cause\x1b\n{}hint", "€".repeat(9000)));
+        let cleaned = clean(&format!("cause\x1b\u{202e}{}hint", "€".repeat(9000)));
         assert!(cleaned.starts_with("cause  €") && cleaned.ends_with("hint") && cleaned.len() < 1000);
     }
 }
