@@ -1,6 +1,7 @@
 //! Backs up and restores on real nodes: on request into directories, and on a schedule into a real S3 server.
 
 mod app;
+mod attacks;
 mod capture;
 mod checks;
 mod databases;
@@ -35,6 +36,8 @@ fn claims_return_from_a_directory() {
         scenario("failed restore", &restores::damaged_backup_neither_overwrites_nor_starts_a_pod),
         scenario("failing check", &checks::rejected_backup_is_passed_over),
         scenario("isolated check", &checks::check_has_neither_network_nor_credentials),
+        scenario("confined restore", &attacks::restore_writes_only_into_its_volume),
+        scenario("many claims", &attacks::pod_with_many_claims_does_not_exhaust_the_master),
         scenario("not verified", &checks::lack_of_room_is_no_verdict),
         scenario("two volumes", &capture::volumes_of_a_pod_share_one_instant),
         scenario("no room", &capture::live_copy_does_not_displace_the_consistent_one),

@@ -33,6 +33,7 @@ const STEPS: &[Step] = &[
     ("role bindings", inputs::role_binding_cannot_be_hidden_from_the_blueprint),
     ("platform label", inputs::label_of_the_platform_does_not_stop_its_controller),
     ("backup annotation", inputs::invalid_backup_annotation_does_not_end_retention),
+    ("backup objects", inputs::objects_of_backups_are_out_of_reach),
     ("ingress hosts", host_of_another_namespace_is_not_served),
     ("similar names", similar_names_do_not_share_a_backend),
     ("TLS Secrets", public_agent_reads_only_named_certificates),

@@ -148,6 +148,15 @@ pub fn odd_fields_patch() -> Value {
     ])
 }
 
+pub fn objects_of_backups_are_out_of_reach(world: &TestCluster) {
+    for objects in ["backupjobs", "-n castrum-verify pods", "-n castrum-system configmap/backup-status"] {
+        world.kubectl_line(&format!("get {objects}"));
+        let refusal =
+            world.try_kubectl_line(&format!("get --kubeconfig=mallory.yaml {objects}")).expect_err(objects);
+        assert!(refusal.contains("Forbidden"), "{refusal}");
+    }
+}
+
 pub fn invalid_backup_annotation_does_not_end_retention(world: &TestCluster) {
     // With a selected node, the claim gets its volume without a pod.
     let annotations =
