@@ -1,17 +1,16 @@
 //! Takes, tests, prunes and restores backups.
 //!
-//! The master that has the Lease runs the [`schedule`] and the `BackupJob`s ([`jobs`]). It alone uses the store. The
-//! [`worker`] of each node reads and writes the files of volumes on its request.
+//! The master that has the Lease runs the [`schedule`] and each [`job`]. Both use the same [`operations`], and only a job
+//! can [`restore`]. That master alone uses the store. The [`worker`] of each node reads and writes the files of volumes on
+//! its request.
 
 mod attach;
-mod capture;
 mod claims;
 mod client;
 mod cluster;
 mod components;
 mod csi;
 mod job;
-mod jobs;
 mod lease;
 mod locks;
 mod mount;
@@ -20,8 +19,6 @@ mod options;
 mod report;
 mod restore;
 mod schedule;
-mod take;
-mod tasks;
 mod temporary;
 mod verify;
 mod watchdog;
@@ -87,7 +84,7 @@ async fn lead_when_elected(cluster: &Rc<Cluster>) -> Result<()> {
         tracing::info!("this master has the Lease");
 
         let work = join3(
-            Box::pin(jobs::run(cluster, &controller, &cache)),
+            Box::pin(job::dispatch::run(cluster, &controller, &cache)),
             Box::pin(schedule::run(cluster, &cache)),
             Box::pin(temporary::collect_garbage(cluster)),
         );

@@ -1,5 +1,8 @@
 //! A `BackupJob` while this master carries it out: its status and its store.
 
+pub mod dispatch;
+mod tasks;
+
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;

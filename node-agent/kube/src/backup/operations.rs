@@ -1,5 +1,8 @@
 //! The operations that the schedule and the jobs share. Each takes its locks, and fails if it stops making progress.
 
+mod capture;
+mod take;
+
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,10 +17,10 @@ use itertools::Itertools as _;
 use super::claims::{self, Claim};
 use super::locks::Lock;
 use super::options::{self, BackupMode};
-use super::take::{self, Attempts};
 use super::watchdog::Watchdog;
 use super::{Cluster, components, explain, retry, verify};
 use crate::volumes::{holds, moves};
+use take::Attempts;
 
 #[derive(Clone, Copy)]
 pub struct Operation<'a> {

@@ -15,11 +15,11 @@ use castrum_model::units::bytes;
 use itertools::Itertools as _;
 use kube::ResourceExt as _;
 
+use super::Operation;
 use super::capture::Capture;
-use super::claims::Claim;
-use super::client::{Damaged, FileLocation, Source};
-use super::operations::Operation;
-use super::{explain, verify};
+use crate::backup::claims::Claim;
+use crate::backup::client::{Damaged, FileLocation, Source};
+use crate::backup::{explain, verify};
 
 /// Tenants write labels and annotations, and every listing reads all records.
 const MAX_LABEL_BYTES: usize = 4 << 10;

@@ -16,10 +16,11 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use tokio::time::sleep;
 
-use super::lease::spans_restore;
-use super::locks::{Lock, LockGuard};
-use super::{Cluster, Job, clean, explain, restore, tasks, wait_for};
+use super::{Job, tasks};
 use crate::api::{MergePatch, ignore_race, is_deleted, only};
+use crate::backup::lease::spans_restore;
+use crate::backup::locks::{Lock, LockGuard};
+use crate::backup::{Cluster, clean, explain, restore, wait_for};
 use crate::controller::{Cache, Controller, RESYNC};
 
 /// Turns the deletion of a job into a request to cancel it.

@@ -10,11 +10,11 @@ use castrum_model::volumes::ClaimName;
 use futures_util::future::{try_join, try_join_all};
 use itertools::Itertools as _;
 
-use super::claims::{self, Claim};
-use super::operations::{Operation, groups};
-use super::options::{self, BackupMode};
-use super::report::inconsistency;
-use super::{Cluster, Job, explain, restore};
+use crate::backup::claims::{self, Claim};
+use crate::backup::operations::{Operation, groups};
+use crate::backup::options::{self, BackupMode};
+use crate::backup::report::inconsistency;
+use crate::backup::{Cluster, Job, explain, restore};
 use crate::volumes::holds;
 
 pub async fn run(cluster: &Cluster, job: &Job) -> Result<()> {

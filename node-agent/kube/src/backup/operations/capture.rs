@@ -11,11 +11,11 @@ use castrum_model::names::{NodeName, Timestamp};
 use futures_util::future::try_join_all;
 use itertools::Itertools as _;
 
-use super::claims::Claim;
-use super::client::{Clones, NoRoom, Source};
-use super::mount::{self, Mount};
-use super::options::{self, BackupMode};
-use super::{Cluster, clean, csi, explain};
+use crate::backup::claims::Claim;
+use crate::backup::client::{Clones, NoRoom, Source};
+use crate::backup::mount::{self, Mount};
+use crate::backup::options::{self, BackupMode};
+use crate::backup::{Cluster, clean, csi, explain};
 
 /// Dropping it deletes the clones, the snapshots and the helper pods.
 pub struct Capture {
