@@ -52,7 +52,7 @@ fn default_directory() -> String {
 }
 
 impl Layer {
-    /// Checks the fields that become paths or URLs, because anybody's chart can declare a layer.
+    /// Checks the fields that become paths or URLs, because any chart can declare a layer.
     pub fn check(&self) -> Result<(), String> {
         match self {
             Self::Deb(deb) => check_deb(deb),

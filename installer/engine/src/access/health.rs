@@ -12,10 +12,11 @@ use castrum_software::Installer as _;
 use castrum_software::kubernetes::health::nodes;
 use castrum_software::kubernetes::probe::ProbeRequest;
 use castrum_state::text::clean;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::kubernetes::{has_software, kubernetes, release_infos, resolve_urls};
 use super::volumes::lost_among;
+use super::within;
 use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
 use crate::reconcile::Engine;
@@ -50,10 +51,7 @@ pub(crate) async fn observe_api(
         resolve_urls(&mut releases, desired, observed);
         Ok::<_, Error>(ObservedApi::Answered { nodes, releases, refusals: Vec::new() })
     };
-    match timeout(API_TIMEOUT, Box::pin(read)).await {
-        Ok(result) => result.unwrap_or_else(|error| ObservedApi::Failed(error.summary())),
-        Err(_) => ObservedApi::Failed(format!("no answer within {} s", API_TIMEOUT.as_secs())),
-    }
+    within(API_TIMEOUT, Box::pin(read)).await.unwrap_or_else(|error| ObservedApi::Failed(error.summary()))
 }
 
 /// Repeats the pod probe on all nodes, because a release may have broken pod admission or the pod network. Returns when

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use castrum_software::kubernetes::refusals;
-use tokio::time::timeout;
 
 use super::kubernetes::kubernetes;
 use super::preview::Preview;
+use super::within;
 use crate::error::Error;
 use crate::project::context::Context;
 
@@ -27,13 +27,9 @@ pub(crate) async fn find_refusals(context: &Context, preview: &Preview) -> Vec<S
         found.extend(refusals::warnings(&refusals::in_cluster(&cluster.client).await?, &context.stack));
         Ok::<_, Error>(())
     };
-    let outcome = timeout(TIMEOUT, Box::pin(read)).await;
-
-    let cause = match outcome {
-        Ok(Ok(())) => return found,
-        Ok(Err(error)) => error.summary(),
-        Err(_) => "the Kubernetes API did not answer in time".to_owned(),
-    };
-    found.push(format!("the cluster's access rules were not checked: {cause}"));
+    let outcome = within(TIMEOUT, Box::pin(read)).await;
+    if let Err(error) = outcome {
+        found.push(format!("the cluster's access rules were not checked: {}", error.summary()));
+    }
     found
 }

@@ -53,13 +53,9 @@ pub(crate) async fn list_moves(context: &Context) -> Result<Vec<VolumeMove>, Err
     Ok(volume_moves::list(&Box::pin(kubernetes(context)).await?.client).await?)
 }
 
-/// The claims whose local volume no node has, although the volume's own node answers.
-pub(crate) fn lost_claims(storage: &StorageReport) -> Vec<ClaimName> {
-    let lost = storage.groups.iter().flat_map(|group| &group.volumes).filter(|volume| volume.is_lost);
-    let claims = lost.filter_map(|volume| volume.claim.as_ref()?.split_once('/'));
-    claims
-        .map(|(namespace, name)| ClaimName { namespace: namespace.to_owned(), name: name.to_owned() })
-        .collect()
+pub(crate) fn volume_of<'a>(storage: &'a StorageReport, claim: &ClaimName) -> Option<&'a LocalVolume> {
+    let name = claim.to_string();
+    storage.groups.iter().flat_map(|group| &group.volumes).find(|volume| volume.claim.as_ref() == Some(&name))
 }
 
 /// Those of `claims` whose data is lost.
@@ -67,9 +63,9 @@ pub(crate) async fn lost_among(context: &Context, claims: &[ClaimName]) -> Resul
     if claims.is_empty() || !can_move_volumes(context.platform()) {
         return Ok(Vec::new());
     }
-    let mut lost = lost_claims(&inspect_volumes(context, &StorageQuery::default()).await?);
-    lost.retain(|claim| claims.contains(claim));
-    Ok(lost)
+    let storage = inspect_volumes(context, &StorageQuery::default()).await?;
+    let is_lost = |claim: &&ClaimName| volume_of(&storage, claim).is_some_and(|volume| volume.is_lost);
+    Ok(claims.iter().filter(is_lost).cloned().collect())
 }
 
 /// The volumes whose data is on another node than Kubernetes expects, each with that node.

@@ -27,16 +27,6 @@ pub(crate) struct Choice {
     pub(crate) undecided: BTreeMap<BackupSubject, String>,
 }
 
-impl Choice {
-    pub(crate) fn require_decided(&self) -> Result<(), Error> {
-        if self.undecided.is_empty() {
-            return Ok(());
-        }
-        let causes = self.undecided.values().cloned().collect();
-        Err(Error { causes, ..Error::refused("cannot choose the backup to restore") })
-    }
-}
-
 /// Chooses the newest good backup of each subject that has one. Fails if an unreadable entry may be newer.
 pub(crate) fn choose_newest(listing: &Listing, subjects: &[BackupSubject]) -> Result<Choice, Error> {
     let mut newest: Vec<&Backup> = Vec::new();
@@ -58,6 +48,7 @@ pub(crate) fn choose_newest(listing: &Listing, subjects: &[BackupSubject]) -> Re
         .filter_map(|backup| Some((backup.subject(), describe_setback(listing, backup)?)))
         .collect();
     backups.retain(|backup| !undecided.contains_key(&backup.subject()));
+    notes.extend(backups.iter().map(defect_warning));
     Ok(Choice { backups, notes, undecided })
 }
 
@@ -74,8 +65,11 @@ pub(crate) fn choose_by_name(listing: &Listing, claims: &[ClaimName]) -> Result<
         last.map_or_else(|| BackupSubject::Claim { claim: name.clone(), uid: String::new() }, Backup::subject)
     };
     let choice = choose_newest(listing, &claims.iter().map(subject).collect_vec())?;
-    choice.require_decided()?;
-    Ok(choice)
+    if choice.undecided.is_empty() {
+        return Ok(choice);
+    }
+    let causes = choice.undecided.into_values().collect();
+    Err(Error { causes, ..Error::refused("cannot choose the backup to restore") })
 }
 
 fn refuse_recent_namesakes(listing: &Listing, name: &ClaimName) -> Result<(), Error> {

@@ -15,8 +15,7 @@ mod recovery;
 mod runner;
 
 use castrum_config::stack::KubernetesComponent;
-use castrum_kube_api::backups::{BackupStatus, RestoreItem};
-use castrum_model::backup::{Backup, BackupReason};
+use castrum_kube_api::backups::BackupStatus;
 use castrum_model::names::ComponentName;
 use castrum_model::volumes::ClaimName;
 use castrum_planner::lock::ClusterRecord;
@@ -25,15 +24,12 @@ use castrum_software::kubernetes::backups;
 use crate::access::backup_store::BackupSource;
 use crate::access::kubernetes::kubernetes;
 use crate::error::Error;
-use crate::notifier::Notifier;
 use crate::project::context::Context;
 
 pub(crate) use crate::access::backup_store::OpenStore;
-pub(crate) use choice::{Choice, choose_by_name, choose_newest, defect_warning, skipped_warning};
+pub(crate) use choice::{choose_by_name, choose_newest, defect_warning, skipped_warning};
 pub(crate) use epoch::{adopt_epoch, former_cluster_warning, publish_epoch, record_epoch};
-pub(crate) use recovery::{
-    check_bucket, fetch_keyring, refuse_outdated_keyring, store_recovery_files, store_recovery_files_of,
-};
+pub(crate) use recovery::{check_bucket, fetch_keyring, refuse_outdated_keyring, store_recovery_files};
 pub(crate) use runner::{BackupRunner, Outcomes};
 
 const FINISH_REBUILD: &str = "run `castrum backup restore --all` again";
@@ -84,37 +80,6 @@ pub(crate) async fn status(context: &Context) -> Result<Option<BackupStatus>, Er
         return Ok(None);
     }
     Ok(backups::status(&kubernetes(context).await?.client).await?)
-}
-
-/// Takes backups into the default store. Fails if that of any subject fails.
-pub(crate) async fn back_up(
-    context: &Context,
-    notifier: &dyn Notifier,
-    selection: Selection,
-    reason: BackupReason,
-) -> Result<Vec<Backup>, Error> {
-    let runner = BackupRunner::open(context, notifier, &BackupSource::default()).await?;
-    Box::pin(runner.create(selection, reason)).await?.into_result("failed to back up some data")
-}
-
-/// Restores backups of the default store as a test, and returns their new records. Fails unless all were restored.
-pub(crate) async fn verify(
-    context: &Context,
-    notifier: &dyn Notifier,
-    backups: &[Backup],
-) -> Result<Vec<Backup>, Error> {
-    let runner = BackupRunner::open(context, notifier, &BackupSource::default()).await?;
-    Box::pin(runner.verify(backups)).await.into_result("some backups were not verified")
-}
-
-/// Restores lost volumes from the default store. Does not wait for their pods.
-pub(crate) async fn restore_lost(
-    context: &Context,
-    notifier: &dyn Notifier,
-    items: Vec<RestoreItem>,
-) -> Result<(), Error> {
-    let runner = BackupRunner::open(context, notifier, &BackupSource::default()).await?;
-    Box::pin(runner.restore_lost(items)).await
 }
 
 /// Returns the record. Fails if the cluster does not exist, or is simulated and thus has no data.

@@ -28,32 +28,11 @@ pub(crate) async fn check_bucket(context: &Context) -> Result<(), Error> {
 }
 
 /// Updates the keyring in the default store. Without a `backup` section, only the first backup puts one there.
-pub(crate) async fn store_recovery_files(context: &Context, notifier: &dyn Notifier) -> Result<(), Error> {
-    let keyring = context.project.keyring(&context.existing_record()?.pins.cluster_id)?;
-    update_default_store(context, notifier, &keyring, FormerKey::Keep).await
-}
-
-/// Like [`store_recovery_files`], for a resealed keyring. Earlier recovery keys then open nothing in the store.
-pub(crate) async fn store_recovery_files_of(
+/// With a `resealed` keyring, earlier recovery keys then open nothing in the store.
+pub(crate) async fn store_recovery_files(
     context: &Context,
     notifier: &dyn Notifier,
-    keyring: &KeyringFile,
-) -> Result<(), Error> {
-    update_default_store(context, notifier, keyring, FormerKey::Revoke).await
-}
-
-/// What becomes of a recovery key that opens the stored keyring, but not the new one.
-#[derive(Clone, Copy, PartialEq)]
-enum FormerKey {
-    Keep,
-    Revoke,
-}
-
-async fn update_default_store(
-    context: &Context,
-    notifier: &dyn Notifier,
-    keyring: &KeyringFile,
-    former: FormerKey,
+    resealed: Option<&KeyringFile>,
 ) -> Result<(), Error> {
     if !context.environment().has_machines() {
         return Ok(());
@@ -68,9 +47,11 @@ async fn update_default_store(
         return Ok(());
     }
 
+    let unchanged = context.project.keyring(&cluster)?;
+    let keyring = resealed.unwrap_or(&unchanged);
     let keys = Keys::parse(&keyring.open()?.seeds().backup_keys())?;
     let store = Store::new(storage, cluster, keys).fenced(record.state.backup_epoch());
-    write_keyring(context, notifier, &store, keyring, former).await?;
+    write_keyring(context, notifier, &store, keyring, resealed.is_some()).await?;
 
     // The bucket may be new, or may have been unreachable during a restore.
     if context.blueprint.backup.is_some() {
@@ -85,7 +66,7 @@ pub(super) async fn write_recovery_files(
     notifier: &dyn Notifier,
     store: &Store,
 ) -> Result<(), Error> {
-    write_keyring(context, notifier, store, &context.project.keyring(store.cluster())?, FormerKey::Keep).await
+    write_keyring(context, notifier, store, &context.project.keyring(store.cluster())?, false).await
 }
 
 async fn write_keyring(
@@ -93,7 +74,7 @@ async fn write_keyring(
     notifier: &dyn Notifier,
     store: &Store,
     keyring: &KeyringFile,
-    former: FormerKey,
+    is_resealed: bool,
 ) -> Result<(), Error> {
     let storage = &**store.storage();
     let cluster = store.cluster();
@@ -110,7 +91,7 @@ async fn write_keyring(
         Unlock::Passphrase(_) => "the keyring's passphrase".to_owned(),
         Unlock::KeyFile(path) => format!("the file `{}`", path.display()),
     };
-    if former == FormerKey::Keep && stored.as_deref().is_some_and(|bytes| !keyring.can_decrypt(bytes)) {
+    if !is_resealed && stored.as_deref().is_some_and(|bytes| !keyring.can_decrypt(bytes)) {
         recovery::keep_as_former(storage, cluster).await?;
         notifier.note(&format!(
             "warning: THE RECOVERY KEY HAS CHANGED: for `{}`, it is now {key} on this machine\n\
@@ -124,7 +105,7 @@ async fn write_keyring(
     recovery::write(storage, cluster, RecoveryFile::Keys, keys.into()).await?;
     recovery::write(storage, cluster, RecoveryFile::Keyring, current.into()).await?;
 
-    if former == FormerKey::Revoke {
+    if is_resealed {
         recovery::remove_former(storage, cluster).await?;
     }
     if stored.is_none() {

@@ -72,6 +72,13 @@ impl<'a> BackupRunner<'a> {
         Ok(Self { context, notifier, open, current_job: Cell::default() })
     }
 
+    pub(crate) async fn open_default(
+        context: &'a Context,
+        notifier: &'a dyn Notifier,
+    ) -> Result<Self, Error> {
+        Self::open(context, notifier, &BackupSource::default()).await
+    }
+
     pub(crate) fn store(&self) -> &Store {
         &self.open.store
     }

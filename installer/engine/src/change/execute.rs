@@ -126,7 +126,7 @@ impl<'a> ApprovedPlan<'a> {
         if may_be_outdated
             && !matches!(aborted, Some(ErrorClass::Interrupted | ErrorClass::Locked | ErrorClass::Stale))
         {
-            bucket::update_keyring(context, operation.frontend).await;
+            bucket::update_keyring(context, operation.frontend, None).await;
         }
         let result = result?;
 
@@ -271,8 +271,8 @@ impl Execution<'_> {
         }
 
         // A node that has failed in this run will not report its volumes.
-        let patience = if is_converged { ready_timeout(&context.blueprint) } else { Duration::ZERO };
-        Box::pin(restore_claims(context, frontend, &self.plan.data_loss.claims, patience)).await
+        let timeout = if is_converged { ready_timeout(&context.blueprint) } else { Duration::ZERO };
+        Box::pin(restore_claims(context, frontend, &self.plan.data_loss.claims, timeout)).await
     }
 
     /// The releases to change before the platform. A release can be the reason why the platform is unhealthy, for example

@@ -9,9 +9,9 @@ use castrum_planner::lock::ClusterState;
 use castrum_state::keyring::KeyringFile;
 use serde_json::json;
 
-use super::within;
 use crate::access::preview::Preview;
-use crate::backup::{check_bucket, former_cluster_warning, store_recovery_files, store_recovery_files_of};
+use crate::access::within;
+use crate::backup::{check_bucket, former_cluster_warning, store_recovery_files};
 use crate::change::intent::Goal;
 use crate::change::prepare::Plan;
 use crate::error::{Error, ErrorClass};
@@ -79,7 +79,7 @@ pub(crate) async fn warn_of_former_cluster(context: &Context, notifier: &dyn Not
 }
 
 /// Stores the keyring if the run gives the masters a new bucket or lets them encrypt with a new key. Without the keyring,
-/// nobody could read their backups after the loss of this machine.
+/// their backups would be unreadable after the loss of this machine.
 pub(crate) async fn store_keyring_before_run(plan: &Plan<'_>, notifier: &dyn Notifier) -> Result<(), Error> {
     let Plan { context, intent, preview, .. } = plan;
     let Some(settings) = &context.blueprint.backup else { return Ok(()) };
@@ -88,7 +88,8 @@ pub(crate) async fn store_keyring_before_run(plan: &Plan<'_>, notifier: &dyn Not
         return Ok(());
     }
 
-    within(REQUIRED_TIMEOUT, Box::pin(store_recovery_files(context, notifier))).await.map_err(|error| {
+    let stored = within(REQUIRED_TIMEOUT, Box::pin(store_recovery_files(context, notifier, None))).await;
+    stored.map_err(|error| {
         error
             .context(format!(
                 "no node was changed, because the keyring cannot be stored in `{}`",
@@ -98,25 +99,14 @@ pub(crate) async fn store_keyring_before_run(plan: &Plan<'_>, notifier: &dyn Not
     })
 }
 
-/// Updates the backup store's copy of the keyring, or warns.
-pub(crate) async fn update_keyring(context: &Context, notifier: &dyn Notifier) {
-    let stored = within(OPTIONAL_TIMEOUT, Box::pin(store_recovery_files(context, notifier))).await;
-    warn_unless_stored(notifier, stored);
-}
-
-/// Like [`update_keyring`], for a keyring that has just got a new passphrase or key.
-pub(crate) async fn update_resealed_keyring(
+/// Updates the backup store's copy of the keyring, or warns. `resealed` has just got a new passphrase or key.
+pub(crate) async fn update_keyring(
     context: &Context,
     notifier: &dyn Notifier,
-    keyring: &KeyringFile,
+    resealed: Option<&KeyringFile>,
 ) {
-    let stored =
-        within(REQUIRED_TIMEOUT, Box::pin(store_recovery_files_of(context, notifier, keyring))).await;
-    warn_unless_stored(notifier, stored);
-}
-
-fn warn_unless_stored(notifier: &dyn Notifier, stored: Result<(), Error>) {
-    if let Err(error) = stored {
+    let limit = if resealed.is_some() { REQUIRED_TIMEOUT } else { OPTIONAL_TIMEOUT };
+    if let Err(error) = within(limit, Box::pin(store_recovery_files(context, notifier, resealed))).await {
         notifier.note(&format!(
             "warning: the backup store's copy of the keyring was not updated: {}\n\
              hint: remove the cause, and run `castrum backup create`; until then, keep any earlier recovery key\n",

@@ -8,7 +8,7 @@ use castrum_state::text::utc;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::within;
+use crate::access::within;
 use crate::backup::status;
 use crate::project::context::Context;
 

@@ -14,11 +14,11 @@ use castrum_software::Installer as _;
 use castrum_software::kubernetes::claim_access::{self, Claim};
 use itertools::Itertools;
 
-use super::within;
 use crate::access::backup_store::default_storage;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
 use crate::access::volumes::lost_among;
+use crate::access::within;
 use crate::backup::{backs_up_volumes, choose_newest, default_store, has_controller, skipped_warning};
 use crate::change::report::PlanReport;
 use crate::error::Error;
@@ -70,14 +70,18 @@ pub(crate) async fn plan_claims(
         let needs_restore = restores && !is_deleted && claim.local_volume().is_some();
         if plan.names(&Data::Claim(claim.name.clone())) || (found.is_lost && needs_restore) {
             let obstacle = find_obstacle(context, preview, found, plan.skips_backup);
-            let backup = if claim.is_skipped() { PlannedBackup::Exempt } else { PlannedBackup::New };
-            let uid = claim.uid().to_owned();
-            plan.claims.push(ClaimPlan { claim: claim.name.clone(), uid, needs_restore, obstacle, backup });
+            plan.claims.push(plan_claim(claim, needs_restore, obstacle));
         }
     }
 
-    Box::pin(fall_back_to_stored(context, notifier, plan)).await;
+    Box::pin(fall_back_to_stored(context, notifier, &mut plan.claims)).await;
     Box::pin(refuse_without_controller(context, plan)).await
+}
+
+pub(crate) fn plan_claim(claim: &Claim, needs_restore: bool, obstacle: Option<String>) -> ClaimPlan {
+    let backup = if claim.is_skipped() { PlannedBackup::Exempt } else { PlannedBackup::New };
+    let uid = claim.uid().to_owned();
+    ClaimPlan { claim: claim.name.clone(), uid, needs_restore, obstacle, backup }
 }
 
 /// Spares a cluster without backups the search for lost claims, unless a machine is missing.
@@ -156,48 +160,46 @@ fn find_obstacle(
     }
 }
 
-/// The backups in the default store, and its location.
-async fn list_backups(context: &Context) -> Result<(Listing, String), Error> {
-    let list = async {
-        let opened = default_store(context).await?;
-        let listing = opened.store.list().await?;
-        Ok::<_, Error>((listing, opened.store.location().to_owned()))
-    };
-    within(TIMEOUT, Box::pin(list)).await
+fn needs_stored_backup(planned: &ClaimPlan) -> bool {
+    planned.obstacle.is_some() && planned.backup == PlannedBackup::New
 }
 
-/// Looks up the newest backup of each claim that cannot get a new one.
-async fn fall_back_to_stored(context: &Context, notifier: &dyn Notifier, plan: &mut DataLossPlan) {
-    let is_emptied = |planned: &&ClaimPlan| planned.needs_restore && planned.backup == PlannedBackup::Exempt;
-    let emptied = plan.claims.iter().filter(is_emptied).map(ClaimPlan::subject).collect_vec();
-    let mut claims: Vec<_> = plan.claims.iter_mut().collect();
-    claims.retain(|planned| planned.obstacle.is_some() && planned.backup == PlannedBackup::New);
-    if claims.is_empty() && emptied.is_empty() {
+fn gets_empty_volume(planned: &ClaimPlan) -> bool {
+    planned.needs_restore && planned.backup == PlannedBackup::Exempt
+}
+
+async fn fall_back_to_stored(context: &Context, notifier: &dyn Notifier, plans: &mut [ClaimPlan]) {
+    if !plans.iter().any(|planned| needs_stored_backup(planned) || gets_empty_volume(planned)) {
         return;
     }
 
-    let listed = list_backups(context).await;
-    if let Ok((listing, _)) = &listed {
-        notifier.note(&emptied.iter().map(|subject| skipped_warning(listing, subject)).join(""));
-    }
-    let chosen = listed.and_then(|(listing, store)| choose_stored(notifier, &listing, &store, &mut claims));
+    let choose = async {
+        let store = default_store(context).await?.store;
+        let listing = store.list().await?;
+        choose_stored(notifier, &listing, store.location(), plans)
+    };
+    let chosen = within(TIMEOUT, Box::pin(choose)).await;
     if let Err(error) = chosen {
-        for planned in claims {
+        for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
             planned.backup = PlannedBackup::Unknown { cause: error.summary() };
         }
     }
 }
 
-fn choose_stored(
+/// Looks up the newest backup of each claim that cannot get a new one. `store` is the location of `listing`.
+pub(crate) fn choose_stored(
     notifier: &dyn Notifier,
     listing: &Listing,
     store: &str,
-    claims: &mut [&mut ClaimPlan],
+    plans: &mut [ClaimPlan],
 ) -> Result<(), Error> {
+    for planned in plans.iter().filter(|planned| gets_empty_volume(planned)) {
+        notifier.note(&skipped_warning(listing, &planned.subject()));
+    }
+
     // An unreadable record of one claim must not keep the others from being restored.
     let mut subjects = Vec::new();
-    for planned in claims.iter_mut() {
-        planned.backup = PlannedBackup::Missing { store: store.to_owned() };
+    for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
         match listing.newest_of(&planned.subject()) {
             Ok(_) => subjects.push(planned.subject()),
             Err(error) => planned.backup = PlannedBackup::Unknown { cause: Error::from(error).summary() },
@@ -206,11 +208,13 @@ fn choose_stored(
 
     let choice = choose_newest(listing, &subjects)?;
     notifier.note(&choice.notes.concat());
-    for planned in claims {
+    for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
         if let Some(backup) = choice.backups.iter().find(|backup| backup.subject() == planned.subject()) {
             planned.backup = PlannedBackup::stored(backup);
         } else if let Some(cause) = choice.undecided.get(&planned.subject()) {
             planned.backup = PlannedBackup::Unknown { cause: cause.clone() };
+        } else {
+            planned.backup = PlannedBackup::Missing { store: store.to_owned() };
         }
     }
     Ok(())

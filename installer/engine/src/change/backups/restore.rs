@@ -4,27 +4,27 @@ use std::time::Duration;
 
 use castrum_kube_api::backups::RestoreItem;
 use castrum_kube_api::requests::StorageQuery;
-use castrum_model::volumes::{ClaimName, LocalVolume, StorageReport};
+use castrum_model::volumes::{LocalVolume, StorageReport};
 use castrum_planner::claim_backups::{ClaimPlan, PlannedBackup};
 use castrum_provider::poll::Poller;
 use castrum_software::kubernetes::claim_access::{self, Claim};
 
 use crate::access::health::API_POLL_INTERVAL;
 use crate::access::kubernetes::kubernetes;
-use crate::access::volumes::inspect_volumes;
-use crate::backup::restore_lost;
+use crate::access::volumes::{inspect_volumes, volume_of};
+use crate::backup::BackupRunner;
 use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 
-/// Waits up to `patience` for the nodes to report their volumes. A claim that fails does not hold the others back.
+/// Waits up to `timeout` for the nodes to report their volumes.
 pub(crate) async fn restore_claims(
     context: &Context,
     notifier: &dyn Notifier,
     plans: &[ClaimPlan],
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), Error> {
-    let mut plans: Vec<_> = plans.iter().filter(|planned| planned.needs_restore).collect();
+    let mut plans: Vec<_> = plans.iter().filter(|planned| planned.needs_restore).cloned().collect();
     if plans.is_empty() {
         return Ok(());
     }
@@ -34,13 +34,27 @@ pub(crate) async fn restore_claims(
     let mut claims = claim_access::list(&cluster.client).await?;
     claims.retain(|claim| plans.iter().any(|planned| planned.uid == claim.uid()));
     plans.retain(|planned| claims.iter().any(|claim| planned.uid == claim.uid()));
-    let storage = await_reports(context, &claims, patience).await?;
+    let storage = await_reports(context, &claims, timeout).await?;
 
+    let runner = BackupRunner::open_default(context, notifier).await?;
+    Box::pin(restore_reported(&runner, notifier, &plans, &storage)).await.map_err(|error| {
+        error
+            .hint("remove the cause, and run `castrum apply`, which restores the volumes that are still lost")
+    })
+}
+
+/// Restores the claims that `storage` shows as lost. A claim that fails does not hold the others back.
+pub(crate) async fn restore_reported(
+    runner: &BackupRunner<'_>,
+    notifier: &dyn Notifier,
+    plans: &[ClaimPlan],
+    storage: &StorageReport,
+) -> Result<(), Error> {
     let mut items = Vec::new();
     let mut failure = Error::new(ErrorClass::Software, "some lost volumes were not restored");
     for planned in plans {
         let claim = &planned.claim;
-        match decide(planned, volume_of(&storage, claim)) {
+        match decide(planned, volume_of(storage, claim)) {
             Decision::Restore(item) => items.push(item),
             Decision::Leave(reason) => {
                 notifier.note(&format!("warning: {claim} is not restored: {reason}\n"));
@@ -50,23 +64,19 @@ pub(crate) async fn restore_claims(
     }
 
     if !items.is_empty()
-        && let Err(error) = Box::pin(restore_lost(context, notifier, items)).await
+        && let Err(error) = Box::pin(runner.restore_lost(items)).await
     {
         failure.causes.push(error.summary());
         failure.hints = error.hints;
     }
-    if failure.causes.is_empty() {
-        return Ok(());
-    }
-    Err(failure
-        .hint("remove the cause, and run `castrum apply`, which restores the volumes that are still lost"))
+    if failure.causes.is_empty() { Ok(()) } else { Err(failure) }
 }
 
 /// A volume counts as lost only when the new machine of its node answers, or when its Node is deleted.
-async fn await_reports(
+pub(crate) async fn await_reports(
     context: &Context,
     claims: &[Claim],
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<StorageReport, Error> {
     let sources = claims.iter().filter_map(|claim| Some(claim.local_volume()?.1)).collect();
     let query = StorageQuery { sources, ..StorageQuery::default() };
@@ -74,7 +84,7 @@ async fn await_reports(
         claims.iter().all(|claim| volume_of(storage, &claim.name).is_none_or(is_reported))
     };
 
-    let poller = Poller::new(API_POLL_INTERVAL, patience);
+    let poller = Poller::new(API_POLL_INTERVAL, timeout);
     loop {
         let storage = inspect_volumes(context, &query).await;
         if storage.as_ref().is_ok_and(is_complete) || !poller.wait().await {
@@ -83,12 +93,7 @@ async fn await_reports(
     }
 }
 
-fn volume_of<'a>(storage: &'a StorageReport, claim: &ClaimName) -> Option<&'a LocalVolume> {
-    let name = claim.to_string();
-    storage.groups.iter().flat_map(|group| &group.volumes).find(|volume| volume.claim.as_ref() == Some(&name))
-}
-
-fn is_reported(volume: &LocalVolume) -> bool {
+pub(crate) fn is_reported(volume: &LocalVolume) -> bool {
     volume.is_lost || volume.bytes.is_some() || volume.found_on.is_some()
 }
 
@@ -123,6 +128,7 @@ fn decide(planned: &ClaimPlan, volume: Option<&LocalVolume>) -> Decision {
 #[cfg(test)]
 mod tests {
     use castrum_model::names::Timestamp;
+    use castrum_model::volumes::ClaimName;
 
     use super::*;
 

@@ -11,7 +11,7 @@ use castrum_software::Installer as _;
 use castrum_software::kubernetes::claim_access;
 
 use crate::access::kubernetes::kubernetes;
-use crate::backup::{Selection, back_up, verify};
+use crate::backup::{BackupRunner, Selection};
 use crate::change::report::PlanReport;
 use crate::error::Error;
 use crate::notifier::Notifier;
@@ -58,7 +58,8 @@ pub(crate) async fn back_up_before_upgrade(
         let claims = claims_of_release(context, name, namespace).await?;
         let backups = back_up_claims(context, notifier, &claims).await?;
         if !backups.is_empty() {
-            Box::pin(verify(context, notifier, &backups)).await?;
+            let runner = BackupRunner::open_default(context, notifier).await?;
+            Box::pin(runner.verify(&backups)).await.into_result("some backups were not verified")?;
         }
         Ok::<_, Error>(())
     };
@@ -98,7 +99,7 @@ async fn back_up_claims(
         return Ok(Vec::new());
     }
     let selection = Selection::Claims(claims.to_vec());
-    let backups = Box::pin(back_up(context, notifier, selection, BackupReason::BeforeChange)).await?;
+    let backups = Box::pin(back_up(context, notifier, selection)).await?;
 
     for claim in claims {
         let mut all = backups.iter().filter_map(|backup| Some((&backup.name, backup.claim()?)));
@@ -131,12 +132,21 @@ pub(crate) async fn back_up_before_irreversible(
 
     let irreversible = to_back_up(&context.stack, &plan.changes, &plan.deployed_versions, &next.state);
     if !irreversible.is_empty() {
-        let backups =
-            Box::pin(back_up(context, notifier, Selection::Components, BackupReason::BeforeChange)).await?;
+        let backups = Box::pin(back_up(context, notifier, Selection::Components)).await?;
         for backup in backups {
             notifier.note(&format!("created backup {} before the change\n", backup.name));
         }
         next.state.apply(StateChange::RecordBackup(irreversible));
     }
     Ok(Some(next))
+}
+
+async fn back_up(
+    context: &Context,
+    notifier: &dyn Notifier,
+    selection: Selection,
+) -> Result<Vec<Backup>, Error> {
+    let runner = BackupRunner::open_default(context, notifier).await?;
+    let outcomes = Box::pin(runner.create(selection, BackupReason::BeforeChange)).await?;
+    outcomes.into_result("failed to back up some data")
 }

@@ -4,7 +4,6 @@ use castrum_model::backup::{Backup, BackupReason};
 use castrum_planner::lock::{ClusterState, StateChange};
 
 use super::bucket::{SECTION, section_values};
-use crate::access::backup_store::BackupSource;
 use crate::backup::{BackupRunner, Selection, components_with_backups};
 use crate::error::Error;
 use crate::notifier::Notifier;
@@ -58,7 +57,7 @@ pub(crate) async fn finish(
 
 /// Fails only for a component, because any tenant can create a claim that cannot be backed up.
 async fn back_up_all(context: &Context, notifier: &dyn Notifier) -> Result<Vec<Backup>, Error> {
-    let runner = BackupRunner::open(context, notifier, &BackupSource::default()).await?;
+    let runner = BackupRunner::open_default(context, notifier).await?;
     let outcomes = Box::pin(runner.create(Selection::All, BackupReason::Request)).await?;
     if outcomes.backups.iter().filter_map(Backup::component).count() < components_with_backups(context).len()
     {

@@ -90,7 +90,7 @@ pub async fn restore(
     refuse_outdated_keyring(store).await?;
 
     let backups = match &options.selection {
-        RestoreSelection::Backups(names) => find_by_name(store, names).await?,
+        RestoreSelection::Backups(names) => choose_named(frontend, store, names).await?,
         RestoreSelection::Release(name) => {
             Box::pin(data::newest_of_release(&operation, &runner, name)).await?
         }
@@ -101,10 +101,6 @@ pub async fn restore(
             return Ok(Restored::Components(Box::new(result)));
         }
     };
-    refuse_same_target(&backups)?;
-    for backup in &backups {
-        frontend.note(&defect_warning(backup));
-    }
 
     let (components, data): (Vec<_>, Vec<_>) =
         backups.into_iter().partition(|backup| backup.component().is_some());
@@ -135,12 +131,18 @@ pub async fn restore(
     Ok(Restored::Components(Box::new(result)))
 }
 
-fn refuse_same_target(backups: &[Backup]) -> Result<(), Error> {
-    let Some(target) = backups.iter().map(|backup| backup.subject().to_string()).duplicates().next() else {
-        return Ok(());
-    };
-    Err(Error::usage(format!("several of the backups are of {target}"))
-        .hint("pass at most one backup per component or claim"))
+async fn choose_named(
+    frontend: &dyn Frontend,
+    store: &Store,
+    names: &[String],
+) -> Result<Vec<Backup>, Error> {
+    let backups = find_by_name(store, names).await?;
+    if let Some(target) = backups.iter().map(|backup| backup.subject().to_string()).duplicates().next() {
+        return Err(Error::usage(format!("several of the backups are of {target}"))
+            .hint("pass at most one backup per component or claim"));
+    }
+    frontend.note(&backups.iter().map(defect_warning).join(""));
+    Ok(backups)
 }
 
 /// A volume that has moved since the backup is no longer where the restored objects say.

@@ -268,7 +268,7 @@ impl<'a> Discovery<'a> {
 
         let engine = operation.engine(&approval, preview.sites, fleet, Some(trust), events);
         let outcome = operation.run(&engine, engine.recover(desired, to_readmit)).await?;
-        update_keyring(context, frontend).await;
+        update_keyring(context, frontend, None).await;
         let failure = classify_progress(&outcome);
         Ok(RunResult::finish(&engine, outcome, failure, &[]))
     }

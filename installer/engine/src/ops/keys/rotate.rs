@@ -6,7 +6,7 @@ use castrum_state::store::Project;
 
 use crate::access::preview::{Preview, preview};
 use crate::change::approve::approve;
-use crate::change::backups::bucket::update_resealed_keyring;
+use crate::change::backups::bucket::update_keyring;
 use crate::change::checked_plan;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::{Confirmation, Frontend};
@@ -72,7 +72,7 @@ pub async fn reseal_keyring(context: &Context, frontend: &dyn Frontend) -> Resul
     let next = Unlock::next_from_env(&record.pins.cluster_id, &|name| std::env::var_os(name))?;
     approve(frontend, Confirmation::Reseal(&next))?;
     keyring.reseal(next)?;
-    update_resealed_keyring(context, frontend, &keyring).await;
+    update_keyring(context, frontend, Some(&keyring)).await;
     Ok(())
 }
 

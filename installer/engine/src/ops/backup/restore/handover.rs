@@ -6,8 +6,8 @@ use castrum_backup::{Store, snapshot};
 use castrum_model::backup::Backup;
 
 use crate::access::backup_store::{default_storage, own_store, project_storage};
+use crate::access::within;
 use crate::backup::{default_store, record_epoch};
-use crate::change::backups::within;
 use crate::change::operation::Operation;
 use crate::error::{Error, ErrorClass};
 

@@ -10,29 +10,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_backup::Listing;
 use castrum_kube_api::backups::RestoreItem;
-use castrum_kube_api::requests::StorageQuery;
 use castrum_model::backup::{Backup, BackupSubject};
 use castrum_model::names::{NodeName, SiteName, Timestamp};
-use castrum_model::volumes::{ClaimName, LocalVolume};
 use castrum_planner::lock::{ClusterRecord, StateChange};
-use castrum_provider::poll::Poller;
 use castrum_software::kubernetes::claim_access::{self, Claim};
 use castrum_software::kubernetes::health::delete_other_nodes;
 use itertools::Itertools;
 
 use super::restore_components;
 use crate::access::backup_store::BackupSource;
-use crate::access::health::API_POLL_INTERVAL;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::{Preview, preview_with};
-use crate::access::volumes::{
-    can_move_volumes, inspect_volumes, lost_claims, ready_timeout, reassign_misplaced,
-};
-use crate::backup::{
-    BackupRunner, Choice, backs_up_volumes, choose_newest, components_with_backups, defect_warning,
-    skipped_warning,
-};
+use crate::access::volumes::{can_move_volumes, ready_timeout, reassign_misplaced, volume_of};
+use crate::backup::{BackupRunner, backs_up_volumes, choose_newest, components_with_backups};
 use crate::change::approve::approve;
+use crate::change::backups::plan::{choose_stored, plan_claim};
+use crate::change::backups::restore::{await_reports, is_reported, restore_reported};
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::Confirmation;
@@ -60,9 +53,10 @@ pub(super) async fn rebuild(
     let record = context.existing_record()?;
     let store = runner.store();
     let listing = store.list().await?;
-    let subjects =
-        components_with_backups(context).into_iter().map(|component| BackupSubject::Component { component });
-    let components = choose(operation, &listing, &subjects.collect_vec())?.backups;
+    let mut components = Vec::new();
+    for component in components_with_backups(context) {
+        components.extend(choose(operation, &listing, BackupSubject::Component { component })?);
+    }
     let Some(snapshot_time) = components.iter().map(|backup| backup.taken_at).min() else {
         return Err(Error::refused(format!(
             "there is no backup of this cluster's components in `{}`",
@@ -123,14 +117,15 @@ pub(super) async fn rebuild(
     Ok(result)
 }
 
-/// Chooses the backups to restore, and tells the user what speaks against them.
-fn choose(operation: &Operation<'_>, listing: &Listing, subjects: &[BackupSubject]) -> Result<Choice, Error> {
-    let choice = choose_newest(listing, subjects)?;
+/// Chooses the backup to restore, and names those that it passes over.
+fn choose(
+    operation: &Operation<'_>,
+    listing: &Listing,
+    subject: BackupSubject,
+) -> Result<Option<Backup>, Error> {
+    let mut choice = choose_newest(listing, &[subject])?;
     operation.frontend.note(&choice.notes.concat());
-    for backup in &choice.backups {
-        operation.frontend.note(&defect_warning(backup));
-    }
-    Ok(choice)
+    Ok(choice.backups.pop())
 }
 
 /// The last backup of each subject, whatever its quality.
@@ -229,7 +224,7 @@ impl Data<'_> {
         let Operation { context, frontend, .. } = *self.operation;
         let cluster = kubernetes(context).await?;
         // The pods have annotations for their claims, and are deleted with their Nodes.
-        let mut claims = Box::pin(claim_access::list(&cluster.client)).await?;
+        let claims = Box::pin(claim_access::list(&cluster.client)).await?;
         let (_, desired) = context.resolve(Some(context.existing_record()?)).await?;
         let declared: Vec<_> = desired.nodes.keys().collect();
         for name in delete_other_nodes(&cluster.client, &declared).await? {
@@ -244,15 +239,14 @@ impl Data<'_> {
         }
         let commands = self.warn_about_other_claims(&claims);
 
-        let lost = Box::pin(self.lost_claims()).await?;
-        claims.retain(|claim| lost.contains(&claim.name));
-        Box::pin(self.restore_claims(&claims)).await?;
+        if can_move_volumes(context.platform()) {
+            Box::pin(self.restore_claims(&claims)).await?;
+        }
         Ok(commands)
     }
 
     async fn restore_images(&self) -> Result<(), Error> {
-        let Some(backup) = choose(self.operation, self.listing, &[BackupSubject::Images])?.backups.pop()
-        else {
+        let Some(backup) = choose(self.operation, self.listing, BackupSubject::Images)? else {
             return Ok(());
         };
         Box::pin(self.runner.restore_lost(vec![RestoreItem::Images { backup: backup.name }])).await
@@ -282,65 +276,19 @@ impl Data<'_> {
         commands
     }
 
-    /// One claim that cannot be restored does not keep the others back.
-    async fn restore_claims(&self, lost: &[Claim]) -> Result<(), Error> {
-        let mut items = Vec::new();
-        let mut subjects = Vec::new();
-        let mut unreadable = Ok(());
-        for claim in lost {
-            if claim.is_skipped() {
-                self.operation.frontend.note(&skipped_warning(self.listing, &claim.subject()));
-                items.push(RestoreItem::Empty { target: claim.name.clone() });
-            } else if let Err(error) = self.listing.newest_of(&claim.subject()) {
-                unreadable = Err(Error::from(error));
-            } else {
-                subjects.push(claim.subject());
-            }
-        }
-
-        let choice = choose(self.operation, self.listing, &subjects)?;
-        subjects.retain(|subject| !choice.undecided.contains_key(subject));
-        for claim in lost.iter().filter(|claim| subjects.contains(&claim.subject())) {
-            let target = claim.name.clone();
-            match choice.backups.iter().find(|backup| backup.subject() == claim.subject()) {
-                Some(backup) => items.push(RestoreItem::Claim { backup: backup.name.clone(), target }),
-                None => self.operation.frontend.note(&format!(
-                    "warning: {target} has no backup, so its pods cannot start\nhint: delete the claim and its pods to get an empty volume\n"
-                )),
-            }
-        }
-
-        Box::pin(self.runner.restore_lost(items)).await?;
-        choice.require_decided()?;
-        unreadable
-    }
-
-    /// Waits until every node has reported its volumes. Those that have survived keep their data.
-    async fn lost_claims(&self) -> Result<Vec<ClaimName>, Error> {
+    /// The volumes that have survived keep their data.
+    async fn restore_claims(&self, claims: &[Claim]) -> Result<(), Error> {
         let Operation { context, frontend, .. } = *self.operation;
-        if !can_move_volumes(context.platform()) {
-            return Ok(Vec::new());
-        }
-
-        let poller = Poller::new(API_POLL_INTERVAL, ready_timeout(&self.operation.context.blueprint));
-        let storage = loop {
-            let storage =
-                inspect_volumes(context, &StorageQuery { measure_all: true, ..StorageQuery::default() })
-                    .await?;
-            let is_unknown =
-                |volume: &LocalVolume| !volume.is_lost && volume.bytes.is_none() && volume.found_on.is_none();
-            let Some(group) = storage.groups.iter().find(|group| group.volumes.iter().any(is_unknown)) else {
-                break storage;
-            };
-            if !poller.wait().await {
-                return Err(Error::new(
-                    ErrorClass::Platform,
-                    format!("{} does not report its volumes", group.node),
-                ));
-            }
-        };
-
+        let storage = await_reports(context, claims, ready_timeout(&context.blueprint)).await?;
         reassign_misplaced(context, frontend, &storage).await?;
-        Ok(lost_claims(&storage))
+
+        let mut plans = Vec::new();
+        for claim in claims {
+            if volume_of(&storage, &claim.name).is_some_and(|volume| volume.is_lost || !is_reported(volume)) {
+                plans.push(plan_claim(claim, true, Some("its volume is lost".to_owned())));
+            }
+        }
+        choose_stored(frontend, self.listing, self.runner.store().location(), &mut plans)?;
+        Box::pin(restore_reported(self.runner, frontend, &plans, &storage)).await
     }
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 use castrum_software::kubernetes::Kubernetes;
 use castrum_software::kubernetes::cloud::{self, WorkloadResource};
 use castrum_state::text::clean;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::access::kubernetes::kubernetes;
+use crate::access::within;
 use crate::cancel::Cancel;
 use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
@@ -33,9 +34,7 @@ impl WorkloadResources {
             let (kept, deleted) = all.into_iter().partition(|resource| keep_all || resource.is_retained());
             Ok(Self { cluster, deleted, kept })
         };
-        timeout(LISTING_TIMEOUT, observe)
-            .await
-            .map_err(|_| Error::other("the Kubernetes API does not answer"))?
+        within(LISTING_TIMEOUT, observe).await
     }
 
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
