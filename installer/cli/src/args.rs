@@ -602,4 +602,7 @@ pub struct Destroy {
     /// Keep the cloud load balancers and disks of Services and claims; a load balancer blocks the deletion of its network
     #[arg(long)]
     pub keep_workload_resources: bool,
+    /// Take no final backup into the bucket of the `backup` section
+    #[arg(long)]
+    pub skip_backup: bool,
 }

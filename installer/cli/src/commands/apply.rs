@@ -123,7 +123,7 @@ fn target(images: bool, components: &[String]) -> UpgradeTarget<'_> {
 
 pub async fn destroy(args: &args::Destroy, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
-    let terminal = Terminal::approving(global, args.approval);
+    let terminal = Terminal { skip_backup: args.skip_backup, ..Terminal::approving(global, args.approval) };
     let Some(run) = ops::destroy(&context, &terminal, args.keep_workload_resources).await? else {
         note("nothing to destroy: no cluster was created from this blueprint\n");
         return Ok(exit::SUCCESS);

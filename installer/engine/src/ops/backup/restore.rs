@@ -222,6 +222,14 @@ async fn restore_components(
         checked_plan(operation, Intent { goal: Goal::Restore, next, state_changes, ..Intent::default() })
             .await?;
     let plan = checked.plan();
+    // The new epoch would keep the masters from storing that backup.
+    if let Some(claim) = plan.report.data_loss.claims_to_back_up().next()
+        && handover.bucket_epoch.is_some()
+    {
+        return Err(Error::refused(format!("a pending change would delete the data of {claim}"))
+            .hint("run `castrum apply` first, or revert the blueprint change"));
+    }
+
     effects.removed = removed_paths(&plan.report.forecast)
         .filter(|path| {
             path.kind == ResourceKind::Machine && !plan.preview.desired.resources.contains_key(*path)

@@ -1,5 +1,6 @@
 //! Deletes every resource of a cluster and clears the cluster's recorded state.
 
+mod final_backup;
 mod workloads;
 
 use std::sync::Arc;
@@ -60,15 +61,24 @@ pub async fn destroy(
             )),
         }
     }
+
+    let mut takes_backup = false;
     if let Some(settings) = &context.blueprint.backup
-        && !inventory.resources.is_empty()
+        && inventory.machine_paths().next().is_some()
     {
-        warnings.push(format!(
-            "the backups in `{}` stay, but no new one is taken; `castrum backup create` saves the current data",
-            settings.to
-        ));
+        let obstacle = Box::pin(final_backup::find_obstacle(context, frontend, &record)).await;
+        takes_backup = obstacle.is_none();
+        warnings.push(format!("the backups in `{}` stay; keep the recovery key to read them", settings.to));
+        warnings.push(match obstacle {
+            Some(cause) => format!("NO FINAL BACKUP is taken, because {cause}"),
+            None => "a final backup is taken first, and lacks later writes".to_owned(),
+        });
     }
+
     let approval = approve_destroy(frontend, &inventory, &record, &warnings)?;
+    if takes_backup {
+        Box::pin(final_backup::take(context, frontend)).await?;
+    }
 
     let events = operation.start_run(&record.pins.cluster_id, &sites.clock())?;
     let engine = operation.engine(&approval, sites, Arc::new(Noop), None, events);
@@ -136,7 +146,7 @@ fn warnings(sites: &Sites, inventory: &Observed, record: &ClusterRecord) -> Vec<
     all
 }
 
-/// Forgets the destroyed nodes in the keyring, and empties the state. The lock file stays as it is.
+/// Forgets the destroyed nodes in the keyring, and empties the state. The lock file stays, and so do the keys, which backups need.
 fn clear_node_state(
     project: &Project,
     frontend: &dyn Frontend,
@@ -157,7 +167,7 @@ fn clear_node_state(
             let path = file.path().display();
             // All nodes are deleted, so an unreadable keyring is only a warning.
             frontend.note(&format!(
-                "warning: {error}\nhint: this keyring is no longer needed; remove `{path}` before the next `castrum apply`\n"
+                "warning: {error}\nhint: this keyring is no longer needed, unless you have backups; remove `{path}` before the next `castrum apply`\n"
             ));
             return Ok(());
         }

@@ -1,0 +1,52 @@
+//! The backup that precedes the deletion of a cluster with a `backup` section.
+
+use std::time::Duration;
+
+use castrum_model::backup::BackupReason;
+use castrum_planner::lock::ClusterRecord;
+
+use crate::access::within;
+use crate::backup::{BackupRunner, Selection, defect_warning, has_controller, refuse_during_restore};
+use crate::change::frontend::Frontend;
+use crate::error::Error;
+use crate::project::context::Context;
+
+const API_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Why no backup is taken, to follow "because". A dead cluster must remain destroyable.
+pub(super) async fn find_obstacle(
+    context: &Context,
+    frontend: &dyn Frontend,
+    record: &ClusterRecord,
+) -> Option<String> {
+    if frontend.skips_backup() {
+        return Some("`--skip-backup` is set".to_owned());
+    }
+    if let Err(refusal) = refuse_during_restore(record) {
+        return Some(refusal.message);
+    }
+    match within(API_TIMEOUT, Box::pin(has_controller(context))).await {
+        Ok(true) => None,
+        Ok(false) => Some("the cluster has no backup controller".to_owned()),
+        Err(error) => Some(format!("the Kubernetes API is unreachable: {}", error.summary())),
+    }
+}
+
+/// Fails if any subject gets no backup, or a `live` copy that its owner has not asked for.
+pub(super) async fn take(context: &Context, frontend: &dyn Frontend) -> Result<(), Error> {
+    let work = async {
+        let runner = BackupRunner::open_default(context, frontend).await?;
+        let create = Box::pin(runner.create(Selection::All, BackupReason::BeforeChange));
+        let outcomes = runner.until_cancelled(&frontend.cancellation(), create).await?;
+        let backups = outcomes.into_result("failed to back up some data")?;
+
+        let defects: String = backups.iter().map(defect_warning).collect();
+        frontend.note(&defects);
+        if defects.is_empty() { Ok(()) } else { Err(Error::refused("some backups may be inconsistent")) }
+    };
+    Box::pin(work).await.map_err(|error: Error| {
+        error
+            .context("nothing was deleted, because the final backup failed")
+            .hint("remove the cause; or pass `--skip-backup` to rely on the backups that are stored by now")
+    })
+}
