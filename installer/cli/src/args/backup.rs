@@ -94,6 +94,9 @@ pub struct Restore {
     /// With `--all`: stop managing the sites and hosts that the blueprint no longer declares, without evidence that they are gone
     #[arg(long, conflicts_with_all = ["backups", "release", "claim"])]
     pub confirm_lost: bool,
+    /// With `--all`: use this backup of etcd or of another component, instead of the newest (repeatable)
+    #[arg(long = "snapshot", value_name = "BACKUP", conflicts_with_all = ["backups", "release", "claim"])]
+    pub snapshots: Vec<String>,
     #[command(flatten)]
     pub source: BackupSource,
     #[command(flatten)]

@@ -67,7 +67,9 @@ async fn verify(args: &args::BackupVerify, global: &Global) -> Result<u8, Error>
 async fn restore(args: &args::Restore, global: &Global) -> Result<u8, Error> {
     let context = load(global)?;
     let selection = match (&args.release, &args.claim) {
-        _ if args.all => RestoreSelection::All { confirm_lost: args.confirm_lost },
+        _ if args.all => {
+            RestoreSelection::All { confirm_lost: args.confirm_lost, snapshots: args.snapshots.clone() }
+        }
         (Some(release), _) => RestoreSelection::Release(release.clone()),
         (None, Some(claim)) => RestoreSelection::Claim(claim.clone()),
         (None, None) => RestoreSelection::Backups(args.backups.clone()),

@@ -15,7 +15,7 @@ const HOUR_MILLIS: u64 = 3_600_000;
 const DAY_MILLIS: u64 = 24 * HOUR_MILLIS;
 /// Only the user may give up more of a claim's history than this for a better backup.
 const MAX_SETBACK_MILLIS: u64 = 2 * DAY_MILLIS;
-/// How long after its last backup a deleted claim may be the one that its name means.
+/// How long a deleted claim or cluster may still be the one that its name means.
 const NAMESAKE_MILLIS: u64 = 30 * DAY_MILLIS;
 
 pub(crate) struct Choice {
@@ -83,6 +83,23 @@ fn refuse_recent_namesakes(listing: &Listing, name: &ClaimName) -> Result<(), Er
     let candidates = newest.into_iter().map(summarize).join(", ");
     let text = format!("several claims have had the name {name}; their newest backups are {candidates}");
     Err(Error::refused(text).hint("choose with `castrum backup restore NAME`; the latest claim may be empty"))
+}
+
+/// Fails if the snapshots of `component` have recently begun anew, as after `destroy` and `apply`.
+pub(crate) fn refuse_recent_reset(listing: &Listing, component: &BackupSubject) -> Result<(), Error> {
+    let Some(former) = listing.before_resets(component).pop() else { return Ok(()) };
+    let later = listing.passed_over(former);
+    let Some((first, newest)) = later.first().zip(later.last()) else { return Ok(()) };
+    if now().since(first.taken_at) > NAMESAKE_MILLIS {
+        return Ok(());
+    }
+
+    let text = format!(
+        "{} may be of a new, empty cluster; the last snapshot of the former one is {}",
+        summarize(newest),
+        summarize(former)
+    );
+    Err(Error::refused(text).hint("choose with `--snapshot NAME`"))
 }
 
 /// `None` unless the claim has a backup that is much newer than `chosen`.
@@ -257,6 +274,27 @@ mod tests {
 
         let refusal = choose_by_name(&Listing { backups, unreadable: Vec::new() }, &[name]).err().unwrap();
         assert!(refusal.message.contains("3 days old"), "{}", refusal.message);
+    }
+
+    #[test]
+    fn recently_recreated_cluster_needs_a_name() {
+        let snapshot = |revision: u64, days: u64| {
+            let content = json!({
+                "kind": "component", "component": "etcd", "version": "3", "bytes": 1,
+                "sha256": Digest::of(b""), "summary": { "revision": revision },
+            });
+            let content = serde_json::from_value(content).unwrap();
+            Backup { content, ..backup("etcd", "", now().0 - days * DAY_MILLIS) }
+        };
+        let is_refused = |later: Backup| {
+            let subject = later.subject();
+            let listing = Listing { backups: vec![snapshot(9000, 90), later], unreadable: Vec::new() };
+            refuse_recent_reset(&listing, &subject).is_err()
+        };
+
+        assert!(is_refused(snapshot(500, 1)));
+        assert!(!is_refused(snapshot(500, 40)));
+        assert!(!is_refused(snapshot(9500, 1)));
     }
 
     #[test]

@@ -62,8 +62,8 @@ pub enum RestoreSelection {
     /// The newest backup of the claim with this name.
     Claim(ClaimName),
     /// The newest backups of everything, on new machines. With `confirm_lost`, the sites and hosts that the blueprint no longer
-    /// declares count as lost without evidence.
-    All { confirm_lost: bool },
+    /// declares count as lost without evidence. `snapshots` names backups of components to use instead of the newest.
+    All { confirm_lost: bool, snapshots: Vec<String> },
 }
 
 /// The result of [`restore`].
@@ -95,9 +95,9 @@ pub async fn restore(
             Box::pin(data::newest_of_release(&operation, &runner, name)).await?
         }
         RestoreSelection::Claim(claim) => Box::pin(data::newest_of_claim(frontend, store, claim)).await?,
-        RestoreSelection::All { confirm_lost } => {
-            let result =
-                Box::pin(rebuild::rebuild(&operation, &runner, &options.source, *confirm_lost)).await?;
+        RestoreSelection::All { confirm_lost, snapshots } => {
+            let run = rebuild::rebuild(&operation, &runner, &options.source, snapshots, *confirm_lost);
+            let result = Box::pin(run).await?;
             return Ok(Restored::Components(Box::new(result)));
         }
     };

@@ -17,12 +17,14 @@ use castrum_software::kubernetes::claim_access::{self, Claim};
 use castrum_software::kubernetes::health::delete_other_nodes;
 use itertools::Itertools;
 
-use super::restore_components;
+use super::{choose_named, restore_components};
 use crate::access::backup_store::BackupSource;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::{Preview, preview_with};
 use crate::access::volumes::{can_move_volumes, ready_timeout, reassign_misplaced, volume_of};
-use crate::backup::{BackupRunner, backs_up_volumes, choose_newest, components_with_backups};
+use crate::backup::{
+    BackupRunner, backs_up_volumes, choose_newest, components_with_backups, refuse_recent_reset,
+};
 use crate::change::approve::approve;
 use crate::change::backups::plan::{choose_stored, plan_claim};
 use crate::change::backups::restore::{await_reports, is_reported, restore_reported};
@@ -47,16 +49,21 @@ pub(super) async fn rebuild(
     operation: &Operation<'_>,
     runner: &BackupRunner<'_>,
     source: &BackupSource,
+    snapshots: &[String],
     confirm_lost: bool,
 ) -> Result<ApplyResult, Error> {
     let Operation { context, frontend, .. } = *operation;
     let record = context.existing_record()?;
     let store = runner.store();
     let listing = store.list().await?;
-    let mut components = Vec::new();
-    for component in components_with_backups(context) {
-        components.extend(choose(operation, &listing, BackupSubject::Component { component })?);
+
+    let is_resumed = record.state.rebuild().is_some();
+    let mut names = snapshots.to_vec();
+    if is_resumed && names.is_empty() {
+        names.extend(record.state.restores().values().map(|pending| pending.backup.clone()));
     }
+    let chosen = choose_named(frontend, store, &names).await?;
+    let components = complete_snapshots(operation, &listing, chosen)?;
     let Some(snapshot_time) = components.iter().map(|backup| backup.taken_at).min() else {
         return Err(Error::refused(format!(
             "there is no backup of this cluster's components in `{}`",
@@ -64,10 +71,8 @@ pub(super) async fn rebuild(
         ))
         .hint("name the directory with the backups in `--from`"));
     };
-    let continuation =
-        format!("hint: `castrum backup restore --all{}` continues the rebuild\n", source.directory_flag());
+    let continuation = "hint: the same command continues the rebuild\n";
 
-    let is_resumed = record.state.rebuild().is_some();
     let mut result = None;
     if is_resumed && !record.state.restores().is_empty() {
         result = Some(Box::pin(restore_components(operation, store, &components, None)).await?);
@@ -77,13 +82,6 @@ pub(super) async fn rebuild(
             approve(frontend, Confirmation::Implied("This continues the rebuild of the cluster."))?;
         } else {
             let next = Box::pin(begin(operation, record, masters, confirm_lost)).await?;
-            for former in components.iter().flat_map(|backup| listing.before_resets(&backup.subject())) {
-                frontend.note(&format!(
-                    "warning: the snapshots after {0} may be of a new, empty cluster\n\
-                     hint: to get the former one back, run `castrum backup restore {0}` after the rebuild\n",
-                    former.name
-                ));
-            }
             for backup in last_backups(&listing).filter(|backup| backup.component().is_none()) {
                 frontend.note(&format!("the newest backup of {} is {}\n", backup.subject(), backup.name));
             }
@@ -91,15 +89,16 @@ pub(super) async fn rebuild(
         }
     }
     if let Some(failed) = result.filter(|result| result.run.failure.is_some()) {
-        frontend.note(&continuation);
+        frontend.note(continuation);
         return Ok(failed);
     }
 
     let mut commands = Vec::new();
     if backs_up_volumes(context) {
-        let data = Data { operation, runner, source, listing: &listing, snapshot_time };
+        let has_successor = components.iter().any(|snapshot| precedes_reset(&listing, snapshot));
+        let data = Data { operation, runner, source, listing: &listing, snapshot_time, has_successor };
         let restored = runner.until_cancelled(&frontend.cancellation(), Box::pin(data.restore())).await;
-        commands = restored.inspect_err(|_| frontend.note(&continuation))?;
+        commands = restored.inspect_err(|_| frontend.note(continuation))?;
     }
     context.project.update_state(|record| record.state.apply(StateChange::EndRebuild))?;
     let intent = Intent { has_restored_claims: true, ..Intent::default() };
@@ -115,6 +114,32 @@ pub(super) async fn rebuild(
     }
     result.errors.push(error);
     Ok(result)
+}
+
+/// Adds the newest snapshot of each component for which the user has `chosen` none.
+fn complete_snapshots(
+    operation: &Operation<'_>,
+    listing: &Listing,
+    mut chosen: Vec<Backup>,
+) -> Result<Vec<Backup>, Error> {
+    if let Some(other) = chosen.iter().find(|backup| backup.component().is_none()) {
+        return Err(Error::usage(format!("`{}` is not the snapshot of a component", other.name))
+            .hint("restore it by name after the rebuild"));
+    }
+
+    for component in components_with_backups(operation.context) {
+        let subject = BackupSubject::Component { component };
+        if chosen.iter().all(|backup| backup.subject() != subject) {
+            refuse_recent_reset(listing, &subject)?;
+            chosen.extend(choose(operation, listing, subject)?);
+        }
+    }
+    Ok(chosen)
+}
+
+/// Whether a new cluster has used the store after `snapshot`.
+fn precedes_reset(listing: &Listing, snapshot: &Backup) -> bool {
+    listing.before_resets(&snapshot.subject()).iter().any(|last| last.taken_at >= snapshot.taken_at)
 }
 
 /// Chooses the backup to restore, and names those that it passes over.
@@ -188,7 +213,8 @@ async fn begin(
         Ok((Masters::Gone, preview)) => preview,
         Ok((Masters::Answering(name), _)) => {
             return Err(Error::refused(format!("the cluster is not lost: {name} still answers"))
-                .hint("restore single backups by name; to move a running cluster, edit `site` and run `castrum apply`"));
+                .hint("restore single backups by name; to move a running cluster, edit `site` and run `castrum apply`")
+                .hint("if `apply` has created an empty cluster by mistake, run `castrum destroy --skip-backup` first"));
         }
         Ok((Masters::Silent(cause), _)) => {
             let hint = confirmation.unwrap_or_else(|| {
@@ -216,6 +242,8 @@ struct Data<'a> {
     listing: &'a Listing,
     /// When the restored snapshot of etcd was taken.
     snapshot_time: Timestamp,
+    /// Whether the newest backups are those of a later cluster.
+    has_successor: bool,
 }
 
 impl Data<'_> {
@@ -246,9 +274,13 @@ impl Data<'_> {
     }
 
     async fn restore_images(&self) -> Result<(), Error> {
-        let Some(backup) = choose(self.operation, self.listing, BackupSubject::Images)? else {
-            return Ok(());
+        let chosen = if self.has_successor {
+            let stored = self.listing.of(&BackupSubject::Images).into_iter();
+            stored.min_by_key(|backup| backup.taken_at.0.abs_diff(self.snapshot_time.0)).cloned()
+        } else {
+            choose(self.operation, self.listing, BackupSubject::Images)?
         };
+        let Some(backup) = chosen else { return Ok(()) };
         Box::pin(self.runner.restore_lost(vec![RestoreItem::Images { backup: backup.name }])).await
     }
 
@@ -264,6 +296,12 @@ impl Data<'_> {
                 Some(claim) if claim.local_volume().is_some() => continue,
                 Some(claim) if claim.is_bound() => "is not a local volume",
                 None if backup.taken_at < self.snapshot_time => continue,
+                None if self.has_successor => {
+                    let text =
+                        format!("note: {name} was not restored, because it may be of the later cluster\n");
+                    self.operation.frontend.note(&text);
+                    continue;
+                }
                 _ => {
                     commands.push(format!("for {subject}, {command}"));
                     "is newer than the snapshot of etcd"
