@@ -45,7 +45,8 @@ impl MasterChangeError {
             }
             Self::OnlyMember { .. } => {
                 "keep the current machine; or add more masters and apply that first; or run `castrum \
-                 backup create`, then `castrum backup restore` onto new masters"
+                 backup create` if the master still works, delete or reinstall its machine, and run `castrum \
+                 backup restore --all`"
             }
             Self::NoMajority { .. } => {
                 "bring the machines back at their provider; if they are permanently lost, run `castrum \

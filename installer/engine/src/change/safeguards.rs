@@ -129,7 +129,7 @@ impl Preview {
         let text = "all masters are lost, and with them the data of the quorum store";
         Err(Error::refused(text)
             .hint(
-                "run `castrum backup restore` to create new masters from a backup; `castrum backup list` shows \
+                "run `castrum backup restore --all` to rebuild the cluster; `castrum backup list` shows \
                  the available backups",
             )
             .hint("to start over without the data, run `castrum destroy` first"))

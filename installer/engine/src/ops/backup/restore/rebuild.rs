@@ -15,6 +15,7 @@ use castrum_model::names::{NodeName, SiteName, Timestamp};
 use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_software::kubernetes::claim_access::{self, Claim};
 use castrum_software::kubernetes::health::delete_other_nodes;
+use castrum_state::text::clean;
 use itertools::Itertools;
 
 use super::{choose_named, restore_components};
@@ -35,6 +36,9 @@ use crate::change::intent::Intent;
 use crate::change::operation::Operation;
 use crate::error::{Error, ErrorClass};
 use crate::reconcile::Engine;
+
+const PROVE_LOSS: &str = "delete the masters at their provider, or reinstall an `ssh` host and record its new host key; \
+                          or replace their hosts or their site in the blueprint";
 
 /// What is known about the recorded masters.
 enum Masters {
@@ -174,7 +178,8 @@ async fn observe_masters(
     let masters = if let Some(name) = names.iter().find(|name| observed.heartbeat(name).is_some()) {
         Masters::Answering((*name).clone())
     } else if let Some(path) = machine {
-        Masters::Silent(format!("`{path}` does not answer, but its provider still lists it"))
+        let note = observed.resources[path].note.as_deref().unwrap_or("its provider still lists it");
+        Masters::Silent(format!("`{path}` does not answer: {}", clean(note)))
     } else if let Some(site) = observed.unobserved.first() {
         Masters::Silent(format!("the site `{}` cannot be observed: {}", site.site, site.reason))
     } else {
@@ -217,9 +222,7 @@ async fn begin(
                 .hint("if `apply` has created an empty cluster by mistake, run `castrum destroy --skip-backup` first"));
         }
         Ok((Masters::Silent(cause), _)) => {
-            let hint = confirmation.unwrap_or_else(|| {
-                "delete the masters at their provider; or move the groups to another site, and remove the old site from the blueprint".to_owned()
-            });
+            let hint = confirmation.unwrap_or_else(|| PROVE_LOSS.to_owned());
             return Err(Error::refused(format!("the cluster may still run: {cause}")).hint(hint));
         }
         Err(error) => return Err(error.with_hints(confirmation)),
