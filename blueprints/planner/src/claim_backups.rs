@@ -16,6 +16,8 @@ pub struct ClaimPlan {
     /// Why the run takes no backup first, to follow "because".
     pub obstacle: Option<String>,
     pub backup: PlannedBackup,
+    /// Why the claim's pods can run on none of the remaining nodes, which makes the restore fail.
+    pub unschedulable: Option<String>,
 }
 
 /// The backup that has a claim's data once its volume is gone.
@@ -79,6 +81,7 @@ mod tests {
             uid: "a".to_owned(),
             needs_restore: true,
             obstacle: None,
+            unschedulable: None,
             backup,
         };
         let stored = |at: u64| {

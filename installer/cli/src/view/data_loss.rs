@@ -17,7 +17,8 @@ pub(super) fn data_loss_lines(text: &mut Text, plan: &DataLossPlan) {
         text.heading("Lost volumes");
     }
     for planned in already_lost {
-        let (tone, sign) = if planned.is_restored() { (Tone::Warn, '~') } else { (Tone::Bad, '!') };
+        let returns = planned.is_restored() && planned.unschedulable.is_none();
+        let (tone, sign) = if returns { (Tone::Warn, '~') } else { (Tone::Bad, '!') };
         let line = format!("  {sign} {} {}", planned.claim, backup_text(planned, now));
         text.styled(tone, 4, &clean(&line));
     }
@@ -56,5 +57,8 @@ fn backup_text(planned: &ClaimPlan, now: Timestamp) -> String {
             (format!("may have a backup, but none can be chosen ({cause})"), "its volume stays lost for now")
         }
     };
+    if let Some(cause) = &planned.unschedulable {
+        return format!("{backup}; the restore FAILS until a node accepts its pods ({cause})");
+    }
     if planned.needs_restore { format!("{backup}; {restore}") } else { backup }
 }

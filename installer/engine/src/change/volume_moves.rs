@@ -1,6 +1,6 @@
 //! Plans the moves that save local volumes from the deletion of their machines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use castrum_kube_api::requests::{PlannedNode, StorageQuery};
 use castrum_model::availability::DecommissionStep;
@@ -54,8 +54,7 @@ impl Removals<'_> {
         forecast: &Forecast,
         volumes: &[ObservedVolume],
     ) -> Result<MovePlan, Error> {
-        let query =
-            StorageQuery { sources: self.nodes(), measure_all: false, planned_nodes: self.planned_nodes() };
+        let query = placement_query(self.desired, self.observed, self.nodes());
         if query.sources.is_empty() || volumes.iter().all(|volume| volume.node.is_none()) {
             return Ok(MovePlan::default());
         }
@@ -84,13 +83,18 @@ impl Removals<'_> {
             Departures { batches: batches(forecast, query.sources), excluded: self.excluded_targets() };
         Ok(plan_moves(storage, &departures, |name, node| self.would_lose(volumes, name, node)))
     }
+}
 
-    /// The schedulable nodes that the run creates.
-    fn planned_nodes(&self) -> BTreeMap<NodeName, PlannedNode> {
-        let schedulable = self.desired.nodes.iter().filter(|(_, node)| node.schedulable);
-        let new = schedulable.filter(|(_, node)| !self.observed.resources.contains_key(&node.machine));
-        new.map(|(name, node)| (name.clone(), planned_node(name, node))).collect()
-    }
+/// Asks where the volumes of `sources` can be, including the schedulable nodes that the run creates.
+pub(super) fn placement_query(
+    desired: &Desired,
+    observed: &Observed,
+    sources: BTreeSet<NodeName>,
+) -> StorageQuery {
+    let schedulable = desired.nodes.iter().filter(|(_, node)| node.schedulable);
+    let new = schedulable.filter(|(_, node)| !observed.resources.contains_key(&node.machine));
+    let planned_nodes = new.map(|(name, node)| (name.clone(), planned_node(name, node))).collect();
+    StorageQuery { sources, measure_all: false, planned_nodes }
 }
 
 /// Has the labels that the kubelet and the component `node-metadata` will set.

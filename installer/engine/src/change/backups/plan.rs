@@ -1,5 +1,6 @@
 //! Finds the backup for each claim whose data a plan deletes, and for each claim that is already lost.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castrum_backup::Listing;
@@ -17,10 +18,11 @@ use itertools::Itertools;
 use crate::access::backup_store::default_storage;
 use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
-use crate::access::volumes::lost_among;
+use crate::access::volumes::{inspect_volumes, lost_among};
 use crate::access::within;
 use crate::backup::{backs_up_volumes, choose_newest, default_store, has_controller, skipped_warning};
 use crate::change::report::PlanReport;
+use crate::change::volume_moves::placement_query;
 use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
@@ -63,6 +65,7 @@ pub(crate) async fn plan_claims(
     }
 
     let PlanReport { data_loss: plan, software, .. } = report;
+    let mut sources = BTreeSet::new();
     for found in &observed {
         let claim = &found.claim;
         let is_deleted =
@@ -71,17 +74,21 @@ pub(crate) async fn plan_claims(
         if plan.names(&Data::Claim(claim.name.clone())) || (found.is_lost && needs_restore) {
             let obstacle = find_obstacle(context, preview, found, plan.skips_backup);
             plan.claims.push(plan_claim(claim, needs_restore, obstacle));
+            sources.extend(found.volume.node.clone());
         }
     }
 
     Box::pin(fall_back_to_stored(context, notifier, &mut plan.claims)).await;
+    if plan.restores_claims() {
+        Box::pin(mark_unschedulable(context, preview, sources, &mut plan.claims)).await;
+    }
     Box::pin(refuse_without_controller(context, plan)).await
 }
 
 pub(crate) fn plan_claim(claim: &Claim, needs_restore: bool, obstacle: Option<String>) -> ClaimPlan {
     let backup = if claim.is_skipped() { PlannedBackup::Exempt } else { PlannedBackup::New };
     let uid = claim.uid().to_owned();
-    ClaimPlan { claim: claim.name.clone(), uid, needs_restore, obstacle, backup }
+    ClaimPlan { claim: claim.name.clone(), uid, needs_restore, obstacle, backup, unschedulable: None }
 }
 
 /// Spares a cluster without backups the search for lost claims, unless a machine is missing.
@@ -218,6 +225,31 @@ pub(crate) fn choose_stored(
         }
     }
     Ok(())
+}
+
+/// Checks taints and the other scheduling rules for the claims on `sources`. The run checks them again, so this may fail.
+async fn mark_unschedulable(
+    context: &Context,
+    preview: &Preview,
+    sources: BTreeSet<NodeName>,
+    plans: &mut [ClaimPlan],
+) {
+    let query = placement_query(&preview.desired, &preview.observed, sources);
+    let Ok(storage) = within(TIMEOUT, Box::pin(inspect_volumes(context, &query))).await else { return };
+
+    for group in &storage.groups {
+        let targets = preview.desired.nodes.iter().filter(|(_, node)| node.schedulable);
+        let objections: Option<Vec<String>> =
+            targets.map(|(name, _)| Some(format!("{name} {}", group.unsuitable.get(name)?))).collect();
+        let Some(objections) = objections else { continue };
+
+        for planned in plans.iter_mut().filter(|planned| planned.is_restored()) {
+            let name = planned.claim.to_string();
+            if group.volumes.iter().any(|volume| volume.display_name() == name) {
+                planned.unschedulable = Some(objections.iter().take(3).join("; "));
+            }
+        }
+    }
 }
 
 async fn refuse_without_controller(context: &Context, plan: &DataLossPlan) -> Result<(), Error> {

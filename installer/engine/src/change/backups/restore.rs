@@ -141,6 +141,7 @@ mod tests {
                 uid: "a".to_owned(),
                 needs_restore: true,
                 obstacle: None,
+                unschedulable: None,
                 backup: backup.clone(),
             };
             let volume =
