@@ -85,7 +85,7 @@ fn refuse_recent_namesakes(listing: &Listing, name: &ClaimName) -> Result<(), Er
     Err(Error::refused(text).hint("choose with `castrum backup restore NAME`; the latest claim may be empty"))
 }
 
-/// Fails if the snapshots of `component` have recently begun anew, as after `destroy` and `apply`.
+/// Fails if the revision of `component` has recently dropped, as after `destroy` and `apply`.
 pub(crate) fn refuse_recent_reset(listing: &Listing, component: &BackupSubject) -> Result<(), Error> {
     let Some(former) = listing.before_resets(component).pop() else { return Ok(()) };
     let later = listing.passed_over(former);

@@ -186,7 +186,7 @@ impl<'a> BackupRunner<'a> {
     }
 
     /// Waits for the restores that an interrupted command has left running, and returns the subjects that they restore.
-    async fn await_restores(&self) -> Result<BTreeSet<String>, Error> {
+    pub(crate) async fn await_restores(&self) -> Result<BTreeSet<String>, Error> {
         let mut jobs = backups::jobs(&kubernetes(self.context).await?.client).await?;
         jobs.retain(|job| matches!(job.spec.task, JobTask::Restore { .. }) && !job.status.stage.has_ended());
 

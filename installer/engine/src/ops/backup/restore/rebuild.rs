@@ -320,6 +320,7 @@ impl Data<'_> {
     /// The volumes that have survived keep their data.
     async fn restore_claims(&self, claims: &[Claim]) -> Result<(), Error> {
         let Operation { context, frontend, .. } = *self.operation;
+        Box::pin(self.runner.await_restores()).await?;
         let storage = await_reports(context, claims, ready_timeout(&context.blueprint)).await?;
         reassign_misplaced(context, frontend, &storage).await?;
 

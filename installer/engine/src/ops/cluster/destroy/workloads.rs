@@ -34,7 +34,7 @@ impl WorkloadResources {
             let (kept, deleted) = all.into_iter().partition(|resource| keep_all || resource.is_retained());
             Ok(Self { cluster, deleted, kept })
         };
-        within(LISTING_TIMEOUT, observe).await
+        within(LISTING_TIMEOUT, Box::pin(observe)).await
     }
 
     pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
