@@ -3,6 +3,7 @@
 mod bucket;
 mod credential;
 mod directory;
+mod resolver;
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -18,6 +18,7 @@ use object_store::{
     BackoffConfig, ClientOptions, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt as _, RetryConfig,
 };
 
+use super::resolver::Getent;
 use super::{ByteStream, MAX_OBJECT_BYTES, Storage, check_key, credential, is_key};
 use crate::{Error, Result};
 
@@ -61,12 +62,15 @@ fn client(settings: &BackupSettings, secret: &str, timeout: Duration) -> Result<
     let _ = rustls::crypto::ring::default_provider().install_default();
     let endpoint = settings.endpoint.as_deref().map(|endpoint| endpoint.trim_end_matches('/'));
     let is_http = endpoint.is_some_and(|endpoint| endpoint.starts_with("http://"));
-    let options = ClientOptions::new()
+    let mut options = ClientOptions::new()
         .with_allow_http(is_http)
         .with_no_system_certificates(is_http)
         .with_connect_timeout(RESPONSE_TIMEOUT)
         .with_read_timeout(timeout)
         .with_timeout(Duration::from_mins(10));
+    if cfg!(target_os = "linux") {
+        options = options.with_dns_resolver(Arc::new(Getent));
+    }
 
     // A stalled request is sent up to three times.
     let backoff = BackoffConfig {
@@ -287,6 +291,7 @@ fn is_absent(error: &object_store::Error) -> bool {
 
 fn describe(error: &object_store::Error) -> &'static str {
     let known = [
+        ("dns error", "`getent ahosts` cannot resolve its host name, or that of the proxy"),
         ("UnknownIssuer", "its certificate is not trusted; add its CA to the system's trust store"),
         ("invalid peer certificate", "its certificate is not valid"),
         ("ExpiredToken", "the credential has expired"),
