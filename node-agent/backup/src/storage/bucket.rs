@@ -242,8 +242,8 @@ impl Storage for Bucket {
     async fn remove(&self, key: &str) -> Result<()> {
         let path = self.path(key)?;
         let mut deleted = self.client.delete(&path).await;
-        // The library does not repeat a deletion that has stalled.
-        if deleted.as_ref().is_err_and(|error| transport_error(error).is_some()) {
+        // The library does not repeat a deletion that has stalled, or that Azure has failed inside its batch response.
+        if deleted.as_ref().is_err_and(|error| !is_absent(error)) {
             deleted = self.client.delete(&path).await;
         }
         self.if_present(deleted).map(drop)
@@ -292,20 +292,31 @@ fn is_absent(error: &object_store::Error) -> bool {
 fn describe(error: &object_store::Error) -> &'static str {
     let known = [
         ("dns error", "`getent ahosts` cannot resolve its host name, or that of the proxy"),
-        ("UnknownIssuer", "its certificate is not trusted; add its CA to the system's trust store"),
+        (
+            "UnknownIssuer",
+            "its certificate is not trusted; add its CA to the system's trust store and to `host.caCertificates`",
+        ),
         ("invalid peer certificate", "its certificate is not valid"),
         ("ExpiredToken", "the credential has expired"),
         ("RequestTimeTooSkewed", "this machine's clock is wrong"),
         ("InvalidAccessKeyId", "the credential was rejected"),
         ("SignatureDoesNotMatch", "the credential was rejected"),
+        ("failed to authenticate", "the credential was rejected"),
+        ("cap exceeded", "its quota is exhausted"),
+        ("QuotaExceeded", "its quota is exhausted"),
+        ("InvalidObjectState", "a lifecycle rule has archived the object"),
+        ("BlobArchived", "a lifecycle rule has archived the object"),
+        ("NoSuchUpload", "it no longer knows the multipart upload"),
         ("AuthorizationHeaderMalformed", "the bucket is in another region"),
         ("Received redirect", "the bucket is in another region"),
-        ("status code: 400", "bad request"),
-        ("status code: 401", "the credential was rejected"),
-        ("status code: 403", "permission denied"),
-        ("status code: 404", "the bucket does not exist"),
-        ("status code: 429", "too many requests"),
-        ("status code: 5", "server error"),
+        // The library writes `status code: 403`, or `(code: 403)` for a deletion in Azure.
+        ("code: 400", "bad request"),
+        ("code: 401", "the credential was rejected"),
+        ("code: 403", "permission denied"),
+        ("code: 404", "the bucket does not exist"),
+        ("code: 429", "too many requests"),
+        ("code: 507", "it is full"),
+        ("code: 5", "server error"),
     ];
     if let Some((_, description)) = known.into_iter().find(|(text, _)| mentions(error, text)) {
         return description;

@@ -29,16 +29,21 @@ pub(super) fn s3(text: &str) -> Option<AmazonS3Builder> {
 }
 
 pub(super) fn azure(text: &str) -> Option<MicrosoftAzureBuilder> {
-    let (account, secret) = match text.strip_prefix("https://") {
-        Some(url) => (url.split_once('.')?.0, url.split_once('?')?.1),
-        None => text.split_once(':')?,
+    let mut builder = MicrosoftAzureBuilder::new();
+    let (account, secret) = if let Some(url) = text.strip_prefix("https://") {
+        // National clouds and DNS zones have their own domains. Data Lake's URLs name another API of the same account.
+        let host = url.split_once(['/', '?'])?.0;
+        builder = builder.with_endpoint(format!("https://{}", host.replace(".dfs.", ".blob.")));
+        (host.split_once('.')?.0, url.split_once('?')?.1)
+    } else {
+        text.split_once(':')?
     };
     if !is_word(account) || !account.bytes().all(|byte| byte.is_ascii_alphanumeric()) || !is_word(secret) {
         return None;
     }
 
     let kind = if secret.contains('&') { AzureConfigKey::SasKey } else { AzureConfigKey::AccessKey };
-    Some(MicrosoftAzureBuilder::new().with_account(account).with_config(kind, secret))
+    Some(builder.with_account(account).with_config(kind, secret))
 }
 
 /// The values of `name` in an AWS credentials file, or in a file of environment variables.
@@ -76,5 +81,14 @@ mod tests {
         for text in ["shop:sv=1&sig=2", "https://shop.blob.example.org/backups?sv=1&sig=2"] {
             assert_eq!(azure(text).unwrap().get_config_value(&AzureConfigKey::SasKey).unwrap(), "sv=1&sig=2");
         }
+    }
+
+    #[test]
+    fn sas_token_goes_to_the_host_of_its_url() {
+        let builder = azure("https://shop.blob.example.org/backups?sv=1&sig=2").unwrap();
+        assert_eq!(
+            builder.get_config_value(&AzureConfigKey::Endpoint).unwrap(),
+            "https://shop.blob.example.org"
+        );
     }
 }
