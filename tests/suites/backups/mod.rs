@@ -9,6 +9,7 @@ mod interruptions;
 mod restores;
 mod scheduled;
 mod snapshots;
+mod stores;
 
 use castrum_model::backup::Backup;
 use castrum_tests::backups::{mount_pool, parse_backups};

@@ -1,38 +1,10 @@
 //! Tests state in Azure Blob Storage against Azurite, Microsoft's emulator.
 
-use std::io::{BufRead as _, BufReader};
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
-
 use crate::APPLY;
+use crate::azurite::{ACCOUNT, Azurite, KEY};
 use crate::team::Team;
 
-const ACCOUNT: &str = "team";
-/// The account key, in Base64.
-const KEY: &str = "dGhlLWtleS1vZi10aGUtYWNjb3VudA==";
-
-/// A running Azurite (`azurite.py`) with the container `clusters`.
-struct Azurite {
-    child: Child,
-    endpoint: String,
-}
-
 impl Azurite {
-    fn start() -> Self {
-        let mut child = Command::new("python3")
-            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/state/azurite.py"))
-            .arg(Path::new(env!("CARGO_TARGET_TMPDIR")).join("azurite"))
-            .args([ACCOUNT, KEY])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("Python runs");
-        let mut line = String::new();
-        BufReader::new(child.stdout.take().expect("a pipe")).read_line(&mut line).expect("a line");
-        let port: u16 = line.trim().parse().expect("the emulator should print its port");
-        Self { child, endpoint: format!("http://127.0.0.1:{port}") }
-    }
-
     fn team(&self, container: &str) -> Team {
         let mut team = Team::new(&format!("url: \"az://{container}/small\""));
         // Azurite needs the account in the URL's path, which `state.endpoint` does not allow.
@@ -43,13 +15,6 @@ impl Azurite {
             ("AZURE_STORAGE_ACCOUNT_KEY", KEY.to_owned()),
         ];
         team
-    }
-}
-
-impl Drop for Azurite {
-    fn drop(&mut self) {
-        // `wait` closes the standard input, at whose end the emulator exits.
-        self.child.wait().ok();
     }
 }
 

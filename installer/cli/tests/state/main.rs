@@ -2,6 +2,7 @@
 //! run holds the lease, and a run that lost the lease writes nothing more.
 
 mod azure;
+mod azurite;
 mod s3;
 mod team;
 
