@@ -1,13 +1,16 @@
 //! Clusters of one schedulable master.
 
+use std::cell::LazyCell;
 use std::fs;
 use std::process::Command;
 
+use castrum_tests::backups::{BUCKET_URL, Bucket, KEY_ID, SECRET};
 use serde_json::{Value, json};
 
 use super::http::{create_server_certificate, curl, curl_from, host_address};
-use super::workloads::{self, SYSTEM_IMAGE, await_page, fetch, start_pod, web_pod};
+use super::workloads::{self, CHANGE_TIMEOUT, SYSTEM_IMAGE, await_page, fetch, start_pod, web_pod};
 use super::{apply, await_ready_nodes, printed};
+use crate::e2e::team::s3::S3Emulator;
 use crate::world::{
     RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, poll_until, run_scenarios, scenario, setup,
     teardown,
@@ -22,18 +25,36 @@ fn single_master(name: &str) -> TestCluster {
 }
 
 #[test]
-fn one_machine_is_a_cluster_with_oidc_login() {
-    const SCENARIOS: &[Scenario] = &[
-        setup("apply", &apply),
-        scenario("deploy app", &workloads::deploy_app),
-        scenario("deploy StatefulSet", &workloads::deploy_store),
-        scenario("Job, DNS and Service", &|world| workloads::assert_service_answers(world, "client"))
-            .needs(&["deploy app"]),
-        scenario("write to volume", &workloads::write_to_volume).needs(&["deploy StatefulSet"]),
-        scenario("OIDC", &oidc_user_has_the_rights_of_their_group),
-        teardown("destroy", &TestCluster::destroy_ok),
-    ];
-    run_scenarios("single", &single_master("single"), SCENARIOS);
+fn one_machine_is_a_cluster_with_backups_and_oidc_login() {
+    let state = S3Emulator::start();
+    let mut world = single_master("single");
+    let endpoint = format!("http://127.0.0.1:{}", state.port);
+    world.set("state", json!({ "url": "s3://clusters/small", "endpoint": endpoint }));
+    for name in ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "CASTRUM_KEYRING_PASSPHRASE"] {
+        world.environment.insert(name.to_owned(), "known-to-the-whole-team".to_owned());
+    }
+    world.environment.insert("CASTRUM_BACKUP_CREDENTIALS".to_owned(), format!("{KEY_ID}:{SECRET}"));
+    // It listens on the cluster's bridge, which the first scenario creates.
+    let bucket = LazyCell::new(|| Bucket::start(world.address("masters-1")));
+
+    run_scenarios(
+        "single",
+        &world,
+        &[
+            setup("apply", &apply),
+            scenario("deploy app", &workloads::deploy_app),
+            scenario("deploy StatefulSet", &workloads::deploy_store),
+            scenario("Job, DNS and Service", &|world| workloads::assert_service_answers(world, "client"))
+                .needs(&["deploy app"]),
+            scenario("write to volume", &workloads::write_to_volume).needs(&["deploy StatefulSet"]),
+            scenario("bucket", &|world| add_bucket(world, &bucket)),
+            scenario("overdue", &|world| status_warns_until_the_backup_arrives(world, &bucket))
+                .needs(&["bucket"]),
+            scenario("rebuild", &lost_machine_returns_from_the_buckets).needs(&["write to volume", "bucket"]),
+            scenario("OIDC", &oidc_user_has_the_rights_of_their_group),
+            teardown("destroy", &TestCluster::destroy_ok),
+        ],
+    );
 }
 
 #[test]
@@ -51,6 +72,54 @@ fn backend_none_leaves_the_pod_network_to_the_user() {
     world.set("stack.settings.security.namespaces.trusted.metadata", json!(true));
     world.set("stack.settings.pod-network.backend", json!("none"));
     run_scenarios("backend_none", &world, SCENARIOS);
+}
+
+fn add_bucket(world: &TestCluster, bucket: &Bucket) {
+    world.set("backup", json!({ "to": BUCKET_URL, "endpoint": bucket.endpoint, "schedule": "@monthly" }));
+    apply(world);
+
+    let status = ["get", "configmap/backup-status", "--namespace=castrum-system", "--output=yaml"];
+    world.await_kubectl(&status, |text| text.contains(BUCKET_URL));
+}
+
+fn status_warns_until_the_backup_arrives(world: &TestCluster, bucket: &Bucket) {
+    let records = || bucket.keys(&format!("cluster-{}/records/etcd-", world.id()));
+    let await_warning = |is_expected: bool| {
+        poll_until(CHANGE_TIMEOUT, "the state of the backups in `status`", || {
+            let ran = world.start(&["status"]).wait(SETTLE_TIMEOUT);
+            let warns = printed(&ran, "its scheduled backup is overdue");
+            if printed(&ran, "backed up") && warns == is_expected { Ok(()) } else { Err(ran.tail()) }
+        });
+    };
+    await_warning(false);
+
+    // Instead of waiting for hours, backdate the time since which the master has had the bucket.
+    let stall = bucket.delay(SETTLE_TIMEOUT, "PUT .*/snapshots/etcd-");
+    let patch = json!({ "data": { "schedule": r#"{"bucket_since":1,"failures":[]}"# } });
+    world.kubectl_line(&format!("patch configmap/backup-status --namespace=castrum-system --patch={patch}"));
+    world.exec("masters-1", "systemctl restart castrum-backup");
+    await_warning(true);
+    assert!(records().is_empty());
+
+    drop(stall);
+    await_warning(false);
+    assert!(!records().is_empty());
+}
+
+/// Only the Git repository, the passphrase and the buckets of the state and the backups survive.
+fn lost_machine_returns_from_the_buckets(world: &TestCluster) {
+    world.run_ok(&["backup", "create"]);
+    world.run_ok(&["backup", "verify"]);
+    world.kubectl(&["exec", "store-0", "--", "/bin/sh", "-c", "echo lost >/data/file"]);
+
+    world.delete_machines(&["masters-1"]);
+    fs::remove_dir_all(world.dir().join(".castrum")).ok();
+    world.run_ok(&["backup", "restore", "--all", "--yes"]);
+
+    workloads::assert_volume_has_data(world);
+    workloads::assert_secret_is_encrypted(world);
+    // The epoch must admit the new master to the bucket.
+    world.run_ok(&["backup", "create", "--claim=default/data-store-0"]);
 }
 
 fn oidc_user_has_the_rights_of_their_group(world: &TestCluster) {
