@@ -63,6 +63,7 @@ fn existing_hosts_are_checked_and_returned_as_they_were() {
                 before.get_or_init(|| HOSTS.map(|host| state(&hosts, host)));
                 workloads_run(world, &hosts);
             }),
+            scenario("backup", &claim_is_saved_and_restored_through_the_firewalls),
             scenario("sysctls", &|_| sysctls_are_restored(&hosts)),
             scenario("forwarding", &|world| prohibited_forwarding_is_named(world, &hosts)),
             teardown("destroy", &|world| {
@@ -227,6 +228,15 @@ fn workloads_run(world: &TestCluster, hosts: &ExistingHosts) {
     assert!(is_open(MASTER, 6443), "the API is closed to the operator");
     assert!(is_open(AGENT, 19100), "the group's `openPorts` are closed");
     assert_eq!(HOSTS.map(|host| is_open(host, 10250)), [false; 3], "a kubelet is open to the outside");
+}
+
+/// `destroy` must later remove all that this leaves on the hosts.
+fn claim_is_saved_and_restored_through_the_firewalls(world: &TestCluster) {
+    world.run_ok(&["backup", "create"]);
+    world.kubectl_line("exec store-0 -- busybox rm /data/file");
+
+    world.run_ok(&["backup", "restore", "--claim=default/data-store-0", "--yes"]);
+    workloads::assert_volume_has_data(world);
 }
 
 fn sysctls_are_restored(hosts: &ExistingHosts) {
