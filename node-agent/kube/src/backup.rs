@@ -19,6 +19,7 @@ mod options;
 mod report;
 mod restore;
 mod schedule;
+mod stdio;
 mod temporary;
 mod verify;
 mod watchdog;

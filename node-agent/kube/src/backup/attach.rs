@@ -1,11 +1,8 @@
 //! Connects a job to a store that only the CLI can reach, such as a directory on the user's machine.
 
 use std::cell::RefCell;
-use std::fs::File;
 use std::future::pending;
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::Shutdown;
-use std::os::fd::AsFd as _;
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -16,7 +13,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
 use super::job::AttachedStore;
-use super::{Job, wait_for};
+use super::{Job, stdio, wait_for};
 
 /// Only root can enter the directory, and only the leader listens.
 const SOCKET: &str = "/run/castrum-backup/attach";
@@ -99,22 +96,5 @@ pub fn connect_stdio() -> Result<()> {
         }
         socket => socket.with_context(|| format!("failed to connect to {SOCKET}"))?,
     };
-
-    let writer = socket.try_clone()?;
-    std::thread::spawn(move || {
-        forward(io::stdin(), &writer);
-        writer.shutdown(Shutdown::Both)
-    });
-    forward(&socket, File::from(io::stdout().as_fd().try_clone_to_owned()?));
-    Ok(())
-}
-
-/// Copies until either side ends. `io::copy` would use `splice`, which locks a pipe while it waits for the socket.
-fn forward(mut source: impl Read, mut target: impl Write) {
-    let mut buffer = vec![0; BUFFER_BYTES];
-    while let Ok(count @ 1..) = source.read(&mut buffer) {
-        if target.write_all(&buffer[..count]).is_err() {
-            return;
-        }
-    }
+    Ok(stdio::connect(&socket)?)
 }

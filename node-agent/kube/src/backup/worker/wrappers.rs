@@ -1,20 +1,15 @@
 //! The subcommands that run before restic, and between restic and the worker.
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, Read, Write};
-use std::net::Shutdown;
-use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
 
 use anyhow::{Context as _, Result};
 use rustix::mount::MountFlags;
 
-use super::protocol::BUFFER_BYTES;
+use crate::backup::stdio;
 use crate::volumes::{DATA_DIRECTORY, disks};
 
 /// The files are mounted at `data` in this directory, so every snapshot has the same path, with the owner and mode of its root.
@@ -61,25 +56,5 @@ pub struct TunnelArgs {
 
 /// Takes the place of `rclone serve restic --stdio`, with which restic speaks HTTP/2.
 pub fn tunnel(args: &TunnelArgs) -> Result<()> {
-    let requests = UnixStream::connect(&args.socket)?;
-    let responses = requests.try_clone()?;
-    let output = unbuffered_stdout()?;
-    thread::spawn(move || copy(responses, output));
-    copy(io::stdin(), &requests)?;
-    Ok(requests.shutdown(Shutdown::Write)?)
-}
-
-fn unbuffered_stdout() -> io::Result<File> {
-    Ok(io::stdout().as_fd().try_clone_to_owned()?.into())
-}
-
-/// `io::copy` would use splice(2), which locks a pipe for its reader while it waits for the socket.
-fn copy(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
-    let mut buffer = vec![0; BUFFER_BYTES];
-    loop {
-        match from.read(&mut buffer)? {
-            0 => return Ok(()),
-            length => to.write_all(&buffer[..length])?,
-        }
-    }
+    Ok(stdio::connect(&UnixStream::connect(&args.socket)?)?)
 }
