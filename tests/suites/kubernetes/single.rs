@@ -52,7 +52,7 @@ fn one_machine_is_a_cluster_with_backups_and_oidc_login() {
                 .needs(&["bucket"]),
             scenario("rebuild", &lost_machine_returns_from_the_buckets).needs(&["write to volume", "bucket"]),
             scenario("OIDC", &oidc_user_has_the_rights_of_their_group),
-            teardown("destroy", &TestCluster::destroy_ok),
+            teardown("destroy", &|world| destroy_takes_a_final_backup(world, &bucket)).needs(&["bucket"]),
         ],
     );
 }
@@ -104,6 +104,16 @@ fn status_warns_until_the_backup_arrives(world: &TestCluster, bucket: &Bucket) {
     drop(stall);
     await_warning(false);
     assert!(!records().is_empty());
+}
+
+fn destroy_takes_a_final_backup(world: &TestCluster, bucket: &Bucket) {
+    let earlier = bucket.requests().len();
+    world.destroy_ok();
+
+    let requests = bucket.requests().split_off(earlier);
+    let has_record =
+        requests.iter().any(|request| request.method == "PUT" && request.path.contains("/records/etcd-"));
+    assert!(has_record, "{requests:?}");
 }
 
 /// Only the Git repository, the passphrase and the buckets of the state and the backups survive.
