@@ -184,7 +184,7 @@ pub enum Consistency {
     Snapshot,
     /// At different times, while pods could write.
     Live {
-        /// Why no clone was possible, with the remedy. Null if the claim's owner has asked for this method.
+        /// Why no clone was possible, with a hint. Null if the claim's owner has asked for this method.
         cause: Option<String>,
     },
 }

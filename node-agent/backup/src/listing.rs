@@ -60,23 +60,9 @@ impl Listing {
     /// The backup of `subject` to restore: the newest that is fit for it, or else the newest of all. Never one that
     /// was taken before a restore. Fails if an unreadable backup may be newer.
     pub fn newest_of(&self, subject: &BackupSubject) -> Result<Option<&Backup>> {
-        self.choose(subject, &self.of(subject))
-    }
-
-    /// Like [`Self::newest_of`] for each subject, among the backups that pass `filter`. Also fails if an unreadable
-    /// backup may be the only one of its subject, or the only one that would pass.
-    pub fn newest(&self, filter: impl Fn(&Backup) -> bool) -> Result<Vec<&Backup>> {
-        let all = self.by_subject();
-        let mut chosen = Vec::new();
-        for (subject, backups) in &all {
-            let passing: Vec<_> = backups.iter().copied().filter(|backup| filter(backup)).collect();
-            if !passing.is_empty() {
-                chosen.extend(self.choose(subject, &passing)?);
-            }
-        }
-
+        let chosen = preferred(&self.of(subject), now());
         for entry in &self.unreadable {
-            if chosen.is_empty() || !all.keys().any(|subject| entry.may_belong_to(subject)) {
+            if entry.may_belong_to(subject) && chosen.is_none_or(|backup| entry.may_follow(backup)) {
                 return Err(entry.error());
             }
         }
@@ -93,16 +79,6 @@ impl Listing {
     /// The last snapshot of `subject` before each time that its data was replaced, as by a new, empty cluster.
     pub fn before_resets(&self, subject: &BackupSubject) -> Vec<&Backup> {
         resets(&self.of(subject)).into_iter().map(|[before, _]| before).collect()
-    }
-
-    fn choose<'a>(&self, subject: &BackupSubject, backups: &[&'a Backup]) -> Result<Option<&'a Backup>> {
-        let chosen = preferred(backups, now());
-        for entry in &self.unreadable {
-            if entry.may_belong_to(subject) && chosen.is_none_or(|backup| entry.may_follow(backup)) {
-                return Err(entry.error());
-            }
-        }
-        Ok(chosen)
     }
 
     /// The backups of each subject, oldest first.
@@ -168,12 +144,12 @@ mod tests {
             Backup { reason: BackupReason::BeforeRestore, ..backup("a/db", day(3)) },
             backup("a/db", day(99_000)),
         ]);
-        assert_eq!(stored.newest(|_| true).unwrap(), [&stored.backups[0]]);
+        let subject = stored.backups[0].subject();
+        assert_eq!(stored.newest_of(&subject).unwrap(), Some(&stored.backups[0]));
         assert_eq!(stored.passed_over(&stored.backups[0]).len(), 3);
-        assert_eq!(stored.newest(has_failed).unwrap(), [&stored.backups[2]]);
 
         stored.backups[1] = restored(stored.backups[1].clone());
-        assert_eq!(stored.newest(|_| true).unwrap(), [&stored.backups[1]]);
+        assert_eq!(stored.newest_of(&subject).unwrap(), Some(&stored.backups[1]));
     }
 
     #[test]
@@ -181,12 +157,10 @@ mod tests {
         let mut stored = listing([backup("a/db", day(1))]);
         let subject = stored.backups[0].subject();
 
-        for (claim, number, expected) in
-            [("a/db", 0, [true, true]), ("a/db", 2, [false, false]), ("a/web", 2, [true, false])]
-        {
+        for (claim, number, expected) in [("a/db", 0, true), ("a/db", 2, false), ("a/web", 2, true)] {
             stored.unreadable =
                 vec![Unreadable { name: backup(claim, day(number)).name, cause: String::new() }];
-            assert_eq!([stored.newest_of(&subject).is_ok(), stored.newest(|_| true).is_ok()], expected);
+            assert_eq!(stored.newest_of(&subject).is_ok(), expected);
         }
     }
 }

@@ -13,7 +13,7 @@ use castrum_model::backup::{Backup, BackupSubject, Verification};
 use castrum_model::names::{ClusterId, Timestamp};
 
 use crate::names::{self, backup_name};
-use crate::storage::{self, Storage};
+use crate::storage::Storage;
 use crate::{DAY_MILLIS, Error, Keys, Listing, Repository, Result};
 use records::{Record, Records, precedence};
 
@@ -244,11 +244,5 @@ impl Store {
             return Ok(());
         }
         self.check_epoch().await
-    }
-
-    /// Checks that this writer can write, read, list and delete.
-    pub async fn probe(&self) -> Result<()> {
-        self.check_epoch().await?;
-        storage::probe(&*self.storage, Some(&self.cluster)).await
     }
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use castrum_kube_api::backups::{MAX_PAUSE_ANNOTATION, MODE_ANNOTATION};
+use jiff::Timestamp;
 
 use super::copy::TreeCopy;
 use super::freeze::{Disturbed, Freeze, TooSlow};
@@ -35,7 +36,7 @@ const DIRECT_WRITE_TIME: Duration = Duration::from_mins(1);
 /// the next write to it. On others, every file is copied again under the freeze.
 const TRACKING_FILE_SYSTEMS: [i128; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
 
-/// Returns the report and the directories of the clones. The inner error tells why there are none, and the remedy.
+/// Returns the report and the directories of the clones. The inner error tells why there are none, with a hint.
 pub(super) async fn capture(
     args: &Args,
     locations: Vec<FileLocation>,
@@ -57,10 +58,10 @@ pub(super) async fn capture(
     let captured = tree::in_thread(move |cancellation| {
         Capture { locations, max_pause, requested, cancellation }.run(volumes)
     });
-    Ok(captured.await.map_err(|error| with_remedy(&error)))
+    Ok(captured.await.map_err(|error| with_hint(&error)))
 }
 
-fn with_remedy(error: &anyhow::Error) -> String {
+fn with_hint(error: &anyhow::Error) -> String {
     let cause = describe(error);
     if error.is::<NoRoom>() {
         format!("no room for a clone: {cause}")
@@ -153,7 +154,7 @@ impl Capture<'_> {
 
     /// Returns the time of the steps that the frozen pass also has.
     fn running_pass(&self, clones: &mut [VolumeClone]) -> Result<Duration> {
-        let flushed_at = jiff::Timestamp::now();
+        let flushed_at = Timestamp::now();
         let direct_files = Pods::mounting(&self.locations)?.direct_files();
         for clone in &*clones {
             rustix::fs::syncfs(&clone.source)?;
@@ -161,8 +162,8 @@ impl Capture<'_> {
 
         let started = Instant::now();
         let is_settled = |file: &Metadata| {
-            let changed = (file.ctime(), file.ctime_nsec());
-            is_settled(changed, direct_files.contains(&file_id(file)), flushed_at)
+            let is_direct = direct_files.contains(&file_id(file));
+            change_time(file).is_some_and(|changed_at| is_settled(changed_at, is_direct, flushed_at))
         };
         for clone in clones {
             clone.update(&is_settled, &|| self.cancellation.check())?;
@@ -191,15 +192,19 @@ impl Capture<'_> {
     }
 }
 
+fn change_time(file: &Metadata) -> Option<Timestamp> {
+    Timestamp::new(file.ctime(), file.ctime_nsec().try_into().ok()?).ok()
+}
+
 /// Whether every write that a copy made after the flush lacks gives the file another change time.
-fn is_settled((seconds, nanoseconds): (i64, i64), is_direct: bool, flushed_at: jiff::Timestamp) -> bool {
-    let margin = match (is_direct, nanoseconds) {
+fn is_settled(changed_at: Timestamp, is_direct: bool, flushed_at: Timestamp) -> bool {
+    let margin = match (is_direct, changed_at.subsec_nanosecond()) {
         (true, _) => DIRECT_WRITE_TIME,
         // With small inodes, ext4 stores whole seconds.
         (false, 0) => CLOCK_TICK + Duration::from_secs(1),
         (false, _) => CLOCK_TICK,
     };
-    i128::from(seconds) * 1_000_000_000 + i128::from(nanoseconds) < (flushed_at - margin).as_nanosecond()
+    changed_at < flushed_at - margin
 }
 
 struct VolumeClone {
@@ -250,8 +255,8 @@ mod tests {
 
     #[test]
     fn file_is_settled_only_if_its_last_write_surely_ended_before_the_flush() {
-        let flushed_at = jiff::Timestamp::new(1000, 500_000_000).unwrap();
-        for (changed, is_direct, expected) in [
+        let flushed_at = Timestamp::new(1000, 500_000_000).unwrap();
+        for ((seconds, nanoseconds), is_direct, expected) in [
             ((1000, 100_000_000), false, true),
             ((1000, 496_000_000), false, false),
             ((1001, 1), false, false),
@@ -259,7 +264,8 @@ mod tests {
             ((990, 1), true, false),
             ((900, 1), true, true),
         ] {
-            assert_eq!(is_settled(changed, is_direct, flushed_at), expected, "{changed:?}");
+            let changed_at = Timestamp::new(seconds, nanoseconds).unwrap();
+            assert_eq!(is_settled(changed_at, is_direct, flushed_at), expected, "{changed_at}");
         }
     }
 }
