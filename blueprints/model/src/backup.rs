@@ -174,6 +174,36 @@ pub struct ClaimBackup {
     pub check: Option<DataCheck>,
 }
 
+/// The last restore into a claim. It is an annotation of the `PersistentVolume`, which neither tenants nor nodes can set.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LastRestore {
+    /// The claim's UID, because a retained volume can pass to another claim.
+    pub uid: String,
+    pub at: Timestamp,
+    pub backup: String,
+    /// The other cluster that has taken the backup.
+    pub from_cluster: Option<ClusterId>,
+}
+
+impl LastRestore {
+    pub const ANNOTATION: &str = "castrum.internal/last-restore";
+
+    /// Reads the `annotations` of the volume of the claim `uid`.
+    pub fn read(annotations: &BTreeMap<String, String>, uid: &str) -> Option<Self> {
+        let restore: Self = serde_json::from_str(annotations.get(Self::ANNOTATION)?).ok()?;
+        (restore.uid == uid).then_some(restore)
+    }
+
+    pub fn is_from(&self, backup: &Backup) -> bool {
+        backup.name == self.backup && self.from_cluster.as_ref().is_none_or(|id| *id == backup.cluster)
+    }
+
+    /// Whether the claim's `newest` backup is missing, or has data that this restore has replaced.
+    pub fn supersedes(&self, newest: Option<&Backup>) -> bool {
+        newest.is_none_or(|backup| backup.taken_at < self.at && !self.is_from(backup))
+    }
+}
+
 /// How the files of a claim were read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "method", rename_all = "snake_case")]

@@ -1,6 +1,6 @@
 //! The backup of each claim whose data a plan deletes or finds lost, and whether the run restores it.
 
-use castrum_model::backup::{Backup, BackupSubject};
+use castrum_model::backup::{Backup, BackupSubject, LastRestore};
 use castrum_model::names::Timestamp;
 use castrum_model::volumes::ClaimName;
 use schemars::JsonSchema;
@@ -18,6 +18,10 @@ pub struct ClaimPlan {
     pub backup: PlannedBackup,
     /// Why the claim's pods can run on none of the remaining nodes, which makes the restore fail.
     pub unschedulable: Option<String>,
+    /// A recent backup of another claim that has had this name. It may have the wanted data.
+    pub namesake_backup: Option<String>,
+    #[serde(skip)]
+    pub last_restore: Option<LastRestore>,
 }
 
 /// The backup that has a claim's data once its volume is gone.
@@ -82,6 +86,8 @@ mod tests {
             needs_restore: true,
             obstacle: None,
             unschedulable: None,
+            namesake_backup: None,
+            last_restore: None,
             backup,
         };
         let stored = |at: u64| {

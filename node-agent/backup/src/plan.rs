@@ -4,7 +4,7 @@ mod retention;
 #[cfg(test)]
 mod tests;
 
-use castrum_model::backup::{Backup, BackupSettings, BackupSubject, Retention, Verification};
+use castrum_model::backup::{Backup, BackupSettings, BackupSubject, LastRestore, Retention, Verification};
 use castrum_model::names::Timestamp;
 use croner::Cron;
 
@@ -15,6 +15,8 @@ pub use retention::{expired, prunable};
 
 /// A new subject gets its first backup after this time, unless the schedule comes first.
 const FIRST_BACKUP_MILLIS: u64 = 10 * MINUTE_MILLIS;
+/// A restored claim gets a backup after this time, in which its pods start and the CLI usually takes one.
+const AFTER_RESTORE_MILLIS: u64 = 2 * MINUTE_MILLIS;
 /// A failed backup is repeated after this time, unless the schedule comes first.
 const RETRY_MILLIS: u64 = 10 * MINUTE_MILLIS;
 /// New claims cause at most one further snapshot of a component in this time.
@@ -51,6 +53,7 @@ pub struct SubjectState {
     pub created_at: Timestamp,
     /// When the last attempt failed. Forgetting it only brings the next attempt forward.
     pub failed_at: Option<Timestamp>,
+    pub last_restore: Option<LastRestore>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -102,8 +105,11 @@ pub fn plan_backups(
                 && last_claim_created_at > Some(newest.taken_at)
                 && now.since(newest.taken_at) >= CATCH_UP_MILLIS
         });
+        let is_superseded = state.last_restore.as_ref().is_some_and(|restore| {
+            restore.supersedes(backups.last().copied()) && now.since(restore.at) >= AFTER_RESTORE_MILLIS
+        });
 
-        if (is_due(tick, now) || lacks_claim) && !has_just_failed {
+        if (is_due(tick, now) || lacks_claim || is_superseded) && !has_just_failed {
             plan.take.push(state.subject.clone());
         }
         if is_due(tick_before_grace, before_grace) {

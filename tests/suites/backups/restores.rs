@@ -11,6 +11,8 @@ use crate::kubernetes::assert_printed;
 use crate::volumes::{POOL, run_files_script_in};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, ok_if, poll_until};
 
+const SOFTWARE_FAILED: i32 = 25;
+
 pub fn files_return_with_every_attribute(world: &TestCluster) {
     let app = App::start(world, "files", XFS_NODE, IDLE);
     let files = app.files();
@@ -77,6 +79,12 @@ pub fn replaced_data_is_saved_first(world: &TestCluster) {
     app.restore(&format!("{} --allow-data-loss", saved.name), 0, "restored");
     assert_eq!(app.read(), "new");
     assert_eq!(app.backups().len(), 2);
+
+    // Only the default store has a backup from after that restore.
+    app.restore("--claim default/data-undo-0", REFUSED, &format!("was restored from {}", saved.name));
+    app.write("later");
+    run(world, "backup restore --claim default/data-undo-0 --yes --allow-data-loss", 0, "restored");
+    assert_eq!(app.read(), "new");
 }
 
 pub fn empty_successor_does_not_displace_the_backup(world: &TestCluster) {
@@ -181,6 +189,17 @@ pub fn one_command_replaces_the_node_and_restores_its_claim(world: &TestCluster)
     let app = App::start(world, "orphan", EXT4_NODE, IDLE);
     app.write("kept");
     let backup = records(world, "create --claim default/data-orphan-0").remove(0);
+    let unsaved = App::start(world, "unsaved", EXT4_NODE, IDLE);
+
+    // The claim's only remaining backup is from before the restore, and empty.
+    app.stop();
+    world.kubectl(&["delete", "pvc", &app.claim]);
+    app.resume();
+    app.await_ready();
+    records(world, "create --claim default/data-orphan-0");
+    run(world, &format!("backup restore {} --yes", backup.name), 0, "backing up the restored data");
+    let latest = records(world, "list").into_iter().max_by_key(|other| other.taken_at).expect("a backup");
+    run(world, &format!("backup delete {} --yes", latest.name), 0, "removed");
 
     world.cut_power(EXT4_NODE);
     world.kubectl(&["wait", "node", EXT4_NODE, "--for=condition=Ready=Unknown", "--timeout=5m"]);
@@ -188,11 +207,17 @@ pub fn one_command_replaces_the_node_and_restores_its_claim(world: &TestCluster)
     let plan = run(world, &replace, REFUSED, &format!("has the backup {}", backup.name));
     assert_printed(&plan, &["old); the run restores that backup"]);
 
-    run(world, &format!("{replace} --allow-data-loss"), 0, "restored");
+    run(
+        world,
+        &format!("{replace} --allow-data-loss"),
+        SOFTWARE_FAILED,
+        "default/data-unsaved-0: it has no backup",
+    );
     app.await_ready();
     assert_eq!(app.read(), "kept");
 
-    drop(app);
+    drop((app, unsaved));
+    world.kubectl_line("wait --for=delete --timeout=3m pvc/data-unsaved-0");
     poll_until(SETTLE_TIMEOUT, "the volume to be deleted", || {
         ok_if(!world.exec(EXT4_NODE, &format!("ls {POOL}")).contains("pvc-"))
     });

@@ -59,6 +59,15 @@ pub fn backup_has_the_instant_of_the_snapshots(world: &TestCluster) {
 
     let backup = backups.iter().find(|backup| backup.name.contains(&app.claim)).expect("a backup");
     app.restore(&format!("{} --as csi-copy", backup.name), 0, "restored");
+    // The backup of the restored data needs the driver until its temporary objects are gone.
+    poll_until(SETTLE_TIMEOUT, "only the restored volume to be added", || {
+        let restored = world.kubectl_line("get pvc/csi-copy --output=jsonpath={.spec.volumeName}");
+        let mut added = inventory(world);
+        added.retain(|name| {
+            !before.contains(name) && !name.ends_with("csi-copy") && !name.ends_with(&restored)
+        });
+        if added.is_empty() { Ok(()) } else { Err(added.join(", ")) }
+    });
     let restored = files_of(world, "csi-copy");
     assert_eq!(world.exec(XFS_NODE, &format!("cat {restored}/file")), "kept");
     assert!(counts.contains(&count_in(world, &restored)));

@@ -69,6 +69,7 @@ fn claim(name: &str, created_at: Timestamp) -> SubjectState {
         subject: BackupSubject::Claim { claim, uid: created_at.0.to_string() },
         created_at,
         failed_at: None,
+        last_restore: None,
     }
 }
 

@@ -21,6 +21,7 @@ pub(super) fn data_loss_lines(text: &mut Text, plan: &DataLossPlan) {
         let (tone, sign) = if returns { (Tone::Warn, '~') } else { (Tone::Bad, '!') };
         let line = format!("  {sign} {} {}", planned.claim, backup_text(planned, now));
         text.styled(tone, 4, &clean(&line));
+        namesake_line(text, planned);
     }
 
     if !plan.losses.is_empty() {
@@ -35,7 +36,16 @@ pub(super) fn data_loss_lines(text: &mut Text, plan: &DataLossPlan) {
             text.wrapped(4, &format!("    It gets no new backup, because {}.", clean(obstacle)));
         }
         text.wrapped(4, &format!("    It {}.", clean(&backup_text(planned, now))));
+        namesake_line(text, planned);
     }
+}
+
+fn namesake_line(text: &mut Text, planned: &ClaimPlan) {
+    let Some(backup) = &planned.namesake_backup else { return };
+    let line = format!(
+        "    Another claim has recently had this name. For its data, run `castrum backup restore {backup}` afterwards."
+    );
+    text.styled(Tone::Warn, 4, &clean(&line));
 }
 
 /// A sentence about the claim, without its subject.

@@ -85,6 +85,18 @@ fn refuse_recent_namesakes(listing: &Listing, name: &ClaimName) -> Result<(), Er
     Err(Error::refused(text).hint("choose with `castrum backup restore NAME`; the latest claim may be empty"))
 }
 
+/// The last backup of another claim that has recently had the name of `subject`.
+pub(crate) fn recent_namesake<'a>(listing: &'a Listing, subject: &BackupSubject) -> Option<&'a Backup> {
+    last_of_namesakes(listing, subject).filter(|backup| now().since(backup.taken_at) <= NAMESAKE_MILLIS)
+}
+
+fn last_of_namesakes<'a>(listing: &'a Listing, subject: &BackupSubject) -> Option<&'a Backup> {
+    let BackupSubject::Claim { claim, .. } = subject else { return None };
+    let is_namesake = |other: &&Backup| claim_of(other) == Some(claim) && other.subject() != *subject;
+    let namesakes = listing.backups.iter().filter(is_namesake);
+    namesakes.max_by_key(|backup| (backup.reason != BackupReason::BeforeRestore, backup.taken_at))
+}
+
 /// Fails if the revision of `component` has recently dropped, as after `destroy` and `apply`.
 pub(crate) fn refuse_recent_reset(listing: &Listing, component: &BackupSubject) -> Result<(), Error> {
     let Some(former) = listing.before_resets(component).pop() else { return Ok(()) };
@@ -200,10 +212,8 @@ fn passed_over_warning(
 
 /// A claim that was deleted and created again is often empty, so its predecessor may have the wanted data.
 fn namesake_note(listing: &Listing, subject: &BackupSubject) -> Option<String> {
-    let BackupSubject::Claim { claim, .. } = subject else { return None };
-    let is_namesake = |other: &&Backup| claim_of(other) == Some(claim) && other.subject() != *subject;
-    let last = listing.backups.iter().rfind(is_namesake)?;
-    Some(format!("note: another claim has had the name {claim}; its last backup is {}\n", last.name))
+    let last = last_of_namesakes(listing, subject)?;
+    Some(format!("note: another claim has had the name {subject}; its last backup is {}\n", last.name))
 }
 
 #[cfg(test)]

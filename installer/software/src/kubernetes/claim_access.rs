@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use castrum_kube_api::backups::{MODE_ANNOTATION, VERIFY_NAMESPACE};
 use castrum_kube_api::keys::{NODE_LABEL, STAGE_ANNOTATION};
 use castrum_kube_api::pods;
-use castrum_model::backup::BackupSubject;
+use castrum_model::backup::{BackupSubject, LastRestore};
 use castrum_model::names::NodeName;
 use castrum_model::volumes::ClaimName;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -52,8 +52,11 @@ pub async fn list(client: &Client) -> Result<Vec<Claim>, Error> {
     Ok(claims.filter(Claim::has_wanted_data).collect())
 }
 
-/// Empty until the claim is bound.
+/// Empty unless the claim is bound, because a tenant can write the name of another's volume into a claim.
 fn volume_name(claim: &PersistentVolumeClaim) -> &str {
+    if matches!(claim.status.as_ref().and_then(|status| status.phase.as_deref()), Some("Pending" | "Lost")) {
+        return "";
+    }
     claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default()
 }
 
@@ -112,6 +115,10 @@ impl Claim {
         let volume = self.volume.as_ref()?;
         volume.annotation(STAGE_ANNOTATION)?;
         Some((volume.name(), volume.label(NODE_LABEL)?.parse().ok()?))
+    }
+
+    pub fn last_restore(&self) -> Option<LastRestore> {
+        LastRestore::read(self.volume.as_deref()?.annotations(), self.uid())
     }
 
     /// Why the files cannot be reached, to follow "because".

@@ -17,7 +17,8 @@ fn snapshot(number: u64, revision: u64) -> Backup {
 }
 
 fn plan(stored: &Listing, failed_at: Option<Timestamp>, now: Timestamp) -> BackupPlan {
-    let state = SubjectState { subject: on_day(0).subject(), created_at: day(0), failed_at };
+    let state =
+        SubjectState { subject: on_day(0).subject(), created_at: day(0), failed_at, last_restore: None };
     plan_backups(&[state], stored, &Policy::new(&settings()).expect("a policy"), now)
 }
 
@@ -97,12 +98,33 @@ fn first_backup_of_a_new_claim_brings_the_next_snapshot_forward() {
             subject: stored.backups[index].subject(),
             created_at,
             failed_at: None,
+            last_restore: None,
         });
         plan_backups(&states, &stored, &Policy::new(&settings()).expect("a policy"), now).take
     };
 
     assert_eq!(takes(minute(5), minute(60)), [stored.backups[0].subject()]);
     assert!(takes(minute(5), minute(59)).is_empty() && takes(minute(0), minute(60)).is_empty());
+}
+
+#[test]
+fn restore_of_an_older_backup_brings_the_next_one_forward() {
+    let minute = |number: u64| day(0).plus(number * MINUTE_MILLIS);
+    let stored = listing([backup("a/db", minute(1)), backup("a/db", minute(10))]);
+    let is_due = |index: usize, at: Timestamp| {
+        let source = &stored.backups[index];
+        let last_restore =
+            Some(LastRestore { uid: String::new(), at, backup: source.name.clone(), from_cluster: None });
+        let state =
+            SubjectState { subject: source.subject(), created_at: day(0), failed_at: None, last_restore };
+        !plan_backups(&[state], &stored, &Policy::new(&settings()).expect("a policy"), minute(20))
+            .take
+            .is_empty()
+    };
+
+    assert!(is_due(0, minute(15)));
+    assert!(!is_due(1, minute(15)));
+    assert!(!is_due(0, minute(5)));
 }
 
 #[test]

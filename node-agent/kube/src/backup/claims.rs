@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use castrum_kube_api::backups::VERIFY_NAMESPACE;
 use castrum_kube_api::keys::{NODE_LABEL, STAGE_ANNOTATION};
 use castrum_kube_api::pods;
-use castrum_model::backup::BackupSubject;
+use castrum_model::backup::{BackupSubject, LastRestore};
 use castrum_model::names::NodeName;
 use castrum_model::volumes::ClaimName;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -162,6 +162,10 @@ impl Claim {
         let volume = self.volume.as_deref()?;
         volume.annotations().get(STAGE_ANNOTATION)?;
         Some((volume.metadata.name.as_deref()?, volume.labels().get(NODE_LABEL)?.parse().ok()?))
+    }
+
+    pub fn last_restore(&self) -> Option<LastRestore> {
+        LastRestore::read(self.volume.as_deref()?.annotations(), self.uid())
     }
 
     /// Why the files cannot be reached, to follow "because".

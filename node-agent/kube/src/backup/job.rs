@@ -14,6 +14,7 @@ use castrum_backup::{Keys, Store};
 use castrum_kube_api::backups::{
     BackupJob, JobResult, JobSpec, JobStage, JobStatus, JobStore, JobTask, Outcome,
 };
+use castrum_model::names::ClusterId;
 use kube::{Api, ResourceExt as _};
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
@@ -166,9 +167,15 @@ impl Job {
         }
     }
 
+    /// The other cluster whose backups a restore reads.
+    pub fn source_cluster(&self) -> Option<&ClusterId> {
+        let JobTask::Restore { from_cluster, .. } = &self.spec().task else { return None };
+        from_cluster.as_ref()
+    }
+
     /// The backups that a restore reads.
     pub async fn source(&self) -> Result<Store> {
-        let JobTask::Restore { from_cluster: Some(other), .. } = &self.spec().task else {
+        let Some(other) = self.source_cluster() else {
             return self.store().await;
         };
 

@@ -4,14 +4,14 @@
 //! after that work, and otherwise every few minutes.
 
 use std::cell::OnceCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow};
 use castrum_backup::plan::{BackupPlan, Policy, SubjectState, plan_backups, prunable};
 use castrum_backup::{Listing, Store, now};
 use castrum_kube_api::backups::{BackupJob, BackupProblem, ProblemKind};
-use castrum_model::backup::{Backup, BackupReason, BackupSettings, BackupSubject, Verification};
+use castrum_model::backup::{Backup, BackupReason, BackupSettings, BackupSubject, LastRestore, Verification};
 use castrum_model::names::Timestamp;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -45,6 +45,7 @@ struct Observation {
     listing: Listing,
     /// Each with the time of its creation.
     subjects: Vec<(BackupSubject, Timestamp)>,
+    restores: BTreeMap<BackupSubject, LastRestore>,
     invalid_annotations: Vec<BackupProblem>,
 }
 
@@ -188,6 +189,7 @@ impl Schedule<'_> {
             // No backup can be overdue from before the bucket was chosen.
             created_at: self.report.bucket_since().max(*created_at),
             failed_at: self.report.failed_at(Activity::Take, subject),
+            last_restore: observed.restores.get(subject).cloned(),
         });
         let mut plan = plan_backups(&states.collect_vec(), &observed.listing, &Policy::new(settings)?, now());
 
@@ -240,7 +242,8 @@ async fn observe(cluster: &Cluster, config: &Config, store: &Store) -> Result<(O
             options::mistakes(claim).map(|text| problem(ProblemKind::InvalidAnnotation, &claim.name, &text)),
         );
     }
-    Ok((Observation { at: Instant::now(), listing, subjects, invalid_annotations }, claims))
+    let restores = claims.iter().filter_map(|claim| Some((claim.subject(), claim.last_restore()?))).collect();
+    Ok((Observation { at: Instant::now(), listing, subjects, restores, invalid_annotations }, claims))
 }
 
 fn to_work(plan: BackupPlan, claims: Vec<Claim>) -> Vec<Work> {

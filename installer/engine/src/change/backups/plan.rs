@@ -20,7 +20,10 @@ use crate::access::kubernetes::kubernetes;
 use crate::access::preview::Preview;
 use crate::access::volumes::{inspect_volumes, lost_among};
 use crate::access::within;
-use crate::backup::{backs_up_volumes, choose_newest, default_store, has_controller, skipped_warning};
+use crate::backup::{
+    backs_up_volumes, choose_newest, default_store, defect_warning, has_controller, recent_namesake,
+    skipped_warning,
+};
 use crate::change::report::PlanReport;
 use crate::change::volume_moves::placement_query;
 use crate::error::Error;
@@ -88,7 +91,16 @@ pub(crate) async fn plan_claims(
 pub(crate) fn plan_claim(claim: &Claim, needs_restore: bool, obstacle: Option<String>) -> ClaimPlan {
     let backup = if claim.is_skipped() { PlannedBackup::Exempt } else { PlannedBackup::New };
     let uid = claim.uid().to_owned();
-    ClaimPlan { claim: claim.name.clone(), uid, needs_restore, obstacle, backup, unschedulable: None }
+    ClaimPlan {
+        claim: claim.name.clone(),
+        uid,
+        needs_restore,
+        obstacle,
+        backup,
+        unschedulable: None,
+        namesake_backup: None,
+        last_restore: claim.last_restore(),
+    }
 }
 
 /// Spares a cluster without backups the search for lost claims, unless a machine is missing.
@@ -216,13 +228,27 @@ pub(crate) fn choose_stored(
     let choice = choose_newest(listing, &subjects)?;
     notifier.note(&choice.notes.concat());
     for planned in plans.iter_mut().filter(|planned| needs_stored_backup(planned)) {
-        if let Some(backup) = choice.backups.iter().find(|backup| backup.subject() == planned.subject()) {
-            planned.backup = PlannedBackup::stored(backup);
-        } else if let Some(cause) = choice.undecided.get(&planned.subject()) {
-            planned.backup = PlannedBackup::Unknown { cause: cause.clone() };
-        } else {
-            planned.backup = PlannedBackup::Missing { store: store.to_owned() };
+        let subject = planned.subject();
+        let mut chosen = choice.backups.iter().find(|backup| backup.subject() == subject);
+        let mut fallback = PlannedBackup::Missing { store: store.to_owned() };
+        if let Some(cause) = choice.undecided.get(&subject) {
+            fallback = PlannedBackup::Unknown { cause: cause.clone() };
+        } else if let Some(restore) = &planned.last_restore
+            && restore.supersedes(chosen)
+        {
+            chosen = listing.backups.iter().find(|backup| restore.is_from(backup));
+            notifier.note(&chosen.map(defect_warning).unwrap_or_default());
+            let cause = format!(
+                "`{store}` has neither {}, from which it was last restored, nor a good backup since; \
+                 choose with `castrum backup restore NAME`",
+                restore.backup
+            );
+            fallback = PlannedBackup::Unknown { cause };
         }
+
+        planned.backup = chosen.map_or(fallback, PlannedBackup::stored);
+        let namesake = recent_namesake(listing, &subject).filter(|other| chosen != Some(*other));
+        planned.namesake_backup = namesake.map(|other| other.name.clone());
     }
     Ok(())
 }

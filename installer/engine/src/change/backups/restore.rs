@@ -17,6 +17,8 @@ use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 
+pub(crate) const NO_BACKUP: &str = "it has no backup; delete the claim and its pods to get an empty volume";
+
 /// Waits up to `timeout` for the nodes to report their volumes.
 pub(crate) async fn restore_claims(
     context: &Context,
@@ -119,9 +121,7 @@ fn decide(planned: &ClaimPlan, volume: Option<&LocalVolume>) -> Decision {
         }
         PlannedBackup::Exempt => Decision::Restore(RestoreItem::Empty { target }),
         PlannedBackup::Unknown { cause } => Decision::Fail(format!("no backup was chosen: {cause}")),
-        PlannedBackup::New | PlannedBackup::Missing { .. } => {
-            Decision::Leave("it has no backup; delete the claim and its pods to get an empty volume")
-        }
+        PlannedBackup::New | PlannedBackup::Missing { .. } => Decision::Fail(NO_BACKUP.to_owned()),
     }
 }
 
@@ -142,6 +142,8 @@ mod tests {
                 needs_restore: true,
                 obstacle: None,
                 unschedulable: None,
+                namesake_backup: None,
+                last_restore: None,
                 backup: backup.clone(),
             };
             let volume =

@@ -127,14 +127,17 @@ async fn stop_recreated(cluster: &Cluster, job: &Job, targets: &[Target<'_>]) ->
         if origin.claim != claim.name || origin.uid == claim.uid() || claim.is_pending() {
             continue;
         }
+        // A lost volume serves no client, and its pods decide its new node.
+        if nodes::is_lost(cluster, &claim).await? {
+            continue;
+        }
 
         if let Some((volume, node)) = claim.local_volume() {
-            let is_lost = nodes::is_lost(cluster, &claim).await?;
             volumes.push(StagedVolume {
                 claim: claim.name.clone(),
                 volume: volume.to_owned(),
                 node,
-                is_lost,
+                is_lost: false,
             });
         }
         names.push(claim.name);

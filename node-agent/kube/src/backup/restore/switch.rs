@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, ensure};
 use castrum_kube_api::backups::{JobStage, Outcome, RestoreItem, StagedVolume};
 use castrum_kube_api::keys::{STAGE_ANNOTATION, STAGE_NEW};
-use castrum_model::backup::BackupReason;
+use castrum_model::backup::{BackupReason, LastRestore};
 use castrum_model::names::NodeName;
 use castrum_model::volumes::ClaimName;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -98,9 +98,29 @@ pub async fn run(cluster: &Cluster, job: &Job, items: &[RestoreItem]) -> Result<
         } else if let Some(backup) = backup {
             Box::pin(overwrite(cluster, job, name, backup)).await?;
         }
+        if let Some(backup) = backup {
+            retry(job.timeout(), async || annotate_volume(cluster, job, name, backup).await).await?;
+        }
         job.record(name.to_string(), Outcome::Restored { backup: backup.cloned() }).await?;
     }
     Ok(())
+}
+
+/// Tells the schedule and later restores that the claim's earlier backups are outdated.
+async fn annotate_volume(cluster: &Cluster, job: &Job, name: &ClaimName, backup: &str) -> Result<()> {
+    let claim = existing_claim(cluster, name).await?;
+    let volume = claim.volume.as_deref().with_context(|| format!("the claim {name} has no volume"))?;
+    let restore = serde_json::to_string(&LastRestore {
+        uid: claim.uid().to_owned(),
+        at: castrum_backup::now(),
+        backup: backup.to_owned(),
+        from_cluster: job.source_cluster().cloned(),
+    })?;
+
+    let api = Api::<PersistentVolume>::all(cluster.client.clone());
+    let patch = MergePatch::annotation(LastRestore::ANNOTATION, Some(restore.as_str()));
+    let sent = patch.send(&api, &volume.name_any()).await;
+    sent.map(drop).with_context(|| format!("failed to annotate the volume of {name}"))
 }
 
 async fn activate(cluster: &Cluster, job: &Job, staged: &StagedVolume, has_files: bool) -> Result<()> {

@@ -6,11 +6,11 @@ use std::slice;
 use castrum_backup::Store;
 use castrum_kube_api::backups::RestoreItem;
 use castrum_kube_api::pods;
-use castrum_model::backup::{Backup, ClaimBackup};
+use castrum_model::backup::{Backup, BackupReason, ClaimBackup};
 use castrum_model::volumes::ClaimName;
 use castrum_planner::software::ObservedRelease;
 use castrum_provider::poll::Poller;
-use castrum_software::kubernetes::claim_access::long_running_pods;
+use castrum_software::kubernetes::claim_access::{self, long_running_pods};
 use itertools::Itertools;
 use kube::Client;
 
@@ -18,7 +18,7 @@ use super::{BackupList, RestoreOptions, RestoreSelection, installed_releases};
 use crate::access::health::API_POLL_INTERVAL;
 use crate::access::kubernetes::kubernetes;
 use crate::access::volumes::ready_timeout;
-use crate::backup::{BackupRunner, choose_by_name, require_volume_backups};
+use crate::backup::{BackupRunner, Selection, choose_by_name, require_volume_backups};
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, DataRestore, Frontend};
 use crate::change::operation::Operation;
@@ -96,6 +96,10 @@ pub(super) async fn restore_data(
 ) -> Result<BackupList, Error> {
     let Operation { context, frontend, .. } = *operation;
     require_volume_backups(context)?;
+    if !matches!(options.selection, RestoreSelection::Backups(_)) {
+        Box::pin(refuse_superseded(operation, backups)).await?;
+    }
+
     let releases = if options.rename.is_some() { installed_releases(context).await? } else { Vec::new() };
     let mut restores = Vec::new();
     for backup in backups {
@@ -129,7 +133,62 @@ pub(super) async fn restore_data(
         outcomes.failures.extend(Box::pin(await_pods(operation, &wanted_pods)).await.err());
         Ok(BackupList::new(runner.store(), outcomes, "the data was restored, but its pods are not ready"))
     };
-    runner.until_cancelled(&frontend.cancellation(), Box::pin(work)).await
+    let list = runner.until_cancelled(&frontend.cancellation(), Box::pin(work)).await?;
+
+    if list.failure.is_none()
+        && let Err(error) = Box::pin(back_up_restored(operation, &restores)).await
+    {
+        frontend.note(&format!(
+            "warning: the restored data has no new backup yet: {}\nhint: run `castrum backup create`\n",
+            error.summary()
+        ));
+    }
+    Ok(list)
+}
+
+/// Only a backup's name may bring back the data that an earlier restore has replaced.
+async fn refuse_superseded(operation: &Operation<'_>, backups: &[Backup]) -> Result<(), Error> {
+    let cluster = kubernetes(operation.context).await?;
+    for claim in claim_access::list(&cluster.client).await? {
+        if let Some(restore) = claim.last_restore()
+            && let Some(backup) = backups.iter().find(|backup| backup.subject() == claim.subject())
+            && restore.supersedes(Some(backup))
+        {
+            let text = format!(
+                "{} was restored from {} after its newest good backup, {}",
+                claim.name, restore.backup, backup.name
+            );
+            return Err(Error::refused(text).hint("choose with `castrum backup restore NAME`"));
+        }
+    }
+    Ok(())
+}
+
+/// Makes the restored data the newest in the default store, because a rebuild may use an etcd from before the restore.
+async fn back_up_restored(operation: &Operation<'_>, restores: &[DataRestore<'_>]) -> Result<(), Error> {
+    let Operation { context, frontend, .. } = *operation;
+    let runner = BackupRunner::open_default(context, frontend).await?;
+    let listing = runner.store().list().await?;
+    let cluster = kubernetes(context).await?;
+
+    let mut claims = claim_access::list(&cluster.client).await?;
+    claims.retain(|claim| {
+        let is_target = restores.iter().any(|restore| restore.target.as_ref() == Some(&claim.name));
+        is_target && !claim.is_skipped()
+    });
+    claims.retain(|claim| {
+        let newest = listing.newest_of(&claim.subject()).ok().flatten();
+        claim.last_restore().is_some_and(|restore| restore.supersedes(newest))
+    });
+    if claims.is_empty() {
+        return Ok(());
+    }
+
+    frontend.note(&format!("backing up the restored data to `{}`\n", runner.store().location()));
+    let selection = Selection::Claims(claims.into_iter().map(|claim| claim.name).collect());
+    let work = Box::pin(runner.create(selection, BackupReason::Request));
+    let outcomes = runner.until_cancelled(&frontend.cancellation(), work).await?;
+    outcomes.into_result("the backup failed").map(drop)
 }
 
 fn item(restore: &DataRestore<'_>) -> RestoreItem {

@@ -12,6 +12,7 @@ use castrum_backup::Listing;
 use castrum_kube_api::backups::RestoreItem;
 use castrum_model::backup::{Backup, BackupSubject};
 use castrum_model::names::{NodeName, SiteName, Timestamp};
+use castrum_planner::claim_backups::PlannedBackup;
 use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_software::kubernetes::claim_access::{self, Claim};
 use castrum_software::kubernetes::health::delete_other_nodes;
@@ -28,7 +29,7 @@ use crate::backup::{
 };
 use crate::change::approve::approve;
 use crate::change::backups::plan::{choose_stored, plan_claim};
-use crate::change::backups::restore::{await_reports, is_reported, restore_reported};
+use crate::change::backups::restore::{NO_BACKUP, await_reports, is_reported, restore_reported};
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::Confirmation;
@@ -111,7 +112,7 @@ pub(super) async fn rebuild(
         return Ok(result);
     }
 
-    let text = "the cluster is rebuilt, but claims newer than the snapshot of etcd are empty or missing";
+    let text = "the cluster is rebuilt, but some claims are lost, empty or missing";
     let error = Error::new(ErrorClass::Partial, text).with_hints(commands);
     if result.run.failure.is_none() {
         return Err(error);
@@ -250,7 +251,7 @@ struct Data<'a> {
 }
 
 impl Data<'_> {
-    /// Returns the hints of [`Self::warn_about_other_claims`].
+    /// Returns a hint for each claim that still lacks its data.
     async fn restore(&self) -> Result<Vec<String>, Error> {
         let Operation { context, frontend, .. } = *self.operation;
         let cluster = kubernetes(context).await?;
@@ -268,10 +269,10 @@ impl Data<'_> {
                 error.summary()
             ));
         }
-        let commands = self.warn_about_other_claims(&claims);
+        let mut commands = self.warn_about_other_claims(&claims);
 
         if can_move_volumes(context.platform()) {
-            Box::pin(self.restore_claims(&claims)).await?;
+            commands.extend(Box::pin(self.restore_claims(&claims)).await?);
         }
         Ok(commands)
     }
@@ -317,8 +318,8 @@ impl Data<'_> {
         commands
     }
 
-    /// The volumes that have survived keep their data.
-    async fn restore_claims(&self, claims: &[Claim]) -> Result<(), Error> {
+    /// The volumes that have survived keep their data. Returns a hint for each lost one without a backup.
+    async fn restore_claims(&self, claims: &[Claim]) -> Result<Vec<String>, Error> {
         let Operation { context, frontend, .. } = *self.operation;
         Box::pin(self.runner.await_restores()).await?;
         let storage = await_reports(context, claims, ready_timeout(&context.blueprint)).await?;
@@ -331,6 +332,13 @@ impl Data<'_> {
             }
         }
         choose_stored(frontend, self.listing, self.runner.store().location(), &mut plans)?;
-        Box::pin(restore_reported(self.runner, frontend, &plans, &storage)).await
+
+        // These must not keep the rebuild from ending.
+        let (missing, plans): (Vec<_>, Vec<_>) = plans.into_iter().partition(|planned| {
+            matches!(planned.backup, PlannedBackup::Missing { .. })
+                && volume_of(&storage, &planned.claim).is_some_and(|volume| volume.is_lost)
+        });
+        Box::pin(restore_reported(self.runner, frontend, &plans, &storage)).await?;
+        Ok(missing.iter().map(|planned| format!("{}: {NO_BACKUP}", planned.claim)).collect())
     }
 }
