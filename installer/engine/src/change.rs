@@ -42,9 +42,7 @@ pub(crate) async fn checked_plan<'a>(
 ) -> Result<CheckedPlan<'a>, Error> {
     let plan = Box::pin(prepare::prepare(operation.context, operation.frontend, intent)).await?;
     let checked = Box::pin(plan.check()).await?;
-    if !operation.frontend.is_dry_run() {
-        Box::pin(backups::bucket::check(checked.plan(), operation.frontend)).await?;
-    }
+    Box::pin(backups::bucket::check(checked.plan(), operation.frontend)).await?;
     Ok(checked)
 }
 

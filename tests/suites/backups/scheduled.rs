@@ -108,9 +108,18 @@ fn wrong_credential_is_refused(world: &TestCluster, bucket: &Bucket) {
     let before = world.units();
     declare_bucket(world, bucket, "a-mistyped-secret");
 
-    let ran = run(world, "apply --yes", PREFLIGHT_FAILED, "the credential was rejected");
-    assert!(!printed(&ran, "a-mistyped-secret"), "{}", ran.tail());
+    for line in ["preflight", "apply --dry-run", "apply --yes"] {
+        let ran = run(world, line, PREFLIGHT_FAILED, "the credential was rejected");
+        assert!(!printed(&ran, "a-mistyped-secret"), "{}", ran.tail());
+    }
     assert_eq!(world.units(), before);
+
+    let seen = bucket.requests().len();
+    declare_bucket(world, bucket, SECRET);
+    run(world, "apply --dry-run", 0, "This was a dry run");
+    let requests = bucket.requests().split_off(seen);
+    let only_reads = requests.iter().all(|request| matches!(request.method.as_str(), "GET" | "HEAD"));
+    assert!(only_reads && !requests.is_empty(), "{requests:#?}");
 }
 
 fn masters_begin_to_back_up(world: &TestCluster, bucket: &Bucket) {

@@ -83,9 +83,14 @@ pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Er
         return Err(undeclared("node", node.as_str()).hint("use `-f` to specify the blueprint file"));
     }
     ops::warn_about_state(&context.project, &Terminal::new(global), &inspection.preview)?;
+
     let failures = inspection.preview.site_preflight().await;
     let now = inspection.preview.clock.now();
-    let preflight = Preflight::new(view(&context.stack, &inspection), &failures, node.as_ref(), now);
+    let mut preflight = Preflight::new(view(&context.stack, &inspection), &failures, node.as_ref(), now);
+    if node.is_none() {
+        preflight.bucket_error = ops::check_bucket_access(&context).await.err();
+    }
+
     print_view(global, now, |opts| preflight_text(&preflight, opts), || preflight_json(&preflight));
     Ok(if preflight.is_clear() { exit::SUCCESS } else { ErrorClass::Preflight.code() })
 }

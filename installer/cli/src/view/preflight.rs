@@ -1,6 +1,6 @@
 //! `castrum preflight`: the paths between sites, one row per node, then each failed check with its hint.
 
-use castrum_engine::ops::SiteFailure;
+use castrum_engine::ops::{Error, SiteFailure};
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_model::preflight::{PreflightCategory, PreflightFailure, PreflightReport, ROUTE_HINT};
@@ -24,6 +24,8 @@ pub struct Preflight<'a> {
     nodes: Vec<NodeSummary<'a>>,
     clocks: Vec<PreflightFailure>,
     paths: SitePaths<'a>,
+    /// Why the backup bucket cannot be listed.
+    pub bucket_error: Option<Error>,
 }
 
 impl<'a> Preflight<'a> {
@@ -44,7 +46,7 @@ impl<'a> Preflight<'a> {
             requests.any(|request| request.requirements.ignored.contains(&PreflightCategory::Clock));
         let mut clocks = check_clock_skew(cluster.observed, ignored);
         clocks.retain(|failure| only.is_none() || failure.peer.is_none() || failure.peer.as_ref() == only);
-        Self { cluster, sites, nodes, clocks, paths }
+        Self { cluster, sites, nodes, clocks, paths, bucket_error: None }
     }
 
     /// Whether preflight passes: no failure blocks installation, and every selected node of an existing
@@ -52,6 +54,7 @@ impl<'a> Preflight<'a> {
     pub fn is_clear(&self) -> bool {
         let passes = |node| !is_blocked(&self.cluster, node) && unmeasured(&self.cluster, node).is_none();
         self.sites.is_empty()
+            && self.bucket_error.is_none()
             && self.clocks.iter().all(|failure| failure.severity != Severity::Error)
             && self.nodes.iter().all(passes)
     }
@@ -173,6 +176,7 @@ fn headline(preflight: &Preflight<'_>) -> String {
     let missing = nodes.iter().filter_map(|node| unmeasured(cluster, node)).count();
     let reasons = [
         (sites.len(), counted(sites.len(), "site error")),
+        (usize::from(preflight.bucket_error.is_some()), "no access to the backup bucket".to_owned()),
         (clocks, counted(clocks, "clock error")),
         (blocked, format!("{blocked} of {total} blocked")),
         (missing, format!("{missing} of {total} not measured")),
@@ -182,7 +186,7 @@ fn headline(preflight: &Preflight<'_>) -> String {
 }
 
 pub fn preflight_text(preflight: &Preflight<'_>, opts: &Opts) -> String {
-    let Preflight { cluster, sites, nodes: all, clocks, paths } = preflight;
+    let Preflight { cluster, sites, nodes: all, clocks, paths, bucket_error } = preflight;
     let mut text = Text::new(opts);
     text.line(&headline(preflight));
     if !sites.is_empty() {
@@ -192,6 +196,11 @@ pub fn preflight_text(preflight: &Preflight<'_>, opts: &Opts) -> String {
             message_with_hint(&mut text, Tone::Bad, &message, failure.hint.as_deref().unwrap_or_default());
         }
     }
+    if let Some(error) = bucket_error {
+        text.heading("Backups");
+        message_with_hint(&mut text, Tone::Bad, &error.summary(), &error.hints.join("; "));
+    }
+
     clock_lines(&mut text, clocks, all.len() + 1);
     paths.write(&mut text);
     text.section("Nodes", &table(cluster, all, opts));
@@ -246,7 +255,7 @@ fn table(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> Str
 }
 
 pub fn preflight_json<'a>(preflight: &Preflight<'a>) -> Value {
-    let Preflight { cluster, sites, nodes: all, clocks, paths } = preflight;
+    let Preflight { cluster, sites, nodes: all, clocks, paths, bucket_error } = preflight;
     let node = |node: &NodeSummary<'a>| {
         let report = report(cluster, node);
         json::NodePreflight {
@@ -265,6 +274,9 @@ pub fn preflight_json<'a>(preflight: &Preflight<'a>) -> Value {
         clocks,
         paths: paths.json(),
         sites,
+        bucket: bucket_error
+            .as_ref()
+            .map(|error| json::Advice { message: error.summary(), hint: error.hints.join("; ") }),
         nodes: all.iter().map(node).collect(),
     };
     Document::Preflight(fields).to_value()

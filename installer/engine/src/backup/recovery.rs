@@ -7,20 +7,24 @@ use castrum_model::names::ClusterId;
 use castrum_state::keyring::{BackupKeysFile, KeyringFile, Unlock, storage_of};
 
 use crate::access::backup_store::{BackupSource, default_storage, own_keys, path_in};
-use crate::error::{Error, ErrorClass};
+use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 
 /// Fails unless the bucket of the `backup` section works, and the keyring can read the cluster's backups in it.
-pub(crate) async fn check_bucket(context: &Context) -> Result<(), Error> {
+/// A dry run only reads.
+pub(crate) async fn check_bucket(context: &Context, is_dry_run: bool) -> Result<(), Error> {
     if context.blueprint.backup.is_none() || !context.environment().has_machines() {
         return Ok(());
     }
 
     let bucket = default_storage(context)?;
     let cluster = context.record()?.map(|record| record.pins.cluster_id);
-    let probed = storage::probe(&*bucket, cluster.as_ref()).await;
-    probed.map_err(|error| Error { class: ErrorClass::Preflight, ..error.into() })?;
+    if is_dry_run {
+        bucket.directories().await?;
+    } else {
+        storage::probe(&*bucket, cluster.as_ref()).await?;
+    }
 
     let Some(cluster) = cluster else { return Ok(()) };
     let keys = context.project.has_keyring()?.then(|| own_keys(context, &cluster)).transpose()?;

@@ -67,6 +67,7 @@ pub use crate::access::kubeconfig::{
 pub use crate::access::node::{log_command, node_session};
 pub use crate::access::preview::Preview;
 pub use crate::access::site_preflight::SiteFailure;
+pub use crate::change::backups::bucket::check_bucket_access;
 pub use crate::change::backups::health::BackupHealth;
 pub use crate::change::billing::BilledItem;
 pub use crate::change::execute::ApplyResult;

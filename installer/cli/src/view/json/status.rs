@@ -187,6 +187,8 @@ pub struct Preflight<'a> {
     pub clocks: &'a [PreflightFailure],
     pub paths: Vec<NetworkPath<'a>>,
     pub sites: &'a [SiteFailure],
+    /// Why the backup bucket cannot be listed.
+    pub bucket: Option<Advice>,
     pub nodes: Vec<NodePreflight<'a>>,
 }
 

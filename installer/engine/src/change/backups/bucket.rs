@@ -9,9 +9,11 @@ use castrum_planner::lock::ClusterState;
 use castrum_state::keyring::KeyringFile;
 use serde_json::json;
 
+use crate::access::backup_store::default_storage;
 use crate::access::preview::Preview;
 use crate::access::within;
 use crate::backup::{check_bucket, former_cluster_warning, store_recovery_files};
+use crate::change::frontend::Frontend;
 use crate::change::intent::Goal;
 use crate::change::prepare::Plan;
 use crate::error::{Error, ErrorClass};
@@ -53,12 +55,30 @@ fn is_required(plan: &Plan<'_>) -> Result<bool, Error> {
     Ok(!is_same_credential || !is_applied(&context.blueprint, &record.state))
 }
 
-/// Writes to the bucket as a test. Only warns about a bucket that has worked before, so that its outage blocks no repair.
-pub(crate) async fn check(plan: &Plan<'_>, notifier: &dyn Notifier) -> Result<(), Error> {
+/// Fails if the blueprint has a bucket that this machine cannot list. Needs no keyring.
+pub async fn check_bucket_access(context: &Context) -> Result<(), Error> {
+    if context.blueprint.backup.is_none() || !context.environment().has_machines() {
+        return Ok(());
+    }
+
+    let bucket = default_storage(context)?;
+    within(REQUIRED_TIMEOUT, async { bucket.directories().await.map(drop).map_err(Error::from) }).await
+}
+
+/// Tests the bucket. Only warns about a bucket that has worked before, so that its outage blocks no repair.
+pub(crate) async fn check(plan: &Plan<'_>, frontend: &dyn Frontend) -> Result<(), Error> {
     let Some(settings) = &plan.context.blueprint.backup else { return Ok(()) };
+    let is_dry_run = frontend.is_dry_run();
+    // Such a run has read its store already, and has not fetched a missing keyring.
+    if is_dry_run && plan.intent.goal == Goal::Restore {
+        return Ok(());
+    }
+
     let must_work = is_required(plan)?;
     let limit = if must_work { REQUIRED_TIMEOUT } else { OPTIONAL_TIMEOUT };
-    let Err(error) = within(limit, Box::pin(check_bucket(plan.context))).await else { return Ok(()) };
+    let Err(error) = within(limit, Box::pin(check_bucket(plan.context, is_dry_run))).await else {
+        return Ok(());
+    };
 
     let bucket = &settings.to;
     if must_work {
@@ -67,7 +87,7 @@ pub(crate) async fn check(plan: &Plan<'_>, notifier: &dyn Notifier) -> Result<()
         return Err(Error { class: ErrorClass::Preflight, ..error }
             .hint("correct the `backup` section, or run the command again when the bucket works"));
     }
-    notifier.note(&format!("warning: backups cannot be stored in `{bucket}`: {}\n", error.summary()));
+    frontend.note(&format!("warning: backups cannot be stored in `{bucket}`: {}\n", error.summary()));
     Ok(())
 }
 
