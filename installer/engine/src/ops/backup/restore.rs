@@ -81,7 +81,15 @@ pub async fn restore(
     options: &RestoreOptions,
 ) -> Result<Restored, Error> {
     require_data(context)?;
-    let operation = Operation::begin(context, frontend, "restore")?;
+    let operation = Operation::begin(context, frontend, "backup restore")?;
+    if options.source.cluster.is_none() && context.record()?.is_none() {
+        let path = context.project.lock_path();
+        let text =
+            format!("the lock file `{}` is missing, so the cluster to restore is unknown", path.display());
+        return Err(Error::other(text)
+            .hint("check it out from version control; `castrum apply` would create an empty cluster"));
+    }
+
     if !frontend.is_dry_run() {
         Box::pin(fetch_keyring(context, frontend, &options.source)).await?;
     }

@@ -12,7 +12,7 @@ use crate::project::context::Context;
 /// Stops tracking a site or existing host that was removed from the blueprint and no longer exists. Until it
 /// is forgotten, every run checks it for leftover resources.
 pub fn forget(context: &Context, frontend: &dyn Frontend, name: &str) -> Result<(), Error> {
-    let _operation = Operation::begin(context, frontend, "forget")?;
+    let _operation = Operation::begin(context, frontend, "state forget")?;
     let mut record = context.existing_record()?;
     let former = record.former(&context.blueprint);
     if !former.contains(name) {

@@ -192,7 +192,7 @@ pub async fn commit_upgrade(
     frontend: &dyn Frontend,
     options: ApplyOptions,
 ) -> Result<ApplyResult, Error> {
-    let operation = Operation::begin(context, frontend, "commit")?;
+    let operation = Operation::begin(context, frontend, "upgrade --commit")?;
     let mut next = context.existing_record()?;
     refuse_unapplied_pins(&context.project, &next.pins)?;
     let mut bundle = None;

@@ -199,7 +199,7 @@ impl<'a> Discovery<'a> {
     /// Replaces missing or stale state with the newest copy on the masters. Returns whether it did.
     fn recover_state(&mut self, frontend: &dyn Frontend) -> Result<bool, Error> {
         let context = self.context;
-        let _operation = Operation::begin(context, frontend, "recover")?;
+        let _operation = Operation::begin(context, frontend, "state recover")?;
         let copies = self.identified.state_copies.drain(..).chain(self.preview.newer_state.take());
         let Some(copy) = newer_copy(&context.project, copies)? else {
             return self.preview.refuse_outdated_state(&context.project).map(|()| false).map_err(|error| {
@@ -236,7 +236,7 @@ impl<'a> Discovery<'a> {
 
     /// Creates the keyring if necessary, and re-enrolls the nodes that do not trust it yet.
     async fn readmit(mut self, frontend: &dyn Frontend, to_readmit: &OldCaNodes) -> Result<RunResult, Error> {
-        let operation = Operation::begin(self.context, frontend, "recover")?;
+        let operation = Operation::begin(self.context, frontend, "state recover")?;
         let seeds = Seeds::most_recent(std::mem::take(&mut self.identified.seeds));
 
         let Preview { desired, observed, clock, .. } = &self.preview;
