@@ -299,6 +299,13 @@ fn written_retention_replaces_the_whole_default() {
 }
 
 #[test]
+fn hint_names_a_trailing_slash() {
+    let text = blueprint_with_backup("to: s3://b/prod/");
+    let shown = check(&read("test.yaml", text.as_bytes())).unwrap_err().render();
+    assert!(shown.contains("remove the trailing slash"), "{shown}");
+}
+
+#[test]
 fn unusable_backup_section_has_one_error_that_shows_no_secret() {
     for (fields, code) in [
         ("to: s3://ours", Code::Conflict),

@@ -33,7 +33,7 @@ impl ScalarValue {
     pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::Null => "nothing",
-            Self::Bool(_) => "true or false",
+            Self::Bool(_) => "a boolean",
             Self::Integer(_) | Self::Unsigned(_) | Self::Float(_) => "a number",
             Self::Text => "text",
         }

@@ -154,6 +154,8 @@ impl<'a> Walker<'a> {
             let message = format!("{path} must be {}; {} is {given}", format.spec().title, quote(text));
             let hint = if format.accepts(text) {
                 format!("quote it: \"{text}\"")
+            } else if format.accepts(text.trim_end_matches('/')) {
+                "remove the trailing slash".to_owned()
             } else {
                 format.spec().rule.to_owned()
             };
