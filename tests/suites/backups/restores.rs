@@ -136,7 +136,7 @@ pub fn damaged_backup_neither_overwrites_nor_starts_a_pod(world: &TestCluster) {
 
     app.stop();
     world.kubectl(&["delete", "pvc", &app.claim]);
-    app.restore(&backup.name, FAILED, "castrum backup cancel");
+    app.restore(&backup.name, FAILED, "neither pods nor backups: default/data-damage-0");
     app.resume();
     world.await_field("pod/damage-0", "{.status.conditions[0].reason}", "Unschedulable");
     run(

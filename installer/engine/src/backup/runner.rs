@@ -282,10 +282,10 @@ fn job_failures(job: &BackupJob) -> Vec<Error> {
     if failures.is_empty() {
         failures.push(Error::other(format!("the job {} failed", job.name())));
     }
-    if !status.held.is_empty() {
+    if !status.incomplete.is_empty() {
         let text = format!(
             "these claims stay held, and get neither pods nor backups: {}",
-            status.held.iter().join(", ")
+            status.incomplete.iter().join(", ")
         );
         failures.push(Error::other(text).hint(format!(
             "restore them again, from another backup if this one is damaged; or run `castrum backup cancel {}` to \

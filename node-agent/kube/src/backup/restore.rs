@@ -22,28 +22,12 @@ use itertools::Itertools as _;
 use super::claims::{self, Claim};
 use super::client::{FileLocation, Worker};
 use super::watchdog::Watchdog;
-use super::{Cluster, Job, with_hint};
+use super::{Cluster, Job};
 use crate::volumes::holds::target;
 pub use hold::reconcile_holds;
 
 /// Continues the restore from the job's stage. The pods stop once for all claims.
 pub async fn run(cluster: &Cluster, job: &Job, items: &[RestoreItem], save_first: bool) -> Result<()> {
-    let Err(error) = Box::pin(run_stages(cluster, job, items, save_first)).await else { return Ok(()) };
-
-    let incomplete = job.status().incomplete;
-    if incomplete.is_empty() {
-        return Err(error);
-    }
-    let hint = format!(
-        "the files of {} may be incomplete, so no pod gets them until another restore succeeds, \
-         or until you run `castrum backup cancel {}`",
-        incomplete.iter().join(", "),
-        job.name()
-    );
-    Err(with_hint(&error, &hint))
-}
-
-async fn run_stages(cluster: &Cluster, job: &Job, items: &[RestoreItem], save_first: bool) -> Result<()> {
     let targets: Vec<ClaimName> = items.iter().filter_map(target).cloned().collect();
     ensure!(targets.iter().sorted().dedup().count() == targets.len(), "two backups have the same target");
 
@@ -119,14 +103,15 @@ impl StoredFiles {
         id: &str,
         progress: &dyn Fn(String),
     ) -> Result<()> {
-        let subject = format!("`{}` on {}", self.backup.name, worker.node);
+        let name = &self.backup.name;
         let watchdog = Watchdog::for_bytes(self.snapshot.bytes);
         let progress = watchdog.observe(progress);
-        let report = |count: u64| progress(format!("restoring {subject}: {}", bytes(count)));
+        let report =
+            |count: u64| progress(format!("restoring `{name}` on {}: {}", worker.node, bytes(count)));
         report(0);
 
         let work = Box::pin(worker.restore(&self.repository, &self.snapshot, location, id, &report));
-        watchdog.guard(work).await.with_context(|| format!("failed to restore {subject}"))
+        watchdog.guard(work).await.with_context(|| format!("failed to restore `{name}`"))
     }
 
     /// Reads all data of the repository.
