@@ -45,6 +45,9 @@ impl Error {
 
     pub fn hint(&self) -> Option<String> {
         let hint: &str = match self {
+            Self::Storage { cause, .. } if cause.starts_with("the credential") => {
+                "check the bucket's credential and endpoint; the masters keep their old credential until `castrum apply`"
+            }
             Self::Storage { location, .. } if location.contains("://") => {
                 "check the bucket's URL, endpoint and region, and that its credential may list, read, write and delete"
             }

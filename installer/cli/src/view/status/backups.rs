@@ -4,7 +4,7 @@ use castrum_engine::ops::BackupHealth;
 use castrum_state::text::clean;
 
 use super::MAX_SHOWN;
-use crate::view::style::{Text, Tone, age};
+use crate::view::style::{Text, Tone, age, comma_list};
 
 pub(super) fn backup_section(text: &mut Text, health: &BackupHealth) {
     text.heading("Backups");
@@ -25,6 +25,13 @@ pub(super) fn backup_section(text: &mut Text, health: &BackupHealth) {
     text.wrapped(2, &format!("  {}", clean(&summary)));
 
     let shown = text.opts.limit(MAX_SHOWN);
+    let missing: Vec<_> = health.subjects.iter().filter(|entry| entry.last_backup.is_none()).collect();
+    if !missing.is_empty() {
+        let names = comma_list(missing.iter().take(shown).map(|entry| &entry.subject));
+        let more = if missing.len() > shown { ", ..." } else { "" };
+        text.styled(Tone::Warn, 4, &format!("  no backup yet: {}{more}", clean(&names)));
+    }
+
     for problem in health.problems.iter().take(shown) {
         text.styled(Tone::Bad, 4, &format!("  ! {}: {}", clean(&problem.subject), clean(&problem.message)));
     }
