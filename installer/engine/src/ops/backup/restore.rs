@@ -80,8 +80,6 @@ pub async fn restore(
     frontend: &dyn Frontend,
     options: &RestoreOptions,
 ) -> Result<Restored, Error> {
-    require_data(context)?;
-    let operation = Operation::begin(context, frontend, "backup restore")?;
     if options.source.cluster.is_none() && context.record()?.is_none() {
         let path = context.project.lock_path();
         let text =
@@ -90,6 +88,8 @@ pub async fn restore(
             .hint("check it out from version control; `castrum apply` would create an empty cluster"));
     }
 
+    require_data(context)?;
+    let operation = Operation::begin(context, frontend, "backup restore")?;
     if !frontend.is_dry_run() {
         Box::pin(fetch_keyring(context, frontend, &options.source)).await?;
     }
