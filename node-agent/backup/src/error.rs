@@ -58,7 +58,8 @@ impl Error {
                 "correct the variable or file that `backup.credentials` names, and run `castrum apply`"
             }
             Self::Fenced { .. } => {
-                "finish the restore with `castrum apply`; if these machines were replaced, shut them down"
+                "finish the restore with `castrum apply`, or the rebuild with `castrum backup restore --all`; \
+                 if these machines were replaced, shut them down"
             }
             Self::Missing { .. } => "run `castrum backup list` to see the available backups",
             Self::Damaged { cause, .. } | Self::NewestUnknown { cause, .. } if cause == KEY_MISSING => {

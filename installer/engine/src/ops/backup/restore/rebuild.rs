@@ -12,7 +12,6 @@ use castrum_backup::Listing;
 use castrum_kube_api::backups::RestoreItem;
 use castrum_model::backup::{Backup, BackupSubject};
 use castrum_model::names::{NodeName, SiteName, Timestamp};
-use castrum_planner::claim_backups::PlannedBackup;
 use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_software::kubernetes::claim_access::{self, Claim};
 use castrum_software::kubernetes::health::delete_other_nodes;
@@ -25,11 +24,12 @@ use crate::access::kubernetes::kubernetes;
 use crate::access::preview::{Preview, preview_with};
 use crate::access::volumes::{can_move_volumes, ready_timeout, reassign_misplaced, volume_of};
 use crate::backup::{
-    BackupRunner, backs_up_volumes, choose_newest, components_with_backups, refuse_recent_reset,
+    BackupRunner, backs_up_volumes, choose_newest, components_with_backups, publish_epoch,
+    refuse_recent_reset,
 };
 use crate::change::approve::approve;
 use crate::change::backups::plan::{choose_stored, plan_claim};
-use crate::change::backups::restore::{NO_BACKUP, await_reports, is_reported, restore_reported};
+use crate::change::backups::restore::{await_reports, is_reported, restore_reported};
 use crate::change::converge;
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::Confirmation;
@@ -48,6 +48,15 @@ enum Masters {
     Silent(String),
     /// Their providers list no machine for them.
     Gone,
+}
+
+/// The claims that a rebuild leaves to the user.
+#[derive(Default)]
+struct Unrestored {
+    /// Names those whose restore has failed.
+    failure: Option<Error>,
+    /// A hint for each that is newer than the snapshot of etcd.
+    commands: Vec<String>,
 }
 
 pub(super) async fn rebuild(
@@ -98,21 +107,48 @@ pub(super) async fn rebuild(
         return Ok(failed);
     }
 
-    let mut commands = Vec::new();
+    let mut unrestored = Unrestored::default();
     if backs_up_volumes(context) {
         let has_successor = components.iter().any(|snapshot| precedes_reset(&listing, snapshot));
         let data = Data { operation, runner, source, listing: &listing, snapshot_time, has_successor };
         let restored = runner.until_cancelled(&frontend.cancellation(), Box::pin(data.restore())).await;
-        commands = restored.inspect_err(|_| frontend.note(continuation))?;
+        unrestored = restored.inspect_err(|_| frontend.note(continuation))?;
     }
+    Box::pin(finish(operation, source, unrestored)).await
+}
+
+/// Ends the rebuild even if claims have failed, because the others already serve clients and need backups.
+/// A lost or incomplete volume gets no backup, so it displaces none.
+async fn finish(
+    operation: &Operation<'_>,
+    source: &BackupSource,
+    unrestored: Unrestored,
+) -> Result<ApplyResult, Error> {
+    let Unrestored { failure, commands } = unrestored;
+    let context = operation.context;
     context.project.update_state(|record| record.state.apply(StateChange::EndRebuild))?;
+
+    if let Some(mut failure) = failure {
+        if let Err(error) = Box::pin(publish_epoch(context)).await {
+            failure.causes.push(format!("the masters take no backups yet: {}", error.summary()));
+        }
+        let flag = source.directory_flag();
+        return Err(failure
+            .context("the cluster is rebuilt, but some claims lack their data")
+            .hint(format!(
+                "for each, run `castrum backup restore NAME{flag}`, or delete the claim and its pods"
+            ))
+            .with_hints(commands)
+            .hint("then run `castrum apply`, which also retries the volumes that are still lost"));
+    }
+
     let intent = Intent { has_restored_claims: true, ..Intent::default() };
     let mut result = Box::pin(converge(operation, intent)).await?;
     if commands.is_empty() {
         return Ok(result);
     }
 
-    let text = "the cluster is rebuilt, but some claims are lost, empty or missing";
+    let text = "the cluster is rebuilt, but claims newer than the snapshot of etcd are empty or missing";
     let error = Error::new(ErrorClass::Partial, text).with_hints(commands);
     if result.run.failure.is_none() {
         return Err(error);
@@ -251,8 +287,7 @@ struct Data<'a> {
 }
 
 impl Data<'_> {
-    /// Returns a hint for each claim that still lacks its data.
-    async fn restore(&self) -> Result<Vec<String>, Error> {
+    async fn restore(&self) -> Result<Unrestored, Error> {
         let Operation { context, frontend, .. } = *self.operation;
         let cluster = kubernetes(context).await?;
         // The pods have annotations for their claims, and are deleted with their Nodes.
@@ -269,12 +304,14 @@ impl Data<'_> {
                 error.summary()
             ));
         }
-        let mut commands = self.warn_about_other_claims(&claims);
+        let commands = self.warn_about_other_claims(&claims);
 
-        if can_move_volumes(context.platform()) {
-            commands.extend(Box::pin(self.restore_claims(&claims)).await?);
-        }
-        Ok(commands)
+        let failure = if can_move_volumes(context.platform()) {
+            Box::pin(self.restore_claims(&claims)).await?
+        } else {
+            None
+        };
+        Ok(Unrestored { failure, commands })
     }
 
     async fn restore_images(&self) -> Result<(), Error> {
@@ -318,8 +355,8 @@ impl Data<'_> {
         commands
     }
 
-    /// The volumes that have survived keep their data. Returns a hint for each lost one without a backup.
-    async fn restore_claims(&self, claims: &[Claim]) -> Result<Vec<String>, Error> {
+    /// The volumes that have survived keep their data. Returns the failures of single claims.
+    async fn restore_claims(&self, claims: &[Claim]) -> Result<Option<Error>, Error> {
         let Operation { context, frontend, .. } = *self.operation;
         Box::pin(self.runner.await_restores()).await?;
         let storage = await_reports(context, claims, ready_timeout(&context.blueprint)).await?;
@@ -332,13 +369,6 @@ impl Data<'_> {
             }
         }
         choose_stored(frontend, self.listing, self.runner.store().location(), &mut plans)?;
-
-        // These must not keep the rebuild from ending.
-        let (missing, plans): (Vec<_>, Vec<_>) = plans.into_iter().partition(|planned| {
-            matches!(planned.backup, PlannedBackup::Missing { .. })
-                && volume_of(&storage, &planned.claim).is_some_and(|volume| volume.is_lost)
-        });
-        Box::pin(restore_reported(self.runner, frontend, &plans, &storage)).await?;
-        Ok(missing.iter().map(|planned| format!("{}: {NO_BACKUP}", planned.claim)).collect())
+        Ok(Box::pin(restore_reported(self.runner, frontend, &plans, &storage)).await.err())
     }
 }
