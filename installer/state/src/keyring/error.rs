@@ -190,13 +190,14 @@ impl KeyringError {
                 "unset CASTRUM_KEYRING_PASSPHRASE and CASTRUM_KEYRING_PASSPHRASE_FILE"
             }
             Self::KeyFileMissing { key } => &format!(
-                "run the command as the user, and with the HOME, that created this cluster, or copy {} from that \
-                 user; if the key is permanently lost, remove the keyring and run `castrum state recover` to create \
-                 a new one",
+                "run the command as the user, and with the HOME, that created this cluster, or copy the recovery key \
+                 to {}; if the key is permanently lost and the cluster still runs, remove the keyring and run \
+                 `castrum state recover` to create a new one",
                 key.display()
             ),
             Self::KeyFileInvalid { key } | Self::WrongKeyFile { key, .. } => &format!(
-                "copy {} from the machine that created this cluster; if the key is permanently lost, \
+                "copy {} from the machine that created this cluster, or put the recovery key there; \
+                 if the key is permanently lost and the cluster still runs, \
                  remove the keyring and run `castrum state recover` to create a new one",
                 key.display()
             ),

@@ -99,7 +99,8 @@ async fn prepare(operation: Operation<'_>, claim: &Claim) -> Result<Repository> 
         let inventory = operation.cluster.worker(&node).await?.inventory().await?;
         ensure!(
             inventory.volumes.contains(volume),
-            "{node} lacks its volume; if that is lost, run `castrum apply` to restore its newest backup"
+            "{node} lacks its volume; if that is lost, `castrum apply` restores its newest backup; \
+             if it has none, delete the claim and its pods"
         );
     }
 

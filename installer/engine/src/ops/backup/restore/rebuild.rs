@@ -96,9 +96,7 @@ pub(super) async fn rebuild(
             approve(frontend, Confirmation::Implied("This continues the rebuild of the cluster."))?;
         } else {
             let next = Box::pin(begin(operation, record, masters, confirm_lost)).await?;
-            for backup in last_backups(&listing).filter(|backup| backup.component().is_none()) {
-                frontend.note(&format!("the newest backup of {} is {}\n", backup.subject(), backup.name));
-            }
+            frontend.note(&describe_stored(&listing));
             result = Some(Box::pin(restore_components(operation, store, &components, Some(next))).await?);
         }
     }
@@ -192,6 +190,14 @@ fn choose(
     let mut choice = choose_newest(listing, &[subject])?;
     operation.frontend.note(&choice.notes.concat());
     Ok(choice.backups.pop())
+}
+
+/// One line for the images and for each name of a claim. Only the restored etcd tells which claims exist.
+fn describe_stored(listing: &Listing) -> String {
+    let of_files = listing.backups.iter().filter(|backup| backup.component().is_none());
+    let newest: BTreeMap<_, _> =
+        of_files.map(|backup| (backup.subject().to_string(), &backup.name)).collect();
+    newest.iter().map(|(subject, name)| format!("the store has backups of {subject} up to {name}\n")).join("")
 }
 
 /// The last backup of each subject, whatever its quality.
