@@ -11,6 +11,7 @@ use super::http::{create_server_certificate, curl, curl_from, host_address};
 use super::workloads::{self, CHANGE_TIMEOUT, SYSTEM_IMAGE, await_page, fetch, start_pod, web_pod};
 use super::{apply, await_ready_nodes, printed};
 use crate::e2e::team::s3::S3Emulator;
+use crate::volumes::assert_ends;
 use crate::world::{
     RunningProcess, SETTLE_TIMEOUT, Scenario, TestCluster, poll_until, run_scenarios, scenario, setup,
     teardown,
@@ -51,6 +52,7 @@ fn one_machine_is_a_cluster_with_backups_and_oidc_login() {
             scenario("overdue", &|world| status_warns_until_the_backup_arrives(world, &bucket))
                 .needs(&["bucket"]),
             scenario("rebuild", &lost_machine_returns_from_the_buckets).needs(&["write to volume", "bucket"]),
+            scenario("partial rebuild", &failed_claim_does_not_keep_the_rebuild_open).needs(&["rebuild"]),
             scenario("OIDC", &oidc_user_has_the_rights_of_their_group),
             teardown("destroy", &|world| destroy_takes_a_final_backup(world, &bucket)).needs(&["bucket"]),
         ],
@@ -130,6 +132,25 @@ fn lost_machine_returns_from_the_buckets(world: &TestCluster) {
     workloads::assert_secret_is_encrypted(world);
     // The epoch must admit the new master to the bucket.
     world.run_ok(&["backup", "create", "--claim=default/data-store-0"]);
+}
+
+fn failed_claim_does_not_keep_the_rebuild_open(world: &TestCluster) {
+    let claim = "--claim=default/data-store-0";
+    world.run_ok(&["backup", "create", "--to=kept"]);
+    let repository = fs::read_dir(world.dir().join(format!("kept/cluster-{}/restic", world.id())))
+        .expect("the repositories")
+        .map(|entry| entry.expect("an entry").path())
+        .find(|path| path.to_string_lossy().contains("default--data-store-0"));
+    fs::remove_dir_all(repository.expect("the claim's repository")).expect("it is deleted");
+
+    world.delete_machines(&["masters-1"]);
+    let rebuild = world.start(&["backup", "restore", "--all", "--from=kept", "--yes"]);
+    assert_ends(rebuild, 25, "some claims lack their data");
+
+    // The master writes to the bucket again, even without an `apply`.
+    world.run_ok(&["backup", "restore", claim, "--yes"]);
+    world.run_ok(&["backup", "create", claim]);
+    workloads::assert_volume_has_data(world);
 }
 
 fn oidc_user_has_the_rights_of_their_group(world: &TestCluster) {

@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 
-pub(crate) const NO_BACKUP: &str = "it has no backup; delete the claim and its pods to get an empty volume";
+const NO_BACKUP: &str = "it has no backup; delete the claim and its pods to get an empty volume";
 
 /// Waits up to `timeout` for the nodes to report their volumes.
 pub(crate) async fn restore_claims(
