@@ -150,6 +150,9 @@ pub struct ComponentSnapshot {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ResticSnapshot {
     pub id: Digest,
+    /// The number of the repository, from 0. A damaged repository is followed by the next.
+    #[serde(default)]
+    pub generation: u32,
     pub files: u64,
     /// The disk space that the files used.
     pub bytes: u64,

@@ -10,7 +10,7 @@
 //!   records/NAME.DIGEST     one for each complete backup
 //!   index                   a cache of the records
 //!   snapshots/NAME.age      the data of a component
-//!   restic/SUBJECT-KEYID/   the files of a claim, or the images
+//!   restic/SUBJECT-KEYID/   the files of a claim, or the images; later generations end in `-N`
 //! ```
 
 mod error;

@@ -63,20 +63,26 @@ pub struct Repository {
     store: Store,
     /// The storage key of the repository's directory.
     prefix: String,
+    generation: u32,
     password: Zeroizing<String>,
 }
 
 impl Repository {
-    pub(crate) fn new(store: Store, subject: &BackupSubject, key_id: &str) -> Result<Self> {
+    pub(crate) fn new(store: Store, subject: &BackupSubject, key_id: &str, generation: u32) -> Result<Self> {
         let stem = names::stem(subject);
         let name = match subject {
             BackupSubject::Images => format!("{stem}-{key_id}"),
             BackupSubject::Claim { uid, .. } if names::is_plain(uid) => format!("{stem}-{uid}-{key_id}"),
             _ => return Err(Error::Invalid(format!("{subject} has no restic repository"))),
         };
+        let name = if generation == 0 { name } else { format!("{name}-{generation}") };
 
         let password = store.keys().get(key_id)?.derive(&format!("restic {name}"));
-        Ok(Self { prefix: store.key(&format!("restic/{name}")), store, password })
+        Ok(Self { prefix: store.key(&format!("restic/{name}")), store, generation, password })
+    }
+
+    pub fn generation(&self) -> u32 {
+        self.generation
     }
 
     pub fn password(&self) -> &str {
@@ -92,16 +98,30 @@ impl Repository {
         Ok(self.size(&RepositoryFile::Config).await?.is_some())
     }
 
+    /// A damaged repository is neither extended nor pruned, so that `restic repair` can still save its data.
+    pub async fn is_damaged(&self) -> Result<bool> {
+        let has_lost_config = !self.exists().await? && !self.list("data").await?.is_empty();
+        Ok(has_lost_config || self.has_damage_marker().await?)
+    }
+
+    pub async fn mark_damaged(&self) -> Result<()> {
+        self.store.check_epoch().await?;
+        let text = Bytes::from("restic has found damage, so this repository gets no further backups\n");
+        self.store.storage().write(&self.damage_marker(), text).await
+    }
+
+    async fn has_damage_marker(&self) -> Result<bool> {
+        Ok(self.store.storage().size(&self.damage_marker()).await?.is_some())
+    }
+
+    fn damage_marker(&self) -> String {
+        format!("{}/damaged", self.prefix)
+    }
+
     /// Removes the key that an interrupted `restic init` has left, because restic would refuse to run again.
     pub async fn prepare_init(&self) -> Result<()> {
-        if self.exists().await? {
+        if self.exists().await? || self.is_damaged().await? {
             return Ok(());
-        }
-        if !self.list("data").await?.is_empty() {
-            let location = self.location();
-            return Err(Error::Invalid(format!(
-                "`{location}` has lost its file `config`; put it back, or move the directory away"
-            )));
         }
         self.clear("keys").await
     }
@@ -130,7 +150,12 @@ impl Repository {
         self.clear("index").await?;
         self.clear("data").await?;
         self.remove(&RepositoryFile::Config).await?;
-        self.clear("keys").await
+        self.clear("keys").await?;
+
+        if self.has_damage_marker().await? {
+            self.store.storage().remove(&self.damage_marker()).await?;
+        }
+        Ok(())
     }
 
     async fn clear(&self, directory: &'static str) -> Result<()> {

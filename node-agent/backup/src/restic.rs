@@ -194,7 +194,7 @@ mod tests {
 
     #[tokio::test]
     async fn node_cannot_damage_a_repository_or_leave_it() {
-        let repository = store(&memory()).repository(&BackupSubject::Images, &keys().active_id()).unwrap();
+        let repository = store(&memory()).repository(&BackupSubject::Images, &keys().active_id(), 0).unwrap();
         let send = async |permission, method: &str, path: &str, body: &'static str| {
             let request = Request::builder().method(method).uri(path).body(body.to_owned()).unwrap();
             let server = Arc::new(Server::new(repository.clone(), permission));

@@ -69,8 +69,32 @@ impl Store {
     }
 
     /// The restic repository of a claim or of the images. It need not exist.
-    pub fn repository(&self, subject: &BackupSubject, key_id: &str) -> Result<Repository> {
-        Repository::new(self.clone(), subject, key_id)
+    pub fn repository(&self, subject: &BackupSubject, key_id: &str, generation: u32) -> Result<Repository> {
+        Repository::new(self.clone(), subject, key_id, generation)
+    }
+
+    /// The repository for the subject's next backup. It has no known damage, because restic would reuse damaged data.
+    pub async fn writable_repository(&self, subject: &BackupSubject, stored: &Listing) -> Result<Repository> {
+        let key = self.keys.active_id();
+        let backups = stored.of(subject).into_iter().filter(|backup| backup.key == key);
+        let last_used =
+            backups.filter_map(Backup::files).map(|files| files.generation).max().unwrap_or_default();
+
+        let mut generation = last_used;
+        loop {
+            let repository = self.repository(subject, &key, generation)?;
+            if !repository.is_damaged().await? {
+                return Ok(repository);
+            }
+
+            // Otherwise, each failed attempt could leave another full copy.
+            let is_unused = generation > last_used;
+            if is_unused && !stored.has_unreadable(subject) {
+                repository.remove_all().await?;
+                return Ok(repository);
+            }
+            generation += 1;
+        }
     }
 
     pub(crate) fn key(&self, path: &str) -> String {

@@ -1,4 +1,6 @@
-//! The checks that the owners of claims declare.
+//! Tests of backups, and the checks that the owners of claims declare.
+
+use std::fs;
 
 use castrum_model::backup::Verification;
 
@@ -78,4 +80,33 @@ pub fn lack_of_room_is_no_verdict(world: &TestCluster) {
     app.verify(&backup, 0, ", checked");
     let result = app.backups().remove(0).verification;
     assert!(matches!(result, Verification::Restored { checked: true, .. }), "{result:?}");
+}
+
+pub fn damaged_repository_is_replaced(world: &TestCluster) {
+    let app = App::start(world, "rotten", XFS_NODE, IDLE);
+    app.write("kept");
+    let mut backups = vec![app.back_up("")];
+
+    let mut damaged = Vec::new();
+    for directory in ["data", "index", "snapshots"] {
+        for (_, path) in app.stored_files() {
+            if path.iter().rev().take(3).any(|name| name == directory) {
+                fs::write(&path, "damaged").expect("the file is written");
+                damaged.push(path);
+            }
+        }
+        backups.push(app.back_up(""));
+    }
+    assert!(damaged.iter().all(|path| path.exists()), "{damaged:#?}");
+
+    let good = backups.pop().expect("a backup");
+    assert_eq!(good.files().expect("files").generation, 3);
+    for backup in backups {
+        run(world, &format!("backup delete --yes --from rotten {}", backup.name), 0, "");
+    }
+    assert!(damaged.iter().all(|path| !path.exists()), "{damaged:#?}");
+
+    app.write("changed");
+    app.restore(&format!("{} --allow-data-loss", good.name), 0, "restored");
+    assert_eq!(app.read(), "kept");
 }

@@ -35,6 +35,7 @@ fn claims_return_from_a_directory() {
         scenario("undo", &restores::replaced_data_is_saved_first),
         scenario("recreated claim", &restores::empty_successor_does_not_displace_the_backup),
         scenario("failed restore", &restores::damaged_backup_neither_overwrites_nor_starts_a_pod),
+        scenario("damaged repository", &checks::damaged_repository_is_replaced),
         scenario("failing check", &checks::rejected_backup_is_passed_over),
         scenario("isolated check", &checks::check_has_neither_network_nor_credentials),
         scenario("confined restore", &attacks::restore_writes_only_into_its_volume),

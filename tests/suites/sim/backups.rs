@@ -157,7 +157,13 @@ impl World {
         let content = ClaimBackup {
             claim,
             uid,
-            files: ResticSnapshot { id: Digest::from_bytes([0; 32]), files: 1, bytes: 1, added_bytes: 1 },
+            files: ResticSnapshot {
+                id: Digest::from_bytes([0; 32]),
+                generation: 0,
+                files: 1,
+                bytes: 1,
+                added_bytes: 1,
+            },
             consistency: if is_live {
                 Consistency::Live { cause: Some(String::new()) }
             } else {

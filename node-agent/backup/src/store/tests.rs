@@ -155,7 +155,7 @@ async fn writer_of_an_old_epoch_reads_but_changes_nothing() {
     let storage = memory();
     let [old, new] = [0, 2].map(|epoch| store(&storage).fenced(epoch));
     let first = backup("a/db", day(0));
-    let repository = old.repository(&first.subject(), &keys().active_id()).unwrap();
+    let repository = old.repository(&first.subject(), &keys().active_id(), 0).unwrap();
     let snapshot = RepositoryFile::Hashed { directory: "snapshots", digest: Digest::of(b"") };
     repository.create(&snapshot, Bytes::new()).await.unwrap();
     old.commit(&first).await.unwrap();
@@ -173,7 +173,7 @@ async fn writer_of_an_old_epoch_reads_but_changes_nothing() {
     assert_eq!(store(&storage).fenced(0).get(&first.name).await.unwrap(), first);
     assert_eq!(storage.list("cluster-070707070707").await.unwrap(), before);
 
-    let repository = new.repository(&first.subject(), &first.key).unwrap();
+    let repository = new.repository(&first.subject(), &first.key, 0).unwrap();
     assert!(!repository.forget_others(&BTreeSet::from([Digest::of(b"")])).await.unwrap());
     assert!(repository.forget_others(&BTreeSet::new()).await.unwrap());
     assert!(!repository.has_snapshot(&Digest::of(b"")).await.unwrap());

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use castrum_backup::Repository;
 use castrum_backup::restic::{Permission, Server};
 use castrum_model::backup::ResticSnapshot;
@@ -15,6 +15,7 @@ use tokio::io::{AsyncBufRead, AsyncWriteExt as _, BufReader};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
+use super::explain;
 use super::worker::protocol::{
     self, BUFFER_BYTES, CloneReport, Failure, NodeVolumes, PORT, Request, ResticAction,
 };
@@ -131,11 +132,17 @@ impl Worker {
         repository: &Repository,
         progress: &dyn Fn(u64),
     ) -> Result<ResticSnapshot> {
-        let snapshot = self.run_restic(repository, ResticAction::BackUp(source), progress).await?;
-        snapshot.with_context(|| format!("{} has not reported a snapshot", self.node))
+        match self.run_restic(repository, ResticAction::BackUp(source), progress).await {
+            Err(error) if error.is::<Damaged>() => {
+                // The cause can also lie in the volume, so only a check decides.
+                Box::pin(self.check_sample(repository)).await?;
+                bail!("{error}")
+            }
+            snapshot => snapshot?.with_context(|| format!("{} has not reported a snapshot", self.node)),
+        }
     }
 
-    /// Serves the repository to the node until the action ends.
+    /// Serves the repository to the node until the action ends. Marks the repository if it is damaged.
     async fn run_restic(
         &self,
         repository: &Repository,
@@ -166,14 +173,31 @@ impl Worker {
             }
         };
         let background = join(protocol::forward(responses, to_node), report_progress);
-        let snapshot = tokio::select! {
+        let result = tokio::select! {
             // A failure of the store must not pass for damage. Restic would also retry it for 15 minutes.
             biased;
             error = Box::pin(serving) => return Err(error.into()),
-            outcome = outcome => outcome?,
+            outcome = outcome => outcome,
             (_, never) = background => never,
         };
-        Ok(snapshot.map(|snapshot| ResticSnapshot { added_bytes: server.added_bytes(), ..snapshot }))
+
+        if let Err(error) = &result
+            && error.is::<Damaged>()
+            && permission != Permission::Append
+        {
+            tracing::warn!("the repository `{}` is damaged: {}", repository.location(), explain(error));
+            // A restore may have only the right to read.
+            if let Err(error) = Box::pin(repository.mark_damaged()).await {
+                tracing::warn!("failed to mark the repository: {error}");
+            }
+        }
+
+        let generation = repository.generation();
+        Ok(result?.map(|snapshot| ResticSnapshot {
+            generation,
+            added_bytes: server.added_bytes(),
+            ..snapshot
+        }))
     }
 
     async fn call<T: DeserializeOwned>(&self, request: &Request, limit: Duration) -> Result<T> {

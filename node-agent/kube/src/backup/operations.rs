@@ -165,23 +165,23 @@ impl Operation<'_> {
         let names = listing.of(subject).into_iter().map(|backup| Lock::Backup(backup.name.clone()));
         let _backups = cluster.locks.acquire(names).await;
 
-        let mut keys = BTreeSet::new();
+        let mut repositories = BTreeSet::new();
         for backup in choose(&listing).into_iter().filter(|backup| backup.subject() == *subject) {
             store.delete(&backup).await?;
             tracing::info!("deleted the backup {}", backup.name);
-            if backup.files().is_some() {
-                keys.insert(backup.key);
+            if let Some(files) = backup.files() {
+                repositories.insert((backup.key.clone(), files.generation));
             }
         }
 
-        for key in keys {
-            let freed = Box::pin(self.free_space(subject, &key)).await;
+        for (key, generation) in repositories {
+            let freed = Box::pin(self.free_space(subject, &key, generation)).await;
             freed.context("failed to free the space of the deleted backups")?;
         }
         Ok(())
     }
 
-    async fn free_space(self, subject: &BackupSubject, key: &str) -> Result<()> {
+    async fn free_space(self, subject: &BackupSubject, key: &str, generation: u32) -> Result<()> {
         (self.progress)(format!("freeing the space of {subject}"));
         let listing = self.store.list().await?;
         ensure!(
@@ -190,11 +190,12 @@ impl Operation<'_> {
         );
 
         let remaining = listing.of(subject).into_iter().filter(|backup| backup.key == key);
-        let kept: BTreeSet<_> = remaining.filter_map(|backup| Some(backup.files()?.id.clone())).collect();
-        let repository = self.store.repository(subject, key)?;
+        let snapshots = remaining.filter_map(Backup::files).filter(|files| files.generation == generation);
+        let kept: BTreeSet<_> = snapshots.map(|files| files.id.clone()).collect();
+        let repository = self.store.repository(subject, key, generation)?;
         if kept.is_empty() {
             repository.remove_all().await?;
-        } else if repository.forget_others(&kept).await? {
+        } else if !repository.is_damaged().await? && repository.forget_others(&kept).await? {
             let watchdog = Watchdog::new(&listing, [subject.clone()]);
             let progress = watchdog.observe(self.progress);
             let report = |count: u64| progress(format!("freeing the space of {subject}: {}", bytes(count)));

@@ -177,6 +177,7 @@ impl Report {
             problems.extend(
                 findings(&backups).into_iter().map(|(kind, message)| problem(kind, subject, &message)),
             );
+            problems.extend(replaced_repository(&backups));
 
             let passed = backups.iter().filter(|backup| has_passed(backup));
             self.status.subjects.push(SubjectStatus {
@@ -226,6 +227,17 @@ fn regular_backups(stored: &Listing) -> BTreeMap<BackupSubject, Vec<&Backup>> {
         backups.retain(|backup| backup.reason != BackupReason::BeforeRestore);
     }
     groups
+}
+
+/// Reports damage until the second backup after it, because no test may have failed.
+fn replaced_repository(backups: &[&Backup]) -> Option<BackupProblem> {
+    let [.., previous, newest] = backups else { return None };
+    let message = format!(
+        "the backups before `{}` are in a damaged repository; check the bucket, and test them with `castrum backup verify NAME`",
+        newest.name
+    );
+    let is_replaced = newest.files()?.generation > previous.files()?.generation;
+    is_replaced.then(|| problem(ProblemKind::VerificationFailed, &newest.subject(), &message))
 }
 
 fn has_passed(backup: &Backup) -> bool {

@@ -82,7 +82,7 @@ pub struct StoredFiles {
 impl StoredFiles {
     pub fn new(store: &Store, backup: Backup) -> Result<Self> {
         let snapshot = backup.files().cloned().with_context(|| format!("`{}` has no files", backup.name))?;
-        let repository = store.repository(&backup.subject(), &backup.key)?;
+        let repository = store.repository(&backup.subject(), &backup.key, snapshot.generation)?;
         Ok(Self { backup, repository, snapshot })
     }
 

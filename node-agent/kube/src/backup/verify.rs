@@ -67,7 +67,12 @@ pub async fn run(
     }
     let verification = match result {
         Ok(verification) => verification,
-        Err(error) if error.is::<Damaged>() => Verification::Failed { at: now(), cause: explain(&error) },
+        Err(error) if error.is::<Damaged>() => {
+            // Without the marker, the test must be repeated.
+            let repository = StoredFiles::new(store, backup.clone())?.repository;
+            Box::pin(repository.mark_damaged()).await?;
+            Verification::Failed { at: now(), cause: explain(&error) }
+        }
         Err(error) => Verification::NotVerified { at: now(), cause: explain(&error) },
     };
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use castrum_backup::{Listing, Repository, Store, now};
 use castrum_kube_api::backups::MODE_ANNOTATION;
 use castrum_kube_api::pods;
@@ -19,7 +19,7 @@ use super::Operation;
 use super::capture::Capture;
 use crate::backup::claims::Claim;
 use crate::backup::client::{Damaged, FileLocation, Source};
-use crate::backup::{explain, verify};
+use crate::backup::verify;
 
 /// Tenants write labels and annotations, and every listing reads all records.
 const MAX_LABEL_BYTES: usize = 4 << 10;
@@ -34,11 +34,29 @@ pub async fn back_up_claims(
     claims: &[Claim],
     reason: BackupReason,
 ) -> Result<Attempts> {
+    let mut attempts = Box::pin(upload_claims(operation, claims, reason)).await?;
+    if attempts.iter().any(|(_, taken)| has_found_damage(taken)) {
+        attempts = Box::pin(upload_claims(operation, claims, reason)).await?;
+    }
+
+    // The records of one instant appear together.
+    let confirmed = attempts.iter().filter_map(|(_, taken)| taken.as_ref().ok().cloned()).collect_vec();
+    operation.store.commit_all(&confirmed).await?;
+    Ok(attempts)
+}
+
+/// The next attempt then starts a new repository.
+fn has_found_damage(taken: &Result<Backup>) -> bool {
+    taken.as_ref().is_err_and(anyhow::Error::is::<Damaged>)
+}
+
+async fn upload_claims(operation: Operation<'_>, claims: &[Claim], reason: BackupReason) -> Result<Attempts> {
+    let stored = operation.store.list().await?;
     let mut attempts = Attempts::new();
     let mut readable = Vec::new();
     let mut repositories = Vec::new();
     for claim in claims {
-        match Box::pin(prepare(operation, claim)).await {
+        match Box::pin(prepare(operation, claim, &stored)).await {
             Ok(repository) => {
                 readable.push(claim);
                 repositories.push(repository);
@@ -50,7 +68,6 @@ pub async fn back_up_claims(
         return Ok(attempts);
     }
 
-    let stored = operation.store.list().await?;
     let mut capture = Box::pin(Capture::new(operation.cluster, &readable, operation.timeout)).await?;
     let mut drafts = Vec::new();
     for (index, (claim, repository)) in readable.iter().zip(&repositories).enumerate() {
@@ -72,15 +89,23 @@ pub async fn back_up_claims(
     for backup in drafts {
         attempts.push((backup.subject(), Box::pin(confirm(operation, backup)).await));
     }
-
-    // The records of one instant appear together.
-    let confirmed = attempts.iter().filter_map(|(_, taken)| taken.as_ref().ok().cloned()).collect_vec();
-    operation.store.commit_all(&confirmed).await?;
     Ok(attempts)
 }
 
 pub async fn back_up_images(operation: Operation<'_>, reason: BackupReason) -> Result<Backup> {
-    let repository = Box::pin(open_repository(operation, &BackupSubject::Images)).await?;
+    let mut taken = Box::pin(upload_images(operation, reason)).await;
+    if has_found_damage(&taken) {
+        taken = Box::pin(upload_images(operation, reason)).await;
+    }
+
+    let backup = taken?;
+    operation.store.commit(&backup).await?;
+    Ok(backup)
+}
+
+async fn upload_images(operation: Operation<'_>, reason: BackupReason) -> Result<Backup> {
+    let stored = operation.store.list().await?;
+    let repository = Box::pin(open_repository(operation, &BackupSubject::Images, &stored)).await?;
 
     let worker = operation.cluster.own_worker();
     let taken_at = now();
@@ -88,13 +113,11 @@ pub async fn back_up_images(operation: Operation<'_>, reason: BackupReason) -> R
     let files = Box::pin(worker.back_up(Source::Live(FileLocation::Images), &repository, &report)).await?;
 
     let backup = draft(operation.store, BackupContent::Images(files), taken_at, worker.node, reason);
-    let backup = Box::pin(confirm(operation, backup)).await?;
-    operation.store.commit(&backup).await?;
-    Ok(backup)
+    Box::pin(confirm(operation, backup)).await
 }
 
 /// Fails if the claim's files are out of reach.
-async fn prepare(operation: Operation<'_>, claim: &Claim) -> Result<Repository> {
+async fn prepare(operation: Operation<'_>, claim: &Claim, stored: &Listing) -> Result<Repository> {
     if let Some((volume, node)) = claim.local_volume() {
         let inventory = operation.cluster.worker(&node).await?.inventory().await?;
         ensure!(
@@ -104,16 +127,20 @@ async fn prepare(operation: Operation<'_>, claim: &Claim) -> Result<Repository> 
         );
     }
 
-    Box::pin(open_repository(operation, &claim.subject())).await
+    Box::pin(open_repository(operation, &claim.subject(), stored)).await
 }
 
 /// Creates the repository if it does not exist.
-async fn open_repository(operation: Operation<'_>, subject: &BackupSubject) -> Result<Repository> {
+async fn open_repository(
+    operation: Operation<'_>,
+    subject: &BackupSubject,
+    stored: &Listing,
+) -> Result<Repository> {
     let store = operation.store;
     (operation.progress)(format!("backing up {subject}"));
     store.check_epoch().await?;
 
-    let repository = store.repository(subject, &store.keys().active_id())?;
+    let repository = Box::pin(store.writable_repository(subject, stored)).await?;
     Box::pin(operation.cluster.own_worker().init(&repository)).await?;
     Ok(repository)
 }
@@ -141,22 +168,15 @@ fn draft(
 /// Checks on this master what a node has stored, and names the record.
 async fn confirm(operation: Operation<'_>, draft: Backup) -> Result<Backup> {
     let subject = draft.subject();
-    let repository = operation.store.repository(&subject, &draft.key)?;
-    let is_stored = repository.has_snapshot(&draft.files().context("the backup has no files")?.id).await?;
+    let files = draft.files().context("the backup has no files")?;
+    let repository = operation.store.repository(&subject, &draft.key, files.generation)?;
+    let is_stored = repository.has_snapshot(&files.id).await?;
     ensure!(is_stored, "{} has not stored the snapshot that it reported", draft.node);
 
     (operation.progress)(format!("checking the backup of {subject}"));
-    Box::pin(operation.cluster.own_worker().check_sample(&repository)).await.map_err(|error| {
-        if !error.is::<Damaged>() {
-            return error;
-        }
-        anyhow!(
-            "the repository `{}` did not pass its check: {}; move it away, so that the next backup starts a new one; \
-             `restic repair` can save some of it",
-            repository.location(),
-            explain(&error)
-        )
-    })?;
+    Box::pin(operation.cluster.own_worker().check_sample(&repository))
+        .await
+        .with_context(|| format!("failed to check the repository `{}`", repository.location()))?;
 
     Ok(Backup { name: operation.store.unused_name(&subject, draft.taken_at).await?, ..draft })
 }

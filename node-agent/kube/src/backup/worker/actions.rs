@@ -65,8 +65,8 @@ async fn back_up(args: &Args, restic: Restic, source: Source) -> Result<ResticSn
             "a pod has started to write to the volume during the backup: try again"
         );
     }
-    // The controller counts the added bytes.
-    Ok(ResticSnapshot { id, files, bytes, added_bytes: 0 })
+    // The controller knows the generation, and counts the added bytes.
+    Ok(ResticSnapshot { id, generation: 0, files, bytes, added_bytes: 0 })
 }
 
 /// Restic would report the remains of a directory that is being deleted as a complete snapshot.

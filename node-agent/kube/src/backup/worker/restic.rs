@@ -181,8 +181,7 @@ fn check_exit(subcommand: &str, code: Option<i32>, stderr: &[u8]) -> Result<()> 
 
     let text = String::from_utf8_lossy(stderr);
     let mentions = |causes: &[&str]| causes.iter().any(|cause| text.contains(cause));
-    let is_refusal =
-        matches!(subcommand, "check" | "restore") && code.is_some_and(|code| REFUSALS.contains(&code));
+    let is_refusal = subcommand != "init" && code.is_some_and(|code| REFUSALS.contains(&code));
     Err(if mentions(&FULL_DISK_CAUSES) {
         NoRoom(message).into()
     } else if is_refusal && !mentions(&LOCAL_CAUSES) {
