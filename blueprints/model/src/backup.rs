@@ -226,6 +226,8 @@ pub enum Consistency {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DataCheck {
     pub command: Vec<String>,
+    #[serde(default)]
+    pub container: String,
     pub image: String,
     pub runtime_class: Option<String>,
     /// Whether the pod had a user namespace of its own.
@@ -233,6 +235,9 @@ pub struct DataCheck {
     pub user: Option<i64>,
     pub group: Option<i64>,
     pub supplemental_groups: Vec<i64>,
+    /// The container's capabilities that a check may have, such as `CHOWN`.
+    #[serde(default)]
+    pub capabilities: Vec<String>,
     /// The container's limits for `cpu` and `memory`, as Kubernetes quantities.
     pub limits: BTreeMap<String, String>,
     pub mounts: Vec<CheckMount>,

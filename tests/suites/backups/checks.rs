@@ -3,10 +3,12 @@
 use std::fs;
 
 use castrum_model::backup::Verification;
+use serde_json::json;
 
 use super::app::{App, IDLE};
 use super::{EXT4_NODE, FAILED, XFS_NODE, run, start};
 use crate::kubernetes::assert_printed;
+use crate::kubernetes::workloads::SYSTEM_IMAGE;
 use crate::volumes::POOL;
 use crate::world::{APPLY_TIMEOUT, TestCluster};
 
@@ -33,6 +35,40 @@ pub fn rejected_backup_is_passed_over(world: &TestCluster) {
         &format!("{} (failed its test)", bad.name),
     );
     assert_eq!(app.read(), "good");
+
+    app.annotate("backup-check", "busybox grep nonsense /data/file");
+    app.verify(&bad, 0, ", checked");
+}
+
+pub fn check_of_a_finished_root_pod_reads_private_files(world: &TestCluster) {
+    let app = App::start(world, "batch", XFS_NODE, IDLE);
+    app.exec("umask 077; echo private >/data/file");
+    app.stop();
+    // The mask has the check's seven capabilities, without `KILL`.
+    app.annotate("backup-check", "busybox cat /data/file; busybox grep 'CapEff:.0*db$' /proc/self/status");
+    let backup = app.back_up("");
+    app.verify(&backup, FAILED, "restored, but not checked");
+
+    world.apply_object(&json!({
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": { "name": "batch" },
+        "spec": {
+            "restartPolicy": "Never",
+            "containers": [{
+                "name": "main",
+                "image": SYSTEM_IMAGE,
+                "command": ["busybox", "true"],
+                "securityContext": { "runAsUser": 0, "capabilities": { "drop": ["KILL"] } },
+                "volumeMounts": [{ "name": "data", "mountPath": "/data" }],
+            }],
+            "volumes": [{ "name": "data", "persistentVolumeClaim": { "claimName": app.claim } }],
+        },
+    }));
+    world.await_field("pod/batch", "{.status.phase}", "Succeeded");
+    let backup = app.back_up("");
+    world.kubectl_line("delete pod/batch");
+    app.verify(&backup, 0, ", checked");
 }
 
 pub fn check_has_neither_network_nor_credentials(world: &TestCluster) {

@@ -37,6 +37,7 @@ fn claims_return_from_a_directory() {
         scenario("failed restore", &restores::damaged_backup_neither_overwrites_nor_starts_a_pod),
         scenario("damaged repository", &checks::damaged_repository_is_replaced),
         scenario("failing check", &checks::rejected_backup_is_passed_over),
+        scenario("finished pod", &checks::check_of_a_finished_root_pod_reads_private_files),
         scenario("isolated check", &checks::check_has_neither_network_nor_credentials),
         scenario("confined restore", &attacks::restore_writes_only_into_its_volume),
         scenario("many claims", &attacks::pod_with_many_claims_does_not_exhaust_the_master),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use anyhow::{Context as _, Result};
-use castrum_kube_api::backups::VERIFY_NAMESPACE;
+use castrum_kube_api::backups::{CHECK_ANNOTATION, VERIFY_NAMESPACE};
 use castrum_kube_api::keys::{NODE_LABEL, STAGE_ANNOTATION};
 use castrum_kube_api::pods;
 use castrum_model::backup::{BackupSubject, LastRestore};
@@ -28,6 +28,29 @@ pub struct Claim {
     /// The pods that run or may still start, except those of [`super::mount`]. Claims share them, because one pod can
     /// name thousands of claims.
     pub pods: Vec<Rc<Pod>>,
+    /// The pod that best describes the claim's check, among those that have ended.
+    pub ended_pod: Option<Rc<Pod>>,
+}
+
+#[derive(Default)]
+struct Users {
+    pods: Vec<Rc<Pod>>,
+    ended_pod: Option<Rc<Pod>>,
+}
+
+impl Users {
+    fn add(&mut self, pod: Rc<Pod>) {
+        let rank = |pod: &Pod| {
+            let created_at = pod.creation_timestamp().map(|time| time.0);
+            (pod.annotations().contains_key(CHECK_ANNOTATION), pods::phase(pod) == "Succeeded", created_at)
+        };
+
+        if pods::is_live(&pod) {
+            self.pods.push(pod);
+        } else if self.ended_pod.as_deref().is_none_or(|other| rank(other) < rank(&pod)) {
+            self.ended_pod = Some(pod);
+        }
+    }
 }
 
 /// Lists all claims, except our scratch claims, those that end with their pod, and deleted ones that no running pod uses.
@@ -41,12 +64,13 @@ pub async fn list(client: &Client) -> Result<Vec<Claim>> {
     let volumes = controller::list(Api::<PersistentVolume>::all(client.clone())).await?;
     let mut volumes: BTreeMap<_, _> =
         volumes.into_iter().map(|volume| (volume.name_any(), Box::new(volume))).collect();
-    let mut pods = pods_by_claim(Api::all(client.clone())).await?;
+    let mut by_claim = pods_by_claim(Api::all(client.clone())).await?;
 
     let claims = objects.into_iter().map(|object| {
         let name = ClaimName { namespace: object.namespace().unwrap_or_default(), name: object.name_any() };
         let volume = bound_volume(&object).and_then(|name| volumes.remove(name));
-        Claim { volume, pods: pods.remove(&name).unwrap_or_default(), name, object }
+        let Users { pods, ended_pod } = by_claim.remove(&name).unwrap_or_default();
+        Claim { name, object, volume, pods, ended_pod }
     });
     Ok(claims.filter(Claim::has_wanted_data).collect())
 }
@@ -60,12 +84,16 @@ pub async fn get(client: &Client, name: &ClaimName) -> Result<Option<Claim>> {
         None => None,
     };
 
-    let pods = Box::pin(users(client, name)).await?;
-    Ok(Some(Claim { name: name.clone(), object, volume, pods }))
+    let Users { pods, ended_pod } = Box::pin(all_users(client, name)).await?;
+    Ok(Some(Claim { name: name.clone(), object, volume, pods, ended_pod }))
 }
 
 /// The current value of [`Claim::pods`].
 pub async fn users(client: &Client, name: &ClaimName) -> Result<Vec<Rc<Pod>>> {
+    Ok(all_users(client, name).await?.pods)
+}
+
+async fn all_users(client: &Client, name: &ClaimName) -> Result<Users> {
     let mut pods = pods_by_claim(Api::namespaced(client.clone(), &name.namespace)).await?;
     Ok(pods.remove(name).unwrap_or_default())
 }
@@ -79,18 +107,18 @@ fn phase(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.status.as_ref()?.phase.as_deref()
 }
 
-async fn pods_by_claim(api: Api<Pod>) -> Result<BTreeMap<ClaimName, Vec<Rc<Pod>>>> {
+async fn pods_by_claim(api: Api<Pod>) -> Result<BTreeMap<ClaimName, Users>> {
     let api = Lenient::api(api);
     let mut params = ListParams::default().limit(PODS_PER_PAGE);
-    let mut users: BTreeMap<ClaimName, Vec<Rc<Pod>>> = BTreeMap::new();
+    let mut users: BTreeMap<ClaimName, Users> = BTreeMap::new();
     loop {
         let page = api.list(&params).await.context("failed to list the pods")?;
         let listed = page.items.into_iter().filter_map(|read| read.object);
-        for pod in listed.filter(|pod| pods::is_live(pod) && !is_temporary(pod)).map(Rc::new) {
+        for pod in listed.filter(|pod| !is_temporary(pod)).map(Rc::new) {
             for name in pods::claim_names(&pod).collect::<BTreeSet<_>>() {
                 let claim =
                     ClaimName { namespace: pod.namespace().unwrap_or_default(), name: name.to_owned() };
-                users.entry(claim).or_default().push(Rc::clone(&pod));
+                users.entry(claim).or_default().add(Rc::clone(&pod));
             }
         }
 
@@ -152,8 +180,9 @@ impl Claim {
 
     /// Replaces each pod by the copy that `known` has under its UID, and adds the others there.
     pub fn share_pods(mut self, known: &mut BTreeMap<Option<String>, Rc<Pod>>) -> Self {
-        self.pods =
-            self.pods.into_iter().map(|pod| Rc::clone(known.entry(pod.uid()).or_insert(pod))).collect();
+        for pod in self.pods.iter_mut().chain(&mut self.ended_pod) {
+            *pod = Rc::clone(known.entry(pod.uid()).or_insert_with(|| Rc::clone(pod)));
+        }
         self
     }
 
@@ -184,7 +213,7 @@ impl Claim {
     pub fn example(object: &str, pods: &str) -> Self {
         let object: PersistentVolumeClaim = crate::api::from_yaml(object);
         let name = ClaimName { namespace: "shop".to_owned(), name: object.name_any() };
-        Self { name, object, volume: None, pods: crate::api::from_yaml(pods) }
+        Self { name, object, volume: None, pods: crate::api::from_yaml(pods), ended_pod: None }
     }
 }
 

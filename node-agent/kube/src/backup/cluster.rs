@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use castrum_backup::storage::{self, Storage};
 use castrum_backup::{Keys, Store};
 use castrum_kube_api::backups::{DATA_KEY, EPOCH_CONFIG_MAP};
-use castrum_model::backup::BackupSettings;
+use castrum_model::backup::{BackupSettings, BackupSubject, Verification};
 use castrum_model::names::{ClusterId, ComponentName, Digest, NodeName};
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
 use kube::{Api, Client, ResourceExt as _};
@@ -73,6 +73,8 @@ pub struct Cluster {
     pub temporary: Rc<TemporaryNames>,
     /// Tells the schedule that a job may have changed the bucket or the claims.
     pub has_changed: Cell<bool>,
+    /// The warning from each subject's last test, with that test's result. It can quote data, so no record has it.
+    pub test_warnings: RefCell<BTreeMap<BackupSubject, (Verification, String)>>,
     /// A store caches its records. The digest covers the inputs from which it was opened.
     open_bucket: RefCell<Option<(Digest, Store)>>,
     connector: TlsConnector,
@@ -89,6 +91,7 @@ impl Cluster {
             attachments: Attachments::default(),
             temporary: Rc::default(),
             has_changed: Cell::new(false),
+            test_warnings: RefCell::default(),
             open_bucket: RefCell::new(None),
             connector: args.tls.connector()?,
             args,

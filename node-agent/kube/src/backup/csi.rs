@@ -163,7 +163,7 @@ impl Snapshot {
 
         // The source's pods give the helper pod its tolerations and its affinity.
         let name = ClaimName { namespace: source.name.namespace.clone(), name: object.name_any() };
-        let copy = Claim { name, object, volume: None, pods: source.pods.clone() };
+        let copy = Claim { name, object, volume: None, pods: source.pods.clone(), ended_pod: None };
         let mount = Box::pin(mount::hold(cluster, &copy, timeout)).await?;
 
         // Kubernetes prefers an available volume of the class to a new one, even for a claim with a data source.

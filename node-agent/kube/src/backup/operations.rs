@@ -3,7 +3,6 @@
 mod capture;
 mod take;
 
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -118,8 +117,7 @@ impl Operation<'_> {
     }
 
     /// Restores `backup` as a test, unless it has got another result since it was read. Returns it with the result.
-    /// `output` gets what a failed check has printed.
-    pub async fn verify(self, backup: &Backup, output: &OnceCell<String>) -> Result<Backup> {
+    pub async fn verify(self, backup: &Backup) -> Result<Backup> {
         let Self { cluster, store, timeout, .. } = self;
         let namespace = |of: &Backup| of.claim().map(|content| content.claim.namespace.clone());
         // The namespaces take turns, because another gets the lock during the listing below.
@@ -147,7 +145,7 @@ impl Operation<'_> {
         }
 
         let progress = watchdog.observe(self.progress);
-        let work = Box::pin(verify::run(cluster, store, &listing, backup, timeout, &progress, output));
+        let work = Box::pin(verify::run(cluster, store, &listing, backup, timeout, &progress));
         let tested = watchdog.guard(work).await.inspect_err(|_| cluster.temporary.collect_soon())?;
         tested.into_iter().next().context("the test has no result")
     }

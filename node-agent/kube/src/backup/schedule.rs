@@ -3,7 +3,6 @@
 //! It plans every minute from its last observation. It reads the bucket and the claims again before it starts any work,
 //! after that work, and otherwise every few minutes.
 
-use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -307,7 +306,7 @@ fn log_taken((subject, taken): (BackupSubject, Result<Backup>)) -> Finished {
 
 /// Fails if the test could not run. The record tells whether it has passed.
 async fn verify(operation: Operation<'_>, backup: &Backup) -> Result<()> {
-    let outcome = match Box::pin(operation.verify(backup, &OnceCell::new())).await {
+    let outcome = match Box::pin(operation.verify(backup)).await {
         Ok(Backup { verification: Verification::NotVerified { cause, .. }, .. }) => Err(anyhow!(cause)),
         // It was pruned while the test waited for its turn.
         Err(error) if matches!(error.downcast_ref(), Some(castrum_backup::Error::Missing { .. })) => Ok(()),

@@ -10,18 +10,21 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use castrum_backup::{Listing, Store, now};
+use castrum_kube_api::backups::CHECK_ANNOTATION;
 use castrum_model::backup::{Backup, DataCheck, Verification};
 use castrum_model::units;
+use kube::ResourceExt as _;
 
 use super::client::{Damaged, FileLocation};
 use super::restore::StoredFiles;
-use super::{Cluster, clean, explain};
+use super::{Cluster, claims, clean, explain};
 pub use declaration::declared_check;
 use pod::{CheckPod, Verdict};
 pub use scratch::clean_up;
 
 /// A check may write, for example to replay a log. It gets this much space, and a tenth of the restored size.
 const SPARE_BYTES: u64 = 64 << 20;
+const NOT_CHECKED: &str = "the files were restored, but not checked";
 
 struct Test<'a> {
     cluster: &'a Cluster,
@@ -30,7 +33,8 @@ struct Test<'a> {
     /// How long a volume or a pod may take to start.
     timeout: Duration,
     progress: &'a dyn Fn(String),
-    output: &'a OnceCell<String>,
+    /// The output of a failed check.
+    output: OnceCell<String>,
 }
 
 /// Tests the backup of a claim or of the images, and stores the result. Returns its record, followed by those of the
@@ -42,29 +46,37 @@ pub async fn run(
     backup: &Backup,
     timeout: Duration,
     progress: &dyn Fn(String),
-    output: &OnceCell<String>,
 ) -> Result<Vec<Backup>> {
-    let test = Test { cluster, store, backup, timeout, progress, output };
+    let test = Test { cluster, store, backup, timeout, progress, output: OnceCell::new() };
     let can_check = cluster.config()?.network_policy && scratch::has_local_volumes(cluster).await?;
-    let mounted = if can_check { mounted_backups(&listing.backups, backup) } else { BTreeMap::new() };
-    let result = match check_of(backup).filter(|_| can_check) {
-        Some(check) => Box::pin(test.restore_and_check(check, &mounted)).await,
-        None => Box::pin(test.restore_only()).await,
+    let mut covered = vec![backup];
+    let mut warning = None;
+    let result = match Box::pin(check_of(cluster, backup)).await {
+        Ok(Some(check)) if can_check => {
+            let mounted = mounted_backups(&listing.backups, backup, &check);
+            let result = Box::pin(test.restore_and_check(&check, &mounted)).await;
+            warning = test.output.get().map(|text| format!("the check printed: {text}"));
+            // Only the verdict of a check says something about the other backups.
+            if result.is_ok() {
+                covered.extend(Box::pin(test.others_with_check(&check, &mounted)).await);
+            }
+            result
+        }
+        Ok(Some(_)) => {
+            warning = Some(
+                "its check is skipped, because checks need local volumes and the built-in NetworkPolicies"
+                    .to_owned(),
+            );
+            Box::pin(test.restore_only()).await
+        }
+        Ok(None) => Box::pin(test.restore_only()).await,
+        Err(error) => Box::pin(test.restore_only()).await.and(Err(error.context(NOT_CHECKED))),
     };
-    if let Some(text) = output.get() {
-        tracing::warn!("the check of {} printed: {text}", backup.name);
-    }
     // The controller repeats this regularly.
     if let Err(error) = Box::pin(clean_up(cluster)).await {
         tracing::warn!("{}", explain(&error));
     }
 
-    // Only the verdict of a check says something about the other backups.
-    let mut covered = vec![backup];
-    if result.is_ok() {
-        let others = mounted.values().copied().filter(|other| other.name != backup.name);
-        covered.extend(others.filter(|other| check_of(other) == check_of(backup)));
-    }
     let verification = match result {
         Ok(verification) => verification,
         Err(error) if error.is::<Damaged>() => {
@@ -78,28 +90,70 @@ pub async fn run(
 
     let mut records = Vec::new();
     for tested in covered {
+        if let Some(text) = &warning {
+            tracing::warn!("{}: {text}", tested.name);
+            cluster.test_warnings.borrow_mut().insert(tested.subject(), (verification.clone(), text.clone()));
+        }
         records.push(Box::pin(store.record_test(tested, verification.clone())).await?);
     }
     Ok(records)
 }
 
-fn check_of(backup: &Backup) -> Option<&DataCheck> {
-    backup.claim()?.check.as_ref()
+/// The warning from the test that has given `tested` its result. The schedule or another job may have run that test.
+pub fn test_warning(cluster: &Cluster, tested: &Backup) -> Option<String> {
+    let (result, text) = cluster.test_warnings.borrow().get(&tested.subject()).cloned()?;
+    (result == tested.verification).then_some(text)
+}
+
+/// Fails if a check is declared, but cannot run.
+async fn check_of(cluster: &Cluster, backup: &Backup) -> Result<Option<DataCheck>> {
+    let Some(recorded) = backup.claim() else { return Ok(None) };
+    let claim = Box::pin(claims::get(&cluster.client, &recorded.claim)).await?;
+    let (check, annotations) = match &claim {
+        Some(claim) if claim.uid() == recorded.uid => {
+            (declaration::updated_check(claim, recorded.check.clone())?, claim.object.annotations())
+        }
+        _ => (recorded.check.clone(), &recorded.annotations),
+    };
+
+    ensure!(
+        check.is_some() || !annotations.contains_key(CHECK_ANNOTATION),
+        "the check needs the image of a pod that has mounted the claim; start one, or keep the pod of a finished Job"
+    );
+    Ok(check)
 }
 
 /// The backups that the check of `backup` mounts, by the claim's name. All have its namespace and its instant.
-fn mounted_backups<'a>(stored: &'a [Backup], backup: &'a Backup) -> BTreeMap<&'a str, &'a Backup> {
+fn mounted_backups<'a>(
+    stored: &'a [Backup],
+    backup: &'a Backup,
+    check: &DataCheck,
+) -> BTreeMap<&'a str, &'a Backup> {
     let same_instant = stored.iter().filter(|other| other.taken_at == backup.taken_at);
     let mounted = same_instant.chain([backup]).filter_map(|other| {
         let claim = &other.claim()?.claim;
         let is_mounted = claim.namespace == backup.claim()?.claim.namespace
-            && check_of(backup)?.mounts.iter().any(|mount| mount.claim == claim.name);
+            && check.mounts.iter().any(|mount| mount.claim == claim.name);
         is_mounted.then_some((claim.name.as_str(), other))
     });
     mounted.collect()
 }
 
 impl Test<'_> {
+    async fn others_with_check<'b>(
+        &self,
+        check: &DataCheck,
+        mounted: &BTreeMap<&str, &'b Backup>,
+    ) -> Vec<&'b Backup> {
+        let mut others = Vec::new();
+        for other in mounted.values().copied().filter(|other| other.name != self.backup.name) {
+            if Box::pin(check_of(self.cluster, other)).await.is_ok_and(|own| own.as_ref() == Some(check)) {
+                others.push(other);
+            }
+        }
+        others
+    }
+
     async fn restore_only(&self) -> Result<Verification> {
         let files = StoredFiles::new(self.store, self.backup.clone())?;
         let worker = match self.backup.claim() {
@@ -136,9 +190,7 @@ impl Test<'_> {
 
         (self.progress)(format!("checking `{}` on {}", self.backup.name, host.worker.node));
         let pod = CheckPod { check, node: &host.node, volumes: &volumes, bytes, start_timeout: self.timeout };
-        let verdict = Box::pin(pod.run(cluster, &host.worker, self.output))
-            .await
-            .context("the files were restored, but not checked")?;
+        let verdict = Box::pin(pod.run(cluster, &host.worker, &self.output)).await.context(NOT_CHECKED)?;
         let Verdict::Rejected(cause) = verdict else {
             return Ok(Verification::Restored { at: now(), restore_millis, checked: true });
         };

@@ -1,6 +1,5 @@
 //! Carries out the task of a `BackupJob`. Subjects that already have a result are skipped.
 
-use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
@@ -14,6 +13,7 @@ use crate::backup::claims::{self, Claim};
 use crate::backup::operations::{Operation, groups};
 use crate::backup::options::{self, BackupMode};
 use crate::backup::report::inconsistency;
+use crate::backup::verify::test_warning;
 use crate::backup::{Cluster, Job, explain, restore};
 use crate::volumes::holds;
 
@@ -162,8 +162,9 @@ async fn verify(operation: Operation<'_>, job: &Job, names: &[String]) -> Result
         job.progress(format!("testing `{}`", backup.name));
         let keeps_old_result =
             matches!(backup.verification, Verification::Restored { .. } | Verification::Failed { .. });
-        let output = OnceCell::new();
-        let outcome = match Box::pin(operation.verify(&backup, &output)).await {
+        let tested = Box::pin(operation.verify(&backup)).await;
+        let warning = tested.as_ref().ok().and_then(|tested| test_warning(operation.cluster, tested));
+        let outcome = match tested {
             Ok(Backup { name, verification: Verification::NotVerified { cause, .. }, .. })
                 if keeps_old_result =>
             {
@@ -172,8 +173,7 @@ async fn verify(operation: Operation<'_>, job: &Job, names: &[String]) -> Result
             Ok(tested) => Outcome::Tested { backup: tested.name },
             Err(error) => failure(&error),
         };
-        if let Some(text) = output.get() {
-            let message = format!("the check printed: {text}");
+        if let Some(message) = warning {
             job.record(backup.subject().to_string(), Outcome::Warning { message }).await?;
         }
         job.record(backup.subject().to_string(), outcome).await?;

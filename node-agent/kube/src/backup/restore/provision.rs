@@ -32,7 +32,13 @@ pub async fn is_local(client: &Client, claim: &Claim) -> Result<bool> {
 pub async fn preview(client: &Client, name: &ClaimName, origin: &ClaimBackup) -> Result<Claim> {
     let params = PostParams { dry_run: true, ..PostParams::default() };
     let object = Box::pin(create(client, name, origin, None, &params)).await?;
-    let claim = Claim { name: name.clone(), object, volume: None, pods: claims::users(client, name).await? };
+    let claim = Claim {
+        name: name.clone(),
+        object,
+        volume: None,
+        pods: claims::users(client, name).await?,
+        ended_pod: None,
+    };
 
     let is_shared = origin.access_modes.iter().any(|mode| mode.ends_with("Many"));
     ensure!(

@@ -9,18 +9,47 @@ use anyhow::{Context as _, Result, ensure};
 use castrum_kube_api::backups::{CHECK_ANNOTATION, CHECK_CONTAINER_ANNOTATION};
 use castrum_kube_api::pods::container_statuses;
 use castrum_model::backup::{CheckMount, DataCheck};
-use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, VolumeMount};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, SecurityContext, VolumeMount};
 use kube::ResourceExt as _;
 
 use crate::backup::claims::Claim;
 
 /// Every record of the claim has a copy of its check.
 const MAX_CHECK_BYTES: usize = 16 << 10;
+/// The runtime's default capabilities with which root handles the files and processes of other users. The Pod Security
+/// level `baseline` allows them.
+const CAPABILITIES: [&str; 7] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "KILL", "SETGID", "SETUID"];
 
 /// The claim's own annotations precede those of its pods. `None` also while the check's container has not run.
 pub fn declared_check(claim: &Claim) -> Result<Option<DataCheck>> {
-    let check = claim.pods.iter().find_map(|pod| check_in(claim, pod).transpose()).transpose();
-    check.with_context(|| format!("the annotation `{CHECK_ANNOTATION}` for {} cannot be used", claim.name))
+    let check = claim
+        .pods
+        .iter()
+        .chain(&claim.ended_pod)
+        .find_map(|pod| check_in(claim, pod).transpose())
+        .transpose();
+    check.with_context(|| unusable(claim))
+}
+
+/// Applies the claim's current annotations to the check of an older backup. The image and the user stay, because the
+/// files may need them.
+pub fn updated_check(claim: &Claim, recorded: Option<DataCheck>) -> Result<Option<DataCheck>> {
+    Ok(match (declared_check(claim)?, recorded) {
+        (Some(new), Some(old)) if new.container == old.container => {
+            Some(DataCheck { command: new.command, limits: new.limits, mounts: new.mounts, ..old })
+        }
+        (None, Some(mut old)) => {
+            if let Some(text) = claim.object.annotations().get(CHECK_ANNOTATION) {
+                old.command = parse_command(text).with_context(|| unusable(claim))?;
+            }
+            Some(old)
+        }
+        (declared, _) => declared,
+    })
+}
+
+fn unusable(claim: &Claim) -> String {
+    format!("the annotation `{CHECK_ANNOTATION}` for {} cannot be used", claim.name)
 }
 
 fn check_in(claim: &Claim, pod: &Pod) -> Result<Option<DataCheck>> {
@@ -114,6 +143,7 @@ fn describe(
 
     DataCheck {
         command,
+        container: container.name.clone(),
         image: image_that_ran(status).to_owned(),
         runtime_class: spec.runtime_class_name.clone(),
         has_user_namespace: spec.host_users == Some(false),
@@ -125,9 +155,24 @@ fn describe(
             .flatten()
             .chain(shared.fs_group)
             .collect(),
+        capabilities: CAPABILITIES
+            .into_iter()
+            .filter(|name| has_capability(&own, name))
+            .map(str::to_owned)
+            .collect(),
         limits: limits.map(|(name, limit)| (name.clone(), limit.0.clone())).collect(),
         mounts: mounts.collect(),
     }
+}
+
+/// Whether a container keeps a default capability. Containerd applies `ALL` first, then `add`, and then `drop`.
+fn has_capability(context: &SecurityContext, name: &str) -> bool {
+    let Some(changes) = &context.capabilities else { return true };
+    let adds = |name: &str| changes.add.iter().flatten().any(|entry| entry.eq_ignore_ascii_case(name));
+    let drops = |name: &str| changes.drop.iter().flatten().any(|entry| entry.eq_ignore_ascii_case(name));
+
+    let is_kept = !drops(name) && (adds(name) || !drops("ALL"));
+    is_kept || context.privileged == Some(true)
 }
 
 /// The digest, because a tag can move, and a pod's `image` can be edited. An image from `ctr images import` has no usable one.
@@ -150,7 +195,7 @@ mod tests {
       - {name: proxy}
       - name: db
         image: edited-later
-        securityContext: {runAsUser: 7}
+        securityContext: {runAsUser: 7, capabilities: {drop: [all, KILL], add: [CHOWN, KILL, SYS_ADMIN]}}
         resources: {limits: {memory: 1Gi, gpu: '1'}}
         volumeMounts: [{name: a, mountPath: /data, subPath: db}, {name: b, mountPath: /host}]
   status: {containerStatuses: [{name: db, image: 'db:1', imageID: 'db@sha256:1'}]}";
@@ -166,6 +211,7 @@ mod tests {
     fn check_gets_the_identity_and_only_the_claims_of_a_container_that_ran() {
         let found = check("", PODS).unwrap().unwrap();
         assert_eq!(found.command, ["sh", "-ec", "[ -s /data/db ]"]);
+        assert_eq!(found.capabilities, ["CHOWN"]);
         assert_eq!(found.image, "db@sha256:1");
         assert_eq!((found.user, found.group, found.supplemental_groups), (Some(7), Some(2), vec![3]));
         assert_eq!((found.limits.len(), found.mounts.len()), (1, 1));

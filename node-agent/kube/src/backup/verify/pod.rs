@@ -123,7 +123,7 @@ impl CheckPod<'_> {
                 "runAsGroup": check.group,
                 "allowPrivilegeEscalation": false,
                 "readOnlyRootFilesystem": true,
-                "capabilities": { "drop": ["ALL"] },
+                "capabilities": { "drop": ["ALL"], "add": check.capabilities },
             },
             "volumeMounts": mounts,
         });
