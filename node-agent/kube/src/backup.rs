@@ -114,15 +114,18 @@ fn with_hint(error: &anyhow::Error, hint: &str) -> anyhow::Error {
     anyhow!("{}; {hint}", explain(error))
 }
 
-/// Removes control characters. Shortens a long text in the middle, because the hint is at its end.
+/// Removes control characters. Shortens a long text in the middle, because the cause and the hint are at its end.
 fn clean(text: &str) -> String {
-    let text = text.replace(is_unprintable, " ");
-    if text.len() <= MAX_MESSAGE_BYTES {
-        return text;
+    shorten(&text.replace(is_unprintable, " "), MAX_MESSAGE_BYTES)
+}
+
+fn shorten(text: &str, max_bytes: usize) -> String {
+    if text.len() <= max_bytes {
+        return text.to_owned();
     }
 
-    let start = &text[..text.floor_char_boundary(MAX_MESSAGE_BYTES / 2)];
-    let end = &text[text.ceil_char_boundary(text.len() - MAX_MESSAGE_BYTES / 2)..];
+    let start = &text[..text.floor_char_boundary(max_bytes / 2)];
+    let end = &text[text.ceil_char_boundary(text.len() - max_bytes / 2)..];
     format!("{start} ... {end}")
 }
 

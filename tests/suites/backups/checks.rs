@@ -146,3 +146,11 @@ pub fn damaged_repository_is_replaced(world: &TestCluster) {
     app.restore(&format!("{} --allow-data-loss", good.name), 0, "restored");
     assert_eq!(app.read(), "kept");
 }
+
+pub fn long_path_does_not_hide_the_cause(world: &TestCluster) {
+    let app = App::start(world, "deep", XFS_NODE, IDLE);
+    let nest = format!("busybox mkdir new; busybox mv top new/{}; busybox mv new top;", "x".repeat(200));
+    app.exec(&format!("cd /data; busybox mkdir top; {}", nest.repeat(26)));
+
+    run(world, "backup create --to deep --claim default/data-deep-0", FAILED, "file name too long");
+}

@@ -40,6 +40,7 @@ fn claims_return_from_a_directory() {
         scenario("finished pod", &checks::check_of_a_finished_root_pod_reads_private_files),
         scenario("isolated check", &checks::check_has_neither_network_nor_credentials),
         scenario("confined restore", &attacks::restore_writes_only_into_its_volume),
+        scenario("long path", &checks::long_path_does_not_hide_the_cause),
         scenario("many claims", &attacks::pod_with_many_claims_does_not_exhaust_the_master),
         scenario("not verified", &checks::lack_of_room_is_no_verdict),
         scenario("two volumes", &capture::volumes_of_a_pod_share_one_instant),

@@ -15,13 +15,11 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::status::describe;
+use crate::backup::explain;
 
 pub const PORT: u16 = 6451;
 pub const BUFFER_BYTES: usize = 256 << 10;
 const DEAD_PEER_MILLIS: u32 = 45_000;
-/// Messages can have file names that a tenant has chosen, and end up in API objects.
-const MAX_MESSAGE_CHARS: usize = 1000;
 
 /// Has no `Debug`, because it can hold a secret.
 #[derive(Serialize, Deserialize)]
@@ -126,7 +124,7 @@ pub enum Failure {
 
 impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
-        let message = describe(&error).chars().take(MAX_MESSAGE_CHARS).collect();
+        let message = explain(&error);
         if error.is::<NoRoom>() {
             Self::NoRoom(message)
         } else if error.is::<Damaged>() {

@@ -21,6 +21,7 @@ use tokio::process::{Child, Command};
 use super::Directory;
 use super::protocol::{BUFFER_BYTES, Damaged, NoRoom};
 use super::scratch::Scratch;
+use crate::backup::shorten;
 use crate::volumes::{DATA_DIRECTORY, disks};
 
 /// Restic's exit code for a snapshot that lacks some files.
@@ -44,6 +45,8 @@ const MAX_THREADS: usize = 4;
 /// A soft limit: the index of a very large repository can need more.
 const MEMORY_LIMIT: &str = "256MiB";
 const MAX_OUTPUT_BYTES: u64 = 4 << 20;
+/// An error can have long paths, and must leave room for the context and the hints.
+const MAX_ERROR_BYTES: usize = 400;
 
 /// One run of restic. Dropping the future of a method kills the process.
 pub(super) struct Restic {
@@ -177,13 +180,15 @@ async fn read_start(pipe: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>>
 
 fn check_exit(subcommand: &str, code: Option<i32>, stderr: &[u8]) -> Result<()> {
     let Some(cause) = failure(code, stderr) else { return Ok(()) };
-    let message = format!("restic {subcommand}: {cause}");
+    let message = format!("restic {subcommand}: {}", shorten(&cause, MAX_ERROR_BYTES));
 
     let text = String::from_utf8_lossy(stderr);
     let mentions = |causes: &[&str]| causes.iter().any(|cause| text.contains(cause));
     let is_refusal = subcommand != "init" && code.is_some_and(|code| REFUSALS.contains(&code));
     Err(if mentions(&FULL_DISK_CAUSES) {
         NoRoom(message).into()
+    } else if cause.contains("file name too long") {
+        anyhow!("{message}; shorten the path to less than 4,000 bytes")
     } else if is_refusal && !mentions(&LOCAL_CAUSES) {
         Damaged(message).into()
     } else {
