@@ -9,6 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use castrum_kube_api::backups::{CHECK_ANNOTATION, CHECK_CONTAINER_ANNOTATION};
 use castrum_kube_api::pods::container_statuses;
 use castrum_model::backup::{CheckMount, DataCheck};
+use itertools::Itertools as _;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec, SecurityContext, VolumeMount};
 use kube::ResourceExt as _;
 
@@ -22,13 +23,9 @@ const CAPABILITIES: [&str; 7] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID", "K
 
 /// The claim's own annotations precede those of its pods. `None` also while the check's container has not run.
 pub fn declared_check(claim: &Claim) -> Result<Option<DataCheck>> {
-    let check = claim
-        .pods
-        .iter()
-        .chain(&claim.ended_pod)
-        .find_map(|pod| check_in(claim, pod).transpose())
-        .transpose();
-    check.with_context(|| unusable(claim))
+    let pods = claim.pods.iter().chain(&claim.ended_pod);
+    let check = pods.filter_map(|pod| check_in(claim, pod).transpose()).find_or_first(Result::is_ok);
+    check.transpose().with_context(|| unusable(claim))
 }
 
 /// Applies the claim's current annotations to the check of an older backup. The image and the user stay, because the
