@@ -138,7 +138,7 @@ pub fn damaged_repository_is_replaced(world: &TestCluster) {
     let good = backups.pop().expect("a backup");
     assert_eq!(good.files().expect("files").generation, 3);
     for backup in backups {
-        run(world, &format!("backup delete --yes --from rotten {}", backup.name), 0, "");
+        run(world, &format!("backup delete --yes --allow-data-loss --from rotten {}", backup.name), 0, "");
     }
     assert!(damaged.iter().all(|path| !path.exists()), "{damaged:#?}");
 
