@@ -115,7 +115,10 @@ fn unit_stops_cleanly(hosts: &ExistingHosts) {
     let stop =
         "systemctl stop castrum-watch && ! systemctl is-failed castrum-watch && journalctl -u castrum-watch";
     let log = hosts.exec(OPERATOR, stop);
-    assert!(!log.contains("alert") && !log.contains("Failed with result"), "{log}");
+    assert!(!log.contains("Failed with result"), "{log}");
+
+    let printed = hosts.exec(OPERATOR, "journalctl --identifier castrum");
+    assert!(printed.contains("repaired the cluster") && !printed.contains("alert"), "{printed}");
 }
 
 pub(crate) fn await_output(watch: &RunningProcess, expected: &str) {
