@@ -138,6 +138,12 @@ fn node_that_got_a_volume_after_approval_is_not_deleted(world: &TestCluster) {
         30,
         &["the approved plan did not name the claim default/data-late-0"],
     );
+
+    // The drain has deleted the Node, but the data is still there. The restart spares the wait for the kubelet.
+    let ran = world.start(&["apply", "--yes", "--allow-data-loss"]).wait(APPLY_TIMEOUT);
+    assert_ran(&ran, REFUSED, &["while agents-1 has no Node object"]);
+    world.exec("agents-1", "systemctl restart castrum-kubelet");
+    world.await_field("node/agents-1", "{.status.conditions[?(@.type=='Ready')].status}", "True");
     assert_ran(&world.apply(), REFUSED, &["default/data-late-0"]);
 
     // With consent, the replacement ends, and the new machine gets the data of both claims.

@@ -8,7 +8,7 @@ use castrum_kube_api::pods;
 use castrum_model::backup::{BackupSubject, LastRestore};
 use castrum_model::names::NodeName;
 use castrum_model::volumes::ClaimName;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::{Client, ResourceExt as _};
 
 use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _};
@@ -66,6 +66,12 @@ pub async fn long_running_pods(client: &Client, claim: &ClaimName) -> Result<Vec
     let mut pods = client.within::<Pod>(&claim.namespace).list_all().await?;
     pods.retain(|pod| claims_of(pod).contains(claim) && !pod.is_terminating() && !belongs_to_job(pod));
     Ok(pods)
+}
+
+/// Whether Kubernetes has a Node object for `node`.
+pub async fn is_registered(client: &Client, node: &NodeName) -> Result<bool, Error> {
+    let objects = client.all::<Node>().list_all().await?;
+    Ok(objects.iter().any(|object| object.label(NODE_LABEL) == Some(node.as_str())))
 }
 
 /// The claims that a workload's pod uses, or will use.

@@ -74,7 +74,12 @@ pub(crate) async fn plan_claims(
         let is_deleted =
             claim.is_deleted() || software.deleted_claims.iter().any(|deleted| deleted.claim == claim.name);
         let needs_restore = restores && !is_deleted && claim.local_volume().is_some();
-        if plan.names(&Data::Claim(claim.name.clone())) || (found.is_lost && needs_restore) {
+        let loses_data = plan.names(&Data::Claim(claim.name.clone()));
+        if loses_data && found.is_lost && !plan.skips_backup && !claim.is_skipped() {
+            Box::pin(refuse_unregistered(context, preview, found)).await?;
+        }
+
+        if loses_data || (found.is_lost && needs_restore) {
             let obstacle = find_obstacle(context, preview, found, plan.skips_backup);
             plan.claims.push(plan_claim(claim, needs_restore, obstacle));
             sources.extend(found.volume.node.clone());
@@ -276,6 +281,26 @@ async fn mark_unschedulable(
             }
         }
     }
+}
+
+/// The volumes of a running machine only seem lost while it has no Node object, as after an interrupted removal.
+async fn refuse_unregistered(
+    context: &Context,
+    preview: &Preview,
+    found: &ObservedClaim,
+) -> Result<(), Error> {
+    let Some(node) = found.volume.node.as_ref().filter(|node| is_alive(preview, node)) else { return Ok(()) };
+    if claim_access::is_registered(&kubernetes(context).await?.client, node).await? {
+        return Ok(());
+    }
+
+    let claim = &found.claim.name;
+    let text = format!(
+        "the plan deletes the data of {claim}, and cannot back it up while {node} has no Node object"
+    );
+    Err(Error::refused(text)
+        .hint("its kubelet registers again within five minutes; then run the command again")
+        .hint("to delete the data without a new backup, pass `--skip-backup`"))
 }
 
 async fn refuse_without_controller(context: &Context, plan: &DataLossPlan) -> Result<(), Error> {
