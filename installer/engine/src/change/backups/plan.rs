@@ -32,6 +32,8 @@ use crate::project::context::Context;
 
 /// How long a plan waits for the list of backups, and for the search for lost claims.
 const TIMEOUT: Duration = Duration::from_secs(45);
+const SKIP_HINT: &str = "to delete the data without a backup, pass `--skip-backup`";
+const REGISTRATION_HINT: &str = "its kubelet registers within five minutes; then run the command again";
 
 /// A claim that has or had data.
 struct ObservedClaim {
@@ -75,8 +77,16 @@ pub(crate) async fn plan_claims(
             claim.is_deleted() || software.deleted_claims.iter().any(|deleted| deleted.claim == claim.name);
         let needs_restore = restores && !is_deleted && claim.local_volume().is_some();
         let loses_data = plan.names(&Data::Claim(claim.name.clone()));
-        if loses_data && found.is_lost && !plan.skips_backup && !claim.is_skipped() {
-            Box::pin(refuse_unregistered(context, preview, found)).await?;
+        if let Some(node) = Box::pin(unregistered_holder(context, preview, found)).await? {
+            let text =
+                format!("{} cannot be backed up or restored while {node} has no Node object", claim.name);
+            if !loses_data {
+                notifier.note(&format!("warning: {text}\nhint: {REGISTRATION_HINT}\n"));
+                continue;
+            }
+            if !plan.skips_backup && !claim.is_skipped() {
+                return Err(Error::refused(text).hint(REGISTRATION_HINT).hint(SKIP_HINT));
+            }
         }
 
         if loses_data || (found.is_lost && needs_restore) {
@@ -284,23 +294,16 @@ async fn mark_unschedulable(
 }
 
 /// The volumes of a running machine only seem lost while it has no Node object, as after an interrupted removal.
-async fn refuse_unregistered(
+async fn unregistered_holder(
     context: &Context,
     preview: &Preview,
     found: &ObservedClaim,
-) -> Result<(), Error> {
-    let Some(node) = found.volume.node.as_ref().filter(|node| is_alive(preview, node)) else { return Ok(()) };
-    if claim_access::is_registered(&kubernetes(context).await?.client, node).await? {
-        return Ok(());
-    }
-
-    let claim = &found.claim.name;
-    let text = format!(
-        "the plan deletes the data of {claim}, and cannot back it up while {node} has no Node object"
-    );
-    Err(Error::refused(text)
-        .hint("its kubelet registers again within five minutes; then run the command again")
-        .hint("to delete the data without a new backup, pass `--skip-backup`"))
+) -> Result<Option<NodeName>, Error> {
+    let Some(node) = found.volume.node.clone().filter(|node| found.is_lost && is_alive(preview, node)) else {
+        return Ok(None);
+    };
+    let is_registered = claim_access::is_registered(&kubernetes(context).await?.client, &node).await?;
+    Ok((!is_registered).then_some(node))
 }
 
 async fn refuse_without_controller(context: &Context, plan: &DataLossPlan) -> Result<(), Error> {
@@ -311,5 +314,5 @@ async fn refuse_without_controller(context: &Context, plan: &DataLossPlan) -> Re
     let text = format!("the plan deletes the data of {claims}, and the cluster cannot back it up yet");
     Err(Error::refused(text)
         .hint("first apply a blueprint that deletes no data, which installs the backup controller")
-        .hint("to delete the data without a backup, pass `--skip-backup`"))
+        .hint(SKIP_HINT))
 }
