@@ -199,7 +199,7 @@ pub fn one_command_replaces_the_node_and_restores_its_claim(world: &TestCluster)
     records(world, "create --claim default/data-orphan-0");
     run(world, &format!("backup restore {} --yes", backup.name), 0, "backing up the restored data");
     let latest = records(world, "list").into_iter().max_by_key(|other| other.taken_at).expect("a backup");
-    run(world, &format!("backup delete {} --yes", latest.name), 0, "removed");
+    run(world, &format!("backup delete {} --yes --allow-data-loss", latest.name), 0, "removed");
 
     world.cut_power(EXT4_NODE);
     world.kubectl(&["wait", "node", EXT4_NODE, "--for=condition=Ready=Unknown", "--timeout=5m"]);
