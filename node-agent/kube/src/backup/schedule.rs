@@ -278,7 +278,7 @@ impl Work {
         match self {
             Self::TakeClaims(group) => {
                 let attempts = operation.back_up_group(&group, BackupReason::Schedule).await;
-                attempts.into_iter().map(log_taken).collect()
+                attempts.into_iter().map(|(subject, taken)| log_taken(subject, taken)).collect()
             }
             Self::Take(subject) => {
                 let taken = match &subject {
@@ -287,7 +287,7 @@ impl Work {
                     }
                     _ => Box::pin(operation.back_up_images(BackupReason::Schedule)).await,
                 };
-                vec![log_taken((subject, taken))]
+                vec![log_taken(subject, taken)]
             }
             Self::Verify(backup) => {
                 vec![(Activity::Verify, backup.subject(), verify(operation, &backup).await)]
@@ -300,7 +300,7 @@ impl Work {
     }
 }
 
-fn log_taken((subject, taken): (BackupSubject, Result<Backup>)) -> Finished {
+fn log_taken(subject: BackupSubject, taken: Result<Backup>) -> Finished {
     (Activity::Take, subject, taken.map(|backup| tracing::info!("took the backup {}", backup.name)))
 }
 
