@@ -17,7 +17,7 @@ use sha2::{Digest as _, Sha256};
 use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::names::{ClusterId, NodeName, Role, hex, text_type};
-pub use validity::{EXPIRY_WARNING_DAYS, Expiry, Validity};
+pub use validity::{BACKDATED_SECONDS, Expiry, Validity};
 
 /// The script that a node runs at boot to publish the proofs of its SSH host keys, for `python3 - TOKEN [PROOF [KEYS]]`.
 pub const HOST_KEY_PROOF_SCRIPT: &str = include_str!("trust/host_keys.py");

@@ -6,9 +6,10 @@ use x509_parser::time::ASN1Time;
 
 use crate::names::Timestamp;
 
-/// Castrum warns about certificates that expire within this many days.
-pub const EXPIRY_WARNING_DAYS: u64 = 30;
+/// Certificates are backdated, so that a machine with a slow clock can still connect.
+pub const BACKDATED_SECONDS: u64 = 24 * 60 * 60;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+const LONGEST_WARNING_MS: u64 = 365 * DAY_MS;
 
 /// The validity period of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -21,7 +22,7 @@ pub struct Validity {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Expiry {
     Valid,
-    /// The certificate expires within [`EXPIRY_WARNING_DAYS`].
+    /// The certificate expires within a year, and has used over half of its lifetime.
     ExpiringSoon,
     Expired,
 }
@@ -36,10 +37,20 @@ impl Validity {
         Some(Self { from: millis(validity.not_before)?, until: millis(validity.not_after)? })
     }
 
+    /// When Castrum issued the certificate.
+    pub fn issued(&self) -> Timestamp {
+        self.from.plus(BACKDATED_SECONDS * 1000)
+    }
+
+    pub fn lifetime_ms(&self) -> u64 {
+        self.until.since(self.issued())
+    }
+
     pub fn expiry(&self, now: Timestamp) -> Expiry {
+        let warning_ms = (self.lifetime_ms() / 2).min(LONGEST_WARNING_MS);
         match self.until.0.checked_sub(now.0) {
             None | Some(0) => Expiry::Expired,
-            Some(left) if left < EXPIRY_WARNING_DAYS * DAY_MS => Expiry::ExpiringSoon,
+            Some(left) if left < warning_ms => Expiry::ExpiringSoon,
             Some(_) => Expiry::Valid,
         }
     }
@@ -105,10 +116,14 @@ mod tests {
     }
 
     #[test]
-    fn expiry_warning_starts_30_days_ahead() {
+    fn expiry_warning_starts_at_half_of_the_lifetime_and_at_most_a_year_ahead() {
+        let ca = Validity { from: Timestamp(0), until: Timestamp(3650 * DAY_MS) };
+        assert_eq!(ca.expiry(Timestamp(3285 * DAY_MS)), Expiry::Valid);
+        assert_eq!(ca.expiry(Timestamp(3286 * DAY_MS)), Expiry::ExpiringSoon);
+
         let validity = Validity { from: Timestamp(0), until: Timestamp(100 * DAY_MS) };
         let at = |days: u64| validity.expiry(Timestamp(days * DAY_MS));
-        assert_eq!([at(70), at(71), at(99), at(100), at(101)], {
+        assert_eq!([at(50), at(51), at(99), at(100), at(101)], {
             use Expiry::{Expired, ExpiringSoon, Valid};
             [Valid, ExpiringSoon, ExpiringSoon, Expired, Expired]
         });

@@ -1,38 +1,30 @@
 //! Issues certificates. Only the public key is taken from a signing request; Castrum sets all other fields.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
-use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use castrum_model::names::{ClusterId, Digest, NodeName, Role};
+use castrum_model::secrets::CertificateRequest;
 use castrum_model::trust::{CLI_DNS, admin_issuer, node_dns, role_dns};
+use castrum_pki::x509::{
+    CA_LIFETIME, ClientIdentity, IssuedCertificate, ca_params, dns, generate_p256, leaf_params, p256, pem,
+    set_validity_and_serial,
+};
+use castrum_pki::{Authority, PkiError, Secret};
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose,
-    IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType,
-    SerialNumber, SubjectPublicKeyInfo,
+    CertificateParams, CertificateSigningRequestParams, DnType, ExtendedKeyUsagePurpose, Issuer,
+    PKCS_ECDSA_P256_SHA256, PKCS_ED25519, PublicKeyData, SanType, SubjectPublicKeyInfo,
 };
 use ring::rand::SecureRandom;
-use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair};
-use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, CertificateSigningRequestDer, PrivatePkcs8KeyDer};
-use zeroize::Zeroizing;
+use ring::signature::Ed25519KeyPair;
+use rustls_pki_types::CertificateSigningRequestDer;
 
 use super::contents::NextKeys;
-use super::secret::Secret;
 use super::{IssueError, Keyring};
 
 const DAY: u64 = 24 * 60 * 60;
-/// Seconds by which certificates are backdated, so that a machine with a slow clock can still connect.
-pub(super) const BACKDATED: u64 = DAY;
 const NODE_LIFETIME: u64 = 365 * DAY;
 const CLI_LIFETIME: u64 = DAY;
-pub(super) const CA_LIFETIME: u64 = 3653 * DAY;
-/// The years 2020 to 2200 in Unix seconds. A clock outside this range is wrong, and could overflow X.509
-/// dates.
-const PLAUSIBLE_TIMES: std::ops::Range<u64> = 1_577_836_800..7_258_118_400;
 const MAX_REQUEST_BYTES: usize = 16 * 1024;
 
 /// The identity that a node's certificate asserts.
@@ -44,39 +36,24 @@ pub struct NodeIdentity {
     pub addresses: Vec<IpAddr>,
 }
 
-/// A newly issued certificate. Not a secret.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct IssuedCertificate {
-    pub der: Vec<u8>,
-    pub pem: String,
-    /// The certificate's serial number, in hexadecimal.
-    pub serial: String,
-    /// The expiry time in Unix seconds.
-    pub not_after: u64,
-}
-
-/// A client certificate with its private key, for the CLI or for a user of the admin router (the
-/// masters' reverse proxy for administrative APIs).
-pub struct ClientIdentity {
-    pub certificate: IssuedCertificate,
-    /// The private key: ECDSA P-256, in PKCS #8.
-    pub(super) key: Secret,
-}
-
-impl ClientIdentity {
-    /// The private key in PEM, for external tools.
-    pub fn private_key_pem(&self) -> Zeroizing<String> {
-        Zeroizing::new(pem("PRIVATE KEY", self.key.bytes()))
-    }
-}
-
-impl fmt::Debug for ClientIdentity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientIdentity").field("serial", &self.certificate.serial).finish_non_exhaustive()
-    }
-}
-
 impl Keyring {
+    /// The certificates of the trusted generations of the stack's CA `authority`, in PEM. The active one is first.
+    pub fn trust_bundle(&self, authority: &str) -> Result<String, IssueError> {
+        self.seeds().trusted().map(|seed| Ok(Authority::derive(seed, authority).certificate()?)).collect()
+    }
+
+    /// Issues a certificate from one of the stack's CAs. It expires `ttl` seconds after `now`.
+    pub fn issue_user(
+        &self,
+        request: &CertificateRequest,
+        ttl: u32,
+        now: u64,
+        rng: &dyn SecureRandom,
+    ) -> Result<ClientIdentity, IssueError> {
+        let authority = Authority::derive(self.seeds().active(), &request.authority);
+        Ok(authority.issue(request, now, now + u64::from(ttl), rng)?)
+    }
+
     /// Issues a client certificate with a new key for this run of the CLI. It is valid for up to a day.
     pub fn issue_installer(&self, now: u64, rng: &dyn SecureRandom) -> Result<ClientIdentity, IssueError> {
         let mut params = leaf_params("castrum installer");
@@ -104,7 +81,7 @@ impl Keyring {
         rng: &dyn SecureRandom,
     ) -> Result<ClientIdentity, IssueError> {
         let key = generate_p256(rng)?;
-        let pair = p256(&key).map_err(IssueError::Sign)?;
+        let pair = p256(&key).map_err(PkiError::Sign)?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = self.issue(params, &*pair, issuer, lifetime, now, rng)?;
         Ok(ClientIdentity { certificate, key })
@@ -151,17 +128,17 @@ impl Keyring {
         rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, IssueError> {
         if now >= self.contents.ca_not_after {
-            return Err(IssueError::AuthorityExpired(self.contents.ca_not_after));
+            return Err(PkiError::AuthorityExpired.into());
         }
 
         // Cap the expiry at that of the CA, because some verifiers reject a certificate that outlives it.
         let not_after = (now + lifetime).min(self.contents.ca_not_after);
         let serial = set_validity_and_serial(&mut params, now, not_after, rng)?;
 
-        let ca_key = p256(&self.contents.ca_key).map_err(IssueError::Authority)?;
+        let ca_key = p256(&self.contents.ca_key).map_err(PkiError::Authority)?;
         let issuer = match issuer {
             IssuerName::Cluster => {
-                Issuer::from_ca_cert_der(&self.ca_der(), &*ca_key).map_err(IssueError::Authority)?
+                Issuer::from_ca_cert_der(&self.ca_der(), &*ca_key).map_err(PkiError::Authority)?
             }
             IssuerName::Admin => {
                 let mut name = CertificateParams::default();
@@ -170,7 +147,7 @@ impl Keyring {
             }
         };
 
-        let certificate = params.signed_by(key, &issuer).map_err(IssueError::Sign)?;
+        let certificate = params.signed_by(key, &issuer).map_err(PkiError::Sign)?;
         let der = certificate.der().to_vec();
         Ok(IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial, not_after })
     }
@@ -232,82 +209,10 @@ impl NextKeys {
         let mut params = ca_params(&format!("castrum {cluster} CA"));
         let ca_not_after = now.saturating_add(CA_LIFETIME);
         set_validity_and_serial(&mut params, now, ca_not_after, rng)?;
-        let pair = p256(&ca_key).map_err(IssueError::Authority)?;
-        let ca_certificate = params.self_signed(&*pair).map_err(IssueError::Authority)?.der().to_vec();
-        let signing_key = Ed25519KeyPair::generate_pkcs8(rng).map_err(|_| IssueError::Random)?;
+        let pair = p256(&ca_key).map_err(PkiError::Authority)?;
+        let ca_certificate = params.self_signed(&*pair).map_err(PkiError::Authority)?.der().to_vec();
+        let signing_key = Ed25519KeyPair::generate_pkcs8(rng).map_err(|_| PkiError::Random)?;
         let signing_key = Secret::from_slice(signing_key.as_ref());
         Ok(Self { ca_key, ca_certificate, ca_not_after, signing_key })
     }
-}
-
-pub(super) fn generate_p256(rng: &dyn SecureRandom) -> Result<Secret, IssueError> {
-    let key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, rng);
-    key.map(|key| Secret::from_slice(key.as_ref())).map_err(|_| IssueError::Random)
-}
-
-pub(super) fn leaf_params(name: &str) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.is_ca = IsCa::ExplicitNoCa;
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.use_authority_key_identifier_extension = true;
-    params
-}
-
-/// The parameters of a CA that signs only leaf certificates.
-pub(super) fn ca_params(name: &str) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params
-}
-
-/// Sets the dates and a random serial number, which it returns in hexadecimal.
-pub(super) fn set_validity_and_serial(
-    params: &mut CertificateParams,
-    now: u64,
-    not_after: u64,
-    rng: &dyn SecureRandom,
-) -> Result<String, IssueError> {
-    if !PLAUSIBLE_TIMES.contains(&now) {
-        return Err(IssueError::Clock(now));
-    }
-    let epoch = rcgen::date_time_ymd(1970, 1, 1);
-    params.not_before = epoch + Duration::from_secs(now - BACKDATED);
-    params.not_after = epoch + Duration::from_secs(not_after);
-    let mut serial = [0; 16];
-    rng.fill(&mut serial).map_err(|_| IssueError::Random)?;
-    // Positive and of full length (RFC 5280, section 4.1.2.2).
-    serial[0] = serial[0] & 0x3f | 0x40;
-    params.serial_number = Some(SerialNumber::from_slice(&serial));
-    Ok(format!("{:032x}", u128::from_be_bytes(serial)))
-}
-
-pub(super) fn dns(name: &str) -> Result<SanType, IssueError> {
-    name.try_into().map(SanType::DnsName).map_err(IssueError::Sign)
-}
-
-pub(super) fn p256(key: &Secret) -> Result<Zeroizing<KeyPair>, rcgen::Error> {
-    let der = PrivatePkcs8KeyDer::from(key.bytes());
-    KeyPair::from_pkcs8_der_and_sign_algo(&der, &PKCS_ECDSA_P256_SHA256).map(Zeroizing::new)
-}
-
-/// Encodes DER as PEM (RFC 7468).
-pub(super) fn pem(label: &str, der: &[u8]) -> String {
-    let text = Zeroizing::new(STANDARD.encode(der));
-    let mut out = format!("-----BEGIN {label}-----\n");
-    // Reserve up front, because reallocating would leave copies of a private key in memory.
-    out.reserve(text.len() + text.len() / 64 + label.len() + 32);
-    for start in (0..text.len()).step_by(64) {
-        out.push_str(&text[start..text.len().min(start + 64)]);
-        out.push('\n');
-    }
-    out.extend(["-----END ", label, "-----\n"]);
-    out
-}
-
-/// Decodes a PEM certificate to DER. Returns an empty vector for invalid input.
-pub(super) fn pem_to_der(text: &str) -> Vec<u8> {
-    CertificateDer::from_pem_slice(text.as_bytes()).map(|der| der.to_vec()).unwrap_or_default()
 }

@@ -4,10 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ClusterId, Digest, NodeName};
 use castrum_model::trust::{JoinToken, VerifyingKey, exposed_token};
+use castrum_pki::{Secret, Seeds};
 use serde::{Deserialize, Serialize};
-
-use super::Seeds;
-use super::secret::{Secret, base64_text};
 
 /// All keys of the cluster and the enrollment records. Deliberately not `Debug`.
 #[derive(Serialize, Deserialize)]
@@ -128,4 +126,20 @@ pub struct EnrolledKey {
     pub renewed_after_expiry: bool,
     /// The pinned SSH host keys from the node's join request, each as `TYPE BASE64`.
     pub host_keys: BTreeSet<String>,
+}
+
+/// Serializes non-secret bytes as base64.
+mod base64_text {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD;
+    use serde::de::Error as _;
+    use serde::{Deserialize as _, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&STANDARD.encode(bytes))
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+        STANDARD.decode(String::deserialize(from)?).map_err(D::Error::custom)
+    }
 }

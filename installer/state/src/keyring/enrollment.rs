@@ -10,12 +10,12 @@
 
 use castrum_model::names::{Digest, NodeName};
 use castrum_model::trust::{JoinClaims, JoinRequest, JoinToken};
+use castrum_pki::Secret;
 use ring::rand::SecureRandom;
 use zeroize::Zeroizing;
 
 use super::certificate::NodeKey;
 use super::contents::{EnrolledKey, EnrollmentRecord, StoredToken};
-use super::secret::Secret;
 use super::{EnrollError, IssueError, IssuedCertificate, Keyring, NodeIdentity};
 
 impl Keyring {

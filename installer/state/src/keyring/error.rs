@@ -5,20 +5,19 @@ use std::path::PathBuf;
 
 use castrum_model::names::{ClusterId, NodeName};
 use castrum_model::trust::TrustError;
+use castrum_pki::PkiError;
 
 use crate::store::StateError;
 
 /// An error from generating keys or issuing certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
-    #[error("failed to generate random bytes")]
-    Random,
+    #[error(transparent)]
+    Pki(#[from] PkiError),
     #[error("{0}")]
     ProvidedSecret(String),
     #[error("the signing key in the keyring is not an Ed25519 key")]
     SigningKey,
-    #[error("the CA in the keyring is not usable")]
-    Authority(#[source] rcgen::Error),
     #[error("a key in the keyring does not have 32 bytes")]
     KeyLength,
     #[error("cannot encode the SSH key")]
@@ -30,18 +29,10 @@ pub enum IssueError {
     RequestTooLarge(usize),
     #[error("the certificate signing request is not for an ECDSA P-256 or Ed25519 key")]
     RequestKey,
-    #[error("cannot sign the certificate")]
-    Sign(#[source] rcgen::Error),
-    #[error("the system clock is wrong: it reports Unix time {0}")]
-    Clock(u64),
-    #[error("the cluster's CA certificate expired at Unix time {0}")]
-    AuthorityExpired(u64),
     #[error("a key rotation is already in progress")]
     RotationInProgress,
     #[error("node `{0}` has no certificate from the new CA yet")]
     NotReissued(NodeName),
-    #[error("cannot encode a key or a certificate")]
-    Encode(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("cannot encrypt credentials for node `{0}`: it has not joined with an ECDSA P-256 key")]
     Recipient(NodeName),
 }
@@ -92,7 +83,7 @@ impl EnrollError {
             Self::Proof { node, .. } => {
                 format!("replace `{node}`; its user data was not created with this keyring")
             }
-            Self::Issue { source: IssueError::Clock(_), .. } => {
+            Self::Issue { source: IssueError::Pki(PkiError::Clock(_)), .. } => {
                 "correct the system clock on this machine".into()
             }
             Self::Issue { node, .. } => format!("check the agent's log on `{node}`, then replace the node"),
@@ -214,7 +205,7 @@ impl KeyringError {
                 "use the Castrum version that wrote the file; or move the keyring and its key file in \
                  `~/.config/castrum/keys/` elsewhere, run `castrum state recover`, and create new backups"
             }
-            Self::Keys(IssueError::Clock(_)) => "correct the system clock on this machine",
+            Self::Keys(IssueError::Pki(PkiError::Clock(_))) => "correct the system clock on this machine",
             Self::Keys(IssueError::RotationInProgress) => {
                 "run `castrum apply` to finish the rotation; `castrum keys list` shows its progress"
             }

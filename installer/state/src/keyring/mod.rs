@@ -4,7 +4,6 @@
 //! key for nodes, the seeds of the stack's CAs and secrets, and the record of which key pair joined as which node. [`Keyring`] is the decrypted form in
 //! memory, and [`KeyringFile`] is the encrypted file.
 
-mod authority;
 mod backup_keys;
 mod certificate;
 mod contents;
@@ -14,9 +13,7 @@ mod enrollment;
 mod error;
 mod file;
 mod rotation;
-mod secret;
 mod secret_files;
-mod seeds;
 mod storage;
 pub mod tls;
 pub mod trust;
@@ -30,6 +27,7 @@ use std::fmt;
 
 use castrum_model::names::{ClusterId, NodeName};
 use castrum_model::trust::{Signature, VerifyingKey, signing_input};
+use castrum_pki::{Secret, x509};
 use ring::rand::SecureRandom;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use russh::keys::PrivateKey;
@@ -39,15 +37,15 @@ use rustls_pki_types::CertificateDer;
 use zeroize::Zeroizing;
 
 use contents::{Contents, NextKeys, Rotation};
-use secret::Secret;
 
 pub use backup_keys::BackupKeysFile;
-pub use certificate::{ClientIdentity, IssuedCertificate, NodeIdentity};
+pub use castrum_pki::Seeds;
+pub use castrum_pki::x509::{ClientIdentity, IssuedCertificate};
+pub use certificate::NodeIdentity;
 pub use contents::{EnrolledKey, EnrollmentRecord};
 pub use error::{EnrollError, IssueError, KeyringError};
 pub use file::{KeyringFile, keyring_owner};
 pub use rotation::{KeyInfo, KeyUse};
-pub use seeds::Seeds;
 pub use storage::{Storage, storage_of};
 pub use unlock::{Passphrase, Unlock};
 
@@ -99,7 +97,7 @@ impl Keyring {
 
     /// The CA certificate in PEM, for user data and component files. Not a secret.
     pub fn ca_pem(&self) -> String {
-        certificate::pem("CERTIFICATE", &self.contents.ca_certificate)
+        x509::pem("CERTIFICATE", &self.contents.ca_certificate)
     }
 
     /// The CA certificates of keyrings that were lost, in PEM.

@@ -13,11 +13,11 @@ use base64::engine::general_purpose::STANDARD;
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::names::{Digest, NodeName, Timestamp};
 use castrum_model::trust::{Validity, VerifyingKey};
+use castrum_pki::{Secret, x509};
 use ring::rand::SecureRandom;
 
 use super::contents::{Contents, NextKeys, Rotation};
-use super::secret::Secret;
-use super::{EnrolledKey, IssueError, Keyring, certificate, signer, verifying_key};
+use super::{EnrolledKey, IssueError, Keyring, signer, verifying_key};
 
 /// The role of a set of keys in a rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -134,7 +134,7 @@ impl Keyring {
         Ok(PublicKeys {
             stage: self.stage(),
             rotated: self.contents.rotations > 0,
-            authorities: trusted.iter().map(|(_, der)| certificate::pem("CERTIFICATE", der)).collect(),
+            authorities: trusted.iter().map(|(_, der)| x509::pem("CERTIFICATE", der)).collect(),
             verify_keys: trusted.iter().filter_map(|(info, _)| info.verify_key.clone()).collect(),
             login_keys: trusted.iter().filter_map(|(info, _)| info.login.clone()).collect(),
             former_cas: self.contents.former_cas.clone(),
@@ -159,7 +159,7 @@ impl Keyring {
     pub fn key_infos(&self) -> Result<Vec<KeyInfo>, IssueError> {
         let mut infos: Vec<KeyInfo> = self.key_infos_with_der()?.into_iter().map(|(info, _)| info).collect();
         for pem in &self.contents.former_cas {
-            let der = certificate::pem_to_der(pem);
+            let der = x509::pem_to_der(pem);
             let authority = Digest::of(&der);
             let validity = Validity::from_der(&der);
             infos.push(KeyInfo { usage: KeyUse::Lost, authority, validity, verify_key: None, login: None });

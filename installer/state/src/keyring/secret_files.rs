@@ -9,6 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use castrum_model::manifest::Manifest;
 use castrum_model::names::Role;
 use castrum_model::secrets::{SECRETS_DIR, SEEDS_FILE, Sealed, SecretFiles, SecretType};
+use castrum_pki::x509::pem;
+use castrum_pki::{Authority, PkiError, Seed};
 use castrum_provider::SecretRef;
 use hpke::aead::ChaCha20Poly1305;
 use hpke::kdf::HkdfSha256;
@@ -19,9 +21,6 @@ use rcgen::{PublicKeyData as _, SubjectPublicKeyInfo};
 use ring::rand::SecureRandom;
 use zeroize::Zeroizing;
 
-use super::authority::Authority;
-use super::certificate::pem;
-use super::seeds::Seed;
 use super::{IssueError, Keyring};
 
 /// File contents by path in the config tree.
@@ -145,5 +144,5 @@ fn encrypt(spki: &[u8], info: &str, plaintext: &[u8]) -> Option<Sealed> {
 }
 
 fn encode_error(error: impl std::error::Error + Send + Sync + 'static) -> IssueError {
-    IssueError::Encode(Box::new(error))
+    PkiError::Encode(Box::new(error)).into()
 }

@@ -12,7 +12,6 @@ use serde::Serialize;
 use super::file::KeyringFixture;
 use super::*;
 use crate::keyring::contents::{Contents, Rotation};
-use crate::keyring::secret::Secret;
 
 const JOIN_KEY: &[u8; 32] = b"CANARY-join-key-CANARY-join-key!";
 const SSH_SEED: &[u8; 32] = b"CANARY-ssh-seed-CANARY-ssh-seed!";

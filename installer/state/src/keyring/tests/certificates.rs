@@ -27,10 +27,7 @@ fn check(
 
 /// Whether `der` chains to one of these PEM CA certificates.
 pub(super) fn trusts(authorities: &[String], der: &[u8], at: u64) -> bool {
-    let ders: Vec<_> = authorities
-        .iter()
-        .map(|pem| CertificateDer::from(super::super::certificate::pem_to_der(pem)))
-        .collect();
+    let ders: Vec<_> = authorities.iter().map(|pem| CertificateDer::from(x509::pem_to_der(pem))).collect();
     let der = CertificateDer::from(der);
     let anchors: Vec<_> =
         ders.iter().map(|ca| webpki::anchor_from_trusted_cert(ca).expect("an anchor")).collect();
@@ -258,17 +255,17 @@ fn no_certificate_outlives_the_ca() {
     assert!((NOW + 3650 * DAY..NOW + 3660 * DAY).contains(&end));
     let late = issue(&keyring, &JoiningNode::new().csr(), end - DAY);
     assert_eq!(late.not_after, end);
-    assert!(
-        matches!(keyring.issue_installer(end, &rng()), Err(IssueError::AuthorityExpired(at)) if at == end)
-    );
+    assert!(matches!(keyring.issue_installer(end, &rng()), Err(IssueError::Pki(PkiError::AuthorityExpired))));
 }
 
 #[test]
 fn a_clock_that_is_wrong_by_decades_is_refused() {
     for now in [0, NOW - 20 * 365 * DAY, u64::MAX] {
-        assert!(matches!(Keyring::generate(cluster(), now, &rng()), Err(IssueError::Clock(at)) if at == now));
+        assert!(
+            matches!(Keyring::generate(cluster(), now, &rng()), Err(IssueError::Pki(PkiError::Clock(at))) if at == now)
+        );
     }
-    assert!(matches!(keyring().issue_installer(5, &rng()), Err(IssueError::Clock(5))));
+    assert!(matches!(keyring().issue_installer(5, &rng()), Err(IssueError::Pki(PkiError::Clock(5)))));
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn valid_token_still_requires_a_valid_csr() {
     let refused = enroll(&mut keyring, &statement.prove(&token), NOW);
     assert!(matches!(refused, Err(EnrollError::Issue { source: IssueError::Request(_), .. })));
     let refused = enroll(&mut keyring, &JoiningNode::new().request("masters-1", &token), 7);
-    assert!(matches!(refused, Err(EnrollError::Issue { source: IssueError::Clock(7), .. })));
+    assert!(matches!(refused, Err(EnrollError::Issue { source: IssueError::Pki(PkiError::Clock(7)), .. })));
 }
 
 #[test]

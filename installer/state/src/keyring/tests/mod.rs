@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 
 use castrum_model::names::{ClusterId, NodeName, Role};
 use castrum_model::trust::{JoinRequest, JoinStatement, JoinToken, Nonce};
+use castrum_pki::PkiError;
 use rcgen::{CertificateParams, KeyPair};
 use ring::rand::SystemRandom;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};

@@ -5,8 +5,8 @@ use ring::signature::{ED25519, UnparsedPublicKey};
 
 use super::certificates::trusts;
 use super::*;
-use crate::keyring::certificate::pem_to_der;
 use crate::keyring::contents::Contents;
+use crate::keyring::x509::pem_to_der;
 
 /// A keyring with two nodes that have joined.
 fn joined() -> (Keyring, Vec<IssuedCertificate>) {

@@ -15,8 +15,8 @@ use ring::rand::SecureRandom;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::IssueError;
-use super::secret::Secret;
+use crate::PkiError;
+use crate::secret::Secret;
 
 /// All seeds that the cluster has had, oldest first.
 #[derive(Debug, Serialize, Deserialize)]
@@ -29,16 +29,17 @@ pub struct Seeds {
     retired: usize,
 }
 
+/// The random bytes behind one generation of keys.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Seed {
+pub struct Seed {
     secret: Secret,
     /// When the seed was generated, in Unix seconds.
-    pub(super) created: u64,
+    pub created: u64,
 }
 
 impl Seeds {
-    pub(super) fn generate(now: u64, rng: &dyn SecureRandom) -> Result<Self, IssueError> {
+    pub fn generate(now: u64, rng: &dyn SecureRandom) -> Result<Self, PkiError> {
         let mut seeds = Self { all: Vec::new(), active: 0, retired: 0 };
         seeds.add(now, rng)?;
         Ok(seeds)
@@ -55,30 +56,30 @@ impl Seeds {
         copies.into_iter().max_by_key(|seeds| (seeds.all.len(), seeds.active, seeds.retired))
     }
 
-    pub(super) fn add(&mut self, now: u64, rng: &dyn SecureRandom) -> Result<(), IssueError> {
+    pub fn add(&mut self, now: u64, rng: &dyn SecureRandom) -> Result<(), PkiError> {
         self.all.push(Seed { secret: Secret::random(rng)?, created: now });
         Ok(())
     }
 
-    pub(super) fn activate_newest(&mut self) {
+    pub fn activate_newest(&mut self) {
         self.active = self.all.len() - 1;
     }
 
-    pub(super) fn retire_older(&mut self) {
+    pub fn retire_older(&mut self) {
         self.retired = self.active;
     }
 
-    pub(super) fn active(&self) -> &Seed {
+    pub fn active(&self) -> &Seed {
         &self.all[self.active]
     }
 
     /// The seeds that are not retired: the active one, then the others from newest to oldest.
-    pub(super) fn trusted(&self) -> impl Iterator<Item = &Seed> {
+    pub fn trusted(&self) -> impl Iterator<Item = &Seed> {
         self.active_first(self.retired)
     }
 
     /// Like [`Self::trusted`], followed by the retired seeds.
-    pub(super) fn all(&self) -> impl Iterator<Item = &Seed> {
+    pub fn all(&self) -> impl Iterator<Item = &Seed> {
         self.active_first(0)
     }
 
@@ -93,7 +94,7 @@ impl Seeds {
     }
 
     /// The encryption keys `name`: one line of base64 for each seed, the active one first.
-    pub(super) fn encryption_keys(&self, name: &str) -> String {
+    pub fn encryption_keys(&self, name: &str) -> String {
         let keys = self.all().map(|seed| seed.derive(&format!("encryption key {name}")));
         keys.map(|key| STANDARD.encode(key.as_slice()) + "\n").collect()
     }
@@ -105,12 +106,12 @@ impl Seeds {
 }
 
 impl Seed {
-    pub(super) fn id(&self) -> Digest {
+    pub fn id(&self) -> Digest {
         Digest::from_bytes(*self.derive("id"))
     }
 
     /// Derives the 32 bytes for `label`. Changing a label replaces that key in every existing cluster.
-    pub(super) fn derive(&self, label: &str) -> Zeroizing<[u8; 32]> {
+    pub fn derive(&self, label: &str) -> Zeroizing<[u8; 32]> {
         let mut bytes = Zeroizing::new([0; 32]);
         let key = Salt::new(HKDF_SHA256, b"castrum seed v1").extract(self.secret.bytes());
         key.expand(&[label.as_bytes()], HKDF_SHA256)
@@ -120,7 +121,7 @@ impl Seed {
     }
 
     /// Derives a P-256 key by rejection sampling: one in 2^32 candidates is not a valid scalar.
-    pub(super) fn derive_key(&self, label: &str) -> SigningKey {
+    pub fn derive_key(&self, label: &str) -> SigningKey {
         (0..=u8::MAX)
             .find_map(|attempt| SigningKey::from_slice(&*self.derive(&format!("{label} {attempt}"))).ok())
             .expect("one of 256 candidates is a valid scalar")

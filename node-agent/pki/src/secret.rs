@@ -7,36 +7,36 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
-use super::IssueError;
+use crate::PkiError;
 
 /// Secret bytes with a redacted `Debug` output.
 #[derive(derive_more::Debug)]
 #[debug("Secret(redacted)")]
-pub(super) struct Secret(Zeroizing<Vec<u8>>);
+pub struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {
-    pub(super) fn from_slice(bytes: &[u8]) -> Self {
+    pub fn from_slice(bytes: &[u8]) -> Self {
         Self(Zeroizing::new(bytes.to_vec()))
     }
 
     /// 32 bytes from `rng`.
-    pub(super) fn random(rng: &dyn SecureRandom) -> Result<Self, IssueError> {
+    pub fn random(rng: &dyn SecureRandom) -> Result<Self, PkiError> {
         let mut bytes = Zeroizing::new(vec![0; 32]);
-        rng.fill(&mut bytes).map_err(|_| IssueError::Random)?;
+        rng.fill(&mut bytes).map_err(|_| PkiError::Random)?;
         Ok(Self(bytes))
     }
 
-    pub(super) fn bytes(&self) -> &[u8] {
+    pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
     /// Returns the bytes as an array, or `None` if the length is not 32.
-    pub(super) fn array(&self) -> Option<[u8; 32]> {
+    pub fn array(&self) -> Option<[u8; 32]> {
         self.0.as_slice().try_into().ok()
     }
 }
 
-/// Only `Contents` and `Seeds` have secret fields, and they are serialized only for encryption.
+/// Only the keyring and `Seeds` have secret fields, and they are serialized only for encryption.
 impl Serialize for Secret {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.serialize_str(&Zeroizing::new(STANDARD.encode(self.bytes())))
@@ -48,21 +48,5 @@ impl<'de> Deserialize<'de> for Secret {
         let text = Zeroizing::new(String::deserialize(from)?);
         let bytes = STANDARD.decode(text.as_bytes()).map_err(|_| D::Error::custom("not base64"))?;
         Ok(Self(Zeroizing::new(bytes)))
-    }
-}
-
-/// Serializes non-secret bytes as base64.
-pub(super) mod base64_text {
-    use base64::Engine as _;
-    use serde::de::Error as _;
-
-    use super::{Deserialize as _, Deserializer, STANDARD, Serializer};
-
-    pub(in super::super) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&STANDARD.encode(bytes))
-    }
-
-    pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
-        STANDARD.decode(String::deserialize(from)?).map_err(D::Error::custom)
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use castrum_model::secrets::{CertificateRequest, CertificateUsage};
+use castrum_model::trust::BACKDATED_SECONDS;
 use p256::ecdsa::signature::Signer as _;
 use p256::ecdsa::{Signature, SigningKey};
 use p256::pkcs8::der::asn1::{Any, BitString, ObjectIdentifier};
@@ -14,11 +15,11 @@ use rcgen::{
 };
 use ring::rand::SecureRandom;
 
-use super::certificate::{
-    BACKDATED, CA_LIFETIME, ca_params, dns, generate_p256, leaf_params, p256, pem, set_validity_and_serial,
+use crate::x509::{
+    CA_LIFETIME, ClientIdentity, IssuedCertificate, ca_params, dns, generate_p256, leaf_params, p256, pem,
+    set_validity_and_serial,
 };
-use super::seeds::Seed;
-use super::{ClientIdentity, IssueError, IssuedCertificate, Keyring};
+use crate::{PkiError, Seed};
 
 /// `id-at-organizationName` (RFC 5280, appendix A.1).
 const ORGANIZATION: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.10");
@@ -26,7 +27,7 @@ const ORGANIZATION: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.10");
 const SUBJECT_INDEX: usize = 5;
 
 /// One generation of a stack's CA.
-pub(super) struct Authority {
+pub struct Authority {
     params: CertificateParams,
     key: DeterministicKey,
     /// When the CA certificate expires, in Unix seconds.
@@ -34,36 +35,36 @@ pub(super) struct Authority {
 }
 
 impl Authority {
-    pub(super) fn derive(seed: &Seed, name: &str) -> Self {
+    pub fn derive(seed: &Seed, name: &str) -> Self {
         // Each generation has its own subject, because some verifiers try only the first CA with a matching one.
         let mut params = ca_params(&format!("castrum {name} CA {}", seed.id().short()));
         params.serial_number = Some(SerialNumber::from(1));
         let epoch = rcgen::date_time_ymd(1970, 1, 1);
         let not_after = seed.created + CA_LIFETIME;
-        params.not_before = epoch + Duration::from_secs(seed.created.saturating_sub(BACKDATED));
+        params.not_before = epoch + Duration::from_secs(seed.created.saturating_sub(BACKDATED_SECONDS));
         params.not_after = epoch + Duration::from_secs(not_after);
         Self { params, key: DeterministicKey::new(seed.derive_key(&format!("authority {name}"))), not_after }
     }
 
     /// The CA certificate in PEM. It has the same bytes each time.
-    pub(super) fn certificate(&self) -> Result<String, IssueError> {
-        Ok(pem("CERTIFICATE", self.params.self_signed(&self.key).map_err(IssueError::Authority)?.der()))
+    pub fn certificate(&self) -> Result<String, PkiError> {
+        Ok(pem("CERTIFICATE", self.params.self_signed(&self.key).map_err(PkiError::Authority)?.der()))
     }
 
-    pub(super) fn private_key(&self) -> p256::SecretKey {
+    pub fn private_key(&self) -> p256::SecretKey {
         (&self.key.key).into()
     }
 
     /// Issues a certificate with a new key. It expires at `not_after` (Unix seconds), or with the CA if sooner.
-    pub(super) fn issue(
+    pub fn issue(
         &self,
         request: &CertificateRequest,
         now: u64,
         not_after: u64,
         rng: &dyn SecureRandom,
-    ) -> Result<ClientIdentity, IssueError> {
+    ) -> Result<ClientIdentity, PkiError> {
         if now >= self.not_after {
-            return Err(IssueError::AuthorityExpired(self.not_after));
+            return Err(PkiError::AuthorityExpired);
         }
 
         let mut params = leaf_params(&request.common_name);
@@ -78,12 +79,12 @@ impl Authority {
         let serial = set_validity_and_serial(&mut params, now, not_after, rng)?;
 
         let key = generate_p256(rng)?;
-        let pair = p256(&key).map_err(IssueError::Sign)?;
+        let pair = p256(&key).map_err(PkiError::Sign)?;
         let signed = params.signed_by(&*pair, &Issuer::from_params(&self.params, &self.key));
-        let mut der = signed.map_err(IssueError::Sign)?.der().to_vec();
+        let mut der = signed.map_err(PkiError::Sign)?.der().to_vec();
         if !request.organizations.is_empty() {
             let extended = self.add_organizations(&der, &request.organizations);
-            der = extended.map_err(|error| IssueError::Encode(error.into()))?;
+            der = extended.map_err(|error| PkiError::Encode(error.into()))?;
         }
 
         let certificate = IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial, not_after };
@@ -110,25 +111,6 @@ impl Authority {
         parts[0] = Any::encode_from(&fields)?;
         parts[2] = Any::encode_from(&BitString::from_bytes(&self.key.signature(&fields.to_der()?))?)?;
         parts.to_der()
-    }
-}
-
-impl Keyring {
-    /// The certificates of the trusted generations of the stack's CA `authority`, in PEM. The active one is first.
-    pub fn trust_bundle(&self, authority: &str) -> Result<String, IssueError> {
-        self.seeds().trusted().map(|seed| Authority::derive(seed, authority).certificate()).collect()
-    }
-
-    /// Issues a certificate from one of the stack's CAs. It expires `ttl` seconds after `now`.
-    pub fn issue_user(
-        &self,
-        request: &CertificateRequest,
-        ttl: u32,
-        now: u64,
-        rng: &dyn SecureRandom,
-    ) -> Result<ClientIdentity, IssueError> {
-        let authority = Authority::derive(self.seeds().active(), &request.authority);
-        authority.issue(request, now, now + u64::from(ttl), rng)
     }
 }
 
