@@ -65,6 +65,7 @@ impl Cluster {
             checks: BTreeMap::new(),
             preflight: PreflightConfig::default(),
             limits: Limits::default(),
+            certificate_lifetime: None,
             access: Access::default(),
             state: None,
             backup: None,

@@ -71,13 +71,14 @@ impl Keyring {
         if state.keys.renewal_due(node, now).is_none() {
             return state.keys.nodes.get(node).expect("the node has joined").clone();
         }
+        let ca_expires = state.keys.ca_expires;
         let signer = state.keys.authorities.first().cloned().unwrap_or_default();
         let certificate = state.keys.nodes.get_mut(node).expect("the node has joined");
         let lifetime = certificate.expires.since(certificate.issued);
         *certificate = NodeCertificate {
             certificate: Some(format!("signed for {node} by {signer} at {}", now.0)),
             issued: now,
-            expires: now.plus(lifetime),
+            expires: now.plus(lifetime).max(ca_expires),
             from_current_ca: true,
             replaces_expired: certificate.expires <= now,
             renewable: true,

@@ -45,6 +45,9 @@ pub struct Blueprint {
     #[serde(default)]
     pub preflight: PreflightConfig,
     pub limits: Limits,
+    /// `certificates.lifetime`, in seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate_lifetime: Option<u64>,
     pub access: Access,
     /// The remote state backend. `None` means the local `.castrum/` directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -318,6 +318,7 @@ impl<'a> Validator<'a> {
             checks: checks.collect::<Option<_>>()?,
             preflight: raw.preflight.clone(),
             limits: raw.limits,
+            certificate_lifetime: raw.certificate_lifetime,
             access: raw.access.clone(),
             state: raw.state.clone(),
             backup: raw.backup.clone(),

@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 
 use crate::names::{Digest, NodeName, Timestamp};
 
@@ -49,6 +48,8 @@ pub struct PublicKeys {
     pub rotated: bool,
     /// The trusted CA certificates, in PEM; the first one signs. Empty if there is no keyring.
     pub authorities: Vec<String>,
+    /// When the signing CA expires, and with it the certificates of the nodes.
+    pub ca_expires: Timestamp,
     /// The public keys that verify manifests, in base64; the first belongs to the current signing key.
     pub verify_keys: Vec<String>,
     /// The `authorized_keys` lines for the CLI's SSH keys; the first is the current key.
@@ -116,7 +117,7 @@ impl PublicKeys {
         if record.expires <= now {
             return Some(Renewal::Expired);
         }
-        (record.due_at(node) <= now && !self.needs_rotation()).then_some(Renewal::Age)
+        (record.expires < self.ca_expires && !self.needs_rotation()).then_some(Renewal::ShortLived)
     }
 
     /// Whether a key rotation must precede routine renewals, because components still use certificates from a
@@ -161,17 +162,6 @@ impl PublicKeys {
     }
 }
 
-impl NodeCertificate {
-    /// When to renew: after two thirds of the lifetime, minus a per-node jitter so that nodes are not all due
-    /// at once.
-    pub fn due_at(&self, node: &NodeName) -> Timestamp {
-        let lifetime = self.expires.since(self.issued);
-        // The jitter is up to a twelfth of the lifetime, and is stable for each node.
-        let jitter = u64::from(Sha256::digest(node.as_str().as_bytes())[0]);
-        self.issued.plus((lifetime / 3 * 2).saturating_sub(lifetime / 12 * jitter / 256))
-    }
-}
-
 /// Why a node's certificate is due for renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
@@ -179,8 +169,9 @@ pub enum Renewal {
     /// A key rotation needs a certificate from the new CA.
     Rotation,
     Expired,
-    /// About two thirds of the certificate's lifetime have passed.
-    Age,
+    /// The certificate expires before its CA, as those of version 0.1.0 do.
+    #[serde(alias = "age")]
+    ShortLived,
 }
 
 /// A node's certificate and trusted keys. Contains no secrets: the private key never leaves the node.
@@ -250,22 +241,27 @@ mod tests {
         let verify_keys = both("key");
         let login_keys = both("login");
         let former_cas = vec!["lost CA".to_owned()];
-        PublicKeys { stage, rotated: false, authorities, verify_keys, login_keys, former_cas, nodes }
+        let ca_expires = Timestamp(13_000);
+        PublicKeys {
+            stage,
+            rotated: false,
+            ca_expires,
+            authorities,
+            verify_keys,
+            login_keys,
+            former_cas,
+            nodes,
+        }
     }
 
     #[test]
-    fn renewals_are_spread_between_seven_and_eight_twelfths_of_the_lifetime() {
-        let due: Vec<u64> = (1..=200)
-            .map(|n| node_certificate(1000, 13_000).due_at(&name(&format!("agents-{n}"))).0)
-            .collect();
-        assert!(due.iter().all(|at| (8000..=9000).contains(at)), "{due:?}");
-        let spread = due.iter().collect::<std::collections::BTreeSet<_>>().len();
-        assert!(spread > 100, "{spread} different times");
+    fn certificate_is_renewed_only_if_it_expires_before_the_ca() {
         let keys = PublicKeys { former_cas: Vec::new(), ..keys(RotationStage::Steady) };
-        let at = keys.nodes[&name("agents-1")].due_at(&name("agents-1")).0;
+        assert_eq!(keys.renewal_due(&name("agents-1"), Timestamp(12_999)), None);
+
+        let keys = PublicKeys { ca_expires: Timestamp(99_000), ..keys };
         let due = |now| keys.renewal_due(&name("agents-1"), Timestamp(now));
-        assert_eq!(due(at - 1), None);
-        assert_eq!(due(at), Some(Renewal::Age));
+        assert_eq!(due(1000), Some(Renewal::ShortLived));
         assert_eq!(due(13_000), Some(Renewal::Expired));
         assert_eq!(keys.renewal_due(&name("agents-2"), Timestamp(13_000)), None, "agents-2 never joined");
     }
@@ -273,7 +269,7 @@ mod tests {
     #[test]
     fn after_a_lost_keyring_certificates_are_renewed_only_on_expiry_or_rotation() {
         let node = name("agents-1");
-        let after = PublicKeys { former_cas: vec!["lost CA".to_owned()], ..keys(RotationStage::Steady) };
+        let after = PublicKeys { ca_expires: Timestamp(99_000), ..keys(RotationStage::Steady) };
         assert!(after.needs_rotation() && !keys(RotationStage::Overlap).needs_rotation());
         assert_eq!(after.renewal_due(&node, Timestamp(12_999)), None);
         assert_eq!(after.renewal_due(&node, Timestamp(13_000)), Some(Renewal::Expired));

@@ -25,7 +25,7 @@ use crate::keys::Credentials;
 use crate::membership::MemberChange;
 use crate::names::{ClusterId, ClusterName, ComponentName, Digest, NodeName, Role};
 use crate::preflight::Preflight;
-use crate::secrets::{Sealed, SecretFiles};
+use crate::secrets::{DEFAULT_LIFETIME_SECONDS, Sealed, SecretFiles};
 pub use signed::{HeaderError, ManifestHeader, SignedManifest};
 
 /// The manifest format version. A node agent rejects a version that it does not know.
@@ -95,6 +95,9 @@ pub struct Manifest {
     /// The node's certificate and trusted keys; `None` keeps those that it joined with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Arc<Credentials>>,
+    /// The blueprint's `certificates.lifetime`, in seconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub certificate_lifetime: Option<u64>,
     /// The blueprint's `access.authorizedKeys`: SSH public keys that may log in as the user `castrum`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub authorized_keys: Vec<String>,
@@ -232,6 +235,11 @@ impl Manifest {
     /// See [`ComponentManifest::os_update`].
     pub fn os_update(&self) -> Option<u32> {
         self.components.iter().filter_map(|component| component.os_update).max()
+    }
+
+    /// How many seconds a new certificate of a component lasts.
+    pub fn certificate_lifetime(&self) -> u64 {
+        self.certificate_lifetime.unwrap_or(DEFAULT_LIFETIME_SECONDS)
     }
 
     pub fn is_placeholder(&self) -> bool {

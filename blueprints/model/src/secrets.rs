@@ -11,8 +11,13 @@ use crate::names::{ClusterId, ComponentName, Digest, NodeName};
 
 /// The directory of a config tree, and the link in a release, that holds the component's secret files.
 pub const SECRETS_DIR: &str = "secrets";
-/// The file next to [`SECRETS_DIR`] in which a master keeps the keyring's seeds for `castrum state recover`.
+/// The file next to [`SECRETS_DIR`] in which a master keeps the keyring's seeds, for renewals and `castrum state recover`.
 pub const SEEDS_FILE: &str = "seeds.json";
+
+/// The default of `certificates.lifetime`.
+pub const DEFAULT_LIFETIME_SECONDS: u64 = 365 * 24 * 60 * 60;
+/// A certificate is renewed within a quarter of its lifetime, and a process may take five minutes to read the new one.
+pub const MIN_LIFETIME_SECONDS: u64 = 8 * 60;
 
 /// The secret files that one component needs on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +34,27 @@ pub struct SecretFiles {
     /// The user's own secrets, by file name without the extension `.secret`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub provided: BTreeMap<String, ProvidedSecret>,
+    #[serde(default, skip_serializing_if = "OnRenewal::is_default")]
+    pub on_renewal: OnRenewal,
+}
+
+/// What the node agent does after it has replaced the certificates of a running component.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum OnRenewal {
+    /// Nothing, because the process reads the files again within five minutes.
+    None,
+    /// Reloads the unit, or restarts one that cannot be reloaded.
+    Reload,
+    /// Restarts the unit, without a drain.
+    #[default]
+    Restart,
+}
+
+impl OnRenewal {
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// A secret that the CLI reads from its own environment or files when it signs the manifest.

@@ -43,9 +43,12 @@ pub struct NodeStatus {
     pub components: BTreeMap<ComponentName, ComponentStatus>,
     /// The blobs that the node has verified and serves.
     pub blobs: BTreeSet<Digest>,
-    /// The validity period of each certificate that the node presents or trusts.
+    /// Of each kind of certificate that the node presents or trusts, the period of the one that expires first.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub certificates: BTreeMap<CertificateUse, Validity>,
+    /// Why certificates that are due have not been renewed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renewal_error: Option<String>,
     /// The digest of the credentials that the node agent was started with; `None` if it still uses the
     /// credentials that the node joined with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -103,6 +106,7 @@ impl NodeStatus {
             components: BTreeMap::new(),
             blobs: BTreeSet::new(),
             certificates: BTreeMap::new(),
+            renewal_error: None,
             preflight: None,
             credentials: None,
             rolled_back: None,
@@ -124,9 +128,9 @@ impl NodeStatus {
 pub enum CertificateUse {
     /// The certificate that the node agent presents.
     Agent,
-    /// The certificate that the node's components present.
+    /// A certificate that one of the node's components presents.
     Components,
-    /// The cluster CA certificate, which signs the others.
+    /// The certificate of the cluster's CA, or of one of the stack's.
     Authority,
 }
 

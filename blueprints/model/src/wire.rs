@@ -6,11 +6,14 @@
 //! | `GET /v1/blob/<digest>` | any node; without a certificate, only for the agent binary | the bytes; with `?follow=true`, also while the server is still downloading them |
 //! | `PUT /v1/upstream/<digest>/<node>` `null` | that node | the [`Peer`](crate::manifest::Peer) to download the blob from, or `null` for the masters |
 //! | `GET /v1/holders/<digest>` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: some nodes that reported having the blob |
-//! | `GET /v1/manifest/<node>?after=<generation>&wait=<seconds>` | that node, or the CLI | [`SignedManifest`](crate::manifest::SignedManifest); waits up to 25 s; 204 if none is newer |
+//! | `GET /v1/manifest/<node>?after=<generation>&wait=<seconds>` | that node, or the CLI | [`SignedManifest`]; waits up to 25 s; 204 if none is newer |
 //! | `PUT /v1/status` [`NodeStatus`] | that node | 204 |
 //! | `GET /v1/nodes` | any node | `Vec<`[`Peer`](crate::manifest::Peer)`>`: the nodes with a recent heartbeat on this master |
 //! | `POST /v1/probe` [`ProbeRequest`] | any node | [`ProbeResponse`]; 503 before the first manifest |
 //! | `PUT /v1/availability/<component>/<node>` [`Availability`](crate::availability::Availability) | that node | [`RemainingWorkloads`](crate::availability::RemainingWorkloads) once set; 503 if it cannot be set now |
+//! | `POST /v1/certificates` [`RenewalRequest`] | any node | its renewed [`Certificates`]; 409 if the clocks disagree |
+//! | `GET /v1/revocations?known=<digest>` | any node | the digests of the revoked keys; none if their set has that digest |
+//! | `PUT /v1/revocations` `Vec<Digest>` | the CLI | 204; a caller with one of these keys gets 403 from then on |
 //! | `GET /v1/watch?after=<cursor>` | the CLI | [`WatchResponse`]; waits up to 25 s for a change, except for cursor 0 |
 //! | `PUT /v1/manifests` `Vec<SignedManifest>` | the CLI | [`PublishResponse`] |
 //! | `PUT /v1/joins` `Vec<JoinDecision>` | the CLI | 204 |
@@ -26,7 +29,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::names::{Digest, NodeName, Timestamp};
+use crate::manifest::SignedManifest;
+use crate::names::{ComponentName, Digest, NodeName, Timestamp};
 use crate::network::Port;
 use crate::preflight::{Reachability, ServedPort};
 use crate::status::NodeStatus;
@@ -49,6 +53,21 @@ impl StateCopy {
     pub fn digest(&self) -> Digest {
         Digest::of(self.text.as_bytes())
     }
+}
+
+/// A component's certificates in PEM, by their names in the manifest.
+pub type Certificates = BTreeMap<String, String>;
+
+/// Asks a master to renew the certificates of one component. Without any, the master only compares the clocks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RenewalRequest {
+    /// The caller's clock.
+    pub at: Timestamp,
+    pub component: ComponentName,
+    /// The current certificates, which may have expired.
+    pub certificates: Certificates,
+    /// The caller's manifest, which a new master may never have received. A master that has a newer one uses that.
+    pub manifest: Option<SignedManifest>,
 }
 
 /// The response to a [`JoinRequest`].

@@ -76,6 +76,8 @@ pub struct Desired {
     pub limits: Limits,
     /// The seconds that an unfinished OS update, with its reboot, adds to the time in which a node must become healthy.
     pub os_update_seconds: u32,
+    /// `certificates.lifetime`, in seconds.
+    pub certificate_lifetime: Option<u64>,
     /// SSH public keys that may log in to the machines that Castrum created.
     pub authorized_keys: Vec<String>,
     /// The hooks of the groups that have any.
@@ -435,6 +437,7 @@ pub fn resolve(
         } else {
             0
         },
+        certificate_lifetime: blueprint.certificate_lifetime,
         authorized_keys: blueprint.access.authorized_keys.clone(),
         hooks: groups()
             .filter_map(|(name, group)| Some((name.to_string(), group.hooks.clone()?.into())))

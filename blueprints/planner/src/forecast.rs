@@ -282,7 +282,7 @@ impl SimulatedCluster {
         let known = NodeCertificate {
             certificate: Some("assumed".to_owned()),
             issued: self.now,
-            expires: self.now.plus(lifetime.max(1)),
+            expires: self.now.plus(lifetime.max(1)).max(self.desired.keys.ca_expires),
             from_current_ca: true,
             replaces_expired: known.expires <= self.now,
             ..known.clone()

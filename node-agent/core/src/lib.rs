@@ -27,6 +27,7 @@ mod facts;
 mod generation;
 mod hooks;
 mod machine;
+pub mod renewal;
 mod self_update;
 mod state;
 mod status;

@@ -77,6 +77,7 @@ fn manifest(role: Role, generation: u64, components: Vec<ComponentManifest>) -> 
         incarnation: None,
         failed_peers: BTreeSet::new(),
         authorized_keys: Vec::new(),
+        certificate_lifetime: None,
         other_agents: Vec::new(),
         hooks: None,
         bake: None,
@@ -553,4 +554,5 @@ mod drains;
 mod live_config;
 mod machine;
 pub(crate) mod model;
+mod renewal;
 mod secrets;

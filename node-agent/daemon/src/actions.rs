@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use castrum_agent_core::{Action, store_name};
 use castrum_model::availability::{Availability, RemainingWorkloads};
-use castrum_model::manifest::Manifest;
+use castrum_model::manifest::{ComponentManifest, Manifest};
 use castrum_model::names::{ComponentName, Digest, Role};
 use castrum_model::preflight::Measurements;
 
@@ -31,6 +31,7 @@ use crate::identity::authorized_keys::set_access_keys;
 use crate::identity::rotation::{CredentialsError, install_credentials};
 use crate::paths::Paths;
 use crate::preflight::{measure, peers, sites};
+use crate::renewal::renew_before_start;
 use crate::sync::run_blocking;
 use activation::{activate, configure, create_data_dir, unit_link, write_bootstrap_config};
 use bundle::{UnpackError, unpack};
@@ -168,11 +169,11 @@ impl ActionExecutor {
                 systemd.reload_if_needed().await?;
             }
             Action::Start { component, .. } => {
-                write_bootstrap_config(paths, find(component)?)?;
+                self.prepare_start(manifest, find(component)?).await?;
                 systemd.start(component).await?;
             }
             Action::Restart { component, .. } => {
-                write_bootstrap_config(paths, find(component)?)?;
+                self.prepare_start(manifest, find(component)?).await?;
                 systemd.restart(component).await?;
             }
             Action::ReloadLiveConfig { component, .. } => systemd.reload_live_config(component).await?,
@@ -215,6 +216,15 @@ impl ActionExecutor {
             }
         }
         Ok(())
+    }
+
+    async fn prepare_start(
+        &self,
+        manifest: &Manifest,
+        component: &ComponentManifest,
+    ) -> Result<(), FileError> {
+        renew_before_start(&self.context, manifest, component).await;
+        write_bootstrap_config(&self.paths, component)
     }
 
     async fn verified_blob(&self, digest: &Digest) -> Result<PathBuf, ActionError> {

@@ -14,6 +14,7 @@ mod error;
 mod heartbeat;
 mod manifest_watch;
 mod rate_limit;
+mod revocations;
 mod routes;
 mod server;
 
@@ -36,12 +37,15 @@ use crate::cluster::Cluster;
 use crate::identity::{Identity, Tls};
 use crate::preflight::ProbeListeners;
 use crate::relay::Relay;
+use crate::renewal::CertificateReport;
 use crate::sync::lock;
 use agent_binaries::AgentBinaries;
 use rate_limit::TokenBucket;
+use revocations::RevokedKeys;
 
 pub use heartbeat::{report, wait_until_serving};
 pub use manifest_watch::follow;
+pub use revocations::follow_revocations;
 pub use server::serve;
 
 /// Garbage collection spares younger blobs, which often belong to a manifest that has not arrived yet.
@@ -104,6 +108,8 @@ pub struct Limits {
     pub join_body: usize,
     /// The size limit for a status report, in bytes.
     pub status_body: usize,
+    /// The size limit for a renewal request, which contains a manifest, in bytes.
+    pub renewal_body: usize,
     /// The size limit for a request from the CLI, in bytes.
     pub installer_body: usize,
 }
@@ -127,6 +133,7 @@ impl Default for Limits {
             joins_per_node: 8,
             join_body: 16 * 1024,
             status_body: 512 * 1024,
+            renewal_body: 2 * 1024 * 1024,
             installer_body: 8 * 1024 * 1024,
         }
     }
@@ -141,6 +148,8 @@ pub struct Context {
     status: watch::Receiver<NodeStatus>,
     pub(crate) cluster: Arc<Cluster>,
     agents: AgentBinaries,
+    revoked: RevokedKeys,
+    pub(crate) certificates: Mutex<CertificateReport>,
     /// The sequence number of the last status that a master acknowledged.
     acknowledged: watch::Sender<u64>,
     limits: Limits,
@@ -181,6 +190,8 @@ impl Context {
         Ok(Arc::new(Self {
             artifact_store: Arc::new(artifact_store.map_err(ApiError::ArtifactStore)?),
             agents: AgentBinaries::open(identity.paths().state().join("agents")),
+            revoked: RevokedKeys::open(identity.paths().state().join("revoked-keys.json")),
+            certificates: Mutex::default(),
             acknowledged: watch::Sender::new(0),
             blobs: Arc::new(Semaphore::new(limits.blobs)),
             anonymous_blobs: Arc::new(Semaphore::new(limits.anonymous_blobs)),

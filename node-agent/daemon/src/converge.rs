@@ -38,6 +38,7 @@ use crate::error::chain;
 use crate::host::files::FileError;
 use crate::self_update::trial::SelfUpdateState;
 use crate::state_file::{StateFile, StateFileError};
+use crate::sync::lock;
 use agent_update::PendingUpdate;
 use journal::read_journal;
 pub use peers::PeerHandler;
@@ -300,7 +301,8 @@ impl Converger {
         let pending = self.checks.is_pending() || uncounted;
         let warm_up_until = self.machine.warming_up(&round, pending, now.monotonic);
         if warm_up_until.is_none() {
-            self.status.report(&self.machine, &round, self.executor.systemd.is_connected());
+            let certificates = lock(&self.executor.context.certificates).clone();
+            self.status.report(&self.machine, &round, certificates, self.executor.systemd.is_connected());
             self.checks.save_history();
         }
         Ok(round.wake_at.into_iter().chain(warm_up_until).min())

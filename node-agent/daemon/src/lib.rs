@@ -21,6 +21,7 @@ pub mod paths;
 mod preflight;
 pub mod recovery;
 mod relay;
+pub mod renewal;
 pub mod self_update;
 pub mod service;
 pub mod state_file;

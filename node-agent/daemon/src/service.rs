@@ -22,6 +22,7 @@ use crate::host::systemd::Systemd;
 use crate::identity::join::wait_for_certificate;
 use crate::identity::{Identity, IdentityError};
 use crate::paths::Paths;
+use crate::renewal;
 use crate::self_update::trial::{self, SelfUpdateState};
 use crate::state_file::{StateFile, StateFileError};
 
@@ -90,7 +91,7 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     // binary should run.
     let (offer, offered) = watch::channel(None);
     let (accept, accepted) = watch::channel(None);
-    let peers = Arc::new(PeerHandler::new(accepted));
+    let peers = Arc::new(PeerHandler::new(accepted.clone()));
     let context = Context::new(Arc::clone(&identity), tls.clone(), peers, status, Limits::default())?;
     let port = identity.api_port;
     let listener =
@@ -99,10 +100,12 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     let systemd = Systemd::default();
     let executor =
         ActionExecutor { paths: paths.clone(), context: Arc::clone(&context), tls, systemd: systemd.clone() };
+    tokio::spawn(renewal::run(Arc::clone(&context), systemd.clone(), accepted));
     tokio::spawn(systemd.run());
     tokio::spawn(api::serve(Arc::clone(&context), listener));
     let trial = self_update.is_on_trial().then(|| paths.clone());
     tokio::spawn(pass_trial_and_follow(Arc::clone(&context), trial, offer));
+    tokio::spawn(api::follow_revocations(Arc::clone(&context)));
     tokio::spawn(api::report(context));
 
     Converger::new(Arc::new(executor), machine, self_update, status_sender, accept).run(offered, stop).await;

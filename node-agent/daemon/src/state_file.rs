@@ -24,6 +24,11 @@ pub enum StateFileError {
     Json(#[source] serde_json::Error),
 }
 
+pub(crate) fn read_state(path: &Path) -> Result<NodeState<SignedManifest>, StateFileError> {
+    let Some(text) = read_if_exists(path)? else { return Ok(NodeState::default()) };
+    serde_json::from_slice(&text).map_err(|source| StateFileError::Parse { path: path.to_owned(), source })
+}
+
 /// The [`Backend`] of a real node.
 #[derive(Debug)]
 pub struct StateFile {
@@ -34,11 +39,7 @@ pub struct StateFile {
 impl StateFile {
     /// Loads the state machine from `path`. A missing file is an empty state.
     pub fn open(path: &Path, identity: &Arc<Identity>) -> Result<NodeMachine<Self>, StateFileError> {
-        let state: NodeState<SignedManifest> = match read_if_exists(path)? {
-            None => NodeState::default(),
-            Some(text) => serde_json::from_slice(&text)
-                .map_err(|source| StateFileError::Parse { path: path.to_owned(), source })?,
-        };
+        let state = read_state(path)?;
         if state.format_version != STATE_FORMAT {
             return Err(StateFileError::Format { found: state.format_version });
         }

@@ -11,9 +11,10 @@ use p256::pkcs8::der::asn1::{Any, BitString, ObjectIdentifier};
 use p256::pkcs8::der::{self, Decode as _, Encode as _, Tag};
 use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, Issuer, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType,
-    SerialNumber, SignatureAlgorithm,
+    SerialNumber, SignatureAlgorithm, SubjectPublicKeyInfo,
 };
 use ring::rand::SecureRandom;
+use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 
 use crate::x509::{
     CA_LIFETIME, ClientIdentity, IssuedCertificate, ca_params, dns, generate_p256, leaf_params, p256, pem,
@@ -25,6 +26,7 @@ use crate::{PkiError, Seed};
 const ORGANIZATION: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.10");
 /// The position of `subject` in a version 3 `TBSCertificate` (RFC 5280, section 4.1).
 const SUBJECT_INDEX: usize = 5;
+const PUBLIC_KEY_INDEX: usize = 6;
 
 /// One generation of a stack's CA.
 pub struct Authority {
@@ -63,6 +65,31 @@ impl Authority {
         not_after: u64,
         rng: &dyn SecureRandom,
     ) -> Result<ClientIdentity, PkiError> {
+        let key = generate_p256(rng)?;
+        let pair = p256(&key).map_err(PkiError::Sign)?;
+        Ok(ClientIdentity { certificate: self.certify(&*pair, request, now, not_after, rng)?, key })
+    }
+
+    /// The public key in a DER certificate that this CA has signed, even if it has expired.
+    pub fn certified_key(&self, certificate: &[u8]) -> Option<SubjectPublicKeyInfo> {
+        let [content, _, signature]: [Any; 3] = Vec::from_der(certificate).ok()?.try_into().ok()?;
+        let signature: BitString = signature.decode_as().ok()?;
+        let own_key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &self.key.public);
+        own_key.verify(&content.to_der().ok()?, signature.raw_bytes()).ok()?;
+
+        let fields: Vec<Any> = content.decode_as().ok()?;
+        SubjectPublicKeyInfo::from_der(&fields.get(PUBLIC_KEY_INDEX)?.to_der().ok()?).ok()
+    }
+
+    /// Like [`Self::issue`], for an existing key.
+    pub fn certify(
+        &self,
+        key: &impl PublicKeyData,
+        request: &CertificateRequest,
+        now: u64,
+        not_after: u64,
+        rng: &dyn SecureRandom,
+    ) -> Result<IssuedCertificate, PkiError> {
         if now >= self.not_after {
             return Err(PkiError::AuthorityExpired);
         }
@@ -78,17 +105,14 @@ impl Authority {
         let not_after = not_after.min(self.not_after);
         let serial = set_validity_and_serial(&mut params, now, not_after, rng)?;
 
-        let key = generate_p256(rng)?;
-        let pair = p256(&key).map_err(PkiError::Sign)?;
-        let signed = params.signed_by(&*pair, &Issuer::from_params(&self.params, &self.key));
+        let signed = params.signed_by(key, &Issuer::from_params(&self.params, &self.key));
         let mut der = signed.map_err(PkiError::Sign)?.der().to_vec();
         if !request.organizations.is_empty() {
             let extended = self.add_organizations(&der, &request.organizations);
             der = extended.map_err(|error| PkiError::Encode(error.into()))?;
         }
 
-        let certificate = IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial, not_after };
-        Ok(ClientIdentity { certificate, key })
+        Ok(IssuedCertificate { pem: pem("CERTIFICATE", &der), der, serial, not_after })
     }
 
     /// Prepends `organizations` to a certificate's subject and signs it again. `rcgen` keeps only one value for each

@@ -75,6 +75,9 @@ pub trait Fleet: Send + Sync {
     /// Sends the state to the reachable masters now, and to the others when they connect.
     async fn store_state(&self, _copy: StateCopy) {}
 
+    /// Sends the keyring's revoked keys to the reachable masters. The other nodes get them from those.
+    async fn send_revocations(&self) {}
+
     /// The copies of the state on the reachable masters, except those with the digest `known`.
     async fn state_copies(&self, _known: Option<&Digest>) -> Vec<StateCopy> {
         Vec::new()

@@ -90,7 +90,7 @@ pub(super) fn assert_key_list_shows_new_ca(world: &TestCluster) {
     assert!(nodes.iter().all(|node| node["in_use"] == "current"), "{nodes:#?}");
 }
 
-/// Replaces the node's certificate with one that was issued `age_days` ago. The node reads it when its agent restarts.
+/// Replaces the node's certificate with one as version 0.1.0 issued it, `age_days` ago. The node reads it when its agent restarts.
 pub(crate) fn backdate_certificate(world: &TestCluster, node: &str, age_days: u64) {
     let issued = issue_old_certificate(&world.keyring(), node, world.address(node), age_days);
     world.ssh(node, &format!("sudo tee /var/lib/castrum/pki/node.crt >/dev/null <<'END'\n{issued}END"));
@@ -107,7 +107,7 @@ pub(super) fn issue_old_certificate(
     let identity = NodeIdentity { node: node.parse().expect("a valid name"), role, addresses: vec![address] };
     let rng = SystemRandom::new();
     let issued = file.update(|keyring| {
-        keyring.renew(&identity, now - age_days * 24 * 3600, &rng).map(|issued| issued.pem)
+        keyring.renew(&identity, 365 * 24 * 3600, now - age_days * 24 * 3600, &rng).map(|issued| issued.pem)
     });
     issued.map_err(|error: EnrollError| error.to_string()).expect("a certificate")
 }

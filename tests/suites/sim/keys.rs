@@ -22,16 +22,16 @@ fn test_cluster() -> Cluster {
     Cluster::new(stack_with_certificates()).group("masters", Role::Master, 3).group("agents", Role::Agent, 4)
 }
 
-/// A running cluster whose certificates have used `used` percent of their lifetime.
-async fn with_aged_certificates(used: u64) -> Harness {
-    apply_and_age_certificates(test_cluster(), used).await
+/// A running cluster whose node certificates last a year, and whose CA lasts `ca_years`.
+async fn with_ca_years(ca_years: u64) -> Harness {
+    apply_with_ca_years(test_cluster(), ca_years).await
 }
 
-async fn apply_and_age_certificates(cluster: Cluster, used: u64) -> Harness {
+async fn apply_with_ca_years(cluster: Cluster, ca_years: u64) -> Harness {
     let harness = Harness::new(cluster, Settings::instant());
     let (outcome, _) = harness.apply().await.expect("manifests render");
     assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
-    let issued = Timestamp(harness.world.now().0 - YEAR / 100 * used);
+    let issued = harness.world.now();
     let nodes = harness.desired().nodes.keys().cloned().collect::<Vec<_>>();
     let certificate = NodeCertificate {
         certificate: None,
@@ -42,6 +42,7 @@ async fn apply_and_age_certificates(cluster: Cluster, used: u64) -> Harness {
         renewable: true,
     };
     harness.project.change_keys(|keys| {
+        keys.ca_expires = issued.plus(ca_years * YEAR);
         keys.authorities = vec!["CA 1".to_owned()];
         keys.verify_keys = vec!["key 1".to_owned()];
         keys.login_keys = vec!["login 1".to_owned()];
@@ -78,14 +79,14 @@ fn assert_rotation_finished(harness: &Harness) {
 #[test]
 fn renewal_restarts_only_certificate_users_one_master_at_a_time() {
     on_sim(async {
-        let early = with_aged_certificates(57).await;
+        let early = with_ca_years(1).await;
         let (outcome, recorder) = early.apply().await.expect("manifests render");
         assert_eq!(
             (outcome.progress, recorder.started().len()),
             (Some(Progress::Converged), 0),
             "no certificate is due for renewal yet"
         );
-        let harness = with_aged_certificates(68).await;
+        let harness = with_ca_years(10).await;
         let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
         let started = recorder.started();
@@ -124,7 +125,7 @@ fn kill_at_every_operation(before: fn(&mut PublicKeys), assert_final_state: fn(&
     };
     let mut operations = 0;
     on_sim(async {
-        let harness = apply_and_age_certificates(small(), 68).await;
+        let harness = apply_with_ca_years(small(), 10).await;
         harness.project.change_keys(before);
         let interceptor = Interceptor::new(&harness, None);
         let (engine, _canceller) = interceptor.engine(&harness);
@@ -141,7 +142,7 @@ fn kill_at_every_operation(before: fn(&mut PublicKeys), assert_final_state: fn(&
     for nth in 0.. {
         let mut was_killed = false;
         on_sim(async {
-            let harness = apply_and_age_certificates(small(), 68).await;
+            let harness = apply_with_ca_years(small(), 10).await;
             harness.project.change_keys(before);
             let interceptor = Interceptor::new(
                 &harness,
@@ -165,7 +166,7 @@ fn kill_at_every_operation(before: fn(&mut PublicKeys), assert_final_state: fn(&
 #[test]
 fn rotation_takes_three_rollouts_and_leaves_only_the_new_keys() {
     on_sim(async {
-        let harness = with_aged_certificates(10).await;
+        let harness = with_ca_years(1).await;
         harness.project.change_keys(begin_rotation);
         let (outcome, recorder) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
@@ -199,7 +200,7 @@ fn killed_rotation_is_completed_by_the_next_run() {
 #[test]
 fn unreachable_node_blocks_the_next_rotation_stage_and_is_reported() {
     on_sim(async {
-        let harness = with_aged_certificates(10).await;
+        let harness = with_ca_years(1).await;
         harness.world.hang(&name("agents-4"));
         harness.project.change_keys(begin_rotation);
         let (outcome, _) = harness.apply().await.expect("manifests render");
@@ -251,7 +252,7 @@ fn recreated_machine_does_not_get_the_old_certificate() {
 #[test]
 fn rotation_on_an_unobserved_site_ends_as_partial() {
     on_sim(async {
-        let mut harness = with_aged_certificates(10).await;
+        let mut harness = with_ca_years(1).await;
         harness.project.change_keys(begin_rotation);
         let faults = Faults { unobserved: 1.0, ..Faults::default() };
         harness.set_settings(Settings { faults, ..Settings::instant() });

@@ -170,6 +170,13 @@ pub(crate) static BLUEPRINT: Record = Record {
             example: "{ boot: 5m }",
         },
         Field {
+            key: "certificates",
+            shape: Shape::Record(&CERTIFICATES),
+            presence: Presence::Optional("they last a year"),
+            description: "The certificates of the platform's components.",
+            example: "{ lifetime: 90d }",
+        },
+        Field {
             key: "access",
             shape: Shape::Record(&ACCESS),
             presence: Presence::Optional("only Castrum can log in"),
@@ -930,6 +937,17 @@ static TIMEOUTS: Record = Record {
             example: "5m",
         },
     ],
+};
+
+static CERTIFICATES: Record = Record {
+    title: "the `certificates` section",
+    fields: &[Field {
+        key: "lifetime",
+        shape: Shape::Text(StringFormat::Lifetime),
+        presence: Presence::Optional("`365d`"),
+        description: "How long a certificate is valid. Nodes renew theirs four times in this period.",
+        example: "90d",
+    }],
 };
 
 static ACCESS: Record = Record {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use castrum_model::names::{LABEL_PATTERN, LABEL_RULE, is_label};
 use castrum_model::network::{Port, Protocol, parse_cidr, reserved};
+use castrum_model::secrets::MIN_LIFETIME_SECONDS;
 use chrono::DateTime;
 use croner::parser::{CronParser, Seconds};
 
@@ -21,6 +22,8 @@ pub(crate) enum StringFormat {
     /// A name that follows the DNS label rule.
     Name,
     Duration,
+    /// The lifetime of a certificate.
+    Lifetime,
     Memory,
     Disk,
     Port,
@@ -113,6 +116,11 @@ impl StringFormat {
                 "a duration",
                 "^[1-9][0-9]{0,4}[smh]$",
                 "write a whole number and `s`, `m` or `h`, as in `5m`; at most `24h`",
+            ),
+            Self::Lifetime => (
+                "a lifetime",
+                "^[1-9][0-9]{0,3}[mhd]$",
+                "write a whole number and `m`, `h` or `d`, as in `90d`; from `8m` to `3650d`",
             ),
             Self::Memory => (
                 "an amount of memory",
@@ -334,6 +342,7 @@ impl StringFormat {
         match self {
             Self::Name => is_label(text),
             Self::Duration => seconds(text).is_some(),
+            Self::Lifetime => lifetime_seconds(text).is_some(),
             Self::Memory => mebibytes(text).is_some(),
             Self::Disk => gibibytes(text).is_some(),
             Self::Port => OpenPort::parse(text).is_some(),
@@ -531,6 +540,12 @@ pub fn duration(text: &str) -> Option<Duration> {
 pub fn seconds(text: &str) -> Option<u32> {
     positive_integer(text.strip_suffix(['s', 'm', 'h'])?, 5)?;
     u32::try_from(duration(text)?.as_secs()).ok().filter(|seconds| *seconds <= 86_400)
+}
+
+pub(crate) fn lifetime_seconds(text: &str) -> Option<u64> {
+    const DAY: u64 = 86_400;
+    let seconds = amount(text, 4, &[("m", 60), ("h", 3600), ("d", DAY)])?;
+    (MIN_LIFETIME_SECONDS..=3650 * DAY).contains(&seconds).then_some(seconds)
 }
 
 pub(crate) fn mebibytes(text: &str) -> Option<u64> {

@@ -17,7 +17,9 @@ use castrum_model::settings::Settings;
 use serde_json::Value;
 
 use super::fields::BLUEPRINT;
-use super::formats::{gibibytes, mebibytes, parse_bucket_url, parse_chart, parse_secret, seconds};
+use super::formats::{
+    gibibytes, lifetime_seconds, mebibytes, parse_bucket_url, parse_chart, parse_secret, seconds,
+};
 use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
 use super::types::{Presence, Record, Shape};
@@ -45,6 +47,7 @@ pub(crate) struct RawBlueprint {
     pub(crate) checks: Vec<(String, Option<CustomCheck>)>,
     pub(crate) preflight: PreflightConfig,
     pub(crate) limits: Limits,
+    pub(crate) certificate_lifetime: Option<u64>,
     pub(crate) access: Access,
     pub(crate) state: Option<StateBackendConfig>,
     pub(crate) backup: Option<BackupSettings>,
@@ -241,6 +244,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         checks: view.named("checks").into_iter().map(|(name, check)| (name, read_check(check))).collect(),
         preflight: PreflightConfig { ignored: ignored.collect() },
         limits: read_limits(view.record("rollout"), view.record("timeouts")),
+        certificate_lifetime: view.record("certificates").read("lifetime", lifetime_seconds),
         access: Access { authorized_keys: view.record("access").texts("authorizedKeys") },
         state: read_state(view.record("state")),
         backup: read_backup(view.record("backup")),

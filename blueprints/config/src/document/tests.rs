@@ -390,6 +390,7 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("timeouts.heartbeat", "groups:", "timeouts: { heartbeat: 1s }\ngroups:"),
         ("timeouts.check", "groups:", "timeouts: { check: 1s }\ngroups:"),
         ("timeouts.drain", "groups:", "timeouts: { drain: 1s }\ngroups:"),
+        ("certificates.lifetime", "groups:", "certificates: { lifetime: 9d }\ngroups:"),
         ("access.authorizedKeys", "groups:", "access: { authorizedKeys: [ssh-rsa AAAA] }\ngroups:"),
         ("state.url", "s3://b/p", "s3://b/q"),
         ("state.endpoint", "b/p\"", "b/p\", endpoint: \"https://h\""),

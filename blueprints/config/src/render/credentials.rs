@@ -32,6 +32,7 @@ impl TemplateExpander<'_> {
             secrets,
             certificates,
             provided: provided.clone(),
+            on_renewal: credentials.on_renewal,
         }))
     }
 

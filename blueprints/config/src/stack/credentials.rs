@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::names::{ComponentName, Role};
-use castrum_model::secrets::{CertificateUsage, SecretType};
+use castrum_model::secrets::{CertificateUsage, OnRenewal, SecretType};
 use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
 
@@ -44,6 +44,9 @@ pub struct ComponentCredentials {
     /// The certificates, by name. Each is installed as `NAME.crt` and `NAME.key`, and as `NAME.pem` with both.
     #[serde(default)]
     pub certificates: BTreeMap<String, CertificateTemplate>,
+    /// How the running component gets renewed certificates. The default is `restart`.
+    #[serde(default, skip_serializing_if = "OnRenewal::is_default")]
+    pub on_renewal: OnRenewal,
     /// The component's setting that maps names to the user's secrets, written as `env:NAME` or `file:PATH`. Each is
     /// installed as `NAME.secret`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -61,7 +64,7 @@ impl ComponentCredentials {
     }
 }
 
-/// A certificate that each node gets with a key of its own. It expires with the node's certificate.
+/// A certificate that each node gets with a key of its own. The node agent renews it, and keeps the key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct CertificateTemplate {
@@ -123,7 +126,7 @@ impl Stack {
 
     fn check_component_credentials(&self, component: &Component, report: &mut impl FnMut(&str)) {
         let Some(credentials) = &component.credentials else { return };
-        let ComponentCredentials { trust, signers, secrets, certificates, from_setting } = credentials;
+        let ComponentCredentials { trust, signers, secrets, certificates, from_setting, .. } = credentials;
 
         if let Some(name) = from_setting.as_ref().filter(|name| !component.settings.contains_key(*name)) {
             report(&format!("`{name}` is not one of the component's `settings`"));

@@ -220,7 +220,7 @@ impl fmt::Display for StepReason {
             Self::LostKeyring => "it still uses the lost keyring",
             Self::Renewal { cause: Renewal::Rotation } => "it needs a certificate from the new CA",
             Self::Renewal { cause: Renewal::Expired } => "its certificate has expired",
-            Self::Renewal { cause: Renewal::Age } => "two thirds of its certificate's lifetime have passed",
+            Self::Renewal { cause: Renewal::ShortLived } => "its certificate would expire before the CA",
             Self::NewKeysTrusted => {
                 "every node trusts the new keys, so they are used for signing from now on"
             }

@@ -498,6 +498,7 @@ mod blocked_install {
             incarnation: None,
             failed_peers: BTreeSet::new(),
             authorized_keys: Vec::new(),
+            certificate_lifetime: None,
             other_agents: Vec::new(),
             hooks: None,
             bake: None,

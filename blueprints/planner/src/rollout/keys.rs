@@ -6,6 +6,7 @@
 use castrum_model::keys::RotationStage;
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_model::status::CertificateUse;
+use castrum_model::trust::Expiry;
 
 use crate::cluster::members;
 use crate::cluster::nodes::{
@@ -35,13 +36,12 @@ pub(super) fn interrupts_nothing(
 pub(crate) fn renew(draft: &mut Draft<'_>, node_states: &NodeStates<'_>) {
     let keys = &draft.desired.keys;
     let now = draft.now;
-    // After `castrum state recover`, components still use certificates from the lost keyring. These are due once two
-    // thirds of their lifetime have passed, and only a key rotation can replace them.
+    // After `castrum state recover`, components still use certificates from the lost keyring. Only a key rotation
+    // can replace them.
     let is_due = |node_state: &NodeState<'_>| {
         let certificates = node_state.heartbeat.map(|heartbeat| &heartbeat.status.certificates);
         let validity = certificates.and_then(|certificates| certificates.get(&CertificateUse::Components));
-        validity
-            .is_some_and(|validity| validity.from.plus(validity.until.since(validity.from) / 3 * 2) <= now)
+        validity.is_some_and(|validity| validity.expiry(now) != Expiry::Valid)
     };
     if keys.needs_rotation() && node_states.values().any(is_due) {
         let reason = FailureReason::LostKeyringCertificates;

@@ -270,6 +270,7 @@ impl RenderedNode {
             masters: masters.to_vec(),
             preflight: desired.preflight.get(&(node.role, node.architecture)).cloned(),
             failed_peers: node_fields.excused,
+            certificate_lifetime: desired.certificate_lifetime,
             authorized_keys: desired.authorized_keys.clone(),
             hooks: desired.hooks.get(node.group).cloned(),
             bake: Some(bake_policy(&desired.limits)),

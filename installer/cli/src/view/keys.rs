@@ -42,7 +42,7 @@ pub fn keys_text(view: &KeysView<'_>, opts: &Opts) -> String {
         ]);
     }
 
-    let mut nodes = Table::new(&["NODE", "CA", "SIGNED", "UNTIL", "VALIDITY", "RENEWAL", "IN USE"])
+    let mut nodes = Table::new(&["NODE", "CA", "SIGNED", "UNTIL", "VALIDITY", "IN USE"])
         .optional_columns(&["SIGNED", "UNTIL"]);
     for (name, node_keys) in &view.keys.nodes {
         let validity = Validity { from: node_keys.issued, until: node_keys.expires };
@@ -53,7 +53,6 @@ pub fn keys_text(view: &KeysView<'_>, opts: &Opts) -> String {
             cell(utc(node_keys.issued)),
             cell(utc(node_keys.expires)),
             validity_cell(Some(validity), opts.now),
-            cell(utc(node_keys.due_at(name))),
             toned(tone, credentials_state),
         ]);
     }
@@ -121,7 +120,6 @@ pub fn keys_json(view: &KeysView<'_>, now: Timestamp) -> Value {
         authority: view.authority(name),
         issued: node_keys.issued,
         until: node_keys.expires,
-        renewal_due_at: node_keys.due_at(name),
         expired: node_keys.expires <= now,
         in_use: view.credentials_state(name, node_keys).0,
     });

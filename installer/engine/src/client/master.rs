@@ -163,6 +163,11 @@ impl MasterClient {
         self.put("/v1/state", body, STATE_TIMEOUT).await.map(drop)
     }
 
+    pub async fn revoke(&self, keys: &BTreeSet<Digest>) -> Result<(), MasterApiError> {
+        let body = serde_json::to_vec(keys).map_err(|source| self.invalid_request(source))?.into();
+        self.put("/v1/revocations", body, STATE_TIMEOUT).await.map(drop)
+    }
+
     /// Fetches the master's copy of the state, unless that has the digest `known`.
     pub async fn state_copy(&self, known: Option<&Digest>) -> Result<Option<StateCopy>, MasterApiError> {
         let query = known.map(|digest| format!("?known={}", digest.as_str())).unwrap_or_default();

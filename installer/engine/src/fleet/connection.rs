@@ -6,13 +6,13 @@
 //!    └───── back off 0.1 s, growing to 2 s ◀──┘
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use castrum_model::manifest::SignedManifest;
-use castrum_model::names::NodeName;
+use castrum_model::names::{Digest, NodeName};
 use castrum_model::wire::WatchResponse;
 use castrum_planner::lock::ClusterRecord;
 use castrum_provider::{Failure, FleetEvent, NodeEndpoint};
@@ -52,6 +52,8 @@ pub(super) struct MasterHandle {
     pub(super) client: Arc<MasterClient>,
     /// Whether the last call to the master succeeded.
     up: Arc<AtomicBool>,
+    /// How many revoked keys the master has received in this run.
+    revoked: Arc<AtomicUsize>,
 }
 
 impl MasterConnection {
@@ -61,7 +63,8 @@ impl MasterConnection {
         let dialer = FallbackDialer::new(Arc::clone(&shared), endpoint.clone());
         let client =
             MasterClient::new(endpoint.peer.name.clone(), Arc::new(dialer), shared.options.tls.clone());
-        let handle = MasterHandle { shared, client: Arc::new(client), up: Arc::default() };
+        let handle =
+            MasterHandle { shared, client: Arc::new(client), up: Arc::default(), revoked: Arc::default() };
         let task = tokio::spawn(watch_loop(handle.clone(), attempted_sender, Arc::clone(&retry_now)));
         Self { endpoint, handle, attempted, retry_now, task }
     }
@@ -146,6 +149,20 @@ impl MasterHandle {
         let Some(copy) = lock(&self.shared.state_copy).clone() else { return };
         if let Err(error) = self.client.store_state(&copy).await {
             tracing::info!(master = %self.client.node(), error = chain(&error), "failed to store a copy of the state");
+        }
+    }
+
+    /// A failure is only logged, because the master also asks the others, and the next run sends the keys again.
+    pub(super) async fn send_revocations(&self, keys: &BTreeSet<Digest>) {
+        if self.revoked.load(Ordering::Relaxed) == keys.len() {
+            return;
+        }
+
+        match self.client.revoke(keys).await {
+            Ok(()) => self.revoked.store(keys.len(), Ordering::Relaxed),
+            Err(error) => {
+                tracing::warn!(master = %self.client.node(), error = chain(&error), "failed to send the revoked keys");
+            }
         }
     }
 

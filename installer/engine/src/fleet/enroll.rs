@@ -138,6 +138,8 @@ impl<'a> EnrollSession<'a> {
                     "delete the machine at its provider; the next `castrum apply` re-creates it",
                 ));
             }
+            // The offer revokes the key with which the host may have joined before.
+            self.run(&format!("rm -f {PKI_DIR}/node.key {PKI_DIR}/node.csr"), "").await?;
             let offered = trust.offer(std::slice::from_ref(node)).map_err(|error| denied(&error))?;
             if let Some((token, _)) = offered.get(node) {
                 self.write_file(TOKEN_FILE, 600, token.expose().as_str()).await?;

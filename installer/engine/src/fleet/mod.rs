@@ -222,6 +222,13 @@ impl Fleet for RealFleet {
         join_all(self.reachable_masters().iter().map(MasterHandle::send_state)).await;
     }
 
+    async fn send_revocations(&self) {
+        // Whatever opens the keyring next reports an error.
+        let Ok(keyring) = self.shared.options.trust.keyring() else { return };
+        let masters = self.reachable_masters();
+        join_all(masters.iter().map(|master| master.send_revocations(keyring.revoked_keys()))).await;
+    }
+
     async fn state_copies(&self, known: Option<&Digest>) -> Vec<StateCopy> {
         let masters = self.reachable_masters();
         let mut copies = Vec::new();

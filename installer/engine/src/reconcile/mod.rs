@@ -154,6 +154,9 @@ impl Engine {
             awake = Instant::now();
 
             forget_former_keys(&mut desired, &std::mem::take(&mut observed.admitted));
+            if run.endpoints_changed {
+                self.revoke_departed_nodes(&mut desired, &observed).await;
+            }
             let current = desired.adjusted_to(&observed);
             observed.await_agents(current.nodes.iter().map(|(name, node)| (name, &node.machine)), now);
             if std::mem::take(&mut run.endpoints_changed) {
@@ -190,6 +193,26 @@ impl Engine {
             run.wait(&plan, &mut observed, &mut desired).await;
             run.refresh_on_contention(&mut observed, &desired).await;
         }
+    }
+
+    /// Revokes the keys of undeclared nodes whose machines are gone. Sends them to the masters, together with those
+    /// of replaced machines.
+    async fn revoke_departed_nodes(&self, desired: &mut Desired, observed: &Observed) {
+        let undeclared = desired.keys.nodes.keys().filter(|node| !desired.nodes.contains_key(*node));
+        let mut departed: BTreeSet<NodeName> = undeclared.cloned().collect();
+        for machine in observed.machine_paths() {
+            departed.remove(machine.name.as_str());
+        }
+
+        if !departed.is_empty() && observed.unobserved.is_empty() {
+            match self.project.revoke(&departed).await {
+                Ok(()) => forget_former_keys(desired, &departed),
+                Err(failure) => {
+                    tracing::warn!(error = failure.message, "failed to revoke the keys of removed nodes")
+                }
+            }
+        }
+        self.fleet.send_revocations().await;
     }
 
     /// Tries `steps`, which must not create machines, once before a run. The run repeats those that fail, and reports their errors.
@@ -268,11 +291,10 @@ fn phase_changes(observed: &Observed, status: &NodeStatus) -> Vec<EventKind> {
     events.collect()
 }
 
-/// Removes from `desired` the certificates of the nodes in `joining`, because a node's new machine has a new
-/// key.
-fn forget_former_keys(desired: &mut Desired, joining: &BTreeSet<NodeName>) {
-    if joining.iter().any(|node| desired.keys.nodes.contains_key(node)) {
-        *desired = desired.clone().with_keys(desired.keys.without_nodes(joining));
+/// Removes from `desired` the certificates of `nodes`, whose machines were replaced or removed.
+fn forget_former_keys(desired: &mut Desired, nodes: &BTreeSet<NodeName>) {
+    if nodes.iter().any(|node| desired.keys.nodes.contains_key(node)) {
+        *desired = desired.clone().with_keys(desired.keys.without_nodes(nodes));
     }
 }
 
@@ -318,7 +340,7 @@ struct Run<'e> {
     reported_at: Timestamp,
     /// When a step last finished or a component last changed phase.
     progressed_at: Timestamp,
-    /// Whether a machine was created or changed since the fleet last received the endpoints.
+    /// Whether a machine was created, changed or deleted since the fleet last received the endpoints.
     endpoints_changed: bool,
     /// When this run last created, changed or deleted each resource.
     touched: BTreeMap<ResourcePath, Timestamp>,
@@ -499,7 +521,7 @@ impl<'e> Run<'e> {
                 Ok(effect) => {
                     observed.record_success(&step);
                     self.engine.events.emit(EventKind::StepDone { id: step, outcome: effect.describe() });
-                    self.endpoints_changed |= matches!(effect, Effect::Ensured(..));
+                    self.endpoints_changed |= effect.resource().is_some();
                     self.touched.extend(effect.resource().map(|path| (path.clone(), now)));
                     effects.push(effect);
                 }

@@ -1,6 +1,6 @@
 //! The [`ProjectPort`] of a real cluster: join tokens come from the keyring, and state changes go to the state file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -98,6 +98,10 @@ impl ProjectPort for TrustedProject {
     async fn advance_rotation(&self, from: RotationStage, nodes: &[NodeName]) -> Result<PublicKeys, Failure> {
         self.trust.advance_rotation(from, nodes).map_err(|error| denied(&error))
     }
+
+    async fn revoke(&self, nodes: &BTreeSet<NodeName>) -> Result<(), Failure> {
+        self.trust.revoke(nodes).map_err(|error| denied(&error))
+    }
 }
 
 fn disks_of(node: &NodeName, desired: &Desired, observed: &Observed) -> Vec<BootDisk> {
@@ -159,6 +163,11 @@ pub trait ProjectPort: Send + Sync {
     /// Advances the key rotation from stage `from`, unless it is already past that stage, and returns the
     /// resulting keys. Fails while one of `nodes` is not ready for the next stage.
     async fn advance_rotation(&self, from: RotationStage, nodes: &[NodeName]) -> Result<PublicKeys, Failure>;
+
+    /// Revokes the keys of nodes that have left the cluster. A project without a keyring has none.
+    async fn revoke(&self, _nodes: &BTreeSet<NodeName>) -> Result<(), Failure> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]

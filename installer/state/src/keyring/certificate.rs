@@ -22,9 +22,9 @@ use rustls_pki_types::CertificateSigningRequestDer;
 use super::contents::NextKeys;
 use super::{IssueError, Keyring};
 
-const DAY: u64 = 24 * 60 * 60;
-const NODE_LIFETIME: u64 = 365 * DAY;
-const CLI_LIFETIME: u64 = DAY;
+/// A node certificate lasts as long as its CA, so that a node can return after any outage. Its key can be revoked.
+pub(super) const NODE_LIFETIME: u64 = u32::MAX as u64;
+const CLI_LIFETIME: u64 = 24 * 60 * 60;
 const MAX_REQUEST_BYTES: usize = 16 * 1024;
 
 /// The identity that a node's certificate asserts.
@@ -92,6 +92,7 @@ impl Keyring {
         &self,
         key: &NodeKey,
         identity: &NodeIdentity,
+        lifetime: u64,
         now: u64,
         rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, IssueError> {
@@ -114,7 +115,7 @@ impl Keyring {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         }
 
-        self.issue(params, &key.0, IssuerName::Cluster, NODE_LIFETIME, now, rng)
+        self.issue(params, &key.0, IssuerName::Cluster, lifetime, now, rng)
     }
 
     /// Signs a certificate for `key` that expires `lifetime` seconds after `now`, or with the CA if sooner.

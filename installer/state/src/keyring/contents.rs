@@ -40,6 +40,9 @@ pub(super) struct Contents {
     #[serde(default)]
     pub(super) rotations: u64,
     pub(super) enrollments: BTreeMap<NodeName, EnrollmentRecord>,
+    /// The keys of the machines that have left the cluster, as in [`EnrolledKey::spki_sha256`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) revoked_keys: BTreeSet<Digest>,
 }
 
 /// The stage of a key rotation, with the additional keys that the stage needs.

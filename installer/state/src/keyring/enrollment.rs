@@ -8,13 +8,15 @@
 //!                                        offer_token with a higher incarnation: offered again
 //! ```
 
+use std::collections::BTreeSet;
+
 use castrum_model::names::{Digest, NodeName};
 use castrum_model::trust::{JoinClaims, JoinRequest, JoinToken};
 use castrum_pki::Secret;
 use ring::rand::SecureRandom;
 use zeroize::Zeroizing;
 
-use super::certificate::NodeKey;
+use super::certificate::{NODE_LIFETIME, NodeKey};
 use super::contents::{EnrolledKey, EnrollmentRecord, StoredToken};
 use super::{EnrollError, IssueError, IssuedCertificate, Keyring, NodeIdentity};
 
@@ -22,8 +24,8 @@ impl Keyring {
     /// Returns the join token for the user data of `node`, valid until `expires` (Unix seconds).
     ///
     /// Repeated calls for the same incarnation return the same token with its original expiry, so that the
-    /// user data does not change. Only a token that expired unused is replaced. A higher incarnation discards
-    /// the previous machine's record.
+    /// user data does not change. Only a token that expired unused is replaced. A higher incarnation revokes
+    /// the previous machine's key.
     pub fn offer_token(
         &mut self,
         node: &NodeName,
@@ -45,6 +47,7 @@ impl Keyring {
             if expires <= now {
                 return Err(EnrollError::Expired { node: node.clone(), expired: expires });
             }
+            self.revoke(node);
             let fresh = EnrollmentRecord { incarnation, token_expires: expires, key: None };
             self.contents.enrollments.insert(node.clone(), fresh);
             self.contents.tokens.remove(node);
@@ -112,7 +115,7 @@ impl Keyring {
             Some(_) | None => {}
         }
 
-        let issued = self.issue_and_record(&key, identity, now, rng)?;
+        let issued = self.issue_and_record(&key, identity, NODE_LIFETIME, now, rng)?;
         if let Some(joined) = self.contents.enrollments.get_mut(node).and_then(|record| record.key.as_mut()) {
             joined.host_keys.clone_from(&statement.host_keys);
         }
@@ -120,10 +123,11 @@ impl Keyring {
     }
 
     /// Issues a new certificate for the key that a node joined with. The node is not contacted, because the
-    /// certificate is useless without its private key.
+    /// certificate is useless without its private key. It lasts `lifetime` seconds, or as long as the CA if that is shorter.
     pub fn renew(
         &mut self,
         identity: &NodeIdentity,
+        lifetime: u64,
         now: u64,
         rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, EnrollError> {
@@ -134,16 +138,28 @@ impl Keyring {
         if key.fingerprint() != record.spki_sha256 {
             return Err(EnrollError::NotEnrolled(node.clone()));
         }
-        let issued = self.issue_and_record(&key, identity, now, rng)?;
+        let issued = self.issue_and_record(&key, identity, lifetime, now, rng)?;
         if let Some(joined) = self.contents.enrollments.get_mut(node).and_then(|record| record.key.as_mut()) {
             joined.certificate = Some(issued.pem.clone());
         }
         Ok(issued)
     }
 
-    /// Deletes a node's record, so that it can neither join nor renew. Its certificate is not revoked.
-    /// Returns whether there was a record.
+    /// Revokes the key and the join token of the node's machine. The record stays, to number the next machine.
+    pub fn revoke(&mut self, node: &NodeName) {
+        let Some(record) = self.contents.enrollments.get_mut(node) else { return };
+        record.token_expires = 0;
+        self.contents.revoked_keys.extend(record.key.take().map(|key| key.spki_sha256));
+    }
+
+    /// The SHA-256 digests, of the SPKI, of the keys that the node agents must refuse.
+    pub fn revoked_keys(&self) -> &BTreeSet<Digest> {
+        &self.contents.revoked_keys
+    }
+
+    /// Revokes a node's key and deletes its record. Returns whether there was one.
     pub fn forget(&mut self, node: &NodeName) -> bool {
+        self.revoke(node);
         self.contents.tokens.remove(node);
         self.contents.enrollments.remove(node).is_some()
     }
@@ -166,11 +182,12 @@ impl Keyring {
         &mut self,
         key: &NodeKey,
         identity: &NodeIdentity,
+        lifetime: u64,
         now: u64,
         rng: &dyn SecureRandom,
     ) -> Result<IssuedCertificate, EnrollError> {
         let node = &identity.node;
-        let issued = self.issue_leaf(key, identity, now, rng);
+        let issued = self.issue_leaf(key, identity, lifetime, now, rng);
         let issued = issued.map_err(|source| EnrollError::Issue { node: node.clone(), source })?;
 
         let authority = Some(Digest::of(&self.contents.ca_certificate));

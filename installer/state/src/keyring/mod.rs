@@ -22,7 +22,7 @@ mod unlock;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use castrum_model::names::{ClusterId, NodeName};
@@ -74,6 +74,7 @@ impl Keyring {
             rotation: None,
             rotations: 0,
             enrollments: BTreeMap::new(),
+            revoked_keys: BTreeSet::new(),
             cluster,
         })
     }

@@ -134,6 +134,7 @@ impl Keyring {
         Ok(PublicKeys {
             stage: self.stage(),
             rotated: self.contents.rotations > 0,
+            ca_expires: Timestamp(self.contents.ca_not_after.saturating_mul(1000)),
             authorities: trusted.iter().map(|(_, der)| x509::pem("CERTIFICATE", der)).collect(),
             verify_keys: trusted.iter().filter_map(|(info, _)| info.verify_key.clone()).collect(),
             login_keys: trusted.iter().filter_map(|(info, _)| info.login.clone()).collect(),

@@ -49,7 +49,7 @@ impl<'a> Sealer<'a> {
         for component in &mut sealed.components {
             let Some(wanted) = &component.secrets else { continue };
             let node = self.keyring.enrolled_key(&manifest.node).ok_or_else(unknown_key)?;
-            let files = self.files(wanted, manifest.role, node.not_after)?;
+            let files = self.files(wanted, manifest.role, self.now + manifest.certificate_lifetime())?;
             let files: BTreeMap<&str, &str> =
                 files.iter().map(|(path, text)| (&**path, text.as_str())).collect();
             let plaintext = Zeroizing::new(serde_json::to_vec(&files).map_err(encode_error)?);

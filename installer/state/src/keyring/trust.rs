@@ -1,7 +1,7 @@
 //! Keyring operations with the system clock and randomness: signing manifests, enrolling nodes and issuing
 //! client certificates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
@@ -18,6 +18,7 @@ use castrum_provider::{Publication, UserData};
 use ring::rand::SystemRandom;
 use ring::signature::{ED25519, UnparsedPublicKey};
 
+use super::certificate::NODE_LIFETIME;
 use super::secret_files::Sealer;
 use super::tls::{ClientTls, TlsError};
 use super::{
@@ -105,10 +106,20 @@ impl Trust {
             let now = unix_seconds();
             let keys = keyring.keys().map_err(|source| EnrollError::Issue { node: node.clone(), source })?;
             if keys.renewal_due(node, Timestamp(now * 1000)).is_some() {
-                keyring.renew(&identity, now, &self.rng)?;
+                keyring.renew(&identity, NODE_LIFETIME, now, &self.rng)?;
             }
             let joined = keyring.enrolled_key(node);
             joined.map(|joined| keyring.node_keys(joined)).ok_or_else(|| EnrollError::Unknown(node.clone()))
+        })
+    }
+
+    /// Revokes the keys of nodes that have left the cluster, and saves the keyring.
+    pub fn revoke(&self, nodes: &BTreeSet<NodeName>) -> Result<(), KeyringError> {
+        self.file.update(|keyring| {
+            for node in nodes {
+                keyring.revoke(node);
+            }
+            Ok(())
         })
     }
 

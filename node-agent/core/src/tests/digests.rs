@@ -52,6 +52,7 @@ fn manifest() -> Manifest {
         incarnation: None,
         failed_peers: BTreeSet::new(),
         authorized_keys: Vec::new(),
+        certificate_lifetime: None,
         other_agents: Vec::new(),
         hooks: None,
         bake: None,

@@ -58,6 +58,7 @@ fn manifest(generation: u64, components: Vec<ComponentManifest>) -> Manifest {
         incarnation: None,
         failed_peers: std::collections::BTreeSet::new(),
         authorized_keys: Vec::new(),
+        certificate_lifetime: None,
         other_agents: Vec::new(),
         hooks: None,
         bake: None,

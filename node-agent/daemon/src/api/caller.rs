@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use axum::http::StatusCode;
-use castrum_model::names::{NodeName, Role};
+use castrum_model::names::{Digest, NodeName, Role};
 use castrum_model::trust::{CLI_DNS, node_dns, role_dns};
 use rustls_pki_types::{CertificateDer, ServerName};
 
@@ -32,6 +32,12 @@ impl Caller {
     /// Whether the certificate is that of a cluster node (any role) or of the CLI.
     pub(super) fn is_member(&self) -> bool {
         Role::ALL.into_iter().any(|role| self.has_role(role)) || self.is_installer()
+    }
+
+    /// The SHA-256 of the caller's public key in SPKI format.
+    pub(super) fn key(&self) -> Option<Digest> {
+        let certificate = webpki::EndEntityCert::try_from(self.certificate.as_ref()?).ok()?;
+        Some(Digest::of(&certificate.subject_public_key_info()))
     }
 
     /// Fails unless `allowed`. `allowed_callers` describes in the error who may make the request.

@@ -2,6 +2,7 @@
 //!
 //! Handlers take the raw [`Body`] and read it only after the caller is authorized.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
@@ -10,14 +11,18 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
 use axum::http::StatusCode;
-use axum::middleware::map_request;
+use axum::middleware::{map_request, map_request_with_state};
 use axum::response::{IntoResponse, NoContent, Response};
 use axum::routing::{get, post, put};
 use axum::{Extension, Json, Router};
 use bytes::Bytes;
+use castrum_agent_core::renewal::MAX_CLOCK_SKEW_MS;
 use castrum_model::manifest::{Peer, SignedManifest};
 use castrum_model::names::{ComponentName, Digest, NodeName, Role};
-use castrum_model::wire::{JoinResponse, ProbeResponse, PublishResponse, StateCopy, parse_relayed_status};
+use castrum_model::wire::{
+    Certificates, JoinResponse, ProbeResponse, PublishResponse, RenewalRequest, StateCopy,
+    parse_relayed_status,
+};
 use hyper::header::CONTENT_TYPE;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -25,10 +30,12 @@ use serde::de::DeserializeOwned;
 use super::caller::Caller;
 use super::error::{ErrorResponse, Result};
 use super::{Context, body};
+use crate::clock::wall_clock;
 use crate::error::chain;
 use crate::identity::join::host_keys;
 use crate::preflight::peers::handle_probe;
 use crate::relay::Relay;
+use crate::renewal::issuer::issue;
 use crate::sync::lock;
 
 /// The limit for a body that holds only a keyword, in bytes.
@@ -46,6 +53,7 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route("/v1/manifests", put(publish))
         .route("/v1/joins", put(decide_joins))
         .route("/v1/state", get(state_copy).put(store_state_copy))
+        .route("/v1/revocations", put(revoke))
         .route("/v1/leave/{node}", put(decommission))
         .route("/v1/self", get(async |State(ctx): Ctx| Json(ctx.status.borrow().clone())))
         .route("/v1/host-keys", get(async |State(ctx): Ctx| Json(host_keys(&ctx.identity.root))))
@@ -57,6 +65,8 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
         .route("/v1/status", put(status))
         .route("/v1/nodes", get(nodes))
         .route("/v1/holders/{digest}", get(holders))
+        .route("/v1/certificates", post(renew))
+        .route("/v1/revocations", get(revocations))
         .route("/v1/probe", post(probe))
         .route_layer(map_request(async |Extension(caller): CallerExt, request: Request| {
             caller.require(caller.is_member(), MEMBER).map(|()| request)
@@ -72,7 +82,22 @@ pub(super) fn router(ctx: Arc<Context>) -> Router {
 
     let unknown = async || ErrorResponse::not_found("unknown API endpoint");
     let all = installer.merge(members).merge(per_resource).merge(anonymous);
-    all.fallback(unknown).method_not_allowed_fallback(unknown).with_state(ctx)
+    all.fallback(unknown)
+        .method_not_allowed_fallback(unknown)
+        .layer(map_request_with_state(Arc::clone(&ctx), refuse_revoked_key))
+        .with_state(ctx)
+}
+
+/// Checks every request, because a connection may be older than the revocation.
+async fn refuse_revoked_key(
+    State(ctx): Ctx,
+    Extension(caller): CallerExt,
+    request: Request,
+) -> Result<Request> {
+    if caller.key().is_some_and(|key| ctx.revoked.contains(&key)) {
+        return Err(ErrorResponse::new(StatusCode::FORBIDDEN, "this machine was removed from the cluster"));
+    }
+    Ok(request)
 }
 
 /// The query of a long poll.
@@ -113,11 +138,11 @@ async fn publish(State(ctx): Ctx, body: Body) -> Result<Json<PublishResponse>> {
 }
 
 #[derive(Deserialize)]
-struct StateQuery {
+struct KnownDigest {
     known: Option<Digest>,
 }
 
-async fn state_copy(State(ctx): Ctx, Query(query): Query<StateQuery>) -> Result<Json<Option<StateCopy>>> {
+async fn state_copy(State(ctx): Ctx, Query(query): Query<KnownDigest>) -> Result<Json<Option<StateCopy>>> {
     Ok(Json(relay(&ctx)?.state_copy().filter(|copy| Some(copy.digest()) != query.known)))
 }
 
@@ -126,6 +151,44 @@ async fn store_state_copy(State(ctx): Ctx, body: Body) -> Result<NoContent> {
     let copy = body::json(&ctx, body, ctx.limits.installer_body).await?;
     relay.store_state_copy(&copy).map_err(|error| ErrorResponse::internal(&error))?;
     Ok(NoContent)
+}
+
+async fn revocations(State(ctx): Ctx, Query(query): Query<KnownDigest>) -> Json<BTreeSet<Digest>> {
+    Json(ctx.revoked.unless_known(query.known.as_ref()))
+}
+
+async fn revoke(State(ctx): Ctx, body: Body) -> Result<NoContent> {
+    let keys = body::json(&ctx, body, ctx.limits.installer_body).await?;
+    ctx.revoked.extend(keys).map_err(|error| ErrorResponse::internal(&error))?;
+    Ok(NoContent)
+}
+
+async fn renew(State(ctx): Ctx, Extension(caller): CallerExt, body: Body) -> Result<Json<Certificates>> {
+    let relay = relay(&ctx)?;
+    let request: RenewalRequest = body::json(&ctx, body, ctx.limits.renewal_body).await?;
+
+    let skew_ms = request.at.0.abs_diff(wall_clock().0);
+    if skew_ms > MAX_CLOCK_SKEW_MS {
+        let message = format!(
+            "the clocks of the two nodes differ by {} minutes; correct the wrong one",
+            skew_ms / 60_000
+        );
+        return Err(ErrorResponse::new(StatusCode::CONFLICT, message));
+    }
+    if request.certificates.is_empty() {
+        return Ok(Json(Certificates::new()));
+    }
+
+    let refused = |error: &dyn std::error::Error| ErrorResponse::new(StatusCode::FORBIDDEN, chain(error));
+    let offered = request.manifest.as_ref().ok_or_else(|| caller.denied("a node with a manifest"))?;
+    caller.require_node(&offered.node)?;
+    let newer = relay.wait_for_manifest(&offered.node, offered.generation, Duration::ZERO).await;
+    let newer = newer.transpose().map_err(|error| ErrorResponse::internal(&error))?;
+    let manifest = ctx.identity.verify(newer.as_ref().unwrap_or(offered)).map_err(|error| refused(&error))?;
+    // An earlier machine of the same name may have been a master.
+    caller.require(caller.has_role(manifest.role), "a node with the manifest's role")?;
+
+    issue(&ctx.identity.paths(), &manifest, &request).map(Json).map_err(|error| refused(&error))
 }
 
 async fn decide_joins(State(ctx): Ctx, body: Body) -> Result<NoContent> {

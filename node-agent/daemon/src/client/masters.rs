@@ -66,6 +66,14 @@ impl MasterSelector {
         after.iter().chain(before).cloned().collect()
     }
 
+    /// Like [`Self::all`], without the fallbacks, which may have been removed from the cluster.
+    pub fn members(&self) -> Vec<Peer> {
+        let mut all = self.all();
+        let state = self.state.borrow();
+        all.retain(|peer| state.list[..state.members].contains(peer));
+        all
+    }
+
     /// Selects the next master if `peer` is the selected one. `peer` stays in the rotation.
     pub fn mark_failed(&self, peer: &Peer) {
         self.state.send_if_modified(|state| {

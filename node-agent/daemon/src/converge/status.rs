@@ -15,6 +15,7 @@ use crate::host::files::{FileError, make_dir, write_unsynced};
 use crate::identity::Identity;
 use crate::identity::rotation::installed_credentials;
 use crate::paths::Paths;
+use crate::renewal::CertificateReport;
 use crate::self_update::trial::SelfUpdateState;
 use crate::state_file::StateFile;
 
@@ -93,6 +94,7 @@ impl StatusPublisher {
         &mut self,
         machine: &NodeMachine<StateFile>,
         round: &Round,
+        certificates: CertificateReport,
         systemd_connected: bool,
     ) {
         self.systemd_disconnected = !systemd_connected;
@@ -109,6 +111,8 @@ impl StatusPublisher {
                 }
             }
             machine.write_status(round, status, wall_clock());
+            status.certificates.extend(certificates.first_to_expire);
+            status.renewal_error = certificates.error;
             status.reboot_required = is_reboot_required(&self.paths);
         });
     }

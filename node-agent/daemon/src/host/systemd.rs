@@ -161,6 +161,16 @@ impl Systemd {
         self.job(component, "RestartUnit", JOB_TIMEOUT).await
     }
 
+    /// Restarts a unit unless it is stopped.
+    pub async fn try_restart(&self, component: &ComponentName) -> Result<(), SystemdError> {
+        self.job(component, "TryRestartUnit", JOB_TIMEOUT).await
+    }
+
+    /// Reloads a unit unless it is stopped. Restarts one that cannot be reloaded.
+    pub async fn try_reload(&self, component: &ComponentName) -> Result<(), SystemdError> {
+        self.job(component, "ReloadOrTryRestartUnit", LIVE_RELOAD_TIMEOUT).await
+    }
+
     pub async fn reload_live_config(&self, component: &ComponentName) -> Result<(), SystemdError> {
         self.job(component, "ReloadUnit", LIVE_RELOAD_TIMEOUT).await
     }

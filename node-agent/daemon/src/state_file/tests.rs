@@ -60,6 +60,7 @@ impl Cluster {
             incarnation: machine.map(str::to_owned),
             failed_peers: std::collections::BTreeSet::new(),
             authorized_keys: Vec::new(),
+            certificate_lifetime: None,
             other_agents: Vec::new(),
             hooks: None,
             bake: None,

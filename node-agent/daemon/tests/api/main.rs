@@ -9,6 +9,7 @@ mod limits;
 mod preflight;
 mod recovery;
 mod relay;
+mod renewal;
 mod rotation;
 mod self_update;
 #[expect(dead_code, reason = "other tests of the API need the rest")]

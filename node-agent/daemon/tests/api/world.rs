@@ -277,7 +277,7 @@ impl TestCluster {
         self.manifest_of(node, generation, Some(ComponentManifest { config, ..empty_component() }))
     }
 
-    fn manifest_of(
+    pub fn manifest_of(
         &self,
         node: &str,
         generation: u64,
@@ -297,6 +297,7 @@ impl TestCluster {
             incarnation: None,
             failed_peers: BTreeSet::new(),
             authorized_keys: Vec::new(),
+            certificate_lifetime: None,
             other_agents: Vec::new(),
             hooks: None,
             bake: None,
@@ -348,6 +349,7 @@ impl TestCluster {
             components: BTreeMap::new(),
             blobs: blobs.iter().cloned().collect(),
             certificates: BTreeMap::new(),
+            renewal_error: None,
             preflight: None,
             credentials: None,
             rolled_back: None,
@@ -451,7 +453,7 @@ impl Drop for Node {
     }
 }
 
-fn empty_component() -> ComponentManifest {
+pub fn empty_component() -> ComponentManifest {
     ComponentManifest {
         name: "thing".parse().unwrap(),
         wave: 0,

@@ -138,7 +138,6 @@ pub struct IssuedCertificate<'a> {
     pub authority: Option<&'a Digest>,
     pub issued: Timestamp,
     pub until: Timestamp,
-    pub renewal_due_at: Timestamp,
     pub expired: bool,
     pub in_use: &'a str,
 }

@@ -42,6 +42,7 @@ fn publications(case: &Case) -> Vec<Step> {
             incarnation: None,
             failed_peers: std::collections::BTreeSet::new(),
             authorized_keys: Vec::new(),
+            certificate_lifetime: None,
             other_agents: Vec::new(),
             hooks: None,
             bake: None,

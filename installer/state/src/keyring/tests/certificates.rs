@@ -66,7 +66,7 @@ fn check_chain(
 
 fn issue(keyring: &Keyring, csr: &[u8], now: u64) -> IssuedCertificate {
     let key = NodeKey::from_der(csr).expect("a key");
-    keyring.issue_leaf(&key, &identity("masters-1"), now, &rng()).expect("a certificate")
+    keyring.issue_leaf(&key, &identity("masters-1"), 365 * DAY, now, &rng()).expect("a certificate")
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn agent_certificates_are_not_valid_as_clients_or_for_a_master_name() {
     for role in [Role::Agent, Role::PublicAgent] {
         let key = NodeKey::from_der(&JoiningNode::new().csr()).expect("a key");
         let identity = NodeIdentity { role, ..identity("agents-1") };
-        let issued = keyring.issue_leaf(&key, &identity, NOW, &rng()).expect("a certificate");
+        let issued = keyring.issue_leaf(&key, &identity, 365 * DAY, NOW, &rng()).expect("a certificate");
         let check = |subject, usage| check(&keyring, &issued.der, subject, usage, NOW);
         assert_eq!(check("agents-1", KeyUsage::server_auth()), Ok(()));
         assert!(check("agents-1", KeyUsage::client_auth()).is_err(), "{role}");

@@ -145,7 +145,7 @@ fn replaced_machine_cannot_rejoin() {
     assert!(matches!(as_new, Err(EnrollError::Proof { .. })));
     let future = enroll(&mut keyring, &old.statement("masters-1", 3).prove(&second), NOW);
     assert!(matches!(future, Err(EnrollError::OtherIncarnation { requested: 3, current: 2, .. })));
-    let renewed = keyring.renew(&identity("masters-1"), NOW, &rng());
+    let renewed = keyring.renew(&identity("masters-1"), 365 * DAY, NOW, &rng());
     assert!(matches!(renewed, Err(EnrollError::NotEnrolled(_))));
     let back = keyring.offer_token(&node, 1, EXPIRES, NOW);
     assert!(matches!(back, Err(EnrollError::OtherIncarnation { requested: 1, current: 2, .. })));
@@ -159,18 +159,18 @@ fn enrolled_node_gets_new_certificates_only_for_its_enrolled_key() {
     let (mut keyring, token) = offered();
     let node = JoiningNode::new();
     let late = EXPIRES + 300 * DAY;
-    let before = keyring.renew(&identity("masters-1"), NOW, &rng());
+    let before = keyring.renew(&identity("masters-1"), 365 * DAY, NOW, &rng());
     assert!(matches!(before, Err(EnrollError::NotEnrolled(_))));
     enroll(&mut keyring, &node.request("masters-1", &token), NOW).expect("a certificate");
 
-    let renewed = keyring.renew(&identity("masters-1"), late, &rng()).expect("a certificate");
+    let renewed = keyring.renew(&identity("masters-1"), 365 * DAY, late, &rng()).expect("a certificate");
     assert_eq!(renewed.not_after, late + 365 * DAY);
     let key = keyring.enrollment(&name("masters-1")).and_then(|record| record.key.clone()).expect("a key");
     assert_eq!((key.serial, key.joined), (renewed.serial, NOW));
     assert!(key.host_keys.contains(HOST_KEY), "renewal keeps the pinned host keys");
 
     assert_eq!(key.public_key, rcgen::PublicKeyData::subject_public_key_info(&node.key));
-    let elsewhere = keyring.renew(&identity("masters-2"), NOW, &rng());
+    let elsewhere = keyring.renew(&identity("masters-2"), 365 * DAY, NOW, &rng());
     assert!(matches!(elsewhere, Err(EnrollError::NotEnrolled(_))));
 }
 
@@ -181,4 +181,23 @@ fn a_forgotten_node_is_unknown() {
     assert!(keyring.forget(&name("masters-1")));
     assert!(!keyring.forget(&name("masters-1")));
     assert!(matches!(enroll(&mut keyring, &request, NOW), Err(EnrollError::Unknown(_))));
+}
+
+#[test]
+fn certificate_lasts_as_long_as_the_ca_and_a_replacement_or_removal_revokes_its_key() {
+    let replace = |keyring: &mut Keyring| drop(keyring.offer_token(&name("masters-1"), 9, EXPIRES, NOW));
+    let remove = |keyring: &mut Keyring| keyring.revoke(&name("masters-1"));
+
+    for depart in [replace, remove] {
+        let (mut keyring, token) = offered();
+        let node = JoiningNode::new();
+        let issued = enroll(&mut keyring, &node.request("masters-1", &token), NOW).expect("a certificate");
+        assert_eq!(issued.not_after, keyring.contents.ca_not_after);
+        assert!(keyring.revoked_keys().is_empty());
+
+        depart(&mut keyring);
+        let key = castrum_model::names::Digest::of(&rcgen::PublicKeyData::subject_public_key_info(&node.key));
+        assert!(keyring.revoked_keys().contains(&key));
+        assert!(enroll(&mut keyring, &JoiningNode::new().request("masters-1", &token), NOW).is_err());
+    }
 }

@@ -39,7 +39,7 @@ fn verifies(keys: &castrum_model::keys::PublicKeys, by: &Keyring) -> bool {
 fn renewal_keeps_the_key_and_records_the_issue_time() {
     let (mut keyring, before) = joined();
     let later = NOW + 200 * DAY;
-    let issued = keyring.renew(&identity("masters-1"), later, &rng()).expect("a certificate");
+    let issued = keyring.renew(&identity("masters-1"), 365 * DAY, later, &rng()).expect("a certificate");
     let record = keyring.enrollment(&name("masters-1")).and_then(|record| record.key.clone()).expect("a key");
     assert_eq!((record.serial.as_str(), record.not_after), (issued.serial.as_str(), later + 365 * DAY));
     assert_eq!((record.issued, record.joined, record.renewed_after_expiry), (later, NOW, false));
@@ -49,7 +49,7 @@ fn renewal_keeps_the_key_and_records_the_issue_time() {
         assert!(holds, "both certificates contain the node's public key");
     }
     assert!(record.host_keys.contains(HOST_KEY), "renewal keeps the pinned host keys");
-    keyring.renew(&identity("masters-1"), later + 400 * DAY, &rng()).expect("a certificate");
+    keyring.renew(&identity("masters-1"), 365 * DAY, later + 400 * DAY, &rng()).expect("a certificate");
     let record = keyring.enrollment(&name("masters-1")).and_then(|record| record.key.clone()).expect("a key");
     assert!(record.renewed_after_expiry, "the previous certificate had expired");
 }
@@ -59,7 +59,7 @@ fn renewal_is_refused_unless_the_stored_key_is_the_enrolled_key() {
     let (mut keyring, _) = joined();
     keyring.offer_token(&name("agents-2"), 1, NOW + HOUR, NOW).expect("a token");
     for node in ["agents-2", "agents-3"] {
-        let refused = keyring.renew(&identity(node), NOW, &rng());
+        let refused = keyring.renew(&identity(node), 365 * DAY, NOW, &rng());
         assert!(matches!(refused, Err(EnrollError::NotEnrolled(_))), "{node}");
     }
     // Replace the stored public key with that of another node.
@@ -69,7 +69,7 @@ fn renewal_is_refused_unless_the_stored_key_is_the_enrolled_key() {
     let record =
         keyring.contents.enrollments.get_mut(&name("masters-1")).and_then(|record| record.key.as_mut());
     record.expect("a key").public_key = other;
-    let refused = keyring.renew(&identity("masters-1"), NOW, &rng());
+    let refused = keyring.renew(&identity("masters-1"), 365 * DAY, NOW, &rng());
     assert!(matches!(refused, Err(EnrollError::NotEnrolled(_))), "{refused:?}");
 }
 
@@ -86,7 +86,7 @@ fn old_keys_are_untrusted_after_all_rotation_stages() {
     assert_eq!((overlap.stage, overlap.authorities.len()), (RotationStage::Overlap, 2));
     assert_eq!(overlap.authorities[0], first.authorities[0], "the old one still signs");
     assert!(verifies(&overlap, &keyring) && verifies(&first, &keyring) && !verifies(&first, &old));
-    let renewed = keyring.renew(&identity("agents-1"), NOW + DAY, &rng()).expect("a certificate");
+    let renewed = keyring.renew(&identity("agents-1"), 365 * DAY, NOW + DAY, &rng()).expect("a certificate");
     assert!(trusts(&first.authorities[..1], &renewed.der, NOW + DAY), "nothing is signed by the new one yet");
 
     keyring.advance_rotation(RotationStage::Overlap, &both()).expect("advanced");
@@ -99,14 +99,14 @@ fn old_keys_are_untrusted_after_all_rotation_stages() {
     assert!(verifies(&reissue, &keyring) && !verifies(&first, &keyring), "the new key signs manifests");
     let refused = keyring.advance_rotation(RotationStage::Reissue, &both());
     assert!(matches!(refused, Err(IssueError::NotReissued(_))), "no node has a certificate from the new CA");
-    let after = keyring.renew(&identity("masters-1"), NOW + DAY, &rng()).expect("a certificate");
+    let after = keyring.renew(&identity("masters-1"), 365 * DAY, NOW + DAY, &rng()).expect("a certificate");
     let refused = keyring.advance_rotation(RotationStage::Reissue, &both());
     assert!(
         matches!(&refused, Err(IssueError::NotReissued(node)) if *node == name("agents-1")),
         "{refused:?}"
     );
     assert_eq!(keyring.stage(), RotationStage::Reissue, "a refusal changes nothing");
-    keyring.renew(&identity("agents-1"), NOW + DAY, &rng()).expect("a certificate");
+    keyring.renew(&identity("agents-1"), 365 * DAY, NOW + DAY, &rng()).expect("a certificate");
     keyring.advance_rotation(RotationStage::Reissue, &both()).expect("advanced");
 
     let steady = keyring.keys().expect("keys");
@@ -151,7 +151,7 @@ fn old_ssh_key_is_usable_until_rotation_completes() {
     assert_eq!(reissue, [new.clone(), old.clone()]);
     assert_eq!(login_keys(&keyring), reissue, "a rolled-back node may accept only the old key");
     for node in ["masters-1", "agents-1"] {
-        keyring.renew(&identity(node), NOW, &rng()).expect("a certificate");
+        keyring.renew(&identity(node), 365 * DAY, NOW, &rng()).expect("a certificate");
     }
     keyring.advance_rotation(RotationStage::Reissue, &both()).expect("advanced");
     assert_eq!(

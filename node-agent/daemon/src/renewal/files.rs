@@ -1,0 +1,100 @@
+//! Reads and replaces the certificates in a component's `secrets` directory.
+//!
+//! The component's account owns that directory. So root follows no link in it, and prepares new files outside it.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+
+use castrum_model::manifest::ComponentManifest;
+use castrum_model::secrets::{SECRETS_DIR, SecretFiles};
+use castrum_model::status::CertificateUse;
+use castrum_model::trust::Validity;
+use castrum_model::wire::Certificates;
+use castrum_pki::x509::pem_to_der;
+use rustix::fs::{Mode, OFlags};
+use zeroize::Zeroizing;
+
+use crate::host::accounts::OwnerIds;
+use crate::host::files::{FileError, remove, rename_synced, set_owner, temporary_sibling, write_synced};
+use crate::paths::Paths;
+
+const MAX_FILE_BYTES: u64 = 64 * 1024;
+
+pub(super) struct SecretsDir<'a> {
+    path: PathBuf,
+    owner: OwnerIds,
+    declared: &'a SecretFiles,
+}
+
+impl<'a> SecretsDir<'a> {
+    /// The directory in the active release. `None` if the component has no secrets, or is not installed yet.
+    pub(super) fn active(paths: &Paths, component: &'a ComponentManifest) -> Option<Self> {
+        let declared = component.secrets.as_ref()?;
+        let path = paths.active().join(component.name.as_str()).join(SECRETS_DIR).canonicalize().ok()?;
+        let metadata = fs::metadata(&path).ok()?;
+        Some(Self { path, owner: (metadata.uid(), metadata.gid()), declared })
+    }
+
+    /// Leaves out certificates that only the next release will have.
+    pub(super) fn certificates(&self) -> Result<Certificates, FileError> {
+        let mut certificates = Certificates::new();
+        for name in self.declared.certificates.keys() {
+            let file = format!("{name}.crt");
+            if self.path.join(&file).exists() {
+                certificates.insert(name.clone(), self.read(&file)?.as_str().to_owned());
+            }
+        }
+        Ok(certificates)
+    }
+
+    /// The periods of the readable certificates, and of the active CAs that the component trusts.
+    pub(super) fn validities(&self) -> Vec<(CertificateUse, Validity)> {
+        let own =
+            self.declared.certificates.keys().map(|name| (CertificateUse::Components, format!("{name}.crt")));
+        let trusted =
+            self.declared.trust.iter().map(|name| (CertificateUse::Authority, format!("{name}-ca.crt")));
+        own.chain(trusted)
+            .filter_map(|(usage, file)| Some((usage, validity(&self.read(&file).ok()?)?)))
+            .collect()
+    }
+
+    pub(super) fn replace(&self, renewed: &Certificates) -> Result<(), FileError> {
+        for name in self.declared.certificates.keys() {
+            let Some(certificate) = renewed.get(name) else { continue };
+            let key = self.read(&format!("{name}.key"))?;
+
+            // The `.crt` file decides whether a renewal is due, so an interruption must leave it old.
+            self.write(&format!("{name}.pem"), &Zeroizing::new([certificate.as_str(), &key].concat()))?;
+            self.write(&format!("{name}.crt"), certificate)?;
+        }
+        Ok(())
+    }
+
+    fn read(&self, name: &str) -> Result<Zeroizing<String>, FileError> {
+        let path = self.path.join(name);
+        let read = || {
+            let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+            let file = File::from(rustix::fs::open(&path, flags, Mode::empty())?);
+            if file.metadata()?.uid() != self.owner.0 {
+                return Err(io::Error::other("the file and its directory have different owners"));
+            }
+            io::read_to_string(file.take(MAX_FILE_BYTES)).map(Zeroizing::new)
+        };
+        read().map_err(FileError::context("read", &path))
+    }
+
+    fn write(&self, name: &str, content: &str) -> Result<(), FileError> {
+        let temporary = temporary_sibling(&self.path);
+        remove(&temporary)?;
+        write_synced(&temporary, content.as_bytes(), 0o400)?;
+        set_owner(&temporary, self.owner)?;
+        rename_synced(&temporary, &self.path.join(name))
+    }
+}
+
+/// The period of the first certificate in `pem`.
+pub(super) fn validity(pem: &str) -> Option<Validity> {
+    Validity::from_der(&pem_to_der(pem))
+}
