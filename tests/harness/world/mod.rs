@@ -109,9 +109,12 @@ impl TestCluster {
     }
 
     fn with(dir: PathBuf, slot: ClusterSlot, groups: &[(&str, &str, u32)], blueprint: &str) -> Self {
-        fs::write(dir.join("cluster.yaml"), blueprint).expect("a blueprint");
-        fs::write(dir.join(INITIAL_BLUEPRINT), blueprint).expect("a copy");
-        stack::write_example(&dir);
+        if reused_project().is_none() {
+            fs::write(dir.join("cluster.yaml"), blueprint).expect("a blueprint");
+            fs::write(dir.join(INITIAL_BLUEPRINT), blueprint).expect("a copy");
+            stack::write_example(&dir);
+        }
+
         let nodes =
             groups.iter().flat_map(|(group, _, count)| (1..=*count).map(move |n| format!("{group}-{n}")));
         let test = std::thread::current().name().expect("a test thread has the test's name").to_owned();
@@ -216,14 +219,17 @@ impl Drop for TestCluster {
         let failing = std::thread::panicking();
         if failing {
             self.print_logs();
-            if std::env::var_os("CASTRUM_KEEP_FAILED").is_some() {
-                let dir = self.dir.display();
-                eprintln!(
-                    "the cluster is kept until the next test starts: cd {dir}; export XDG_CONFIG_HOME={dir}/config"
-                );
-                return;
-            }
         }
+
+        let keeps_failed = std::env::var_os("CASTRUM_KEEP_FAILED").is_some();
+        if reused_project().is_some() || (failing && keeps_failed) {
+            let dir = self.dir.display();
+            eprintln!(
+                "the cluster is kept until the next test starts: cd {dir}; export XDG_CONFIG_HOME={dir}/config"
+            );
+            return;
+        }
+
         let left = clean_up(&self.dir);
         assert!(failing || left.is_empty(), "left behind: {left:#?}");
         if !left.is_empty() {
@@ -262,13 +268,25 @@ pub fn castrum_binary() -> PathBuf {
     std::path::absolute(path).expect("a path")
 }
 
-/// Waits for a free cluster slot, and creates an empty project directory.
+/// The project directory in `CASTRUM_REUSE`, whose cluster an earlier run has kept.
+fn reused_project() -> Option<PathBuf> {
+    let dir = Path::new(PROJECTS).join(std::env::var_os("CASTRUM_REUSE")?);
+    assert!(
+        dir.join("castrum.lock").is_file(),
+        "`{}` has no kept cluster: unset CASTRUM_REUSE",
+        dir.display()
+    );
+    Some(dir)
+}
+
+/// Waits for a free cluster slot, and creates an empty project directory unless one is reused.
 fn project(name: &str) -> (PathBuf, ClusterSlot) {
     assert!(
         rustix::process::geteuid().is_root(),
         "run these tests as root: they create Linux namespaces for the nodes"
     );
-    let dir = Path::new(PROJECTS).join(format!("{name}-{}", std::process::id()));
+    let dir = reused_project()
+        .unwrap_or_else(|| Path::new(PROJECTS).join(format!("{name}-{}", std::process::id())));
     let slot = ClusterSlot::acquire(&dir);
     (dir, slot)
 }

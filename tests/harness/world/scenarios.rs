@@ -9,9 +9,10 @@ use std::time::Instant;
 
 use castrum_tests::print_uncaptured;
 
-use super::TestCluster;
+use super::{TestCluster, reused_project};
 
 /// A named part of a test. It starts from the cluster that the earlier scenarios left.
+#[derive(Clone, Copy)]
 pub struct Scenario<'a> {
     name: &'a str,
     kind: Kind,
@@ -19,7 +20,7 @@ pub struct Scenario<'a> {
     run: &'a dyn Fn(&TestCluster),
 }
 
-#[derive(PartialEq)]
+#[derive(Clone, Copy, PartialEq)]
 enum Kind {
     Setup,
     Ordinary,
@@ -63,7 +64,9 @@ pub fn run_scenarios(label: &str, world: &TestCluster, scenarios: &[Scenario]) {
         print_uncaptured(format!("{label}: ONLY names none of the scenarios {}", names.join(", ")));
     }
 
+    let is_new_cluster = reused_project().is_none();
     let selected = selection.indexes.iter().map(|index| &scenarios[*index]);
+    let selected = selected.filter(|scenario| is_new_cluster || scenario.kind == Kind::Ordinary);
     let report = run_in_order(selected, |scenario| attempt(label, world, scenario));
     for (name, cause) in report.not_run {
         print_uncaptured(format!("{label}/{}: NOT RUN, because {} did not pass", slug(name), slug(cause)));

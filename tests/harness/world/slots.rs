@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{PROJECTS, clean_up, poll_until};
+use super::{PROJECTS, clean_up, poll_until, reused_project};
 
 /// Maximum number of concurrent test clusters.
 const MAX_CLUSTERS: usize = 2;
@@ -59,8 +59,9 @@ fn clean_up_killed_runs() {
     for entry in fs::read_dir(PROJECTS).expect("the projects directory").flatten() {
         let alive = entry.path().with_extension(ALIVE);
         let is_in_use = File::open(&alive).is_ok_and(|file| file.try_lock().is_err());
+        let is_reused = reused_project() == Some(entry.path());
         // Checks the lock first: a test that exits normally removes its directory before it unlocks.
-        if !is_in_use && entry.path().is_dir() {
+        if !is_in_use && !is_reused && entry.path().is_dir() {
             let left = clean_up(&entry.path());
             assert!(left.is_empty(), "failed to remove the leftovers of a killed run: {left:#?}");
             let _ = fs::remove_file(alive);
