@@ -17,6 +17,7 @@ mod conformance;
 mod distributions;
 mod e2e;
 mod kubernetes;
+mod outages;
 mod platforms;
 mod resilience;
 mod smoke;

@@ -116,6 +116,11 @@ impl TestCluster {
         poll_until(TIMEOUT, "the machine to be off", || ok_if(self.machines()[node].1 == PowerState::Off));
     }
 
+    /// Starts a machine through the provider, unless it runs.
+    pub fn power_on(&self, node: &str) {
+        self.set_power(&[node], PowerState::On);
+    }
+
     /// Drops a node's packets as `cut` specifies.
     pub fn partition(&self, node: &str, cut: Partition) {
         let others: Vec<&String> = self.nodes().iter().filter(|other| *other != node).collect();

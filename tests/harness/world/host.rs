@@ -3,6 +3,7 @@
 use std::fs;
 
 use super::TestCluster;
+use super::process::shell;
 
 /// Counts of the host resources that make up a cluster's nodes.
 #[derive(Debug, PartialEq, Eq)]
@@ -55,12 +56,8 @@ impl TestCluster {
 
 /// The links that carry the cluster's label, each with its label.
 fn links(id: &str) -> Vec<String> {
-    let links = fs::read_dir("/sys/class/net").into_iter().flatten().flatten();
-    let labelled = links.filter_map(|link| {
-        let alias = fs::read_to_string(link.path().join("ifalias")).ok()?;
-        alias.contains(id).then(|| format!("{} {}", link.file_name().display(), alias.trim()))
-    });
-    labelled.collect()
+    // `/sys/class/net` does not follow a thread into another network namespace.
+    shell("ip -oneline link", &[]).lines().filter(|link| link.contains(id)).map(str::to_owned).collect()
 }
 
 fn cgroup_dir(id: &str) -> String {

@@ -4,6 +4,7 @@
 mod existing_hosts;
 mod faults;
 mod host;
+mod isolation;
 mod journal;
 mod kubernetes;
 mod monitor;
@@ -25,6 +26,7 @@ use castrum_model::names::ClusterId;
 
 pub use existing_hosts::ExistingHosts;
 pub use faults::Partition;
+pub use isolation::fill_caches;
 pub use journal::{FollowedRun, Journal, is_component_phase, is_event, is_node_event, is_step_event};
 pub use kubernetes::SETTLE_TIMEOUT;
 pub use monitor::AvailabilityMonitor;
@@ -227,6 +229,9 @@ impl Drop for TestCluster {
             eprintln!(
                 "the cluster is kept until the next test starts: cd {dir}; export XDG_CONFIG_HOME={dir}/config"
             );
+            if let Some(namespace) = isolation::namespace(&self.dir) {
+                eprintln!("run commands in its network namespace: nsenter --net={}", namespace.display());
+            }
             return;
         }
 
@@ -327,27 +332,31 @@ fn remove_buckets(dir: &Path) {
     fs::write(path, kept).expect("the file is written");
 }
 
-/// Destroys the project's cluster, if any, and returns the leftovers. Removes the directory if there are
-/// none.
+/// Destroys the project's cluster, if any, and returns the leftovers.
+fn destroy_cluster(dir: &Path) -> Vec<String> {
+    let Some(id) = cluster_id(dir).filter(|id| !leftovers(id).is_empty()) else { return Vec::new() };
+
+    remove_buckets(dir);
+    // Retries while the cluster is locked, because the `apply` of a killed test may still be running.
+    poll_until(APPLY_TIMEOUT, "the cluster to be destroyed", || {
+        let mut command = castrum(dir, &dir.join("config"));
+        command.args(["destroy", "--yes"]);
+        let ran = RunningProcess::start(command, dir).wait(DESTROY_TIMEOUT);
+        if ran.code == 10 && fs::rename(dir.join(INITIAL_BLUEPRINT), dir.join("cluster.yaml")).is_ok() {
+            return Err(ran.tail());
+        }
+        if ran.code == 12 { Err(ran.tail()) } else { Ok(()) }
+    });
+    leftovers(&id)
+}
+
+/// Deletes everything that the project has created, and returns the leftovers. Removes the directory if there are none.
 fn clean_up(dir: &Path) -> Vec<String> {
-    let mut left = Vec::new();
-    if let Some(id) = cluster_id(dir).filter(|id| !leftovers(id).is_empty()) {
-        remove_buckets(dir);
-        // Retries while the cluster is locked, because the `apply` of a killed test may still be running.
-        poll_until(APPLY_TIMEOUT, "the cluster to be destroyed", || {
-            let mut command = castrum(dir, &dir.join("config"));
-            command.args(["destroy", "--yes"]);
-            let ran = RunningProcess::start(command, dir).wait(DESTROY_TIMEOUT);
-            if ran.code == 10 && fs::rename(dir.join(INITIAL_BLUEPRINT), dir.join("cluster.yaml")).is_ok() {
-                return Err(ran.tail());
-            }
-            if ran.code == 12 { Err(ran.tail()) } else { Ok(()) }
-        });
-        left = leftovers(&id);
-    }
+    let mut left = isolation::run_inside(dir, || destroy_cluster(dir));
     left.extend(existing_hosts::delete_hosts(dir));
     left.extend(existing_hosts::delete_hosts(&dir.join(SECOND_HOSTS_DIR)));
     if left.is_empty() {
+        isolation::delete_namespace(dir);
         fs::remove_dir_all(dir).expect("the project directory is removed");
     }
     left

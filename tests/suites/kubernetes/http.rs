@@ -92,13 +92,16 @@ fn send(mut command: Command, world: &TestCluster, args: &[&str]) -> Response {
 /// Saves the certificate and key of a new administrator's kubeconfig, and returns the file for curl's `--cert`.
 pub fn admin_certificate(world: &TestCluster) -> &'static str {
     let kubeconfig = world.run_ok(&["kubeconfig", "--out", "-"]).stdout;
-    let decode = |field: &str| {
-        let value = kubeconfig.lines().find_map(|line| line.trim().strip_prefix(field));
-        BASE64.decode(value.expect(field).trim()).expect("Base64")
-    };
-    let pem = [decode("client-certificate-data:"), decode("client-key-data:")].concat();
+    let pem = ["client-certificate", "client-key"].map(|field| kubeconfig_pem(&kubeconfig, field)).concat();
     fs::write(world.dir().join("admin.pem"), pem).expect("the file is written");
     "admin.pem"
+}
+
+/// Decodes the field `FIELD-data` of a kubeconfig.
+pub fn kubeconfig_pem(kubeconfig: &str, field: &str) -> String {
+    let key = format!("{field}-data:");
+    let value = kubeconfig.lines().find_map(|line| line.trim().strip_prefix(&key));
+    String::from_utf8(BASE64.decode(value.expect(field).trim()).expect("Base64")).expect("PEM")
 }
 
 /// Writes a self-signed `server.crt` and its `server.key`. `name` is `DNS:NAME` or `IP:ADDRESS`.

@@ -2,26 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{Read as _, Write as _};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc;
 use std::thread::{scope, sleep};
 use std::time::Duration;
 
-use castrum_tests::print_uncaptured;
 use serde_json::json;
 
-use super::http::{admin_certificate, curl};
 use super::{apply, await_ready_nodes, printed, second_apply_changes_nothing, workloads};
+use crate::outages::client::{Client, Traffic};
+use crate::outages::{MASTERS, address_holder};
 use crate::world::{Scenario, TestCluster, run_scenarios, scenario, setup, teardown};
 
 const GROUPS: &[(&str, &str, u32)] =
     &[("masters", "master", 1), ("agents", "agent", 2), ("public", "public-agent", 1)];
-const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
 /// The number of nodes with three masters.
 const NODES: usize = 6;
 /// The cluster starts with the oldest version, because only that one can skip a minor version.
@@ -30,7 +27,6 @@ const PREVIOUS: &str = "1.33.4";
 const NEWEST: &str = "1.34.3";
 /// Exit code of a command that a safety check refused.
 const REFUSED: i32 = 24;
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 const SCENARIOS: &[Scenario] = &[
     setup("apply", &apply),
@@ -94,13 +90,13 @@ fn upgrade(world: &TestCluster, version: &str, nodes: usize) {
 }
 
 /// An address at the end of the nodes' /24, which the provider does not reach with so few machines.
-fn virtual_address(world: &TestCluster) -> Ipv4Addr {
+fn unused_address(world: &TestCluster) -> Ipv4Addr {
     let IpAddr::V4(node) = world.address("public-1") else { panic!("`local` nodes have IPv4 addresses") };
     Ipv4Addr::from_bits((node.to_bits() & !0xff) + 250)
 }
 
 fn grow_to_three_masters_with_a_virtual_address(world: &TestCluster) {
-    let address = virtual_address(world);
+    let address = unused_address(world);
     world.set("groups.masters.count", json!(3));
     world.set("stack.settings.keepalived.address", json!(address));
     apply(world);
@@ -122,7 +118,7 @@ fn upgrade_follows_the_version_skew_policy(world: &TestCluster) {
             running_minor_versions(cluster.as_str(), &["kube-apiserver"], &mut known).pop_first();
         samples.extend(newest_client.zip(oldest_server));
     };
-    under_load(world, "upgrade", || {
+    assert_stays_available(world, || {
         repeat_during(Duration::from_millis(500), sample, || upgrade(world, NEWEST, NODES));
     });
     assert!(samples.iter().all(|(client, server)| client <= server), "(client, API server): {samples:?}");
@@ -130,59 +126,24 @@ fn upgrade_follows_the_version_skew_policy(world: &TestCluster) {
 }
 
 fn replace_the_master_with_the_virtual_address(world: &TestCluster) {
-    let address = format!(" {}/32 ", virtual_address(world));
-    let has_address = |master: &&str| world.exec(master, "ip -oneline address").contains(&address);
-    let holders: Vec<_> = MASTERS.into_iter().filter(has_address).collect();
-    let [master] = holders[..] else { panic!("exactly one master should have the address: {holders:?}") };
+    let master = address_holder(world);
     world.exec(master, "touch /root/old-machine");
-    under_load(world, "replace", || {
+    assert_stays_available(world, || {
         world.run_ok(&["node", "replace", master, "--yes"]);
     });
     world.exec(master, "test ! -e /root/old-machine");
     await_ready_nodes(world, NODES);
 }
 
-/// Runs `operation` while a client calls the app ten times a second, and a writer creates `ConfigMap` objects.
-fn under_load(world: &TestCluster, name: &str, operation: impl FnOnce()) {
-    let ingress = SocketAddr::new(world.address("public-1"), 80);
-    let url = format!("https://{}:6443/api/v1/namespaces/default/configmaps", virtual_address(world));
-    let certificate = admin_certificate(world);
-    let mut writes = 0;
-    let mut acknowledged = Vec::new();
-    let write = || {
-        writes += 1;
-        let object = format!("{name}-{writes}");
-        let body = json!({ "metadata": { "name": object } }).to_string();
-        let args = ["--insecure", "--connect-timeout", "2", "--cert", certificate, "--json", &body, &url];
-        if curl(world, &args).is_success() {
-            acknowledged.push(format!("configmap/{object}"));
-        }
-    };
-    let (sender, results) = mpsc::channel();
-    // Each call has its own thread, so that an outage does not lower the rate.
-    let call = move || {
-        let sender = sender.clone();
-        std::thread::spawn(move || sender.send(call_app(ingress)));
-    };
-    repeat_during(Duration::from_millis(100), call, || {
-        repeat_during(Duration::from_millis(500), write, operation);
-    });
+fn assert_stays_available(world: &TestCluster, operation: impl FnOnce()) {
+    let client = Client::start(world);
+    operation();
+    let traffic = client.stop();
 
-    let results: Vec<_> = results.iter().collect();
-    let failures: Vec<_> = results.iter().filter_map(|result| result.as_ref().err()).collect();
-    let stored = world.kubectl(&["get", "configmaps", "--output=name"]);
-    let stored: BTreeSet<_> = stored.lines().collect();
-    let lost: Vec<_> = acknowledged.iter().filter(|object| !stored.contains(object.as_str())).collect();
-    print_uncaptured(format!(
-        "{name}: {} of {} calls failed; {} of {writes} writes were acknowledged, and {} of those were lost",
-        failures.len(),
-        results.len(),
-        acknowledged.len(),
-        lost.len()
-    ));
-    assert!(failures.len() * 1000 <= results.len(), "more than 0.1 % of the calls failed: {failures:#?}");
-    assert!(lost.is_empty(), "acknowledged writes were lost: {lost:?}");
-    assert!(acknowledged.len() * 2 > writes, "the API was mostly unavailable at the virtual address");
+    let Traffic { api, app, .. } = &traffic;
+    assert!(app.failures.len() * 1000 <= app.total, "more than 0.1 % of the calls failed: {app:#?}");
+    assert!(api.failures.len() * 2 < api.total, "the API was mostly unavailable at the virtual address");
+    traffic.assert_no_write_lost(world);
 }
 
 /// Repeats `task` in another thread, with a pause in between, until `operation` returns or panics.
@@ -201,19 +162,6 @@ fn repeat_during(pause: Duration, mut task: impl FnMut() + Send, operation: impl
             resume_unwind(panic);
         }
     });
-}
-
-fn call_app(ingress: SocketAddr) -> Result<(), String> {
-    let exchange = || -> std::io::Result<String> {
-        let mut stream = TcpStream::connect_timeout(&ingress, CALL_TIMEOUT)?;
-        stream.set_read_timeout(Some(CALL_TIMEOUT))?;
-        stream.write_all(b"GET / HTTP/1.1\r\nHost: hello.test\r\nConnection: close\r\n\r\n")?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response)?;
-        Ok(response)
-    };
-    let response = exchange().map_err(|error| error.to_string())?;
-    if response.contains("hello from hello-") { Ok(()) } else { Err(response) }
 }
 
 /// The effective minor versions of the cluster's running processes with these names, which Linux cuts to 15 characters.

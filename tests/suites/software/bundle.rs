@@ -1,8 +1,7 @@
 //! Installs a cluster and its software from a bundle, without a network and with empty caches.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, OpenOptions};
 use std::net::{TcpListener, TcpStream};
-use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::process::Command;
 use std::time::Duration;
@@ -12,7 +11,6 @@ use castrum_config::blueprint::StackConfig;
 use castrum_config::stack::Stack;
 use castrum_config::stacks;
 use castrum_software::helm;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::{Value, json};
 
 use super::printed;
@@ -61,12 +59,8 @@ fn bundle_installs_everything_without_a_network() {
     for (variable, name) in [("XDG_CACHE_HOME", "cache"), ("CASTRUM_IMAGE_CACHE", "node-images")] {
         world.environment.insert(variable.to_owned(), world.dir().join(name).display().to_string());
     }
-    // The thread owns the cluster, so that the cleanup after a failure also runs in the namespace.
-    let offline = std::thread::spawn(move || {
-        enter_empty_network_namespace(&world);
-        run_scenarios("bundle", &world, SCENARIOS);
-    });
-    offline.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    world.isolate_network();
+    run_scenarios("bundle", &world, SCENARIOS);
 }
 
 fn create_bundle(world: &TestCluster) {
@@ -129,22 +123,6 @@ fn start_registry(world: &TestCluster) -> (RunningProcess, String) {
         assert_eq!(ran.code, 0, "{}", ran.tail());
     }
     (process, address)
-}
-
-/// Moves this thread, and the processes that it starts, into a network namespace that has only a loopback interface. The
-/// kernel removes the namespace when they have ended.
-fn enter_empty_network_namespace(world: &TestCluster) {
-    let mut holder = Command::new("unshare");
-    holder.args(["--net", "sh", "-c", "ip link set lo up && echo $$ && exec sleep 60"]);
-    let holder = RunningProcess::start(holder, world.dir());
-    let pid = poll_until(START_TIMEOUT, "a new network namespace", || {
-        let output = holder.output(0);
-        output.stdout.trim().parse::<u32>().map_err(|_| output.tail())
-    });
-    let namespace = File::open(format!("/proc/{pid}/ns/net")).expect("the namespace");
-    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).expect("the thread moves");
-    let routes = Command::new("ip").arg("route").output().expect("`ip` runs");
-    assert!(routes.status.success() && routes.stdout.is_empty(), "{routes:?}");
 }
 
 fn changed_byte_is_refused(world: &TestCluster) {
