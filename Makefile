@@ -32,7 +32,7 @@ BOOTED := $(filter $(CLOUDS),$(or $(PROVIDERS),$(CLOUDS)))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 # The suites on real nodes. `make test-NAME` runs the module tests/suites/NAME.
-NODE_SUITES := e2e kubernetes upgrade resilience outages ssh distributions software catalog volumes backups sources conformance vm platforms
+NODE_SUITES := e2e kubernetes upgrade resilience outages chaos ssh distributions software catalog volumes backups sources conformance vm platforms
 # `make test-all` runs these after `make test` and `make test-providers`.
 SLOW_SUITES := $(NODE_SUITES) openstack clouds-boot
 

@@ -11,6 +11,7 @@ mod world;
 
 mod backups;
 mod catalog;
+mod chaos;
 #[path = "clouds-boot/mod.rs"]
 mod clouds_boot;
 mod conformance;

@@ -1,6 +1,7 @@
 //! The test harness. Gives each test its own cluster and project directory, runs `castrum` there, and cleans
 //! up afterwards.
 
+mod data_disks;
 mod existing_hosts;
 mod faults;
 mod host;
@@ -356,6 +357,7 @@ fn clean_up(dir: &Path) -> Vec<String> {
     left.extend(existing_hosts::delete_hosts(dir));
     left.extend(existing_hosts::delete_hosts(&dir.join(SECOND_HOSTS_DIR)));
     if left.is_empty() {
+        data_disks::unmount_all(dir);
         isolation::delete_namespace(dir);
         fs::remove_dir_all(dir).expect("the project directory is removed");
     }

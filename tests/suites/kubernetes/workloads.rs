@@ -16,6 +16,9 @@ pub const SECRET_VALUE: &str = "correct-horse-battery";
 pub const WEBHOOK: &str = "unreachable.example.org";
 /// Timeout for a controller to act on a change that needs no new pod.
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
+/// The start of a shell command that calls a master's own etcd member.
+pub const ETCDCTL: &str = "cd /opt/castrum/active/etcd && store/usr/bin/etcdctl --endpoints https://127.0.0.1:2379 \
+    --cacert secrets/etcd-ca.crt --cert secrets/member.crt --key secrets/member.key";
 const APP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../blueprints/examples/apps/hello.yaml");
 
 /// A Job whose only container, `main`, runs a shell script once.
@@ -146,11 +149,7 @@ pub fn assert_volume_has_data(world: &TestCluster) {
 pub fn assert_secret_is_encrypted(world: &TestCluster) -> String {
     let template = "--output=go-template={{.data.value | base64decode}}";
     assert_eq!(world.kubectl(&["get", "secret", SECRET, template]), SECRET_VALUE);
-    let read = format!(
-        "cd /opt/castrum/active/etcd && store/usr/bin/etcdctl --endpoints https://127.0.0.1:2379 \
-         --cacert secrets/etcd-ca.crt --cert secrets/member.crt --key secrets/member.key \
-         get --print-value-only /registry/secrets/default/{SECRET}"
-    );
+    let read = format!("{ETCDCTL} get --print-value-only /registry/secrets/default/{SECRET}");
     let stored = world.exec("masters-1", &read);
     assert!(stored.starts_with("k8s:enc:") && !stored.contains(SECRET_VALUE), "{stored}");
     // The format is `k8s:enc:PROVIDER:v1:KEY:CIPHERTEXT`.
