@@ -54,6 +54,17 @@ pub(crate) fn configure(
     Ok(commit_tree(&temporary, &target)?)
 }
 
+/// Whether the config tree still has the component's config files, unit and directory of secrets.
+pub(super) fn is_intact(paths: &Paths, component: &ComponentManifest, tree: &str) -> bool {
+    let tree = paths.config().join(tree);
+    let has_content =
+        |path: &Path, content: &str| std::fs::read(path).is_ok_and(|found| found == content.as_bytes());
+
+    component.config.iter().all(|(path, content)| has_content(&tree.join(FILES).join(path), content))
+        && component.unit.as_ref().is_none_or(|unit| has_content(&tree.join(component.unit_name()), unit))
+        && (component.secrets.is_none() || tree.join(SECRETS_DIR).is_dir())
+}
+
 /// Rewrites, before every start, the files that only a first start uses, such as the initial member list.
 pub(crate) fn write_bootstrap_config(paths: &Paths, component: &ComponentManifest) -> Result<(), FileError> {
     let dir = paths.at(BOOTSTRAP_CONFIG_DIR).join(component.name.as_str());

@@ -5,11 +5,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use castrum_agent_core::{NodeFacts, ReleaseFacts};
+use castrum_agent_core::{NodeFacts, ReleaseFacts, config_name};
 use castrum_model::manifest::Manifest;
 use castrum_model::names::ComponentName;
 
-use super::activation::{unit_link, unit_target};
+use super::activation::{is_intact, unit_link, unit_target};
 use super::live_config;
 use crate::host::accounts::{self, OwnerIds};
 use crate::host::files::{FileError, list_dir, parent, set_mode, sweep};
@@ -42,7 +42,7 @@ pub fn probe(paths: &Paths, manifest: &Manifest) -> Result<NodeFacts, FileError>
     Ok(NodeFacts {
         live_configs,
         stores: names(&paths.store())?,
-        configs: names(&paths.config())?,
+        configs: intact_configs(paths, manifest)?,
         releases: releases
             .iter()
             .map(|release| Ok((release.clone(), release_facts(&paths.releases().join(release))?)))
@@ -55,6 +55,19 @@ pub fn probe(paths: &Paths, manifest: &Manifest) -> Result<NodeFacts, FileError>
         authorized_keys: access_keys(paths, &manifest.cluster)?,
         ..NodeFacts::default()
     })
+}
+
+/// Lists the config trees. A damaged one counts as missing, so that the node writes it again.
+fn intact_configs(paths: &Paths, manifest: &Manifest) -> Result<BTreeSet<String>, FileError> {
+    let mut trees = names(&paths.config())?;
+    for component in &manifest.components {
+        if let Some(tree) = config_name(component)
+            && !is_intact(paths, component, &tree)
+        {
+            trees.remove(&tree);
+        }
+    }
+    Ok(trees)
 }
 
 fn is_linked(paths: &Paths, component: &ComponentName) -> bool {

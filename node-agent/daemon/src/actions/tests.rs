@@ -128,6 +128,20 @@ fn installed_files_are_observed_and_reachable_through_the_active_link() {
 }
 
 #[test]
+fn damaged_config_tree_counts_as_missing_until_it_is_written_again() {
+    let (_dir, paths) = node();
+    let manifest = manifest(1, vec![component("etcd", true)]);
+    let tree = paths.config().join(config_name(&manifest.components[0]).unwrap());
+    for file in ["files/a/b.conf", "castrum-etcd.service"] {
+        install(&paths, &manifest);
+        assert_eq!(probe(&paths, &manifest).unwrap().configs.len(), 1);
+
+        fs::write(tree.join(file), "damaged").unwrap();
+        assert!(probe(&paths, &manifest).unwrap().configs.is_empty(), "{file}");
+    }
+}
+
+#[test]
 fn old_release_can_be_reactivated_after_a_new_one() {
     let (_dir, paths) = node();
     let old = manifest(1, vec![component("etcd", true)]);
