@@ -151,6 +151,9 @@ pub struct BakePolicy {
     /// Components that were failing before the rollout began. The node keeps the change even if they still fail.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub known_failures: BTreeSet<ComponentName>,
+    /// Whether the change repairs an outage. The node then runs no hook, does not drain, and never rolls back.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_repair: bool,
     /// The batch of nodes that receive the change together and roll it back together.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub batch: Option<Batch>,
@@ -230,6 +233,11 @@ impl Manifest {
     /// Whether the component is one of [`BakePolicy::known_failures`].
     pub fn is_known_failure(&self, component: &ComponentName) -> bool {
         self.bake.as_ref().is_some_and(|policy| policy.known_failures.contains(component))
+    }
+
+    /// See [`BakePolicy::is_repair`].
+    pub fn is_repair(&self) -> bool {
+        self.bake.as_ref().is_some_and(|policy| policy.is_repair)
     }
 
     /// See [`ComponentManifest::os_update`].

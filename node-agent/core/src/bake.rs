@@ -26,7 +26,7 @@ use castrum_model::names::{ComponentName, Digest, Timestamp};
 use castrum_model::status::{Phase, RollbackReason};
 
 use super::decide::{Decision, awaits_drain};
-use super::facts::{Action, NodeFacts};
+use super::facts::{Action, NodeFacts, UnitFacts};
 
 /// A baking change fails early once a process start has been tried this often and the last try failed.
 const MAX_START_ATTEMPTS: u32 = 3;
@@ -82,9 +82,10 @@ pub fn changed_components(before: &Manifest, next: &Manifest) -> BTreeMap<Compon
 }
 
 /// Whether a node that was healthy with `before` should bake `next`: a component changes, and the change is
-/// reversible. A restore is not reversible.
+/// reversible. A restore is not reversible, and reverting a repair would bring its fault back.
 pub fn should_bake(before: &Manifest, next: &Manifest) -> bool {
-    let irreversible = next.components.iter().any(|component| component.restore.is_some());
+    let irreversible =
+        next.is_repair() || next.components.iter().any(|component| component.restore.is_some());
     next.bake.is_some() && !irreversible && !changed_components(before, next).is_empty()
 }
 
@@ -276,8 +277,12 @@ fn is_broken(
     let name = &component.name;
     let start_failed = facts.has_failed_repeatedly(name, Action::starts, MAX_START_ATTEMPTS);
     let before = baseline.get(name).copied().unwrap_or_default();
-    let keeps_crashing = |restarts: u32| restarts.saturating_sub(before) >= MAX_RESTARTS;
-    start_failed || facts.components.get(name).is_some_and(|state| keeps_crashing(state.unit.restarts))
+    // The crashes of the previous configuration may be the fault that the change repairs.
+    let keeps_crashing = |unit: &UnitFacts| {
+        unit.started_with == Some(component.process_digest())
+            && unit.restarts.saturating_sub(before) >= MAX_RESTARTS
+    };
+    start_failed || facts.components.get(name).is_some_and(|state| keeps_crashing(&state.unit))
 }
 
 /// Whether an upgrade that the policy lists as irreversible has begun: the component's bundle changes, and

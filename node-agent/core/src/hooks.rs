@@ -37,8 +37,8 @@ impl PendingHooks {
     /// The hooks that are pending once `next` replaces `current`. An unfinished change continues with the hooks of
     /// `next`, so that the operator can correct or remove a failing hook.
     pub(crate) fn for_manifest(&self, current: Option<&Manifest>, next: &Manifest) -> Self {
-        // A hook that needs a working cluster must not block a restore.
-        if next.components.iter().any(|component| component.restore.is_some()) {
+        // A hook that needs a working cluster must not block a repair or a restore.
+        if next.is_repair() || next.components.iter().any(|component| component.restore.is_some()) {
             return Self::default();
         }
 

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::names::{Role, Timestamp};
-use castrum_model::status::Phase;
+use castrum_model::status::{CertificateUse, Phase};
+use castrum_model::trust::Validity;
 use castrum_planner::plan::{Condition as WaitsFor, Progress};
 use castrum_provider_sim::{Faults, Settings, SimEvent, SimEventKind};
 use castrum_tests::assertions::{assert_converged, assert_masters_one_at_a_time};
@@ -292,6 +293,16 @@ fn expired_certificates_are_replaced_without_waiting_for_healthy_peers() {
         steps.map(|id| id.split('@').next().unwrap_or_default().to_owned()).collect::<Vec<_>>()
     };
     assert!(published(&fixture).len() < 2, "masters should change one at a time while the store is healthy");
+
+    let mut on_old_connections = fixture.clone();
+    let expired = Validity { from: Timestamp(0), until: fixture.now };
+    for node in fixture.nodes() {
+        on_old_connections.edit_status(node.as_str(), |status| {
+            status.certificates.insert(CertificateUse::Components, expired);
+        });
+    }
+    assert_eq!(published(&on_old_connections).len(), 3, "the store only looks healthy");
+
     for master in ["masters-1", "masters-2", "masters-3"] {
         fixture.set_phase(master, "store", Phase::Failing);
     }

@@ -4,32 +4,18 @@
 //! which follows the rollout schedule.
 
 use castrum_model::keys::RotationStage;
-use castrum_model::names::{ComponentName, NodeName};
+use castrum_model::names::NodeName;
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::Expiry;
 
-use crate::cluster::members;
 use crate::cluster::nodes::{
     NodeState, NodeStates, NodeUpdate, NodeUpdates, ReachableNode, describe_health, has_desired_credentials,
-    is_ready, needs_expired_certificate_replaced,
+    is_ready,
 };
 use crate::desired::Desired;
 use crate::draft::{Draft, Wait};
 use crate::plan::{Action, FailureArea, FailureReason, StepId, StepReason, Subject, WaitReason};
 use crate::safety::progress::ProgressAnalysis;
-
-/// Whether the change may skip its turn: it replaces an expired certificate, at least one changed component
-/// is already down, and no changed quorum store is still healthy.
-pub(super) fn interrupts_nothing(
-    desired: &Desired,
-    live: &ReachableNode<'_>,
-    differing: &[&ComponentName],
-) -> bool {
-    let serves = |name: &ComponentName| members::is_healthy(Some(live.heartbeat), name);
-    needs_expired_certificate_replaced(desired, live.name, Some(live.heartbeat))
-        && differing.iter().any(|name| !serves(name))
-        && !differing.iter().any(|name| desired.renderer.is_quorum(name) && serves(name))
-}
 
 /// Renews the certificates that are due, also for unreachable nodes: a node with an expired certificate
 /// cannot connect.

@@ -333,6 +333,7 @@ fn bake_policy(limits: &Limits) -> BakePolicy {
         drain_timeout: limits.drain_seconds - limits.drain_seconds / 10,
         irreversible: BTreeSet::new(),
         known_failures: BTreeSet::new(),
+        is_repair: false,
         batch: None,
     }
 }

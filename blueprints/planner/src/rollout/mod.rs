@@ -9,6 +9,7 @@ mod decommission;
 pub(crate) mod keys;
 pub(crate) mod manifests;
 mod publish;
+mod repair;
 mod replacement;
 mod schedule;
 mod upgrade_order;
@@ -29,6 +30,7 @@ use crate::{membership, restore};
 use components::{await_health, enabled_components};
 use manifests::{NodeFields, RenderCache, RenderedNode, context};
 use publish::{has_stale_disruptive_manifest, publish, revoke_manifest};
+use repair::{Outage, replaces_expired_certificates};
 use schedule::schedule_updates;
 use upgrade_order::UpgradeOrder;
 
@@ -94,8 +96,15 @@ pub(crate) fn plan<'a>(
     let mut schedule = schedule_updates(draft, node_states, &progress, &updates, members_change);
     order.hold_agents(node_states, &progress, &updates, &mut schedule);
 
+    let outage = Outage::observe(draft, node_states, &updates);
     for (live, enabled, content) in &reachable_nodes {
         let update = &updates[live.name];
+        if outage.is_repaired_by(draft, update, &content.outline)
+            || replaces_expired_certificates(draft, live, update)
+        {
+            schedule.repairs.insert(live.name);
+        }
+
         publish(draft, live, content, update, &schedule, &readiness);
         order.await_upgrade(draft, live, &progress, update);
         await_health(draft, live, enabled, update.failed.is_some());

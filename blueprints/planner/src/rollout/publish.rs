@@ -14,7 +14,7 @@ use super::components::describe_generation;
 use super::manifests::RenderedNode;
 use super::schedule::masters::with_irreversible_components;
 use super::schedule::{Schedule, ScheduleHold};
-use super::{availability, keys};
+use super::{availability, repair};
 use crate::cluster::known_failures;
 use crate::cluster::nodes::{self, AgentChange, NodeState, NodeUpdate, ReachableNode};
 use crate::cluster::readiness::ClusterReadiness;
@@ -68,8 +68,8 @@ pub(super) fn publish(
     let reported = &live.heartbeat.status.components;
     let mut restored = content.outline.components.iter().filter(|component| component.restore.is_some());
     let restore_due = restored.any(|component| restore::is_due(component, reported.get(&component.name)));
-    let expired = keys::interrupts_nothing(draft.desired, live, &update.differing);
-    let must_await_turn = !restore_due && !expired;
+    let is_repair = schedule.repairs.contains(live.name);
+    let must_await_turn = !restore_due && !is_repair;
     if must_await_turn && let Some(hold) = hold {
         return match non_disruptive_update(live, content) {
             Some((manifest, reason)) => add_publish_step(draft, live.node_state, manifest, reason),
@@ -79,10 +79,13 @@ pub(super) fn publish(
 
     let mut manifest =
         with_irreversible_components(draft.observed, draft.desired, live.name, content.manifest());
+    if let Some(policy) = &mut manifest.bake {
+        policy.is_repair = is_repair;
+    }
+
     let is_agent = live.node_state.node.role != Role::Master;
     if is_agent && let Some(policy) = &mut manifest.bake {
-        // A component whose own certificate has expired cannot take part in a drain.
-        if expired && content.components.iter().any(|rendered| rendered.outline().secrets.is_some()) {
+        if repair::repairs_drain(draft, live, update, &content.outline) {
             policy.drain_timeout = 0;
         }
         // A manifest that changes no component keeps the node in its current batch.

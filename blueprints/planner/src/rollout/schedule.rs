@@ -53,6 +53,8 @@ type Admission = Result<(), ScheduleHold>;
 pub(crate) struct Schedule<'a> {
     /// The nodes that must wait. All others may be changed now.
     pub(crate) holds: Holds<'a>,
+    /// The nodes whose update is a [repair](super::repair), which no hold delays.
+    pub(crate) repairs: BTreeSet<&'a NodeName>,
     /// The rollback batch of the agent nodes that are changed in this round.
     pub(crate) batch: Option<Batch>,
     /// The nodes that must roll back with their batch.

@@ -214,8 +214,11 @@ impl<'a> ChangeImpact<'a> {
                 Action::Publish { manifest, .. } if !manifest.is_placeholder() => {
                     let restored = || capacity.restored(manifest);
                     disruption.restored.extend(restored().flat_map(|name| self.with_dependents(name)));
-                    let changed = capacity.differing(manifest).chain(restored());
-                    disruption.interrupt(&manifest.node, self.interrupted(changed));
+                    // A repair changes a service that is down, even if its components still pass their checks.
+                    if !manifest.is_repair() {
+                        let changed = capacity.differing(manifest).chain(restored());
+                        disruption.interrupt(&manifest.node, self.interrupted(changed));
+                    }
                 }
                 Action::SetMembers { member_list: MemberList { change: Some(change), .. }, .. }
                     if change.kind == MemberChange::Remove && capacity.is_declared(&change.node) =>

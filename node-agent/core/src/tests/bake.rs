@@ -69,6 +69,7 @@ fn change_fails_after_the_ready_timeout_or_three_failed_starts_or_five_crashes()
         assert_eq!(matches!(outcome, BakeOutcome::Failed(_)), fails, "{outcome:?}");
     }
     facts.attempts.clear();
+    start_new_process(&next, &mut facts);
     for (restarts, fails) in [(4, false), (5, true)] {
         facts.components.get_mut(&name("base")).expect("installed").unit.restarts = restarts;
         let outcome = evaluate(&mut bake, &before, &next, &facts, 1_000);
@@ -118,14 +119,24 @@ fn known_failure_excuses_only_its_own_component_and_no_new_version_that_crashes(
     assert!(!is_kept("base", "base", 5));
 }
 
+/// Makes `base` run with its configuration in `next`, before any check has passed.
+fn start_new_process(next: &Manifest, facts: &mut NodeFacts) {
+    let state = facts.components.get_mut(&name("base")).expect("installed");
+    state.unit.started_with = Some(next.components[0].process_digest());
+    state.checks.clear();
+}
+
 #[test]
 fn crashes_before_a_change_do_not_count_against_it() {
     let (before, next, mut facts) = change_fixture();
     let mut bake = Bake::new(NOW);
     // Restart counts of the old process, then a reset by the new start, then crashes of the new process.
     for (at, (restarts, fails)) in
-        [(9, false), (13, false), (0, false), (4, false), (5, true)].iter().enumerate()
+        [(9, false), (19, false), (0, false), (4, false), (5, true)].iter().enumerate()
     {
+        if *restarts == 0 {
+            start_new_process(&next, &mut facts);
+        }
         facts.components.get_mut(&name("base")).expect("installed").unit.restarts = *restarts;
         let outcome = evaluate(&mut bake, &before, &next, &facts, 1_000 * at as u64);
         assert_eq!(matches!(outcome, BakeOutcome::Failed(_)), *fails, "{restarts}: {outcome:?}");

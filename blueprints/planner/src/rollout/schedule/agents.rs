@@ -38,7 +38,7 @@ pub(super) fn schedule<'a>(context: &ScheduleContext<'a>, mut holds: Holds<'a>) 
         }
     }
     due.retain(|(node, update)| !holds.contains_key(node) && !update.differing.is_empty());
-    Schedule { batch: agents.batch(&due), holds, batch_rollbacks }
+    Schedule { batch: agents.batch(&due), holds, repairs: BTreeSet::new(), batch_rollbacks }
 }
 
 /// Schedules the replacement of agent nodes like updates, except that a node counts as unavailable until its
