@@ -216,6 +216,11 @@ impl NodeContext<'_> {
             Action::SetAvailability { .. } if self.peers.masters.is_empty() => {
                 Some("no master is reachable".to_owned())
             }
+            Action::SetAvailability { .. } | Action::RunHook { .. }
+                if self.peers.lacks_majority(manifest.masters.len()) =>
+            {
+                Some("simulated: the control plane is down".to_owned())
+            }
             Action::Restore { component, .. }
                 if self.settings.behavior(component).unrestorable_on.contains(self.name) =>
             {
@@ -370,14 +375,25 @@ impl NodeContext<'_> {
 
     fn check(&mut self, name: &ComponentName) {
         let at = self.node.clock(self.now);
-        let component = self.node.core.manifest().and_then(|manifest| manifest.component(name));
+        let Some(manifest) = self.node.core.manifest() else { return };
+        let component = manifest.component(name);
         let (Some(component), Some(checks)) = (component, self.node.run.checks.get_mut(name)) else { return };
 
         let behavior = self.settings.behavior(name);
         let is_configured =
             |text: &String| component.config.values().chain(&component.unit).any(|file| file.contains(text));
-        let broken = behavior.broken_on.contains(self.name) || behavior.breaks_with.iter().any(is_configured);
+        let mut broken =
+            behavior.broken_on.contains(self.name) || behavior.breaks_with.iter().any(is_configured);
         let alarmed = behavior.alarmed_on.contains(self.name);
+
+        if behavior.needs_majority {
+            if broken {
+                self.peers.broken_members(name).insert(self.name.clone());
+            } else {
+                self.peers.broken_members(name).remove(self.name);
+            }
+            broken |= self.peers.lacks_majority(manifest.masters.len());
+        }
 
         let previous = checks.results_of(component);
         let was_healthy = component

@@ -14,6 +14,8 @@ pub(crate) struct Peers {
     pub(crate) masters: BTreeMap<NodeName, BTreeSet<Digest>>,
     /// The voters and learners of each replicated store, such as etcd.
     pub(crate) quorums: BTreeMap<ComponentName, Quorum>,
+    /// The broken members of each component that needs a majority, as of their last checks.
+    broken_members: BTreeMap<ComponentName, BTreeSet<NodeName>>,
     /// The masters with both inbound and outbound connectivity.
     pub(crate) connected: BTreeSet<NodeName>,
     /// The nodes whose join request is pending.
@@ -28,6 +30,15 @@ pub(crate) struct Peers {
 impl Peers {
     pub(crate) fn serves(&self, digest: &Digest) -> bool {
         self.masters.values().any(|blobs| blobs.contains(digest))
+    }
+
+    pub(crate) fn broken_members(&mut self, component: &ComponentName) -> &mut BTreeSet<NodeName> {
+        self.broken_members.entry(component.clone()).or_default()
+    }
+
+    /// Whether a component that needs a majority of the `masters` works on too few of them.
+    pub(crate) fn lacks_majority(&self, masters: usize) -> bool {
+        self.broken_members.values().any(|broken| self.connected.difference(broken).count() <= masters / 2)
     }
 
     /// Records an update for `node` in place of the one at version `before`, and returns the new version.

@@ -232,6 +232,8 @@ pub struct ComponentBehavior {
     pub alarmed_on: BTreeSet<NodeName>,
     /// Strings that make the component unhealthy if one of its config files or its systemd unit contains them.
     pub breaks_with: BTreeSet<String>,
+    /// Whether the component fails on every master unless it works on a majority. Drains and hooks then fail too.
+    pub needs_majority: bool,
     /// Nodes on which restoring the component's data fails.
     #[schemars(inner(pattern(NAME)))]
     pub unrestorable_on: BTreeSet<NodeName>,
@@ -285,6 +287,7 @@ impl Default for ComponentBehavior {
             broken_on: BTreeSet::new(),
             alarmed_on: BTreeSet::new(),
             breaks_with: BTreeSet::new(),
+            needs_majority: false,
             unrestorable_on: BTreeSet::new(),
             undrainable_on: BTreeSet::new(),
         }

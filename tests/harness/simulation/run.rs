@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use castrum_engine::reconcile::Outcome;
 use castrum_model::availability::{Availability, PinnedAvailability};
 use castrum_model::manifest::Blob;
-use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, Timestamp};
+use castrum_model::names::{ComponentName, Digest, NodeName, ResourceKind, Role, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
 use castrum_planner::forecast::{forecast, forecast_each_node};
@@ -127,6 +127,9 @@ impl ScenarioRunner {
     async fn run_step(&mut self, step: &ScenarioStep) {
         self.checker.counters.count_step(step);
         self.log.push(format!("{step:?}"));
+        if step.command == ScenarioCommand::Repair {
+            self.break_store().await;
+        }
         self.prepare(&step.command);
         self.check_preview();
         let fault_free =
@@ -149,6 +152,27 @@ impl ScenarioRunner {
         if self.checker.violations.is_empty() {
             self.check_final_state(&step.command).await;
         }
+    }
+
+    /// Makes the store's current quota fail on all masters, for the rest of the scenario.
+    async fn break_store(&mut self) {
+        // Let the nodes keep their last change first.
+        sleep_ms(60_000).await;
+
+        let declared = self.harness.cluster.blueprint.stack.settings.get("store");
+        let quota = declared.and_then(|settings| settings.get("quota")?.as_u64()).unwrap_or(10);
+        let breaks_with = [format!("quota: {quota}\n")].into();
+        let store: ComponentName = "store".parse().expect("a valid name");
+        let settings = &mut self.scenario.settings;
+        let broken = ComponentBehavior { breaks_with, needs_majority: true, ..settings.component.clone() };
+        settings.components.insert(store.clone(), broken);
+        self.harness.set_settings(settings.clone());
+
+        let nodes = self.harness.desired().nodes;
+        for (master, _) in nodes.iter().filter(|(_, node)| node.role == Role::Master) {
+            self.harness.world.crash(master, &store);
+        }
+        sleep_ms(60_000).await;
     }
 
     /// Checks that following one new agent per group gives the same preview as following all of them.
@@ -222,6 +246,7 @@ impl ScenarioRunner {
             ScenarioCommand::Replace(node) => {
                 self.harness.project.change(|record| record.state.request_replacement(node));
             }
+            ScenarioCommand::Repair => *cluster = cluster.clone().set("store", "quota", json!(1000)),
             ScenarioCommand::Rotate => self.harness.project.change_keys(begin_rotation),
             ScenarioCommand::Install | ScenarioCommand::Reapply | ScenarioCommand::Destroy => {}
         }

@@ -62,6 +62,8 @@ pub enum ScenarioCommand {
     Lose(NodeName),
     /// Replaces the machine of a node.
     Replace(NodeName),
+    /// Changes the store's quota, after the current one has stopped working on all masters.
+    Repair,
     /// Rotates the keys.
     Rotate,
     /// Applies without a change.
@@ -180,6 +182,11 @@ impl Scenario {
             let mut step = shape.random_step(command, &mut rng);
             step.faults.extend(shape.breaking_change_fault(&step.command, &mut extra_rng));
             steps.push(step);
+        }
+        if extra_rng.percent(33) {
+            // The machines answer, so every run that is not killed must converge.
+            let step = shape.random_step(ScenarioCommand::Repair, &mut extra_rng);
+            steps.push(ScenarioStep { faults: Vec::new(), ..step });
         }
         steps.push(shape.random_step(ScenarioCommand::Destroy, &mut rng));
         Self { seed, cluster, settings, steps }

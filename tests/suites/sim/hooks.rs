@@ -1,4 +1,4 @@
-//! Hooks in a rollout. Simulated hooks always succeed.
+//! Hooks in a rollout. Simulated hooks succeed while the control plane works.
 
 use castrum_model::hooks::Hooks;
 use castrum_planner::plan::Progress;

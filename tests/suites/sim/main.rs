@@ -34,6 +34,7 @@ mod plan;
 mod preflight;
 mod random_scenarios;
 mod recover;
+mod repairs;
 mod replacement;
 mod restore_failures;
 mod restores;
