@@ -4,6 +4,7 @@
 
 pub mod access_rules;
 pub mod backups;
+pub mod faults;
 pub mod images;
 pub mod ingress;
 pub mod keys;

@@ -1,5 +1,7 @@
 //! Exports the facts for the default alerts that no engine exports: restarts, certificate expiry and backups.
 
+mod cluster_faults;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -130,9 +132,14 @@ pub async fn run(args: Args) -> Result<()> {
         Ok(())
     };
 
-    let metrics = || async move { ([(CONTENT_TYPE, "text/plain; version=0.0.4")], page.borrow().clone()) };
+    let (publish_faults, faults) = watch::channel(String::new());
+    let metrics = || async move {
+        let text = page.borrow().clone() + faults.borrow().as_str();
+        ([(CONTENT_TYPE, "text/plain; version=0.0.4")], text)
+    };
     tokio::select! {
         result = controller.run(reconcile) => result,
+        result = cluster_faults::export(&client, publish_faults) => result,
         result = server::serve(&client, &args.tls, PORT, Router::new().fallback(metrics)) => result,
     }
 }

@@ -7,7 +7,7 @@
 mod connectivity;
 mod pods;
 mod requests;
-mod sockets;
+pub mod sockets;
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime};
@@ -19,6 +19,7 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::api::{ObjectMeta, Patch, PatchParams};
 use kube::{Api, Client, ResourceExt as _};
+use rustix::fs::{StatVfs, StatVfsMountFlags, statvfs};
 use tokio::time::timeout;
 
 use self::pods::ProbePods;
@@ -38,6 +39,8 @@ const PASS_TIMEOUT: Duration = Duration::from_secs(45);
 const FAULT_GRACE: Duration = Duration::from_secs(20);
 /// How long a healthy node may wait for a new pod that shows no fault.
 const START_GRACE: Duration = Duration::from_secs(90);
+/// Each may be on its own file system. The kubelet watches only its own, and does not notice that it is read-only.
+const DATA_DIRECTORIES: [&str; 3] = ["/var/lib/castrum", "/var/lib/castrum/etcd", "/var/lib/kubelet"];
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -120,6 +123,18 @@ fn node_fault(node: &Node) -> Option<String> {
     })
 }
 
+fn disk_fault(disk: &StatVfs) -> Option<&'static str> {
+    if disk.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        Some("is read-only: look for disk errors with `dmesg`, then repair it and reboot the node")
+    } else if disk.f_bavail == 0 {
+        Some("is full: delete files, or enlarge the disk")
+    } else {
+        // Btrfs reports no inodes at all.
+        (disk.f_files > 0 && disk.f_favail == 0)
+            .then_some("has no free inodes: find their users with `du --inodes -x`")
+    }
+}
+
 async fn renew_lease(client: &Client) -> Result<()> {
     let lease = Lease {
         metadata: ObjectMeta { name: Some(NAME.to_owned()), ..ObjectMeta::default() },
@@ -134,6 +149,12 @@ async fn probe(args: &Args, client: &Client, nodes: &Cache<OwnNode>) -> Result<(
     let node = nodes.list()?.pop().context("the kubelet has not registered its Node")?;
     if let Some(fault) = node.fault {
         return Err(Failure { error: anyhow!(fault), grace: Duration::ZERO });
+    }
+
+    for path in DATA_DIRECTORIES {
+        if let Some(fault) = statvfs(path).ok().as_ref().and_then(disk_fault) {
+            return Err(anyhow!("the file system of {path} {fault}").into());
+        }
     }
 
     let pods = ProbePods::read(client).await?;
@@ -207,6 +228,19 @@ mod tests {
         assert!(is_healthy(100, Ok(())));
         assert!(is_healthy(110, waiting()));
         assert!(!is_healthy(200, waiting()));
+    }
+
+    #[test]
+    fn file_system_needs_free_blocks_and_inodes_if_it_counts_them() {
+        let is_faulty = |blocks, inodes| {
+            let mut disk = statvfs("/").unwrap();
+            disk.f_flag = StatVfsMountFlags::empty();
+            disk.f_bavail = blocks;
+            disk.f_files = inodes;
+            disk.f_favail = 0;
+            disk_fault(&disk).is_some()
+        };
+        assert_eq!([is_faulty(1, 0), is_faulty(0, 0), is_faulty(1, 100)], [false, true, true]);
     }
 
     #[test]
