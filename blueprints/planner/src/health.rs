@@ -34,7 +34,7 @@ pub enum ObservedApi {
     Answered {
         nodes: Vec<KubernetesNode>,
         releases: Vec<ReleaseInfo>,
-        /// One sentence for each object that breaks a rule of the platform. Only an inspection looks for them.
+        /// One sentence for each object that breaks a rule or impairs the cluster. Only an inspection looks for them.
         refusals: Vec<String>,
     },
 }

@@ -191,11 +191,11 @@ pub struct ScaledDown {
     pub declared: u64,
 }
 
-/// A workload that lacks ready pods, or has one that keeps crashing.
+/// A workload that lacks ready pods, or has one that keeps crashing, or another object that is not ready.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct WorkloadFault {
     pub workload: WorkloadId,
-    /// The state of its newest failing pod, or else its number of ready pods.
+    /// The state of its newest failing pod, or else its number of ready pods. For another object, the cause.
     pub state: String,
     /// The last warning events of that pod, or else those of the workload.
     pub events: Vec<String>,

@@ -1,8 +1,8 @@
-//! Warns of the objects in the cluster that the platform refuses.
+//! Warns of the objects in the cluster that the platform refuses, or that impair it.
 
 use std::time::Duration;
 
-use castrum_software::kubernetes::refusals;
+use castrum_software::kubernetes::{health, refusals};
 
 use super::kubernetes::kubernetes;
 use super::preview::Preview;
@@ -12,7 +12,7 @@ use crate::project::context::Context;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// One sentence for each refusal. Never fails, because a tenant's objects must not stop a command.
+/// One sentence for each refusal and fault. Never fails, because a tenant's objects must not stop a command.
 pub(crate) async fn find_refusals(context: &Context, preview: &Preview) -> Vec<String> {
     let Preview { desired, observed, .. } = preview;
     let addresses = desired.nodes.iter().filter_map(|(name, node)| {
@@ -25,11 +25,12 @@ pub(crate) async fn find_refusals(context: &Context, preview: &Preview) -> Vec<S
         let cluster = kubernetes(context).await?;
         found.extend(refusals::forged_nodes(&cluster.client, &addresses).await?);
         found.extend(refusals::warnings(&refusals::in_cluster(&cluster.client).await?, &context.stack));
+        found.extend(health::cluster_faults(&cluster.client).await?);
         Ok::<_, Error>(())
     };
     let outcome = within(TIMEOUT, Box::pin(read)).await;
     if let Err(error) = outcome {
-        found.push(format!("the cluster's access rules were not checked: {}", error.summary()));
+        found.push(format!("the cluster's objects were not all checked: {}", error.summary()));
     }
     found
 }

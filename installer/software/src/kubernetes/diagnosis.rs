@@ -72,7 +72,7 @@ pub async fn unused_claims(client: &Client, id: &ReleaseId) -> Result<Vec<String
     Ok(found)
 }
 
-async fn awaits_first_pod(client: &Client, claim: PersistentVolumeClaim) -> Result<bool, Error> {
+pub(super) async fn awaits_first_pod(client: &Client, claim: PersistentVolumeClaim) -> Result<bool, Error> {
     let is_used = claim.annotation(SELECTED_NODE_ANNOTATION).is_some();
     let is_pending = claim.status.and_then(|status| status.phase).as_deref() == Some("Pending");
     let class = claim.spec.and_then(|spec| spec.storage_class_name).unwrap_or_default();

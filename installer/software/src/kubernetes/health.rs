@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_kube_api::faults::{self, LEASE_NAMESPACE, SERVICE_LABEL};
 use castrum_kube_api::keys::NODE_LABEL;
 use castrum_kube_api::pods;
 use castrum_model::names::NodeName;
@@ -16,7 +17,7 @@ use kube::Client;
 use kube::api::{ListParams, ObjectMeta};
 
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _};
-use super::workloads::LiveWorkload;
+use super::workloads::{Condition, LiveWorkload};
 use crate::Error;
 
 /// A kubelet with an external cloud provider registers with this taint.
@@ -53,6 +54,26 @@ fn node(node: Node) -> Option<KubernetesNode> {
     Some(KubernetesNode { name, faults })
 }
 
+/// One sentence for each of the cluster's [`faults`].
+pub async fn cluster_faults(client: &Client) -> Result<Vec<String>, Error> {
+    let leases = client.within(LEASE_NAMESPACE).list_all().await?;
+    let workers: Vec<_> = client.all().list_all().await?.iter().filter_map(faults::accepts_pods).collect();
+    let mut found = faults::missing_leaders(&leases, Timestamp::now());
+    found.extend(faults::no_schedulable_node(&workers));
+    found.extend(client.all().list_all().await?.iter().filter_map(faults::unavailable_api));
+
+    let mut webhooks = BTreeSet::<faults::ServiceId>::new();
+    webhooks.extend(client.all().list_all().await?.iter().flat_map(faults::validating_services));
+    webhooks.extend(client.all().list_all().await?.iter().flat_map(faults::mutating_services));
+    for service in webhooks {
+        let selector = format!("{SERVICE_LABEL}={}", service.name);
+        let slices = client.within(&service.namespace).list_labeled(&selector).await?;
+        let ready: Vec<_> = slices.iter().filter_map(faults::ready_service).collect();
+        found.extend(faults::unserved_webhook(&service, &ready));
+    }
+    Ok(found.iter().map(|fault| clean(&fault.message)).collect())
+}
+
 /// A workload of a release that exists in the cluster.
 pub struct ReleaseWorkload {
     pub live: LiveWorkload,
@@ -78,22 +99,24 @@ impl ReleaseWorkload {
     /// Describes the workload's fault, and returns the object whose events explain it.
     fn fault<'a>(&'a self, pods: &'a [Pod], now: Timestamp) -> Option<(String, &'a ObjectMeta)> {
         let LiveWorkload { metadata, counts, conditions, .. } = &self.live;
+        let is_ready = counts.is_ready() && !conditions.iter().any(Condition::is_stalled);
 
         let failing = pods.iter().filter(|pod| self.live.needs(pod)).filter_map(|pod| {
             // Evicted pods stay listed beside their ready replacements.
-            let unready = || if counts.is_ready() { None } else { unready_state(pod) };
+            let unready = || if is_ready { None } else { unready_state(pod) };
             Some((crash_state(pod, now).or_else(unready)?, pod))
         });
         if let Some((state, pod)) = failing.max_by_key(|(_, pod)| pod.metadata.creation_timestamp.clone()) {
             return Some((format!("pod {} {state}", pod.name()), &pod.metadata));
         }
-        if counts.is_ready() {
+        if is_ready {
             return None;
         }
 
         // A quota or a webhook may keep the controller from creating pods.
-        let failures =
-            conditions.iter().filter(|condition| condition.is_any_of(&["ReplicaFailure", "Failed"]));
+        let failures = conditions
+            .iter()
+            .filter(|condition| condition.is_stalled() || condition.is_any_of(&["ReplicaFailure", "Failed"]));
         let mut parts = vec![format!("it has {} of {} pods", counts.ready, counts.desired)];
         parts.extend(failures.map(|condition| condition.text.clone()));
         Some((parts.join("; "), metadata))
@@ -251,6 +274,17 @@ mod tests {
         assert_eq!(fault(2, "shop", &evicted), None);
         assert_eq!(fault(1, "shop", &evicted).unwrap(), "pod one has the status Failed");
         assert_eq!(fault(1, "other", &evicted).unwrap(), "it has 1 of 2 pods; FailedCreate: quota");
+    }
+
+    #[test]
+    fn ready_old_pod_does_not_hide_a_stuck_rollout() {
+        let stalled =
+            json!({ "type": "Progressing", "status": "False", "reason": "ProgressDeadlineExceeded" });
+        let object =
+            json!({ "status": { "readyReplicas": 1, "updatedReplicas": 1, "conditions": [stalled] } });
+        let workload =
+            ReleaseWorkload { live: workloads::deployment(from_value(object).unwrap()), declared: 1 };
+        assert!(workload.fault(&[], NOW.parse().unwrap()).unwrap().0.contains("ProgressDeadlineExceeded"));
     }
 
     #[test]

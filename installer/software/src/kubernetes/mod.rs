@@ -20,6 +20,7 @@ mod ownership;
 mod pending;
 pub mod probe;
 mod pruning;
+mod readiness;
 pub mod refusals;
 mod releases;
 pub mod removed_apis;
@@ -120,6 +121,7 @@ impl Kubernetes {
         let live = LiveObjects::of(&self.client, &revisions).await?;
         let workloads: Vec<_> = revisions.iter().map(|revision| revision.workloads(&live)).collect();
         let namespaces = health::Namespaces::of(&self.client, &workloads).await?;
+        let ready_services = readiness::ready_services(&self.client).await?;
 
         let mut releases = Vec::new();
         for (revision, workloads) in revisions.iter().zip(workloads) {
@@ -127,6 +129,8 @@ impl Kubernetes {
             for workload in workloads {
                 namespaces.inspect(&self.client, workload, &mut release).await?;
             }
+            Box::pin(readiness::inspect(&self.client, revision, &live, &ready_services, &mut release))
+                .await?;
             if with_edits && release.is_trusted() && release.status == ReleaseStatus::Deployed {
                 release.edits = diff::manual_edits(&self.client, revision).await;
             }

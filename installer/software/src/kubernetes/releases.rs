@@ -33,6 +33,7 @@ use crate::chart::{documents, parse_document, parse_untrusted_document};
 
 /// The size limit of an untrusted revision. Anyone who may write Secrets can store 1 MiB that expands to almost 1 GiB.
 const MAX_UNTRUSTED_BYTES: u64 = 8 << 20;
+pub(super) const HELM_SELECTOR: &str = "app.kubernetes.io/managed-by=Helm";
 
 /// The latest revision of a release.
 pub struct Revision {
@@ -55,8 +56,10 @@ pub struct LiveObjects {
 /// By kind, namespace and name.
 type ObjectsByName = BTreeMap<[String; 3], LiveObject>;
 
-struct LiveObject {
-    metadata: ObjectMeta,
+pub(super) struct LiveObject {
+    pub metadata: ObjectMeta,
+    /// The other fields. Null for a Secret or a `ConfigMap`. Of a workload, only the observed generation.
+    pub body: Value,
     workload: Option<Box<LiveWorkload>>,
 }
 
@@ -207,7 +210,7 @@ impl Revision {
     }
 
     /// The live version of one of `objects`.
-    fn find<'a>(&self, object: &Value, live: &'a LiveObjects) -> Option<&'a LiveObject> {
+    pub(super) fn find<'a>(&self, object: &Value, live: &'a LiveObjects) -> Option<&'a LiveObject> {
         let key = |namespace| [string(object, "/kind"), namespace, name_of(object)].map(str::to_owned);
         // An object without a namespace may also be cluster-scoped.
         live.objects.get(&key(self.namespace_of(object))).or_else(|| live.objects.get(&key("")))
@@ -339,30 +342,37 @@ fn is_extension(version: &str) -> bool {
     version.contains('.')
 }
 
-/// Helm's objects of each of the `kinds`. Reads only the metadata of those that are not workloads.
+/// Helm's objects of each of the `kinds`. Reads only the metadata of Secrets and `ConfigMap`s, which can be large.
 async fn list_kinds(
     client: &Client,
     version: &str,
     kinds: &BTreeSet<&str>,
 ) -> Result<Vec<ObjectsByName>, Error> {
-    const SELECTOR: &str = "app.kubernetes.io/managed-by=Helm";
     let discovery = &Discovery::new(client);
 
     let lists = kinds.iter().map(|&kind| async move {
         let mut objects = ObjectsByName::new();
-        let mut add = |metadata: ObjectMeta, workload| {
+        let mut add = |metadata: ObjectMeta, body, workload| {
             let key = [Some(kind.to_owned()), metadata.namespace.clone(), metadata.name.clone()];
-            objects.insert(key.map(Option::unwrap_or_default), LiveObject { metadata, workload });
+            objects.insert(key.map(Option::unwrap_or_default), LiveObject { metadata, body, workload });
         };
 
         if !is_extension(version) && workloads::KINDS.contains(&kind) {
-            for live in workloads::list(client, kind, SELECTOR).await? {
-                add(live.metadata.clone(), Some(live.into()));
+            for live in workloads::list(client, kind, HELM_SELECTOR).await? {
+                let body = json!({ "status": { "observedGeneration": live.observed_generation } });
+                add(live.metadata.clone(), body, Some(live.into()));
             }
         } else if let Some((resource, _)) = discovery.resource(version, kind).await? {
-            let api = Api::<Meta<DynamicObject>>::all_with(client.clone(), &resource);
-            for Meta { metadata, .. } in api.list_labeled(SELECTOR).await? {
-                add(metadata, None);
+            if version == "v1" && matches!(kind, "Secret" | "ConfigMap") {
+                let api = Api::<Meta<DynamicObject>>::all_with(client.clone(), &resource);
+                for Meta { metadata, .. } in api.list_labeled(HELM_SELECTOR).await? {
+                    add(metadata, Value::Null, None);
+                }
+            } else {
+                let api = Api::<DynamicObject>::all_with(client.clone(), &resource);
+                for DynamicObject { metadata, data, .. } in api.list_labeled(HELM_SELECTOR).await? {
+                    add(metadata, data, None);
+                }
             }
         }
         Ok(objects)

@@ -24,6 +24,7 @@ pub struct LiveWorkload {
     pub counts: Workload,
     pub pod_spec: PodSpec,
     pub conditions: Vec<Condition>,
+    pub observed_generation: Option<i64>,
     pod_labels: BTreeMap<String, String>,
 }
 
@@ -39,6 +40,11 @@ impl Condition {
     fn new(kind: String, status: &str, reason: Option<String>, message: Option<String>) -> Self {
         let text = format!("{}: {}", reason.unwrap_or_default(), message.unwrap_or_default());
         Self { kind, is_true: status == "True", text }
+    }
+
+    /// Whether a Deployment's rollout is stuck. The ready pods of its old version hide that from the counts.
+    pub fn is_stalled(&self) -> bool {
+        self.text.starts_with("ProgressDeadlineExceeded:")
     }
 
     /// Whether the condition is true, and is one of `kinds`.
@@ -67,6 +73,7 @@ impl LiveWorkload {
             counts: Workload { kind: kind.to_owned(), name, ..Workload::default() },
             pod_spec: template.spec.unwrap_or_default(),
             conditions: Vec::new(),
+            observed_generation: None,
             pod_labels: selector.match_labels.unwrap_or_default(),
         }
     }
@@ -107,6 +114,7 @@ pub(super) fn deployment(object: Deployment) -> LiveWorkload {
     let status = object.status.unwrap_or_default();
 
     let mut live = LiveWorkload::new("Deployment", object.metadata, spec.selector, spec.template);
+    live.observed_generation = status.observed_generation;
     for each in status.conditions.into_iter().flatten() {
         live.conditions.push(Condition::new(each.type_, &each.status, each.reason, each.message));
     }
@@ -122,8 +130,9 @@ fn stateful_set(object: StatefulSet) -> LiveWorkload {
     let keeps_old_pods = is_partitioned || strategy.type_.as_deref() == Some("OnDelete");
     let current = if keeps_old_pods { status.ready_replicas } else { status.updated_replicas };
 
-    LiveWorkload::new("StatefulSet", object.metadata, spec.selector, spec.template)
-        .with_counts(status.ready_replicas.min(current), spec.replicas)
+    let mut live = LiveWorkload::new("StatefulSet", object.metadata, spec.selector, spec.template);
+    live.observed_generation = status.observed_generation;
+    live.with_counts(status.ready_replicas.min(current), spec.replicas)
 }
 
 fn daemon_set(object: DaemonSet) -> LiveWorkload {
@@ -134,8 +143,9 @@ fn daemon_set(object: DaemonSet) -> LiveWorkload {
     let ready = Some(status.number_ready);
     let current = if keeps_old_pods { ready } else { status.updated_number_scheduled };
 
-    LiveWorkload::new("DaemonSet", object.metadata, spec.selector, spec.template)
-        .with_counts(ready.min(current), Some(status.desired_number_scheduled))
+    let mut live = LiveWorkload::new("DaemonSet", object.metadata, spec.selector, spec.template);
+    live.observed_generation = status.observed_generation;
+    live.with_counts(ready.min(current), Some(status.desired_number_scheduled))
 }
 
 fn job(object: Job) -> LiveWorkload {

@@ -57,7 +57,8 @@ pub struct Status<'a> {
     pub components: Vec<Component<'a>>,
     pub endpoints: Vec<Endpoint<'a>>,
     pub warnings: Vec<Warning<'a>>,
-    /// One sentence for each Kubernetes object that breaks a rule of the platform, such as an Ingress that is not served.
+    /// One sentence for each Kubernetes object that breaks a rule of the platform, such as an Ingress that is not served,
+    /// or that impairs the cluster, such as a webhook without a server.
     pub refusals: &'a [String],
     /// The number of steps that are due now.
     pub steps: usize,

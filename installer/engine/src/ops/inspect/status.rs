@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use castrum_model::boot_log::BootDiagnosis;
+use castrum_model::diagnostic::Severity;
 use castrum_model::names::{NodeName, Timestamp};
+use castrum_planner::clocks::check_clock_skew;
 use castrum_planner::desired::Desired;
 use castrum_planner::health::{ClusterHealth, ObservedApi};
 use castrum_planner::history::{WaitTracker, failures_from_journal};
@@ -66,9 +68,16 @@ impl Inspection {
         };
     }
 
-    /// Lines that warn of an unfinished rebuild or refused objects. Call it after [`Self::observe_refusals`].
+    /// Lines that warn of an unfinished rebuild, a wrong clock or refused objects. Call it after [`Self::observe_refusals`].
     pub fn warnings(&self) -> String {
         let mut text = rebuild_warning(&self.record);
+        // A smaller skew may be the delay of a heartbeat.
+        let skews = check_clock_skew(&self.preview.observed, false);
+        if let Some(skew) = skews.iter().find(|skew| skew.severity == Severity::Error) {
+            let node = skew.peer.as_ref().map(|node| format!("{node}: ")).unwrap_or_default();
+            text.extend(["warning: ", node.as_str(), skew.message.as_str(), "; ", skew.hint.as_str(), "\n"]);
+        }
+
         if let ObservedApi::Answered { refusals, .. } = &self.api {
             text.extend(refusals.iter().flat_map(|refusal| ["warning: ", refusal, "\n"]));
         }

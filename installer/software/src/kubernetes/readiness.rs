@@ -1,0 +1,241 @@
+//! Judges the objects of a release, apart from the pods of its workloads.
+//!
+//! The rules for `status` follow kstatus (<https://github.com/kubernetes-sigs/cli-utils/tree/master/pkg/kstatus>).
+//! `docs/guides/health.md` lists the differences.
+
+use std::collections::BTreeSet;
+
+use castrum_kube_api::faults::{ServiceId, ready_service};
+use castrum_model::trust::Validity;
+use castrum_planner::software::{ObservedRelease, WorkloadFault, WorkloadId};
+use castrum_state::text::{clean, utc};
+use itertools::Itertools as _;
+use k8s_openapi::api::core::v1::Secret;
+use kube::Client;
+use kube::api::ObjectMeta;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use serde_json::{Value, json};
+
+use super::diagnosis::awaits_first_pod;
+use super::ext::{ApiExt as _, ClientExt as _, decode};
+use super::manifest::{list, name_of, string};
+use super::releases::{HELM_SELECTOR, LiveObject, LiveObjects, Revision};
+use super::workloads::timestamp;
+use crate::Error;
+
+/// Helm's Services that have a ready endpoint. An `EndpointSlice` inherits the labels of its Service.
+pub async fn ready_services(client: &Client) -> Result<BTreeSet<ServiceId>, Error> {
+    Ok(client.all().list_labeled(HELM_SELECTOR).await?.iter().filter_map(ready_service).collect())
+}
+
+/// Adds the faults of the revision's objects to `release`, which must already have those of its workloads.
+pub async fn inspect(
+    client: &Client,
+    revision: &Revision,
+    live: &LiveObjects,
+    ready: &BTreeSet<ServiceId>,
+    release: &mut ObservedRelease,
+) -> Result<(), Error> {
+    // Without its pods, a Service has no endpoints for a reason that is either intended or already reported.
+    let has_all_pods = release.faults.is_empty()
+        && release.missing.is_empty()
+        && release.workloads.iter().all(|workload| workload.ready > 0 || workload.schedule.is_some());
+
+    for declared in &revision.objects {
+        let Some(LiveObject { metadata, body, .. }) = revision.find(declared, live) else { continue };
+        let kind = qualified_kind(declared);
+        let name = name_of(declared).to_owned();
+        let namespace = revision.namespace_of(declared).to_owned();
+
+        let specific = match kind.as_str() {
+            "persistentvolumeclaim" => claim_fault(client, metadata, body).await?,
+            "ingress.networking.k8s.io" => expired_certificate(client, &namespace, body).await,
+            "service" if has_all_pods && needs_endpoints(declared, &revision.objects) => {
+                let id = ServiceId { namespace: namespace.clone(), name: name.clone() };
+                (!ready.contains(&id)).then(|| "its selector matches no ready pod".to_owned())
+            }
+            _ => None,
+        };
+        let Some(cause) = status_fault(&kind, metadata, body).or(specific) else { continue };
+
+        // Whoever writes the object's status must not be able to suggest a command.
+        let cause = clean(&cause).replace('`', "'");
+        let command = clean(&format!("castrum kubectl -- describe {kind}/{name} --namespace={namespace}"));
+        let workload = WorkloadId { kind: string(declared, "/kind").to_owned(), namespace, name };
+        release.faults.push(WorkloadFault {
+            workload,
+            state: format!("{cause}; see `{command}`"),
+            events: Vec::new(),
+        });
+    }
+    Ok(())
+}
+
+/// The kind with its API group, as kubectl accepts it: `service` or `deployment.apps`.
+fn qualified_kind(object: &Value) -> String {
+    let kind = string(object, "/kind").to_lowercase();
+    match string(object, "/apiVersion").split_once('/') {
+        Some((group, _)) => format!("{kind}.{group}"),
+        None => kind,
+    }
+}
+
+/// The fault that an object reports itself. An object without a status is ready.
+fn status_fault(kind: &str, metadata: &ObjectMeta, body: &Value) -> Option<String> {
+    if metadata.deletion_timestamp.is_some() {
+        return Some("it is being deleted".to_owned());
+    }
+    if let Some(generation) = metadata.generation
+        && body["status"]["observedGeneration"].as_i64().is_some_and(|observed| observed != generation)
+    {
+        return Some("its controller has not processed its last change".to_owned());
+    }
+
+    let required = match kind {
+        "pod" if body["status"]["phase"] == "Succeeded" => return None,
+        "pod" => ["PodScheduled", "Ready"].as_slice(),
+        "apiservice.apiregistration.k8s.io" => &["Available"],
+        "customresourcedefinition.apiextensions.k8s.io" => &["NamesAccepted", "Established"],
+        _ => &["Ready"],
+    };
+    list(body, "/status/conditions").iter().find_map(|condition| {
+        let [name, status, reason, message] =
+            ["/type", "/status", "/reason", "/message"].map(|field| string(condition, field));
+        let is_fault = if status == "True" {
+            matches!(name, "Stalled" | "Reconciling")
+        } else {
+            required.contains(&name)
+        };
+
+        let state = format!("{name}={status}");
+        is_fault.then(|| [state.as_str(), reason, message].iter().filter(|part| !part.is_empty()).join(": "))
+    })
+}
+
+async fn claim_fault(client: &Client, metadata: &ObjectMeta, body: &Value) -> Result<Option<String>, Error> {
+    let phase = string(body, "/status/phase");
+    if phase == "Bound" {
+        return Ok(None);
+    }
+
+    let claim = decode(json!({ "metadata": metadata, "spec": body["spec"], "status": { "phase": phase } }))?;
+    Ok((!awaits_first_pod(client, claim).await?).then(|| format!("it is {phase}, and has no volume")))
+}
+
+/// Whether a Service should lead to pods of its release, which consists of `objects`. Other Services may be empty on
+/// purpose, such as one for the replicas of a database.
+fn needs_endpoints(service: &Value, objects: &[Value]) -> bool {
+    let Some(selector) = service["spec"]["selector"].as_object() else { return false };
+    if selector.is_empty() || service["spec"]["type"] == "ExternalName" {
+        return false;
+    }
+
+    objects.iter().any(|object| match string(object, "/kind") {
+        "Deployment" | "StatefulSet" | "DaemonSet" => {
+            let labels = &object["spec"]["template"]["metadata"]["labels"];
+            selector.iter().all(|(key, value)| labels[key] == *value)
+        }
+        "Ingress" => list(object, "/spec/rules")
+            .iter()
+            .flat_map(|rule| list(rule, "/http/paths"))
+            .any(|path| string(path, "/backend/service/name") == name_of(service)),
+        _ => false,
+    })
+}
+
+/// Ignores a Secret that is missing or unreadable, because an issuer may still be creating it.
+async fn expired_certificate(client: &Client, namespace: &str, ingress: &Value) -> Option<String> {
+    let now = timestamp(jiff::Timestamp::now())?;
+    for entry in list(ingress, "/spec/tls") {
+        let name = string(entry, "/secretName");
+        if !name.is_empty()
+            && let Ok(Some(secret)) = client.within::<Secret>(namespace).find(name).await
+            && let Some(Validity { until, .. }) = validity(&secret)
+            && until < now
+        {
+            return Some(format!(
+                "the certificate in the Secret {name} expired at {}: replace it",
+                utc(until)
+            ));
+        }
+    }
+    None
+}
+
+fn validity(secret: &Secret) -> Option<Validity> {
+    let pem = secret.data.as_ref()?.get("tls.crt")?;
+    Validity::from_der(&CertificateDer::from_pem_slice(&pem.0).ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WIDGET: &str = "widget.example.org";
+
+    fn fault(kind: &str, status: &Value) -> Option<String> {
+        let metadata = ObjectMeta { generation: Some(2), ..ObjectMeta::default() };
+        status_fault(kind, &metadata, &json!({ "status": status }))
+    }
+
+    #[test]
+    fn only_the_standard_conditions_and_those_of_the_kind_count() {
+        for (kind, name, status, is_fault) in [
+            (WIDGET, "Ready", "True", false),
+            (WIDGET, "Ready", "False", true),
+            (WIDGET, "Ready", "Unknown", true),
+            (WIDGET, "Stalled", "True", true),
+            (WIDGET, "Stalled", "False", false),
+            (WIDGET, "Reconciling", "True", true),
+            (WIDGET, "Available", "False", false),
+            ("apiservice.apiregistration.k8s.io", "Available", "False", true),
+            ("customresourcedefinition.apiextensions.k8s.io", "NamesAccepted", "False", true),
+            ("poddisruptionbudget.policy", "DisruptionAllowed", "False", false),
+            ("pod", "PodScheduled", "False", true),
+        ] {
+            let found =
+                fault(kind, &json!({ "conditions": [{ "type": name, "status": status, "message": "why" }] }));
+            assert_eq!(found, is_fault.then(|| format!("{name}={status}: why")), "{kind}");
+        }
+    }
+
+    #[test]
+    fn outdated_status_and_deletion_are_faults_but_a_missing_or_odd_status_is_not() {
+        assert!(fault(WIDGET, &json!({ "observedGeneration": 1 })).is_some());
+        for status in [Value::Null, json!("fine"), json!({ "observedGeneration": 2, "conditions": [1] })] {
+            assert_eq!(fault(WIDGET, &status), None);
+        }
+
+        let deleted: ObjectMeta = decode(json!({ "deletionTimestamp": "2026-01-01T00:00:00Z" })).unwrap();
+        assert!(status_fault("configmap", &deleted, &Value::Null).is_some());
+    }
+
+    #[test]
+    fn completed_pod_need_not_be_ready() {
+        let conditions = json!([{ "type": "Ready", "status": "False" }]);
+        let faults = ["Succeeded", "Failed", "Running"]
+            .map(|phase| fault("pod", &json!({ "phase": phase, "conditions": conditions })).is_some());
+        assert_eq!(faults, [false, true, true]);
+    }
+
+    #[test]
+    fn service_needs_endpoints_only_for_a_workload_or_an_ingress_of_its_release() {
+        let path = json!({ "backend": { "service": { "name": "public" } } });
+        let objects = [
+            json!({ "kind": "Deployment", "spec": { "template": { "metadata": { "labels": { "app": "db" } } } } }),
+            json!({ "kind": "Ingress", "spec": { "rules": [{ "http": { "paths": [path] } }] } }),
+        ];
+        let needs = |name: &str, selector: Value| {
+            needs_endpoints(
+                &json!({ "metadata": { "name": name }, "spec": { "selector": selector } }),
+                &objects,
+            )
+        };
+
+        assert!(needs("db", json!({ "app": "db" })));
+        assert!(needs("public", json!({ "app": "typo" })));
+        assert!(!needs("replicas", json!({ "app": "db", "role": "replica" })));
+        assert!(!needs("public", json!({})));
+    }
+}
