@@ -252,7 +252,7 @@ pub struct ComponentStatus {
     /// When the component's failure began. `None` if it is healthy or starting, or began to fail while a change bakes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_onset: Option<FailureOnset>,
-    /// The last journal lines of the component's unit, kept from a crash or a slow start until the component is healthy again.
+    /// The last journal lines of the component's unit, kept until the component is healthy again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub log: Vec<String>,
     /// The ID of the last completed restore.
@@ -261,6 +261,20 @@ pub struct ComponentStatus {
     /// The serial of the last member operation (adding, promoting or removing a member) that this node completed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_member_operation: Option<u64>,
+}
+
+/// The line of a unit's log that most likely explains its failure. Among equals, the last one wins.
+pub fn main_log_line(log: &[String]) -> Option<&String> {
+    log.iter().max_by_key(|line| {
+        let has = |words: &[&str]| words.iter().any(|word| line.contains(word));
+        let is_from_systemd = has(&[".service"]);
+        [
+            has(&["`castrum "]),
+            !is_from_systemd,
+            has(&["fatal", "panic", "emerg"]),
+            has(&["error", "Error", "failed"]),
+        ]
+    })
 }
 
 /// When a component began to fail, relative to the last change of its node.

@@ -10,6 +10,9 @@ use castrum_model::names::{ComponentName, Timestamp};
 use crate::decide::Decision;
 use crate::facts::{NodeFacts, UnitSnapshot, UnitState};
 
+/// The note of a unit that is starting. The status replaces it with a line of the unit's log, once that was read.
+pub(crate) const NOT_READY: &str = "the unit is not ready yet";
+
 /// A crash loop has at least this many consecutive crashes.
 const LOOP_CRASHES: u32 = 5;
 /// Quick crashes count as a loop only once they have gone on for this many milliseconds.
@@ -31,13 +34,13 @@ struct History {
     crashes: u32,
     first_crash: Timestamp,
     log: Vec<String>,
-    /// When the log of a start that is still in progress was last read.
+    /// When the log was last read.
     log_read: Timestamp,
 }
 
 impl Crashes {
     /// Records the units' state. Returns those whose log to read: after crashes 1 to 5, then every tenth, and
-    /// periodically during a slow start, such as that of a task that waits for something.
+    /// periodically while a unit is slow to start or fails its checks.
     pub(crate) fn observe(
         &mut self,
         manifest: &Manifest,
@@ -58,9 +61,9 @@ impl Crashes {
 
             let mut history = previous.remove(name).unwrap_or_default();
             let crashed = units.get(name).is_some_and(|unit| history.observe(unit, now));
-            let is_slow = units.get(name).is_some_and(|unit| history.is_slow_start(unit, now));
+            let is_stuck = units.get(name).is_some_and(|unit| history.is_stuck(unit, now));
             let is_log_due = history.crashes <= LOOP_CRASHES || history.crashes.is_multiple_of(10);
-            if is_slow || (crashed && is_log_due) {
+            if is_stuck || (crashed && is_log_due) {
                 history.log_read = now;
                 read_logs.push(name.clone());
             }
@@ -86,7 +89,7 @@ impl Crashes {
         self.units.get(name).is_some_and(History::is_looping)
     }
 
-    /// The last journal lines of the component's unit; empty unless it has crashed or is slow to start.
+    /// The last journal lines of the component's unit; empty unless it has crashed or stays unhealthy.
     pub(crate) fn log(&self, name: &ComponentName) -> Vec<String> {
         self.units.get(name).map(|history| history.log.clone()).unwrap_or_default()
     }
@@ -113,9 +116,10 @@ impl History {
         true
     }
 
-    /// Whether the unit has been starting for [`STABLE_MS`] since its log was last read.
-    fn is_slow_start(&self, unit: &UnitSnapshot, now: Timestamp) -> bool {
-        unit.state == UnitState::Activating && now.since(self.started.max(self.log_read)) >= STABLE_MS
+    /// Whether the unit has run without being healthy for [`STABLE_MS`] since its log was last read.
+    fn is_stuck(&self, unit: &UnitSnapshot, now: Timestamp) -> bool {
+        matches!(unit.state, UnitState::Activating | UnitState::Active)
+            && now.since(self.started.max(self.log_read)) >= STABLE_MS
     }
 
     fn is_looping(&self) -> bool {

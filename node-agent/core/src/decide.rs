@@ -323,7 +323,7 @@ impl Decider<'_> {
             UnitState::Activating if has_current_inputs => {
                 let is_failing = state.unit.restarts > 0 && state.healthy_with == Some(process);
                 let phase = if is_failing { Phase::Failing } else { Phase::Starting };
-                self.set_phase(name, phase, Some(restart_note(state, "the unit is not ready yet")));
+                self.set_phase(name, phase, Some(restart_note(state, crate::crash_loop::NOT_READY)));
             }
             UnitState::Activating | UnitState::Active => {
                 self.start(component, state, Action::Restart { component: name.clone(), process });

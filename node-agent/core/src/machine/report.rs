@@ -4,11 +4,12 @@ use castrum_model::manifest::ComponentManifest;
 use castrum_model::names::{ComponentName, Digest, Timestamp};
 use castrum_model::preflight::PreflightReport;
 use castrum_model::status::{
-    CheckResult, ComponentStatus, FailureOnset, NodeStatus, Phase, UNIT_CHECK, Verdict,
+    CheckResult, ComponentStatus, FailureOnset, NodeStatus, Phase, UNIT_CHECK, Verdict, main_log_line,
 };
 
 use super::{Backend, NodeMachine, Round};
 use crate::bake::has_known_failure;
+use crate::crash_loop::NOT_READY;
 use crate::decide::{ComponentProgress, preflight_blocks_install};
 use crate::facts::{UnitSnapshot, UnitState};
 
@@ -91,6 +92,10 @@ impl<B: Backend> NodeMachine<B> {
             checks.insert(UNIT_CHECK.to_owned(), unit_check(unit, now));
         }
 
+        let log = self.crashes.log(name);
+        let reason = main_log_line(&log).map_or(NOT_READY, String::as_str);
+        let note = progress.note.as_ref().map(|note| note.replace(NOT_READY, reason));
+
         let last_applied =
             || state.and_then(|state| state.applied.clone()).unwrap_or_else(|| Digest::of(b""));
         ComponentStatus {
@@ -98,13 +103,13 @@ impl<B: Backend> NodeMachine<B> {
             live_config: component.and_then(ComponentManifest::live_config_digest),
             phase: progress.phase,
             since,
-            note: progress.note.clone(),
+            note,
             checks,
             restarts: unit.map_or(0, |unit| unit.restarts),
             crash_loop: self.crashes.is_looping(name),
             failure_onset: component
                 .and_then(|component| self.failure_onset(round, component, now.since(since))),
-            log: self.crashes.log(name),
+            log,
             restored: state.and_then(|state| state.restored.as_ref()).map(|restored| restored.id.clone()),
             last_member_operation: state.and_then(|state| state.last_member_operation),
         }

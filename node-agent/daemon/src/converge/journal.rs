@@ -1,4 +1,4 @@
-//! Reads the last journal lines of units that crashed.
+//! Reads the last journal lines of unhealthy units.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -48,12 +48,34 @@ fn message(entry: &str) -> Option<String> {
         bytes => String::from_utf8_lossy(&Vec::<u8>::deserialize(bytes).ok()?).into_owned(),
     };
     // Skip indented lines, such as a usage text or a stack trace, which would also hide the cause.
-    if text.starts_with("  ") || text.starts_with('\t') {
+    if text.starts_with("  ") || text.starts_with('\t') || is_go_stack_frame(&text) {
         return None;
     }
-    let mut text = text.replace(['\t', '\n'], " ").replace(char::is_control, "");
+    let mut text = without_metadata(&text).replace(['\t', '\n'], " ").replace(char::is_control, "");
     text.truncate(text.floor_char_boundary(LOG_LINE_BYTES));
     Some(text).filter(|text| !text.trim().is_empty())
+}
+
+/// Go does not indent the function names in a stack trace.
+fn is_go_stack_frame(line: &str) -> bool {
+    let is_call = line.ends_with(')') && line.split_once('(').is_some_and(|(name, _)| !name.contains(' '));
+    is_call || line.starts_with("goroutine ") || line.starts_with("created by ")
+}
+
+/// Reduces a JSON line to its level, message and error, and removes a header such as `E0102 03:04:05.6 7 main.go:8]`.
+fn without_metadata(line: &str) -> String {
+    let fields: Value = serde_json::from_str(line).unwrap_or_default();
+    if fields["msg"].is_string() {
+        let parts = ["level", "msg", "error", "err"].into_iter().filter_map(|key| fields[key].as_str());
+        return parts.collect::<Vec<_>>().join(": ");
+    }
+
+    match line.split_once("] ") {
+        Some((header, text)) if header.contains(".go:") && header.split_whitespace().count() == 4 => {
+            text.to_owned()
+        }
+        _ => line.to_owned(),
+    }
 }
 
 #[cfg(test)]
@@ -61,6 +83,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn structured_lines_keep_their_error_and_a_stack_trace_hides_no_panic() {
+        let long =
+            json!({ "level": "warn", "caller": "x".repeat(500), "msg": "rejected", "error": "expired" });
+        let messages: [&str; 5] = [
+            &long.to_string(),
+            "E0102 03:04:05.678901     712 run.go:72] no storage",
+            "panic: bad page (7)",
+            "goroutine 1 [running]:",
+            "go.etcd.io/bbolt.(*DB).freepages(0xc000, {0x1, 0x2})",
+        ];
+        let journal = messages.map(|text: &str| json!({ "MESSAGE": text }).to_string()).join("\n");
+        assert_eq!(last_lines(&journal), ["warn: rejected: expired", "no storage", "panic: bad page (7)"]);
+    }
 
     #[test]
     fn the_log_is_bounded_and_has_no_control_characters_repeats_or_routine_lines() {
