@@ -185,7 +185,11 @@ impl Software {
             let plan = Box::pin(plan_for_new_cluster(context.platform(), &pins, &deployments)).await?;
             return Ok(SoftwarePlan { delete_volumes, ..plan });
         }
-        let plan = plan_against_cluster(context, &deployments, delete_volumes).await;
+        let plan = if context.has_kubernetes_api() && !preview.may_have_api() {
+            Err(Error::other("no master is running yet"))
+        } else {
+            plan_against_cluster(context, &deployments, delete_volumes).await
+        };
         Ok(plan.unwrap_or_else(|error| SoftwarePlan {
             unobserved: Some(error.summary()),
             ..SoftwarePlan::default()

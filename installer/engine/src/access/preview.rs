@@ -118,6 +118,13 @@ pub(crate) async fn preview_with(
 }
 
 impl Preview {
+    /// Whether a machine of the cluster may run a Kubernetes API: it has had members, and some machine is left.
+    pub(crate) fn may_have_api(&self) -> bool {
+        let has_machines =
+            self.observed.machine_paths().next().is_some() || !self.observed.unobserved.is_empty();
+        self.desired.is_bootstrapped() && has_machines
+    }
+
     /// The bundles and images in `pins` that a run does not need in the local cache. Nodes fetch bundles from the masters, and
     /// a pinned image is rebuilt only once a registry turns out to lack it.
     pub(crate) fn unneeded_artifacts(&self, pins: &Pins) -> BTreeSet<Digest> {

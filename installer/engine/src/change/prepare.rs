@@ -89,12 +89,14 @@ pub(crate) async fn prepare<'a>(
     }
 
     notifier.note(&context.platform().release_mismatch_notes(record.as_ref()));
-    if may_refuse_more(&report) && context.has_kubernetes_api() {
+    if may_refuse_more(&report) && context.has_kubernetes_api() && preview.may_have_api() {
         for refusal in find_refusals(context, &preview).await {
             notifier.note(&format!("warning: {refusal}\n"));
         }
     }
-    Box::pin(warn_of_refused_workloads(context, notifier, &report)).await;
+    if preview.may_have_api() {
+        Box::pin(warn_of_refused_workloads(context, notifier, &report)).await;
+    }
     if let Some(record) = &record {
         Box::pin(review_minor_upgrade(context, notifier, &record.pins)).await?;
     }
