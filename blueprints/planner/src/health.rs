@@ -8,6 +8,8 @@
 //!
 //! A cordon or a drain is no problem in any layer.
 
+mod causes;
+mod diagnosis;
 mod node;
 mod release;
 
@@ -17,6 +19,8 @@ use castrum_model::names::{NodeName, Timestamp};
 use schemars::JsonSchema;
 use serde::Serialize;
 
+pub use causes::RootCause;
+pub use diagnosis::{Cause, Diagnosis};
 pub use node::{AgentReachability, ComponentProblem, MachineState, NodeHealth, NodeProblem};
 pub use release::ReleaseProblem;
 

@@ -174,13 +174,19 @@ fn piped_output_is_complete() {
     };
     let events = stdout(&["apply", "--yes", "-o", "yaml"]);
     assert!(events.lines().count() > 10 && events.lines().all(|line| line.starts_with("--- {")), "{events}");
-    for args in
-        [&["get", "nodes"][..], &["get", "resources"], &["get", "checks"], &["status"], &["run", "timeline"]]
-    {
+    for args in [
+        &["get", "nodes"][..],
+        &["get", "resources"],
+        &["get", "checks"],
+        &["status", "-v"],
+        &["run", "timeline"],
+    ] {
         let text = stdout(args);
         assert!(!text.contains('…') && text.contains(&format!("{group}-27 ")), "{args:?}\n{text}");
     }
-    assert!(stdout(&["get", "nodes"]).contains(" 10.0.0.61 ") && stdout(&["status"]).contains("10.0.0.61 "));
+    assert!(
+        stdout(&["get", "nodes"]).contains(" 10.0.0.61 ") && stdout(&["status", "-v"]).contains("10.0.0.61 ")
+    );
 }
 
 #[test]

@@ -464,7 +464,7 @@ fn load_balancer_address_is_shown() {
     let status: Value = serde_json::from_slice(&status.stdout).expect("JSON");
     assert_eq!(status["endpoints"][0]["resource"], "here/load-balancer/masters", "{status:#}");
     let address = status["endpoints"][0]["address"].as_str().expect("an address");
-    for output in [applied, cluster.run(&["status"], 0), cluster.run(&["get", "resources"], 0)] {
+    for output in [applied, cluster.run(&["status", "-v"], 0), cluster.run(&["get", "resources"], 0)] {
         assert!(output.contains(address), "{output}");
     }
 }

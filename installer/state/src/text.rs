@@ -6,7 +6,7 @@ use castrum_model::names::Timestamp;
 const MAX_CHARS: usize = 2000;
 
 /// Sanitizes untrusted text for the terminal: joins lines, replaces control and invisible characters, and
-/// truncates.
+/// truncates. Also removes the Unix times from TLS errors.
 pub fn clean(text: &str) -> String {
     let mut out = String::with_capacity(text.len().min(MAX_CHARS));
     for (count, char) in text.chars().enumerate() {
@@ -21,7 +21,19 @@ pub fn clean(text: &str) -> String {
         }
     }
     out.truncate(out.trim_end().len());
+
+    while let Some(shorter) = without_unix_times(&out) {
+        out = shorter;
+    }
     out
+}
+
+/// Shortens rustls's `expired: verification time 9 (UNIX), but certificate is not valid after 7 (2 seconds ago)` to
+/// `expired (2 seconds ago)`. Nodes report the error as text.
+fn without_unix_times(text: &str) -> Option<String> {
+    let (before, times) = text.split_once(": verification time ")?;
+    let (_, after) = times.split_once("(UNIX)")?.1.split_once('(')?;
+    Some(format!("{before} ({after}"))
 }
 
 /// Like [`clean`] for a whole message that may quote untrusted text. Keeps its lines, tabs and length.

@@ -51,8 +51,9 @@ fn crash_after_a_change_is_reported(world: &TestCluster) {
 /// crashed unit.
 fn assert_log_is_shown(world: &TestCluster, ran: &RunOutput, cause: &str) {
     let run = |args: &[&str]| world.start(args).wait(APPLY_TIMEOUT);
+    let is_log = |line: &str| line.starts_with("  log: ") || line.starts_with("  | ");
     for ran in [ran, &run(&["status"]), &run(&["run", "waits"])] {
         let mut lines = ran.stdout.lines().chain(ran.stderr.lines());
-        assert!(lines.any(|line| line.starts_with("  | ") && line.contains(cause)), "{}", ran.tail());
+        assert!(lines.any(|line| is_log(line) && line.contains(cause)), "{}", ran.tail());
     }
 }

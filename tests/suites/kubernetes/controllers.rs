@@ -65,7 +65,7 @@ fn await_healthy(world: &TestCluster) {
 fn await_fault(world: &TestCluster, texts: &[&str]) {
     poll_until(SETTLE_TIMEOUT, &format!("`status` to report {texts:?}"), || {
         std::thread::sleep(Duration::from_secs(2));
-        let ran = world.start(&["status"]).wait(SETTLE_TIMEOUT);
+        let ran = world.start(&["status", "-v"]).wait(SETTLE_TIMEOUT);
         let is_reported = texts.iter().all(|text| printed(&ran, text));
         if is_reported { Ok(()) } else { Err(ran.tail()) }
     });
@@ -417,7 +417,7 @@ fn deleted_node_registers_again_with_its_volume(world: &TestCluster) {
     poll_until(SETTLE_TIMEOUT, "`status` to report the missing Node", || {
         world.kubectl(&["delete", "node", AGENT_NODE, "--ignore-not-found"]);
         std::thread::sleep(Duration::from_secs(2));
-        let ran = world.start(&["status"]).wait(SETTLE_TIMEOUT);
+        let ran = world.start(&["status", "-v"]).wait(SETTLE_TIMEOUT);
         if printed(&ran, "the Node does not exist") { Ok(()) } else { Err(ran.tail()) }
     });
     await_healthy(world);

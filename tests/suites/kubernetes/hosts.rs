@@ -268,7 +268,7 @@ fn prohibited_forwarding_is_named(world: &TestCluster, hosts: &ExistingHosts) {
         &format!("echo 'AllowTcpForwarding no' >{file} && systemctl restart ssh && iptables -I {rule}"),
     );
 
-    let ran = world.start(&["status"]).wait(APPLY_TIMEOUT);
+    let ran = world.start(&["status", "-v"]).wait(APPLY_TIMEOUT);
     assert!(printed(&ran, "AllowTcpForwarding local"), "{}", ran.tail());
 
     hosts.exec(MASTER, &format!("rm {file} && systemctl restart ssh && iptables -D {rule}"));

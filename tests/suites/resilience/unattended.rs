@@ -60,5 +60,5 @@ fn deleted_only_master_is_diagnosed(world: &TestCluster) {
     world.delete_machines(&["masters-1"]);
     let status = world.start(&["status"]).wait(APPLY_TIMEOUT);
     assert!(status.stdout.contains("no longer lists its machine"), "{}", status.tail());
-    assert!(status.stdout.contains("run `castrum backup restore`"), "{}", status.tail());
+    assert!(status.stdout.contains("next: castrum backup restore"), "{}", status.tail());
 }

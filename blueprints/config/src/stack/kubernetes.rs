@@ -22,6 +22,7 @@ pub enum KubernetesComponent {
     Crane,
     IngressGateway,
     Keepalived,
+    KubeApiserver,
     Kubectl,
     LoadBalancerPorts,
     NodeExporter,

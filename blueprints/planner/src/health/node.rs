@@ -38,6 +38,20 @@ impl NodeHealth {
         self.machine == MachineState::Absent || self.agent != AgentReachability::Reachable
     }
 
+    /// Whether the provider confirms that the machine does not run. Its last heartbeat may still be recent.
+    pub(super) fn is_stopped(&self) -> bool {
+        matches!(self.machine, MachineState::Off | MachineState::Paused | MachineState::Absent)
+    }
+
+    /// Whether the node reports, and its machine has not stopped since.
+    pub fn is_up(&self) -> bool {
+        !self.is_down() && !self.is_stopped()
+    }
+
+    pub fn problem_of(&self, component: &ComponentName) -> Option<&ComponentProblem> {
+        self.components.iter().find(|problem| problem.component == *component)
+    }
+
     pub fn has_failing_component(&self) -> bool {
         self.components.iter().any(|problem| problem.phase == Some(Phase::Failing))
     }
@@ -149,8 +163,11 @@ impl NodeProblem {
         matches!(self, Self::RolledBack { .. } | Self::ManifestPending)
     }
 
-    fn may_follow_from_component(&self) -> bool {
-        matches!(self, Self::ManifestPending | Self::NotRegistered | Self::Condition { .. })
+    pub(super) fn may_follow_from_component(&self) -> bool {
+        match self {
+            Self::Condition { condition, .. } => !condition.ends_with("Pressure"),
+            _ => matches!(self, Self::ManifestPending | Self::NotRegistered),
+        }
     }
 }
 

@@ -17,6 +17,8 @@ use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
+use crate::desired::Desired;
+
 pub(crate) use failure::CERTIFICATE_EXPIRED;
 pub use failure::{FailureArea, FailureReason, PlanFailure};
 pub use step::{Action, EnsureStep, Step, StepReason};
@@ -43,6 +45,17 @@ pub struct Plan {
 }
 
 impl Plan {
+    /// The waits of machines and nodes, and then those of components by wave. Among equals, the longest is first.
+    pub fn waits_in_boot_order(&self, desired: &Desired) -> Vec<Blocked> {
+        let renderer = &desired.renderer;
+        let mut waits = self.blocked.clone();
+        waits.sort_by_cached_key(|wait| {
+            let component = renderer.names().find(|name| wait.subject.component() == Some(*name));
+            (component.map(|name| renderer.wave(name)), wait.since)
+        });
+        waits
+    }
+
     pub fn progress(&self) -> Progress {
         if !self.steps.is_empty() || self.blocked.iter().any(|blocked| !blocked.stalled) {
             Progress::Pending

@@ -11,7 +11,6 @@ use crate::output::{note, note_opts, note_summary, print_lines, print_view};
 use crate::terminal::{Terminal, print_plan};
 use crate::view::ClusterView;
 use crate::view::changes::{Changes, upgrade_json, upgrade_text};
-use crate::view::diagnosis::diagnosis_text;
 use crate::view::json::{self, Document};
 use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
 use crate::view::software::failures_text;
@@ -140,12 +139,19 @@ pub fn summarize(platform: PlatformSpec<'_>, result: &ApplyResult, global: &Glob
     if global.output == Format::Table {
         let observed = &run.outcome.observed;
         let plan = &run.outcome.plan;
-        let cluster =
-            ClusterView { desired, observed, api, plan, record, stack: platform.stack, backups: None };
+        let cluster = ClusterView {
+            desired,
+            observed,
+            api,
+            plan,
+            record,
+            stack: platform.stack,
+            backups: None,
+            diagnoses,
+        };
         let blueprint = global.file.display().to_string();
         let finish = RunSummary { cluster, errors, events, blueprint: &blueprint, code: run.code() };
         note(&finish_text(&finish, &opts));
-        note(&diagnosis_text(diagnoses, &opts));
         note(&platform.emulation_note(&record.pins).unwrap_or_default());
     } else {
         note(&failures_text(errors, &opts));

@@ -15,10 +15,11 @@ use castrum_state::text::clean;
 use super::{load_quietly, parse};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, opts, print, print_data, print_json, print_view};
+use crate::output::{note, note_opts, opts, print, print_data, print_json, print_view};
 use crate::terminal::Terminal;
 use crate::view::ClusterView;
 use crate::view::boot::boot_text;
+use crate::view::causes::causes_text;
 use crate::view::condition::{WaitCondition, WaitOutcome};
 use crate::view::diagnosis::diagnosis_text;
 use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
@@ -27,6 +28,9 @@ use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::json::{self, Document};
 use crate::view::preflight::{Preflight, preflight_json, preflight_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
+
+/// How long `wait-for` may look for root causes after its own timeout.
+const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
@@ -51,8 +55,9 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     };
 
     let Some(node) = only else {
-        let text = |opts: &_| status_text(&cluster, opts) + &diagnosis_text(&diagnoses, opts);
-        print_view(global, now, text, || status_json(&cluster, &diagnoses, now));
+        let cluster = ClusterView { diagnoses: &diagnoses, ..cluster };
+        let text = |opts: &_| status_text(&cluster, &global.file.to_string_lossy(), opts);
+        print_view(global, now, text, || status_json(&cluster, now));
         return Ok(exit::SUCCESS);
     };
 
@@ -205,6 +210,9 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
         met
     };
     if !watcher.until(condition.needs_api().then_some(&context), is_met).await {
+        drop(watcher);
+        let _ = tokio::time::timeout(EXPLANATION_TIMEOUT, Box::pin(note_causes(&context, global))).await;
+
         let text = format!("condition `{condition}` was not met within {} s", args.timeout);
         return Err(Error::new(ErrorClass::TimedOut, text).hint(format!("still waiting for {awaited}")));
     }
@@ -213,10 +221,26 @@ pub async fn wait_for(args: &args::WaitFor, global: &Global) -> Result<u8, Error
     Ok(exit::SUCCESS)
 }
 
+async fn note_causes(context: &Context, global: &Global) {
+    let Ok(mut inspection) = inspect_existing(context, global).await else { return };
+    let opts = note_opts(global, inspection.preview.clock.now());
+    inspection.observe_api(context).await;
+    note(&causes_text(&view(&context.stack, &inspection), &global.file.to_string_lossy(), &opts));
+}
+
 fn view<'a>(stack: &'a Stack, inspection: &'a Inspection) -> ClusterView<'a> {
     let Inspection { preview, plan, record, api, .. } = inspection;
     let backups = inspection.backups.as_ref();
-    ClusterView { desired: &preview.desired, observed: &preview.observed, api, plan, record, stack, backups }
+    ClusterView {
+        desired: &preview.desired,
+        observed: &preview.observed,
+        api,
+        plan,
+        record,
+        stack,
+        backups,
+        diagnoses: &[],
+    }
 }
 
 pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8, Error> {
@@ -230,7 +254,7 @@ pub async fn support_bundle(out: Option<PathBuf>, global: &Global) -> Result<u8,
         let cluster = view(&context.stack, &inspection);
         let diagnoses =
             ops::diagnose_nodes(&context, cluster.record, cluster.desired, cluster.observed, now, None).await;
-        Ok(format!("{:#}", status_json(&cluster, &diagnoses, now)))
+        Ok(format!("{:#}", status_json(&ClusterView { diagnoses: &diagnoses, ..cluster }, now)))
     });
     let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ");
     let path = out.unwrap_or_else(|| format!("{}-support-{time}.tar.gz", context.blueprint.name).into());

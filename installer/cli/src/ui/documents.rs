@@ -55,14 +55,23 @@ impl Snapshot {
 
     fn view(&self) -> ClusterView<'_> {
         let Self { desired, observed, api, plan, record, stack, .. } = self;
-        ClusterView { desired, observed, api, plan, record, stack, backups: self.backups.as_ref() }
+        ClusterView {
+            desired,
+            observed,
+            api,
+            plan,
+            record,
+            stack,
+            backups: self.backups.as_ref(),
+            diagnoses: &[],
+        }
     }
 
     pub fn status(&self) -> Value {
         let components = self.stack.components.iter().map(|(name, component)| {
             (name.as_str(), json!({ "description": component.description, "requires": component.requires, "roles": component.roles }))
         });
-        let mut status = status_json(&self.view(), &[], self.now);
+        let mut status = status_json(&self.view(), self.now);
         status["running"] = self.is_running.into();
         status["stack"] = json!({
             "name": self.stack.name,

@@ -1,26 +1,29 @@
 //! Summarizes blocked and failed work. Waits that differ only in the node share one line.
 
-use std::collections::BTreeMap;
-
 use castrum_model::names::Timestamp;
-use castrum_planner::plan::{Blocked, PlanFailure, Subject};
+use castrum_planner::plan::{Blocked, Condition, PlanFailure, Subject};
 use castrum_state::text::clean;
+use itertools::Itertools;
 
 use super::json::SimilarWaits;
 use super::names::ranges;
-use super::style::{Text, Tone, age};
+use super::style::{Text, Tone, age, shorten};
 
-/// Groups similar waits, longest wait first. Groups that cannot end in this run come last.
+/// The length to which the text from a node or a provider is cut.
+const MAX_DETAIL_CHARS: usize = 400;
+
+/// Groups similar waits, in the order of `blocked`. Those that only queue behind other work come later, and those that
+/// cannot end in this run come last.
 pub(crate) fn group_waits(blocked: &[Blocked], max_names: usize) -> Vec<SimilarWaits> {
-    let mut groups: BTreeMap<(bool, String, String), Vec<&Blocked>> = BTreeMap::new();
-    for wait in blocked {
-        // Waits share a line if their text differs only in the node name.
-        let key = (wait.stalled, subject(wait, ""), wait.waits_for.describe(wait.node.as_ref()));
-        groups.entry(key).or_default().push(wait);
-    }
-    let mut waits: Vec<SimilarWaits> = groups.values().map(|all| merge_waits(all, max_names)).collect();
-    waits.sort_by(|a, b| (a.stalled, a.since, &a.subject).cmp(&(b.stalled, b.since, &b.subject)));
-    waits
+    // Waits share a line if their text differs only in the node name.
+    let key = |wait: &Blocked| (wait.stalled, subject(wait, ""), wait.waits_for.describe(wait.node.as_ref()));
+    let mut groups = blocked.iter().into_group_map_by(|wait| key(wait));
+
+    let is_queued = |wait: &Blocked| {
+        matches!(wait.condition, Condition::Component { .. } | Condition::Turn | Condition::Addresses)
+    };
+    let ordered = blocked.iter().sorted_by_key(|wait| (wait.stalled, is_queued(wait)));
+    ordered.filter_map(|wait| groups.remove(&key(wait))).map(|all| merge_waits(&all, max_names)).collect()
 }
 
 fn merge_waits(all: &[&Blocked], max_names: usize) -> SimilarWaits {
@@ -80,6 +83,7 @@ impl SimilarWaits {
         let Self { subject_and_verb, waits_for, last_seen, .. } = self;
         let elapsed = if now.since(self.since) >= 1000 { age(self.since, now) } else { None };
         let elapsed = elapsed.map_or(String::new(), |age| format!(" ({age} so far)"));
+        let last_seen = shorten(last_seen, MAX_DETAIL_CHARS);
         let label = if last_seen.is_empty() { "" } else { ", last observed: " };
         format!("{subject_and_verb} for {waits_for}{elapsed}{label}{last_seen}")
     }
@@ -120,7 +124,7 @@ pub(crate) fn failure_section(
     let limit = text.opts.limit(limit);
     for failure in failures.iter().take(limit) {
         let subject = clean(&failure.subject.to_string());
-        let reason = clean(&failure.reason.to_string());
+        let reason = shorten(&failure.reason.to_string(), MAX_DETAIL_CHARS);
         let when = age(failure.since, text.opts.now).map_or(String::new(), |age| format!(" ({age} ago)"));
         text.styled(Tone::Bad, 4, &format!("  ! {subject} is marked as failed{when}: {reason}"));
         if let Some(hint) = hint(failure) {

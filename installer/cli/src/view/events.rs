@@ -141,10 +141,10 @@ pub(crate) fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)
 
 fn waiting(blocked: &[castrum_planner::plan::Blocked], at: Timestamp) -> String {
     let waits = group_waits(blocked, 4);
-    let Some(longest) = waits.first() else { return "waiting for nothing".to_owned() };
+    let Some(earliest) = waits.first() else { return "waiting for nothing".to_owned() };
     let rest: usize = waits.iter().skip(1).map(|wait| wait.count).sum();
     let more = if rest > 0 { format!(" (and {rest} more waiting)") } else { String::new() };
-    format!("waiting: {}{more}", longest.sentence(at))
+    format!("waiting: {}{more}", earliest.sentence(at))
 }
 
 fn finished(progress: Option<Progress>, failures: usize, code: u8) -> String {

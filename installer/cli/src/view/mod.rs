@@ -8,6 +8,7 @@ pub mod backup;
 mod blocked;
 pub mod boot;
 pub mod bundle;
+pub mod causes;
 pub mod changes;
 pub mod condition;
 mod data_loss;
@@ -46,7 +47,7 @@ use castrum_config::stack::Stack;
 use castrum_engine::ops::BackupHealth;
 use castrum_model::names::Timestamp;
 use castrum_planner::desired::Desired;
-use castrum_planner::health::{ClusterHealth, ObservedApi};
+use castrum_planner::health::{ClusterHealth, Diagnosis, ObservedApi};
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
@@ -62,6 +63,7 @@ pub struct ClusterView<'a> {
     pub record: &'a ClusterRecord,
     pub stack: &'a Stack,
     pub backups: Option<&'a BackupHealth>,
+    pub diagnoses: &'a [Diagnosis],
 }
 
 impl ClusterView<'_> {
@@ -82,6 +84,11 @@ pub struct Opts {
 }
 
 impl Opts {
+    /// Without `-v`, cuts lists short in a pipe too. Lines stay whole there. Not for tables.
+    pub(crate) fn for_summary(&self) -> Self {
+        if self.verbose { *self } else { Self { width: self.limit(self.width), ..*self } }
+    }
+
     /// How many items of a list to show: `on_terminal`, or all of them when the width is unlimited (a pipe or a file).
     pub(crate) fn limit(&self, on_terminal: usize) -> usize {
         if self.width == 0 { usize::MAX } else { on_terminal }

@@ -26,6 +26,9 @@ use state::State;
 /// Above this node count, finished steps and nodes or components that come up get no line of their own.
 const VERBOSE_NODE_LIMIT: usize = 60;
 
+/// Without `-v`, only this many failing components get a line. The summary of the run has their root causes.
+const MAX_FAILURE_LINES: usize = 5;
+
 /// A plain log reports the progress of downloading and bundling after this long without a line.
 const TRANSFER_QUIET_MS: u64 = 15_000;
 /// Without `-v`, a plain log reports what a run waits for after this long without a line.
@@ -150,6 +153,9 @@ impl Inner {
             EventKind::StepDone { id, .. } => self.state.reason_of(id).is_some_and(is_routine),
             EventKind::ComponentPhase { node, component, phase: Phase::Healthy, .. } => {
                 !self.state.has_failed(node, component)
+            }
+            EventKind::ComponentPhase { phase: Phase::Failing, .. } => {
+                self.state.failed_components.len() >= MAX_FAILURE_LINES
             }
             EventKind::NodeReachable { .. } | EventKind::RunFinished { code: 0, .. } => true,
             _ => false,

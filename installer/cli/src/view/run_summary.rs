@@ -2,13 +2,15 @@
 
 use castrum_model::names::{ClusterName, NodeName};
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::plan::{FailureArea, FailureReason, Plan, PlanFailure, StepId, StepReason};
+use castrum_planner::plan::{Condition, FailureArea, FailureReason, Plan, PlanFailure, StepId, StepReason};
 use castrum_state::text::clean;
 
 use super::blocked::{failure_section, wait_section};
 use super::boot::failed_boot_sections;
+use super::causes::causes_text;
+use super::diagnosis::diagnosis_text;
 use super::endpoints::endpoint_section;
-use super::health::{NodeSummary, health_section, nodes};
+use super::health::{NodeSummary, nodes};
 use super::logs::log_sections;
 use super::names::ranges;
 use super::preflight::warning_section;
@@ -40,8 +42,9 @@ const MAX_BOOTS_SHOWN: usize = 3;
 pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     let cluster = &finish.cluster;
     let all = nodes(cluster, opts.now);
-    let mut text = Text::new(opts);
+    let mut text = Text::new(&opts.for_summary());
     verdict(&mut text, finish);
+    text.out.push_str(&causes_text(cluster, finish.blueprint, opts));
 
     let is_healthy = all.iter().all(NodeSummary::is_healthy);
     if opts.verbose || !is_healthy {
@@ -71,9 +74,17 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     };
     failure_section(&mut text, &cluster.plan.failures, MAX_SHOWN, hint);
     batch_rollback_line(&mut text, finish.events);
-    let waiting: Vec<_> = cluster.plan.blocked.iter().filter(|blocked| !blocked.stalled).cloned().collect();
+
+    let mut waiting = cluster.plan.waits_in_boot_order(cluster.desired);
+    waiting.retain(|wait| {
+        let has_root_cause = matches!(wait.condition, Condition::Checks { .. } | Condition::Component { .. });
+        !wait.stalled && (opts.verbose || !has_root_cause)
+    });
     wait_section(&mut text, "Still waiting", &waiting, MAX_SHOWN);
-    log_sections(&mut text, cluster, &cluster.plan.blocked);
+    if opts.verbose {
+        log_sections(&mut text, cluster, &cluster.plan.blocked);
+        text.out.push_str(&diagnosis_text(cluster.diagnoses, opts));
+    }
     failed_boot_sections(&mut text, finish.events, MAX_BOOTS_SHOWN);
     text.out.push_str(&super::software::failures_text(finish.errors, opts));
 
@@ -108,9 +119,6 @@ fn verdict(text: &mut Text, finish: &RunSummary<'_>) {
     };
     text.line("");
     text.styled(tone, 2, &format!("Cluster {} ({}): {result}", desired.name, desired.cluster));
-    if code == 0 && !report.healthy {
-        health_section(text, &report);
-    }
 }
 
 /// Lists the healthy nodes that were rolled back because another node of their rollout batch failed.
@@ -182,7 +190,7 @@ fn hint(failure: &PlanFailure, blueprint: Option<&str>) -> String {
 }
 
 /// Formats the blueprint path as a `-f` option, or as nothing if it is the default.
-fn option(blueprint: &str) -> String {
+pub(super) fn option(blueprint: &str) -> String {
     if blueprint == DEFAULT_BLUEPRINT { String::new() } else { format!(" -f {}", shell_word(blueprint)) }
 }
 

@@ -6,7 +6,6 @@ mod node;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use castrum_engine::ops::Diagnosis;
 use castrum_model::names::{ComponentName, Timestamp};
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::{Expiry, Validity};
@@ -16,6 +15,8 @@ use itertools::Itertools;
 use serde_json::Value;
 
 use super::blocked::{failure_section, group_waits, wait_section};
+use super::causes::{causes_text, root_causes};
+use super::diagnosis::diagnosis_text;
 use super::endpoints::{endpoint_section, endpoints};
 use super::health::{ComponentCounts, NodeSummary, health_section, nodes, version};
 use super::json::{self, Document};
@@ -23,7 +24,7 @@ use super::logs::{log_sections, logs};
 use super::names::ranges;
 use super::preflight::{warning_section, warnings};
 use super::software::releases_section;
-use super::style::{Text, Tone, age, counted, duration, paint};
+use super::style::{Text, Tone, age, counted, duration, paint, shorten};
 use super::table::{Cell, Table, cell, toned};
 use super::{ClusterView, Opts};
 
@@ -32,20 +33,29 @@ pub use node::{node_json, node_text};
 
 /// Above this node count, a terminal shows one row per group of healthy nodes, and this many other nodes.
 const MAX_NODE_ROWS: usize = 40;
+/// The same limit without `-v`, which also holds in a pipe.
+const MAX_SUMMARY_ROWS: usize = 8;
+const MAX_PROBLEM_CHARS: usize = 80;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The maximum number of wait groups and failures shown.
 const MAX_SHOWN: usize = 12;
 
-pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
+/// `blueprint` is the path as the user typed it.
+pub fn status_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> String {
     let all = nodes(cluster, opts.now);
-    let mut text = Text::new(opts);
+    let mut text = Text::new(&opts.for_summary());
     let health = cluster.health(opts.now);
+    let causes = causes_text(cluster, blueprint, opts);
     text.line(&headline(cluster, &health, opts));
-    health_section(&mut text, &health.report());
+    text.out.push_str(&causes);
 
     text.section("Nodes", &nodes_table(&all, opts));
-    text.section("Components", &components_table(cluster, &all, opts));
-    endpoint_section(&mut text, cluster);
+    if opts.verbose {
+        health_section(&mut text, &health.report());
+        text.section("Components", &components_table(cluster, &all, opts));
+        endpoint_section(&mut text, cluster);
+    }
+
     warning_section(&mut text, cluster, &all);
     certificates(&mut text, &all);
     if let Some(state) = cluster.backups {
@@ -61,10 +71,16 @@ pub fn status_text(cluster: &ClusterView<'_>, opts: &Opts) -> String {
         }
     }
 
-    failure_section(&mut text, &cluster.plan.failures, MAX_SHOWN, |_| None);
-    wait_section(&mut text, "Waiting", &cluster.plan.blocked, MAX_SHOWN);
+    if opts.verbose || causes.is_empty() {
+        failure_section(&mut text, &cluster.plan.failures, MAX_SHOWN, |_| None);
+        wait_section(&mut text, "Waiting", &cluster.plan.waits_in_boot_order(cluster.desired), MAX_SHOWN);
+    }
+    if !opts.verbose {
+        return text.out + "\nAdd `-v` for components, endpoints, releases and every problem.\n";
+    }
+
     log_sections(&mut text, cluster, &cluster.plan.blocked);
-    text.out + &releases_section(cluster.api.releases(), opts)
+    text.out + &releases_section(cluster.api.releases(), opts) + &diagnosis_text(cluster.diagnoses, opts)
 }
 
 fn headline(cluster: &ClusterView<'_>, health: &ClusterHealth, opts: &Opts) -> String {
@@ -115,7 +131,8 @@ pub(super) fn nodes_table(all: &[NodeSummary<'_>], opts: &Opts) -> String {
     let heads = ["NODE", "ROLE", "SITE/ADDRESS", "MACHINE", "AGENT", "GEN", "CERT", "HEALTHY", "PROBLEM"];
     let spare = ["SITE/ADDRESS", "ROLE", "GEN", "CERT", "MACHINE", "AGENT"];
     let mut table = Table::new(&heads).optional_columns(&spare);
-    if all.len() <= opts.limit(MAX_NODE_ROWS) {
+    let max_rows = if opts.verbose { opts.limit(MAX_NODE_ROWS) } else { MAX_SUMMARY_ROWS };
+    if all.len() <= max_rows {
         for node in all {
             table.row(row(node, opts));
         }
@@ -127,13 +144,13 @@ pub(super) fn nodes_table(all: &[NodeSummary<'_>], opts: &Opts) -> String {
     for group in healthy.chunk_by(|a, b| a.desired.group == b.desired.group) {
         table.row(healthy_group_row(group));
     }
-    for node in unhealthy.iter().take(MAX_NODE_ROWS) {
+    for node in unhealthy.iter().take(max_rows) {
         table.row(row(node, opts));
     }
 
     let mut text = table.render(opts);
-    if unhealthy.len() > MAX_NODE_ROWS {
-        let rest = unhealthy.len() - MAX_NODE_ROWS;
+    if unhealthy.len() > max_rows {
+        let rest = unhealthy.len() - max_rows;
         let _ = writeln!(text, "and {rest} more that are not healthy; `castrum get nodes` lists all");
     }
     text
@@ -144,9 +161,12 @@ fn row(node: &NodeSummary<'_>, opts: &Opts) -> Vec<Cell> {
     let location = node.address().map_or_else(|| site.to_string(), |address| format!("{site}/{address}"));
     let power = if node.health.machine == MachineState::On { Tone::Plain } else { Tone::Warn };
     let tone = if node.is_healthy() { Tone::Good } else { Tone::Warn };
+    let max_chars = if opts.verbose { usize::MAX } else { MAX_PROBLEM_CHARS };
     let problem = match &node.problem {
         None => node.availability_text().map_or_else(|| cell("-"), |text| toned(Tone::Warn, text)),
-        Some(problem) => toned(if problem.is_error { Tone::Bad } else { Tone::Warn }, &problem.text),
+        Some(problem) => {
+            toned(if problem.is_error { Tone::Bad } else { Tone::Warn }, shorten(&problem.text, max_chars))
+        }
     };
     vec![
         cell(node.name.as_str()),
@@ -293,13 +313,14 @@ pub(super) fn category(cluster: &ClusterView<'_>, name: &ComponentName) -> Strin
     written.as_ref().and_then(Value::as_str).unwrap_or_default().to_owned()
 }
 
-pub fn status_json(cluster: &ClusterView<'_>, diagnoses: &[Diagnosis], now: Timestamp) -> Value {
+pub fn status_json(cluster: &ClusterView<'_>, now: Timestamp) -> Value {
     let all = nodes(cluster, now);
     let health = cluster.health(now);
     let fields = json::Status {
         cluster: json::Cluster { id: &cluster.desired.cluster, name: &cluster.desired.name },
         progress: cluster.plan.progress(),
         health: health.report(),
+        causes: root_causes(cluster, now),
         software: cluster.api.releases(),
         backups: cluster.backups,
         now,
@@ -314,7 +335,7 @@ pub fn status_json(cluster: &ClusterView<'_>, diagnoses: &[Diagnosis], now: Time
         waits: group_waits(&cluster.plan.blocked, usize::MAX),
         logs: logs(cluster, &cluster.plan.blocked),
         unobserved: &cluster.observed.unobserved,
-        diagnoses,
+        diagnoses: cluster.diagnoses,
     };
     Document::Status(fields).to_value()
 }

@@ -59,6 +59,16 @@ pub(crate) fn fit(text: &str, width: usize) -> String {
     out
 }
 
+/// Cleans `text`, and cuts out its middle if it exceeds `max_chars`. A chain of errors has its cause at the end.
+pub(crate) fn shorten(text: &str, max_chars: usize) -> String {
+    let mut chars: Vec<char> = clean(text).chars().collect();
+    if chars.len() > max_chars {
+        let kept = (max_chars - 1) / 2;
+        chars = [&chars[..kept], &['…'], &chars[chars.len() - kept..]].concat();
+    }
+    chars.into_iter().collect()
+}
+
 /// Splits `text` at spaces. A span in backticks, such as a command to copy, stays in one piece.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     let balanced = text.matches('`').count().is_multiple_of(2);

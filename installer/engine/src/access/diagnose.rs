@@ -8,15 +8,13 @@ use castrum_model::names::{NodeName, Role, Timestamp};
 use castrum_model::network::AGENT_PORT;
 use castrum_model::resource::PowerState;
 use castrum_planner::desired::{Desired, DesiredNode};
-use castrum_planner::health::{ClusterHealth, ObservedApi};
+use castrum_planner::health::{Cause, ClusterHealth, Diagnosis, ObservedApi};
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_provider::{Failure, FailureClass, NodeEndpoint};
 use castrum_state::text::{chain, clean};
 use castrum_transport::{Limits, SshError};
 use futures_util::future::join_all;
-use schemars::JsonSchema;
-use serde::Serialize;
 
 use super::environment::real_fleet;
 use super::moved_hosts::{member_address, recorded_address};
@@ -42,35 +40,8 @@ journalctl --unit $unit --since=-10min --lines=200 --output=cat | grep -iE '^ *(
     cut -c1-400 | sed 's/^ */LastError=/'
 "#;
 
-/// One reason why a node is unreachable or failing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
-pub struct Diagnosis {
-    pub node: NodeName,
-    pub cause: Cause,
-    pub message: String,
-    pub hint: String,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum Cause {
-    MachineGone,
-    MachineOff,
-    SshFailed,
-    AddressChanged,
-    DiskFull,
-    ClockWrong,
-    CertificateExpired,
-    AgentStopped,
-    AgentCrashing,
-    MastersUnreachable,
-    NotProbed,
-}
-
-impl Diagnosis {
-    fn new(node: &NodeName, cause: Cause, message: &str, hint: &str) -> Self {
-        Self { node: node.clone(), cause, message: clean(message), hint: clean(hint) }
-    }
+fn diagnosis(node: &NodeName, cause: Cause, message: &str, hint: &str) -> Diagnosis {
+    Diagnosis { node: node.clone(), cause, message: clean(message), hint: clean(hint) }
 }
 
 /// A node to probe, and what is already known about it.
@@ -99,7 +70,7 @@ pub async fn diagnose_nodes(
         let is_failing = !is_reporting || health.nodes[name].has_failing_component();
         let has_joined = observed.heartbeat(name).is_some() || member_address(record, name).is_some();
 
-        let mut add = |cause, message: &str, hint| found.push(Diagnosis::new(name, cause, message, hint));
+        let mut add = |cause, message: &str, hint| found.push(diagnosis(name, cause, message, hint));
         match observed.machine(&node.machine).map(|machine| machine.power) {
             None if has_joined && is_gone(node, observed) => {
                 let hint = if node.role == Role::Master && is_quorum_gone(record, desired, observed) {
@@ -159,7 +130,7 @@ pub async fn diagnose_nodes(
     found.extend(skipped.iter().filter(|suspect| !suspect.is_reporting).map(|suspect| {
         let name = &suspect.endpoint.peer.name;
         let message = format!("not examined, because at most {MAX_PROBED_NODES} nodes are examined at once");
-        Diagnosis::new(name, Cause::NotProbed, &message, &format!("run `castrum status --node {name}`"))
+        diagnosis(name, Cause::NotProbed, &message, &format!("run `castrum status --node {name}`"))
     }));
     found
 }
@@ -214,7 +185,7 @@ impl Suspect {
             );
         }
         let message = ssh_failed(&failure.message, self.is_reporting);
-        Diagnosis::new(&self.endpoint.peer.name, Cause::SshFailed, &message, &hint)
+        diagnosis(&self.endpoint.peer.name, Cause::SshFailed, &message, &hint)
     }
 
     /// Turns the output of [`PROBE`] into causes. A node that does not report always gets at least one.
@@ -227,8 +198,7 @@ impl Suspect {
         let number = |key: &str| fact(key).parse::<u64>().ok();
 
         let mut found = Vec::new();
-        let mut add =
-            |cause, message: &str, hint: &str| found.push(Diagnosis::new(name, cause, message, hint));
+        let mut add = |cause, message: &str, hint: &str| found.push(diagnosis(name, cause, message, hint));
 
         let addresses = fact("Addresses");
         if !addresses.is_empty() && !addresses.split(' ').any(|own| own.parse() == Ok(address)) {
@@ -243,7 +213,9 @@ impl Suspect {
         }
 
         if number("FreeKiB").is_some_and(|free| free < MIN_FREE_KIB) || number("FreeInodes") == Some(0) {
-            let hint = format!("free some space or inodes; log in with `castrum node ssh {name}`");
+            let hint = format!(
+                "free some space or inodes; see `castrum node ssh {name} -- sudo du -xh -d3 -t100M /var`"
+            );
             add(Cause::DiskFull, "the file system of `/var/lib/castrum` is full", &hint);
         }
 
@@ -288,7 +260,7 @@ impl Suspect {
             let hint = format!(
                 "check that the masters are up, and that the node and this machine reach them on TCP port {AGENT_PORT}"
             );
-            found.push(Diagnosis::new(name, Cause::MastersUnreachable, &message, &hint));
+            found.push(diagnosis(name, Cause::MastersUnreachable, &message, &hint));
         }
         found
     }

@@ -6,7 +6,7 @@ use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::Timestamp;
 use castrum_planner::desired::Desired;
 use castrum_planner::event::EventKind;
-use castrum_planner::health::{ClusterHealth, ObservedApi};
+use castrum_planner::health::{ClusterHealth, NodeHealth, ObservedApi};
 use castrum_planner::observed::Observed;
 use castrum_software::Installer as _;
 use castrum_software::kubernetes::health::nodes;
@@ -24,11 +24,14 @@ use crate::reconcile::Engine;
 /// The pause between two observations of the API while a command waits for health.
 pub(crate) const API_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const API_TIMEOUT: Duration = Duration::from_secs(45);
+/// How many problems an error lists.
+const MAX_CAUSES: usize = 5;
 const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Longer than a probe takes to report a pod that does not start.
 const PROBE_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// Reads the Nodes and the releases. Opens no connection if the cluster is simulated or no master reports.
+/// Reads the Nodes and the releases. Opens no connection if the cluster is simulated, or if no master reports a
+/// healthy API server.
 pub(crate) async fn observe_api(
     context: &Context,
     desired: &Desired,
@@ -40,6 +43,13 @@ pub(crate) async fn observe_api(
     }
     if desired.masters().all(|(name, _)| observed.recent_heartbeat(name, &desired.limits, now).is_none()) {
         return ObservedApi::Failed("no master is reachable".to_owned());
+    }
+
+    let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, now);
+    let api_server = KubernetesComponent::KubeApiserver.name();
+    let is_serving = |node: &NodeHealth| node.is_up() && node.problem_of(&api_server).is_none();
+    if !desired.masters().any(|(name, _)| is_serving(&health.nodes[name])) {
+        return ObservedApi::Failed("no master has a healthy API server".to_owned());
     }
 
     let read = async {
@@ -171,6 +181,6 @@ fn health_error(health: &ClusterHealth) -> Option<Error> {
         ),
     ];
     let (layer, class, message, hint) = layers.into_iter().find(|(layer, ..)| !layer.problems.is_empty())?;
-    let causes = layer.problems.iter().map(|finding| clean(&finding.to_string())).collect();
+    let causes = layer.problems.iter().take(MAX_CAUSES).map(|finding| clean(&finding.to_string())).collect();
     Some(Error { causes, ..Error::new(class, message).hint(hint) })
 }

@@ -59,7 +59,7 @@ pub use volume::{MoveInfo, VolumeInfo, cancel_move, list_volumes, move_volume, r
 // The types and the simple operations of the lower layers.
 pub use crate::access::admin_cert::{AdminCert, AdminCertOptions, Router, issue_admin_cert};
 pub use crate::access::backup_store::BackupSource;
-pub use crate::access::diagnose::{Cause, Diagnosis, diagnose_nodes};
+pub use crate::access::diagnose::diagnose_nodes;
 pub use crate::access::environment::{runtime_for_blueprint, runtime_for_loaded, runtime_for_provider};
 pub use crate::access::kubeconfig::{
     Kubeconfig, KubeconfigOptions, issue_kubeconfig, kubectl_program, save_kubeconfig,
@@ -89,3 +89,4 @@ pub use crate::project::platform::PlatformSpec;
 pub use crate::project::variables::{read_variables, reread_variables};
 pub use crate::project::version_notes::support_notes;
 pub use crate::software::registry::PushedImage;
+pub use castrum_planner::health::Diagnosis;

@@ -49,7 +49,7 @@ impl Engine {
 
         loop {
             let plan = plan_destroy(&observed, self.clock.now());
-            run.report(&plan);
+            run.report(&plan, None);
             if !self.cancel.is_set() {
                 for step in run.claim_new_steps(&plan) {
                     run.jobs.push(execute::removal(self, &run.rate_limiter, step));

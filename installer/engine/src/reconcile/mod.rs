@@ -166,7 +166,7 @@ impl Engine {
 
             let mut plan = planner.plan(&current, &observed, now)?;
             run.waiting.track(&mut plan);
-            run.report(&plan);
+            run.report(&plan, Some(&desired));
             if !self.cancel.is_set() {
                 run.start(&plan, &current, &desired.state, &observed).await;
                 run.mark_retries(&mut observed);
@@ -385,7 +385,7 @@ impl<'e> Run<'e> {
         plan.steps.is_empty() && (plan.wake_at.is_none() || idle_ms > u64::from(longest) * 1000 + STALL_MS)
     }
 
-    fn report(&mut self, plan: &Plan) {
+    fn report(&mut self, plan: &Plan, desired: Option<&Desired>) {
         for failure in &plan.failures {
             if !self.reported_failures.iter().any(|reported| reported.subject == failure.subject) {
                 self.engine.events.emit(EventKind::MarkedFailed { failure: failure.clone() });
@@ -397,7 +397,9 @@ impl<'e> Run<'e> {
             (plan.blocked.len() as u64 * HEARTBEAT_MS_PER_WAIT).clamp(HEARTBEAT_MS, MAX_HEARTBEAT_MS);
         if now.since(self.reported_at) >= interval && !plan.blocked.is_empty() {
             self.reported_at = now;
-            self.engine.events.emit(EventKind::Waiting { blocked: plan.blocked.clone() });
+            let blocked =
+                desired.map_or_else(|| plan.blocked.clone(), |desired| plan.waits_in_boot_order(desired));
+            self.engine.events.emit(EventKind::Waiting { blocked });
         }
     }
 

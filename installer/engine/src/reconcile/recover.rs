@@ -15,7 +15,7 @@ impl Engine {
         self.fleet.set_endpoints(endpoints(&desired, &observed));
         loop {
             let plan = plan_recover(&desired, &observed, to_readmit, self.clock.now());
-            run.report(&plan);
+            run.report(&plan, None);
             if !self.cancel.is_set() {
                 run.start(&plan, &desired, &desired.state, &observed).await;
             }

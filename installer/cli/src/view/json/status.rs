@@ -12,7 +12,7 @@ use castrum_model::names::{
 use castrum_model::preflight::PreflightFailure;
 use castrum_model::resource::{ObservedResource, UnobservedSite};
 use castrum_model::status::NodeStatus;
-use castrum_planner::health::HealthReport;
+use castrum_planner::health::{HealthReport, RootCause};
 use castrum_planner::plan::{Blocked, PlanFailure, Progress};
 use castrum_planner::software::ReleaseInfo;
 use schemars::JsonSchema;
@@ -47,6 +47,7 @@ pub struct Status<'a> {
     /// Describes only the platform.
     pub progress: Progress,
     pub health: HealthReport<'a>,
+    pub causes: Vec<RootCause>,
     pub software: &'a [ReleaseInfo],
     /// Null for a simulated cluster, and for a stack without Kubernetes. It does not affect `health`.
     pub backups: Option<&'a BackupHealth>,

@@ -38,7 +38,7 @@ pub(super) struct State {
     phases: BTreeMap<NodeName, BTreeMap<ComponentName, Phase>>,
     by_phase: BTreeMap<Phase, usize>,
     /// The components that were failing at some time of the run.
-    failed_components: BTreeSet<(NodeName, ComponentName)>,
+    pub(super) failed_components: BTreeSet<(NodeName, ComponentName)>,
     /// The blocked work that the engine last reported, in an [`EventKind::Waiting`].
     blocked: Vec<Blocked>,
     /// The nodes that became reachable and the components that became healthy since then, which ends their waits.
@@ -240,7 +240,7 @@ impl State {
         parts.join(" | ")
     }
 
-    /// Returns the status lines: the summary, transfers, provider activities, the longest waits and the longest-running step.
+    /// Returns the status lines: the summary, transfers, provider activities, the earliest waits and the longest-running step.
     pub(super) fn status_lines(&self, width: usize) -> Vec<(Tone, String)> {
         let mut lines = vec![(Tone::Bold, self.summary())];
         let transfers = self.transfers.iter().take(TRANSFERS);

@@ -114,12 +114,28 @@ pub(super) struct Case {
 impl Case {
     pub(super) fn cluster(&self) -> ClusterView<'_> {
         let Self { desired, observed, plan, record, stack } = self;
-        ClusterView { desired, observed, api: &ObservedApi::Skipped, plan, record, stack, backups: None }
+        ClusterView {
+            desired,
+            observed,
+            api: &ObservedApi::Skipped,
+            plan,
+            record,
+            stack,
+            backups: None,
+            diagnoses: &[],
+        }
     }
 }
 
 /// Builds a cluster from (name, role, count) groups, with nothing observed yet.
 pub(super) fn blank(groups: &[(&str, &str, u32)]) -> Case {
+    let files = BTreeMap::from([("stack.yaml".to_owned(), STACK.to_owned())]);
+    let stack = Stack::read(&files).unwrap();
+    let record = lock(&stack);
+    with_stack(groups, stack, record)
+}
+
+pub(super) fn with_stack(groups: &[(&str, &str, u32)], stack: Stack, record: ClusterRecord) -> Case {
     let mut text =
         "apiVersion: castrum/v1\nname: demo\nsites: {here: {provider: local}}\ngroups:\n".to_owned();
     for (name, role, count) in groups {
@@ -132,9 +148,7 @@ pub(super) fn blank(groups: &[(&str, &str, u32)]) -> Case {
         Ok(checked) => checked.blueprint,
         Err(findings) => panic!("{}", findings.render()),
     };
-    let files = BTreeMap::from([("stack.yaml".to_owned(), STACK.to_owned())]);
-    let stack = Stack::read(&files).unwrap();
-    let record = lock(&stack);
+    let stack = stack.without_disabled(&blueprint.stack);
     let capabilities = Capabilities {
         provider: "local".to_owned(),
         kinds: vec![ResourceKind::Image, ResourceKind::Network, ResourceKind::Machine],

@@ -66,9 +66,9 @@ fn plan_lists_failures_and_remaining_waits() {
 #[test]
 fn status_shows_nodes_components_and_problems() {
     let case = small();
-    assert_snapshot!(status_text(&case.cluster(), &opts(110)));
-    assert_snapshot!("status_narrow", status_text(&case.cluster(), &opts(40)));
-    assert_snapshot!("status_json", json_text(&status_json(&case.cluster(), &[], NOW)));
+    assert_snapshot!(status_text(&case.cluster(), "cluster.yaml", &opts(110)));
+    assert_snapshot!("status_narrow", status_text(&case.cluster(), "cluster.yaml", &opts(40)));
+    assert_snapshot!("status_json", json_text(&status_json(&case.cluster(), NOW)));
 }
 
 #[test]
@@ -77,11 +77,11 @@ fn status_lists_the_public_addresses_of_nodes_without_a_load_balancer() {
     for machine in case.observed.resources.values_mut().filter_map(|resource| resource.machine.as_mut()) {
         machine.public_address = Some([203, 0, 113, 7].into());
     }
-    let status = status_json(&case.cluster(), &[], NOW);
+    let status = status_json(&case.cluster(), NOW);
     let endpoints = status["endpoints"].as_array().unwrap();
     let roles: Vec<_> = endpoints.iter().map(|endpoint| endpoint["role"].as_str().unwrap()).collect();
     assert_eq!(roles, ["master", "master", "master", "public-agent"]);
-    let text = status_text(&case.cluster(), &opts(60));
+    let text = status_text(&case.cluster(), "cluster.yaml", &opts(60));
     assert!(text.contains("203.0.113.7  80/tcp, 8080/tcp"), "{text}");
 }
 
@@ -90,7 +90,7 @@ fn status_of_a_cluster_without_resources_says_that_it_does_not_exist() {
     let mut case = blank(GROUPS);
     case.observed = castrum_planner::observed::Observed::default();
     case.plan = castrum_planner::planner::plan(&case.desired, &case.observed, NOW).unwrap();
-    let text = status_text(&case.cluster(), &opts(110));
+    let text = status_text(&case.cluster(), "cluster.yaml", &opts(110));
     assert!(text.contains("destroyed or not created yet"), "{text}");
 }
 
@@ -252,8 +252,9 @@ fn destroy_summary_lists_what_was_not_deleted() {
 #[test]
 fn colour_only_adds_escape_codes() {
     let case = small();
-    let plain = status_text(&case.cluster(), &opts(110));
-    let coloured = status_text(&case.cluster(), &crate::view::Opts { color: true, ..opts(110) });
+    let plain = status_text(&case.cluster(), "cluster.yaml", &opts(110));
+    let coloured =
+        status_text(&case.cluster(), "cluster.yaml", &crate::view::Opts { color: true, ..opts(110) });
     assert!(coloured.contains("\u{1b}[31m"));
     let mut stripped = coloured;
     for code in ["0", "1", "2", "31", "32", "33", "36"] {
@@ -271,7 +272,7 @@ fn views_render_an_empty_cluster() {
     case.record.pins.components.clear();
     case.observed = castrum_planner::observed::Observed::default();
     let cluster = case.cluster();
-    let mut text = status_text(&cluster, &opts(100));
+    let mut text = status_text(&cluster, "cluster.yaml", &opts(100));
     for subject in ListKind::value_variants().iter().copied() {
         text += &get_text(subject, &cluster, &Filter::default(), &opts(100));
         assert!(get_json(subject, &cluster, &Filter::default(), NOW)["items"].is_array());
@@ -292,10 +293,10 @@ fn status_warns_about_expiring_certificates() {
     let year = 365 * 86_400_000;
     for (days, expected) in [(31, ""), (29, "expires in 29d"), (1, "expires in 1d 0h"), (0, "has expired")] {
         let now = Timestamp(NOW.0 - 600_000 + year - days * 86_400_000);
-        let text = status_text(&case.cluster(), &Opts { now, ..opts(110) });
+        let text = status_text(&case.cluster(), "cluster.yaml", &Opts { now, ..opts(110) });
         assert_eq!(text.contains("Certificates"), !expected.is_empty(), "{text}");
         assert!(text.contains(expected), "{text}");
-        let json = status_json(&case.cluster(), &[], now);
+        let json = status_json(&case.cluster(), now);
         let expiry = &json["nodes"][0]["certificates"]["components"]["expiry"];
         assert_eq!(
             *expiry,
@@ -309,7 +310,7 @@ fn status_warns_about_expiring_certificates() {
         );
     }
     case.observed.nodes.clear();
-    assert!(!status_text(&case.cluster(), &opts(110)).contains("Certificates"));
+    assert!(!status_text(&case.cluster(), "cluster.yaml", &opts(110)).contains("Certificates"));
     // An agent with an expired certificate cannot connect, so the expiry comes from the keyring.
     let certificate = None;
     let until = Timestamp(NOW.0 - 1);
@@ -323,7 +324,10 @@ fn status_warns_about_expiring_certificates() {
     };
     let keys = PublicKeys { nodes: [(node("agents-1"), ended)].into(), ..PublicKeys::default() };
     case.desired = case.desired.with_keys(keys);
-    assert_snapshot!("status_with_an_expired_certificate", status_text(&case.cluster(), &opts(110)));
+    assert_snapshot!(
+        "status_with_an_expired_certificate",
+        status_text(&case.cluster(), "cluster.yaml", &opts(110))
+    );
 }
 
 #[test]
@@ -461,6 +465,6 @@ fn status_shows_why_the_state_of_a_machine_is_unknown() {
     let resource = case.observed.resources.get_mut(&case.desired.nodes[&node("agents-1")].machine).unwrap();
     resource.machine.as_mut().unwrap().power = castrum_model::resource::PowerState::Unknown;
     resource.note = Some("cannot connect to 192.0.2.1".to_owned());
-    let text = status_text(&case.cluster(), &opts(200));
+    let text = status_text(&case.cluster(), "cluster.yaml", &opts(200));
     assert!(text.contains("cannot connect to 192.0.2.1"), "{text}");
 }

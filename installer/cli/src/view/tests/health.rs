@@ -45,8 +45,8 @@ fn every_view_reports_a_problem_in_the_same_layer() {
         (answers(&case, Some(scaled), |_| {}), Some(("releases", "scaled-down"))),
     ] {
         let cluster = ClusterView { api: &api, ..case.cluster() };
-        let json = &status_json(&cluster, &[], NOW)["health"];
-        let text = status_text(&cluster, &opts(0));
+        let json = &status_json(&cluster, NOW)["health"];
+        let text = status_text(&cluster, "cluster.yaml", &opts(0));
         let summary =
             finish_text(&RunSummary { cluster, errors: &[], events: &[], blueprint: "c", code: 0 }, &opts(0));
         let is_met = |text: &str| {

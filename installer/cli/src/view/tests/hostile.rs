@@ -50,7 +50,7 @@ fn texts(case: &Case) -> Vec<(String, String)> {
     let mut texts = vec![
         ("plan".to_owned(), plan_text(&forecast, no_changes(), &case.observed, &opts)),
         ("destroyed".to_owned(), destroyed_text(&case.plan, &case.desired.name, 30, &opts)),
-        ("status".to_owned(), status_text(&cluster, &opts)),
+        ("status".to_owned(), status_text(&cluster, "cluster.yaml", &opts)),
         ("finish".to_owned(), finish_text(&finish, &opts)),
         ("events".to_owned(), events_text(&events(), &EventFilter::default(), &opts)),
         ("ndjson".to_owned(), events_ndjson(&events(), &EventFilter::default())),
@@ -68,7 +68,7 @@ fn texts(case: &Case) -> Vec<(String, String)> {
     texts.push(("waits".to_owned(), waits_text(&cluster, QUERY, &opts)));
     let mut values = vec![
         plan_json(&forecast, no_changes(), &case.observed),
-        status_json(&cluster, &[], NOW),
+        status_json(&cluster, NOW),
         node_json(&cluster, &node("public-1"), &[], None, NOW).unwrap(),
         timeline_json(&timeline),
         waits_json(&cluster, QUERY, NOW),
@@ -133,7 +133,7 @@ fn all_views_sanitize_untrusted_text() {
         assert_sanitized(&view, &text);
         assert!(!view.contains("svg") || !text.contains("<script"), "{view}");
     }
-    let status = status_text(&case.cluster(), &opts(0));
+    let status = status_text(&case.cluster(), "cluster.yaml", &opts(0));
     assert!(status.contains("evil"), "the printable text is still shown:\n{status}");
 }
 

@@ -106,16 +106,16 @@ fn plan_for_ten_thousand_nodes_fits_in_few_lines() {
 fn status_of_ten_thousand_nodes_fits_in_few_lines() {
     let mut case = large();
     make_healthy(&mut case);
-    let healthy = status_text(&case.cluster(), &opts(120));
+    let healthy = status_text(&case.cluster(), "cluster.yaml", &opts(120));
     assert!(healthy.lines().count() < 25, "{healthy}");
     assert!(healthy.contains("9990 nodes healthy"), "{healthy}");
     for number in 1..=500 {
         case.observed.nodes.remove(&node(&format!("agents-{number}")));
     }
     case.plan.blocked = waits();
-    let unhealthy = status_text(&case.cluster(), &opts(120));
+    let unhealthy = status_text(&case.cluster(), "cluster.yaml", &opts(120));
     assert!(
-        unhealthy.lines().count() < 70 && unhealthy.contains("460 more that are not healthy"),
+        unhealthy.lines().count() < 75 && unhealthy.contains("460 more that are not healthy"),
         "{unhealthy}"
     );
     let each =
@@ -124,8 +124,8 @@ fn status_of_ten_thousand_nodes_fits_in_few_lines() {
     let finish =
         RunSummary { errors: &[], cluster: case.cluster(), events: &[], blueprint: "cluster.yaml", code: 30 };
     let end = finish_text(&finish, &opts(120));
-    assert!(end.lines().count() < 90, "{end}");
-    status_json(&case.cluster(), &[], NOW);
+    assert!(end.lines().count() < 95, "{end}");
+    status_json(&case.cluster(), NOW);
 }
 
 #[test]

@@ -7,5 +7,6 @@ mod golden;
 mod health;
 mod hostile;
 mod large;
+mod outages;
 mod progress;
 mod timelines;

@@ -184,13 +184,21 @@ impl Watch {
         let mut nodes = watched_nodes(&preview);
         let plan = preview.plan(context.platform(), &context.document, Some(&record))?;
         pass.alerts.extend(hold(&preview, &plan, &nodes, self.options.max_unhealthy));
-        if pass.alerts.contains_key(&WatchAlert::Paused) {
+        let root_causes =
+            |health: &ClusterHealth| health.root_causes(&preview.desired, &preview.observed, &[], plan.now);
+        if let Some(message) = pass.alerts.get_mut(&WatchAlert::Paused) {
+            let health =
+                ClusterHealth::new(&preview.desired, &preview.observed, &ObservedApi::Skipped, plan.now);
+            if let Some(cause) = root_causes(&health).first() {
+                *message = format!("{message}; {}", policy::cause_message(cause));
+            }
             return Ok(());
         }
 
         let api = observe_api(context, &preview.desired, &preview.observed, plan.now).await;
         let health = ClusterHealth::new(&preview.desired, &preview.observed, &api, plan.now);
         pass.alerts.extend(policy::health_alerts(&health, &mut self.unhealthy));
+        policy::merge_component_alerts(&mut pass.alerts, &root_causes(&health));
         for (name, release) in &context.blueprint.software {
             if let Some(message) = pass.alerts.get_mut(&WatchAlert::ReleaseUnhealthy(name.to_string())) {
                 *message = format!("{message} (in the namespace `{}`)", release.namespace);

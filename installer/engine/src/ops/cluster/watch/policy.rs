@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use castrum_model::names::{NodeName, Role};
-use castrum_planner::health::ClusterHealth;
+use castrum_planner::health::{ClusterHealth, RootCause};
 use castrum_planner::plan::{Action, Step};
+use castrum_state::text::clean;
 
 use super::WatchAlert;
 
@@ -96,6 +97,29 @@ pub(super) fn health_alerts(
     let confirmed = std::mem::replace(previous, alerts.keys().cloned().collect());
     alerts.retain(|alert, _| confirmed.contains(alert));
     alerts
+}
+
+/// Replaces the alerts of all components that share a root cause with one that names the cause.
+pub(super) fn merge_component_alerts(alerts: &mut BTreeMap<WatchAlert, String>, causes: &[RootCause]) {
+    for cause in causes {
+        let is_explained = |alert: &WatchAlert| {
+            let WatchAlert::ComponentUnhealthy(node, component) = alert else { return false };
+            cause.affected_components.get(component).is_some_and(|nodes| nodes.contains(node))
+        };
+        let first = alerts.keys().find(|alert| is_explained(alert)).cloned();
+
+        alerts.retain(|alert, _| !is_explained(alert));
+        alerts.extend(first.map(|alert| (alert, cause_message(cause))));
+    }
+}
+
+pub(super) fn cause_message(cause: &RootCause) -> String {
+    let nodes = match cause.nodes.len() {
+        0..=3 => cause.nodes.join(", "),
+        count => format!("{count} nodes"),
+    };
+    let log = cause.log.as_ref().map(|line| format!("; log: {line}")).unwrap_or_default();
+    clean(&format!("{}{log}; run `{}`", cause.describe(&nodes), cause.next))
 }
 
 /// Why the machine of `node`, which is down, must not be replaced now.

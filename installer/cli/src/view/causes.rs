@@ -1,0 +1,73 @@
+//! The root causes at the top of `status`, and of a failed `apply` or `wait-for`.
+
+use castrum_model::names::Timestamp;
+use castrum_planner::health::RootCause;
+use castrum_planner::plan::FailureArea;
+
+use super::names::ranges;
+use super::run_summary::option;
+use super::style::{Text, Tone, comma_list, counted, paint, shorten};
+use super::{ClusterView, Opts};
+
+/// How many causes are shown, except with `-v` in a pipe.
+const MAX_SHOWN: usize = 3;
+pub(super) const MAX_LINE_CHARS: usize = 200;
+
+pub(super) fn root_causes(cluster: &ClusterView<'_>, now: Timestamp) -> Vec<RootCause> {
+    let mut causes =
+        cluster.health(now).root_causes(cluster.desired, cluster.observed, cluster.diagnoses, now);
+
+    // Only the plan knows why a machine was not created, or failed its preflight checks.
+    for cause in causes.iter_mut().filter(|cause| cause.subject.is_none() && cause.log.is_none()) {
+        let mut failures = cluster.plan.failures.iter();
+        let failure = failures.find(|failure| {
+            failure.subject.node().as_ref() == cause.nodes.first()
+                && matches!(failure.area, FailureArea::Infrastructure | FailureArea::Preflight)
+        });
+        cause.log = failure.map(|failure| failure.reason.to_string());
+    }
+    causes
+}
+
+/// Empty for a healthy cluster. `blueprint` is the path as the user typed it. Lines are never wrapped.
+pub fn causes_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> String {
+    let causes = root_causes(cluster, opts.now);
+    let shown = if opts.verbose { opts.limit(MAX_SHOWN) } else { MAX_SHOWN };
+    let mut text = Text::new(opts);
+
+    for cause in causes.iter().take(shown) {
+        let title = format!("cause: {}", cause.describe(&ranges(&cause.nodes, 3)));
+        text.line(&paint(opts.color, Tone::Bad, &shorten(&title, MAX_LINE_CHARS)));
+        for (label, detail) in [("log", &cause.log), ("affects", &effects(cause)), ("hint", &cause.hint)] {
+            let Some(detail) = detail else { continue };
+            text.line(&shorten(&format!("  {label}: {detail}"), MAX_LINE_CHARS));
+        }
+
+        let (own, passed_on) = cause.next.split_at(cause.next.find(" -- ").unwrap_or(cause.next.len()));
+        text.line(&format!("  next: {own}{}{passed_on}", option(blueprint)));
+    }
+
+    if causes.len() > shown {
+        let rest = counted(causes.len() - shown, "more cause");
+        text.line(&format!("and {rest}; `castrum status -o json` lists all"));
+    }
+    text.out
+}
+
+fn effects(cause: &RootCause) -> Option<String> {
+    let components = cause.affected_components.len();
+    let nodes = counted(cause.affected_nodes.len(), "node");
+
+    let mut parts = Vec::new();
+    if components > 0 {
+        parts.push(format!("{} on {nodes}", counted(components, "component")));
+    } else if cause.affected_nodes.len() > cause.nodes.len() {
+        parts.push(nodes);
+    }
+    if cause.affects_api {
+        parts.push("the Kubernetes API and all releases".to_owned());
+    } else if !cause.affected_releases.is_empty() {
+        parts.push(counted(cause.affected_releases.len(), "release"));
+    }
+    (!parts.is_empty()).then(|| comma_list(parts))
+}

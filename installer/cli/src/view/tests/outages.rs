@@ -1,0 +1,200 @@
+//! The first lines of `status` and of a failed `apply` in outages of the Kubernetes stack.
+
+use std::sync::Arc;
+
+use castrum_config::stack::Stack;
+use castrum_config::stacks;
+use castrum_model::manifest::Blob;
+use castrum_model::membership::{Member, MemberList, MemberOrigin};
+use castrum_model::names::{Digest, Timestamp};
+use castrum_model::resource::PowerState;
+use castrum_model::status::{CertificateUse, NodeStatus, UNIT_CHECK};
+use castrum_planner::health::ObservedApi;
+use castrum_planner::lock::{ClusterRecord, StateChange};
+use castrum_planner::plan::{Blocked, Subject, WaitReason};
+use insta::assert_snapshot;
+
+use super::fixtures::{Case, NOW, component, failing, machine, make_healthy, node, opts, with_stack};
+use crate::view::blocked::group_waits;
+use crate::view::causes::{MAX_LINE_CHARS, root_causes};
+use crate::view::run_summary::{RunSummary, finish_text};
+use crate::view::status::{status_json, status_text};
+use crate::view::{ClusterView, Opts};
+
+const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
+
+fn healthy_cluster(agents: u32) -> Case {
+    let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
+    let blob = Blob { digest: Digest::of(b"blob"), size: 1 };
+    let mut record = ClusterRecord::new("0123456789ab".parse().unwrap(), "demo".parse().unwrap());
+    for (name, _) in stack.components.iter().filter(|(_, declared)| declared.source.is_some()) {
+        record.pins.components.entry(name.clone()).or_default().bundle = Some(blob.clone());
+    }
+    record.pins.agent = Some(blob);
+
+    let member = Member { address: [10, 9, 8, 1].into(), origin: MemberOrigin::Bootstrap, is_learner: false };
+    let members = MASTERS.map(|name| (node(name), member.clone())).into();
+    let members = MemberList { members, ..MemberList::default() };
+    record.state.apply(StateChange::SetMembers { component: component("etcd"), members });
+
+    let mut case = with_stack(&[("masters", "master", 3), ("agents", "agent", agents)], stack, record);
+    make_healthy(&mut case);
+    case
+}
+
+fn status_of<'a>(case: &'a mut Case, name: &str) -> &'a mut NodeStatus {
+    Arc::make_mut(&mut case.observed.nodes.get_mut(name).unwrap().heartbeat.as_mut().unwrap().status)
+}
+
+/// Fails etcd and everything that requires it on the `nodes`.
+fn fail_etcd(case: &mut Case, nodes: &[&str], output: &str) {
+    let mut failed = vec![component("etcd")];
+    for name in crate::view::status::in_order(&case.cluster()) {
+        if case.stack.components[name].requires.iter().any(|required| failed.contains(required)) {
+            failed.push(name.clone());
+        }
+    }
+
+    for name in nodes {
+        let components = status_of(case, name).components.iter_mut();
+        for (_, status) in components.filter(|(name, _)| failed.contains(name)) {
+            *status = failing(output);
+        }
+    }
+}
+
+fn silence(case: &mut Case, name: &str) {
+    case.observed.nodes.get_mut(name).unwrap().heartbeat.as_mut().unwrap().at = Timestamp(NOW.0 - 500_000);
+}
+
+fn dead_api() -> ObservedApi {
+    ObservedApi::Failed("no master has a healthy API server".to_owned())
+}
+
+fn piped() -> Opts {
+    Opts { verbose: false, ..opts(0) }
+}
+
+/// Asserts that `status` and `apply` are short and begin with one cause, whose command is `next`. Returns the status.
+#[track_caller]
+fn checked_status(case: &Case, api: &ObservedApi, next: &str) -> String {
+    let cluster = ClusterView { api, ..case.cluster() };
+    let status = status_text(&cluster, "cluster.yaml", &piped());
+    let run = RunSummary { cluster, errors: &[], events: &[], blueprint: "cluster.yaml", code: 23 };
+
+    for text in [&status, &finish_text(&run, &piped())] {
+        assert_eq!(text.matches("cause: ").count(), 1, "{text}");
+        assert!(text.lines().take(10).any(|line| line.strip_prefix("  next: ") == Some(next)), "{text}");
+        assert!(text.lines().all(|line| line.chars().count() <= MAX_LINE_CHARS), "{text}");
+        assert!(text.lines().count() < 30 && !text.contains("UNIX"), "{text}");
+    }
+    assert_eq!(status_json(&cluster, NOW)["causes"][0]["next"], next);
+    crate::command().try_get_matches_from(next.split(' ')).unwrap();
+    status
+}
+
+#[test]
+fn healthy_status_is_short_at_any_size() {
+    let [small, large] =
+        [1, 1000].map(|agents| status_text(&healthy_cluster(agents).cluster(), "cluster.yaml", &piped()));
+    assert!(small.lines().count() <= 15 && large.lines().count() <= 15, "{small}{large}");
+    assert_snapshot!(small);
+}
+
+#[test]
+fn expiry_on_three_masters_is_one_cause() {
+    let mut case = healthy_cluster(1);
+    let error = "certificate expired: verification time 1767323645 (UNIX), but certificate is not valid after \
+                 1767323585 (60 seconds ago); ";
+    fail_etcd(&mut case, &["masters-1", "masters-2", "masters-3", "agents-1"], &error.repeat(9));
+    checked_status(&case, &dead_api(), "castrum node logs masters-1 agent");
+
+    for name in MASTERS {
+        let certificates = &mut status_of(&mut case, name).certificates;
+        certificates.get_mut(&CertificateUse::Components).unwrap().until = Timestamp(NOW.0 - 60_000);
+    }
+    assert_snapshot!(checked_status(&case, &dead_api(), "castrum apply"));
+}
+
+#[test]
+fn two_masters_gone_need_a_recovery() {
+    let mut case = healthy_cluster(1);
+    fail_etcd(&mut case, &["masters-1", "agents-1"], "timed out");
+    for name in &MASTERS[1..] {
+        silence(&mut case, name);
+    }
+    checked_status(&case, &dead_api(), "castrum status --node masters-2");
+
+    for name in &MASTERS[1..] {
+        case.observed.resources.remove(&case.desired.nodes[*name].machine);
+    }
+    assert_snapshot!(checked_status(&case, &dead_api(), "castrum etcd recover"));
+}
+
+#[test]
+fn damaged_member_is_shown_with_its_log() {
+    let mut case = healthy_cluster(1);
+    fail_etcd(&mut case, &["masters-2"], "connection refused");
+    let etcd = status_of(&mut case, "masters-2").components.get_mut("etcd").unwrap();
+    let failed_check = etcd.checks["answers"].clone();
+    etcd.checks.insert(UNIT_CHECK.to_owned(), failed_check);
+    etcd.log = vec![
+        "panic: failed to open database: invalid database".to_owned(),
+        "castrum-etcd.service: Failed with result 'exit-code'.".to_owned(),
+    ];
+
+    let status = checked_status(&case, &ObservedApi::Skipped, "castrum node logs masters-2 etcd");
+    assert!(status.contains("  log: panic: failed to open"), "{status}");
+    assert_snapshot!(status);
+}
+
+#[test]
+fn agent_that_is_off_is_started() {
+    let mut case = healthy_cluster(1);
+    let off = machine(&case, &node("agents-1"), PowerState::Off, 1);
+    case.observed.record_resource(off);
+    assert_snapshot!(checked_status(&case, &ObservedApi::Skipped, "castrum apply"));
+}
+
+#[test]
+fn unreachable_agent_is_examined() {
+    let mut case = healthy_cluster(1);
+    silence(&mut case, "agents-1");
+    assert_snapshot!(checked_status(&case, &ObservedApi::Skipped, "castrum status --node agents-1"));
+}
+
+#[test]
+fn agent_suggests_only_plain_commands_about_itself() {
+    let mut case = healthy_cluster(1);
+    for (command, is_suggested) in [
+        ("castrum node replace agents-1", true),
+        ("castrum node replace agents-1 --yes", false),
+        ("castrum node logs agents-1 $(id)", false),
+        ("castrum node replace masters-1", false),
+        ("castrum destroy", false),
+    ] {
+        let kubelet = failing(&format!("run `{command}`"));
+        status_of(&mut case, "agents-1").components.insert(component("kubelet"), kubelet);
+        assert_eq!(root_causes(&case.cluster(), NOW)[0].next == command, is_suggested, "{command}");
+    }
+}
+
+#[test]
+fn earliest_wait_in_boot_order_comes_before_longer_ones() {
+    let mut case = healthy_cluster(1);
+    for (name, since) in [("secret-encryption", 1), ("addons", 2), ("etcd", 3)] {
+        let waits_for = WaitReason::Checks { component: component(name) };
+        case.plan.blocked.push(Blocked {
+            subject: Subject::Component { component: component(name), node: node("masters-1") },
+            condition: waits_for.condition(),
+            waits_for,
+            since: Timestamp(since),
+            last_seen: String::new(),
+            node: Some(node("masters-1")),
+            stalled: false,
+        });
+    }
+
+    let waits = group_waits(&case.plan.waits_in_boot_order(&case.desired), 4);
+    assert_eq!(waits[0].subject, "etcd on masters-1");
+}
