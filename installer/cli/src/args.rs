@@ -184,7 +184,7 @@ pub enum Command {
     Upgrade(Upgrade),
     /// Roll back to the packages that were pinned before the last upgrade
     Rollback(Rollback),
-    /// Keep repairing drift and renewing certificates; never applies a change of yours
+    /// Keep repairing drift; never applies a change of yours
     Watch(Watch),
     /// Delete the cluster and all its resources and data
     Destroy(Destroy),

@@ -173,13 +173,15 @@ impl<'a> Analysis<'a> {
             return Some(self.node_cause(name, node.problems.first()?));
         }
 
-        let (usage, _) =
-            self.status(name)?.certificates.iter().rfind(|(_, valid)| valid.until <= self.now)?;
-        Some(if *usage == CertificateUse::Authority {
-            RootCause::new("the cluster's CA has expired", "castrum keys rotate")
-        } else {
-            RootCause::new("its certificates have expired", APPLY)
-        })
+        let status = self.status(name)?;
+        let (usage, _) = status.certificates.iter().rfind(|(_, valid)| valid.until <= self.now)?;
+        if *usage == CertificateUse::Authority {
+            return Some(RootCause::new("the cluster's CA has expired", "castrum keys rotate"));
+        }
+
+        let log = status.renewal_error.clone();
+        let next = if log.is_some() { format!("castrum node logs {name} agent") } else { APPLY.to_owned() };
+        Some(RootCause { log, ..RootCause::new("its certificates have expired", next) })
     }
 
     fn node_cause(&self, name: &NodeName, problem: &NodeProblem) -> RootCause {

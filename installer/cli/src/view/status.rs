@@ -57,7 +57,7 @@ pub fn status_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> S
     }
 
     warning_section(&mut text, cluster, &all);
-    certificates(&mut text, &all);
+    certificates(&mut text, cluster, &all);
     if let Some(state) = cluster.backups {
         backups::backup_section(&mut text, state);
     }
@@ -216,45 +216,48 @@ pub(super) fn remaining_validity(validity: Validity, now: Timestamp) -> String {
     }
 }
 
-/// Lists each node's first certificate to expire, if that is soon or in the past, and says how to renew.
-fn certificates(text: &mut Text, all: &[NodeSummary<'_>]) {
-    let opts = text.opts;
-    let soon = all.iter().filter_map(|node| {
-        let (usage, validity) = node.first_to_expire()?;
-        (validity.expiry(opts.now) != Expiry::Valid).then_some((node, usage, validity))
-    });
-    let soon: Vec<_> = soon.collect();
-    if soon.is_empty() {
-        return;
+/// Warns of each kind of certificate that expires soon or has expired, and of failed renewals.
+fn certificates(text: &mut Text, cluster: &ClusterView<'_>, all: &[NodeSummary<'_>]) {
+    let now = text.opts.now;
+    let renewal_error =
+        |node: &NodeSummary<'_>| cluster.observed.heartbeat(node.name)?.status.renewal_error.as_ref();
+    if let Some(error) = all.iter().find_map(renewal_error) {
+        let failing = all.iter().filter(|node| renewal_error(node).is_some());
+        let nodes = ranges(failing.map(|node| node.name.as_str()), MAX_SHOWN);
+        text.styled(Tone::Warn, 2, &format!("warning: {nodes} cannot renew certificates: {error}"));
     }
 
-    text.heading("Certificates");
-    for &(node, usage, validity) in soon.iter().take(opts.limit(MAX_SHOWN)) {
-        let how = match validity.expiry(opts.now) {
-            Expiry::Expired => "has expired".to_owned(),
-            _ => format!("expires in {}", remaining_validity(validity, opts.now)),
+    // The first kind that expires explains the others, because no certificate outlasts its CA.
+    for usage in [CertificateUse::Authority, CertificateUse::Agent, CertificateUse::Components] {
+        let reported = all.iter().filter_map(|node| Some((node.name, *node.certificates.get(&usage)?)));
+        let expiring: Vec<_> =
+            reported.filter(|(_, validity)| validity.expiry(now) != Expiry::Valid).collect();
+        let Some(&(node, first)) = expiring.iter().min_by_key(|(_, validity)| validity.until) else {
+            continue;
         };
-        let line = format!("  ! {}: the certificate for {} {how}", node.name, usage.as_str());
-        text.styled(expiry_tone(validity, opts.now), 4, &line);
-    }
-    if soon.len() > opts.limit(MAX_SHOWN) {
-        text.line(&format!("  ! and on {}", counted(soon.len() - MAX_SHOWN, "more node")));
-    }
 
-    // After a keyring recovery, components keep using certificates from the lost keyring.
-    let until = |node: &NodeSummary<'_>, usage| node.certificates.get(&usage).map(|validity| validity.until);
-    let uses_lost_keyring = |node: &NodeSummary<'_>| {
-        let both = until(node, CertificateUse::Components).zip(until(node, CertificateUse::Agent));
-        both.is_some_and(|(components, agent)| components < agent)
-    };
-    let hint = if soon.iter().any(|(node, ..)| uses_lost_keyring(node)) {
-        "  run `castrum keys rotate` to replace the certificates from the lost keyring"
-    } else if soon.iter().any(|(_, usage, _)| *usage == CertificateUse::Authority) {
-        "  run `castrum keys rotate` to replace the expiring CA"
-    } else {
-        "  run `castrum apply` to renew node certificates, including expired ones"
-    };
-    text.wrapped(2, hint);
+        let nodes = ranges(expiring.iter().map(|(node, _)| node.as_str()), MAX_SHOWN);
+        let (subject, mut command) = match usage {
+            CertificateUse::Authority => ("a CA of the cluster".to_owned(), "keys rotate".to_owned()),
+            CertificateUse::Agent => (format!("the node certificate of {nodes}"), "apply".to_owned()),
+            CertificateUse::Components => {
+                (format!("a component's certificate on {nodes}"), format!("node logs {node} agent"))
+            }
+        };
+        if cluster.desired.keys.needs_rotation() {
+            "keys rotate".clone_into(&mut command);
+        }
+
+        let when = match first.expiry(now) {
+            Expiry::Expired => "has expired".to_owned(),
+            _ => format!("expires in {}", remaining_validity(first, now)),
+        };
+        return text.styled(
+            expiry_tone(first, now),
+            2,
+            &format!("warning: {subject} {when}; run `castrum {command}`"),
+        );
+    }
 }
 
 fn agent_cell(node: &NodeSummary<'_>, opts: &Opts) -> Cell {

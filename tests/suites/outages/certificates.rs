@@ -1,0 +1,125 @@
+//! Certificates that last minutes are renewed without the CLI, and expire while the cluster is off. No clock is changed.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use castrum_tests::print_uncaptured;
+use serde_json::json;
+
+use super::client::Client;
+use super::{MASTERS, SETUP, await_healthy, cluster};
+use crate::kubernetes::{second_apply_changes_nothing, workloads};
+use crate::world::{Scenario, TestCluster, ok_if, poll_until, run_scenarios, scenario, teardown};
+
+const LIFETIME: Duration = Duration::from_mins(8);
+const API_PORT: u16 = 6443;
+const KUBELET_PORT: u16 = 10250;
+/// The components that carry requests or run pods.
+const NEVER_RESTARTED: [&str; 8] =
+    ["agent", "api-proxy", "containerd", "coredns", "etcd", "ingress", "keepalived", "kube-apiserver"];
+
+const SCENARIOS: &[Scenario] = &[
+    scenario("three lifetimes", &three_lifetimes_pass_unnoticed),
+    scenario("second apply", &second_apply_changes_nothing),
+    scenario("off past the expiry", &cluster_returns_after_the_expiry),
+    teardown("destroy", &TestCluster::destroy_ok),
+];
+
+#[test]
+fn certificates_renew_themselves() {
+    let world = cluster("renewal");
+    world.set("certificates.lifetime", json!(format!("{}m", LIFETIME.as_secs() / 60)));
+    run_scenarios("certificates", &world, &[SETUP, SCENARIOS].concat());
+}
+
+fn three_lifetimes_pass_unnoticed(world: &TestCluster) {
+    let containers = app_containers(world);
+    let units = world.units();
+    let client = Client::start(world);
+
+    let started = Instant::now();
+    let mut served = BTreeSet::new();
+    while started.elapsed() < 3 * LIFETIME {
+        served.extend(served_certificate(world, "masters-1", API_PORT));
+        sleep(Duration::from_secs(30));
+    }
+    let traffic = client.stop();
+
+    let changed = world.units().into_iter().filter(|(unit, invocation)| units.get(unit) != Some(invocation));
+    let restarted: BTreeSet<String> = changed.map(|((_, unit), _)| unit).collect();
+    print_uncaptured(format!("the API served {} certificates; restarted: {restarted:?}", served.len()));
+
+    traffic.assert_no_write_lost(world);
+    assert_eq!(app_containers(world), containers);
+    workloads::assert_service_answers(world, "after-renewals");
+    await_healthy(world);
+
+    assert!(served.len() >= 12);
+    for component in NEVER_RESTARTED {
+        assert!(!restarted.contains(&format!("castrum-{component}.service")), "{component} was restarted");
+    }
+    for requests in [&traffic.api, &traffic.app] {
+        assert!(requests.failures.len() * 1000 <= requests.total, "{:#?}", requests.failures);
+    }
+}
+
+fn cluster_returns_after_the_expiry(world: &TestCluster) {
+    let client = Client::start(world);
+    client.await_write();
+
+    // Without these two masters, etcd and the API are down.
+    for master in &MASTERS[1..] {
+        world.cut_power(master);
+    }
+    let read = || served_certificate(world, "agents-1", KUBELET_PORT);
+    let before = poll_until(LIFETIME, "the kubelet's certificate", read);
+    let last = poll_until(LIFETIME / 2, "a renewal without the API", || {
+        let current = read()?;
+        ok_if(current != before).map(|()| current)
+    });
+    assert!(is_valid(world, &last));
+
+    for node in world.nodes().iter().filter(|node| !MASTERS[1..].contains(&node.as_str())) {
+        world.cut_power(node);
+    }
+    sleep(LIFETIME + Duration::from_secs(5));
+    assert!(!is_valid(world, &last));
+
+    let powered_on = Instant::now();
+    for node in world.nodes() {
+        world.power_on(node);
+    }
+    client.await_write();
+    poll_until(LIFETIME, "the API and the app to answer", || {
+        client.check_since(jiff::Timestamp::now() - Duration::from_secs(5))
+    });
+    print_uncaptured(format!("the API and the app answered {:.0?} after the power-on", powered_on.elapsed()));
+
+    client.stop().assert_no_write_lost(world);
+    await_healthy(world);
+    workloads::assert_service_answers(world, "after-expiry");
+}
+
+fn app_containers(world: &TestCluster) -> String {
+    let ids = world.kubectl_line("get pods --output=jsonpath={..containerID}");
+    assert!(ids.contains("containerd://"), "{ids}");
+    ids
+}
+
+/// The certificate that a new connection gets, in PEM.
+fn served_certificate(world: &TestCluster, node: &str, port: u16) -> Result<String, String> {
+    let script = format!("timeout 10 openssl s_client -connect {}:{port} </dev/null | openssl x509", world.address(node));
+    let ran = Command::new("sh").args(["-c", &script]).output().expect("`sh` starts");
+
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if ran.status.success() { Ok(text(&ran.stdout)) } else { Err(text(&ran.stderr)) }
+}
+
+fn is_valid(world: &TestCluster, pem: &str) -> bool {
+    world.write("served.crt", pem);
+    let mut openssl = Command::new("openssl");
+    openssl.args(["x509", "-checkend", "0", "-in"]).arg(world.dir().join("served.crt"));
+    openssl.output().expect("`openssl` starts").status.success()
+}
