@@ -2,13 +2,13 @@ category: cluster-management
 description: Keeps a virtual address on one master whose API server is ready.
 roles: [master]
 enabledBy: address
-requires: [kube-apiserver]
+requires: [kube-apiserver, netfilter]
 source:
   deb:
     packages: [keepalived, openssl]
     without: [iproute2]
     keep: [usr/sbin/keepalived, usr/bin/openssl]
-requirements: {programs: [ip], memoryMiB: 16}
+requirements: {programs: [ip, ss], memoryMiB: 16}
 settings:
   address:
     description: An unused IPv4 address in the masters' subnet at which the API answers, or "" for none.
@@ -25,6 +25,7 @@ credentials:
   trust: [api]
 config:
   keepalived.conf: keepalived/keepalived.conf.hbs
+  hand-over.sh: keepalived/hand-over.sh.hbs
   interface.sh: keepalived/interface.sh.hbs
   ready.sh: keepalived/ready.sh.hbs
 liveConfig:
@@ -34,4 +35,6 @@ unit: keepalived/unit.service.hbs
 checks:
   - name: address
     description: An API server answers at the virtual address.
+    # A hand-over delays new connections.
+    timeout: 10
     assert: {tcp: "{{settings.address}}:6443"}
