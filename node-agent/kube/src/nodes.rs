@@ -5,6 +5,8 @@
 //!
 //! A provider ID cannot change. So if a lost instance has a successor, its Node is deleted, and the kubelet registers again.
 
+mod stopped_pods;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -152,6 +154,8 @@ pub async fn run(args: Args) -> Result<()> {
         }
         return Ok(());
     }
+
+    tokio::spawn(stopped_pods::collect(api.clone().into_client()));
 
     let controller = Controller::default();
     let nodes = controller.watch(api.clone(), NODE_LABEL, |node| {

@@ -25,7 +25,7 @@ const IMAGER_RELEASE: &str = castrum_model::os::RELEASE;
 /// How long `observe` waits for a BMC, so that a hung BMC does not delay the other hosts.
 const OBSERVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an operating system may take to shut down before its power is cut.
-pub const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
+pub const SHUTDOWN_GRACE: Duration = Duration::from_mins(1);
 
 pub struct Rack {
     pub site: Site,

@@ -140,6 +140,10 @@ remove_rules() {
 
 remove_pods() {
     [ ! -d /run/systemd/system ] || systemctl stop kubepods.slice 2>/dev/null
+    if rm /run/systemd/logind.conf.d/zz-castrum.conf 2>/dev/null; then
+        rmdir /run/systemd/logind.conf.d 2>/dev/null
+        systemctl kill --signal=HUP systemd-logind.service 2>/dev/null
+    fi
     for directory in /var/lib/kubelet /run/containerd/io.containerd.grpc.v1.cri \
         /run/containerd/io.containerd.runtime.v2.task/k8s.io; do
         unmount_below "$directory"
