@@ -19,6 +19,7 @@ pub(crate) mod frontend;
 mod infrastructure;
 pub(crate) mod intent;
 pub(crate) mod operation;
+pub(crate) mod out_of_service;
 pub(crate) mod prepare;
 pub(crate) mod releases;
 pub(crate) mod report;

@@ -9,6 +9,11 @@ pub const NODE_LABEL: &str = "castrum.internal/node";
 /// set such a label.
 pub const VOLUME_LABEL_PREFIX: &str = "node-restriction.kubernetes.io/castrum-volume-";
 
+/// Kubernetes deletes the pods of a Node with this taint, and detaches their volumes, without waiting for its kubelet.
+pub const OUT_OF_SERVICE_TAINT: &str = "node.kubernetes.io/out-of-service";
+/// The value with which the CLI sets that taint. The masters remove only a taint with this value.
+pub const OUT_OF_SERVICE_VALUE: &str = "castrum";
+
 /// On a local volume: [`STAGE_NEW`] until the node has found or created the directory, and [`STAGE_READY`] afterwards.
 pub const STAGE_ANNOTATION: &str = "castrum.internal/stage";
 pub const STAGE_NEW: &str = "new";

@@ -11,8 +11,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use castrum_kube_api::keys::{OUT_OF_SERVICE_TAINT, OUT_OF_SERVICE_VALUE};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, Taint};
+use k8s_openapi::api::core::v1::{Node, NodeStatus, Taint};
 use kube::{Api, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 
@@ -76,7 +77,12 @@ fn plan(node: &Node, declared: &Record, now: Timestamp) -> Option<MergePatch> {
     }
 
     let current = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    let taints = merge_taints(current, &recorded.metadata, &desired.metadata);
+    let mut taints = merge_taints(current, &recorded.metadata, &desired.metadata);
+    if api::is_node_ready(node) {
+        taints.retain(|taint| {
+            taint.key != OUT_OF_SERVICE_TAINT || taint.value.as_deref() != Some(OUT_OF_SERVICE_VALUE)
+        });
+    }
     if taints != current {
         // The patch replaces the whole list, which other controllers change too.
         patch.metadata.resource_version = node.resource_version();
@@ -159,7 +165,9 @@ pub async fn run(args: Args) -> Result<()> {
 
     let controller = Controller::default();
     let nodes = controller.watch(api.clone(), NODE_LABEL, |node| {
-        Some(Node { metadata: node.metadata.clone(), spec: node.spec.clone(), status: None })
+        let conditions = api::conditions(node).cloned().collect();
+        let status = NodeStatus { conditions: Some(conditions), ..NodeStatus::default() };
+        Some(Node { metadata: node.metadata.clone(), spec: node.spec.clone(), status: Some(status) })
     });
     controller.run(async || reconcile(&api, &nodes.list()?, &args.file).await).await
 }
@@ -202,6 +210,21 @@ mod tests {
         assert_eq!(patch.metadata.labels, [("tier".to_owned(), None)].into());
         assert_eq!(patch.spec, Some(NodeSpecPatch::Taints(from_yaml("[{key: own, effect: NoExecute}]"))));
         assert_eq!(patch.metadata.resource_version.as_deref(), Some("7"));
+    }
+
+    #[test]
+    fn only_castrums_out_of_service_taint_is_removed_and_only_from_a_ready_node() {
+        let is_removed = |value: &str, ready: &str| {
+            let node = from_yaml(&format!(
+                "metadata: {{}}\nspec: {{taints: [{{key: {OUT_OF_SERVICE_TAINT}, value: {value}, effect: NoExecute}}]}}\n\
+                 status: {{conditions: [{{type: Ready, status: '{ready}'}}]}}"
+            ));
+            plan(&node, &record(NOTHING, 20), at(30)).is_some()
+        };
+
+        assert!(is_removed("castrum", "True"));
+        assert!(!is_removed("castrum", "Unknown"));
+        assert!(!is_removed("nodeshutdown", "True"));
     }
 
     #[test]

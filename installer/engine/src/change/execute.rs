@@ -26,6 +26,7 @@ use super::evacuation::Evacuator;
 use super::infrastructure::declared_values;
 use super::intent::Goal;
 use super::operation::{Operation, RunResult, classify};
+use super::out_of_service::taint_stopped_nodes;
 use super::prepare::Plan;
 use super::releases::ReleaseScope;
 use super::report::PlanReport;
@@ -165,6 +166,9 @@ impl Execution<'_> {
     async fn run(&self, desired: Desired, record: ClusterRecord) -> Result<ApplyResult, Error> {
         let Self { operation, engine, plan, .. } = self;
         let context = operation.context;
+
+        let taint = taint_stopped_nodes(operation, &engine.sites, &desired, &plan.observed);
+        operation.run(engine, Box::pin(taint)).await?;
 
         let early = self.early_scope(&desired);
         let mut errors = Vec::new();

@@ -16,6 +16,7 @@ pub mod health;
 mod history;
 pub mod inventory;
 pub(crate) mod manifest;
+pub mod out_of_service;
 mod ownership;
 mod pending;
 pub mod probe;

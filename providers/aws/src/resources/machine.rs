@@ -68,6 +68,7 @@ pub(crate) fn status_of(
         note_stateful_duplicate(&mut status, other);
     }
     status.require(state(inner) != Some(&InstanceStateName::Pending), "it is being created");
+    status.require(state(inner) != Some(&InstanceStateName::Stopping), "it is stopping");
     attachments::check(instance, related, &mut status);
 
     let address = |text: Option<&str>| text?.parse().ok();
@@ -77,7 +78,7 @@ pub(crate) fn status_of(
         public_address: address(inner.public_ip_address()),
         power: match state(inner) {
             Some(InstanceStateName::Pending | InstanceStateName::Running) => PowerState::On,
-            Some(InstanceStateName::Stopping | InstanceStateName::Stopped) => PowerState::Off,
+            Some(InstanceStateName::Stopped) => PowerState::Off,
             _ => PowerState::Unknown,
         },
         created_at: created_at(inner),

@@ -24,6 +24,7 @@ use crate::change::data_loss::observe_volumes;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::change::intent::{Goal, Intent};
 use crate::change::operation::Operation;
+use crate::change::out_of_service::taint_stopped_nodes;
 use crate::change::prepare::Plan;
 use crate::change::report::PlanReport;
 use crate::error::{Error, ErrorClass};
@@ -194,6 +195,8 @@ impl Watch {
             }
             return Ok(());
         }
+
+        Box::pin(taint_stopped_nodes(&operation, &preview.sites, &preview.desired, &preview.observed)).await;
 
         let api = observe_api(context, &preview.desired, &preview.observed, plan.now).await;
         let health = ClusterHealth::new(&preview.desired, &preview.observed, &api, plan.now);
