@@ -742,6 +742,7 @@ impl TemplateExpander<'_> {
                 every: check.every,
                 timeout: check.timeout,
                 upgrade_gate: check.upgrade_gate,
+                restart_after: check.restart_after,
             })
         });
         checks.collect()

@@ -369,6 +369,10 @@ pub struct CheckTemplate {
     /// not wait for the gate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repaired_by: Option<String>,
+    /// The node restarts the unit when this check has failed for so many seconds while the component's dependencies on the
+    /// node were healthy. Each restart doubles the time, until the check passes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart_after: Option<u32>,
 }
 
 fn default_every() -> u32 {
@@ -618,6 +622,9 @@ fn check_health_checks(component: &Component, report: &mut impl FnMut(&str)) {
         }
         if *every == 0 || *timeout == 0 {
             report(&format!("check `{name}`: `every` and `timeout` must be at least 1 second"));
+        }
+        if check.restart_after.is_some_and(|seconds| seconds == 0 || *upgrade_gate) {
+            report(&format!("check `{name}`: `restartAfter` must be at least 1, and excludes `upgradeGate`"));
         }
         if !roles.is_subset(&component.roles) {
             report(&format!("check `{name}`: `roles` contains a role that does not run the component"));

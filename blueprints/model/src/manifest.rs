@@ -582,4 +582,7 @@ pub struct Check {
     /// component's health.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgrade_gate: bool,
+    /// Seconds of failure, with healthy dependencies, after which the node restarts the unit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restart_after: Option<u32>,
 }

@@ -48,7 +48,8 @@ impl Decision {
         self.phases.get(component).map(|progress| progress.phase)
     }
 
-    pub(crate) fn is_healthy(&self, component: &ComponentName) -> bool {
+    /// Whether this round found the component healthy.
+    pub fn is_healthy(&self, component: &ComponentName) -> bool {
         self.phase(component) == Some(Phase::Healthy)
     }
 }

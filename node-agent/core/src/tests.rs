@@ -56,6 +56,7 @@ fn check(text: &str, every: u32) -> Check {
         every,
         timeout: 5,
         upgrade_gate: false,
+        restart_after: None,
     }
 }
 

@@ -225,6 +225,7 @@ mod tests {
             every,
             timeout: 5,
             upgrade_gate: false,
+            restart_after: None,
         }
     }
 

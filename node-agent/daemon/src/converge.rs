@@ -11,6 +11,7 @@
 mod agent_update;
 mod journal;
 mod peers;
+mod restarts;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +43,7 @@ use crate::sync::lock;
 use agent_update::PendingUpdate;
 use journal::read_journal;
 pub use peers::PeerHandler;
+use restarts::RestartTimers;
 use status::StatusPublisher;
 pub use status::first_status;
 
@@ -92,6 +94,7 @@ pub struct Converger {
     executor: Arc<ActionExecutor>,
     machine: NodeMachine<StateFile>,
     checks: CheckRunner,
+    restart_timers: RestartTimers,
     journal_reads: JoinSet<(ComponentName, Vec<String>)>,
     /// The answer to the last drain request of each component, and when it arrived.
     workloads: BTreeMap<ComponentName, (RemainingWorkloads, Instant)>,
@@ -122,6 +125,7 @@ impl Converger {
 
         let converger = Self {
             checks: CheckRunner::new(Arc::clone(&executor.tls.components), history),
+            restart_timers: RestartTimers::default(),
             workloads: BTreeMap::new(),
             status: StatusPublisher::new(executor.paths.clone(), status),
             executor,
@@ -287,6 +291,7 @@ impl Converger {
             }
         }
         self.checks.sync(self.scheduled_checks(&round));
+        self.restart_failing_units(&round, now.monotonic);
         let Round { manifest, decision, .. } = &round;
         if decision.actions.is_empty() && decision.wake_at.is_none() && self.machine.is_idle() {
             match manifest.role {
@@ -379,6 +384,25 @@ impl Converger {
                     self.status.manifest_failed(error);
                 }
             }
+        }
+    }
+
+    /// Needs no wake-up time, because every failed check starts a round.
+    fn restart_failing_units(&mut self, round: &Round, now: Timestamp) {
+        for component in &round.manifest.components {
+            let Some(check) = self.restart_timers.advance(round, component, now) else { continue };
+            if !self.machine.runs_checks(round, component) {
+                continue;
+            }
+
+            let name = component.name.clone();
+            let systemd = self.executor.systemd.clone();
+            warn!(component = %name, check, "restarting the unit, because its check keeps failing");
+            tokio::spawn(async move {
+                if let Err(error) = systemd.restart_if_running(&name).await {
+                    warn!(component = %name, error = chain(&error), "the restart has not succeeded");
+                }
+            });
         }
     }
 

@@ -16,6 +16,7 @@ use crate::api::{self, ApiError, Context, Limits};
 use crate::converge::{Converger, PeerHandler, first_status};
 use crate::error::chain;
 use crate::host::files::FileError;
+use crate::host::frozen::continue_stopped_processes;
 use crate::host::net::bind_any;
 use crate::host::sysctls;
 use crate::host::systemd::Systemd;
@@ -28,6 +29,8 @@ use crate::state_file::{StateFile, StateFileError};
 
 /// How many bundles are unpacked at once. These threads end when they are idle.
 const MAX_BLOCKING_THREADS: usize = 4;
+/// systemd restarts the node agent if its thread makes no progress for this long.
+const WATCHDOG_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Why the node agent cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -76,8 +79,10 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
     facts::clean_up(paths)?;
     let self_update = SelfUpdateState::open(paths).map_err(ServiceError::SelfUpdate)?;
     if !self_update.is_on_trial() {
-        notify_ready();
+        notify("READY=1");
     }
+    tokio::spawn(feed_watchdog());
+    tokio::spawn(continue_stopped_processes());
     tokio::spawn(sysctls::enforce(paths.clone()));
 
     let tls = tokio::select! {
@@ -128,7 +133,7 @@ async fn pass_trial_and_follow(
             return;
         }
         tracing::info!("the agent update succeeded");
-        notify_ready();
+        notify("READY=1");
     }
     api::follow(context, offer).await;
 }
@@ -144,18 +149,26 @@ fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
     })
 }
 
-/// Tells a service manager that waits for it (`Type=notify`) that the agent is ready.
-fn notify_ready() {
+/// Also turns the watchdog on. The unit does not, because it stays the same when the binary is updated or rolled back.
+async fn feed_watchdog() {
+    loop {
+        notify(&format!("WATCHDOG_USEC={}\nWATCHDOG=1", WATCHDOG_TIMEOUT.as_micros()));
+        tokio::time::sleep(WATCHDOG_TIMEOUT / 6).await;
+    }
+}
+
+/// Sends a message to the service manager, if there is one. See `sd_notify(3)`.
+fn notify(message: &str) {
     let Ok(path) = std::env::var("NOTIFY_SOCKET") else { return };
     let sent = UnixDatagram::unbound().and_then(|socket| match path.strip_prefix('@') {
         Some(name) => {
             use std::os::linux::net::SocketAddrExt as _;
             let address = std::os::unix::net::SocketAddr::from_abstract_name(name)?;
-            socket.send_to_addr(b"READY=1", &address)
+            socket.send_to_addr(message.as_bytes(), &address)
         }
-        None => socket.send_to(b"READY=1", &path),
+        None => socket.send_to(message.as_bytes(), &path),
     });
     if let Err(error) = sent {
-        tracing::warn!(%error, "failed to notify systemd that the agent is ready");
+        tracing::warn!(%error, "failed to notify systemd");
     }
 }

@@ -269,7 +269,7 @@ fn cluster_dns_needs_no_resolver(world: &TestCluster) {
     world.exec(AGENT, "cp /etc/resolv.conf /root; : >/etc/resolv.conf; systemctl restart castrum-coredns");
     let script = "until busybox nslookup kubernetes.default.svc.cluster.local; do busybox sleep 1; done";
     workloads::run_job(world, &workloads::job("no-resolver", SYSTEM_IMAGE, script));
-    world.exec(AGENT, "cp /root/resolv.conf /etc");
+    world.exec(AGENT, "cp /root/resolv.conf /etc; systemctl restart castrum-coredns");
 }
 
 fn pod_cannot_forge_its_address_or_vxlan(world: &TestCluster) {

@@ -60,6 +60,7 @@ impl Stack {
             checks: vec![CheckTemplate {
                 roles: BTreeSet::new(),
                 upgrade_gate: false,
+                restart_after: None,
                 repaired_by: None,
                 name: name.to_owned(),
                 description: check.description.clone(),

@@ -151,6 +151,7 @@ impl Stack {
                 timeout: 20,
                 roles: BTreeSet::new(),
                 upgrade_gate: false,
+                restart_after: None,
                 repaired_by: None,
             }],
             requirements: ComponentRequirements {

@@ -24,6 +24,7 @@ unit: admin-router/unit.service.hbs
 checks:
   - name: answers
     description: The router responds over mutual TLS.
+    restartAfter: 120
     every: 30
     assert:
       http: {url: "https://127.0.0.1:8443/health", pointer: /status, equals: ok}

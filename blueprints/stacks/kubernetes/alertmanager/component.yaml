@@ -62,6 +62,7 @@ unit: alertmanager/unit.service.hbs
 checks:
   - name: ready
     description: Alertmanager has accepted its configuration and responds over mutual TLS.
+    restartAfter: 120
     assert:
       http:
         url: "https://{{node.address}}:9093/alertmanager/-/ready"

@@ -99,6 +99,7 @@ unit: containerd/unit.service.hbs
 checks:
   - name: answers
     description: containerd responds on its socket.
+    restartAfter: 120
     # Starting `ctr` is expensive. In between, `pod-probe` reports a Node whose runtime does not respond.
     every: 60
     assert:

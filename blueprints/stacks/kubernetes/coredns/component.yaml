@@ -51,10 +51,18 @@ credentials:
 config:
   Corefile: coredns/Corefile.hbs
   kubeconfig: common/kubeconfig.hbs
+  resolvers.sh: coredns/resolvers.sh.hbs
 unit: coredns/unit.service.hbs
 restartOn: {dns: true}
 checks:
   - name: ready
     description: CoreDNS has read all Services.
+    restartAfter: 120
     assert:
       http: {url: "http://127.0.0.1:8181/ready"}
+  - name: resolvers
+    description: CoreDNS uses the node's current resolvers, unless `upstreams` is set.
+    every: 30
+    restartAfter: 2
+    assert:
+      exec: [sh, "{{config}}/resolvers.sh", check]

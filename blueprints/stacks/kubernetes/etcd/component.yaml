@@ -59,6 +59,13 @@ checks:
     # NOSPACE is ignored: a full etcd still serves reads, so dependent components can keep running.
     assert:
       http: {url: "http://127.0.0.1:2381/health?exclude=NOSPACE", pointer: /health, equals: "true"}
+  - name: responds
+    description: This member serves a local read, which requires no quorum.
+    every: 30
+    # A defragmentation also blocks reads.
+    restartAfter: 300
+    assert:
+      http: {url: "http://127.0.0.1:2381/livez"}
   - name: members
     description: Every etcd member has started.
     upgradeGate: true

@@ -40,6 +40,7 @@ unit: ingress/unit.service.hbs
 checks:
   - name: answers
     description: Traefik responds on its public port.
+    restartAfter: 120
     assert:
       http: {url: "http://{{node.address}}/.castrum/ping"}
   - name: routes

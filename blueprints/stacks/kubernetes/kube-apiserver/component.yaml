@@ -73,6 +73,7 @@ unit: kube-apiserver/unit.service.hbs
 checks:
   - name: ready
     description: The API server is ready, which includes its connection to etcd.
+    restartAfter: 180
     assert:
       http: {url: "https://127.0.0.1:6443/readyz", tls: {ca: "{{secrets}}/api-ca.crt"}}
 changes:

@@ -29,6 +29,7 @@ unit: kube-controller-manager/unit.service.hbs
 checks:
   - name: healthy
     description: The process reports that it is healthy.
+    restartAfter: 120
     assert:
       http: {url: "https://127.0.0.1:10257/healthz", tls: {ca: "{{secrets}}/api-ca.crt"}}
 changes:

@@ -32,6 +32,7 @@ unit: kube-proxy/unit.service.hbs
 checks:
   - name: synced
     description: The node's rules match the Services.
+    restartAfter: 120
     assert:
       http: {url: "http://127.0.0.1:10256/livez"}
 changes:

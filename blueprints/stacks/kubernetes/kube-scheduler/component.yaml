@@ -27,6 +27,7 @@ unit: kube-scheduler/unit.service.hbs
 checks:
   - name: healthy
     description: The process reports that it is healthy.
+    restartAfter: 120
     assert:
       http: {url: "https://127.0.0.1:10259/healthz", tls: {ca: "{{secrets}}/api-ca.crt"}}
 changes:

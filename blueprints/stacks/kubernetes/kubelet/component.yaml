@@ -118,6 +118,7 @@ availability:
 checks:
   - name: healthy
     description: The kubelet reports that it is healthy.
+    restartAfter: 120
     assert:
       http: {url: "http://127.0.0.1:10248/healthz"}
   - name: registered

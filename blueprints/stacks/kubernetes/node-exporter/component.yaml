@@ -26,6 +26,7 @@ unit: node-exporter/unit.service.hbs
 checks:
   - name: metrics
     description: The exporter serves metrics over mutual TLS.
+    restartAfter: 120
     every: 30
     assert:
       http:

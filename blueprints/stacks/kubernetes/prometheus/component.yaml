@@ -62,6 +62,7 @@ unit: prometheus/unit.service.hbs
 checks:
   - name: ready
     description: Prometheus has loaded its configuration, its rules and its database.
+    restartAfter: 600
     assert:
       http: {url: "http://127.0.0.1:9090/prometheus/-/ready", status: 200}
   - name: scraping

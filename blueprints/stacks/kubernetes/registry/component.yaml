@@ -29,6 +29,7 @@ unit: registry/unit.service.hbs
 checks:
   - name: api
     description: The registry responds over mutual TLS.
+    restartAfter: 120
     every: 30
     assert:
       http:

@@ -116,15 +116,11 @@ async fn check_resolvers(pod: Origin, configured: &[IpAddr]) -> Result<()> {
         return Err(diagnose(&symptom, &[NfHook::Forward], EGRESS_ADVICE).await);
     }
 
-    // CoreDNS reads the node's resolvers only when it starts.
     if let Some(upstream) = upstreams.first()
         && Origin::Node.resolve(*upstream, ".").await.is_ok()
         && let Err(error) = pod.resolve(DNS_ADDRESS.into(), ".").await
     {
-        bail!(
-            "cluster DNS resolves no outside names, although {upstream} does ({error}): \
-             if the node's resolvers have changed, run `systemctl restart castrum-coredns`"
-        );
+        bail!("cluster DNS resolves no outside names, although {upstream} does ({error})");
     }
     Ok(())
 }
