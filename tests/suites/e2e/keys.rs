@@ -60,7 +60,7 @@ pub(crate) fn assert_expired_certificates_are_renewed(world: &TestCluster) {
     expire_node_certificates(world);
     let status = world.start(&["status"]).wait(COMMAND_TIMEOUT);
     assert!(
-        status.stdout.contains("agents-1: the certificate for") && status.stdout.contains("has expired"),
+        status.stdout.contains("the node certificate of agents-1") && status.stdout.contains("has expired"),
         "{}",
         status.tail()
     );

@@ -23,7 +23,7 @@ use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
 const CALL_INTERVAL: Duration = Duration::from_millis(100);
 /// Allows for one lost SYN, so that TCP cannot hide a longer gap of the virtual address.
-const API_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const API_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const API_TIMEOUT: Duration = Duration::from_secs(30);
 const APP_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -230,6 +230,7 @@ pub(super) fn status(case: &Case, name: &NodeName) -> NodeStatus {
         components,
         blobs: BTreeSet::from([Digest::of(b"agent")]),
         certificates: certificates(),
+        renewal_error: None,
         preflight: None,
         credentials: None,
         rolled_back: None,
