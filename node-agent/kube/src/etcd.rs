@@ -2,8 +2,11 @@
 
 mod client;
 mod maintenance;
+mod monitor;
+mod startup;
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
@@ -26,6 +29,10 @@ enum Command {
     Promote { address: IpAddr },
     /// Remove the member at this address
     Remove { address: IpAddr },
+    /// Wait until the local member may start, and replace it if its data is damaged
+    Prepare { config: PathBuf },
+    /// Promote the local member if `prepare` has replaced it
+    FinishStart { config: PathBuf },
     /// Defragment the database when needed, and disarm a NOSPACE alarm once the database fits its quota
     Maintain {
         #[arg(long)]
@@ -62,7 +69,15 @@ pub async fn run(args: Args) -> Result<()> {
             }
             etcd.remove(&member.id).await?;
         }
-        Command::Maintain { quota_bytes } => maintenance::run(&etcd, quota_bytes).await?,
+        Command::Prepare { config } => startup::prepare(&args.tls, &config).await?,
+        Command::FinishStart { config } => startup::finish(&etcd, &config).await?,
+        Command::Maintain { quota_bytes } => tokio::select! {
+            result = Box::pin(maintenance::run(&etcd, quota_bytes)) => result?,
+            fault = Box::pin(monitor::await_fault(&etcd)) => {
+                tracing::error!("stopping the local member, because {fault}");
+                std::process::exit(fault as i32);
+            }
+        },
     }
     Ok(())
 }

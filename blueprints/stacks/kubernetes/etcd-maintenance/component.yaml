@@ -1,5 +1,5 @@
 category: cluster-management
-description: Defragments etcd's database when needed, and disarms a NOSPACE alarm once the database fits its quota.
+description: Defragments etcd's database, disarms a NOSPACE alarm once the database fits its quota, and stops a member with wrong data.
 roles: [master]
 requires: [castrum-kube, etcd]
 account: castrum-etcd-maintenance
@@ -8,6 +8,8 @@ credentials:
   trust: [etcd]
   certificates:
     client: {authority: etcd, commonName: "castrum:etcd-maintenance", usages: [client]}
+config:
+  stop-member.sh: etcd-maintenance/stop-member.sh.hbs
 unit: etcd-maintenance/unit.service.hbs
 checks:
   - name: space

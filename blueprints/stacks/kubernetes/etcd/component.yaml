@@ -39,10 +39,11 @@ credentials:
   certificates:
     member: {authority: etcd, commonName: "{{node.name}}", usages: [client, server], names: ["{{node.address}}", 127.0.0.1]}
 config:
-  require-data.sh: etcd/require-data.sh.hbs
+  detect-damage.sh: etcd/detect-damage.sh.hbs
 bootstrapConfig:
   initial.env: etcd/initial.env.hbs
 liveConfig:
+  member.json: etcd/member.json.hbs
   reload.sh: etcd/reload.sh.hbs
   # The component `backup` runs these.
   snapshot.sh: etcd/snapshot.sh.hbs

@@ -9,6 +9,8 @@ use serde::de::{DeserializeOwned, Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// A member without quorum does not answer a linearizable request, and the start of its peers waits this long.
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// For the calls that read or rewrite the whole database.
 const LONG_TIMEOUT: Duration = Duration::from_mins(2);
 /// The gRPC status with which etcd refuses a revision that is already compacted.
@@ -19,6 +21,7 @@ const OUT_OF_RANGE: u32 = 11;
 pub struct Member {
     #[serde(rename = "ID")]
     pub id: String,
+    pub name: String,
     #[serde(rename = "peerURLs")]
     pub peer_urls: Vec<String>,
     #[serde(rename = "clientURLs")]
@@ -26,10 +29,37 @@ pub struct Member {
     pub is_learner: bool,
 }
 
+/// The member list, as one member reports it.
+#[derive(Debug, Deserialize)]
+pub struct Membership {
+    pub header: Header,
+    pub members: Vec<Member>,
+}
+
+impl Membership {
+    pub fn at(&self, address: IpAddr) -> Option<&Member> {
+        self.members.iter().find(|member| member.peer_urls.contains(&peer_url(address)))
+    }
+
+    pub fn voters(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.is_learner)
+    }
+}
+
+/// A checksum of the keys and values, with their history since `compact_revision`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Hash {
+    #[serde(rename = "hash")]
+    pub value: u32,
+    pub compact_revision: String,
+}
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Status {
     pub header: Header,
+    pub version: String,
     /// The leader's member ID; empty if there is no leader.
     pub leader: String,
     /// The size of the database file in bytes, which is what the quota limits.
@@ -42,6 +72,7 @@ pub struct Status {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Header {
+    pub cluster_id: String,
     pub member_id: String,
     pub revision: String,
 }
@@ -56,8 +87,7 @@ pub struct Alarm {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Lists {
-    members: Vec<Member>,
+struct AlarmList {
     alarms: Vec<Alarm>,
 }
 
@@ -73,6 +103,12 @@ struct Refusal {
 enum Request<'a> {
     Empty {},
     Defragment {},
+    List {
+        linearizable: bool,
+    },
+    Hash {
+        revision: u64,
+    },
     Member {
         #[serde(rename = "ID")]
         id: &'a str,
@@ -125,18 +161,36 @@ impl Etcd {
         Self { http: self.http.clone(), url: client_url(address) }
     }
 
+    /// `None` for a member that has never started.
+    pub fn of(&self, member: &Member) -> Option<Self> {
+        Some(Self { http: self.http.clone(), url: member.client_urls.first()?.clone() })
+    }
+
+    pub async fn hash(&self, revision: u64) -> Result<Hash> {
+        self.call("maintenance/hashkv", Request::Hash { revision }).await
+    }
+
     pub async fn status(&self) -> Result<Status> {
         self.call("maintenance/status", Request::Empty {}).await
     }
 
     /// Whether `member` responds and has a leader.
     pub async fn is_available(&self, member: &Member) -> bool {
-        let Some(url) = member.client_urls.first().cloned() else { return false };
-        Self { http: self.http.clone(), url }.status().await.is_ok_and(|status| !status.leader.is_empty())
+        let Some(peer) = self.of(member) else { return false };
+        peer.status().await.is_ok_and(|status| !status.leader.is_empty())
     }
 
     pub async fn members(&self) -> Result<Vec<Member>> {
-        Ok(self.call::<Lists>("cluster/member/list", Request::Empty {}).await?.members)
+        Ok(self.membership().await?.members)
+    }
+
+    pub async fn membership(&self) -> Result<Membership> {
+        self.call("cluster/member/list", Request::List { linearizable: false }).await
+    }
+
+    /// Fails unless the member has quorum.
+    pub async fn agreed_membership(&self) -> Result<Membership> {
+        self.call("cluster/member/list", Request::List { linearizable: true }).await
     }
 
     pub async fn add_learner(&self, address: IpAddr) -> Result<()> {
@@ -158,7 +212,7 @@ impl Etcd {
 
     pub async fn alarms(&self) -> Result<Vec<Alarm>> {
         Ok(self
-            .call::<Lists>("maintenance/alarm", Request::Alarm { action: "GET", alarm: None })
+            .call::<AlarmList>("maintenance/alarm", Request::Alarm { action: "GET", alarm: None })
             .await?
             .alarms)
     }
@@ -188,11 +242,15 @@ impl Etcd {
     }
 
     async fn call<T: DeserializeOwned>(&self, path: &str, request: Request<'_>) -> Result<T> {
-        let is_slow = matches!(request, Request::Compact { .. } | Request::Defragment {});
+        let timeout = match request {
+            Request::Compact { .. } | Request::Defragment {} | Request::Hash { .. } => LONG_TIMEOUT,
+            Request::List { .. } => LIST_TIMEOUT,
+            _ => TIMEOUT,
+        };
         let request = self.http.post(format!("{}/v3/{path}", self.url)).json(&request);
 
         let exchange = async {
-            let response = request.timeout(if is_slow { LONG_TIMEOUT } else { TIMEOUT }).send().await?;
+            let response = request.timeout(timeout).send().await?;
             if !response.status().is_success() {
                 bail!(response.json::<Refusal>().await?);
             }
