@@ -1,6 +1,7 @@
 //! The choice of the master that snapshots a component, and the checks before such a snapshot is restored.
 
 mod members;
+mod survivors;
 
 use castrum_config::render::{ClusterContext, NodeContext, RenderError};
 use castrum_config::stack::ScriptKind;
@@ -13,6 +14,7 @@ use crate::lock::{LockedComponent, Pins};
 use crate::observed::Observed;
 
 pub use members::{abandoned_restores, all_masters_lost, lost_members};
+pub use survivors::{QuorumLoss, RecoveryRefusal, quorum_loss};
 
 /// The masters on which `component` is healthy, in order of name.
 pub fn healthy_masters<'a>(

@@ -22,7 +22,9 @@ use clap_complete::Shell;
 
 use crate::view::graph::GraphFormat;
 
-pub use backup::{Backup, BackupCancel, BackupCreate, BackupDelete, BackupSource, BackupVerify, Restore};
+pub use backup::{
+    Backup, BackupCancel, BackupCreate, BackupDelete, BackupSource, BackupVerify, Etcd, Restore,
+};
 pub use bundle::{Bundle, BundleCreate};
 pub use conflicts::reject_ignored;
 pub use help::{usage_hint, with_headings};
@@ -222,6 +224,9 @@ pub enum Command {
     /// Create, list, verify and restore backups of etcd, claims and images
     #[command(subcommand)]
     Backup(Backup),
+    /// Rebuild etcd after most masters are lost
+    #[command(subcommand)]
+    Etcd(Etcd),
     /// List and rotate the cluster's keys, or issue a certificate
     #[command(subcommand)]
     Keys(Keys),

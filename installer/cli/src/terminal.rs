@@ -238,9 +238,6 @@ impl Frontend for Terminal<'_> {
             Confirmation::Recover => {
                 self.prompt_yes("Create a new keyring and install its keys on these nodes?")
             }
-            Confirmation::Restore { .. } | Confirmation::RestoreData { .. } if self.yes && !self.dry_run => {
-                Ok(())
-            }
             Confirmation::Restore { cluster, preview } => {
                 note(&restore_text(preview, opts.now));
                 self.prompt_for_name(cluster.as_str())

@@ -7,9 +7,10 @@ use castrum_model::backup::ComponentSnapshot;
 use castrum_model::names::{ComponentName, Digest, NodeName};
 use castrum_model::package::LockedPackage;
 use castrum_model::resource::UnobservedSite;
-use castrum_model::status::NodeStatus;
+use castrum_model::status::{NodeStatus, Phase};
 use castrum_planner::backup::{
-    RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable, lost_members,
+    RecoveryRefusal, RestoreRefusal, abandoned_restores, all_masters_lost, check_restorable, lost_members,
+    quorum_loss,
 };
 use castrum_planner::forecast::forecast;
 use castrum_planner::lock::{ClusterRecord, PendingRestore, StateChange};
@@ -332,4 +333,56 @@ fn restore_with_lost_masters_is_refused_if_another_component_would_lack_a_majori
     fixture.desired.state.edit_members(std::collections::BTreeMap::clear);
     let unwritten = RestoreRefusal::NoMemberList { node: "masters-1".parse().expect("a valid name") };
     assert_eq!(lost(&both, &fixture), Err(unwritten));
+}
+
+#[test]
+fn recovery_needs_a_lost_quorum_and_evidence_for_each_missing_member() {
+    let mut fixture = PlanFixture::converged(&small(1));
+    let lost = |fixture: &PlanFixture, confirmed: &[&str]| {
+        let confirmed = confirmed.iter().copied().map(name).collect();
+        quorum_loss(&store(), &confirmed, &fixture.desired, &fixture.observed, fixture.now)
+            .map(|loss| loss.lost)
+    };
+    fixture.observed.record_deletion(&machine("masters-1"));
+    assert_eq!(lost(&fixture, &["masters-2"]), Err(RecoveryRefusal::HasQuorum { node: name("masters-2") }));
+
+    fixture.observed.nodes.remove("masters-2");
+    fixture.set_phase("masters-3", "store", Phase::Failing);
+    assert_eq!(lost(&fixture, &[]), Err(RecoveryRefusal::Unconfirmed { nodes: [name("masters-2")].into() }));
+    assert_eq!(lost(&fixture, &["masters-3"]), Err(RecoveryRefusal::NotLost { node: name("masters-3") }));
+    assert_eq!(lost(&fixture, &["masters-2"]), Ok(["masters-1", "masters-2"].map(name).into()));
+
+    fixture.observed.unobserved.push(UnobservedSite {
+        site: site(),
+        kind: None,
+        reason: "no response".to_owned(),
+    });
+    assert!(lost(&fixture, &["masters-2"]).is_err(), "an unobserved machine is not deleted");
+}
+
+#[test]
+fn lost_masters_are_powered_on_after_the_restore_and_rejoin() {
+    on_sim(async {
+        let harness = converged_cluster().await;
+        let lost = ["masters-1", "masters-2"];
+        for master in lost {
+            harness.sim.set(&machine(master), PowerState::Off).await.expect("the machine is powered off");
+        }
+        harness.project.change(|record| {
+            let lost = lost.map(name).into();
+            record.state.apply(StateChange::BeginRestore {
+                component: store(),
+                restore: restore("one"),
+                lost,
+            });
+        });
+
+        let (outcome, recorder) = harness.apply().await.expect("manifests render");
+        assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
+        assert_eq!(harness.project.cluster_record().state.members()["store"].voters().count(), 3);
+
+        let steps = recorder.started();
+        let position = |text: &str| steps.iter().position(|step| step.contains(text)).expect(text);
+        assert!(position("end restore") < position("masters-1"), "{steps:#?}");
+    });
 }

@@ -46,7 +46,7 @@ impl Renderer {
         self.expander(name, node, cluster).file(template.expect("the component declares the script"))
     }
 
-    /// Renders a backup script of the component `name` for one node; `None` if the component has no backup scripts.
+    /// Renders a backup script of the component `name` for one node; `None` if the component has no such script.
     pub fn script(
         &self,
         name: &ComponentName,
@@ -54,8 +54,10 @@ impl Renderer {
         node: &NodeContext<'_>,
         cluster: &ClusterContext<'_>,
     ) -> Result<Option<String>, RenderError> {
-        let Some(scripts) = self.backup(name) else { return Ok(None) };
-        self.expander(name, node, cluster).file(scripts.template(kind)).map(Some)
+        let Some(template) = self.backup(name).and_then(|scripts| scripts.template(kind)) else {
+            return Ok(None);
+        };
+        self.expander(name, node, cluster).file(template).map(Some)
     }
 }
 

@@ -19,6 +19,13 @@ impl Stack {
         self.backup.as_ref()
     }
 
+    /// The component that can be rebuilt from a surviving member.
+    pub fn recoverable_store(&self) -> Option<&ComponentName> {
+        self.components
+            .iter()
+            .find_map(|(name, component)| component.backup.as_ref()?.salvage.is_some().then_some(name))
+    }
+
     /// Whether the component `name` connects to the bucket of the `backup` section.
     pub(super) fn uses_backup_bucket(&self, name: &ComponentName) -> bool {
         self.backup.is_some() && name.as_str() == KubernetesComponent::Backup.as_str()
@@ -41,6 +48,10 @@ pub struct BackupScripts {
     /// Replaces a node's data with a snapshot while the process is stopped. The script receives the snapshot
     /// path and the restore id, keeps the old data, and must be idempotent.
     pub restore: String,
+    /// Like `snapshot`, but reads the files of a member that has no quorum, for `castrum etcd recover`. The member
+    /// whose summary has the highest `revision` is restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub salvage: Option<String>,
 }
 
 /// Identifies one of the backup scripts.
@@ -49,18 +60,20 @@ pub enum ScriptKind {
     Snapshot,
     Verify,
     Restore,
+    Salvage,
 }
 
 impl BackupScripts {
-    pub fn templates(&self) -> [&String; 3] {
-        [&self.snapshot, &self.verify, &self.restore]
+    pub fn templates(&self) -> impl Iterator<Item = &String> {
+        [&self.snapshot, &self.verify, &self.restore].into_iter().chain(&self.salvage)
     }
 
-    pub fn template(&self, kind: ScriptKind) -> &str {
+    pub fn template(&self, kind: ScriptKind) -> Option<&str> {
         match kind {
-            ScriptKind::Snapshot => &self.snapshot,
-            ScriptKind::Verify => &self.verify,
-            ScriptKind::Restore => &self.restore,
+            ScriptKind::Snapshot => Some(&self.snapshot),
+            ScriptKind::Verify => Some(&self.verify),
+            ScriptKind::Restore => Some(&self.restore),
+            ScriptKind::Salvage => self.salvage.as_deref(),
         }
     }
 }

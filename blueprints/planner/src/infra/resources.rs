@@ -171,6 +171,10 @@ fn plan_machine(
         return draft.wait(resource_wait(draft, path, waits_for, last_seen));
     }
 
+    if node.is_some_and(|(name, node)| node.role == Role::Master && must_stay_off(draft, path, name)) {
+        return;
+    }
+
     let missing_master =
         node.filter(|(_, node)| node.role == Role::Master && !exists && !is_listing_stale(draft, path));
     if let Some((name, _)) = missing_master {
@@ -214,6 +218,14 @@ fn plan_machine(
     }
 
     ensure(draft, path, spec, joins);
+}
+
+/// Whether a pending restore leaves out this powered-off master. If it started now, the old store could regain its quorum and
+/// acknowledge writes that the restore then discards.
+fn must_stay_off(draft: &Draft<'_>, path: &ResourcePath, name: &NodeName) -> bool {
+    !draft.desired.state.restores().is_empty()
+        && members::is_non_member(draft.desired, name)
+        && draft.observed.machine(path).is_some_and(|machine| machine.power == PowerState::Off)
 }
 
 /// The leftover of an earlier machine at `path`, unless it cannot be deleted. Its objects may not suit the new machine, for

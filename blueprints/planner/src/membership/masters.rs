@@ -50,7 +50,7 @@ impl MasterChangeError {
             }
             Self::NoMajority { .. } => {
                 "bring the machines back at their provider; if they are permanently lost, run `castrum \
-                 backup restore` to recover from a backup"
+                 etcd recover` to continue from a surviving master, or else `castrum backup restore`"
             }
         }
     }

@@ -96,6 +96,7 @@ backup:
   snapshot: etcd/snapshot.sh.hbs
   verify: etcd/verify.sh.hbs
   restore: etcd/restore.sh.hbs
+  salvage: etcd/salvage.sh.hbs
 changes:
   versions:
     package: etcd-server

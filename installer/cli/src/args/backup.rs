@@ -1,4 +1,4 @@
-//! Arguments of `backup`.
+//! Arguments of `backup` and `etcd`.
 
 use std::path::PathBuf;
 
@@ -7,6 +7,19 @@ use castrum_model::volumes::ClaimName;
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::{Approval, DryRun};
+
+/// Subcommands of `castrum etcd`.
+#[derive(Debug, Subcommand)]
+pub enum Etcd {
+    /// Rebuild etcd from the surviving master with the newest data, after a loss of quorum
+    Recover {
+        /// Treat these unreachable masters as lost, although their provider does not report them as off or deleted
+        #[arg(long, value_name = "NODE", value_delimiter = ',')]
+        confirm_lost: Vec<NodeName>,
+        #[command(flatten)]
+        approval: Approval,
+    },
+}
 
 /// Subcommands of `castrum backup`.
 #[derive(Debug, Subcommand)]

@@ -1,4 +1,4 @@
-//! `castrum backup`.
+//! `castrum backup` and `castrum etcd`.
 
 use castrum_engine::ops::{
     self, BackupList, BackupOptions, BackupSource, Error, RestoreOptions, RestoreSelection, Restored,
@@ -24,6 +24,16 @@ pub async fn backup(args: &args::Backup, global: &Global) -> Result<u8, Error> {
         args::Backup::Delete(args) => Box::pin(delete(args, global)).await,
         args::Backup::Cancel(args) => Box::pin(cancel(args, global)).await,
     }
+}
+
+pub async fn etcd(args: &args::Etcd, global: &Global) -> Result<u8, Error> {
+    let args::Etcd::Recover { confirm_lost, approval } = args;
+    let context = load(global)?;
+    let terminal = Terminal::approving(global, *approval);
+
+    let confirmed = confirm_lost.iter().cloned().collect();
+    let result = Box::pin(ops::recover_etcd(&context, &terminal, &confirmed)).await?;
+    Ok(summarize(context.platform(), &result, global))
 }
 
 async fn create(args: &args::BackupCreate, global: &Global) -> Result<u8, Error> {

@@ -65,6 +65,7 @@ pub fn run(cli: &mut Cli) -> Result<u8, Error> {
         Command::Package(args) => package::run(args, global),
         Command::Volume(args) => block_on(global, volume::run(args, global)),
         Command::Backup(args) => block_on(global, backup::backup(args, global)),
+        Command::Etcd(args) => block_on(global, backup::etcd(args, global)),
         Command::Keys(args) => block_on(global, keys::keys(args, global)),
         Command::State(State::Recover(args)) => block_on(global, state::recover(args, global)),
         Command::State(State::Unlock(args)) => state::unlock(args, global),

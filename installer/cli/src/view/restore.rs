@@ -17,6 +17,15 @@ pub fn restore_text(view: &RestorePreview<'_>, now: Timestamp) -> String {
         let at = utc(*taken_at);
         let age = duration(now.since(*taken_at));
         let contents = clean(&contents_summary(backup));
+        if view.is_recovery {
+            return format!(
+                "This rebuilds {component} from the current data of {} ({contents}).\n  \
+                 lost:    the very last writes may be missing, and so is all that the other masters have accepted without it\n  \
+                 keeps:   all workloads, and a copy of each master's previous data until you delete it\n\n",
+                backup.node
+            );
+        }
+
         let impact = if view.lost == view.masters {
             format!("  lost:    data written to {component} since then\n")
         } else {
@@ -69,6 +78,9 @@ fn lost_masters_text(view: &RestorePreview<'_>) -> String {
         return String::new();
     }
     let lost = ranges(&view.lost, usize::MAX);
+    if view.is_recovery {
+        return format!("Removed, and added again once re-created, powered on or reachable: {lost}.\n\n");
+    }
     if view.lost != view.masters {
         return format!(
             "The machines of {lost} are lost. Replacements are created and added after the restore.\n\n"
@@ -121,6 +133,7 @@ mod tests {
             masters: names(&["masters-1", "masters-2", "masters-3"]),
             lost: names(&["masters-3"]),
             removed: [].into(),
+            is_recovery: false,
         };
         let text = |view: &RestorePreview<'_>| restore_text(view, Timestamp(1_795_748_911_000));
         assert_eq!(

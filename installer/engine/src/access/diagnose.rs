@@ -1,5 +1,6 @@
 //! Finds out why nodes are unreachable or failing, from the provider's observation and one read-only SSH command.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_model::names::{NodeName, Role, Timestamp};
 use castrum_model::network::AGENT_PORT;
 use castrum_model::resource::PowerState;
+use castrum_planner::backup::{RecoveryRefusal, quorum_loss};
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::health::{Cause, ClusterHealth, Diagnosis, ObservedApi};
 use castrum_planner::lock::ClusterRecord;
@@ -62,6 +64,14 @@ pub async fn diagnose_nodes(
     now: Timestamp,
     only: Option<&NodeName>,
 ) -> Vec<Diagnosis> {
+    let store = context.stack.recoverable_store();
+    let loss = store.map(|store| quorum_loss(store, &BTreeSet::new(), desired, observed, now));
+    let majority_hint = if matches!(loss, None | Some(Err(RecoveryRefusal::NoSurvivor))) {
+        "no majority of the masters is left; run `castrum backup restore` to create new ones from a backup"
+    } else {
+        "no majority of the masters is left; run `castrum etcd recover` to continue from a surviving one"
+    };
+
     let mut found = Vec::new();
     let mut suspects = Vec::new();
     let health = ClusterHealth::new(desired, observed, &ObservedApi::Skipped, now);
@@ -74,7 +84,7 @@ pub async fn diagnose_nodes(
         match observed.machine(&node.machine).map(|machine| machine.power) {
             None if has_joined && is_gone(node, observed) => {
                 let hint = if node.role == Role::Master && is_quorum_gone(record, desired, observed) {
-                    "no majority of the masters is left; run `castrum backup restore` to create new ones from a backup"
+                    majority_hint
                 } else {
                     "run `castrum apply` to create it again"
                 };
@@ -124,6 +134,16 @@ pub async fn diagnose_nodes(
         match output {
             Ok(facts) => found.extend(suspect.interpret(&facts, is_expired, castrum_provider::now())),
             Err(failure) => found.push(suspect.ssh_failure(&context.blueprint, failure)),
+        }
+    }
+
+    if let Some(Err(RecoveryRefusal::Unconfirmed { nodes })) = &loss {
+        for silent in
+            found.iter_mut().filter(|one| one.cause == Cause::SshFailed && nodes.contains(&one.node))
+        {
+            silent
+                .hint
+                .push_str("; etcd has no quorum, so if the machine is lost, run `castrum etcd recover`");
         }
     }
 

@@ -6,7 +6,7 @@ use castrum_backup::Store;
 use castrum_backup::snapshot::{self, Origin, Script, Scripts};
 use castrum_config::stack::ScriptKind;
 use castrum_model::backup::{Backup, BackupReason};
-use castrum_model::names::ComponentName;
+use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::backup::{healthy_masters, running_version, script};
 use castrum_planner::desired::Desired;
 use castrum_planner::lock::Pins;
@@ -25,7 +25,7 @@ use crate::reconcile::reach;
 use crate::script::{ScriptError, ScriptRunner};
 
 /// The observed masters of a cluster.
-pub(super) struct Snapshotter<'a> {
+pub(crate) struct Snapshotter<'a> {
     notifier: &'a dyn Notifier,
     desired: Desired,
     observed: Observed,
@@ -35,7 +35,7 @@ pub(super) struct Snapshotter<'a> {
 
 impl<'a> Snapshotter<'a> {
     /// Refuses the machines of a cluster that has since been rebuilt elsewhere.
-    pub(super) async fn observe(context: &Context, notifier: &'a dyn Notifier) -> Result<Self, Error> {
+    pub(crate) async fn observe(context: &Context, notifier: &'a dyn Notifier) -> Result<Self, Error> {
         let record = context.existing_record()?;
         let current = Box::pin(preview(context, notifier, Some(record.clone()))).await?;
         current.refuse_abandoned_machines(&context.project)?;
@@ -55,14 +55,44 @@ impl<'a> Snapshotter<'a> {
         let node = master.runner.node;
         self.notifier.note(&format!("{component}: taking a snapshot on {node}, and verifying it\n"));
 
-        let origin = Origin {
+        Ok(Box::pin(snapshot::take(store, &master, self.origin(component, node, reason))).await?)
+    }
+
+    /// Takes a snapshot from the files on `node`. The inner error says why the scripts cannot use those files.
+    pub(crate) async fn salvage(
+        &self,
+        store: &Store,
+        component: &ComponentName,
+        node: &NodeName,
+    ) -> Result<Result<Backup, String>, Error> {
+        let Self { desired, observed, .. } = self;
+        self.notifier.note(&format!("{component}: reading the data on {node}\n"));
+
+        let endpoint = desired.nodes.get(node).and_then(|declared| reach(node, declared, desired, observed));
+        let endpoint = endpoint.ok_or_else(|| {
+            Error::refused(format!("the machine of {node} is unknown"))
+                .hint("keep it in the blueprint, and check its site with `castrum status`")
+        })?;
+        let failed = |failure| Error::from_failure(&format!("failed to connect to {node}: "), failure);
+        let session = Box::pin(self.fleet.session(&endpoint)).await.map_err(failed)?;
+        let master = self.scripts(ScriptRunner { session, node, component }, ScriptKind::Salvage)?;
+
+        match Box::pin(snapshot::take(store, &master, self.origin(component, node, BackupReason::Request)))
+            .await
+        {
+            Err(castrum_backup::Error::ScriptFailed { message, .. }) => Ok(Err(message)),
+            taken => Ok(Ok(taken?)),
+        }
+    }
+
+    fn origin(&self, component: &ComponentName, node: &NodeName, reason: BackupReason) -> Origin {
+        Origin {
             component: component.clone(),
             version: running_version(&self.desired, &self.observed, &self.pins, component, node),
             node: node.clone(),
             reason,
             taken_at: castrum_backup::now(),
-        };
-        Ok(Box::pin(snapshot::take(store, &master, origin)).await?)
+        }
     }
 
     /// Returns the record with the result of the test.
@@ -89,7 +119,9 @@ impl<'a> Snapshotter<'a> {
         for node in healthy_masters(desired, observed, component) {
             let Some(endpoint) = reach(node, &desired.nodes[node], desired, observed) else { continue };
             match self.fleet.session(&endpoint).await {
-                Ok(session) => return self.scripts(ScriptRunner { session, node, component }),
+                Ok(session) => {
+                    return self.scripts(ScriptRunner { session, node, component }, ScriptKind::Snapshot);
+                }
                 Err(failure) => {
                     error = Error::from_failure(&format!("failed to connect to {node}: "), failure);
                 }
@@ -98,7 +130,7 @@ impl<'a> Snapshotter<'a> {
         Err(error)
     }
 
-    fn scripts<'s>(&self, runner: ScriptRunner<'s>) -> Result<SshScripts<'s>, Error> {
+    fn scripts<'s>(&self, runner: ScriptRunner<'s>, snapshot: ScriptKind) -> Result<SshScripts<'s>, Error> {
         let ScriptRunner { node, component, .. } = runner;
         let render = |kind| -> Result<String, Error> {
             let text =
@@ -107,11 +139,7 @@ impl<'a> Snapshotter<'a> {
                 Error::refused(format!("the stack does not define how to back up {component}"))
             })
         };
-        Ok(SshScripts {
-            snapshot: render(ScriptKind::Snapshot)?,
-            verify: render(ScriptKind::Verify)?,
-            runner,
-        })
+        Ok(SshScripts { snapshot: render(snapshot)?, verify: render(ScriptKind::Verify)?, runner })
     }
 }
 

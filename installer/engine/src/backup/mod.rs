@@ -30,6 +30,7 @@ pub(crate) use crate::access::backup_store::OpenStore;
 pub(crate) use choice::{
     choose_by_name, choose_newest, defect_warning, recent_namesake, refuse_recent_reset, skipped_warning,
 };
+pub(crate) use components::Snapshotter;
 pub(crate) use epoch::{adopt_epoch, former_cluster_warning, publish_epoch, record_epoch};
 pub(crate) use recovery::{check_bucket, fetch_keyring, refuse_outdated_keyring, store_recovery_files};
 pub(crate) use runner::{BackupRunner, Outcomes};

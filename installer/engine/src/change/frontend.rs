@@ -160,10 +160,12 @@ pub struct PowerOptions {
 pub struct RestorePreview<'a> {
     pub backups: Vec<&'a Backup>,
     pub masters: BTreeSet<NodeName>,
-    /// The masters whose machine no longer exists.
+    /// The masters that take no part in the restore.
     pub lost: BTreeSet<NodeName>,
     /// Nodes that are no longer declared. The restore also deletes their machines.
     pub removed: BTreeSet<String>,
+    /// Whether the backup has the current data of a surviving master.
+    pub is_recovery: bool,
 }
 
 /// A backup, and the data that it replaces.

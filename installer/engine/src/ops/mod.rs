@@ -18,7 +18,7 @@ pub use backup::BackupList;
 pub use backup::create::{BackupOptions, take_backups};
 pub use backup::delete::{cancel_backup_jobs, delete_backups};
 pub use backup::inspect::{list_backups, verify_backups};
-pub use backup::restore::{RestoreOptions, RestoreSelection, Restored, restore};
+pub use backup::restore::{RestoreOptions, RestoreSelection, Restored, recover_etcd, restore};
 pub use cluster::apply::{apply, plan};
 pub use cluster::destroy::destroy;
 pub use cluster::os_update::{cancel_os_update, update_os};

@@ -10,6 +10,7 @@
 mod data;
 mod handover;
 mod rebuild;
+mod survivor;
 
 use std::collections::BTreeSet;
 
@@ -43,6 +44,9 @@ use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
 use crate::reconcile::Engine;
 use handover::Handover;
+use survivor::Recovery;
+
+pub use survivor::recover_etcd;
 
 pub struct RestoreOptions {
     pub selection: RestoreSelection,
@@ -129,7 +133,7 @@ pub async fn restore(
         return Err(Error::usage("a component cannot be restored under another name").hint("remove `--as`"));
     }
 
-    let result = Box::pin(restore_components(&operation, store, &components, None)).await?;
+    let result = Box::pin(restore_components(&operation, store, &components, None, None)).await?;
     if can_move_volumes(context.platform()) {
         Box::pin(locate_volumes(context, frontend)).await;
         frontend.note(
@@ -173,6 +177,7 @@ async fn restore_components(
     store: &Store,
     backups: &[Backup],
     next: Option<ClusterRecord>,
+    recovery: Option<&Recovery<'_>>,
 ) -> Result<ApplyResult, Error> {
     let context = operation.context;
     let frontend = operation.frontend;
@@ -209,7 +214,7 @@ async fn restore_components(
             .hint("run `castrum apply` first, or revert the blueprint change"));
     }
 
-    let (mut effects, mut state_changes) = plan_restores(&new, &record, &preview)?;
+    let (mut effects, mut state_changes) = plan_restores(&new, &record, &preview, recovery)?;
     if record.serial == 0 {
         // The state was lost with the masters. The blueprint and the lock file are the best record of what the agents run.
         state_changes.push(StateChange::BeginRollout {
@@ -250,6 +255,9 @@ async fn restore_components(
         Confirmation::Restore { cluster: &record.pins.cluster_name, preview: &effects }
     };
     let approved = checked.approve(frontend, request)?;
+    if let Some(recovery) = recovery {
+        Box::pin(recovery.refuse_if_outdated(operation)).await?;
+    }
 
     Box::pin(handover.run(operation, backups, epoch)).await?;
     Box::pin(approved.execute(operation)).await
@@ -335,6 +343,7 @@ fn plan_restores<'a>(
     new: &[&'a Backup],
     record: &ClusterRecord,
     preview: &Preview,
+    recovery: Option<&Recovery<'_>>,
 ) -> Result<(RestorePreview<'a>, Vec<StateChange>), Error> {
     let Preview { desired, observed, clock, .. } = preview;
     let snapshots: Vec<_> =
@@ -345,6 +354,8 @@ fn plan_restores<'a>(
     // A restore in progress may have re-created only some masters, so look for lost masters only at the start.
     let lost = if !record.state.restores().is_empty() || new.is_empty() {
         BTreeSet::new()
+    } else if let Some(recovery) = recovery {
+        recovery.loss.lost.clone()
     } else if all_masters_lost(desired, observed)? {
         changes.push(StateChange::ClearMembers);
         masters.clone()
@@ -364,7 +375,12 @@ fn plan_restores<'a>(
             lost: lost.clone(),
         });
     }
-    Ok((RestorePreview { backups: new.to_vec(), masters, lost, removed: BTreeSet::new() }, changes))
+
+    let is_recovery = recovery.is_some();
+    Ok((
+        RestorePreview { backups: new.to_vec(), masters, lost, removed: BTreeSet::new(), is_recovery },
+        changes,
+    ))
 }
 
 /// Generates a restore ID: a readable timestamp and a random suffix. Nodes use the ID in names.

@@ -1,0 +1,115 @@
+//! Rebuilds etcd after a loss of quorum, as the restore of a snapshot that is made from a surviving member's files.
+
+use std::collections::BTreeSet;
+
+use castrum_backup::{Store, storage};
+use castrum_model::backup::Backup;
+use castrum_model::names::{ComponentName, NodeName};
+use castrum_planner::backup::{QuorumLoss, RecoveryRefusal, quorum_loss};
+use itertools::Itertools;
+
+use super::restore_components;
+use crate::access::backup_store::own_store;
+use crate::access::preview::preview_with;
+use crate::backup::{Snapshotter, require_data};
+use crate::change::execute::ApplyResult;
+use crate::change::frontend::Frontend;
+use crate::change::operation::Operation;
+use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::project::context::Context;
+use crate::reconcile::Engine;
+
+const RESTORE_HINT: &str = "find a backup with `castrum backup list`, and run `castrum backup restore`";
+
+/// The evidence on which a recovery is planned.
+pub(super) struct Recovery<'a> {
+    component: &'a ComponentName,
+    confirmed: &'a BTreeSet<NodeName>,
+    pub(super) loss: QuorumLoss,
+}
+
+/// Rebuilds etcd from the survivor with the newest data, or continues to. The masters in `confirmed` count as lost
+/// although they are only unreachable.
+pub async fn recover_etcd(
+    context: &Context,
+    frontend: &dyn Frontend,
+    confirmed: &BTreeSet<NodeName>,
+) -> Result<ApplyResult, Error> {
+    require_data(context)?;
+    let Some(component) = context.stack.recoverable_store() else {
+        return Err(Error::usage("this cluster's stack cannot rebuild etcd from a member").hint(RESTORE_HINT));
+    };
+    let operation = Operation::begin(context, frontend, "etcd recover")?;
+    let record = context.existing_record()?;
+
+    // The snapshots are encrypted. Only an approved one is copied to the cluster's store.
+    let scratch = tempfile::tempdir().with_class(ErrorClass::Other)?;
+    let store = own_store(context, &record, storage::directory(scratch.path()))?;
+    if let Some(pending) = record.state.restores().get(component) {
+        frontend.note(&format!("resuming the restore of {component} from `{}`\n", pending.backup));
+        return Box::pin(restore_components(&operation, &store, &[], None, None)).await;
+    }
+
+    let recovery = Box::pin(Recovery::observe(&operation, component, confirmed)).await?;
+    let newest = Box::pin(recovery.newest_snapshot(&operation, &store)).await?;
+    Box::pin(restore_components(&operation, &store, &[newest], None, Some(&recovery))).await
+}
+
+impl<'a> Recovery<'a> {
+    async fn observe(
+        operation: &Operation<'_>,
+        component: &'a ComponentName,
+        confirmed: &'a BTreeSet<NodeName>,
+    ) -> Result<Self, Error> {
+        let Operation { context, frontend, .. } = *operation;
+        let record = context.existing_record()?;
+        let preview = preview_with(context, frontend, Some(record), Engine::observe_for_run).await?;
+
+        let loss =
+            quorum_loss(component, confirmed, &preview.desired, &preview.observed, preview.clock.now())?;
+        Ok(Self { component, confirmed, loss })
+    }
+
+    /// A master that has returned while the plan waited for approval may have newer data than the snapshot.
+    pub(super) async fn refuse_if_outdated(&self, operation: &Operation<'_>) -> Result<(), Error> {
+        if Self::observe(operation, self.component, self.confirmed).await?.loss == self.loss {
+            return Ok(());
+        }
+        Err(Error::refused("a master has returned or failed since the plan was made; nothing was changed")
+            .hint("run the command again"))
+    }
+
+    async fn newest_snapshot(&self, operation: &Operation<'_>, store: &Store) -> Result<Backup, Error> {
+        let Operation { context, frontend, .. } = *operation;
+        let snapshotter = Snapshotter::observe(context, frontend).await?;
+
+        let mut snapshots = Vec::new();
+        for node in &self.loss.survivors {
+            match snapshotter.salvage(store, self.component, node).await? {
+                Ok(snapshot) => snapshots.push(snapshot),
+                Err(cause) => frontend.note(&format!("warning: the data on {node} is not usable: {cause}\n")),
+            }
+        }
+
+        let revision = |backup: &Backup| backup.component()?.summary.get("revision")?.as_u64();
+        let newest = snapshots.into_iter().max_by_key(revision);
+        newest.ok_or_else(|| Error::refused("no surviving master has usable data").hint(RESTORE_HINT))
+    }
+}
+
+impl From<RecoveryRefusal> for Error {
+    fn from(refusal: RecoveryRefusal) -> Self {
+        let error = Self::refused(format!("etcd is not rebuilt, because {refusal}"));
+        match refusal {
+            RecoveryRefusal::HasQuorum { .. } => {
+                error.hint("run `castrum apply`, which starts, re-creates and adds the missing masters")
+            }
+            RecoveryRefusal::NoSurvivor => error.hint(format!("bring a master back, or {RESTORE_HINT}")),
+            RecoveryRefusal::Unconfirmed { nodes } => error.hint(format!(
+                "if you are sure that no client can write to them, run `castrum etcd recover --confirm-lost {}`",
+                nodes.iter().join(",")
+            )),
+            RecoveryRefusal::NotLost { node } => error.hint(format!("remove {node} from `--confirm-lost`")),
+        }
+    }
+}
