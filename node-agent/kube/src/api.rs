@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -23,11 +24,15 @@ use tokio::time::timeout;
 use tower::util::MapResponseLayer;
 
 use crate::controller::list_with;
+use crate::tls::Reloading;
 
 /// A kubelet cannot give its Node this label.
 pub const PUBLIC_AGENT_LABEL: &str = "node-role.kubernetes.io/public-agent";
 
 /// Creates a client from the file in `$KUBECONFIG`. Sends no request.
+///
+/// The API server verifies a connection's certificate again for each request. So after a renewal, new requests use new
+/// connections, and running requests finish on the old ones.
 pub async fn client() -> Result<Client> {
     let config = Config::from_kubeconfig(&KubeConfigOptions::default()).await;
     let mut config = config.context("failed to read the file in $KUBECONFIG")?;
@@ -38,6 +43,19 @@ pub async fn client() -> Result<Client> {
     // Callers retry. The client would also retry status 429, which is how a disruption budget refuses an eviction.
     config.default_retry = false;
 
+    let namespace = config.default_namespace.clone();
+    let certificate = config.auth_info.client_certificate.clone();
+    let Some(certificate) = certificate else { return build_client(config) };
+    let clients = Reloading::new(Path::new(&certificate), move |_| build_client(config.clone()))?;
+
+    let service = tower::service_fn(move |request: http::Request<kube::client::Body>| {
+        let client = clients.current();
+        async move { client.send(request).await }
+    });
+    Ok(Client::new(service, namespace))
+}
+
+fn build_client(config: Config) -> Result<Client> {
     Ok(ClientBuilder::try_from(config)?.with_layer(&MapResponseLayer::new(limit_depth)).build())
 }
 

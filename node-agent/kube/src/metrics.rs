@@ -88,6 +88,12 @@ fn label_value(text: &str) -> String {
     format!("\"{escaped}\"")
 }
 
+fn kubelet_client(authorities: &[Certificate]) -> reqwest::Result<reqwest::Client> {
+    // A kubelet could redirect the request to a local port of this master.
+    let builder = direct_client().redirect(Policy::none());
+    builder.tls_certs_only(authorities.iter().cloned()).tls_info(true).pool_max_idle_per_host(0).build()
+}
+
 /// In Unix seconds. All certificates of a node expire with that of its kubelet.
 async fn certificate_expiry(http: &reqwest::Client, address: Ipv4Addr) -> Option<i64> {
     let response =
@@ -98,9 +104,6 @@ async fn certificate_expiry(http: &reqwest::Client, address: Ipv4Addr) -> Option
 
 pub async fn run(args: Args) -> Result<()> {
     let authorities = Certificate::from_pem_bundle(&std::fs::read(&args.kubelet_ca)?)?;
-    // A kubelet could redirect the request to a local port of this master.
-    let builder = direct_client().redirect(Policy::none());
-    let http = &builder.tls_certs_only(authorities).tls_info(true).pool_max_idle_per_host(0).build()?;
     let client = api::client().await?;
     let controller = Controller::default();
     let restarts = controller.watch(Api::all(client.clone()), "", restarts);
@@ -117,6 +120,9 @@ pub async fn run(args: Args) -> Result<()> {
             expiries.clear();
             refreshed = Instant::now();
         }
+
+        // An older client would resume its TLS sessions, which report the certificate from before a renewal.
+        let http = &kubelet_client(&authorities)?;
         let unknown = nodes.list()?.into_iter().filter(|(name, _)| !expiries.contains_key(name));
         let found = stream::iter(unknown)
             .map(|(name, address)| async move { Some((name, certificate_expiry(http, address).await?)) });

@@ -1,16 +1,21 @@
-//! Mutual TLS for clients and servers.
+//! Mutual TLS for clients and servers. Each handshake presents the certificate that is in the file at that time.
+
+mod reloading;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use reqwest::{Certificate, ClientBuilder, Identity};
+use reqwest::ClientBuilder;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+pub use reloading::Reloading;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -26,27 +31,22 @@ pub struct TlsFiles {
 
 impl TlsFiles {
     pub fn client(&self) -> Result<reqwest::Client> {
-        let authorities = Certificate::from_pem_bundle(&read(&self.ca)?)?;
-        let identity = Identity::from_pem(&read(&self.identity)?)?;
-        Ok(direct_client().tls_certs_only(authorities).identity(identity).build()?)
+        Ok(direct_client().tls_backend_preconfigured(self.client_config()?).build()?)
     }
 
     /// Accepts only clients that have a certificate from one of the CAs.
     pub fn acceptor(&self) -> Result<TlsAcceptor> {
         let verifier = WebPkiClientVerifier::builder(self.authorities()?.into()).build()?;
-        let (chain, key) = self.identity()?;
-        let config =
-            ServerConfig::builder().with_client_cert_verifier(verifier).with_single_cert(chain, key)?;
+        let mut config =
+            ServerConfig::builder().with_client_cert_verifier(verifier).with_cert_resolver(self.identity()?);
+        // A resumed session skips the verification, so a client could outlast its certificate.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
         Ok(Arc::new(config).into())
     }
 
     /// A client for protocols other than HTTP.
     pub fn connector(&self) -> Result<TlsConnector> {
-        let (chain, key) = self.identity()?;
-        let config = ClientConfig::builder()
-            .with_root_certificates(self.authorities()?)
-            .with_client_auth_cert(chain, key)?;
-        Ok(Arc::new(config).into())
+        Ok(Arc::new(self.client_config()?).into())
     }
 
     /// The flags that give another role the same files.
@@ -62,11 +62,20 @@ impl TlsFiles {
         Ok(authorities)
     }
 
-    fn identity(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
-        let identity = read(&self.identity)?;
-        let chain = CertificateDer::pem_slice_iter(&identity).collect::<Result<_, _>>()?;
-        Ok((chain, PrivateKeyDer::from_pem_slice(&identity)?))
+    fn client_config(&self) -> Result<ClientConfig> {
+        let builder = ClientConfig::builder().with_root_certificates(self.authorities()?);
+        Ok(builder.with_client_cert_resolver(self.identity()?))
     }
+
+    fn identity(&self) -> Result<Arc<Reloading<Arc<CertifiedKey>>>> {
+        Reloading::new(&self.identity, parse_identity).map(Arc::new)
+    }
+}
+
+fn parse_identity(pem: &[u8]) -> Result<Arc<CertifiedKey>> {
+    let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?;
+    let key = PrivateKeyDer::from_pem_slice(pem)?;
+    Ok(Arc::new(CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider())?))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {
@@ -81,4 +90,42 @@ pub fn direct_client() -> ClientBuilder {
 pub fn install_crypto_provider() {
     // An error only means that a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, KeyPair, date_time_ymd};
+    use rustls::pki_types::ServerName;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn handshake_uses_the_last_readable_certificate() {
+        install_crypto_provider();
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("peer.pem");
+        let key = KeyPair::generate().unwrap();
+        let issue_until = |year| {
+            let mut params = CertificateParams::new(["peer".to_owned()]).unwrap();
+            params.not_after = date_time_ymd(year, 1, 1);
+            std::fs::write(&path, params.self_signed(&key).unwrap().pem() + &key.serialize_pem()).unwrap();
+        };
+
+        issue_until(2000);
+        let files = TlsFiles { ca: path.clone(), identity: path.clone() };
+        let acceptor = files.acceptor().unwrap();
+        let connector = files.connector().unwrap();
+        let handshake = async || {
+            let (client, server) = tokio::io::duplex(1 << 16);
+            let name = ServerName::try_from("peer").unwrap();
+            tokio::try_join!(connector.connect(name, client), acceptor.accept(server)).map(drop)
+        };
+        assert!(handshake().await.is_err());
+
+        issue_until(3000);
+        handshake().await.unwrap();
+
+        std::fs::write(&path, "").unwrap();
+        handshake().await.unwrap();
+    }
 }
