@@ -15,14 +15,20 @@ use std::io::Read as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use castrum_kube_api::images::StoredImage;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command as Process;
+use tokio_rustls::server::TlsStream;
 
 use self::writer::Storage;
+use crate::server::accept_tls;
+use crate::status::runtime_directory;
 use crate::tls::TlsFiles;
 
+const PORT: u16 = 5000;
 const DISK_FULL: &str = "the image would leave too little disk space for etcd: run `castrum image delete`, or give the masters larger disks";
 
 #[derive(clap::Args)]
@@ -172,12 +178,28 @@ async fn list(storage: &Storage) -> Result<Vec<StoredImage>> {
     Ok(images)
 }
 
+/// Terminates TLS for the read-only registry, which would read a certificate only when it starts.
+async fn forward_connections(tls: &TlsFiles) -> Result<()> {
+    let socket = runtime_directory()?.join("socket");
+    while UnixStream::connect(&socket).await.is_err() {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    let forward = |mut client: TlsStream<TcpStream>| async move {
+        let mut registry = UnixStream::connect(socket).await?;
+        tokio::io::copy_bidirectional(&mut client, &mut registry).await?;
+        Ok(())
+    };
+    accept_tls(&tls.acceptor()?, PORT, forward).await
+}
+
 pub async fn run(args: Args) -> Result<()> {
     match args.command {
         Command::Serve { config, address, peers, tls } => {
             let mut server = args.storage.serve(&config).spawn().context("failed to start the registry")?;
             tokio::select! {
                 status = server.wait() => bail!("the registry ended with {}", status?),
+                result = forward_connections(&tls) => result,
                 result = replication::run(&args.storage, tls.client()?, address, &peers) => result,
             }
         }

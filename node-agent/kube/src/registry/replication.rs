@@ -12,10 +12,9 @@ use tokio::time::{sleep, timeout};
 
 use super::client::Registry;
 use super::writer::{Storage, Writer};
-use super::{DISK_FULL, Push, deletion};
+use super::{DISK_FULL, PORT, Push, deletion};
 use crate::status::{StatusFile, runtime_directory};
 
-const PORT: u16 = 5000;
 /// The time between two comparisons with a peer, after a successful one.
 const INTERVAL: Duration = Duration::from_mins(2);
 const RETRY: Duration = Duration::from_secs(5);
