@@ -6,6 +6,7 @@ roles: [master]
 requires: [api-proxy, castrum-kube, kube-apiserver]
 credentials:
   trust: [api]
+  onRenewal: reload
   certificates:
     # This component creates the RBAC objects, so its own rights cannot come from them.
     client: {authority: api, commonName: "castrum:addons", organizations: ["system:masters"], usages: [client]}

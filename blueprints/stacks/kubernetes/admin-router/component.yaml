@@ -16,6 +16,7 @@ settings:
   allowSilences: {description: Whether an admin certificate may also create and expire silences., type: boolean, default: false}
 credentials:
   trust: [alerts]
+  onRenewal: reload
   certificates:
     alerts: {authority: alerts, commonName: "castrum:admin-router", usages: [client]}
 config:
@@ -27,4 +28,8 @@ checks:
     restartAfter: 120
     every: 30
     assert:
-      http: {url: "https://127.0.0.1:8443/health", pointer: /status, equals: ok}
+      http:
+        url: "https://127.0.0.1:8443/health"
+        tls: {ca: "{{pki}}/ca.crt", certificate: "{{secrets}}/alerts.crt", key: "{{secrets}}/alerts.key"}
+        pointer: /status
+        equals: ok

@@ -50,6 +50,8 @@ settings:
 credentials:
   trust: [alerts]
   fromSetting: secrets
+  # Each handshake reads the files.
+  onRenewal: none
   certificates:
     peer: {authority: alerts, commonName: "castrum:alertmanager:{{node.name}}", usages: [client, server], names: ["{{node.address}}"]}
 config:

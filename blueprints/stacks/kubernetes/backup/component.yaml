@@ -10,6 +10,7 @@ requirements: {memoryMiB: 16}
 credentials:
   trust: [api, volumes]
   secrets: [backup]
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:backup", usages: [client]}
     controller: {authority: volumes, commonName: "castrum:backup", usages: [client]}

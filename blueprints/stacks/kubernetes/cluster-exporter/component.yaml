@@ -10,6 +10,7 @@ requirements: {memoryMiB: 8}
 credentials:
   # Only masters have certificates from the authority `alerts`.
   trust: [alerts, api]
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:cluster-exporter", usages: [client]}
     server: {authority: alerts, commonName: "castrum:cluster-exporter", usages: [server], names: [127.0.0.1]}

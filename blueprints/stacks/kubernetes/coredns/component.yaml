@@ -46,6 +46,8 @@ settings:
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [api]
+  # client-go reads the client certificate again within five minutes.
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:coredns", usages: [client]}
 config:

@@ -6,6 +6,7 @@ account: castrum-etcd-maintenance
 requirements: {memoryMiB: 8}
 credentials:
   trust: [etcd]
+  onRenewal: none
   certificates:
     client: {authority: etcd, commonName: "castrum:etcd-maintenance", usages: [client]}
 config:

@@ -36,6 +36,8 @@ settings:
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [etcd]
+  # Each handshake reads the files.
+  onRenewal: none
   certificates:
     member: {authority: etcd, commonName: "{{node.name}}", usages: [client, server], names: ["{{node.address}}", 127.0.0.1]}
 config:

@@ -9,6 +9,7 @@ ports:
 requirements: {memoryMiB: 16}
 credentials:
   trust: [api, ingress]
+  onRenewal: none
   certificates:
     # Clients connect through `ingress-proxy` on their loopback address.
     server: {authority: ingress, commonName: "castrum:ingress-gateway", usages: [server], names: [127.0.0.1]}

@@ -13,6 +13,7 @@ ports:
 requirements: {memoryMiB: 16}
 credentials:
   trust: [ingress]
+  onRenewal: reload
   certificates:
     client: {authority: ingress, commonName: "castrum:ingress-proxy:{{node.name}}", usages: [client]}
 liveConfig:

@@ -31,6 +31,8 @@ settings:
 # Traefik reads all Secrets that it may list, so it has no credential for the API. See `ingress-gateway`.
 credentials:
   trust: [ingress]
+  # client-go reads the client certificate again within five minutes.
+  onRenewal: none
   certificates:
     client: {authority: ingress, commonName: "castrum:ingress:{{node.name}}", usages: [client]}
 config:

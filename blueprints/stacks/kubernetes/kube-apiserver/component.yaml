@@ -52,6 +52,8 @@ settings:
 credentials:
   trust: [api, etcd, front-proxy]
   secrets: [encryption, service-account]
+  # The server reads all four certificates again, that for the kubelets within five minutes.
+  onRenewal: none
   certificates:
     server:
       authority: api

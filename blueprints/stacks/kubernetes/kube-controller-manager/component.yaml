@@ -20,6 +20,8 @@ credentials:
   trust: [api]
   signers: [api]
   secrets: [service-account]
+  # The server watches its certificate, and client-go reads the client certificate again within five minutes.
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "system:kube-controller-manager", usages: [client]}
     server: {authority: api, commonName: kube-controller-manager, usages: [server], names: [127.0.0.1]}

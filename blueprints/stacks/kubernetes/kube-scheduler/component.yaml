@@ -18,6 +18,8 @@ settings:
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [api]
+  # The server watches its certificate, and client-go reads the client certificate again within five minutes.
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "system:kube-scheduler", usages: [client]}
     server: {authority: api, commonName: kube-scheduler, usages: [server], names: [127.0.0.1]}

@@ -87,6 +87,8 @@ settings:
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [api]
+  # The server watches its certificate, and client-go reads the client certificate again within five minutes.
+  onRenewal: none
   certificates:
     client:
       authority: api

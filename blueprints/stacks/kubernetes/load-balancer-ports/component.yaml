@@ -6,6 +6,7 @@ enabledBy: load-balancer.enabled
 requirements: {memoryMiB: 8}
 credentials:
   trust: [api]
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:load-balancer-ports", usages: [client]}
 config:

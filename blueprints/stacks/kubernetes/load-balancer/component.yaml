@@ -16,6 +16,7 @@ settings:
       items: {type: string, pattern: "^[a-z0-9]+([.-]+[a-z0-9]+)*$", description: An IPv4 address or a lowercase DNS name.}
 credentials:
   trust: [api]
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:load-balancer", usages: [client]}
 config:

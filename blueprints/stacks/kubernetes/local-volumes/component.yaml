@@ -20,6 +20,7 @@ settings:
     default: Delete
 credentials:
   trust: [api, volumes]
+  onRenewal: none
   certificates:
     client:
       authority: api

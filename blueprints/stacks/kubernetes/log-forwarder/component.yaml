@@ -19,6 +19,7 @@ settings:
     default: 64
 credentials:
   trust: [logs]
+  onRenewal: reload
   certificates:
     client: {authority: logs, commonName: "castrum:log-forwarder:{{node.name}}", usages: [client]}
 config:

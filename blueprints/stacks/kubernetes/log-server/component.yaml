@@ -23,6 +23,8 @@ settings:
     default: 1024
 credentials:
   trust: [logs]
+  # rsyslog reads its certificate only when it starts. The forwarders buffer their lines meanwhile.
+  onRenewal: restart
   certificates:
     server: {authority: logs, commonName: log-server.castrum.internal, usages: [server], names: [log-server.castrum.internal]}
 config:

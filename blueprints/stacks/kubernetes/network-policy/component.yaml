@@ -7,6 +7,7 @@ enabledBy: pod-network.backend
 requirements: {memoryMiB: 8}
 credentials:
   trust: [policy]
+  onRenewal: none
   certificates:
     client: {authority: policy, commonName: "castrum:network-policy", usages: [client]}
 liveConfig:

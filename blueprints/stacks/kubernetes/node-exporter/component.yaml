@@ -17,6 +17,8 @@ settings:
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [metrics]
+  # Each handshake reads the files.
+  onRenewal: none
   certificates:
     # The health check uses this certificate as a client.
     server: {authority: metrics, commonName: "castrum:node-exporter:{{node.name}}", usages: [client, server], names: ["{{node.address}}"]}

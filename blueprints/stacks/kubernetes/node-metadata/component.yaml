@@ -6,6 +6,7 @@ account: castrum-node-metadata
 requirements: {memoryMiB: 16}
 credentials:
   trust: [api]
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:node-metadata", usages: [client]}
 config:

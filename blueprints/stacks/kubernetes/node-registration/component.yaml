@@ -7,6 +7,7 @@ ports:
 requirements: {memoryMiB: 8}
 credentials:
   trust: [api]
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:node-registration", usages: [client]}
 config:

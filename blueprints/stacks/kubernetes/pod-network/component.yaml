@@ -32,6 +32,7 @@ settings:
     default: 172.24.0.0/14
 credentials:
   trust: [api]
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:pod-network", usages: [client]}
 config:

@@ -6,6 +6,7 @@ enabledBy: pod-network.backend
 requirements: {memoryMiB: 8}
 credentials:
   trust: [api]
+  onRenewal: none
   certificates:
     client:
       authority: api

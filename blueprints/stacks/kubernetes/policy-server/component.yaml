@@ -9,6 +9,7 @@ ports:
 requirements: {memoryMiB: 16}
 credentials:
   trust: [api, policy]
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:policy-server", usages: [client]}
     server: {authority: policy, commonName: "castrum:policy-server", usages: [server], names: ["{{node.address}}"]}

@@ -48,6 +48,8 @@ settings:
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [alerts, api, metrics]
+  # Prometheus reconnects when the files change.
+  onRenewal: none
   certificates:
     alerts: {authority: alerts, commonName: "castrum:prometheus", usages: [client]}
     api: {authority: api, commonName: "castrum:prometheus", usages: [client]}

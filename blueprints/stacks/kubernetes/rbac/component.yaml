@@ -50,6 +50,7 @@ settings:
     default: {}
 credentials:
   trust: [api]
+  onRenewal: reload
   certificates:
     client: {authority: api, commonName: "castrum:rbac", organizations: ["system:masters"], usages: [client]}
 config:

@@ -29,6 +29,8 @@ settings:
         not: {const: registry.castrum.internal}
 credentials:
   trust: [registry]
+  # containerd reads the files for each pull.
+  onRenewal: none
   certificates:
     client: {authority: registry, commonName: "castrum:registry-mirror:{{node.name}}", usages: [client]}
 liveConfig:

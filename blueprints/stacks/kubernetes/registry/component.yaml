@@ -19,6 +19,7 @@ settings:
   maxSizeMiB: {description: "The disk space for images on each master. Beyond it, a push is refused.", type: integer, min: 1, default: 20480}
 credentials:
   trust: [registry]
+  onRenewal: none
   certificates:
     peer: {authority: registry, commonName: "castrum:registry:{{node.name}}", usages: [client, server], names: ["{{node.address}}"]}
 config:

@@ -5,6 +5,7 @@ requires: [addons, kube-apiserver, kubectl]
 credentials:
   trust: [api]
   secrets: [encryption]
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:secret-encryption", usages: [client]}
 config:

@@ -25,6 +25,7 @@ settings:
           sharedHosts: {type: boolean, description: Whether Ingresses may use the hosts of other namespaces.}
 credentials:
   trust: [api]
+  onRenewal: reload
   certificates:
     client: {authority: api, commonName: "castrum:security", usages: [client]}
 config:

@@ -15,6 +15,7 @@ settings:
   enabled: {description: Whether backups include volumes and images., type: boolean, default: true}
 credentials:
   trust: [volumes]
+  onRenewal: none
   certificates:
     server: {authority: volumes, commonName: "castrum:volume-backup:{{node.name}}", usages: [server], names: ["{{node.address}}"]}
 unit: volume-backup/unit.service.hbs

@@ -7,6 +7,7 @@ account: castrum-volume-provisioner
 requirements: {memoryMiB: 16}
 credentials:
   trust: [api, volumes]
+  onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:volume-provisioner", usages: [client]}
     inspector: {authority: volumes, commonName: "castrum:volume-provisioner", usages: [client]}
