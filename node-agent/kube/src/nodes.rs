@@ -6,6 +6,7 @@
 //! A provider ID cannot change. So if a lost instance has a successor, its Node is deleted, and the kubelet registers again.
 
 mod stopped_pods;
+mod admission;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,19 +14,20 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result};
 use castrum_kube_api::keys::{OUT_OF_SERVICE_TAINT, OUT_OF_SERVICE_VALUE};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Node, NodeStatus, Taint};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeStatus, Taint};
+use kube::api::ListParams;
 use kube::{Api, ResourceExt as _};
 use serde::{Deserialize, Serialize};
 
-use crate::api::{self, MergePatch, NODE_LABEL, NodeSpecPatch, ignore_race, only};
-use crate::controller::{Controller, list};
+use crate::api::{self, MergePatch, NODE_LABEL, NodeSpecPatch, SYSTEM_NAMESPACE, ignore_race, only};
+use crate::controller::{Controller, list, list_with};
 use crate::status::describe;
 
 const RECORD_ANNOTATION: &str = "castrum.internal/metadata";
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// A JSON object with the `labels` and `taints` of each node, by Castrum's name for it
+    /// A JSON object with the `address`, `labels` and `taints` of each node, by Castrum's name for it
     file: PathBuf,
     /// Apply the file once and exit; failures are left to the running controller
     #[arg(long)]
@@ -46,7 +48,15 @@ struct Metadata {
 struct Record {
     #[serde(flatten)]
     metadata: Metadata,
+    #[serde(default)]
     received: Timestamp,
+    #[serde(default, skip_serializing)]
+    address: String,
+}
+
+/// Every master runs this controller. One with an older blueprint must not undo the work of the others.
+fn is_outdated(received: Timestamp, recorded: Timestamp, now: Timestamp) -> bool {
+    received < recorded && recorded <= now
 }
 
 pub fn parse_taint(text: &str) -> Option<Taint> {
@@ -60,9 +70,7 @@ pub fn parse_taint(text: &str) -> Option<Taint> {
 fn plan(node: &Node, declared: &Record, now: Timestamp) -> Option<MergePatch> {
     let recorded = node.annotations().get(RECORD_ANNOTATION).and_then(|text| serde_json::from_str(text).ok());
     let recorded: Record = recorded.unwrap_or_default();
-    // Every master runs this controller. One with an older blueprint must not undo the work of the others.
-    let is_outdated = declared.received < recorded.received && recorded.received <= now;
-    let desired = if is_outdated { &recorded } else { declared };
+    let desired = if is_outdated(declared.received, recorded.received, now) { &recorded } else { declared };
 
     let mut patch = MergePatch::default();
     if desired.metadata != recorded.metadata {
@@ -122,8 +130,8 @@ fn merge_taints(current: &[Taint], recorded: &Metadata, desired: &Metadata) -> V
 
 fn read_declared(file: &Path) -> Result<BTreeMap<String, Record>> {
     let received = std::fs::metadata(file)?.modified()?.try_into()?;
-    let nodes: BTreeMap<String, Metadata> = serde_json::from_slice(&std::fs::read(file)?)?;
-    Ok(nodes.into_iter().map(|(name, metadata)| (name, Record { metadata, received })).collect())
+    let nodes: BTreeMap<String, Record> = serde_json::from_slice(&std::fs::read(file)?)?;
+    Ok(nodes.into_iter().map(|(name, record)| (name, Record { received, ..record })).collect())
 }
 
 async fn reconcile(api: &Api<Node>, nodes: &[Node], file: &Path) -> Result<()> {
@@ -152,9 +160,16 @@ async fn reconcile(api: &Api<Node>, nodes: &[Node], file: &Path) -> Result<()> {
 }
 
 pub async fn run(args: Args) -> Result<()> {
-    let api = Api::<Node>::all(api::client().await?);
+    let client = api::client().await?;
+    let api = Api::<Node>::all(client.clone());
+    let config_maps = Api::<ConfigMap>::namespaced(client, SYSTEM_NAMESPACE);
     if args.once {
-        let pass = async { reconcile(&api, &list(api.clone()).await?, &args.file).await };
+        let pass = async {
+            let labeled =
+                list_with(config_maps.clone(), &ListParams::default().labels(admission::LABEL)).await?;
+            admission::publish(&config_maps, labeled, &args.file).await?;
+            reconcile(&api, &list(api.clone()).await?, &args.file).await
+        };
         if let Err(error) = pass.await {
             tracing::warn!("{}", describe(&error));
         }
@@ -169,7 +184,13 @@ pub async fn run(args: Args) -> Result<()> {
         let status = NodeStatus { conditions: Some(conditions), ..NodeStatus::default() };
         Some(Node { metadata: node.metadata.clone(), spec: node.spec.clone(), status: Some(status) })
     });
-    controller.run(async || reconcile(&api, &nodes.list()?, &args.file).await).await
+    let labeled = controller.watch(config_maps.clone(), admission::LABEL, |map| Some(map.clone()));
+
+    let pass = async || {
+        let published = admission::publish(&config_maps, labeled.list()?, &args.file).await;
+        reconcile(&api, &nodes.list()?, &args.file).await.and(published)
+    };
+    controller.run(pass).await
 }
 
 #[cfg(test)]
@@ -185,7 +206,7 @@ mod tests {
     }
 
     fn record(metadata: &str, second: i64) -> Record {
-        Record { metadata: from_yaml(metadata), received: at(second) }
+        Record { metadata: from_yaml(metadata), received: at(second), ..Record::default() }
     }
 
     /// A Node that got `APPLIED` at second 10, and a label and a taint from an operator.

@@ -97,6 +97,7 @@ credentials:
       organizations:
         - "system:nodes"
         - "castrum:node:{{node.name}}"
+        - "castrum:node-role:{{node.role}}"
         - "castrum:address:{{node.address}}"
         - "castrum:provider-id:{{node.providerId}}"
       usages: [client]
