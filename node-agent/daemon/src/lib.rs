@@ -17,6 +17,7 @@ pub mod error;
 pub mod host;
 pub mod http;
 pub mod identity;
+mod metrics;
 pub mod paths;
 mod preflight;
 pub mod recovery;

@@ -77,6 +77,11 @@ impl Paths {
         self.at("/run/castrum/status.json")
     }
 
+    /// The directory for the node agent's metrics, which any account may read.
+    pub fn metrics(&self) -> PathBuf {
+        self.at("/run/castrum/metrics")
+    }
+
     /// The recent verdict changes of each health check.
     pub fn history(&self) -> PathBuf {
         self.state().join("history.json")

@@ -22,6 +22,7 @@ use crate::host::sysctls;
 use crate::host::systemd::Systemd;
 use crate::identity::join::wait_for_certificate;
 use crate::identity::{Identity, IdentityError};
+use crate::metrics;
 use crate::paths::Paths;
 use crate::renewal;
 use crate::self_update::trial::{self, SelfUpdateState};
@@ -107,6 +108,7 @@ async fn serve(paths: &Paths) -> Result<(), ServiceError> {
         ActionExecutor { paths: paths.clone(), context: Arc::clone(&context), tls, systemd: systemd.clone() };
     tokio::spawn(renewal::run(Arc::clone(&context), systemd.clone(), accepted));
     tokio::spawn(systemd.run());
+    tokio::spawn(metrics::export(paths.metrics(), status_sender.subscribe()));
     tokio::spawn(api::serve(Arc::clone(&context), listener));
     let trial = self_update.is_on_trial().then(|| paths.clone());
     tokio::spawn(pass_trial_and_follow(Arc::clone(&context), trial, offer));

@@ -1,41 +1,27 @@
-//! Exports the facts for the default alerts that no engine exports: restarts, certificate expiry and backups.
+//! Exports the facts for the default alerts that no engine exports: restarts and backups.
 
 mod cluster_faults;
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
-use std::net::Ipv4Addr;
-use std::path::PathBuf;
-use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use axum::Router;
 use castrum_kube_api::backups::{BackupStatus, DATA_KEY, STATUS_CONFIG_MAP};
-use futures_util::{StreamExt as _, stream};
 use http::header::CONTENT_TYPE;
-use k8s_openapi::api::core::v1::{ConfigMap, Node, Pod};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::{Api, ResourceExt as _};
-use reqwest::Certificate;
-use reqwest::redirect::Policy;
-use reqwest::tls::TlsInfo;
 use tokio::sync::watch;
 
-use crate::api::{self, NODE_LABEL, SYSTEM_NAMESPACE};
+use crate::api::{self, SYSTEM_NAMESPACE};
 use crate::controller::Controller;
 use crate::server;
-use crate::tls::{TlsFiles, direct_client};
+use crate::tls::TlsFiles;
 
 const PORT: u16 = 6448;
-const CERTIFICATE_INTERVAL: Duration = Duration::from_mins(10);
-const KUBELET_TIMEOUT: Duration = Duration::from_secs(5);
-const CONCURRENT_KUBELETS: usize = 100;
 const MAX_LABEL_CHARS: usize = 1000;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// The PEM file with the CAs of the kubelets
-    #[arg(long)]
-    kubelet_ca: PathBuf,
     #[command(flatten)]
     tls: TlsFiles,
 }
@@ -88,52 +74,16 @@ fn label_value(text: &str) -> String {
     format!("\"{escaped}\"")
 }
 
-fn kubelet_client(authorities: &[Certificate]) -> reqwest::Result<reqwest::Client> {
-    // A kubelet could redirect the request to a local port of this master.
-    let builder = direct_client().redirect(Policy::none());
-    builder.tls_certs_only(authorities.iter().cloned()).tls_info(true).pool_max_idle_per_host(0).build()
-}
-
-/// In Unix seconds. All certificates of a node expire with that of its kubelet.
-async fn certificate_expiry(http: &reqwest::Client, address: Ipv4Addr) -> Option<i64> {
-    let response =
-        http.get(format!("https://{address}:10250/")).timeout(KUBELET_TIMEOUT).send().await.ok()?;
-    let der = response.extensions().get::<TlsInfo>()?.peer_certificate()?;
-    Some(x509_parser::parse_x509_certificate(der).ok()?.1.validity().not_after.timestamp())
-}
-
 pub async fn run(args: Args) -> Result<()> {
-    let authorities = Certificate::from_pem_bundle(&std::fs::read(&args.kubelet_ca)?)?;
     let client = api::client().await?;
     let controller = Controller::default();
     let restarts = controller.watch(Api::all(client.clone()), "", restarts);
     let backups = controller.watch(Api::namespaced(client.clone(), SYSTEM_NAMESPACE), "", backup_status);
-    let nodes = controller.watch(Api::all(client.clone()), NODE_LABEL, |node: &Node| {
-        Some((node.labels().get(NODE_LABEL)?.clone(), api::address(node, "InternalIP")?))
-    });
 
     let (publish, page) = watch::channel(String::new());
-    let mut expiries = BTreeMap::new();
-    let mut refreshed = Instant::now();
     let reconcile = async || {
-        if refreshed.elapsed() > CERTIFICATE_INTERVAL {
-            expiries.clear();
-            refreshed = Instant::now();
-        }
-
-        // An older client would resume its TLS sessions, which report the certificate from before a renewal.
-        let http = &kubelet_client(&authorities)?;
-        let unknown = nodes.list()?.into_iter().filter(|(name, _)| !expiries.contains_key(name));
-        let found = stream::iter(unknown)
-            .map(|(name, address)| async move { Some((name, certificate_expiry(http, address).await?)) });
-        let found: Vec<_> = found.buffer_unordered(CONCURRENT_KUBELETS).collect().await;
-        expiries.extend(found.into_iter().flatten());
-
         // An unreadable status raises the alert `BackupStatusStale`.
-        let mut text = restarts.list()?.concat() + &backups.list().unwrap_or_default().concat();
-        for (node, seconds) in &expiries {
-            writeln!(text, r#"castrum_certificate_expiry_timestamp_seconds{{node="{node}"}} {seconds}"#)?;
-        }
+        let text = restarts.list()?.concat() + &backups.list().unwrap_or_default().concat();
         publish.send_replace(text);
         Ok(())
     };

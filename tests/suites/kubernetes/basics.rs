@@ -327,7 +327,11 @@ fn alerts_cover_pods_certificates_and_backups(world: &TestCluster) {
         r#"max_over_time(ALERTS{alertname="PodCrashLooping",pod="crashing",alertstate="firing"}[1h])"#,
         1,
     );
-    await_series("round((castrum_certificate_expiry_timestamp_seconds - time()) / 86400) == 365", 3);
+    await_series(
+        r#"round((castrum_certificate_expiry_timestamp_seconds{use="components"} - time()) / 86400) == 365"#,
+        3,
+    );
+    await_series(r#"castrum_component_healthy{component="kubelet"} == 1"#, 3);
     await_series(r#"count by (node) (node_cpu_seconds_total{mode="idle"})"#, 3);
 
     let rules = world.exec("masters-1", "cat /opt/castrum/active/prometheus/config/default-rules.yaml");

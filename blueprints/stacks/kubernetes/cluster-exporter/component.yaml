@@ -1,5 +1,5 @@
 category: logging-and-metrics
-description: Exports the restarts of pods, the expiry of certificates and the status of backups.
+description: Exports the restarts of pods and the status of backups.
 roles: [master]
 requires: [api-proxy, castrum-kube, kube-apiserver]
 enabledBy: prometheus.enabled
@@ -19,6 +19,6 @@ config:
 unit: cluster-exporter/unit.service.hbs
 checks:
   - name: synced
-    description: The exporter has read all pods and Nodes.
+    description: The exporter has read all pods.
     assert:
       statusFile: "/run/castrum-{{component}}/status"

@@ -6,15 +6,38 @@ tests:
       - {series: 'node_cpu_seconds_total{node="busy",cpu="0",mode="idle"}', values: 0+3x20}
       - {series: 'node_cpu_seconds_total{node="half",cpu="0",mode="idle"}', values: 0+0x20}
       - {series: 'node_cpu_seconds_total{node="half",cpu="1",mode="idle"}', values: 0+60x20}
-      # In 20 and in 22 days.
-      - {series: 'castrum_certificate_expiry_timestamp_seconds{node="soon"}', values: 1728000+0x20}
-      - {series: 'castrum_certificate_expiry_timestamp_seconds{node="later"}', values: 1900800+0x20}
+      # Certificates for 365 days with 100 and 270 days left, and a backdated one for 8 minutes that is being renewed.
+      - {series: 'castrum_certificate_start_timestamp_seconds{node="overdue",use="components"}', values: -22896000+0x20}
+      - {series: 'castrum_certificate_expiry_timestamp_seconds{node="overdue",use="components"}', values: 8640000+0x20}
+      - {series: 'castrum_certificate_start_timestamp_seconds{node="due",use="components"}', values: -8208000+0x20}
+      - {series: 'castrum_certificate_expiry_timestamp_seconds{node="due",use="components"}', values: 23328000+0x20}
+      - {series: 'castrum_certificate_start_timestamp_seconds{node="short",use="components"}', values: -86400+60x20}
+      - {series: 'castrum_certificate_expiry_timestamp_seconds{node="short",use="components"}', values: 480+60x20}
+      - {series: 'castrum_certificate_renewal_failing{node="refused"}', values: 1+0x20}
+      - {series: 'castrum_certificate_expiry_timestamp_seconds{role="master",use="authority"}', values: 31000000+0x20}
+      - {series: 'castrum_agent_failing{node="stuck"}', values: 1+0x20}
+      - {series: 'node_textfile_scrape_error{node="frozen"}', values: 0+0x20}
+      - {series: 'node_time_seconds{node="frozen"}', values: 0+60x20}
+      - {series: 'castrum_agent_timestamp_seconds{node="frozen"}', values: 0+0x20}
+      - {series: 'node_textfile_scrape_error{node="slow-clock"}', values: 0+0x20}
+      - {series: 'node_time_seconds{node="slow-clock"}', values: -900+60x20}
+      - {series: 'castrum_agent_timestamp_seconds{node="slow-clock"}', values: -910+60x20}
+      - {series: 'castrum_component_healthy{node="master",role="master",component="kube-apiserver"}', values: 0+0x20}
+      # An agent can neither hide an outage of the control plane nor report one.
+      - {series: 'castrum_component_healthy{node="forger",role="agent",component="kube-apiserver"}', values: 1+0x20}
+      - {series: 'etcd_server_has_leader{node="forger",job="node"}', values: 0+0x20}
     promql_expr_test:
       - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="NodeCpuHigh",node="busy"}', value: 1}
-          - {labels: '{alertname="CertificateExpiresSoon",node="soon"}', value: 1}
+          - {labels: '{alertname="CertificateRenewalOverdue",node="overdue"}', value: 1}
+          - {labels: '{alertname="CertificateRenewalOverdue",node="refused"}', value: 1}
+          - {labels: '{alertname="AuthorityExpiresSoon"}', value: 1}
+          - {labels: '{alertname="NodeAgentFailing",node="stuck"}', value: 1}
+          - {labels: '{alertname="NodeAgentDown",node="frozen"}', value: 1}
+          - {labels: '{alertname="ComponentUnhealthy",node="master"}', value: 1}
+          - {labels: '{alertname="ApiUnavailable"}', value: 1}
 
   # The status is missing for 20 minutes, is renewed for 20, and then stays as it is.
   - interval: 1m
