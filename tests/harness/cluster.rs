@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use castrum_config::blueprint::{Access, Blueprint, Group, Limits, PreflightConfig, Site, StackConfig};
+use castrum_config::blueprint::{
+    Access, Alerts, Blueprint, Group, Limits, PreflightConfig, Site, StackConfig,
+};
 use castrum_config::stack::Stack;
 use castrum_model::manifest::Blob;
 use castrum_model::names::{Digest, ResourceKind, Role, SiteName};
@@ -69,6 +71,7 @@ impl Cluster {
             access: Access::default(),
             state: None,
             backup: None,
+            alerts: Alerts::default(),
         };
         Self { blueprint, stack, record }
     }

@@ -55,6 +55,8 @@ pub struct Blueprint {
     /// The scheduled backups. `None` means that no backup leaves the cluster by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSettings>,
+    #[serde(default, skip_serializing_if = "Alerts::is_empty")]
+    pub alerts: Alerts,
 }
 
 impl Blueprint {
@@ -206,6 +208,43 @@ pub struct CustomCheck {
 pub struct PreflightConfig {
     /// The preflight checks whose failures are only warnings.
     pub ignored: BTreeSet<PreflightCategory>,
+}
+
+/// The blueprint's `alerts` section.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Alerts {
+    pub webhook: Option<AlertTarget>,
+    pub heartbeat: Option<AlertTarget>,
+}
+
+impl Alerts {
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Each field with its key.
+    pub fn targets(&self) -> [(&'static str, Option<&AlertTarget>); 2] {
+        [("webhook", self.webhook.as_ref()), ("heartbeat", self.heartbeat.as_ref())]
+    }
+}
+
+/// The destination of notifications.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum AlertTarget {
+    Url(String),
+    /// The reference to a URL: `env:NAME` or `file:PATH`.
+    Secret(String),
+}
+
+impl AlertTarget {
+    /// The text for plans and the state. A URL appears as its digest, because it may contain a token.
+    pub fn redacted(&self) -> String {
+        match self {
+            Self::Url(url) => Digest::of(url.as_bytes()).to_string(),
+            Self::Secret(reference) => reference.clone(),
+        }
+    }
 }
 
 /// The blueprint's `stack` section: the selected stack and its settings.

@@ -322,6 +322,7 @@ impl<'a> Validator<'a> {
             access: raw.access.clone(),
             state: raw.state.clone(),
             backup: raw.backup.clone(),
+            alerts: raw.alerts.clone(),
         })
     }
 }

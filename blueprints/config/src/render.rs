@@ -780,7 +780,7 @@ mod tests {
 
     fn renderer(blueprint: &Blueprint, files: &StackFiles) -> Result<Renderer, RenderError> {
         let stack = Stack::read(files).expect("a valid stack").without_disabled(&blueprint.stack);
-        let stack = stack.with_backup(blueprint.backup.clone());
+        let stack = stack.with_backup(blueprint.backup.clone()).with_alerts(blueprint.alerts.clone());
         let unpinned = ComponentInputs::default();
         let inputs = RenderInputs {
             os_update: None,
@@ -814,6 +814,16 @@ mod tests {
         assert_eq!(live_files("a/b: |\n  text\n"), Ok([("a/b".to_owned(), "text\n".to_owned())].into()));
         assert_eq!(live_files("# Only a comment.\n"), Ok(BTreeMap::new()));
         assert!(live_files("- a\n").unwrap_err().to_string().contains("the template `listing`"));
+    }
+
+    #[test]
+    fn alerts_section_renders_with_urls_and_with_secrets() {
+        let files = crate::stacks::files("kubernetes").unwrap();
+        for target in [json!({ "url": "https://example.org" }), json!({ "secret": "env:URL" })] {
+            let alerts = serde_json::from_value(json!({ "webhook": target, "heartbeat": target })).unwrap();
+            let blueprint = Blueprint { alerts, ..blueprint() };
+            assert_eq!(renderer(&blueprint, &files).unwrap().check_templates(&blueprint), Ok(()));
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! errors at once.
 
 mod add_ons;
+mod alerts;
 mod backup;
 mod changes;
 mod commands;
@@ -38,7 +39,7 @@ use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::blueprint::Blueprint;
+use crate::blueprint::{Alerts, Blueprint};
 
 pub use backup::{BackupScripts, ScriptKind};
 pub use changes::{ChangeClass, Reversibility};
@@ -91,6 +92,8 @@ pub struct Stack {
     pub disabled: BTreeMap<ComponentName, Component>,
     /// The blueprint's `backup` section, which [`Stack::with_backup`] adds.
     backup: Option<BackupSettings>,
+    /// The blueprint's `alerts` section, which [`Stack::with_alerts`] adds.
+    pub alerts: Alerts,
     /// The path of each `component.yaml`.
     pub(crate) component_files: BTreeMap<ComponentName, String>,
     /// The boot wave of each component, starting at 1: one more than the highest wave of its dependencies.
@@ -475,6 +478,7 @@ impl Stack {
             components: document.components,
             disabled: BTreeMap::new(),
             backup: None,
+            alerts: Alerts::default(),
             component_files,
             waves,
             templates,

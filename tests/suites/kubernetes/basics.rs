@@ -43,10 +43,7 @@ fn cluster_has_what_charts_expect() {
     let world = TestCluster::kubernetes("basics", SMALL);
     world.set("groups.public.openPorts", json!(["8080/tcp"]));
     world.set("stack.settings.prometheus.scrapeSeconds", json!(10));
-    world.set(
-        "stack.settings.alertmanager.receivers",
-        json!([{ "name": "chat", "webhook_configs": [{ "url": WEBHOOK_URL }] }]),
-    );
+    world.set("alerts.webhook", json!(WEBHOOK_URL));
     fs::write(world.dir().join("login"), format!("puller:{MIRROR_PASSWORD}\n")).expect("the file is written");
     apply(&world);
 

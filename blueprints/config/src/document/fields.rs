@@ -1,5 +1,6 @@
 //! The table of blueprint fields, which drives parsing, the JSON schema, `explain` and `fmt`.
 
+mod alerts;
 mod backup;
 mod host;
 
@@ -192,6 +193,7 @@ pub(crate) static BLUEPRINT: Record = Record {
             example: "{ url: \"s3://our-clusters/demo\" }",
         },
         backup::BACKUP_FIELD,
+        alerts::ALERTS_FIELD,
     ],
 };
 

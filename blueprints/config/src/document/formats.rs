@@ -83,6 +83,8 @@ pub(crate) enum StringFormat {
     Secret,
     /// Like `Secret`, but another service has issued the value, so it cannot be generated.
     Credential,
+    /// A `Url` that may contain a token, or a `Credential` whose value is such a URL.
+    SecretUrl,
     /// A cron expression.
     Schedule,
     /// The URL of an HTTP proxy, without credentials.
@@ -298,6 +300,11 @@ impl StringFormat {
                 "^(env:[A-Za-z_][A-Za-z0-9_]*|file:[^\\u0000-\\u001f\\u007f]{1,1024})$",
                 "write `env:NAME` or `file:PATH`, never the secret itself",
             ),
+            Self::SecretUrl => (
+                "a URL or a secret reference",
+                "^(https?://[!-?A-~]+|env:[A-Za-z_][A-Za-z0-9_]*|file:[^\\u0000-\\u001f\\u007f]{1,1024})$",
+                "write `env:NAME`, `file:PATH`, or an `https://` or `http://` URL without spaces or `@`",
+            ),
             Self::Schedule => (
                 "a schedule",
                 "^[ -~]{1,200}$",
@@ -420,6 +427,7 @@ impl StringFormat {
             Self::Credential => {
                 matches!(parse_secret(text), Some(SecretSource::Env(_) | SecretSource::File(_)))
             }
+            Self::SecretUrl => Self::Url.accepts(text) || Self::Credential.accepts(text),
             Self::Schedule => is_schedule(text),
             Self::Image => matches_charset(text, 512, alphanumeric, |b| dotted(b) || b":/@".contains(&b)),
         }

@@ -24,7 +24,8 @@ use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
 use super::types::{Presence, Record, Shape};
 use crate::blueprint::{
-    Access, CustomCheck, Limits, PreflightConfig, SourceOverride, StackConfig, StateBackendConfig,
+    Access, AlertTarget, Alerts, CustomCheck, Limits, PreflightConfig, SourceOverride, StackConfig,
+    StateBackendConfig,
 };
 use crate::host::HostConfig;
 use crate::open_port::OpenPort;
@@ -51,6 +52,7 @@ pub(crate) struct RawBlueprint {
     pub(crate) access: Access,
     pub(crate) state: Option<StateBackendConfig>,
     pub(crate) backup: Option<BackupSettings>,
+    pub(crate) alerts: Alerts,
 }
 
 /// A site as written.
@@ -248,6 +250,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         access: Access { authorized_keys: view.record("access").texts("authorizedKeys") },
         state: read_state(view.record("state")),
         backup: read_backup(view.record("backup")),
+        alerts: read_alerts(view.record("alerts")),
     };
     ssh::with_defaults(view, blueprint)
 }
@@ -255,6 +258,13 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
 /// Returns no settings if the section has a wrong type, which has already been reported.
 fn read_host_settings(parent: View<'_>) -> HostConfig {
     parent.node("host").and_then(value).and_then(|host| serde_json::from_value(host).ok()).unwrap_or_default()
+}
+
+fn read_alerts(alerts: View<'_>) -> Alerts {
+    let target = |text: String| {
+        if parse_secret(&text).is_some() { AlertTarget::Secret(text) } else { AlertTarget::Url(text) }
+    };
+    Alerts { webhook: alerts.owned("webhook").map(target), heartbeat: alerts.owned("heartbeat").map(target) }
 }
 
 fn read_image(image: View<'_>) -> Option<ImageSource> {

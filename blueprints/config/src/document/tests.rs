@@ -396,6 +396,8 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("state.endpoint", "b/p\"", "b/p\", endpoint: \"https://h\""),
         ("state.region", "b/p\"", "b/p\", region: north"),
         ("state.lease", "b/p\"", "b/p\", lease: 9s"),
+        ("alerts.webhook", "groups:", "alerts: { webhook: https://h }\ngroups:"),
+        ("alerts.heartbeat", "groups:", "alerts: { heartbeat: env:URL }\ngroups:"),
         ("backup.to", "s3://safe", "s3://other"),
         ("backup.endpoint", "s3://safe", "s3://safe, endpoint: https://h"),
         ("backup.region", "s3://safe", "s3://safe, region: north"),

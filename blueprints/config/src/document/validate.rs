@@ -58,7 +58,12 @@ impl<'a> Walker<'a> {
             (Shape::Map(map), Kind::Map(..)) => self.map(node, map, at),
             (Shape::List(item), Kind::List(..)) => self.list(node, item),
             (Shape::Free, _) => self.free(node, at),
-            (Shape::Text(format @ (StringFormat::Secret | StringFormat::Credential)), _) => {
+            (
+                Shape::Text(
+                    format @ (StringFormat::Secret | StringFormat::Credential | StringFormat::SecretUrl),
+                ),
+                _,
+            ) => {
                 self.secret(node, *format, at);
             }
             (Shape::Map(Map { value: Shape::Text(StringFormat::Secret), .. }), _) => self.report(|path| {

@@ -41,6 +41,7 @@ pub(super) fn constants(
     }
 
     json!({
+        "alerts": stack.alerts,
         "backup": stack.backup_settings(),
         "cluster": { "id": inputs.cluster, "name": inputs.name },
         "component": name,

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::blueprint::{Group, StackConfig};
+use castrum_config::blueprint::{AlertTarget, Group, StackConfig};
 use castrum_config::stack::{CheckTemplate, Component, DataDirectory, Reversibility, Source, Stack};
 use castrum_model::names::{ComponentName, Digest, GroupName, Role};
 use schemars::JsonSchema;
@@ -204,7 +204,7 @@ fn component_config(
     }
 }
 
-/// The values of other components, of node groups and of the `backup` section that the templates of the component `name` read.
+/// The values of other components, of node groups and of the sections `backup` and `alerts` that the templates of the component `name` read.
 fn inputs(
     stack: &Stack,
     name: &ComponentName,
@@ -245,6 +245,12 @@ fn inputs(
         let section = json!(stack.backup_settings());
         for field in ["to", "endpoint", "region", "credentials", "schedule", "verify", "keep"] {
             inputs.insert(format!("backup.{field}"), section[field].clone());
+        }
+    }
+
+    if read.contains("alerts") {
+        for (field, target) in stack.alerts.targets() {
+            inputs.insert(format!("alerts.{field}"), json!(target.map(AlertTarget::redacted)));
         }
     }
 

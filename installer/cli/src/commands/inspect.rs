@@ -44,6 +44,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     let cluster = view(&context.stack, &inspection);
     note(&context.platform().version_notes(cluster.record));
     note(&inspection.warnings());
+    note(ops::receiver_warning(&context));
 
     let only: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     // During a run, nodes are expected to boot and restart.

@@ -34,7 +34,7 @@ pub use inspect::explain::{explain_settings, explain_stack_setting};
 pub use inspect::journal::{JournalWatch, find_run, journal_project, read_events};
 pub use inspect::logs::{LogLine, LogQuery, search_logs};
 pub use inspect::monitoring::{
-    Alert, AlertStatus, ClusterUsage, NodeUsage, Usage, cluster_usage, list_alerts,
+    Alert, AlertStatus, ClusterUsage, NodeUsage, Usage, cluster_usage, list_alerts, receiver_warning,
 };
 pub use inspect::objects::list_objects;
 pub use inspect::sbom::{Sbom, sbom};

@@ -50,6 +50,16 @@ tests:
       - {expr: *firing, eval_time: 60m, exp_samples: []}
       - {expr: *firing, eval_time: 75m, exp_samples: *stale}
 
+  # The heartbeat stops without an API server, and without a leader.
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="kube-apiserver"}', values: 1 0 1 1}
+      - {series: 'etcd_server_has_leader{job="etcd"}', values: 1 1 0 0}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 0m, exp_samples: [{labels: '{alertname="Watchdog"}', value: 1}]}
+      - {expr: *firing, eval_time: 1m, exp_samples: []}
+      - {expr: *firing, eval_time: 3m, exp_samples: [{labels: '{alertname="EtcdNoLeader"}', value: 1}]}
+
   - interval: 1m
     input_series:
       - {series: 'castrum_backup_problem{kind="backup-failed",subject="shop/db",message="cause 1"}', values: 1+0x2}

@@ -96,11 +96,20 @@ pub async fn cluster_usage(context: &Context) -> Result<ClusterUsage, Error> {
     Ok(ClusterUsage { cpu, memory, disk })
 }
 
-/// The alerts that are firing, including silenced and inhibited ones.
+/// A line that warns if the cluster's alerts reach nobody; otherwise empty.
+pub fn receiver_warning(context: &Context) -> &'static str {
+    if context.environment().has_machines() && context.stack.lacks_alert_receiver(&context.blueprint.stack) {
+        "warning: alerts reach nobody; add `alerts: { webhook: URL }` to the blueprint\n"
+    } else {
+        ""
+    }
+}
+
+/// The alerts that are firing, including silenced and inhibited ones, but not the heartbeat.
 pub async fn list_alerts(context: &Context) -> Result<Vec<Alert>, Error> {
     AdminRouter::connect(context, &[KubernetesComponent::Alertmanager])
         .await?
-        .get("/alertmanager/api/v2/alerts", &[])
+        .get("/alertmanager/api/v2/alerts", &[("filter", r#"severity!="heartbeat""#)])
         .await
 }
 

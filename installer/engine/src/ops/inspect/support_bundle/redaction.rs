@@ -52,7 +52,7 @@ pub(super) fn blueprint(blueprint: &Blueprint, base_dir: &Path, secrets: &mut BT
                 secrets.insert(text);
             }
             *value = OMITTED.into();
-        } else if text.contains("://") && text.contains(['@', '?']) {
+        } else if text.contains("://") && (text.contains(['@', '?']) || keys.first() == Some(&"alerts")) {
             secrets.insert(text);
         }
     });

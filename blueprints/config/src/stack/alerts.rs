@@ -1,0 +1,109 @@
+//! Passes the blueprint's `alerts` section to the stack, and checks it against Alertmanager's own settings.
+
+use castrum_model::names::ComponentName;
+use serde_json::{Value, json};
+
+use super::KubernetesComponent::{Alertmanager, Prometheus};
+use super::Stack;
+use crate::blueprint::{Alerts, StackConfig};
+use crate::document::{Code, Problem};
+
+impl Stack {
+    /// Provides the template variable `alerts`, and gives the section's secrets to Alertmanager.
+    #[must_use]
+    pub fn with_alerts(self, alerts: Alerts) -> Self {
+        Self { alerts, ..self }
+    }
+
+    /// Whether the component `name` connects to the URLs of the `alerts` section.
+    pub(super) fn uses_alert_targets(&self, name: &ComponentName) -> bool {
+        !self.alerts.is_empty() && name.as_str() == Alertmanager.as_str()
+    }
+
+    /// Whether the cluster raises alerts that reach nobody.
+    pub fn lacks_alert_receiver(&self, config: &StackConfig) -> bool {
+        let mut keys = receivers(config).iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
+        let has_receiver = self.alerts.webhook.is_some() || keys.any(|key| key.ends_with("_configs"));
+        self.sends_alerts() && !has_receiver
+    }
+
+    /// Rejects an `alerts` section that no component would act on, and the setting that `alerts.webhook` replaces.
+    pub fn check_alerts(&self, config: &StackConfig) -> Option<Problem> {
+        if !self.sends_alerts() {
+            return (!self.alerts.is_empty()).then(|| Problem {
+                keys: vec!["alerts".to_owned()],
+                code: Code::Conflict,
+                message: "`alerts` needs the Kubernetes stack's `prometheus` and `alertmanager`".to_owned(),
+                hint: Some("enable both components in `stack.settings`, or remove the section".to_owned()),
+            });
+        }
+
+        let [receiver] = receivers(config) else { return None };
+        (self.alerts.webhook.is_none() && is_only_a_chat_url(receiver)).then(|| Problem {
+            keys: ["stack", "settings", "alertmanager", "receivers"].map(str::to_owned).into(),
+            // This code keeps the URL out of the error's excerpt.
+            code: Code::BadSecret,
+            message: "`alerts.webhook` replaces a receiver that has only the URL of a chat".to_owned(),
+            hint: Some("write `alerts: { webhook: \"env:NAME\" }` at the top level instead".to_owned()),
+        })
+    }
+
+    fn sends_alerts(&self) -> bool {
+        self.runs(Prometheus) && self.runs(Alertmanager)
+    }
+}
+
+fn receivers(config: &StackConfig) -> &[Value] {
+    let settings = config.settings.get(Alertmanager.as_str());
+    settings.and_then(|settings| settings.get("receivers")?.as_array()).map_or(&[], Vec::as_slice)
+}
+
+fn is_only_a_chat_url(receiver: &Value) -> bool {
+    let chat = &receiver["slack_configs"][0];
+    let with_only = |key: &str| json!({ "name": receiver["name"], "slack_configs": [{ key: chat[key] }] });
+    ["api_url", "api_url_file"].map(with_only).contains(receiver)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::check::check;
+    use crate::document::read;
+    use crate::stacks;
+
+    fn load(alerts: &str, settings: &str) -> (Stack, StackConfig) {
+        let text = format!(
+            "apiVersion: castrum/v1\nname: demo\nsites: {{ here: {{ provider: sim }} }}\n\
+             groups: {{ masters: {{ role: master }} }}\nalerts: {{ {alerts} }}\n\
+             stack: {{ name: kubernetes, settings: {{ alertmanager: {{ {settings} }} }} }}\n"
+        );
+        let blueprint = check(&read("test.yaml", text.as_bytes())).unwrap().blueprint;
+        let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
+        (stack.without_disabled(&blueprint.stack).with_alerts(blueprint.alerts), blueprint.stack)
+    }
+
+    #[test]
+    fn heartbeat_and_empty_receiver_do_not_count_as_receivers() {
+        for (alerts, settings, is_lacking) in [
+            ("heartbeat: 'env:A'", "receivers: [{ name: a }]", true),
+            ("webhook: 'env:A'", "", false),
+            ("", "receivers: [{ name: a, email_configs: [{ to: b }] }]", false),
+            ("", "enabled: false", false),
+        ] {
+            let (stack, config) = load(alerts, settings);
+            assert_eq!(stack.lacks_alert_receiver(&config), is_lacking, "{alerts} {settings}");
+        }
+    }
+
+    #[test]
+    fn unused_section_and_replaced_receiver_are_rejected() {
+        for (alerts, settings, code) in [
+            ("webhook: 'env:A'", "enabled: false", Some(Code::Conflict)),
+            ("", "receivers: [{ name: a, slack_configs: [{ api_url: b }] }]", Some(Code::BadSecret)),
+            ("", "receivers: [{ name: a, slack_configs: [{ api_url: b, title: c }] }]", None),
+        ] {
+            let (stack, config) = load(alerts, settings);
+            assert_eq!(stack.check_alerts(&config).map(|problem| problem.code), code, "{settings}");
+        }
+    }
+}
