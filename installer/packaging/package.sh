@@ -58,7 +58,7 @@ install_tree() {
         mkdir -p "$(dirname "$prefix/${completions[$shell]}")"
         "$binaries/castrum" completion "$shell" >"$prefix/${completions[$shell]}"
     done
-    install -D -m 644 -t "$prefix/share/doc/castrum" "$repository"/{LICENSE,blueprints/examples/castrum-watch.service}
+    install -D -m 644 -t "$prefix/share/doc/castrum" "$repository"/{LICENSE,docs/runbooks.md,blueprints/examples/castrum-watch.service}
     examples | while read -r file; do
         install -D -m 644 "$repository/blueprints/$file" "$prefix/share/castrum/$file"
     done
@@ -67,7 +67,7 @@ install_tree() {
 # Keeps files that others have added, such as a third-party provider.
 uninstall_tree() {
     local prefix=$1
-    for file in bin/castrum "${programs[@]/#/libexec/castrum/}" "${cross_built[@]/#/libexec/castrum/}" "${completions[@]}" share/doc/castrum/{LICENSE,castrum-watch.service}; do
+    for file in bin/castrum "${programs[@]/#/libexec/castrum/}" "${cross_built[@]/#/libexec/castrum/}" "${completions[@]}" share/doc/castrum/{LICENSE,runbooks.md,castrum-watch.service}; do
         rm -f "$prefix/$file"
     done
     rm -f "$prefix"/share/man/man1/castrum{,-*}.1

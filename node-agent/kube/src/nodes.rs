@@ -5,8 +5,8 @@
 //!
 //! A provider ID cannot change. So if a lost instance has a successor, its Node is deleted, and the kubelet registers again.
 
-mod stopped_pods;
 mod admission;
+mod stopped_pods;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -8,7 +8,7 @@ mod health;
 pub(crate) mod output;
 mod removal;
 mod repair;
-mod runbook;
+pub(crate) mod runbook;
 mod shutdown;
 
 use std::fs;
@@ -35,6 +35,7 @@ pub(crate) const SETUP: &[Scenario] = &[
 fn cluster_survives_its_bad_days() {
     const TEARDOWN: &[Scenario] = &[teardown("destroy", &TestCluster::destroy_ok)];
     let world = cluster("outages");
+    alerts::configure(&world);
     repair::configure(&world);
 
     let scenarios = [

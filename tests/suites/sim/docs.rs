@@ -102,6 +102,27 @@ fn every_invariant_and_requirement_names_a_test() {
 }
 
 #[test]
+fn every_alert_links_to_its_runbook_and_every_runbook_has_an_alert() {
+    let rules = read("blueprints/stacks/kubernetes/prometheus/default-rules.yaml.hbs");
+    let mut alerts = BTreeSet::new();
+    for (name, rule) in rules.split("- alert: ").skip(1).filter_map(|rule| rule.split_once('\n')) {
+        let link = rule.lines().find(|line| line.contains("runbook_url:")).unwrap_or_default();
+        assert!(link.ends_with(&format!("#{}\"", name.to_lowercase())), "{name} links to `{link}`");
+        alerts.insert(name);
+    }
+
+    let page = read("docs/runbooks.md");
+    let mut runbooks = BTreeSet::new();
+    for (name, text) in page.split("\n## ").skip(1).filter_map(|section| section.split_once('\n')) {
+        assert!(!commands(text).is_empty(), "the runbook of {name} has no command");
+        runbooks.insert(name);
+    }
+
+    assert!(alerts.contains("NodeDown"), "{alerts:?}");
+    assert_eq!(alerts, runbooks);
+}
+
+#[test]
 fn exit_codes_match_the_source() {
     let source = [read("installer/cli/src/exit.rs"), read("installer/engine/src/error.rs")].concat();
     let values = source.lines().filter_map(|line| line.split(" = ").nth(1));

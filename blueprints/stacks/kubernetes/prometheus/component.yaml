@@ -34,6 +34,10 @@ settings:
     type: integer
     min: 64
     default: 1024
+  runbookUrl:
+    description: The location of the runbooks that alerts link to, such as the URL of your copy.
+    default: docs/runbooks.md
+    schema: {type: string, pattern: "^[A-Za-z0-9:/._~%?=&+-]+$"}
   rules:
     description: Additional rule groups, as under `groups` in a Prometheus rule file.
     default: []

@@ -87,4 +87,5 @@ tests:
           - exp_labels: {kind: backup-overdue, subject: shop/db, severity: critical}
             exp_annotations:
               summary: A scheduled backup is missing. Run `castrum backup create`, which names any obstacle.
+              runbook_url: docs/runbooks.md#backupoverdue
               description: "cause 2 "

@@ -291,7 +291,8 @@ fn views_render_an_empty_cluster() {
 fn status_warns_about_expiring_certificates() {
     let mut case = small();
     let year = 365 * 86_400_000;
-    for (days, expected) in [(183, ""), (181, "expires in 181d"), (1, "expires in 1d 0h"), (0, "has expired")] {
+    for (days, expected) in [(183, ""), (181, "expires in 181d"), (1, "expires in 1d 0h"), (0, "has expired")]
+    {
         let now = Timestamp(NOW.0 - 600_000 + year - days * 86_400_000);
         let text = status_text(&case.cluster(), "cluster.yaml", &Opts { now, ..opts(110) });
         assert_eq!(text.contains("certificate"), !expected.is_empty(), "{text}");
@@ -312,7 +313,10 @@ fn status_warns_about_expiring_certificates() {
 
     let now = NOW.plus(9 * year + year / 2);
     let text = status_text(&case.cluster(), "cluster.yaml", &Opts { now, ..opts(110) });
-    assert!(text.contains("a CA of the cluster expires in") && text.contains("castrum keys rotate"), "{text}");
+    assert!(
+        text.contains("a CA of the cluster expires in") && text.contains("castrum keys rotate"),
+        "{text}"
+    );
 
     case.observed.nodes.clear();
     assert!(!status_text(&case.cluster(), "cluster.yaml", &opts(110)).contains("certificate"));
