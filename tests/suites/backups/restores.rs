@@ -8,6 +8,7 @@ use castrum_tests::backups::mount_pool;
 use super::app::{App, IDLE, files_of};
 use super::{EXT4_NODE, FAILED, POOL_SIZE, REFUSED, XFS_NODE, records, run};
 use crate::kubernetes::assert_printed;
+use crate::outages::runbook::approved_repair;
 use crate::volumes::{POOL, run_files_script_in};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, ok_if, poll_until};
 
@@ -148,7 +149,7 @@ pub fn damaged_backup_neither_overwrites_nor_starts_a_pod(world: &TestCluster) {
     assert_eq!(app.backups().len(), 1);
     assert_eq!(app.pod_field(".spec.nodeName"), "");
 
-    run(world, "backup cancel --yes", 0, "cancelled");
+    run(world, &approved_repair("RestoreUnfinished").join(" "), 0, "cancelled");
     app.await_ready();
 
     // The pod now runs on an empty successor of the claim.

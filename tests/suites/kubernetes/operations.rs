@@ -12,6 +12,7 @@ use super::workloads::{self, SYSTEM_IMAGE};
 use super::{apply, await_log_line, await_ready_nodes, printed, second_apply_changes_nothing};
 use crate::e2e::backup::{backup_for, name_of, take_backup};
 use crate::e2e::recover::{UserSshKey, delete_local_state, recover};
+use crate::outages::runbook::approved_repair;
 use crate::world::{
     SETTLE_TIMEOUT, SMALL, Scenario, TestCluster, ok_if, poll_until, run_scenarios, scenario, setup, teardown,
 };
@@ -242,7 +243,7 @@ fn rotation_keeps_secrets_and_revokes_kubeconfigs(world: &TestCluster) {
     let old_admin = ["--insecure", "--cert", admin_certificate(world), &url];
     assert_eq!(curl(world, &old_admin).status, 200);
     let old_key = workloads::assert_secret_is_encrypted(world);
-    world.run_ok(&["keys", "rotate", "--yes"]);
+    world.run_ok(&approved_repair("AuthorityExpiresSoon"));
     assert_eq!(curl(world, &old_admin).status, 401);
     assert_ne!(workloads::assert_secret_is_encrypted(world), old_key);
     assert_workloads_work(world, "after-rotation");

@@ -1,0 +1,88 @@
+//! Alerts reach the blueprint's receivers, and their runbooks work.
+
+use std::fs;
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::{MASTERS, await_healthy, runbook};
+use crate::world::{Scenario, TestCluster, poll_until, scenario};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    scenario("alert", &stopped_node_agent_is_reported_and_repaired),
+    scenario("runbooks", &other_runbooks_run),
+];
+
+/// Each master has its own receiver on this loopback port, because no other address is known before the first `apply`.
+const PORT: u16 = 18099;
+const REQUEST_LOG: &str = "/run/receiver.log";
+const TIMEOUT: Duration = Duration::from_mins(4);
+const ALERT: &str = "NodeAgentDown";
+const NODE: &str = "agents-1";
+
+pub(super) fn configure(world: &TestCluster) {
+    let url = format!("http://127.0.0.1:{PORT}");
+    fs::write(world.dir().join("chat-url"), format!("{url}/chat\n")).expect("the file is written");
+    world.set("alerts", json!({ "webhook": "file:chat-url", "heartbeat": format!("{url}/heartbeat") }));
+}
+
+/// The receivers on the masters. Dropping them also undoes the fault.
+struct Receivers<'a>(&'a TestCluster);
+
+impl<'a> Receivers<'a> {
+    fn start(world: &'a TestCluster) -> Self {
+        let script = include_str!("receiver.py");
+        let command = format!(
+            "cat >/run/receiver.py <<'END'\n{script}END\n: >{REQUEST_LOG}\n\
+             systemd-run --collect --unit=receiver -p StandardOutput=append:{REQUEST_LOG} python3 /run/receiver.py {PORT}"
+        );
+        for master in MASTERS {
+            world.exec(master, &command);
+        }
+        Self(world)
+    }
+
+    fn requests(&self, path: &str) -> Vec<String> {
+        let logs = MASTERS.map(|master| self.0.exec(master, &format!("cat {REQUEST_LOG}"))).join("\n");
+        logs.lines().filter(|line| line.starts_with(path)).map(str::to_owned).collect()
+    }
+
+    fn await_requests(&self, count: usize, path: &str, texts: &[&str]) {
+        poll_until(TIMEOUT, &format!("{count} requests to {path} with {texts:?}"), || {
+            let requests = self.requests(path);
+            let matching = requests.iter().filter(|request| texts.iter().all(|text| request.contains(text)));
+            if matching.count() >= count { Ok(()) } else { Err(requests.join("\n")) }
+        });
+    }
+}
+
+impl Drop for Receivers<'_> {
+    fn drop(&mut self) {
+        self.0.exec(NODE, "systemctl start castrum-agent || true");
+        for master in MASTERS {
+            self.0.exec(master, "systemctl stop receiver || true");
+        }
+    }
+}
+
+fn stopped_node_agent_is_reported_and_repaired(world: &TestCluster) {
+    let receivers = Receivers::start(world);
+    world.exec(NODE, "systemctl stop castrum-agent");
+
+    receivers.await_requests(2, "/heartbeat", &["Watchdog"]);
+    receivers.await_requests(1, "/chat", &["NodeAgentDown is firing", NODE, "runbooks.md#nodeagentdown"]);
+
+    runbook::run(world, ALERT, NODE);
+    await_healthy(world);
+    receivers.await_requests(1, "/chat", &["NodeAgentDown is resolved", NODE]);
+
+    // Each master may send the first heartbeat, so only one more proves that it repeats.
+    receivers.await_requests(MASTERS.len() + 1, "/heartbeat", &["Watchdog"]);
+    assert!(!receivers.requests("/chat").concat().contains("Watchdog"));
+    assert!(!receivers.requests("/heartbeat").concat().contains(ALERT));
+}
+
+fn other_runbooks_run(world: &TestCluster) {
+    runbook::run_others(world, ALERT, MASTERS[0]);
+    await_healthy(world);
+}

@@ -1,0 +1,41 @@
+//! Reads commands from `docs/runbooks.md`, so that the tests run what an operator would.
+
+use std::collections::BTreeSet;
+
+use crate::world::TestCluster;
+
+const PAGE: &str = include_str!("../../../docs/runbooks.md");
+
+/// Runs the commands of the alert's first block, which need no approval. Each must succeed.
+pub(crate) fn run(world: &TestCluster, alert: &str, node: &str) {
+    for line in block(alert, 0).lines() {
+        world.run_ok(&arguments(&line.replace("NODE", node)));
+    }
+}
+
+/// Runs the first blocks of all alerts other than `skipped`, and each distinct command once.
+pub(super) fn run_others(world: &TestCluster, skipped: &str, node: &str) {
+    let alerts = PAGE.lines().filter_map(|line| line.strip_prefix("## ")).filter(|alert| *alert != skipped);
+
+    let mut seen = BTreeSet::new();
+    for line in alerts.flat_map(|alert| block(alert, 0).lines()) {
+        if seen.insert(line) {
+            world.run_ok(&arguments(&line.replace("NODE", node)));
+        }
+    }
+}
+
+/// The arguments of the command in the alert's second block, followed by `--yes`.
+pub(crate) fn approved_repair(alert: &str) -> Vec<&'static str> {
+    [arguments(block(alert, 1)), vec!["--yes"]].concat()
+}
+
+fn block(alert: &str, index: usize) -> &'static str {
+    let section = PAGE.split("\n## ").find(|section| section.lines().next() == Some(alert));
+    let block = section.and_then(|section| section.split("```sh\n").nth(index + 1)?.split("```").next());
+    block.unwrap_or_else(|| panic!("the runbook of {alert} has no block {index}"))
+}
+
+fn arguments(line: &str) -> Vec<&str> {
+    line.strip_prefix("castrum ").expect("a command of the CLI").split_whitespace().collect()
+}
