@@ -110,7 +110,10 @@ fn app_containers(world: &TestCluster) -> String {
 
 /// The certificate that a new connection gets, in PEM.
 fn served_certificate(world: &TestCluster, node: &str, port: u16) -> Result<String, String> {
-    let script = format!("timeout 10 openssl s_client -connect {}:{port} </dev/null | openssl x509", world.address(node));
+    let script = format!(
+        "timeout 10 openssl s_client -connect {}:{port} </dev/null | openssl x509",
+        world.address(node)
+    );
     let ran = Command::new("sh").args(["-c", &script]).output().expect("`sh` starts");
 
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
