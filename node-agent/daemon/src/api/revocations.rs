@@ -69,7 +69,7 @@ pub async fn follow_revocations(ctx: Arc<Context>) {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => warn!(error = chain(&error), "failed to save the revoked keys"),
                 Err(error) => {
-                    debug!(master = %master.name, error = chain(&error), "failed to poll for revoked keys")
+                    debug!(master = %master.name, error = chain(&error), "failed to poll for revoked keys");
                 }
             }
         }
