@@ -145,7 +145,7 @@ pub struct Context {
     pub artifact_store: Arc<ArtifactStore>,
     tls: Tls,
     pub(crate) peers: Arc<dyn PeerService>,
-    status: watch::Receiver<NodeStatus>,
+    pub(crate) status: watch::Receiver<NodeStatus>,
     pub(crate) cluster: Arc<Cluster>,
     agents: AgentBinaries,
     revoked: RevokedKeys,

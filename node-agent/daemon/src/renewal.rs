@@ -41,6 +41,8 @@ use issuer::IssueError;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a failure, unless a certificate is overdue.
 const RETRY_INTERVAL: Duration = Duration::from_secs(20);
+/// After a rollback or a failed update, the manifest may name another node agent for good.
+const AGENT_UPDATE_TIMEOUT: Duration = Duration::from_mins(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a component's certificates were not renewed.
@@ -67,7 +69,18 @@ pub(crate) struct CertificateReport {
 }
 
 /// Keeps the certificates of the manifest in effect valid. Never returns.
-pub async fn run(context: Arc<Context>, systemd: Systemd, accepted: watch::Receiver<Option<Arc<Manifest>>>) {
+pub async fn run(
+    context: Arc<Context>,
+    systemd: Systemd,
+    mut accepted: watch::Receiver<Option<Arc<Manifest>>>,
+) {
+    // A manifest that names another node agent is about to be replaced, or else this process is. A renewal could then
+    // stop halfway. With a manifest of version 0.1.0, it would also restart every component before the node's drain.
+    let own_binary = context.status.borrow().agent.clone();
+    let update = accepted
+        .wait_for(|manifest| manifest.as_ref().map(|manifest| &manifest.agent.digest) == own_binary.as_ref());
+    drop(tokio::time::timeout(AGENT_UPDATE_TIMEOUT, update).await);
+
     let mut failed_at: Option<Instant> = None;
     loop {
         let manifest = accepted.borrow().clone();
