@@ -151,6 +151,13 @@ impl<'a> EnrollSession<'a> {
             Failure::denied(format!("the keyring has no entry for {node}"))
                 .with_hint("if it joined with a keyring that was lost, run `castrum state recover`")
         })?;
+        if installed.certificate.is_some() && record.is_revoked() {
+            return Err(Failure::denied(format!(
+                "{node} was removed from the cluster, and its key is revoked"
+            ))
+            .with_hint(format!("run `castrum node replace {node}` to wipe the host and add it again")));
+        }
+
         self.write_file(BOOT_FILE, 600, &self.boot_config(&record)).await?;
         self.write_file(AGENT_UNIT_FILE, 644, AGENT_UNIT).await
     }

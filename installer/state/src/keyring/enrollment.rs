@@ -20,6 +20,13 @@ use super::certificate::{NODE_LIFETIME, NodeKey};
 use super::contents::{EnrolledKey, EnrollmentRecord, StoredToken};
 use super::{EnrollError, IssueError, IssuedCertificate, Keyring, NodeIdentity};
 
+impl EnrollmentRecord {
+    /// Whether the node's machine was [revoked](Keyring::revoke), and no successor has a join token yet.
+    pub fn is_revoked(&self) -> bool {
+        self.key.is_none() && self.token_expires == 0
+    }
+}
+
 impl Keyring {
     /// Returns the join token for the user data of `node`, valid until `expires` (Unix seconds).
     ///
