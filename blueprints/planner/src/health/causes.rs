@@ -17,6 +17,9 @@ use crate::desired::Desired;
 use crate::observed::Observed;
 
 const APPLY: &str = "castrum apply";
+/// The commands that only a master may suggest.
+const MASTER_COMMANDS: [&str; 4] =
+    ["castrum backup create", "castrum backup list", "castrum etcd recover", "castrum rollback --os"];
 
 /// A problem that no other problem explains. With several nodes, the texts are those of the first.
 #[derive(Debug, Clone, Default, Serialize, JsonSchema)]
@@ -343,12 +346,15 @@ impl<'a> Analysis<'a> {
         }
     }
 
-    /// The command that `node` suggests in `text`. An agent may suggest only `apply`, or a command about itself.
+    /// The command that `node` suggests in `text`. Only known commands count, because even a master may quote a tenant.
     fn reported_command(&self, node: &NodeName, text: &str) -> Option<String> {
         let command = quoted_command(text)?;
-        let is_about_itself =
-            command.starts_with("castrum node ") && command.split(' ').nth(3) == Some(node.as_str());
-        (self.is_master(node) || is_about_itself || command == APPLY).then(|| command.to_owned())
+        let is_allowed_for_role = if self.is_master(node) {
+            MASTER_COMMANDS.contains(&command)
+        } else {
+            command.strip_prefix("castrum node replace ") == Some(node.as_str())
+        };
+        (is_allowed_for_role || command == APPLY).then(|| command.to_owned())
     }
 }
 

@@ -171,6 +171,7 @@ fn agent_suggests_only_plain_commands_about_itself() {
         ("castrum node replace agents-1 --yes", false),
         ("castrum node logs agents-1 $(id)", false),
         ("castrum node replace masters-1", false),
+        ("castrum node replace agents-1 masters-1 -vy", false),
         ("castrum destroy", false),
     ] {
         let kubelet = failing(&format!("run `{command}`"));
