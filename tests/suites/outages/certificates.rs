@@ -15,7 +15,7 @@ use crate::world::{Scenario, TestCluster, ok_if, poll_until, run_scenarios, scen
 
 const LIFETIME: Duration = Duration::from_mins(8);
 const API_PORT: u16 = 6443;
-const KUBELET_PORT: u16 = 10250;
+pub(crate) const KUBELET_PORT: u16 = 10250;
 /// The components that carry requests or run pods.
 const NEVER_RESTARTED: [&str; 8] =
     ["agent", "api-proxy", "containerd", "coredns", "etcd", "ingress", "keepalived", "kube-apiserver"];
@@ -109,7 +109,7 @@ fn app_containers(world: &TestCluster) -> String {
 }
 
 /// The certificate that a new connection gets, in PEM.
-fn served_certificate(world: &TestCluster, node: &str, port: u16) -> Result<String, String> {
+pub(crate) fn served_certificate(world: &TestCluster, node: &str, port: u16) -> Result<String, String> {
     let script = format!(
         "timeout 10 openssl s_client -connect {}:{port} </dev/null | openssl x509",
         world.address(node)
@@ -120,7 +120,7 @@ fn served_certificate(world: &TestCluster, node: &str, port: u16) -> Result<Stri
     if ran.status.success() { Ok(text(&ran.stdout)) } else { Err(text(&ran.stderr)) }
 }
 
-fn is_valid(world: &TestCluster, pem: &str) -> bool {
+pub(crate) fn is_valid(world: &TestCluster, pem: &str) -> bool {
     world.write("served.crt", pem);
     let mut openssl = Command::new("openssl");
     openssl.args(["x509", "-checkend", "0", "-in"]).arg(world.dir().join("served.crt"));

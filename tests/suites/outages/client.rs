@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
@@ -37,8 +37,13 @@ pub(crate) struct Client {
 
 impl Client {
     pub(crate) fn start(world: &TestCluster) -> Self {
+        Self::start_at(world, virtual_address(world).into())
+    }
+
+    /// Writes to the API server at `api`, for a cluster without a virtual address.
+    pub(crate) fn start_at(world: &TestCluster, api: IpAddr) -> Self {
         let id = format!("client-{}", Timestamp::now().as_millisecond());
-        let address = SocketAddr::from((virtual_address(world), 6443));
+        let address = SocketAddr::new(api, 6443);
         let writer = Writer { id: id.clone(), address, tls: admin_tls(world, address) };
         let ingress = SocketAddr::new(world.address("public-1"), 80);
 

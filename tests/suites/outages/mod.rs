@@ -1,7 +1,7 @@
 //! Causes real outages on Kubernetes with three masters, while a client uses the cluster. `make test-outages` runs them.
 
 mod alerts;
-mod certificates;
+pub(crate) mod certificates;
 pub(crate) mod client;
 mod etcd;
 mod health;

@@ -1,5 +1,7 @@
 //! A cluster that Castrum 0.1.0 created is upgraded with one `apply` of the current build.
 
+mod expired;
+
 use std::process::Command;
 
 use serde_json::{Value, json};
