@@ -32,6 +32,8 @@ const STATE: &str = "/var/lib/castrum/etcd-state";
 const DAMAGED: &str = "/var/lib/castrum/etcd-state/damaged";
 /// The ID of the cluster from which the member has removed itself, until it votes again.
 const REBUILDING: &str = "/var/lib/castrum/etcd-state/rebuilding";
+/// The ID of the cluster in which the member has last served.
+const SERVED_IN: &str = "/var/lib/castrum/etcd-state/served-in";
 /// The address of the peer that has reported this master's removal.
 const REMOVED_BY: &str = "/var/lib/castrum/etcd-state/removed-by";
 /// The ID of the member for which the data directory was last emptied.
@@ -100,6 +102,10 @@ impl Config {
 
 /// Returns once etcd may start. A wait is no error, because `apply` gives up on a unit that keeps failing.
 pub async fn prepare(tls: &TlsFiles, config: &Path) -> Result<()> {
+    if is_bootstrapping() {
+        return Ok(());
+    }
+
     let mut logged = String::new();
     loop {
         // The masters and the certificate can change during a long wait.
@@ -120,6 +126,12 @@ pub async fn prepare(tls: &TlsFiles, config: &Path) -> Result<()> {
         }
         sleep(RETRY).await;
     }
+}
+
+/// Whether this is the first start of an initial member. Its peers wait for it, so asking them would only time out.
+fn is_bootstrapping() -> bool {
+    let has_started_before = [DATA, INITIALIZED, STATE].iter().any(|path| Path::new(path).exists());
+    !has_started_before && std::env::var("ETCD_INITIAL_CLUSTER_STATE").is_ok_and(|state| state == "new")
 }
 
 async fn advance(etcd: &Etcd, config: &Config) -> Result<Verdict> {
@@ -147,6 +159,14 @@ async fn advance(etcd: &Etcd, config: &Config) -> Result<Verdict> {
         set_data_aside(&own.id)?;
     } else if has_lost_data() || Path::new(DAMAGED).exists() {
         ensure!(may_rebuild, REMOVED);
+
+        // The restore that is still due on this master needs the member ID that a rebuild would remove.
+        let are_peers_restored = fs::read_to_string(SERVED_IN).is_ok_and(|id| id != list.header.cluster_id);
+        ensure!(
+            !are_peers_restored,
+            "the other masters were restored; run `castrum apply` to restore this one"
+        );
+
         // Under its old ID, an empty member would have forgotten its votes.
         write(REBUILDING, &list.header.cluster_id)?;
         etcd.at(peer).remove(&own.id).await?;
@@ -210,6 +230,7 @@ fn set_data_aside(new_id: &str) -> Result<()> {
     }
 
     remove(INITIALIZED)?;
+    remove(SERVED_IN)?;
     remove(DAMAGED)?;
     write(JOINED_AS, new_id)
 }
@@ -217,6 +238,11 @@ fn set_data_aside(new_id: &str) -> Result<()> {
 /// Promotes a member that has rebuilt itself. Fails if it does not catch up in time; the next start continues.
 pub async fn finish(etcd: &Etcd, config: &Path) -> Result<()> {
     remove(DAMAGED)?;
+
+    // An expired certificate or a full disk must not stop a member that has started.
+    if let Err(error) = etcd.status().await.and_then(|status| write(SERVED_IN, &status.header.cluster_id)) {
+        tracing::warn!("failed to record the ID of the etcd cluster: {error:#}");
+    }
     if !Path::new(REBUILDING).exists() {
         return Ok(());
     }
