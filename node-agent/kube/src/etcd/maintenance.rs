@@ -32,10 +32,15 @@ fn is_turn_of(id: &str, members: &[Member], unix_seconds: u64) -> bool {
     turn == Some(rank) && unix_seconds % TURN_SECONDS < START_WINDOW_SECONDS
 }
 
-/// Whether the member `id` disarms the alarm: its own, or one that a removed member has left behind.
+/// Whether the member `id` disarms the alarm: its own NOSPACE, or any that a removed member has left behind.
 fn is_responsible(id: &str, members: &[Member], alarm: &Alarm) -> bool {
-    alarm.alarm == "NOSPACE"
-        && (alarm.member_id == id || members.iter().all(|member| member.id != alarm.member_id))
+    let is_left_behind = members.iter().all(|member| member.id != alarm.member_id);
+    if alarm.alarm == "NOSPACE" {
+        return is_left_behind || alarm.member_id == id;
+    }
+
+    // A CORRUPT alarm has no member ID if etcd cannot tell which member is wrong.
+    is_left_behind && !alarm.member_id.is_empty()
 }
 
 async fn defragment(etcd: &Etcd, status: &Status) -> Result<()> {
@@ -73,11 +78,11 @@ async fn reconcile(etcd: &Etcd, quota: u64) -> Result<()> {
     alarms.retain(|alarm| is_responsible(id, &members, alarm));
 
     if !alarms.is_empty() {
-        if !has_room(&status, quota) {
+        if alarms.iter().any(|alarm| alarm.alarm == "NOSPACE") && !has_room(&status, quota) {
             make_room(etcd, &status, quota).await?;
         }
         for alarm in &alarms {
-            tracing::info!("disarming the NOSPACE alarm of member {}", alarm.member_id);
+            tracing::info!("disarming the {} alarm of member {}", alarm.alarm, alarm.member_id);
             etcd.disarm(alarm).await?;
         }
     } else if is_fragmented(&status, quota)
@@ -129,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn corruption_and_the_alarms_of_other_members_are_not_disarmed() {
+    fn member_disarms_its_own_nospace_and_the_alarms_of_removed_members() {
         let disarms = |member_id: &str, alarm: &str| {
             is_responsible(
                 "3",
@@ -139,5 +144,6 @@ mod tests {
         };
         assert!(disarms("3", "NOSPACE") && disarms("removed", "NOSPACE"));
         assert!(!disarms("5", "NOSPACE") && !disarms("3", "CORRUPT"));
+        assert!(disarms("removed", "CORRUPT") && !disarms("", "CORRUPT"));
     }
 }
