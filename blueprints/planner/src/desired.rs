@@ -88,6 +88,8 @@ pub struct Desired {
     pub cloud_init: Arc<BTreeMap<GroupName, Settings>>,
     /// For each node, the rolled-back generation to retry.
     pub retry: BTreeMap<NodeName, u64>,
+    /// The unreachable masters that the operator has confirmed as lost. The run does not wait for them.
+    pub confirmed_lost: BTreeSet<NodeName>,
     /// The public part of the keyring: the certificates and trust roots that nodes should have.
     pub keys: Arc<PublicKeys>,
     /// The sites whose provider is eventually consistent and may briefly omit existing resources.
@@ -449,6 +451,7 @@ pub fn resolve(
             groups().map(|(name, group)| (name.clone(), group.cloud_init.clone())).collect(),
         ),
         retry: BTreeMap::new(),
+        confirmed_lost: BTreeSet::new(),
         keys: Arc::default(),
         eventually_consistent_sites: eventually_consistent.map(|(site, _)| site.clone()).collect(),
         renderer,

@@ -18,6 +18,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 const TIMEOUT: Duration = Duration::from_mins(4);
 const REFUSED: i32 = 24;
+const PARTIAL: i32 = 30;
 const SURVIVOR: &str = "masters-3";
 const LOST: [&str; 2] = ["masters-1", "masters-2"];
 
@@ -116,7 +117,6 @@ fn removed_majority_stops_serving(world: &TestCluster) {
     await_refusal(world, "--confirm-lost masters-1,masters-2");
     assert_status_snapshot(world, "etcd-quorum-lost", "castrum etcd recover");
 
-    // The command would go on to wait for the unreachable masters.
     let recovery = world.start(&["etcd", "recover", "--yes", "--confirm-lost", "masters-1,masters-2"]);
     poll_until(TIMEOUT, "the survivor to serve", || ok_if(header(world, SURVIVOR, "cluster_id").is_some()));
     poll_until(TIMEOUT, "the API to answer", || world.try_kubectl_line("get --raw /readyz"));
@@ -124,7 +124,8 @@ fn removed_majority_stops_serving(world: &TestCluster) {
         let servers = world.exec("agents-1", "cat /var/lib/castrum/live/api-proxy/servers.cfg");
         ok_if(LOST.iter().all(|master| !servers.contains(master)))
     });
-    recovery.kill();
+    let ran = recovery.wait(TIMEOUT);
+    assert_eq!(ran.code, PARTIAL, "{}", ran.tail());
 
     world.heal_partitions();
     for master in LOST {

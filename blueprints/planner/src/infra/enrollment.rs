@@ -127,6 +127,12 @@ fn plan_node<'a>(
         return heartbeat;
     }
 
+    if draft.desired.confirmed_lost.contains(name) {
+        let since = draft.observed.taken_at;
+        fail_node(draft, name, WaitReason::Agent { reconnect: true }, FailureReason::ConfirmedLost, since);
+        return None;
+    }
+
     // Ignore a heartbeat from a previous machine with this name, or from before this machine was powered on.
     let is_booting = observation.is_some_and(|observation| observation.awaited_since.is_some());
     let Some(heartbeat) = heartbeat.filter(|heartbeat| heartbeat.at >= machine.created_at && !is_booting)

@@ -49,8 +49,9 @@ impl MasterChangeError {
                  backup restore --all`"
             }
             Self::NoMajority { .. } => {
-                "bring the machines back at their provider; if they are permanently lost, run `castrum \
-                 etcd recover` to continue from a surviving master, or else `castrum backup restore`"
+                "bring the machines back at their provider; if they are permanently lost, declare the \
+                 previous masters, and run `castrum etcd recover` to continue from a survivor, or else \
+                 `castrum backup restore`"
             }
         }
     }

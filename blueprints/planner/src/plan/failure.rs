@@ -85,6 +85,8 @@ pub enum FailureReason {
     // Machines and agents.
     #[error("its machine is paused")]
     MachinePaused,
+    #[error("it is confirmed as lost; bring its machine back or delete it, and run `castrum apply`")]
+    ConfirmedLost,
     #[error("the provider does not list its machine, but its agent still sends heartbeats")]
     MachineNotListed,
     #[error("its address {address} is in {range}: {hint}")]

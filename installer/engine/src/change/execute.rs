@@ -393,7 +393,11 @@ async fn start(
     pin_identities(&preview.sites, &mut record).await?;
     project.write_record(&record)?;
     let sites = context.sites(&record).await?;
-    let desired = Desired { retry: preview.desired.retry.clone(), ..context.desired(&record, &sites)? };
+    let desired = Desired {
+        retry: preview.desired.retry.clone(),
+        confirmed_lost: intent.confirmed_lost.clone(),
+        ..context.desired(&record, &sites)?
+    };
     let desired = desired.with_keys(trust.keys()?);
     let fleet =
         run_fleet(context, &record, &sites, &trust, ManifestSyncScope::All, preview.has_unverified_state())?;

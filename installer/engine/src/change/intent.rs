@@ -1,7 +1,9 @@
 //! What an operation asks for.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use castrum_model::names::NodeName;
 use castrum_planner::lock::{ClusterRecord, StateChange};
 
 use super::saved_plan::SavedPlan;
@@ -62,6 +64,8 @@ pub(crate) struct Intent<'a> {
     pub(crate) allows_restores: bool,
     /// Whether the operation has just restored claims, whose pods may need long to recover.
     pub(crate) has_restored_claims: bool,
+    /// The unreachable masters that the run does not wait for.
+    pub(crate) confirmed_lost: BTreeSet<NodeName>,
     /// A changed record.
     pub(crate) next: Option<ClusterRecord>,
     /// Changes to the recorded state, such as the start of a restore.

@@ -241,7 +241,8 @@ pub(crate) fn classify(outcome: &Outcome, desired: &Desired) -> Option<ErrorClas
     })
 }
 
-/// Whether the cluster is usable despite failures: on a majority of masters, every component is healthy.
+/// Whether the cluster is usable despite failures: every component is healthy on a majority of the masters, or of those
+/// that are members. The two differ after `etcd recover`.
 fn is_usable(outcome: &Outcome, desired: &Desired) -> bool {
     let components = &desired.role_components[&Role::Master];
     let healthy = |name| {
@@ -250,7 +251,12 @@ fn is_usable(outcome: &Outcome, desired: &Desired) -> bool {
             components.iter().all(|component| phase(component) == Some(Phase::Healthy))
         })
     };
-    desired.masters().filter(|(name, _)| healthy(*name)).count() > desired.masters().count() / 2
+
+    let masters = || desired.masters().map(|(name, _)| name);
+    let member_lists = desired.state.members();
+    let members = || member_lists.values().flat_map(|list| list.members.keys());
+    masters().filter(|name| healthy(*name)).count() > masters().count() / 2
+        || members().filter(|name| healthy(*name)).count() > members().count() / 2
 }
 
 #[cfg(test)]

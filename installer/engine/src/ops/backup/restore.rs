@@ -231,9 +231,9 @@ async fn restore_components(
         state_changes.push(StateChange::RaiseBackupEpoch(epoch));
     }
 
-    let checked =
-        checked_plan(operation, Intent { goal: Goal::Restore, next, state_changes, ..Intent::default() })
-            .await?;
+    let confirmed_lost = recovery.map(|recovery| recovery.loss.unreachable.clone()).unwrap_or_default();
+    let intent = Intent { goal: Goal::Restore, confirmed_lost, next, state_changes, ..Intent::default() };
+    let checked = checked_plan(operation, intent).await?;
     let plan = checked.plan();
     // The new epoch would keep the masters from storing that backup.
     if let Some(claim) = plan.report.data_loss.claims_to_back_up().next()
