@@ -7,13 +7,14 @@ use serde_json::Value;
 
 use super::client::Client;
 use super::output::assert_status_snapshot;
-use super::{MASTERS, address_holder, await_healthy};
+use super::{MASTERS, address_holder, await_healthy, runbook};
 use crate::world::{Partition, Scenario, TestCluster, ok_if, poll_until, scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     scenario("etcd-damage", &damaged_member_rebuilds_itself),
     scenario("etcd-survivor", &one_master_is_enough),
     scenario("etcd-split", &removed_majority_stops_serving),
+    scenario("etcd-deleted", &deleted_masters_are_created_again),
 ];
 
 const TIMEOUT: Duration = Duration::from_mins(4);
@@ -97,10 +98,7 @@ fn one_master_is_enough(world: &TestCluster) {
     client.await_write();
     world.cut_power(LOST[1]);
     world.exec(SURVIVOR, "sleep 1; systemctl kill --signal=KILL castrum-etcd");
-    poll_until(TIMEOUT, "a plan", || {
-        let planned = world.start(&["etcd", "recover", "--dry-run"]).wait(TIMEOUT);
-        if planned.stderr.contains("the very last writes") { Ok(()) } else { Err(planned.tail()) }
-    });
+    await_plan(world);
 
     world.run_ok(&["etcd", "recover", "--yes"]);
     client.await_write();
@@ -139,6 +137,32 @@ fn removed_majority_stops_serving(world: &TestCluster) {
     assert_rejoined(world, old_cluster);
 }
 
+/// Runs last, because only the command under test can undo its fault.
+fn deleted_masters_are_created_again(world: &TestCluster) {
+    let old_cluster = header(world, SURVIVOR, "cluster_id");
+    let client = Client::start(world);
+    for master in LOST {
+        client.await_write();
+        world.delete_machines(&[master]);
+    }
+
+    await_plan(world);
+    assert_status_snapshot(world, "etcd-masters-deleted", "next: castrum etcd recover");
+
+    world.run_ok(&runbook::approved_repair("EtcdNoLeader"));
+    client.await_write();
+    assert_new_cluster(world, old_cluster);
+    client.stop().assert_no_write_lost(world);
+}
+
+/// The recovery is refused until the survivor reports the loss of its quorum.
+fn await_plan(world: &TestCluster) {
+    poll_until(TIMEOUT, "a plan", || {
+        let planned = world.start(&["etcd", "recover", "--dry-run"]).wait(TIMEOUT);
+        if planned.stderr.contains("the very last writes") { Ok(()) } else { Err(planned.tail()) }
+    });
+}
+
 fn await_refusal(world: &TestCluster, text: &str) {
     poll_until(TIMEOUT, "the recovery to be refused", || {
         let ran = world.start(&["etcd", "recover", "--yes"]).wait(TIMEOUT);
@@ -147,7 +171,7 @@ fn await_refusal(world: &TestCluster, text: &str) {
     });
 }
 
-fn assert_rejoined(world: &TestCluster, old_cluster: Option<u64>) {
+fn assert_new_cluster(world: &TestCluster, old_cluster: Option<u64>) {
     await_healthy(world);
     let cluster = header(world, SURVIVOR, "cluster_id");
     assert_ne!(cluster, old_cluster);
@@ -155,6 +179,12 @@ fn assert_rejoined(world: &TestCluster, old_cluster: Option<u64>) {
 
     for master in LOST {
         assert_eq!(header(world, master, "cluster_id"), cluster, "{master}");
+    }
+}
+
+fn assert_rejoined(world: &TestCluster, old_cluster: Option<u64>) {
+    assert_new_cluster(world, old_cluster);
+    for master in LOST {
         world.exec(master, "cd /var/lib/castrum/etcd && ls replaced-*/member/snap/db && rm -r replaced-*");
     }
 }
