@@ -46,7 +46,7 @@ pub(crate) fn stop(cgroup: &Cgroup, dir: &Path) -> Result<()> {
 /// Like a power button, and unlike a signal to systemd, this waits for inhibitors such as the kubelet.
 fn ask_logind(systemd: Process) -> bool {
     let output = Command::new("timeout")
-        .args(["10", "nsenter", "--target", &systemd.pid.to_string(), "--all", "--root", "--wd=/"])
+        .args(["10", "nsenter", "--target", &systemd.pid.to_string(), "--all", "--root", "--wd"])
         .args(["systemctl", "poweroff"])
         .env_clear()
         .env("PATH", "/usr/bin:/bin")
