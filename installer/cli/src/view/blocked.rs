@@ -1,7 +1,7 @@
 //! Summarizes blocked and failed work. Waits that differ only in the node share one line.
 
 use castrum_model::names::Timestamp;
-use castrum_planner::plan::{Blocked, Condition, PlanFailure, Subject};
+use castrum_planner::plan::{Blocked, Condition, FailureReason, PlanFailure, Subject};
 use castrum_state::text::clean;
 use itertools::Itertools;
 
@@ -123,8 +123,13 @@ pub(crate) fn failure_section(
     }
     let limit = text.opts.limit(limit);
     for failure in failures.iter().take(limit) {
+        // The cause may be anywhere in the output of a script, or in a provider's error.
+        let quotes_output =
+            matches!(failure.reason, FailureReason::RolledBack { .. } | FailureReason::StepFailed { .. });
+        let max_chars = if quotes_output || text.opts.verbose { usize::MAX } else { MAX_DETAIL_CHARS };
+
         let subject = clean(&failure.subject.to_string());
-        let reason = shorten(&failure.reason.to_string(), MAX_DETAIL_CHARS);
+        let reason = shorten(&failure.reason.to_string(), max_chars);
         let when = age(failure.since, text.opts.now).map_or(String::new(), |age| format!(" ({age} ago)"));
         text.styled(Tone::Bad, 4, &format!("  ! {subject} is marked as failed{when}: {reason}"));
         if let Some(hint) = hint(failure) {

@@ -81,8 +81,13 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
         !wait.stalled && (opts.verbose || !has_root_cause)
     });
     wait_section(&mut text, "Still waiting", &waiting, MAX_SHOWN);
+
+    // After a rollback, the end of the unit's journal no longer shows the failure.
+    let waits = cluster.plan.blocked.iter();
+    let with_log =
+        waits.filter(|wait| opts.verbose || matches!(wait.condition, Condition::RolledBack { .. }));
+    log_sections(&mut text, cluster, with_log);
     if opts.verbose {
-        log_sections(&mut text, cluster, &cluster.plan.blocked);
         text.out.push_str(&diagnosis_text(cluster.diagnoses, opts));
     }
     failed_boot_sections(&mut text, finish.events, MAX_BOOTS_SHOWN);
