@@ -11,6 +11,7 @@ use castrum_provider::PowerState;
 use super::{TestCluster, ok_if, poll_until};
 
 const TIMEOUT: Duration = Duration::from_mins(2);
+const UNIT_CGROUPS: &str = "/sys/fs/cgroup/system.slice";
 /// Removes the chain `CUT`, which has all rules of a partition.
 const HEAL: &str = "
 for way in INPUT OUTPUT; do iptables -D $way -j CUT; done 2>/dev/null
@@ -119,6 +120,15 @@ impl TestCluster {
     /// Starts a machine through the provider, unless it runs.
     pub fn power_on(&self, node: &str) {
         self.set_power(&[node], PowerState::On);
+    }
+
+    /// Suspends a component's processes until [`Self::thaw_component`]. The node agent would undo a SIGSTOP.
+    pub fn freeze_component(&self, node: &str, component: &str) {
+        self.exec(node, &format!("echo 1 >{UNIT_CGROUPS}/castrum-{component}.service/cgroup.freeze"));
+    }
+
+    pub fn thaw_component(&self, node: &str, component: &str) {
+        self.exec(node, &format!("echo 0 >{UNIT_CGROUPS}/castrum-{component}.service/cgroup.freeze"));
     }
 
     /// Drops a node's packets as `cut` specifies.

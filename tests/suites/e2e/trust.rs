@@ -33,10 +33,11 @@ fn invalid_tokens_manifests_blobs_and_host_keys_are_rejected() {
             scenario("concurrent applies", &concurrent_apply::applies_in_one_directory_create_one_cluster),
             APPLY,
             scenario("wrong and spent tokens", &wrong_and_spent_tokens_are_refused),
-            scenario("expired token", &an_expired_token_is_refused),
             scenario("manifests", &manifests_that_are_old_or_forged_are_refused),
             scenario("corrupt blob", &a_corrupted_blob_is_not_unpacked),
             scenario("host key", &changed_host_key_is_refused),
+            // The token for a new machine revokes the node's key, which the masters never accept again.
+            scenario("expired token", &an_expired_token_is_refused),
             DESTROY,
         ],
     );

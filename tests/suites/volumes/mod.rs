@@ -246,7 +246,7 @@ fn nodes_reach_only_their_own_moves(world: &TestCluster) {
             ),
         )
     };
-    world.exec(control.other, "systemctl kill --signal=STOP castrum-local-volumes");
+    world.freeze_component(control.other, "local-volumes");
     control.release(world);
     await_stage(world, "Verifying");
     assert!(read("masters-1", &control.volume).contains("is not being moved to"));
@@ -254,7 +254,7 @@ fn nodes_reach_only_their_own_moves(world: &TestCluster) {
     assert!(!read(control.other, &control.volume).contains("is not being moved to"));
 
     world.run_ok(&["volume", "cancel", FILES]);
-    world.exec(control.other, "systemctl kill --signal=CONT castrum-local-volumes");
+    world.thaw_component(control.other, "local-volumes");
     assert_ends(command, FAILED, "cancelled");
     assert_settles_on(world, control.node);
 }
@@ -280,10 +280,7 @@ fn mount_with_the_path_of_a_volume_does_not_block_its_move(world: &TestCluster) 
 fn cli_is_killed_at_each_stage(world: &TestCluster) {
     let control = locate(world, CONTROL);
     let Placement { node: source, other: target, .. } = control;
-    let signal = |node: &str, signal: &str| {
-        let unit = if node == "masters-1" { "volume-provisioner" } else { "local-volumes" };
-        world.exec(node, &format!("systemctl kill --signal={signal} castrum-{unit}"));
-    };
+
     // Only a mounted copy is writable for pods.
     let kill_at = |activity: &str, mounted_on: &[&str]| {
         let command = start_move(world);
@@ -295,15 +292,15 @@ fn cli_is_killed_at_each_stage(world: &TestCluster) {
         assert_eq!(AGENTS.into_iter().filter(is_mounted).collect::<Vec<_>>(), mounted_on, "{activity}");
     };
 
-    signal("masters-1", "STOP");
+    world.freeze_component("masters-1", "volume-provisioner");
     kill_at("waiting for the masters", &[source]);
 
-    signal(target, "STOP");
-    signal("masters-1", "CONT");
+    world.freeze_component(target, "local-volumes");
+    world.thaw_component("masters-1", "volume-provisioner");
     kill_at("copying to", &[source]);
 
     world.kubectl_line("create poddisruptionbudget hold --selector=app=store --min-available=1");
-    signal(target, "CONT");
+    world.thaw_component(target, "local-volumes");
     kill_at("checking disruption budgets", &[source]);
     await_cordon(world, source, true);
 
@@ -312,21 +309,21 @@ fn cli_is_killed_at_each_stage(world: &TestCluster) {
     poll_until(SETTLE_TIMEOUT, "the frozen copy", || ok_if(control.files(world, "frozen-").exists()));
     kill_at("stopping on", &[]);
 
-    signal(target, "STOP");
+    world.freeze_component(target, "local-volumes");
     fs::write(control.files(world, "frozen-").join("unready"), "").expect("the file is written");
     control.release(world);
     kill_at("verifying", &[]);
 
-    signal(target, "CONT");
+    world.thaw_component(target, "local-volumes");
     world.await_field("pod/store-0", "{.spec.nodeName} {.status.phase}", &format!("{target} Running"));
     assert!(control.files(world, "superseded-").exists());
     kill_at("is not ready", &[target]);
 
-    signal(source, "STOP");
+    world.freeze_component(source, "local-volumes");
     world.kubectl_line("exec store-0 -- busybox rm /control/unready");
     kill_at("deleting the copy", &[target]);
 
-    signal(source, "CONT");
+    world.thaw_component(source, "local-volumes");
     assert_settles_on(world, target);
     await_cordon(world, source, false);
 }

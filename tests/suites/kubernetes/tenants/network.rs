@@ -119,9 +119,7 @@ pub fn new_pod_is_isolated_until_its_rules_exist(world: &TestCluster) {
     admit_to_victim(world, &peer("tenant", &json!({ "app": "web" })));
     await_page(None, || fetch(world, "tenant/near", "http://web.victim"));
 
-    let signal =
-        |name| world.exec("agents-1", &format!("systemctl kill --signal={name} castrum-network-policy"));
-    signal("STOP");
+    world.freeze_component("agents-1", "network-policy");
     let mut pod = web_pod("victim", "new", "");
     pod["spec"]["nodeName"] = json!("agents-1");
     start_pod(world, &pod);
@@ -129,7 +127,7 @@ pub fn new_pod_is_isolated_until_its_rules_exist(world: &TestCluster) {
     let outgoing = format!("http://{}:8080", pod_address(world, "tenant", "web"));
     let early = [fetch(world, "tenant/near", &url), fetch(world, "victim/new", &outgoing)];
     await_page(VICTIM, || fetch(world, "tenant/web", "http://web.victim"));
-    signal("CONT");
+    world.thaw_component("agents-1", "network-policy");
 
     assert!(early.iter().all(Result::is_err), "{early:?}");
     await_page(Some("victim/new"), || fetch(world, "tenant/web", &url));
