@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use castrum_model::backup::ComponentSnapshot;
-use castrum_model::names::{ComponentName, Digest, NodeName};
+use castrum_model::names::{ComponentName, Digest, NodeName, Role};
 use castrum_model::package::LockedPackage;
 use castrum_model::resource::UnobservedSite;
 use castrum_model::status::{NodeStatus, Phase};
@@ -23,7 +23,7 @@ use castrum_tests::cluster::{Cluster, blob, site, small};
 use castrum_tests::fixture::{PlanFixture, machine, name, rounds};
 use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::interceptor::{Interceptor, KillPoint};
-use castrum_tests::stack::stack_with_two_member_lists;
+use castrum_tests::stack::{stack, stack_with_two_member_lists};
 use castrum_tests::state::StateFixture as _;
 
 const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
@@ -363,7 +363,17 @@ fn recovery_needs_a_lost_quorum_and_evidence_for_each_missing_member() {
 #[test]
 fn lost_masters_are_powered_on_after_the_restore_and_rejoin() {
     on_sim(async {
-        let harness = converged_cluster().await;
+        let mut stack = stack();
+        stack
+            .components
+            .get_mut("store")
+            .and_then(|store| store.members.as_mut())
+            .expect("scripts")
+            .can_rejoin = true;
+        let harness =
+            Harness::new(Cluster::new(stack).group("masters", Role::Master, 3), Settings::instant());
+        harness.apply().await.expect("manifests render");
+
         let lost = ["masters-1", "masters-2"];
         for master in lost {
             harness.sim.set(&machine(master), PowerState::Off).await.expect("the machine is powered off");
@@ -384,5 +394,6 @@ fn lost_masters_are_powered_on_after_the_restore_and_rejoin() {
         let steps = recorder.started();
         let position = |text: &str| steps.iter().position(|step| step.contains(text)).expect(text);
         assert!(position("end restore") < position("masters-1"), "{steps:#?}");
+        assert!(!steps.iter().any(|step| step.starts_with("remove ")), "a machine was replaced: {steps:#?}");
     });
 }

@@ -17,6 +17,13 @@ impl Renderer {
         self.component(name).is_some_and(|component| component.members.is_some())
     }
 
+    /// Whether a removed member can be added again without a new machine.
+    pub fn can_rejoin(&self, name: &ComponentName) -> bool {
+        self.component(name)
+            .and_then(|component| component.members.as_ref())
+            .is_some_and(|members| members.can_rejoin)
+    }
+
     /// The components that have a member list, in boot order.
     pub fn components_with_member_list(&self) -> Vec<&ComponentName> {
         let names = self.components.keys().filter(|name| self.has_member_list(name));

@@ -20,6 +20,10 @@ pub struct MemberScripts {
     /// Removes a member, whether or not it is running. If the member is the leader, leadership is transferred
     /// first.
     pub remove: String,
+    /// Whether the unit of a removed member sets its old data aside when the node is added again. Otherwise
+    /// Castrum replaces the node's machine first.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub can_rejoin: bool,
 }
 
 impl MemberScripts {

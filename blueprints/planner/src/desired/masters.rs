@@ -84,8 +84,8 @@ fn group_of(node: &NodeName) -> Option<GroupName> {
     node.as_str().rsplit_once('-')?.0.parse().ok()
 }
 
-/// The masters that were removed as members and then declared again before their machine was deleted. Their data belongs to a
-/// removed member and cannot rejoin, so their machines must be replaced.
+/// The masters that were removed as members but are declared and still have their machine. Their data belongs to a
+/// removed member, so their machines must be replaced, unless the component can rejoin and the node was not decommissioned.
 pub(super) fn removed_members(desired: &Desired, observed: &Observed) -> Vec<NodeName> {
     let known = desired.renderer.components_with_member_list();
     let member_lists = desired.state.members().iter();
@@ -104,12 +104,14 @@ pub(super) fn removed_members(desired: &Desired, observed: &Observed) -> Vec<Nod
 
         let is_listed = |list: &MemberList| list.members.contains_key(*name);
         let is_member = member_lists.iter().any(|(_, list)| is_listed(list));
+        let was_decommissioned = desired.state.decommissioned_nodes().any(|(node, _)| node == *name);
         let was_member = |(component, list): &(&ComponentName, &MemberList)| {
             let for_masters = desired.renderer.roles(component).iter().eq([&Role::Master]);
             let runs =
                 heartbeat.is_some_and(|heartbeat| heartbeat.status.components.contains_key(*component));
+            let rejoins = desired.renderer.can_rejoin(component) && !was_decommissioned;
             // Running the component implies past membership: a new master starts it only as a member.
-            runs && !is_listed(list) && (for_masters || is_member)
+            runs && !is_listed(list) && (for_masters || is_member) && !rejoins
         };
         member_lists.iter().any(was_member)
     });

@@ -56,6 +56,7 @@ members:
   add: etcd/add-member.sh.hbs
   promote: etcd/promote.sh.hbs
   remove: etcd/remove-member.sh.hbs
+  canRejoin: true
 checks:
   - name: quorum
     description: This member serves a linearizable read, which requires quorum.
