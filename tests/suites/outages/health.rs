@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::await_healthy;
+use super::output::assert_status_snapshot;
+use super::{Undo, await_healthy};
 use crate::kubernetes::workloads::{SYSTEM_IMAGE, WEBHOOK, add_failing_webhook};
 use crate::world::{Scenario, TestCluster, poll_until, scenario};
 
@@ -22,15 +23,6 @@ const EXPIRED_CERTIFICATE: &str = "openssl req -new -newkey rsa:2048 -nodes -key
     -out expired.csr && openssl x509 -req -in expired.csr -signkey expired.key -days 0 -out expired.crt";
 const READ_ALERTS: &str = "no_proxy=127.0.0.1 python3 -c 'import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).read())' \
     http://127.0.0.1:9090/prometheus/api/v1/alerts";
-
-/// Ends a fault, also if the scenario fails.
-struct Undo<F: Fn()>(F);
-
-impl<F: Fn()> Drop for Undo<F> {
-    fn drop(&mut self) {
-        (self.0)();
-    }
-}
 
 fn kubectl_on_drop(world: &TestCluster, line: &str) -> Undo<impl Fn()> {
     Undo(move || drop(world.try_kubectl_line(line)))
@@ -127,6 +119,7 @@ fn release_is_unhealthy_although_its_pods_are_ready(world: &TestCluster) {
         "Ingress/shop is not ready: the certificate in the Secret shop-tls expired",
     ];
     run_printed_commands(world, &await_status(world, "/health/releases/problems", &expected));
+    assert_status_snapshot(world, "unready-release", "release shop");
     assert_eq!(world.start(&["wait-for", "release/shop", "--timeout", "5"]).wait(TIMEOUT).code, 40);
 
     drop(release);
@@ -206,6 +199,7 @@ fn read_only_data_directory_is_named(world: &TestCluster) {
     world.exec("masters-3", "mount -o bind,ro /var/lib/castrum/etcd /var/lib/castrum/etcd");
     let mount = Undo(|| drop(world.exec("masters-3", "umount --lazy /var/lib/castrum/etcd || true")));
     await_status(world, "/health/platform/problems", &["/var/lib/castrum/etcd is read-only"]);
+    assert_status_snapshot(world, "read-only-disk", "is read-only");
 
     drop(mount);
     await_healthy(world);

@@ -13,6 +13,7 @@ mod shutdown;
 
 use std::fs;
 use std::net::Ipv4Addr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use castrum_provider::PowerState;
 use serde_json::{Value, json};
@@ -49,6 +50,16 @@ fn cluster_survives_its_bad_days() {
         TEARDOWN,
     ];
     run_scenarios("outages", &world, &scenarios.concat());
+}
+
+/// Undoes a fault, also after a failure.
+struct Undo<F: Fn()>(F);
+
+impl<F: Fn()> Drop for Undo<F> {
+    fn drop(&mut self) {
+        // A second panic would abort the whole suite.
+        let _ = catch_unwind(AssertUnwindSafe(&self.0));
+    }
 }
 
 /// Creates the project for [`SETUP`]. The calling thread then has no route out, so it can download nothing.

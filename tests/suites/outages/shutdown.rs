@@ -1,13 +1,13 @@
 //! Nodes that restart, lose their power or have stuck processes.
 
 use std::fs;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use serde_json::json;
 
 use super::client::Client;
-use super::{address_holder, await_healthy};
+use super::output::assert_status_snapshot;
+use super::{Undo, address_holder, await_healthy};
 use crate::kubernetes::workloads::SYSTEM_IMAGE;
 use crate::world::{Partition, Scenario, TestCluster, ok_if, poll_until, scenario};
 
@@ -22,16 +22,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     scenario("out of service", &only_a_node_that_is_off_is_out_of_service),
     scenario("self-repair", &nodes_repair_their_processes),
 ];
-
-/// Undoes a fault, also after a failure.
-struct Undo<F: Fn()>(F);
-
-impl<F: Fn()> Drop for Undo<F> {
-    fn drop(&mut self) {
-        // A second panic would abort the whole suite.
-        let _ = catch_unwind(AssertUnwindSafe(&self.0));
-    }
-}
 
 /// Returns when the node's kubelet is Ready in a new boot.
 fn reboot(world: &TestCluster, node: &str) {
@@ -119,6 +109,8 @@ fn only_a_node_that_is_off_is_out_of_service(world: &TestCluster) {
     for node in [AGENT, PUBLIC] {
         world.await_field(&format!("node/{node}"), READY, "Unknown");
     }
+
+    assert_status_snapshot(world, "off-and-unreachable", "public-1: ");
 
     let watch = world.start(&["watch", "--interval", "5s"]);
     poll_until(TIMEOUT, "the taint", || ok_if(taints(AGENT).contains("out-of-service")));

@@ -54,9 +54,17 @@ pub fn status_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> S
         health_section(&mut text, &health.report());
         text.section("Components", &components_table(cluster, &all, opts));
         endpoint_section(&mut text, cluster);
+        warning_section(&mut text, cluster, &all);
+    } else {
+        for json::Warning { message, nodes, .. } in warnings(cluster, &all) {
+            text.styled(
+                Tone::Warn,
+                2,
+                &format!("warning: {}: {}", ranges(nodes, 4), castrum_state::text::clean(message)),
+            );
+        }
     }
 
-    warning_section(&mut text, cluster, &all);
     certificates(&mut text, cluster, &all);
     if let Some(state) = cluster.backups {
         backups::backup_section(&mut text, state);
