@@ -208,7 +208,7 @@ impl Engine {
             match self.project.revoke(&departed).await {
                 Ok(()) => forget_former_keys(desired, &departed),
                 Err(failure) => {
-                    tracing::warn!(error = failure.message, "failed to revoke the keys of removed nodes")
+                    tracing::warn!(error = failure.message, "failed to revoke the keys of removed nodes");
                 }
             }
         }

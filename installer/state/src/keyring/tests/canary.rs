@@ -94,7 +94,7 @@ fn no_public_type_prints_a_secret() {
     let token = keyring.offer_token(&name("masters-1"), 1, NOW + HOUR, NOW).expect("a token");
     secrets.push(token.expose().to_string());
     let installer = keyring.issue_installer(NOW, &rng()).expect("an identity");
-    secrets.extend(encodings(&installer.private_key().secret_der()[36..68]));
+    secrets.extend(encodings(&private_key(&installer).secret_der()[36..68]));
     let applicant = JoiningNode::new();
     let request = applicant.request("masters-1", &token);
     let issued = keyring.enroll(&request, &identity("masters-1"), NOW, &rng()).expect("a certificate");

@@ -187,12 +187,13 @@ fn cli_client_certificate_is_valid_for_a_day() {
     assert!(check(&keyring, der, "masters-1", KeyUsage::client_auth(), NOW).is_err());
 
     let provider = rustls::crypto::ring::default_provider();
-    let loaded = rustls::sign::CertifiedKey::from_der(installer.chain(), installer.private_key(), &provider);
+    let chain = || vec![CertificateDer::from(installer.certificate.der.clone())];
+    let loaded = rustls::sign::CertifiedKey::from_der(chain(), private_key(&installer), &provider);
     assert!(loaded.is_ok(), "the key belongs to the certificate");
     let other = keyring.issue_installer(NOW, &rng()).expect("an identity");
-    assert!(rustls::sign::CertifiedKey::from_der(installer.chain(), other.private_key(), &provider).is_err());
+    assert!(rustls::sign::CertifiedKey::from_der(chain(), private_key(&other), &provider).is_err());
     let read_back = KeyPair::from_pem(&installer.private_key_pem()).expect("a key");
-    assert_eq!(read_back.serialized_der(), installer.private_key().secret_der());
+    assert_eq!(read_back.serialized_der(), private_key(&installer).secret_der());
 }
 
 #[test]

@@ -32,14 +32,8 @@ impl Keyring {
     }
 }
 
-impl ClientIdentity {
-    fn chain(&self) -> Vec<CertificateDer<'static>> {
-        vec![CertificateDer::from(self.certificate.der.clone())]
-    }
-
-    fn private_key(&self) -> PrivateKeyDer<'static> {
-        PrivatePkcs8KeyDer::from(self.key.bytes().to_vec()).into()
-    }
+fn private_key(identity: &ClientIdentity) -> PrivateKeyDer<'static> {
+    PrivatePkcs8KeyDer::from(identity.key.bytes().to_vec()).into()
 }
 
 fn rng() -> SystemRandom {
