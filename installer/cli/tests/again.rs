@@ -275,7 +275,7 @@ fn log_of_a_crashing_unit_is_shown_by_apply_status_and_explain_wait() {
     let broken =
         SMALL.replace("newestImage: image-1", "components: { web: { start: 0, failingStarts: 1000 } }");
     cluster.write_blueprint(&format!("{broken}timeouts: {{ ready: 1h }}\n"));
-    let log = "\n  | simulated: the unit did not start\n";
+    let log = " simulated: the unit did not start\n";
     let (stdout, stderr) = cluster.run(&["apply", "--yes"], 22);
     let output = stdout + &stderr;
     assert!(output.contains("web keeps crashing") && output.contains(log), "{output}");

@@ -396,8 +396,6 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("state.endpoint", "b/p\"", "b/p\", endpoint: \"https://h\""),
         ("state.region", "b/p\"", "b/p\", region: north"),
         ("state.lease", "b/p\"", "b/p\", lease: 9s"),
-        ("alerts.webhook", "groups:", "alerts: { webhook: https://h }\ngroups:"),
-        ("alerts.heartbeat", "groups:", "alerts: { heartbeat: env:URL }\ngroups:"),
         ("backup.to", "s3://safe", "s3://other"),
         ("backup.endpoint", "s3://safe", "s3://safe, endpoint: https://h"),
         ("backup.region", "s3://safe", "s3://safe, region: north"),
@@ -408,6 +406,8 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("backup.keep.daily", "last: 9", "last: 9, daily: 1"),
         ("backup.keep.weekly", "last: 9", "last: 9, weekly: 1"),
         ("backup.keep.monthly", "last: 9", "last: 9, monthly: 1"),
+        ("alerts.webhook", "groups:", "alerts: { webhook: https://h }\ngroups:"),
+        ("alerts.heartbeat", "groups:", "alerts: { heartbeat: env:URL }\ngroups:"),
     ];
     for (path, from, to) in changes {
         assert!(base.contains(from), "{from}");

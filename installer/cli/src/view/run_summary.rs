@@ -72,7 +72,10 @@ pub fn finish_text(finish: &RunSummary<'_>, opts: &Opts) -> String {
     let hint = |failure: &PlanFailure| {
         provider_hint(failure, finish.events).or_else(|| Some(hint(failure, Some(finish.blueprint))))
     };
-    failure_section(&mut text, &cluster.plan.failures, MAX_SHOWN, hint);
+    // The root causes above explain the unhealthy components.
+    let mut failures = cluster.plan.failures.clone();
+    failures.retain(|failure| opts.verbose || !matches!(failure.reason, FailureReason::Unhealthy { .. }));
+    failure_section(&mut text, &failures, MAX_SHOWN, hint);
     batch_rollback_line(&mut text, finish.events);
 
     let mut waiting = cluster.plan.waits_in_boot_order(cluster.desired);

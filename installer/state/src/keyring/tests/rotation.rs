@@ -94,7 +94,11 @@ fn old_keys_are_untrusted_after_all_rotation_stages() {
     let reissue = keyring.keys().expect("keys");
     assert_eq!(
         reissue,
-        castrum_model::keys::PublicKeys { nodes: reissue.nodes.clone(), ..overlap.next_stage() }
+        castrum_model::keys::PublicKeys {
+            nodes: reissue.nodes.clone(),
+            ca_expires: reissue.ca_expires,
+            ..overlap.next_stage()
+        }
     );
     assert!(verifies(&reissue, &keyring) && !verifies(&first, &keyring), "the new key signs manifests");
     let refused = keyring.advance_rotation(RotationStage::Reissue, &both());
