@@ -41,7 +41,7 @@ use issuer::IssueError;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a failure, unless a certificate is overdue.
 const RETRY_INTERVAL: Duration = Duration::from_secs(20);
-/// After a rollback or a failed update, the manifest may name another node agent for good.
+/// After a rollback or a failed update, the manifest may name another node agent permanently.
 const AGENT_UPDATE_TIMEOUT: Duration = Duration::from_mins(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -76,8 +76,8 @@ fn survive(world: &TestCluster, fault: &Fault) -> Traffic {
 
     fault.inject(world);
     let ended = Instant::now();
-    let remedy = heal(world, &client);
-    print_uncaptured(format!("chaos: healed {remedy} within {:.0?}", ended.elapsed()));
+    let how = heal(world, &client);
+    print_uncaptured(format!("chaos: healed {how} within {:.0?}", ended.elapsed()));
 
     let job = format!("probe-{}", Timestamp::now().as_second());
     workloads::assert_service_answers(world, &job);
@@ -117,11 +117,11 @@ fn heal(world: &TestCluster, client: &Client) -> String {
     let ran = world.start(&args).wait(APPLY_TIMEOUT);
     assert_eq!(ran.code, 0, "the suggested command failed\n{}", ran.tail());
 
-    let remedy = format!("with `castrum {}`", command.join(" "));
-    poll_until(SETTLE_TIMEOUT, &format!("the cluster to heal {remedy}"), || {
+    let how = format!("with `castrum {}`", command.join(" "));
+    poll_until(SETTLE_TIMEOUT, &format!("the cluster to heal {how}"), || {
         checks::cluster_works(world, client)
     });
-    remedy
+    how
 }
 
 fn asks_for_approval(args: &[&str]) -> bool {

@@ -240,7 +240,7 @@ impl<'a> Analysis<'a> {
             recovery.clone_into(&mut cause.next);
             cause.hint = None;
         } else if !up.is_empty() {
-            cause.hint = Some(format!("if these masters are lost for good, run `{recovery}`"));
+            cause.hint = Some(format!("if these masters are permanently lost, run `{recovery}`"));
         }
     }
 
