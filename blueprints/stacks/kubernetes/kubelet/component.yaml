@@ -87,8 +87,8 @@ settings:
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [api]
-  # The server watches its certificate, and client-go reads the client certificate again within five minutes.
-  onRenewal: none
+  # Up to 1.34, a client that connects by address gets the certificate from the kubelet's start (kubernetes#133001).
+  onRenewal: restart
   certificates:
     client:
       authority: api
