@@ -157,7 +157,7 @@ fn bad_flag_rolls_back(world: &TestCluster) {
 }
 
 fn alert_reaches_a_webhook(world: &TestCluster) {
-    assert!(printed(&world.run_ok(&["status"]), "alerts reach nobody"));
+    assert!(printed(&world.run_ok(&["status"]), "alerts have no receiver"));
 
     let listener = TcpListener::bind((host_address(world), 0)).expect("a free port");
     listener.set_nonblocking(true).expect("the listener can be polled");
@@ -171,7 +171,7 @@ fn alert_reaches_a_webhook(world: &TestCluster) {
     world.set("stack.settings.alertmanager", json!({ "receivers": receivers, "route": route }));
     world.set("stack.settings.alertmanager.secrets.webhook", json!("file:webhook-url"));
     apply(world);
-    assert!(!printed(&world.run_ok(&["status"]), "alerts reach nobody"));
+    assert!(!printed(&world.run_ok(&["status"]), "alerts have no receiver"));
 
     // Only the secret's value changes.
     std::fs::write(world.dir().join("webhook-url"), &url).expect("the file is written");

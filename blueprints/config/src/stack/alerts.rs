@@ -20,7 +20,7 @@ impl Stack {
         !self.alerts.is_empty() && name.as_str() == Alertmanager.as_str()
     }
 
-    /// Whether the cluster raises alerts that reach nobody.
+    /// Whether the cluster raises alerts without a receiver.
     pub fn lacks_alert_receiver(&self, config: &StackConfig) -> bool {
         let mut keys = receivers(config).iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
         let has_receiver = self.alerts.webhook.is_some() || keys.any(|key| key.ends_with("_configs"));

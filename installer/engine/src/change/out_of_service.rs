@@ -37,7 +37,7 @@ pub(crate) async fn taint_stopped_nodes(
 
     let taint = async {
         let cluster = kubernetes(context).await?;
-        // Somebody may have started a machine while the plan waited for approval.
+        // A machine may have started while the plan waited for approval.
         let listed = sites.observe().await;
         let current =
             Observed { resources: listed.resources, unobserved: listed.unobserved, ..Observed::default() };

@@ -59,7 +59,7 @@ pub async fn inspect(
         };
         let Some(cause) = status_fault(&kind, metadata, body).or(specific) else { continue };
 
-        // Whoever writes the object's status must not be able to suggest a command.
+        // The writer of the status must not be able to suggest a command.
         let cause = clean(&cause).replace('`', "'");
         let command = clean(&format!("castrum kubectl -- describe {kind}/{name} --namespace={namespace}"));
         let workload = WorkloadId { kind: string(declared, "/kind").to_owned(), namespace, name };

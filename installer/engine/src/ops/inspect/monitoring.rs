@@ -96,10 +96,10 @@ pub async fn cluster_usage(context: &Context) -> Result<ClusterUsage, Error> {
     Ok(ClusterUsage { cpu, memory, disk })
 }
 
-/// A line that warns if the cluster's alerts reach nobody; otherwise empty.
+/// A line that warns if the cluster's alerts have no receiver; otherwise empty.
 pub fn receiver_warning(context: &Context) -> &'static str {
     if context.environment().has_machines() && context.stack.lacks_alert_receiver(&context.blueprint.stack) {
-        "warning: alerts reach nobody; add `alerts: { webhook: URL }` to the blueprint\n"
+        "warning: alerts have no receiver; add `alerts: { webhook: URL }` to the blueprint\n"
     } else {
         ""
     }
