@@ -10,19 +10,18 @@ use serde_json::json;
 
 use super::client::Client;
 use super::{MASTERS, SETUP, await_healthy, cluster};
-use crate::kubernetes::{second_apply_changes_nothing, workloads};
+use crate::kubernetes::workloads;
 use crate::world::{Scenario, TestCluster, ok_if, poll_until, run_scenarios, scenario, teardown};
 
 const LIFETIME: Duration = Duration::from_mins(8);
 const API_PORT: u16 = 6443;
 pub(crate) const KUBELET_PORT: u16 = 10250;
-/// The components that carry requests or run pods.
-const NEVER_RESTARTED: [&str; 8] =
-    ["agent", "api-proxy", "containerd", "coredns", "etcd", "ingress", "keepalived", "kube-apiserver"];
+/// No other unit restarts for a renewal.
+const RESTARTED: [&str; 2] = ["castrum-kubelet.service", "castrum-log-server.service"];
 
 const SCENARIOS: &[Scenario] = &[
     scenario("three lifetimes", &three_lifetimes_pass_unnoticed),
-    scenario("second apply", &second_apply_changes_nothing),
+    scenario("second apply", &TestCluster::assert_converged),
     scenario("off past the expiry", &cluster_returns_after_the_expiry),
     teardown("destroy", &TestCluster::destroy_ok),
 ];
@@ -36,7 +35,7 @@ fn certificates_renew_themselves() {
 
 fn three_lifetimes_pass_unnoticed(world: &TestCluster) {
     let containers = app_containers(world);
-    let units = world.units();
+    let units = invocations(world);
     let client = Client::start(world);
 
     let started = Instant::now();
@@ -47,19 +46,13 @@ fn three_lifetimes_pass_unnoticed(world: &TestCluster) {
     }
     let traffic = client.stop();
 
-    let changed = world.units().into_iter().filter(|(unit, invocation)| units.get(unit) != Some(invocation));
-    let restarted: BTreeSet<String> = changed.map(|((_, unit), _)| unit).collect();
-    print_uncaptured(format!("the API served {} certificates; restarted: {restarted:?}", served.len()));
-
     traffic.assert_no_write_lost(world);
     assert_eq!(app_containers(world), containers);
     workloads::assert_service_answers(world, "after-renewals");
     await_healthy(world);
 
-    assert!(served.len() >= 12);
-    for component in NEVER_RESTARTED {
-        assert!(!restarted.contains(&format!("castrum-{component}.service")), "{component} was restarted");
-    }
+    assert!(served.len() >= 12, "the API served {} certificates", served.len());
+    assert_eq!(invocations(world), units);
     for requests in [&traffic.api, &traffic.app] {
         assert!(requests.failures.len() * 1000 <= requests.total, "{:#?}", requests.failures);
     }
@@ -100,6 +93,19 @@ fn cluster_returns_after_the_expiry(world: &TestCluster) {
     client.stop().assert_no_write_lost(world);
     await_healthy(world);
     workloads::assert_service_answers(world, "after-expiry");
+}
+
+/// Identifies the processes of all units except [`RESTARTED`], which may be down at any moment.
+fn invocations(world: &TestCluster) -> BTreeSet<String> {
+    let mut units = BTreeSet::new();
+    for node in world.nodes() {
+        let shown = world.exec(node, "systemctl show 'castrum-*.service' --property=Id,InvocationID");
+        units.extend(shown.trim().split("\n\n").map(|unit| format!("{node} {unit}")));
+    }
+
+    units.retain(|unit| !RESTARTED.iter().any(|name| unit.contains(name)));
+    assert!(units.iter().any(|unit| unit.contains("castrum-etcd.service")), "{units:?}");
+    units
 }
 
 fn app_containers(world: &TestCluster) -> String {
