@@ -44,7 +44,11 @@ pub fn run_job(world: &TestCluster, job: &Value) -> String {
     let conditions =
         world.await_kubectl(&types, |types| types.contains("Complete") || types.contains("Failed"));
 
-    let log = world.kubectl(&["logs", &name]);
+    // An API server closes all connections to kubelets, including the new one, when it first uses a renewed certificate.
+    let log = poll_until(CHANGE_TIMEOUT, "the log", || match world.try_kubectl(&["logs", &name]) {
+        Err(error) if error.contains("use of closed network connection") => Err(error),
+        result => Ok(result.expect("the log is readable")),
+    });
     assert!(conditions.contains("Complete"), "{name} failed\n{log}");
     log
 }

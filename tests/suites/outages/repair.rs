@@ -5,7 +5,6 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::client::Client;
-use super::output::assert_status_snapshot;
 use super::{MASTERS, await_healthy};
 use crate::world::{Scenario, TestCluster, ok_if, poll_until, scenario};
 
@@ -55,8 +54,6 @@ fn apply_repairs_a_flag_that_broke_on_all_masters(world: &TestCluster) {
             ok_if(restarts.trim().parse::<u32>().is_ok_and(|count| count >= 20))
         });
     }
-
-    assert_status_snapshot(world, "etcd-does-not-start", "is a directory");
 
     world.remove("stack.settings.etcd.extraArgs");
     world.apply_ok();

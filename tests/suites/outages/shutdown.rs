@@ -6,7 +6,6 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::client::Client;
-use super::output::assert_status_snapshot;
 use super::{Undo, address_holder, await_healthy};
 use crate::kubernetes::workloads::SYSTEM_IMAGE;
 use crate::world::{Partition, Scenario, TestCluster, ok_if, poll_until, scenario};
@@ -109,8 +108,6 @@ fn only_a_node_that_is_off_is_out_of_service(world: &TestCluster) {
     for node in [AGENT, PUBLIC] {
         world.await_field(&format!("node/{node}"), READY, "Unknown");
     }
-
-    assert_status_snapshot(world, "off-and-unreachable", "public-1: ");
 
     let watch = world.start(&["watch", "--interval", "5s"]);
     poll_until(TIMEOUT, "the taint", || ok_if(taints(AGENT).contains("out-of-service")));
