@@ -275,13 +275,16 @@ fn log_of_a_crashing_unit_is_shown_by_apply_status_and_explain_wait() {
     let broken =
         SMALL.replace("newestImage: image-1", "components: { web: { start: 0, failingStarts: 1000 } }");
     cluster.write_blueprint(&format!("{broken}timeouts: {{ ready: 1h }}\n"));
-    let log = " simulated: the unit did not start\n";
+    let cause = "\n  log: simulated: the unit did not start\n";
+    let log = "\n  | simulated: the unit did not start\n";
     let (stdout, stderr) = cluster.run(&["apply", "--yes"], 22);
     let output = stdout + &stderr;
-    assert!(output.contains("web keeps crashing") && output.contains(log), "{output}");
-    for command in [&["status"][..], &["status", "--node", "agents-2"], &["run", "waits", "web"]] {
+    assert!(output.contains("web keeps crashing") && output.contains(cause), "{output}");
+    for (command, line) in
+        [(&["status"][..], cause), (&["status", "--node", "agents-2"], log), (&["run", "waits", "web"], log)]
+    {
         let output = String::from_utf8(castrum(cluster.0.path(), command).stdout).expect("text");
-        assert_eq!(output.matches(log).count(), 1, "{command:?}: {output}");
+        assert_eq!(output.matches(line).count(), 1, "{command:?}: {output}");
     }
     let (events, _) = cluster.run(&["run", "events", "-o", "json"], 0);
     let time = |event: &str| serde_json::from_str::<serde_json::Value>(event).ok()?["at"].as_u64();
