@@ -126,17 +126,21 @@ fn check_output(code: i32, args: &str, done: &Output) -> (String, String) {
     (out, all)
 }
 
-/// Runs two applies at once. The second must exit immediately and name the first one's PID.
+/// Runs two applies at once. The one that comes second to the lock must exit and name the first one's PID.
 async fn assert_concurrent_apply_is_locked_out(project: &ExampleProject) {
     project.emulator.clear_calls().await;
     let mut first = project.command("apply aws.yaml --yes").spawn().unwrap();
     project.first_call(&mut first).await;
-    let (_, second) = project.run(12, "apply aws.yaml --yes");
-    assert!(
-        second.contains(&format!("{}", first.id())),
-        "the error should name the PID of the first run: {second}"
-    );
-    let (_, first) = check_output(BOOT_FAILED, "apply", &first.wait_with_output().unwrap());
+    let second = project.command("apply aws.yaml --yes").spawn().unwrap();
+
+    // That call may have been a late one of a killed run, so either process can get the lock.
+    let mut runs = [first, second].map(|child| (child.id(), child.wait_with_output().unwrap()));
+    runs.sort_by_key(|(_, output)| output.status.code() == Some(12));
+    let [(pid, first), (_, second)] = runs;
+
+    let (_, second) = check_output(12, "apply", &second);
+    assert!(second.contains(&pid.to_string()), "the error should name the PID of the first run: {second}");
+    let (_, first) = check_output(BOOT_FAILED, "apply", &first);
     let first = first.split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(first.contains("agents-1 is marked as failed"), "{first}");
     assert!(first.contains("did not connect within the boot timeout"), "{first}");
