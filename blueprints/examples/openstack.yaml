@@ -27,4 +27,7 @@ groups:
 
 stack: { name: kubernetes }
 
+# Sends alerts to the incoming webhook of a chat.
+# alerts: { webhook: "env:CHAT_URL" }
+
 timeouts: { boot: 10m }
