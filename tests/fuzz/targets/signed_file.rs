@@ -10,6 +10,7 @@
 #![no_main]
 
 extern crate self as castrum_artifacts;
+extern crate self as castrum_pki;
 extern crate self as rcgen;
 extern crate self as russh;
 
@@ -18,6 +19,12 @@ mod atomic;
 
 mod keys {
     pub use ssh_key::{self, Algorithm, HashAlg, PrivateKey, PublicKey};
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PkiError {
+    #[error("no certificate is issued")]
+    Clock(u64),
 }
 
 mod store {
