@@ -79,7 +79,8 @@ fn pending_reboot_is_reported_and_done(world: &TestCluster) {
     world.exec("masters-1", "touch /run/reboot-required");
     poll_until(SETTLE_TIMEOUT, "the pending reboot", || {
         let status = world.run_ok(&["status"]).stdout;
-        if status.contains("OS updates (on masters-1)") { Ok(()) } else { Err(status) }
+        let warning = "masters-1: a reboot is pending for installed OS updates; run `castrum upgrade --os`";
+        if status.contains(&format!("warning: {warning}")) { Ok(()) } else { Err(status) }
     });
     world.run_ok(&["upgrade", "--os", "--yes"]);
     let after = boot_ids(world);

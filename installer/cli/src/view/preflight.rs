@@ -17,6 +17,8 @@ use super::style::{Text, Tone, comma_list, counted};
 use super::table::{Table, cell, toned};
 use super::{ClusterView, Opts};
 
+pub(super) const REBOOT_HINT: &str = "run `castrum upgrade --os`";
+
 /// The preflight results of the sites and of the selected nodes.
 pub struct Preflight<'a> {
     cluster: ClusterView<'a>,
@@ -125,8 +127,7 @@ pub(super) fn clock_lines(text: &mut Text, clocks: &[PreflightFailure], limit: u
 
 /// Missing kernel features and pending reboots, each with the nodes that report it.
 pub(super) fn warnings<'a>(cluster: &ClusterView<'_>, all: &[NodeSummary<'a>]) -> Vec<json::Warning<'a>> {
-    const REBOOT: (&str, &str) =
-        ("a reboot is pending for installed OS updates", "run `castrum upgrade --os`");
+    const REBOOT: (&str, &str) = ("a reboot is pending for installed OS updates", REBOOT_HINT);
     let mut warnings: Vec<json::Warning<'a>> = Vec::new();
     for node in all {
         let kernel = report(cluster, node).into_iter().flat_map(PreflightReport::kernel_warnings);

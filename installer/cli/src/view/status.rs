@@ -22,7 +22,7 @@ use super::health::{ComponentCounts, NodeSummary, health_section, nodes, version
 use super::json::{self, Document};
 use super::logs::{log_sections, logs};
 use super::names::ranges;
-use super::preflight::{warning_section, warnings};
+use super::preflight::{REBOOT_HINT, warning_section, warnings};
 use super::software::releases_section;
 use super::style::{Text, Tone, age, counted, duration, paint, shorten};
 use super::table::{Cell, Table, cell, toned};
@@ -56,12 +56,10 @@ pub fn status_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> S
         endpoint_section(&mut text, cluster);
         warning_section(&mut text, cluster, &all);
     } else {
-        for json::Warning { message, nodes, .. } in warnings(cluster, &all) {
-            text.styled(
-                Tone::Warn,
-                2,
-                &format!("warning: {}: {}", ranges(nodes, 4), castrum_state::text::clean(message)),
-            );
+        for json::Warning { message, hint, nodes } in warnings(cluster, &all) {
+            let command = if hint == REBOOT_HINT { format!("; {hint}") } else { String::new() };
+            let message = castrum_state::text::clean(message);
+            text.styled(Tone::Warn, 2, &format!("warning: {}: {message}{command}", ranges(nodes, 4)));
         }
     }
 

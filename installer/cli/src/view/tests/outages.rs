@@ -102,6 +102,15 @@ fn healthy_status_is_short_at_any_size() {
 }
 
 #[test]
+fn short_status_has_the_command_for_a_pending_reboot() {
+    let mut case = healthy_cluster(1);
+    status_of(&mut case, "agents-1").reboot_required = true;
+
+    let status = status_text(&case.cluster(), "cluster.yaml", &piped());
+    assert!(status.contains("OS updates; run `castrum upgrade --os`"), "{status}");
+}
+
+#[test]
 fn expiry_on_three_masters_is_one_cause() {
     let mut case = healthy_cluster(1);
     let error = "certificate expired: verification time 1767323645 (UNIX), but certificate is not valid after \
