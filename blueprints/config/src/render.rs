@@ -244,6 +244,10 @@ impl PreparedComponent {
         };
         for check in &mut prepared.component.checks {
             check.timeout = check.timeout.max(blueprint.limits.check_seconds.unwrap_or(0));
+
+            // On a busy machine, one slow check must not restart a working unit.
+            let three_attempts = check.timeout.saturating_mul(3);
+            check.restart_after = check.restart_after.map(|seconds| seconds.max(three_attempts));
         }
         prepared
     }
@@ -835,6 +839,19 @@ mod tests {
         let renderer = renderer(&blueprint, &small_stack(checks, &[])).unwrap();
         let timeouts: Vec<_> = renderer.checks(&"web".parse().unwrap()).map(|check| check.timeout).collect();
         assert_eq!(timeouts, [30, 60]);
+    }
+
+    #[test]
+    fn restart_waits_for_three_timeouts_of_its_check() {
+        let mut blueprint = blueprint();
+        let files = crate::stacks::files("kubernetes").unwrap();
+        let kubelet = "kubelet".parse().unwrap();
+
+        for (timeout, expected) in [(None, 120), (Some(180), 540)] {
+            blueprint.limits.check_seconds = timeout;
+            let renderer = renderer(&blueprint, &files).unwrap();
+            assert_eq!(renderer.checks(&kubelet).find_map(|check| check.restart_after), Some(expected));
+        }
     }
 
     #[test]

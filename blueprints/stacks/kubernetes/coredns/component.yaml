@@ -65,6 +65,6 @@ checks:
   - name: resolvers
     description: CoreDNS uses the node's current resolvers, unless `upstreams` is set.
     every: 30
-    restartAfter: 2
+    restartAfter: 15
     assert:
       exec: [sh, "{{config}}/resolvers.sh", check]
