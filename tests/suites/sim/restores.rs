@@ -397,3 +397,32 @@ fn lost_masters_are_powered_on_after_the_restore_and_rejoin() {
         assert!(!steps.iter().any(|step| step.starts_with("remove ")), "a machine was replaced: {steps:#?}");
     });
 }
+
+#[test]
+fn recovery_keeps_masters_with_new_addresses_and_tells_the_agents() {
+    let mut fixture = PlanFixture::converged(&small(1));
+    let loss_of = |fixture: &PlanFixture| {
+        quorum_loss(&store(), &BTreeSet::new(), &fixture.desired, &fixture.observed, fixture.now)
+            .expect("the store has no quorum")
+    };
+    let enrolls = |fixture: &PlanFixture| {
+        fixture.plan().steps.iter().any(|step| matches!(step.action, Action::Enroll { .. }))
+    };
+
+    for (master, host) in MASTERS.into_iter().zip(1_u8..) {
+        let resource = fixture.observed.resources.get_mut(&machine(master)).expect("a resource");
+        resource.machine.as_mut().expect("a machine").address = Some([192, 0, 2, host].into());
+        fixture.set_phase(master, "store", Phase::Failing);
+    }
+    fixture.observed.nodes.get_mut("agents-1").expect("a node").heartbeat = None;
+    let loss = loss_of(&fixture);
+    assert!(loss.is_due_to_new_addresses() && loss.lost.is_empty(), "{loss:?}");
+    assert!(!enrolls(&fixture));
+
+    let change = loss.address_change(&store(), &fixture.desired.state).expect("a change");
+    fixture.desired.state.apply(change);
+    fixture.desired.state.begin_restore(&store(), restore("one"));
+    assert!(loss_of(&fixture).moved.is_empty());
+    assert!(abandoned_restores(&fixture.desired, &fixture.observed).is_empty());
+    assert!(enrolls(&fixture));
+}

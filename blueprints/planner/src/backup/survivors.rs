@@ -1,6 +1,7 @@
 //! Decides whether a quorum store may be rebuilt from the members that are left.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use castrum_model::names::{ComponentName, NodeName, Timestamp};
 use castrum_model::resource::PowerState;
@@ -8,6 +9,7 @@ use itertools::Itertools;
 
 use crate::cluster::members::{is_healthy, member_list};
 use crate::desired::Desired;
+use crate::lock::{ClusterState, StateChange};
 use crate::observed::Observed;
 
 /// The members of a store that has lost its quorum.
@@ -17,13 +19,35 @@ pub struct QuorumLoss {
     pub lost: BTreeSet<NodeName>,
     /// The lost members whose machines may still run, but do not answer.
     pub unreachable: BTreeSet<NodeName>,
+    /// The new address of each survivor that no longer has its recorded one.
+    pub moved: BTreeMap<NodeName, IpAddr>,
+}
+
+impl QuorumLoss {
+    /// Whether so many members have new addresses that the others cannot form a majority.
+    pub fn is_due_to_new_addresses(&self) -> bool {
+        2 * self.moved.len() >= self.survivors.len() + self.lost.len()
+    }
+
+    /// Records the new addresses, if any. A restore must follow, because the store itself knows only the old ones.
+    pub fn address_change(&self, component: &ComponentName, state: &ClusterState) -> Option<StateChange> {
+        if self.moved.is_empty() {
+            return None;
+        }
+
+        let mut list = state.members().get(component)?.rebootstrapped();
+        for (node, address) in &self.moved {
+            list.members.get_mut(node)?.address = *address;
+        }
+        Some(StateChange::SetMembers { component: component.clone(), members: list })
+    }
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecoveryRefusal {
     #[error("it has quorum: its member on {node} is healthy")]
     HasQuorum { node: NodeName },
-    #[error("none of its members is reachable at its recorded address")]
+    #[error("none of its members is reachable")]
     NoSurvivor,
     #[error("{} may still be running: the provider reports neither a deletion nor a power-off", .nodes.iter().join(", "))]
     Unconfirmed { nodes: BTreeSet<NodeName> },
@@ -32,7 +56,6 @@ pub enum RecoveryRefusal {
 }
 
 /// A member is lost if its provider reports the machine as deleted or off, or if it is unreachable and `confirmed` names it.
-/// So is a failed member whose address has changed, because a restore uses the recorded addresses.
 pub fn quorum_loss(
     component: &ComponentName,
     confirmed: &BTreeSet<NodeName>,
@@ -46,8 +69,8 @@ pub fn quorum_loss(
         let heartbeat = observed.recent_heartbeat(node, &desired.limits, now);
         let path = observed.machine_paths().find(|path| path.name == node.as_str());
         let machine = path.and_then(|path| observed.machine(path));
-        let has_moved =
-            machine.and_then(|machine| machine.address).is_some_and(|address| address != member.address);
+        let new_address =
+            machine.and_then(|machine| machine.address).filter(|address| *address != member.address);
         let is_down = match machine {
             Some(machine) => machine.power == PowerState::Off,
             None => observed.unobserved.is_empty(),
@@ -60,10 +83,9 @@ pub fn quorum_loss(
             loss.lost.insert(node.clone());
         } else if is_healthy(heartbeat, component) {
             return Err(RecoveryRefusal::HasQuorum { node: node.clone() });
-        } else if heartbeat.is_some() && has_moved {
-            loss.lost.insert(node.clone());
         } else if heartbeat.is_some() {
             loss.survivors.insert(node.clone());
+            loss.moved.extend(new_address.map(|address| (node.clone(), address)));
         } else {
             unconfirmed.insert(node.clone());
         }

@@ -195,7 +195,14 @@ fn plan_unreachable_node(
     // An agent node reports through the masters, so restarting its node agent cannot help until a master reports.
     let can_report = node.role == Role::Master
         || draft.masters().any(|(master, _)| draft.observed.heartbeat(master).is_some());
-    let needs_ssh = node.is_enrolled_over_ssh() || predates_all_masters(draft, machine) || expired;
+    // A restore can move all masters to addresses that the agents do not know.
+    let is_known_agent =
+        node.role != Role::Master && observation.is_some_and(|known| known.published.is_some());
+    let may_seek_old_addresses = is_known_agent && can_report && !draft.desired.state.restores().is_empty();
+    let needs_ssh = node.is_enrolled_over_ssh()
+        || predates_all_masters(draft, machine)
+        || may_seek_old_addresses
+        || expired;
     let is_attempt_due = enrolled_at.is_none_or(|at| can_report && draft.overdue(at, ENROLL_AGAIN_SECONDS));
     let awaits_renewal = nodes::has_expired_certificate(draft, name);
 

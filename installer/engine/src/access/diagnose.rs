@@ -8,7 +8,7 @@ use castrum_config::blueprint::Blueprint;
 use castrum_model::names::{NodeName, Role, Timestamp};
 use castrum_model::network::AGENT_PORT;
 use castrum_model::resource::PowerState;
-use castrum_planner::backup::{RecoveryRefusal, quorum_loss};
+use castrum_planner::backup::{QuorumLoss, RecoveryRefusal, quorum_loss};
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::health::{Cause, ClusterHealth, Diagnosis, ObservedApi};
 use castrum_planner::lock::ClusterRecord;
@@ -137,13 +137,9 @@ pub async fn diagnose_nodes(
         }
     }
 
-    if let Some(Err(RecoveryRefusal::Unconfirmed { nodes })) = &loss {
-        for silent in
-            found.iter_mut().filter(|one| one.cause == Cause::SshFailed && nodes.contains(&one.node))
-        {
-            silent
-                .hint
-                .push_str("; etcd has no quorum, so if the machine is lost, run `castrum etcd recover`");
+    if let Some(loss) = &loss {
+        for diagnosis in &mut found {
+            suggest_recovery(diagnosis, loss);
         }
     }
 
@@ -153,6 +149,23 @@ pub async fn diagnose_nodes(
         diagnosis(name, Cause::NotProbed, &message, &format!("run `castrum status --node {name}`"))
     }));
     found
+}
+
+/// Corrects the hint for a master of a store without quorum, which cannot replace a member.
+fn suggest_recovery(diagnosis: &mut Diagnosis, loss: &Result<QuorumLoss, RecoveryRefusal>) {
+    let Diagnosis { node, cause, hint, .. } = diagnosis;
+    match (*cause, loss) {
+        (Cause::SshFailed, Err(RecoveryRefusal::Unconfirmed { nodes })) if nodes.contains(&*node) => {
+            hint.push_str("; etcd has no quorum, so if the machine is lost, run `castrum etcd recover`");
+        }
+        (Cause::AddressChanged, Ok(loss))
+            if loss.is_due_to_new_addresses() && loss.moved.contains_key(&*node) =>
+        {
+            "give the masters their old addresses, or run `castrum etcd recover` to keep the new ones"
+                .clone_into(hint);
+        }
+        _ => {}
+    }
 }
 
 fn is_gone(node: &DesiredNode, observed: &Observed) -> bool {

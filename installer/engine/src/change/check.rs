@@ -20,6 +20,12 @@ pub(crate) struct CheckedPlan<'a> {
 impl<'a> Plan<'a> {
     pub(crate) async fn check(self) -> Result<CheckedPlan<'a>, Error> {
         self.preview.refuse_without_masters(self.record.as_ref())?;
+        if self.intent.goal != Goal::Restore
+            && let Some(store) = self.context.stack.recoverable_store()
+        {
+            self.preview.refuse_moved_masters(store)?;
+        }
+
         self.refuse_stale_saved_plan()?;
         self.refuse_steps_beyond_goal()?;
         self.report.check().map_err(|error| match self.intent.goal {

@@ -7,7 +7,7 @@ use castrum_config::document::Document;
 use castrum_config::overlaps::address_conflict;
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind};
-use castrum_planner::backup::all_masters_lost;
+use castrum_planner::backup::{all_masters_lost, quorum_loss};
 use castrum_planner::change::{Change, Difference, ShrunkVolume, shrunk_volume};
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::membership::masters_to_pin;
@@ -133,6 +133,18 @@ impl Preview {
                  the available backups",
             )
             .hint("to start over without the data, run `castrum destroy` first"))
+    }
+
+    /// Refuses if `store` has lost its quorum to new addresses. No rollout repairs that, and one would keep the cluster
+    /// from returning by itself with the old addresses.
+    pub(crate) fn refuse_moved_masters(&self, store: &ComponentName) -> Result<(), Error> {
+        let loss = quorum_loss(store, &BTreeSet::new(), &self.desired, &self.observed, self.clock.now());
+        if !loss.is_ok_and(|loss| loss.is_due_to_new_addresses()) {
+            return Ok(());
+        }
+
+        Err(Error::refused(format!("{store} has no quorum, because the addresses of its masters have changed"))
+            .hint("give them the old addresses, which `castrum status` shows, or run `castrum etcd recover` to keep the new ones"))
     }
 
     /// Refuses the command `verb` while a blueprint change that re-creates machines is pending.

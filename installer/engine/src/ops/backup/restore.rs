@@ -355,6 +355,7 @@ fn plan_restores<'a>(
     let lost = if !record.state.restores().is_empty() || new.is_empty() {
         BTreeSet::new()
     } else if let Some(recovery) = recovery {
+        changes.extend(recovery.loss.address_change(recovery.component, &record.state));
         recovery.loss.lost.clone()
     } else if all_masters_lost(desired, observed)? {
         changes.push(StateChange::ClearMembers);

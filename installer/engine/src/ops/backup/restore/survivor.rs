@@ -23,7 +23,7 @@ const RESTORE_HINT: &str = "find a backup with `castrum backup list`, and run `c
 
 /// The evidence on which a recovery is planned.
 pub(super) struct Recovery<'a> {
-    component: &'a ComponentName,
+    pub(super) component: &'a ComponentName,
     confirmed: &'a BTreeSet<NodeName>,
     pub(super) loss: QuorumLoss,
 }
@@ -51,6 +51,10 @@ pub async fn recover_etcd(
     }
 
     let recovery = Box::pin(Recovery::observe(&operation, component, confirmed)).await?;
+    for (node, address) in &recovery.loss.moved {
+        frontend.note(&format!("{component}: {node} will use its new address {address}\n"));
+    }
+
     let newest = Box::pin(recovery.newest_snapshot(&operation, &store)).await?;
     Box::pin(restore_components(&operation, &store, &[newest], None, Some(&recovery))).await
 }
