@@ -35,7 +35,7 @@ use castrum_model::names::{Digest, Timestamp};
 
 pub use error::{Error, Result};
 pub use keys::Keys;
-pub use listing::{Listing, Unreadable};
+pub use listing::{Listing, Unreadable, revision};
 pub use names::backup_name;
 pub use repository::Repository;
 pub use store::Store;

@@ -69,6 +69,11 @@ impl Listing {
         Ok(chosen)
     }
 
+    /// The result of [`Self::newest_of`], if that backup has a higher revision than `snapshot`.
+    pub fn ahead_of(&self, snapshot: &Backup) -> Result<Option<&Backup>> {
+        Ok(self.newest_of(&snapshot.subject())?.filter(|backup| revision(backup) > revision(snapshot)))
+    }
+
     /// The later backups of the same subject, to which `chosen` was preferred. Callers name them to the user.
     pub fn passed_over(&self, chosen: &Backup) -> Vec<&Backup> {
         let mut backups = self.of(&chosen.subject());
@@ -106,12 +111,16 @@ pub(crate) fn preferred<'a>(backups: &[&'a Backup], now: Timestamp) -> Option<&'
 
 /// The consecutive snapshots of a component between which its revision has fallen.
 pub(crate) fn resets<'a>(backups: &[&'a Backup]) -> Vec<[&'a Backup; 2]> {
-    let revision = |backup: &Backup| backup.component()?.summary.get("revision")?.as_u64();
     let has_fallen = |pair: &[&Backup; 2]| {
         let revisions = revision(pair[0]).zip(revision(pair[1]));
         revisions.is_some_and(|(before, after)| before.saturating_sub(after) > MAX_REVISION_LAG)
     };
     backups.windows(2).map(|pair| [pair[0], pair[1]]).filter(has_fallen).collect()
+}
+
+/// The revision that a component has reported for its snapshot.
+pub fn revision(backup: &Backup) -> Option<u64> {
+    backup.component()?.summary.get("revision")?.as_u64()
 }
 
 /// False for a copy of the data that a restore has replaced.
@@ -132,8 +141,30 @@ pub(crate) fn is_good(backup: &Backup) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use castrum_model::backup::{BackupContent, ComponentSnapshot};
+    use castrum_model::names::Digest;
+
     use super::*;
     use crate::testing::{backup, day, failed, listing, live, restored};
+
+    #[test]
+    fn earlier_backup_is_ahead_of_a_snapshot_with_a_lower_revision() {
+        let snapshot = |taken_at, revision: u64| Backup {
+            content: BackupContent::Component(ComponentSnapshot {
+                component: "etcd".parse().unwrap(),
+                version: String::new(),
+                bytes: 0,
+                sha256: Digest::of(b""),
+                summary: [("revision".to_owned(), revision.into())].into(),
+            }),
+            ..backup("a/db", taken_at)
+        };
+        // The first backup is of a cluster that has since started over.
+        let stored = listing([snapshot(day(0), 900), snapshot(day(1), 50)]);
+
+        assert_eq!(stored.ahead_of(&snapshot(day(2), 49)).unwrap(), Some(&stored.backups[1]));
+        assert_eq!(stored.ahead_of(&snapshot(day(2), 50)).unwrap(), None);
+    }
 
     #[test]
     fn doubtful_backups_are_passed_over_and_named() {

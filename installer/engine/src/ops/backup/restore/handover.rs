@@ -11,7 +11,7 @@ use crate::backup::{default_store, record_epoch};
 use crate::change::operation::Operation;
 use crate::error::{Error, ErrorClass};
 
-const BUCKET_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const BUCKET_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Handover<'a> {
     source: &'a Store,

@@ -2,16 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use castrum_backup::{Store, storage};
+use castrum_backup::{Store, revision, storage};
 use castrum_model::backup::Backup;
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::backup::{QuorumLoss, RecoveryRefusal, quorum_loss};
 use itertools::Itertools;
 
+use super::handover::BUCKET_TIMEOUT;
 use super::restore_components;
 use crate::access::backup_store::own_store;
 use crate::access::preview::preview_with;
-use crate::backup::{Snapshotter, require_data};
+use crate::access::within;
+use crate::backup::{Snapshotter, default_store, require_data};
 use crate::change::execute::ApplyResult;
 use crate::change::frontend::Frontend;
 use crate::change::operation::Operation;
@@ -56,7 +58,30 @@ pub async fn recover_etcd(
     }
 
     let newest = Box::pin(recovery.newest_snapshot(&operation, &store)).await?;
+    Box::pin(warn_of_newer_backup(&operation, &newest)).await;
     Box::pin(restore_components(&operation, &store, &[newest], None, Some(&recovery))).await
+}
+
+/// A survivor that was cut off for long can be behind a backup. An outage of the bucket must not block the recovery.
+async fn warn_of_newer_backup(operation: &Operation<'_>, salvaged: &Backup) {
+    let Operation { context, frontend, .. } = *operation;
+    let node = &salvaged.node;
+    let find = async {
+        let listing = default_store(context).await?.store.list().await?;
+        Ok::<_, Error>(listing.ahead_of(salvaged)?.map(|backup| backup.name.clone()))
+    };
+
+    match within(BUCKET_TIMEOUT, Box::pin(find)).await {
+        Ok(None) => {}
+        Ok(Some(name)) => frontend.note(&format!(
+            "warning: the backup `{name}` has writes that {node} never received, and this recovery loses them\n\
+             hint: to keep them, delete the machines of the lost masters, and run `castrum backup restore {name}`\n"
+        )),
+        Err(error) => {
+            let cause = error.summary();
+            frontend.note(&format!("warning: cannot tell whether a backup is newer than {node}: {cause}\n"));
+        }
+    }
 }
 
 impl<'a> Recovery<'a> {
@@ -95,7 +120,6 @@ impl<'a> Recovery<'a> {
             }
         }
 
-        let revision = |backup: &Backup| backup.component()?.summary.get("revision")?.as_u64();
         let newest = snapshots.into_iter().max_by_key(revision);
         newest.ok_or_else(|| Error::refused("no surviving master has usable data").hint(RESTORE_HINT))
     }
