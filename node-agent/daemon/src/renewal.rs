@@ -7,7 +7,7 @@
 //! A renewal keeps the private key, so that no process can read a certificate with the wrong key. It changes no
 //! manifest, so it appears in no plan and is never rolled back.
 
-mod files;
+pub(crate) mod files;
 pub(crate) mod issuer;
 
 use std::collections::BTreeMap;

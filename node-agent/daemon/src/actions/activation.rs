@@ -16,7 +16,7 @@ use castrum_model::manifest::{
     ACTIVE_DIR, BOOTSTRAP_CONFIG_DIR, ComponentManifest, DirectoryManifest, Manifest,
 };
 use castrum_model::names::ComponentName;
-use castrum_model::secrets::{SECRETS_DIR, SecretFiles};
+use castrum_model::secrets::SECRETS_DIR;
 
 use super::ActionError;
 use crate::host::accounts::OwnerIds;
@@ -26,6 +26,7 @@ use crate::host::files::{
 };
 use crate::host::systemd::unit_name;
 use crate::paths::Paths;
+use crate::renewal::files::SecretsDir;
 
 /// The subdirectory of a config tree that holds the config files. The unit file is next to it.
 const FILES: &str = "files";
@@ -54,7 +55,7 @@ pub(crate) fn configure(
     Ok(commit_tree(&temporary, &target)?)
 }
 
-/// Whether the config tree still has the component's config files, unit and certificates.
+/// Whether the config tree still has the component's config files, unit and secret files.
 pub(super) fn is_intact(paths: &Paths, component: &ComponentManifest, tree: &str) -> bool {
     let tree = paths.config().join(tree);
     let has_content =
@@ -62,18 +63,10 @@ pub(super) fn is_intact(paths: &Paths, component: &ComponentManifest, tree: &str
 
     component.config.iter().all(|(path, content)| has_content(&tree.join(FILES).join(path), content))
         && component.unit.as_ref().is_none_or(|unit| has_content(&tree.join(component.unit_name()), unit))
-        && component.secrets.as_ref().is_none_or(|secrets| has_certificates(&tree.join(SECRETS_DIR), secrets))
-}
-
-/// Whether no certificate or key is missing or empty. Renewals change their content.
-fn has_certificates(dir: &Path, secrets: &SecretFiles) -> bool {
-    let own = secrets
-        .certificates
-        .keys()
-        .flat_map(|name| ["crt", "key", "pem"].map(|kind| format!("{name}.{kind}")));
-    let trusted = secrets.trust.iter().map(|name| format!("{name}-ca.crt"));
-    dir.is_dir()
-        && own.chain(trusted).all(|file| dir.join(file).metadata().is_ok_and(|found| found.len() > 0))
+        && component
+            .secrets
+            .as_ref()
+            .is_none_or(|secrets| SecretsDir::open(&tree, secrets).is_some_and(|dir| dir.is_complete()))
 }
 
 /// Rewrites, before every start, the files that only a first start uses, such as the initial member list.

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use castrum_agent_core::{config_name, desired_release, release_name, store_name};
 use castrum_model::manifest::{Blob, ComponentManifest, DirectoryManifest, Manifest};
 use castrum_model::names::{Digest, Role};
+use castrum_model::secrets::{SECRETS_DIR, SecretFiles, SecretType};
+use castrum_pki::x509::pem;
 
 use super::activation::{activate, configure, create_data_dir, write_bootstrap_config};
 use super::facts::{clean_up, probe};
@@ -138,6 +140,33 @@ fn damaged_config_tree_counts_as_missing_until_it_is_written_again() {
 
         fs::write(tree.join(file), "damaged").unwrap();
         assert!(probe(&paths, &manifest).unwrap().configs.is_empty(), "{file}");
+    }
+}
+
+#[test]
+fn config_tree_with_a_truncated_or_deleted_secret_file_counts_as_missing() {
+    let (_dir, paths) = node();
+    let secrets = SecretFiles {
+        trust: ["etcd".to_owned()].into(),
+        secrets: [("tokens".to_owned(), SecretType::SigningKey)].into(),
+        ..SecretFiles::default()
+    };
+    let manifest = manifest(1, vec![ComponentManifest { secrets: Some(secrets), ..component("api", true) }]);
+    install(&paths, &manifest);
+    let dir = paths.config().join(config_name(&manifest.components[0]).unwrap()).join(SECRETS_DIR);
+    make_dir(&dir).unwrap();
+
+    let files = [("etcd-ca.crt", "CERTIFICATE"), ("tokens.key", "PRIVATE KEY"), ("tokens.pub", "PUBLIC KEY")];
+    for (damaged, label) in files {
+        for (file, label) in files {
+            fs::write(dir.join(file), pem(label, &[7; 90])).unwrap();
+        }
+        assert_eq!(probe(&paths, &manifest).unwrap().configs.len(), 1);
+
+        fs::write(dir.join(damaged), &pem(label, &[7; 90])[..80]).unwrap();
+        assert!(probe(&paths, &manifest).unwrap().configs.is_empty(), "{damaged}");
+        fs::remove_file(dir.join(damaged)).unwrap();
+        assert!(probe(&paths, &manifest).unwrap().configs.is_empty(), "{damaged}");
     }
 }
 

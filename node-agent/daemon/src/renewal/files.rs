@@ -5,10 +5,10 @@
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use castrum_model::manifest::ComponentManifest;
-use castrum_model::secrets::{SECRETS_DIR, SecretFiles};
+use castrum_model::secrets::{SECRETS_DIR, SecretFiles, SecretType};
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::Validity;
 use castrum_model::wire::Certificates;
@@ -22,7 +22,7 @@ use crate::paths::Paths;
 
 const MAX_FILE_BYTES: u64 = 64 * 1024;
 
-pub(super) struct SecretsDir<'a> {
+pub(crate) struct SecretsDir<'a> {
     path: PathBuf,
     owner: OwnerIds,
     declared: &'a SecretFiles,
@@ -31,10 +31,38 @@ pub(super) struct SecretsDir<'a> {
 impl<'a> SecretsDir<'a> {
     /// The directory in the active release. `None` if the component has no secrets, or is not installed yet.
     pub(super) fn active(paths: &Paths, component: &'a ComponentManifest) -> Option<Self> {
-        let declared = component.secrets.as_ref()?;
-        let path = paths.active().join(component.name.as_str()).join(SECRETS_DIR).canonicalize().ok()?;
+        Self::open(&paths.active().join(component.name.as_str()), component.secrets.as_ref()?)
+    }
+
+    /// The directory in `parent`, unless it is missing.
+    pub(crate) fn open(parent: &Path, declared: &'a SecretFiles) -> Option<Self> {
+        let path = parent.join(SECRETS_DIR).canonicalize().ok()?;
         let metadata = fs::metadata(&path).ok()?;
         Some(Self { path, owner: (metadata.uid(), metadata.gid()), declared })
+    }
+
+    /// Whether no file is missing or visibly truncated. Renewals change the content, so no digest covers it.
+    pub(crate) fn is_complete(&self) -> bool {
+        let ends_with = |name: &str, suffix: &str, end: &str| {
+            self.read(&format!("{name}{suffix}")).is_ok_and(|text| text.trim_end().ends_with(end))
+        };
+        let has_certificate = |name: &str, suffix: &str| ends_with(name, suffix, "END CERTIFICATE-----");
+        let has_key = |name: &str, suffix: &str| ends_with(name, suffix, "END PRIVATE KEY-----");
+
+        let SecretFiles { trust, signers, secrets, certificates, provided, .. } = self.declared;
+        trust.iter().all(|name| has_certificate(name, "-ca.crt"))
+            && signers.iter().all(|name| has_certificate(name, ".signer.crt") && has_key(name, ".signer.key"))
+            && certificates
+                .keys()
+                .all(|name| has_certificate(name, ".crt") && has_key(name, ".key") && has_key(name, ".pem"))
+            && provided.keys().all(|name| self.path.join(format!("{name}.secret")).exists())
+            && secrets.iter().all(|(name, kind)| match kind {
+                SecretType::SigningKey => {
+                    has_key(name, ".key") && ends_with(name, ".pub", "END PUBLIC KEY-----")
+                }
+                // Base64 pads a key of 32 bytes.
+                SecretType::EncryptionKey => ends_with(name, ".keys", "="),
+            })
     }
 
     /// Leaves out certificates that only the next release will have.
