@@ -1,6 +1,7 @@
 //! `upgradeAfter`: in these tests, `gauge` on all nodes is upgraded after `store` on the masters.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use castrum_config::stack::Stack;
 use castrum_model::names::ComponentName;
@@ -8,7 +9,7 @@ use castrum_model::os::Architecture;
 use castrum_planner::forecast::forecast;
 use castrum_planner::lock::{ClusterRecord, LockedComponent, StateChange, component_configs};
 use castrum_planner::observed::Observed;
-use castrum_planner::plan::{Progress, WaitReason};
+use castrum_planner::plan::{FailureReason, Progress, WaitReason};
 use castrum_provider_sim::{ComponentBehavior, Settings, SimEventKind};
 use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::{Cluster, blob, small};
@@ -16,6 +17,7 @@ use castrum_tests::fixture::{PlanFixture, name};
 use castrum_tests::harness::{Harness, on_sim};
 use castrum_tests::stack;
 use serde_json::json;
+use tokio::time::sleep;
 
 /// The restarts of a complete upgrade of `cluster(2)`.
 const IN_ORDER: [&str; 9] = [
@@ -137,21 +139,25 @@ fn preview_of_an_ordered_upgrade_lists_exactly_the_steps_of_the_run() {
     });
 }
 
+async fn kill_apply_after_restarts(harness: &Harness, count: usize) {
+    let clock = harness.world.clock();
+    let restarted = async {
+        while restarts(harness).len() < count {
+            clock.sleep_until(clock.now().plus(100)).await;
+        }
+    };
+    tokio::select! {
+        _ = harness.apply() => panic!("the run ended after {:?}", restarts(harness)),
+        () = restarted => {}
+    }
+}
+
 #[test]
 fn upgrade_keeps_its_order_if_the_run_is_killed_after_each_master() {
     on_sim(async {
         let (harness, _) = before_upgrade(Settings::default()).await;
-        let clock = harness.world.clock();
         for count in 1..=6 {
-            let restarted = async {
-                while restarts(&harness).len() < count {
-                    clock.sleep_until(clock.now().plus(100)).await;
-                }
-            };
-            tokio::select! {
-                _ = harness.apply() => panic!("the run ended after {:?}", restarts(&harness)),
-                () = restarted => {}
-            }
+            kill_apply_after_restarts(&harness, count).await;
         }
         let (outcome, _) = harness.apply().await.expect("manifests render");
         assert_eq!(outcome.progress, Some(Progress::Converged), "{:#?}", outcome.plan);
@@ -241,5 +247,35 @@ fn stack_with_an_impossible_upgrade_order_is_refused() {
         *text = text.replace(&header, &format!("{header}    upgradeAfter: [{listed}]\n"));
         let message = Stack::read(&files).expect_err("an invalid order").to_string();
         assert!(message.contains(error), "{message}");
+    }
+}
+
+#[test]
+fn outage_of_all_masters_in_the_middle_of_an_upgrade_is_repaired() {
+    for count in [1, 3, 5] {
+        on_sim(async {
+            let (mut harness, _) = before_upgrade(Settings::default()).await;
+            kill_apply_after_restarts(&harness, count).await;
+
+            let breaks_with = ["quota: 10\n".to_owned()].into();
+            let store =
+                ComponentBehavior { breaks_with, needs_majority: true, ..ComponentBehavior::default() };
+            harness.set_settings(Settings {
+                components: [(component("store"), store)].into(),
+                ..Settings::default()
+            });
+            for master in ["masters-1", "masters-2", "masters-3"] {
+                harness.world.crash(&name(master), &component("store"));
+            }
+            sleep(Duration::from_mins(20)).await;
+
+            harness.cluster = cluster(2).set("store", "quota", json!(20));
+            let (mut outcome, _) = harness.apply().await.expect("manifests render");
+            let mut reasons = outcome.plan.failures.iter().map(|failure| &failure.reason);
+            if reasons.any(|reason| matches!(reason, FailureReason::RolledBack { .. })) {
+                outcome = harness.apply_with_retry(&outcome.observed).await.expect("manifests render");
+            }
+            assert_eq!(outcome.progress, Some(Progress::Converged), "{count}: {:#?}", outcome.plan);
+        });
     }
 }
