@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::client::Client;
 use super::output::assert_status_snapshot;
-use super::{MASTERS, address_holder, await_healthy, runbook};
+use super::{MASTERS, Undo, address_holder, await_healthy, runbook};
 use crate::world::{Partition, Scenario, TestCluster, ok_if, poll_until, scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -23,16 +23,11 @@ const PARTIAL: i32 = 30;
 const SURVIVOR: &str = "masters-3";
 const LOST: [&str; 2] = ["masters-1", "masters-2"];
 
-/// Brings all masters back after a failed scenario.
-struct Cleanup<'a>(&'a TestCluster);
-
-impl Drop for Cleanup<'_> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.0.set_power(&LOST, PowerState::On);
-            self.0.heal_partitions();
-            self.0.apply();
-        }
+fn bring_masters_back_after_failure(world: &TestCluster) {
+    if std::thread::panicking() {
+        world.set_power(&LOST, PowerState::On);
+        world.heal_partitions();
+        world.apply();
     }
 }
 
@@ -87,7 +82,7 @@ fn damaged_member_rebuilds_itself(world: &TestCluster) {
 }
 
 fn one_master_is_enough(world: &TestCluster) {
-    let _cleanup = Cleanup(world);
+    let _undo = Undo(|| bring_masters_back_after_failure(world));
     await_refusal(world, "it has quorum");
     let old_cluster = header(world, SURVIVOR, "cluster_id");
     let client = Client::start(world);
@@ -107,7 +102,7 @@ fn one_master_is_enough(world: &TestCluster) {
 }
 
 fn removed_majority_stops_serving(world: &TestCluster) {
-    let _cleanup = Cleanup(world);
+    let _undo = Undo(|| bring_masters_back_after_failure(world));
     let old_cluster = header(world, SURVIVOR, "cluster_id");
     for master in LOST {
         world.partition(master, Partition::Full);

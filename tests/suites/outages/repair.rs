@@ -5,7 +5,8 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::client::Client;
-use super::{MASTERS, await_healthy};
+use super::output::assert_status_snapshot;
+use super::{MASTERS, Undo, await_healthy};
 use crate::world::{Scenario, TestCluster, ok_if, poll_until, scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -21,18 +22,6 @@ pub(super) fn configure(world: &TestCluster) {
     world.set("stack.settings.etcd.extraArgs", json!({ "log-outputs": format!("stderr,{LOG_FILE}") }));
 }
 
-/// Runs a command on every master when it is dropped.
-struct Cleanup<'a> {
-    world: &'a TestCluster,
-    command: String,
-}
-
-impl Drop for Cleanup<'_> {
-    fn drop(&mut self) {
-        on_masters(self.world, &format!("{} || true", self.command));
-    }
-}
-
 fn on_masters(world: &TestCluster, command: &str) {
     for master in MASTERS {
         world.exec(master, command);
@@ -43,7 +32,7 @@ fn apply_repairs_a_flag_that_broke_on_all_masters(world: &TestCluster) {
     let client = Client::start(world);
     client.await_write();
 
-    let _cleanup = Cleanup { world, command: format!("rmdir {LOG_FILE}") };
+    let _undo = Undo(|| on_masters(world, &format!("rmdir {LOG_FILE} || true")));
     on_masters(
         world,
         &format!("rm -f {LOG_FILE} && mkdir {LOG_FILE} && systemctl restart --no-block castrum-etcd"),
@@ -54,6 +43,7 @@ fn apply_repairs_a_flag_that_broke_on_all_masters(world: &TestCluster) {
             ok_if(restarts.trim().parse::<u32>().is_ok_and(|count| count >= 20))
         });
     }
+    assert_status_snapshot(world, "etcd-does-not-start", "is a directory");
 
     world.remove("stack.settings.etcd.extraArgs");
     world.apply_ok();
@@ -70,7 +60,7 @@ fn nodes_restore_damaged_files(world: &TestCluster) {
     client.await_write();
 
     on_masters(world, &format!("cp {CONFIG} {SAVED}"));
-    let _cleanup = Cleanup { world, command: format!("cp {SAVED} {CONFIG}") };
+    let _undo = Undo(|| on_masters(world, &format!("cp {SAVED} {CONFIG} || true")));
     on_masters(
         world,
         &format!("echo damaged >{CONFIG} && systemctl kill --signal=KILL castrum-kube-apiserver"),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::client::Client;
+use super::output::assert_status_snapshot;
 use super::{Undo, address_holder, await_healthy};
 use crate::kubernetes::workloads::SYSTEM_IMAGE;
 use crate::world::{Partition, Scenario, TestCluster, ok_if, poll_until, scenario};
@@ -103,11 +104,12 @@ fn only_a_node_that_is_off_is_out_of_service(world: &TestCluster) {
         world.exec(AGENT, "rm -r /root/hold /etc/systemd/system/castrum-kubelet.service.d");
     });
 
-    world.partition(PUBLIC, Partition::Full);
     world.cut_power(AGENT);
-    for node in [AGENT, PUBLIC] {
-        world.await_field(&format!("node/{node}"), READY, "Unknown");
-    }
+    world.await_field(&format!("node/{AGENT}"), READY, "Unknown");
+    assert_status_snapshot(world, "out-of-service", "its machine is powered off");
+
+    world.partition(PUBLIC, Partition::Full);
+    world.await_field(&format!("node/{PUBLIC}"), READY, "Unknown");
 
     let watch = world.start(&["watch", "--interval", "5s"]);
     poll_until(TIMEOUT, "the taint", || ok_if(taints(AGENT).contains("out-of-service")));
