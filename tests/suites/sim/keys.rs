@@ -394,3 +394,34 @@ fn expired_certificates_are_renewed_and_delivered_over_ssh_to_unreachable_nodes(
         "every node should get its certificate over SSH, even if it first joined another way"
     );
 }
+
+#[test]
+fn expired_agent_with_a_stale_heartbeat_is_enrolled_until_the_boot_timeout() {
+    let mut fixture = PlanFixture::converged(&test_cluster());
+    let renewed = NodeCertificate {
+        certificate: Some("another".to_owned()),
+        issued: fixture.now,
+        expires: fixture.now.plus(YEAR),
+        from_current_ca: true,
+        replaces_expired: true,
+        renewable: true,
+    };
+    let nodes = [(name("agents-1"), renewed)].into();
+    let authorities = vec!["CA 1".to_owned()];
+    fixture.desired = fixture.desired.with_keys(PublicKeys { authorities, nodes, ..PublicKeys::default() });
+
+    let expired_at = fixture.now;
+    fixture.now = expired_at.plus(YEAR / 12);
+    for (node, observed) in &mut fixture.observed.nodes {
+        if node.as_str() != "agents-1" {
+            observed.heartbeat.as_mut().expect("a heartbeat").at = fixture.now;
+        }
+    }
+    let enrolls = |fixture: &PlanFixture| fixture.steps().iter().any(|step| step == "enroll agents-1");
+
+    fixture.observed.listening_since = Some(fixture.now);
+    assert!(enrolls(&fixture), "{:#?}", fixture.plan());
+
+    fixture.observed.listening_since = Some(expired_at);
+    assert!(!enrolls(&fixture) && !fixture.plan().failures.is_empty(), "{:#?}", fixture.plan());
+}

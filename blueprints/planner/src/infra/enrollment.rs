@@ -8,13 +8,13 @@ use crate::cluster::nodes::{self, NodeState, NodeStates};
 use crate::desired::DesiredNode;
 use crate::draft::{Draft, Wait};
 use crate::observed::{Heartbeat, ObservedNode};
-use crate::plan::{
-    Action, CERTIFICATE_EXPIRED, FailureArea, FailureReason, StepId, StepReason, Subject, WaitReason,
-};
+use crate::plan::{Action, FailureArea, FailureReason, StepId, StepReason, Subject, WaitReason};
 use crate::safety::preflight;
 
 /// Seconds to wait for a first heartbeat before the node agent is installed over SSH again.
 const ENROLL_AGAIN_SECONDS: u32 = 20;
+const CERTIFICATE_EXPIRED: &str =
+    "its certificate has expired, so it cannot connect: run `castrum apply` to install a new one";
 
 pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
     let desired = draft.desired;
@@ -133,9 +133,12 @@ fn plan_node<'a>(
         return None;
     }
 
-    // Ignore a heartbeat from a previous machine with this name, or from before this machine was powered on.
+    // A heartbeat from a previous machine, from before the power-on or from before the expiry promises no reconnection.
     let is_booting = observation.is_some_and(|observation| observation.awaited_since.is_some());
-    let Some(heartbeat) = heartbeat.filter(|heartbeat| heartbeat.at >= machine.created_at && !is_booting)
+    let is_expired = nodes::has_expired_certificate(draft, name)
+        || nodes::needs_expired_certificate_replaced(draft.desired, name, heartbeat);
+    let may_reconnect = !is_booting && !is_expired;
+    let Some(heartbeat) = heartbeat.filter(|heartbeat| heartbeat.at >= machine.created_at && may_reconnect)
     else {
         plan_unreachable_node(draft, name, node, machine, observation);
         return None;
@@ -153,8 +156,7 @@ fn plan_node<'a>(
         let last_seen = format!("the node was at generation {generation}");
         draft.wait(agent_wait(name, WaitReason::AgentReconnect, &last_seen, since));
     } else {
-        let certificate_expired = nodes::has_expired_certificate(draft, name);
-        let reason = FailureReason::AgentUnreachable { generation, certificate_expired };
+        let reason = FailureReason::AgentUnreachable { generation };
         fail_node(draft, name, WaitReason::Agent { reconnect: true }, reason, heartbeat.at);
     }
     None
@@ -180,7 +182,10 @@ fn plan_unreachable_node(
         return;
     }
 
-    let since = observation.and_then(|observation| observation.awaited_since).unwrap_or(draft.now);
+    let last_heartbeat = draft.observed.heartbeat(name);
+    let silent_since = last_heartbeat.map(|heartbeat| heartbeat.at.max(draft.observed.listening_since()));
+    let awaited_since = observation.and_then(|observation| observation.awaited_since);
+    let since = awaited_since.or(silent_since).unwrap_or(draft.now);
     if draft.overdue(since, draft.desired.limits.boot_seconds) {
         let failure = draft.observed.failures.get(&StepId::Enroll { node: name.clone() });
         let reason = FailureReason::BootTimeout { message: failure.map(|failure| failure.message.clone()) };
@@ -190,8 +195,7 @@ fn plan_unreachable_node(
     let enrolled_at =
         observation.and_then(|observation| observation.enrolled_at).filter(|at| *at >= machine.created_at);
     // A node agent with an expired certificate cannot connect, so only SSH can deliver a new one.
-    let expired =
-        nodes::needs_expired_certificate_replaced(draft.desired, name, draft.observed.heartbeat(name));
+    let expired = nodes::needs_expired_certificate_replaced(draft.desired, name, last_heartbeat);
     // An agent node reports through the masters, so restarting its node agent cannot help until a master reports.
     let can_report = node.role == Role::Master
         || draft.masters().any(|(master, _)| draft.observed.heartbeat(master).is_some());

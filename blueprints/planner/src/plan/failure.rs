@@ -10,10 +10,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{StepId, Subject, WaitReason, WithText, with_text};
 
-/// Explains why a node agent with an expired certificate is unreachable.
-pub(crate) const CERTIFICATE_EXPIRED: &str =
-    "its certificate has expired, so it cannot connect: run `castrum apply` to install a new one";
-
 /// A node, step or resource that has failed and needs an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PlanFailure {
@@ -96,9 +92,8 @@ pub enum FailureReason {
     #[error("its agent did not connect within the boot timeout: {}",
         .message.as_deref().unwrap_or("no heartbeat was received"))]
     BootTimeout { message: Option<String> },
-    #[error("its agent is unreachable; its last heartbeat was at generation {generation}{}",
-        suffix("; ", .certificate_expired.then_some(CERTIFICATE_EXPIRED), ""))]
-    AgentUnreachable { generation: u64, certificate_expired: bool },
+    #[error("its agent is unreachable; its last heartbeat was at generation {generation}")]
+    AgentUnreachable { generation: u64 },
     #[error("{node}: {message}")]
     AgentProblem { node: NodeName, message: String },
     #[error("the update to agent {} failed on {node} and was rolled back: {message}", .agent.short())]

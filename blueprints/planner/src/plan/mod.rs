@@ -19,7 +19,6 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use crate::desired::Desired;
 
-pub(crate) use failure::CERTIFICATE_EXPIRED;
 pub use failure::{FailureArea, FailureReason, PlanFailure};
 pub use step::{Action, EnsureStep, Step, StepReason};
 pub use subject::{ReleaseAction, StepId, Subject};
