@@ -116,6 +116,26 @@ fn member_missing_from_a_stale_observation_is_not_treated_as_dead() {
     }
 }
 
+/// The step that creates a machine would revoke the key of the running one.
+#[test]
+fn agent_missing_from_a_stale_observation_is_not_created_again() {
+    for seed in 0..8 {
+        on_sim(async {
+            let faults = Faults { stale: 600_000, ..Faults::default() };
+            let mut harness = Harness::new(small(1), Settings { seed, faults, ..Settings::default() });
+            harness.project.track_keys(&harness.world);
+            harness.apply().await.expect("manifests render");
+            tokio::time::sleep(std::time::Duration::from_mins(11)).await;
+
+            harness.cluster = small(4);
+            harness.apply().await.expect("manifests render");
+
+            let (_, recorder) = harness.apply().await.expect("manifests render");
+            assert_eq!(recorder.started(), Vec::<String>::new());
+        });
+    }
+}
+
 #[test]
 fn cancellation_does_not_wait_for_a_stale_provider() {
     on_sim(async {

@@ -1,7 +1,7 @@
 //! Observes sites, which may be unreachable or eventually consistent.
 //!
-//! A member of etcd is removed if its machine is missing. If a provider's listings can lag, a missing machine is therefore
-//! confirmed by a second observation after the lag has passed.
+//! If a node's machine is missing, its key is revoked and its member of etcd is removed. If a provider's listings can lag, a
+//! missing machine is therefore confirmed by a second observation after the lag has passed.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ impl Engine {
     /// result.
     pub async fn observe_for_run(&self, desired: &Desired) -> Observed {
         let mut observed = self.observe_resources().await;
-        if self.wait_for_listings(&members_without_machine(desired, &observed)).await {
+        if self.wait_for_listings(&nodes_without_machine(desired, &observed)).await {
             self.observe_sites(&mut observed, &RUN_OBSERVE_RETRY_DELAYS_MS).await;
         }
         self.query_masters(observed, desired).await
@@ -83,7 +83,7 @@ impl Engine {
         self.events.emit(EventKind::Refreshed { resources, reachable, unobserved });
     }
 
-    /// If any member's machine is `missing`, sleeps as long as the providers' listings can lag. Returns
+    /// If any node's machine is `missing`, sleeps as long as the providers' listings can lag. Returns
     /// whether it slept to the end, in which case the caller observes again.
     async fn wait_for_listings(&self, missing: &BTreeSet<NodeName>) -> bool {
         let since = self.clock.now();
@@ -96,7 +96,7 @@ impl Engine {
             waits_for: WaitReason::MachineListing { seconds: stale_ms.div_ceil(1000) },
             condition: Condition::Machine,
             since,
-            last_seen: "it is a member, but the provider does not list its machine".to_owned(),
+            last_seen: "it has joined, but the provider does not list its machine".to_owned(),
             node: Some(node.clone()),
             stalled: false,
         };
@@ -123,11 +123,11 @@ impl Engine {
 }
 
 impl Run<'_> {
-    /// Observes the sites again. If a member's machine has newly gone missing, waits and checks once more.
+    /// Observes the sites again. If a node's machine has newly gone missing, waits and checks once more.
     pub(super) async fn refresh(&mut self, observed: &mut Observed, desired: &Desired) {
-        let known = members_without_machine(desired, observed);
+        let known = nodes_without_machine(desired, observed);
         self.observe_sites(observed, desired).await;
-        if self.engine.wait_for_listings(&(&members_without_machine(desired, observed) - &known)).await {
+        if self.engine.wait_for_listings(&(&nodes_without_machine(desired, observed) - &known)).await {
             self.observe_sites(observed, desired).await;
         }
     }
@@ -153,7 +153,14 @@ impl Run<'_> {
     }
 }
 
-/// The members of etcd whose machine is not listed at the site where they currently run.
-fn members_without_machine(desired: &Desired, observed: &Observed) -> BTreeSet<NodeName> {
-    missing_members(&desired.adjusted_to(observed), observed).into_iter().cloned().collect()
+/// The members of etcd, and the declared nodes with a key, whose machine is not listed at the site where they currently run.
+fn nodes_without_machine(desired: &Desired, observed: &Observed) -> BTreeSet<NodeName> {
+    let current = desired.adjusted_to(observed);
+    let is_missing = |path: &ResourcePath| {
+        observed.machine(path).is_none() && observed.observation_failure(path).is_none()
+    };
+
+    let joined = current.nodes.iter().filter(|(name, _)| desired.keys.nodes.contains_key(*name));
+    let missing = joined.filter(|(_, node)| is_missing(&node.machine)).map(|(name, _)| name);
+    missing.chain(missing_members(&current, observed)).cloned().collect()
 }
