@@ -28,11 +28,14 @@ pub(crate) mod saved_plan;
 mod upgrade_guard;
 mod volume_moves;
 
+use castrum_planner::plan::Progress;
+
 use crate::error::Error;
+use crate::software::needs_review;
 use check::CheckedPlan;
 use execute::ApplyResult;
 use frontend::Confirmation;
-use intent::Intent;
+use intent::{ApplyOptions, Goal, Intent};
 use operation::Operation;
 use upgrade_guard::UpgradeGuard;
 
@@ -47,15 +50,37 @@ pub(crate) async fn checked_plan<'a>(
     Ok(checked)
 }
 
-/// Runs all four stages.
+/// Runs all four stages. If the run brings the API back, and then finds changes of releases that need approval, those get
+/// a plan of their own. A saved plan approves no second one.
 pub(crate) async fn converge(operation: &Operation<'_>, intent: Intent<'_>) -> Result<ApplyResult, Error> {
+    let may_plan_again = intent.goal == Goal::Apply && intent.options.saved.is_none();
+    let options = ApplyOptions { retry: false, ..intent.options.clone() };
+    let bundle = intent.bundle;
+
     let checked = checked_plan(operation, intent).await?;
+    let were_releases_unknown = checked.plan().report.software.unobserved.is_some();
     let guard = Box::pin(UpgradeGuard::for_plan(checked.plan(), operation.frontend)).await;
     let approved = checked.approve(operation.frontend, Confirmation::Apply)?;
 
     let mut result = Box::pin(approved.execute(operation)).await?;
+    let is_converged = result.run.outcome.progress == Some(Progress::Converged);
+    let awaits_review = were_releases_unknown && is_converged && result.errors.iter().any(needs_review);
+
     if let Some(guard) = guard {
         Box::pin(guard.roll_back_on_failure(operation, &mut result)).await;
+    } else if may_plan_again && awaits_review {
+        return Box::pin(review_releases(operation, Intent { options, bundle, ..Intent::default() })).await;
     }
     Ok(result)
+}
+
+async fn review_releases(operation: &Operation<'_>, intent: Intent<'_>) -> Result<ApplyResult, Error> {
+    operation
+        .frontend
+        .note("The Kubernetes API answers again. Planning the remaining changes of releases.\n");
+
+    let operation = operation.nested(operation.context, "apply");
+    let approved =
+        checked_plan(&operation, intent).await?.approve(operation.frontend, Confirmation::Apply)?;
+    Box::pin(approved.execute(&operation)).await
 }

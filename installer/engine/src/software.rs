@@ -351,10 +351,17 @@ pub(crate) fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) 
             change.action.as_str(),
             change.name
         );
-        Error::new(ErrorClass::Software, text).hint("run `castrum apply` again to review it")
+        Error::new(ErrorClass::Software, text).hint(REVIEW_HINT)
     });
 
     unapproved.collect()
+}
+
+const REVIEW_HINT: &str = "run `castrum apply` again to review it";
+
+/// Whether `error` is from [`skip_unapproved`].
+pub(crate) fn needs_review(error: &Error) -> bool {
+    error.hints == [REVIEW_HINT]
 }
 
 /// Stands for a value that is only known once the cluster's keyring or an image exists.

@@ -6,8 +6,8 @@ use std::time::Duration;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::run_old_version;
-use crate::kubernetes::{apply, assert_printed, await_ready_nodes, second_apply_changes_nothing, workloads};
+use super::{run_old_version, web_values};
+use crate::kubernetes::{assert_printed, await_ready_nodes, second_apply_changes_nothing, workloads};
 use crate::outages::await_healthy;
 use crate::outages::certificates::{KUBELET_PORT, is_valid, served_certificate};
 use crate::outages::client::Client;
@@ -17,7 +17,7 @@ use crate::world::{
 };
 
 /// Counts from each node's join, and must outlast the setup beside another test.
-const LIFETIME: Duration = Duration::from_mins(5);
+const LIFETIME: Duration = Duration::from_mins(7);
 
 const SCENARIOS: &[Scenario] = &[
     setup("old version", &|world| run_old_version(world, &["apply", "cluster.yaml", "--yes"])),
@@ -34,6 +34,7 @@ fn expired_cluster_returns_with_one_apply() {
     let mut world =
         TestCluster::kubernetes("expired", &[("masters", "master", 3), ("public", "public-agent", 1)]);
     world.set("groups.masters.schedulable", json!(true));
+    world.set("software.web", json!({ "chart": "castrum/app", "values": web_values() }));
     // See `build-old.sh`.
     world.environment.insert("CASTRUM_OLD_LIFETIME_SECONDS".to_owned(), LIFETIME.as_secs().to_string());
     run_scenarios("expired", &world, SCENARIOS);
@@ -50,7 +51,7 @@ fn one_apply_ends_the_outage(world: &TestCluster) {
     assert!(failure.contains("expired"), "{failure}");
     assert_printed(&world.start(&["status"]).wait(APPLY_TIMEOUT), &["expired", "next: castrum apply"]);
 
-    apply(world);
+    assert_printed(&world.run_ok(&["apply", "--yes"]), &["the releases are unknown", "adopt web"]);
     poll_until(SETTLE_TIMEOUT, "the API and the app to answer", || {
         client.check_since(Timestamp::now() - Duration::from_secs(5))
     });

@@ -42,16 +42,22 @@ fn first_release_upgrades_in_place() {
     world.set("groups.masters.schedulable", json!(true));
     declare_tenant(&world);
 
-    let values = json!({
+    world.set(
+        "software.web",
+        json!({ "chart": "castrum/app", "namespace": "tenant", "values": web_values() }),
+    );
+    world.set("software.db", json!({ "chart": "castrum/postgresql" }));
+    run_scenarios("upgrade", &world, SCENARIOS);
+}
+
+fn web_values() -> Value {
+    json!({
         "image": "castrum.internal/system:1",
         "port": 8080,
         "host": "web.test",
         "command": ["sh", "-c", "trap exit TERM; busybox httpd -f -p 8080 -h /www & wait"],
         "files": { "/www/index.html": "hello" },
-    });
-    world.set("software.web", json!({ "chart": "castrum/app", "namespace": "tenant", "values": values }));
-    world.set("software.db", json!({ "chart": "castrum/postgresql" }));
-    run_scenarios("upgrade", &world, SCENARIOS);
+    })
 }
 
 #[track_caller]
