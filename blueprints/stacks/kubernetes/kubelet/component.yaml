@@ -124,6 +124,12 @@ checks:
     restartAfter: 120
     assert:
       http: {url: "http://127.0.0.1:10248/healthz"}
+  - name: serves
+    description: The kubelet presents a valid certificate to the API server, and refuses anonymous requests.
+    every: 30
+    restartAfter: 120
+    assert:
+      http: {url: "https://{{node.address}}:10250/healthz", tls: {ca: "{{secrets}}/api-ca.crt"}, status: 401}
   - name: registered
     description: The kubelet has registered with the API server.
     # Not the Lease, which the kubelet may create 10 s after the Node.
