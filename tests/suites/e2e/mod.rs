@@ -16,7 +16,7 @@ mod faults;
 mod frozen;
 pub(crate) mod full;
 mod host_settings;
-pub(crate) mod keys;
+mod keys;
 pub(crate) mod killed;
 mod lifecycle;
 mod members;

@@ -1,7 +1,6 @@
 //! Upgrades components between two real Debian releases during continuous etcd writes, and rolls back those
 //! that are reversible.
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_artifacts::atomic;
@@ -76,17 +75,15 @@ urllib.request.urlopen(request, timeout=5, context=context).read()
 #[test]
 fn key_rotation_and_upgrades_lose_no_writes() {
     let world = TestCluster::new("upgrade", GROUPS, "rollout: { minReady: 1s }\n");
-    let written = Cell::new(0);
 
     run_scenarios(
         "releases",
         &world,
         &[
             APPLY,
-            scenario("key rotation", &|world| written.set(keys::rotate_under_writes(world))),
+            scenario("key rotation", &keys::rotate_under_writes),
             scenario("key list", &keys::assert_key_list_shows_new_ca).needs(&["key rotation"]),
-            scenario("expired certificates", &|world| keys::renewal_loses_no_write(world, written.get()))
-                .needs(&["key rotation"]),
+            scenario("private agent", &keys::new_key_opens_a_private_agent).needs(&["key rotation"]),
             setup("select releases", &|world| world.configure_stack(RELEASES)),
             scenario("upgrade check", &assert_upgrade_check_changes_nothing),
             scenario("upgrade", &|world| with_long_bake(world, || upgrade_loses_no_write(world))),

@@ -1,26 +1,22 @@
 //! Runs the example systemd unit for `watch`.
 
-use std::ffi::OsString;
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use castrum_state::keyring::{KeyringFile, Unlock};
-
 use super::APPLY;
-use super::keys::issue_old_certificate;
 use crate::world::{
-    ExistingHosts, RunningProcess, TestCluster, castrum_binary, poll_until, run_scenarios, scenario, setup,
+    ExistingHosts, RunningProcess, TestCluster, castrum_binary, ok_if, poll_until, run_scenarios, scenario,
+    setup,
 };
 
 const MASTER: usize = 1;
 const OPERATOR: usize = 2;
-const CERTIFICATE: &str = "var/lib/castrum/pki/node.crt";
+const ARTIFACTS: &str = "/var/lib/castrum/artifacts";
 
 /// Follows "Run under systemd" in `docs/guides/unattended.md`, with a keyring passphrase and a relative path to the SSH key.
 #[test]
-fn example_unit_renews_a_certificate_and_stops_cleanly() {
+fn example_unit_repairs_the_cluster_and_stops_cleanly() {
     let mut world = TestCluster::with_blueprint("unit", "");
     let hosts = ExistingHosts::create(world.dir(), 2);
     let dir = world.dir().display().to_string();
@@ -41,8 +37,8 @@ fn example_unit_renews_a_certificate_and_stops_cleanly() {
         &[
             APPLY,
             setup("install unit", &|world| install_unit(world, &hosts)),
-            setup("old certificate", &|world| backdate_master(world, &hosts)),
-            scenario("repair", &|_| unit_renews_a_certificate(&hosts)),
+            setup("lost artifacts", &|_| delete_artifacts(&hosts)),
+            scenario("repair", &|_| unit_uploads_the_artifacts(&hosts)),
             scenario("stop", &|_| unit_stops_cleanly(&hosts)).needs(&["repair"]),
         ],
     );
@@ -75,40 +71,20 @@ fn install_unit(world: &TestCluster, hosts: &ExistingHosts) {
     );
 }
 
-/// Gives the master a certificate that is due for renewal, and enters it in the operator's keyring.
-fn backdate_master(world: &TestCluster, hosts: &ExistingHosts) {
-    let original = hosts.root(OPERATOR).join("srv/castrum/.castrum/keyring");
-    let copy = world.dir().join(".castrum/keyring");
-    fs::copy(&original, &copy).expect("the keyring is copied");
-
-    let environment = |name: &str| world.environment.get(name).map(OsString::from);
-    let unlock = Unlock::from_env(&world.id(), &environment).expect("a passphrase");
-    let keyring = KeyringFile::new(copy.clone(), world.id(), unlock);
-    let issued = issue_old_certificate(&keyring, "masters-1", hosts.address(MASTER), 300);
-    fs::copy(copy, original).expect("the keyring is copied back");
-
-    fs::write(hosts.root(MASTER).join(CERTIFICATE), issued).expect("the file is written");
-    hosts.exec(MASTER, "systemctl restart castrum-agent");
-    assert!(!certificate_lasts_100_days(&hosts.root(MASTER)));
-
-    // The unit would raise an alert for a master that has not reported yet.
-    world.run_ok(&["wait-for", "node/masters-1/healthy"]);
+fn delete_artifacts(hosts: &ExistingHosts) {
+    hosts.exec(MASTER, &format!("rm {ARTIFACTS}/*"));
+    poll_until(Duration::from_mins(1), "the master to report the loss", || {
+        ok_if(hosts.exec(MASTER, "cat /run/castrum/status.json").contains(r#""blobs":[]"#))
+    });
 }
 
-fn unit_renews_a_certificate(hosts: &ExistingHosts) {
+fn unit_uploads_the_artifacts(hosts: &ExistingHosts) {
     hosts.exec(OPERATOR, "systemctl start castrum-watch");
     poll_until(Duration::from_mins(4), "the unit to repair the cluster", || {
         let log = hosts.exec(OPERATOR, "journalctl --unit castrum-watch");
         if log.contains("repaired the cluster") { Ok(()) } else { Err(log) }
     });
-    assert!(certificate_lasts_100_days(&hosts.root(MASTER)));
-}
-
-/// `root` is the root directory of a node.
-pub(crate) fn certificate_lasts_100_days(root: &Path) -> bool {
-    let mut openssl = Command::new("openssl");
-    openssl.args(["x509", "-checkend", "8640000", "-in"]).arg(root.join(CERTIFICATE));
-    openssl.output().expect("`openssl` starts").status.success()
+    assert_ne!(hosts.exec(MASTER, &format!("ls {ARTIFACTS}")).trim(), "");
 }
 
 fn unit_stops_cleanly(hosts: &ExistingHosts) {

@@ -1,9 +1,8 @@
-//! `watch`, expired certificates and the loss of the only master, on one cluster.
+//! `watch` and the loss of the only master, on one cluster.
 
 use crate::e2e::access::assert_admin_certificate_opens_the_router;
 use crate::e2e::backup::assert_no_scratch_left;
-use crate::e2e::keys::{assert_expired_certificates_are_renewed, backdate_certificate};
-use crate::e2e::watch::{await_output, certificate_lasts_100_days};
+use crate::e2e::watch::await_output;
 use crate::kubernetes::{apply, workloads};
 use crate::world::{APPLY_TIMEOUT, Scenario, TestCluster, run_scenarios, scenario, setup, teardown};
 
@@ -11,8 +10,6 @@ const SCENARIOS: &[Scenario] = &[
     setup("apply", &apply),
     scenario("deploy app", &workloads::deploy_app),
     scenario("admin certificate", &assert_admin_certificate_opens_the_router),
-    scenario("expired certificates", &assert_expired_certificates_are_renewed),
-    scenario("second apply", &TestCluster::assert_converged).needs(&["expired certificates"]),
     scenario("watch", &watch_repairs_the_cluster_and_leaves_an_edit_alone),
     scenario("backup cleanup", &assert_no_scratch_left).needs(&["watch"]),
     scenario("Job, DNS and Service", &|world| workloads::assert_service_answers(world, "client"))
@@ -30,16 +27,8 @@ fn neglected_cluster_is_repaired() {
 }
 
 fn watch_repairs_the_cluster_and_leaves_an_edit_alone(world: &TestCluster) {
-    backdate_certificate(world, "agents-1", 300);
-    world.exec("agents-1", "systemctl restart castrum-agent");
-    assert!(!certificate_lasts_100_days(&world.root("agents-1")));
     let options = "watch --interval 1s --replace-after 1s";
     let watch = world.start(&options.split(' ').collect::<Vec<_>>());
-    await_output(&watch, "repaired the cluster");
-    assert!(certificate_lasts_100_days(&world.root("agents-1")));
-
-    // `watch` holds the cluster's lock most of the time, but a backup does not need it.
-    world.run_ok(&["backup", "create"]);
 
     // The machine keeps running, so only a replacement brings the node back. The mask survives a new enrollment.
     world.exec(
@@ -49,6 +38,9 @@ fn watch_repairs_the_cluster_and_leaves_an_edit_alone(world: &TestCluster) {
     );
     await_output(&watch, "replaced agents-1");
     world.exec("agents-1", "test ! -e /root/old");
+
+    // `watch` holds the cluster's lock most of the time, but a backup does not need it.
+    world.run_ok(&["backup", "create"]);
 
     world.edit("role: agent, count: 1", "role: agent, count: 2");
     await_output(&watch, "waiting for `castrum apply`");
