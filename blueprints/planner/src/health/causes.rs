@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
-use castrum_model::status::{CertificateUse, NodeStatus, Phase, UNIT_CHECK, Verdict, main_log_line};
+use castrum_model::status::{
+    CertificateUse, NodeStatus, Phase, RollbackReason, UNIT_CHECK, Verdict, main_log_line,
+};
 use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -17,9 +19,8 @@ use crate::desired::Desired;
 use crate::observed::Observed;
 
 const APPLY: &str = "castrum apply";
-/// The commands that only a master may suggest.
-const MASTER_COMMANDS: [&str; 4] =
-    ["castrum backup create", "castrum backup list", "castrum etcd recover", "castrum rollback --os"];
+/// The commands that only a quorum store may suggest.
+const STORE_COMMANDS: [&str; 2] = ["castrum backup list", "castrum etcd recover"];
 
 /// A problem that no other problem explains. With several nodes, the texts are those of the first.
 #[derive(Debug, Clone, Default, Serialize, JsonSchema)]
@@ -54,7 +55,8 @@ impl RootCause {
 }
 
 impl ClusterHealth {
-    /// The root causes in boot order, with those that take down the API first.
+    /// The root causes in boot order, with those that take down the API first. An agent's further causes come last, so
+    /// that it cannot crowd out the causes of other nodes.
     pub fn root_causes(
         &self,
         desired: &Desired,
@@ -73,8 +75,13 @@ impl ClusterHealth {
         analysis.examine_remaining_problems(&mut found);
         analysis.examine_api(&mut found);
 
-        found.causes.sort_by_key(|cause| !cause.affects_api);
-        found.causes
+        let ranked = found.causes.into_iter().enumerate().sorted_by_key(|(index, cause)| {
+            let is_listed_agent =
+                |node: &NodeName| !analysis.is_master(node) && found.by_node[node] != *index;
+            let is_further_cause = !cause.nodes.is_empty() && cause.nodes.iter().all(is_listed_agent);
+            (!cause.affects_api, is_further_cause)
+        });
+        ranked.map(|(_, cause)| cause).collect()
     }
 }
 
@@ -178,7 +185,7 @@ impl<'a> Analysis<'a> {
 
         let status = self.status(name)?;
         let (usage, _) = status.certificates.iter().rfind(|(_, valid)| valid.until <= self.now)?;
-        if *usage == CertificateUse::Authority {
+        if *usage == CertificateUse::Authority && self.is_master(name) {
             return Some(RootCause::new("the cluster's CA has expired", "castrum keys rotate"));
         }
 
@@ -203,12 +210,14 @@ impl<'a> Analysis<'a> {
         };
 
         let text = problem.to_string();
-        let mut cause = RootCause::new(&text, self.reported_command(name, &text).unwrap_or(next));
-        if matches!(problem, NodeProblem::RolledBack { .. }) {
-            cause.log = self
-                .status(name)
-                .and_then(|status| main_log_line(&status.rolled_back.as_ref()?.log))
-                .cloned();
+        let mut cause = RootCause::new(&text, reported_command(&text, &[]).unwrap_or(next));
+        if matches!(problem, NodeProblem::RolledBack { .. })
+            && let Some(rollback) = self.status(name).and_then(|status| status.rolled_back.as_ref())
+        {
+            cause.log = main_log_line(&rollback.log).cloned();
+            if self.is_master(name) && matches!(rollback.reason, RollbackReason::OsUpdate { .. }) {
+                "castrum rollback --os".clone_into(&mut cause.next);
+            }
         }
         cause
     }
@@ -253,7 +262,8 @@ impl<'a> Analysis<'a> {
 
         let mut likely_cause = None;
         let mut works_somewhere = false;
-        for (name, node) in nodes {
+        // A merged cause has the texts of its first node, and a master's are more reliable.
+        for (name, node) in nodes.sorted_by_key(|(name, _)| !self.is_master(name)) {
             let broken = found.broken_nodes.get(name).copied();
             let Some(problem) = node.problem_of(component) else {
                 works_somewhere |= node.is_up();
@@ -269,7 +279,9 @@ impl<'a> Analysis<'a> {
                 None => found.add(name, self.component_cause(name, problem)),
             };
             found.attribute_component(index, name, component);
-            likely_cause = Some(index);
+            if self.is_master(name) || likely_cause.is_none() {
+                likely_cause = Some(index);
+            }
         }
 
         let outage = if works_somewhere { outage } else { outage.or(likely_cause) };
@@ -287,10 +299,13 @@ impl<'a> Analysis<'a> {
             problem.cause.clone().unwrap_or_else(|| problem.to_string())
         };
 
-        // Tenants can get their own text into the logs of the other components.
-        let trusted_log = if self.desired.renderer.is_quorum(name) { log } else { None };
-        let reported =
-            problem.cause.iter().chain(trusted_log).find_map(|text| self.reported_command(node, text));
+        // The other components quote tenants, and etcd's warnings quote the TLS handshake of any client.
+        let reported = if self.is_master(node) && self.desired.renderer.is_quorum(name) {
+            let own_log = log.filter(|line| !line.starts_with("warn: "));
+            problem.cause.iter().chain(own_log).find_map(|text| reported_command(text, &STORE_COMMANDS))
+        } else {
+            problem.cause.as_ref().and_then(|text| reported_command(text, &[]))
+        };
         let source = if unit.is_some() { name.as_str() } else { "agent" };
         let next = reported.unwrap_or_else(|| format!("castrum node logs {node} {source}"));
         RootCause { subject: Some(name.to_string()), log: log.cloned(), ..RootCause::new(text, next) }
@@ -345,17 +360,12 @@ impl<'a> Analysis<'a> {
             found.causes.push(RootCause { subject, ..RootCause::new(problem.to_string(), next) });
         }
     }
+}
 
-    /// The command that `node` suggests in `text`. Only known commands count, because even a master may quote a tenant.
-    fn reported_command(&self, node: &NodeName, text: &str) -> Option<String> {
-        let command = quoted_command(text)?;
-        let is_allowed_for_role = if self.is_master(node) {
-            MASTER_COMMANDS.contains(&command)
-        } else {
-            command.strip_prefix("castrum node replace ") == Some(node.as_str())
-        };
-        (is_allowed_for_role || command == APPLY).then(|| command.to_owned())
-    }
+/// The command that a node suggests in `text`, if it is `castrum apply` or one of the `allowed` ones.
+fn reported_command(text: &str, allowed: &[&str]) -> Option<String> {
+    let command = quoted_command(text)?;
+    (command == APPLY || allowed.contains(&command)).then(|| command.to_owned())
 }
 
 /// The first command in backticks, unless it has shell syntax or skips a confirmation.

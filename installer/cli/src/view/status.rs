@@ -3,10 +3,10 @@
 mod backups;
 mod node;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-use castrum_model::names::{ComponentName, Timestamp};
+use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::status::CertificateUse;
 use castrum_model::trust::{Expiry, Validity};
 use castrum_planner::health::{AgentReachability, ClusterHealth, HealthState, MachineState, NodeHealth};
@@ -15,7 +15,7 @@ use itertools::Itertools;
 use serde_json::Value;
 
 use super::blocked::{failure_section, group_waits, wait_section};
-use super::causes::{causes_text, root_causes};
+use super::causes::{MAX_LINE_CHARS, causes_text, root_causes};
 use super::diagnosis::diagnosis_text;
 use super::endpoints::{endpoint_section, endpoints};
 use super::health::{ComponentCounts, NodeSummary, health_section, nodes, version};
@@ -230,12 +230,18 @@ fn certificates(text: &mut Text, cluster: &ClusterView<'_>, all: &[NodeSummary<'
     if let Some(error) = all.iter().find_map(renewal_error) {
         let failing = all.iter().filter(|node| renewal_error(node).is_some());
         let nodes = ranges(failing.map(|node| node.name.as_str()), MAX_SHOWN);
+        let error = shorten(error, MAX_LINE_CHARS);
         text.styled(Tone::Warn, 2, &format!("warning: {nodes} cannot renew certificates: {error}"));
     }
 
-    // The first kind that expires explains the others, because no certificate outlasts its CA.
+    let mut warned = BTreeSet::<&NodeName>::new();
     for usage in [CertificateUse::Authority, CertificateUse::Agent, CertificateUse::Components] {
-        let reported = all.iter().filter_map(|node| Some((node.name, *node.certificates.get(&usage)?)));
+        let is_authority = usage == CertificateUse::Authority;
+        // Only masters are trusted to report on the cluster's CAs.
+        let trusted = all.iter().filter(|node| !is_authority || node.desired.role == Role::Master);
+        let reported = trusted
+            .filter(|node| !warned.contains(node.name))
+            .filter_map(|node| Some((node.name, *node.certificates.get(&usage)?)));
         let expiring: Vec<_> =
             reported.filter(|(_, validity)| validity.expiry(now) != Expiry::Valid).collect();
         let Some(&(node, first)) = expiring.iter().min_by_key(|(_, validity)| validity.until) else {
@@ -258,11 +264,17 @@ fn certificates(text: &mut Text, cluster: &ClusterView<'_>, all: &[NodeSummary<'
             Expiry::Expired => "has expired".to_owned(),
             _ => format!("expires in {}", remaining_validity(first, now)),
         };
-        return text.styled(
+        text.styled(
             expiry_tone(first, now),
             2,
             &format!("warning: {subject} {when}; run `castrum {command}`"),
         );
+
+        // No certificate outlasts its CA.
+        if is_authority {
+            return;
+        }
+        warned.extend(expiring.iter().map(|(node, _)| *node));
     }
 }
 

@@ -359,6 +359,7 @@ pub(super) fn hostile(text: &str) -> Case {
     for observed in case.observed.nodes.values_mut() {
         let status = Arc::make_mut(&mut observed.heartbeat.as_mut().unwrap().status);
         (status.problem, status.agent_version) = (Some(text.to_owned()), text.to_owned());
+        status.renewal_error = Some(text.to_owned());
         for component in status.components.values_mut() {
             (component.note, component.phase) = (Some(text.to_owned()), Phase::Settling);
             let result = component.checks["answers"].clone();

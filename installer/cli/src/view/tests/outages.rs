@@ -173,19 +173,55 @@ fn unreachable_agent_is_examined() {
 }
 
 #[test]
-fn agent_suggests_only_plain_commands_about_itself() {
-    let mut case = healthy_cluster(1);
-    for (command, is_suggested) in [
-        ("castrum node replace agents-1", true),
-        ("castrum node replace agents-1 --yes", false),
-        ("castrum node logs agents-1 $(id)", false),
-        ("castrum node replace masters-1", false),
-        ("castrum node replace agents-1 masters-1 -vy", false),
-        ("castrum destroy", false),
+fn only_etcd_suggests_a_command_other_than_apply() {
+    for (name, source, command, is_suggested) in [
+        ("agents-1", "kubelet", "castrum apply", true),
+        ("agents-1", "kubelet", "castrum apply --yes", false),
+        ("agents-1", "kubelet", "castrum node replace agents-1", false),
+        ("agents-1", "etcd", "castrum etcd recover", false),
+        ("masters-1", "pod-probe", "castrum etcd recover", false),
+        ("masters-1", "pod-probe", "castrum rollback --os", false),
+        ("masters-1", "etcd", "castrum etcd recover", true),
+        ("masters-1", "etcd", "castrum destroy", false),
     ] {
-        let kubelet = failing(&format!("run `{command}`"));
-        status_of(&mut case, "agents-1").components.insert(component("kubelet"), kubelet);
-        assert_eq!(root_causes(&case.cluster(), NOW)[0].next == command, is_suggested, "{command}");
+        let mut case = healthy_cluster(1);
+        status_of(&mut case, name).components.insert(component(source), failing(&format!("run `{command}`")));
+        assert_eq!(root_causes(&case.cluster(), NOW)[0].next == command, is_suggested, "{source}: {command}");
+    }
+}
+
+#[test]
+fn client_of_etcd_suggests_no_command() {
+    let mut case = healthy_cluster(1);
+    let mut etcd = failing("timed out");
+    etcd.log = vec!["warn: rejected connection: unsupported protocols ([`castrum etcd recover`])".to_owned()];
+    status_of(&mut case, "masters-1").components.insert(component("etcd"), etcd);
+    assert_eq!(root_causes(&case.cluster(), NOW)[0].next, "castrum node logs masters-1 agent");
+}
+
+#[test]
+fn certificates_of_an_agent_neither_ask_for_a_rotation_nor_hide_those_of_a_master() {
+    let mut case = healthy_cluster(1);
+    for validity in status_of(&mut case, "agents-1").certificates.values_mut() {
+        validity.until = NOW;
+    }
+    status_of(&mut case, "masters-1").certificates.get_mut(&CertificateUse::Components).unwrap().until = NOW;
+
+    let status = status_text(&case.cluster(), "cluster.yaml", &piped());
+    assert!(!status.contains("keys rotate") && status.contains("certificate on masters-1"), "{status}");
+}
+
+#[test]
+fn agent_neither_crowds_out_nor_rewrites_the_cause_of_a_master() {
+    for source in ["kube-scheduler", "node-exporter"] {
+        let mut case = healthy_cluster(1);
+        for status in status_of(&mut case, "agents-1").components.values_mut() {
+            *status = failing("refused");
+        }
+        status_of(&mut case, "masters-1").components.insert(component(source), failing("refused"));
+
+        let causes = root_causes(&case.cluster(), NOW);
+        assert!(causes[..2].iter().any(|cause| cause.next.contains("masters-1")), "{causes:#?}");
     }
 }
 
