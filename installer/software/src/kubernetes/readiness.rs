@@ -37,6 +37,11 @@ pub async fn inspect(
     ready: &BTreeSet<ServiceId>,
     release: &mut ObservedRelease,
 ) -> Result<(), Error> {
+    // A tenant may have written the record, whose names would become part of a command.
+    if !revision.history.is_trusted() {
+        return Ok(());
+    }
+
     // Without its pods, a Service has no endpoints for a reason that is either intended or already reported.
     let has_all_pods = release.faults.is_empty()
         && release.missing.is_empty()
@@ -50,7 +55,8 @@ pub async fn inspect(
 
         let specific = match kind.as_str() {
             "persistentvolumeclaim" => claim_fault(client, metadata, body).await?,
-            "ingress.networking.k8s.io" => expired_certificate(client, &namespace, body).await,
+            // Each Secret costs a request, and a tenant could add thousands to the live Ingress.
+            "ingress.networking.k8s.io" => expired_certificate(client, &namespace, declared).await,
             "service" if has_all_pods && needs_endpoints(declared, &revision.objects) => {
                 let id = ServiceId { namespace: namespace.clone(), name: name.clone() };
                 (!ready.contains(&id)).then(|| "its selector matches no ready pod".to_owned())
