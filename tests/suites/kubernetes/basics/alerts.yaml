@@ -26,6 +26,10 @@ tests:
       # An agent can neither hide an outage of the control plane nor report one.
       - {series: 'castrum_component_healthy{node="forger",role="agent",component="kube-apiserver"}', values: 1+0x20}
       - {series: 'etcd_server_has_leader{node="forger",job="node"}', values: 0+0x20}
+      - {series: 'castrum_cluster_fault{node="forger",job="node"}', values: 1+0x20}
+      - {series: 'castrum_backup_problem{node="forger",job="node",kind="backup-failed"}', values: 1+0x20}
+      # Nor can it fail a rule with two series that would become the same alert.
+      - {series: 'castrum_agent_failing{node="stuck",severity="other"}', values: 1+0x20}
     promql_expr_test:
       - expr: count by (alertname, node) (ALERTS{alertstate="firing"})
         eval_time: 20m
@@ -43,7 +47,8 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'up{job="cluster"}', values: 1+0x80}
-      - {series: castrum_backup_status_timestamp_seconds, values: _x20 1200+60x20 2400+0x40}
+      - {series: 'castrum_backup_status_timestamp_seconds{job="node",node="forger"}', values: 0+60x80}
+      - {series: 'castrum_backup_status_timestamp_seconds{job="cluster"}', values: _x20 1200+60x20 2400+0x40}
     promql_expr_test:
       - {expr: &firing 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 10m, exp_samples: []}
       - {expr: *firing, eval_time: 18m, exp_samples: &stale [{labels: '{alertname="BackupStatusStale"}', value: 1}]}
@@ -62,13 +67,13 @@ tests:
 
   - interval: 1m
     input_series:
-      - {series: 'castrum_backup_problem{kind="backup-failed",subject="shop/db",message="cause 1"}', values: 1+0x2}
-      - {series: 'castrum_backup_problem{kind="backup-overdue",subject="shop/db",message="cause 2"}', values: 1+0x2}
-      - {series: 'castrum_backup_problem{kind="backup-inconsistent",subject="shop/db",message="cause 3"}', values: 1+0x2}
-      - {series: 'castrum_backup_problem{kind="invalid-annotation",subject="shop/db",message="cause 4"}', values: 1+0x2}
-      - {series: 'castrum_backup_problem{kind="verification-failed",subject="shop/db",message="cause 5"}', values: 1+0x2}
-      - {series: 'castrum_backup_problem{kind="not-verified",subject="shop/db",message="cause 6"}', values: 1+0x2}
-      - {series: 'castrum_backup_problem{kind="restore-unfinished",subject="shop/db",message="cause 7"}', values: 1+0x2}
+      - {series: 'castrum_backup_problem{job="cluster",kind="backup-failed",subject="shop/db",message="cause 1"}', values: 1+0x2}
+      - {series: 'castrum_backup_problem{job="cluster",kind="backup-overdue",subject="shop/db",message="cause 2"}', values: 1+0x2}
+      - {series: 'castrum_backup_problem{job="cluster",kind="backup-inconsistent",subject="shop/db",message="cause 3"}', values: 1+0x2}
+      - {series: 'castrum_backup_problem{job="cluster",kind="invalid-annotation",subject="shop/db",message="cause 4"}', values: 1+0x2}
+      - {series: 'castrum_backup_problem{job="cluster",kind="verification-failed",subject="shop/db",message="cause 5"}', values: 1+0x2}
+      - {series: 'castrum_backup_problem{job="cluster",kind="not-verified",subject="shop/db",message="cause 6"}', values: 1+0x2}
+      - {series: 'castrum_backup_problem{job="cluster",kind="restore-unfinished",subject="shop/db",message="cause 7"}', values: 1+0x2}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
