@@ -170,7 +170,7 @@ pub enum Command {
     Validate(Blueprint),
     /// Format a blueprint, keeping its comments (`-` reads standard input)
     Fmt(Fmt),
-    /// Describe a blueprint field
+    /// Describe a blueprint field, or print the runbook of an alert
     Explain(Explain),
     /// Print the dependency graph
     Graph(Graph),
@@ -299,7 +299,7 @@ pub struct Init {
 /// Arguments of `castrum explain`.
 #[derive(Debug, Args)]
 pub struct Explain {
-    /// Field path such as `groups.count` (default: all fields)
+    /// Field path such as `groups.count`, or an alert such as `NodeDown` (default: all fields)
     pub path: Option<String>,
     /// Describe this provider's settings, such as `sites.settings` (the default) or `groups.machines.settings`
     #[arg(long, value_name = "NAME")]

@@ -70,7 +70,8 @@ fn stopped_node_agent_is_reported_and_repaired(world: &TestCluster) {
     world.exec(NODE, "systemctl stop castrum-agent");
 
     receivers.await_requests(2, "/heartbeat", &["Watchdog"]);
-    receivers.await_requests(1, "/chat", &["NodeAgentDown is firing", NODE, "runbooks.md#nodeagentdown"]);
+    receivers.await_requests(1, "/chat", &["NodeAgentDown is firing", NODE, "castrum explain NodeAgentDown"]);
+    assert!(world.run_ok(&["explain", ALERT]).stdout.contains("systemctl restart castrum-agent"));
 
     runbook::run(world, ALERT, NODE);
     await_healthy(world);

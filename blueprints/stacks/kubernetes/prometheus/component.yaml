@@ -35,9 +35,9 @@ settings:
     min: 64
     default: 1024
   runbookUrl:
-    description: The location of the runbooks that alerts link to, such as the URL of your copy.
-    default: docs/runbooks.md
-    schema: {type: string, pattern: "^[A-Za-z0-9:/._~%?=&+-]+$"}
+    description: The URL of your copy of the runbooks. Alerts then link to it, instead of naming `castrum explain ALERT`.
+    default: ""
+    schema: {type: string, pattern: "^[A-Za-z0-9:/._~%?=&+-]*$"}
   rules:
     description: Additional rule groups, as under `groups` in a Prometheus rule file.
     default: []

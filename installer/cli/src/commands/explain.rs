@@ -1,4 +1,4 @@
-//! `castrum explain`: describes blueprint fields and provider settings.
+//! `castrum explain`: describes blueprint fields, provider settings and alerts.
 
 use castrum_config::document::explain::{Explanation, explain};
 use castrum_config::document::schema;
@@ -10,7 +10,17 @@ use crate::exit;
 use crate::output::{note, print, print_json};
 use crate::view::json::{self, Document};
 
+const RUNBOOKS: &str = include_str!("../../../../docs/runbooks.md");
+
 pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
+    if let Some(runbook) = args.path.as_deref().and_then(runbook) {
+        match global.output {
+            Format::Table => print(&runbook.description),
+            format => print_json(&to_json(&runbook), format),
+        }
+        return Ok(exit::SUCCESS);
+    }
+
     let stack_setting = args.path.as_deref().and_then(explain_stack_setting);
     let explanation = match (&args.provider, stack_setting) {
         (Some(provider), _) => explain_settings(provider, args.path.as_deref().unwrap_or("sites.settings"))?,
@@ -33,6 +43,20 @@ pub fn run(args: &args::Explain, global: &Global) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
+/// The alert's section of the runbooks, as Markdown.
+fn runbook(alert: &str) -> Option<Explanation> {
+    let mut sections = RUNBOOKS.split("\n## ").filter_map(|section| section.split_once("\n\n"));
+    let (name, text) = sections.find(|(name, _)| name.eq_ignore_ascii_case(alert))?;
+
+    let description = text.to_owned();
+    Some(Explanation {
+        path: name.to_owned(),
+        kind: "alert".to_owned(),
+        description,
+        ..Explanation::default()
+    })
+}
+
 /// Converts an explanation to JSON. The explanation of the whole blueprint includes the schema.
 fn to_json(explanation: &Explanation) -> Value {
     let schema = explanation.path.is_empty().then(schema::schema);
@@ -49,6 +73,13 @@ mod tests {
         assert!(count.render().contains("The number of nodes."));
         assert_eq!(to_json(&count)["field"]["path"], "groups.NAME.count");
         assert!(to_json(&explain("").expect("all"))["schema"]["properties"]["groups"].is_object());
+    }
+
+    #[test]
+    fn alert_is_explained_by_its_own_runbook() {
+        let text = runbook("NodeDown").expect("an alert").description;
+        assert!(text.contains("castrum node power on NODE") && !text.contains("##"), "{text}");
+        assert_eq!(runbook("backup"), None);
     }
 
     #[test]

@@ -92,5 +92,5 @@ tests:
           - exp_labels: {kind: backup-overdue, subject: shop/db, severity: critical}
             exp_annotations:
               summary: A scheduled backup is missing. Run `castrum backup create`, which names any obstacle.
-              runbook_url: docs/runbooks.md#backupoverdue
+              runbook: castrum explain BackupOverdue
               description: "cause 2 "

@@ -17,6 +17,7 @@ function list(alerts) {
     ["Severity", ({ labels, status }) => [labels.severity, status.state === "suppressed" && muted(" (suppressed)")]],
     ["Node", ({ labels }) => labels.node && nodeLink(labels.node)],
     ["Summary", ({ annotations }) => annotations.summary ?? annotations.description, "wrap"],
+    ["Runbook", ({ annotations }) => annotations.runbook ?? annotations.runbook_url, "mono"],
     ["Labels", (alert) => tags(otherLabels(alert).map((pair) => pair.join("="))), "wrap"],
     ["Started", (alert) => muted(ago(Date.parse(alert.starts_at))), "number"],
   ];
