@@ -261,4 +261,8 @@ fn stopped_node_is_diagnosed() {
     let result = dashboard.get("watch?topics=diagnoses");
     let [diagnosis] = &result["data"].as_array().expect("a list")[..] else { panic!("{result:#}") };
     assert_eq!([&diagnosis["node"], &diagnosis["cause"]], ["agents-2", "machine-off"]);
+
+    let status = dashboard.get("watch?topics=status");
+    let cause = &status["data"]["cause_rows"][0];
+    assert_eq!([&cause["title"], &cause["next"]], ["agents-2: its machine is powered off", "castrum apply"]);
 }

@@ -5,7 +5,7 @@ use castrum_engine::ops::{self, BackupHealth, Context, Error, Frontend, Inspecti
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::{Event, EventKind};
-use castrum_planner::health::ObservedApi;
+use castrum_planner::health::{ClusterHealth, Diagnosis, ObservedApi};
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Plan;
@@ -14,6 +14,7 @@ use castrum_state::store::{Project, runs};
 use serde_json::{Value, json};
 
 use crate::view::ClusterView;
+use crate::view::causes::cause_rows;
 use crate::view::events::{RunInfo, sentence};
 use crate::view::progress::status_lines;
 use crate::view::software::release_status;
@@ -67,11 +68,18 @@ impl Snapshot {
         }
     }
 
-    pub fn status(&self) -> Value {
+    /// `diagnoses` can be older than the snapshot. `blueprint` is the path as the user typed it.
+    pub fn status(&self, mut diagnoses: Vec<Diagnosis>, blueprint: &str) -> Value {
+        let health = ClusterHealth::new(&self.desired, &self.observed, &self.api, self.now);
+        diagnoses
+            .retain(|diagnosis| health.nodes.get(&diagnosis.node).is_some_and(|node| !node.is_healthy()));
+        let cluster = ClusterView { diagnoses: &diagnoses, ..self.view() };
+
         let components = self.stack.components.iter().map(|(name, component)| {
             (name.as_str(), json!({ "description": component.description, "requires": component.requires, "roles": component.roles }))
         });
-        let mut status = status_json(&self.view(), self.now);
+        let mut status = status_json(&cluster, self.now);
+        status["cause_rows"] = cause_rows(&cluster, blueprint, self.now);
         status["running"] = self.is_running.into();
         status["stack"] = json!({
             "name": self.stack.name,
@@ -87,14 +95,14 @@ impl Snapshot {
 }
 
 /// Why nodes are unreachable or failing. Empty during a run, in which nodes are expected to boot and restart.
-pub async fn diagnoses(context: &Context, frontend: &dyn Frontend) -> Result<Value, Error> {
+pub async fn diagnoses(context: &Context, frontend: &dyn Frontend) -> Result<Vec<Diagnosis>, Error> {
     let Inspection { preview, record, is_running, .. } =
         ops::inspect(context, frontend, context.record()?).await?;
     if is_running {
-        return Ok(json!([]));
+        return Ok(Vec::new());
     }
     let now = preview.clock.now();
-    Ok(json!(ops::diagnose_nodes(context, &record, &preview.desired, &preview.observed, now, None).await))
+    Ok(ops::diagnose_nodes(context, &record, &preview.desired, &preview.observed, now, None).await)
 }
 
 pub fn releases(releases: &[ReleaseInfo]) -> Value {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::body::Bytes;
-use castrum_engine::ops::{self, Context, Error};
+use castrum_engine::ops::{self, Context, Diagnosis, Error};
 use castrum_software::kubernetes::ext::resource;
 use castrum_state::store::Project;
 use futures_util::{Stream, stream};
@@ -70,12 +70,19 @@ pub struct Feeds {
     by_topic: BTreeMap<Topic, Feed>,
     /// The observation behind the latest `Status`.
     snapshot: watch::Sender<Option<Arc<Snapshot>>>,
+    /// The latest `Diagnoses`, which refine the root causes in `Status`.
+    diagnoses: watch::Sender<Vec<Diagnosis>>,
 }
 
 impl Feeds {
     pub fn start(worker: Worker) -> Arc<Self> {
         let by_topic = Topic::VARIANTS.iter().map(|&topic| (topic, Feed::default())).collect();
-        let feeds = Arc::new(Self { worker, by_topic, snapshot: watch::Sender::default() });
+        let feeds = Arc::new(Self {
+            worker,
+            by_topic,
+            snapshot: watch::Sender::default(),
+            diagnoses: watch::Sender::default(),
+        });
         for &topic in Topic::VARIANTS {
             tokio::spawn(Arc::clone(&feeds).keep_current(topic));
         }
@@ -148,9 +155,14 @@ impl Feeds {
             Topic::Status => {
                 let snapshot = Arc::new(Snapshot::take(context, viewer).await?);
                 self.snapshot.send_replace(Some(Arc::clone(&snapshot)));
-                snapshot.status()
+                let diagnoses = self.diagnoses.borrow().clone();
+                snapshot.status(diagnoses, &self.worker.blueprint.to_string_lossy())
             }
-            Topic::Diagnoses => Box::pin(documents::diagnoses(context, viewer)).await?,
+            Topic::Diagnoses => {
+                let diagnoses = Box::pin(documents::diagnoses(context, viewer)).await?;
+                self.diagnoses.send_replace(diagnoses.clone());
+                json!(diagnoses)
+            }
             Topic::Usage => json!(ops::cluster_usage(context).await?),
             Topic::Run => documents::run(&context.project, &context.stack, viewer, None)?,
             Topic::Software => documents::releases(&ops::list_releases(context, viewer).await?),

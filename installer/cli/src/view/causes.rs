@@ -3,10 +3,11 @@
 use castrum_model::names::Timestamp;
 use castrum_planner::health::RootCause;
 use castrum_planner::plan::FailureArea;
+use serde_json::{Value, json};
 
 use super::names::ranges;
 use super::run_summary::option;
-use super::style::{Text, Tone, comma_list, counted, paint, shorten};
+use super::style::{Text, Tone, comma_list, counted, paint, safe, shorten};
 use super::{ClusterView, Opts};
 
 /// How many causes are shown, except with `-v` in a pipe.
@@ -43,8 +44,7 @@ pub fn causes_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> S
             text.line(&shorten(&format!("  {label}: {detail}"), MAX_LINE_CHARS));
         }
 
-        let (own, passed_on) = cause.next.split_at(cause.next.find(" -- ").unwrap_or(cause.next.len()));
-        text.line(&format!("  next: {own}{}{passed_on}", option(blueprint)));
+        text.line(&format!("  next: {}", next_command(cause, blueprint)));
     }
 
     if causes.len() > shown {
@@ -52,6 +52,21 @@ pub fn causes_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> S
         text.line(&format!("and {rest}; `castrum status -o json` lists all"));
     }
     text.out
+}
+
+/// The texts of [`causes_text`] for the dashboard.
+pub fn cause_rows(cluster: &ClusterView<'_>, blueprint: &str, now: Timestamp) -> Value {
+    let row = |cause: &RootCause| {
+        let title = cause.describe(&ranges(&cause.nodes, 3));
+        let next = next_command(cause, blueprint);
+        json!({ "title": title, "log": cause.log, "affects": effects(cause), "hint": cause.hint, "next": next })
+    };
+    safe(root_causes(cluster, now).iter().map(row).collect())
+}
+
+fn next_command(cause: &RootCause, blueprint: &str) -> String {
+    let (own, passed_on) = cause.next.split_at(cause.next.find(" -- ").unwrap_or(cause.next.len()));
+    format!("{own}{}{passed_on}", option(blueprint))
 }
 
 fn effects(cause: &RootCause) -> Option<String> {

@@ -61,18 +61,6 @@ export function errorNotice({ message, causes, hints, findings }, tone = "bad") 
   );
 }
 
-/** Why those of `nodes` that are not healthy are unreachable or failing. `result` can be older than `nodes`. */
-export function diagnosisCard(result, nodes) {
-  const unhealthy = new Set(nodes.filter((node) => !node.healthy).map((node) => node.name));
-  const found = (result?.data ?? []).filter(({ node }) => unhealthy.has(node));
-  const columns = [
-    ["Node", ({ node }) => nodeLink(node)],
-    ["Cause", ({ message }) => prose(message), "wrap"],
-    ["Next step", ({ hint }) => prose(hint), "wrap"],
-  ];
-  return found.length > 0 && card("Diagnosis", table(found, ({ node, cause }) => `${node}/${cause}`, columns));
-}
-
 export const notes = (result) => result?.notes?.map((note) => h("p.notice.dim", prose(note)));
 
 /** Renders the data of a result with `content`, or says why there is none. */

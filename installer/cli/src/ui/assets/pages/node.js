@@ -1,7 +1,7 @@
 import { request } from "../api.js";
 import { h } from "../dom.js";
 import { ago, duration } from "../format.js";
-import { badge, card, diagnosisCard, facts, link, loaded, muted, prose, table, tags, usageMeter } from "../widgets.js";
+import { badge, card, facts, link, loaded, muted, prose, table, tags, usageMeter } from "../widgets.js";
 import { nodeState } from "./nodes.js";
 
 const PHASE_TONES = { healthy: "good", failing: "bad" };
@@ -23,13 +23,22 @@ export default function node({ id, redraw }) {
     }
     return loaded(result, (node) => [
       node.problem && h("p.notice.warn", prose(node.problem)),
-      diagnosisCard(diagnoses, [node]),
+      !node.healthy && diagnosisCard(diagnoses, id),
       card("Machine", summary(node, observation.now, usage?.data), h("a", { href: link(["logs"], { node: id }) }, "Logs")),
       card("Components", components(node, observation.components), "In boot order"),
     ]);
   }
 
   return { topics: ["diagnoses", "usage"], render };
+}
+
+function diagnosisCard(result, name) {
+  const found = (result?.data ?? []).filter(({ node }) => node === name);
+  const columns = [
+    ["Cause", ({ message }) => prose(message), "wrap"],
+    ["Next step", ({ hint }) => prose(hint), "wrap"],
+  ];
+  return found.length > 0 && card("Diagnosis", table(found, ({ cause }) => cause, columns));
 }
 
 function summary(node, now, usage) {

@@ -1,6 +1,6 @@
 import { h } from "../dom.js";
 import { ago, bytes, counted, duration, percent, sum } from "../format.js";
-import { badge, bar, card, diagnosisCard, empty, link, loaded, muted, nodeLink, prose, table, usageMeter } from "../widgets.js";
+import { badge, bar, card, empty, link, loaded, muted, nodeLink, prose, table, usageMeter } from "../widgets.js";
 import { alertName } from "./alerts.js";
 import { backupSize } from "./backups.js";
 import { nodeState } from "./nodes.js";
@@ -11,12 +11,14 @@ const MAX_ROWS = 5;
 
 export default function overview() {
   return {
+    // The server refines the root causes with the diagnoses.
     topics: ["diagnoses", "usage", "software", "alerts", "run", "backups"],
-    render: ({ status, diagnoses, usage, software, alerts, run, backups }) =>
+    render: ({ status, usage, software, alerts, run, backups }) =>
       loaded(status, (cluster) => [
         h("div.grid.tiles", nodesTile(cluster), componentsTile(cluster), softwareTile(software), alertsTile(alerts)),
+        // During a run, nodes are expected to boot and restart.
+        !cluster.running && causesCard(cluster.cause_rows),
         problems(cluster),
-        diagnosisCard(diagnoses, cluster.nodes),
         usage?.data
           ? h("div.grid", usageCard("CPU", usage, "cpu", cores), usageCard("Memory", usage, "memory", memory))
           : card("CPU and memory", loaded(usage)),
@@ -63,16 +65,22 @@ function alertsTile(result) {
   return tile("alerts", "Alerts", firing.length, "firing", bar(1, tone));
 }
 
+/** A cause and its log can quote a tenant, so their backticks do not mark code. */
+function causesCard(causes) {
+  const detail = (label, content) => content && h("p", muted(`${label}: `), content);
+  const item = ({ title, log, affects, hint, next }) =>
+    h("div.cause", h("strong", title), detail("Log", log), detail("Affects", affects), detail("Hint", hint && prose(hint)), detail("Next", h("code", next)));
+  return causes.length > 0 && card("Root causes", causes.slice(0, MAX_ROWS).map(item), causes.length > MAX_ROWS && `${MAX_ROWS} of ${causes.length}`);
+}
+
 function problems(cluster) {
-  const findings = (label, layer) => layer.problems.map(({ subject, text }) => [badge("bad", label), `${subject}: ${text}`]);
-  const { nodes, platform, releases } = cluster.health;
+  const isExplained = !cluster.running && cluster.cause_rows.length > 0;
+  const { failures, waits } = isExplained ? { failures: [], waits: [] } : cluster;
   const all = [
-    ...cluster.failures.map(({ subject, reason }) => [badge("bad", "Failed"), `${subject.text}: ${reason.text}`]),
+    ...failures.map(({ subject, reason }) => [badge("bad", "Failed"), `${subject.text}: ${reason.text}`]),
     ...cluster.unobserved.map(({ site, reason }) => [badge("bad", "Unknown"), `site ${site} was not observed: ${reason}`]),
-    // During a run, nodes are expected to boot and restart.
-    ...(cluster.running ? [] : [...findings("Node", nodes), ...findings("Platform", platform), ...findings("Release", releases)]),
     ...(cluster.backups?.problems ?? []).map(({ subject, message }) => [badge("bad", "Backup"), `${subject}: ${message}`]),
-    ...cluster.waits.map(({ subject, waits_for, since }) => [
+    ...waits.map(({ subject, waits_for, since }) => [
       badge("warn", "Waiting"),
       `${subject} has waited ${duration(cluster.now - since)} for ${waits_for}`,
     ]),
