@@ -90,8 +90,6 @@ fn is_resolved(alert: &WatchAlert, pass: &WatchPass) -> bool {
     let is_firing = |alert: &WatchAlert| pass.alerts.contains_key(alert);
     let is_down = |node: &NodeName| is_firing(&WatchAlert::NodeDown(node.clone()));
     let was_checked = match alert {
-        // A pass that is paused or waiting attempts no repair.
-        WatchAlert::RepairFailed => !is_firing(&WatchAlert::Paused) && !is_firing(&WatchAlert::Waiting),
         WatchAlert::NodeDown(_) | WatchAlert::ApiUnavailable => pass.has_checked_nodes,
         WatchAlert::ReleaseUnhealthy(_) => pass.has_checked_api,
         WatchAlert::NodeUnhealthy(node) => pass.has_checked_api && !is_down(node),
@@ -152,7 +150,8 @@ impl Reporter<'_> {
         let mut shell = tokio::process::Command::new("sh");
         shell.args(["-c", command]).stdin(Stdio::null()).stdout(std::io::stderr()).kill_on_drop(true);
         shell.env("CASTRUM_ALERT", name).env("CASTRUM_ALERT_STATUS", status);
-        shell.env("CASTRUM_ALERT_MESSAGE", message).env("CASTRUM_ALERT_CLUSTER", &self.cluster);
+        // A node's text could keep the command from starting, with a NUL or by its length.
+        shell.env("CASTRUM_ALERT_MESSAGE", clean(message)).env("CASTRUM_ALERT_CLUSTER", &self.cluster);
         let problem = match tokio::time::timeout(ALERT_TIMEOUT, shell.status()).await {
             Ok(Ok(status)) if status.success() => return,
             Ok(Ok(status)) => status.to_string(),
@@ -197,5 +196,17 @@ impl Frontend for Unattended<'_> {
 
     fn cancellation(&self) -> Cancel {
         self.cancel.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_repair_is_resolved_while_another_change_waits() {
+        let alerts = [(WatchAlert::Waiting, String::new())].into();
+        let pass = WatchPass { alerts, is_complete: true, ..WatchPass::default() };
+        assert!(is_resolved(&WatchAlert::RepairFailed, &pass));
     }
 }

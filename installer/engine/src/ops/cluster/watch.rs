@@ -96,6 +96,8 @@ pub struct Watch {
     /// The health problems in the last pass that checked the nodes.
     unhealthy: BTreeSet<WatchAlert>,
     repairs: Backoff,
+    /// Whether the last pass completed a repair.
+    has_repaired: bool,
     /// The problems that the masters last reported. They keep firing while the report cannot be read.
     backup_problems: Vec<BackupProblem>,
 }
@@ -141,6 +143,7 @@ impl Watch {
             down_since: BTreeMap::new(),
             unhealthy: BTreeSet::new(),
             repairs: Backoff::default(),
+            has_repaired: false,
             backup_problems: Vec::new(),
         })
     }
@@ -155,6 +158,7 @@ impl Watch {
             Err(error) if matches!(error.class, ErrorClass::Locked | ErrorClass::Interrupted) => return pass,
             Err(error) => drop(pass.alerts.insert(WatchAlert::CheckFailed, error.summary())),
         }
+        self.account_for_repairs(&mut pass);
 
         if context.has_kubernetes_api() {
             let health = BackupHealth::observe(context).await;
@@ -166,6 +170,19 @@ impl Watch {
             pass.alerts.insert(WatchAlert::Backup(*kind, subject.clone()), format!("{subject}: {message}"));
         }
         pass
+    }
+
+    /// Reports a failed repair until a pass succeeds or finds nothing to repair. After a successful one, unready
+    /// releases get another pass to recover, but not twice in a row, or constant repairs would silence their alerts.
+    fn account_for_repairs(&mut self, pass: &mut WatchPass) {
+        pass.alerts.extend(self.repairs.failure.clone().map(|message| (WatchAlert::RepairFailed, message)));
+
+        let has_repaired = !pass.actions.is_empty();
+        if has_repaired && !self.has_repaired {
+            let is_release = |alert: &WatchAlert| matches!(alert, WatchAlert::ReleaseUnhealthy(_));
+            self.unhealthy.retain(|alert| !is_release(alert) || pass.alerts.contains_key(alert));
+        }
+        self.has_repaired = has_repaired;
     }
 
     async fn check_and_repair(
@@ -252,7 +269,6 @@ impl Watch {
                 Err(error) => self.repairs.record_failure(&error),
             }
         }
-        pass.alerts.extend(self.repairs.failure.clone().map(|message| (WatchAlert::RepairFailed, message)));
         Ok(())
     }
 
@@ -427,6 +443,31 @@ fn waiting_releases(plan: &SoftwarePlan) -> Option<(WatchAlert, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repair_gives_an_unready_release_more_time_only_once() {
+        let mut watch = Watch {
+            options: WatchOptions {
+                replace_after: None,
+                allow_data_loss: false,
+                max_unhealthy: MaxUnhealthy::Nodes(1),
+            },
+            down_since: BTreeMap::new(),
+            unhealthy: BTreeSet::new(),
+            repairs: Backoff::default(),
+            has_repaired: false,
+            backup_problems: Vec::new(),
+        };
+
+        for is_forgotten in [true, false] {
+            watch.unhealthy.insert(WatchAlert::ReleaseUnhealthy("shop".to_owned()));
+            watch.account_for_repairs(&mut WatchPass {
+                actions: vec!["repaired".to_owned()],
+                ..WatchPass::default()
+            });
+            assert_eq!(watch.unhealthy.is_empty(), is_forgotten);
+        }
+    }
 
     #[test]
     fn failure_stays_reported_while_its_retries_back_off() {
