@@ -40,6 +40,7 @@ tests:
           - {labels: '{alertname="AuthorityExpiresSoon"}', value: 1}
           - {labels: '{alertname="NodeAgentFailing",node="stuck"}', value: 1}
           - {labels: '{alertname="NodeAgentDown",node="frozen"}', value: 1}
+          - {labels: '{alertname="NodeClockSkew",node="slow-clock"}', value: 1}
           - {labels: '{alertname="ComponentUnhealthy",node="master"}', value: 1}
           - {labels: '{alertname="ApiUnavailable"}', value: 1}
 
