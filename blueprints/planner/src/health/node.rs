@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use castrum_config::render::Renderer;
-use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Timestamp};
+use castrum_model::names::{ComponentName, Digest, NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::{ComponentStatus, Phase, Verdict};
 use itertools::Itertools;
@@ -107,7 +107,7 @@ impl MachineState {
 #[strum(serialize_all = "kebab-case")]
 pub enum AgentReachability {
     Reachable,
-    /// The last heartbeat is older than the heartbeat timeout.
+    /// The last heartbeat is older than the heartbeat timeout, or is on a master that does not answer.
     Unreachable,
     /// No master has a heartbeat from the node agent.
     Never,
@@ -222,9 +222,14 @@ pub(super) fn of_all(
     let nodes = desired.nodes.iter().map(|(name, node)| {
         let machine = MachineState::of(observed, &node.machine);
         let heartbeat = observed.recent_heartbeat(name, &desired.limits, now);
+        // A master reports only to itself, so its last heartbeat is unavailable while it is down.
+        let is_installed_master = node.role == Role::Master
+            && machine != MachineState::Absent
+            && observed.nodes.get(name).is_some_and(|known| known.published.is_some());
         let agent = match heartbeat {
             Some(_) => AgentReachability::Reachable,
             None if observed.heartbeat(name).is_some() => AgentReachability::Unreachable,
+            None if is_installed_master && has_heartbeats => AgentReachability::Unreachable,
             None if machine == MachineState::Absent || has_heartbeats => AgentReachability::Never,
             None => AgentReachability::Unknown,
         };
@@ -233,10 +238,10 @@ pub(super) fn of_all(
         if !matches!(machine, MachineState::On | MachineState::Creating) {
             let note = observed.resources.get(&node.machine).and_then(|resource| resource.note.clone());
             health.problems.push(NodeProblem::Machine { state: machine, note });
-        } else if agent == AgentReachability::Unreachable {
-            health.problems.push(NodeProblem::Unreachable);
-        } else if heartbeat.is_none() {
+        } else if observed.heartbeat(name).is_none() {
             health.problems.push(NodeProblem::NotReported);
+        } else if heartbeat.is_none() {
+            health.problems.push(NodeProblem::Unreachable);
         }
         if let Some(heartbeat) = heartbeat
             && !health.is_down()

@@ -79,10 +79,11 @@ impl<'a> NodeSummary<'a> {
         self.health.is_healthy()
     }
 
-    /// Returns the node's certificate that expires first, with its purpose.
-    pub(crate) fn first_to_expire(&self) -> Option<(CertificateUse, Validity)> {
-        let all = self.certificates.iter();
-        all.map(|(usage, validity)| (*usage, *validity)).min_by_key(|(_, validity)| validity.until)
+    /// The validity of the certificate that expires first. Without a status, only the long-lived node certificate is known,
+    /// which says nothing about the others while it is valid.
+    pub(crate) fn first_to_expire(&self, now: Timestamp) -> Option<Validity> {
+        let first = *self.certificates.values().min_by_key(|validity| validity.until)?;
+        (self.status.is_some() || first.until <= now).then_some(first)
     }
 
     /// Describes the node's cordon or drain state. Returns `None` if the node accepts workloads normally.

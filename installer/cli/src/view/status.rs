@@ -181,7 +181,7 @@ fn row(node: &NodeSummary<'_>, opts: &Opts) -> Vec<Cell> {
         toned(power, node.health.machine.to_string()),
         agent_cell(node, opts),
         cell(generation(node)),
-        validity_cell(node.first_to_expire().map(|(_, validity)| validity), opts.now),
+        validity_cell(node.first_to_expire(opts.now), opts.now),
         toned(tone, format!("{}/{}", node.healthy, node.components.len())),
         problem,
     ]
