@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -66,6 +67,23 @@ impl TestCluster {
                 done.expect("the power state is set");
             }
         });
+    }
+
+    /// Gives a machine that is off another address, as a DHCP server does after it has lost its leases.
+    pub fn change_address(&self, node: &str, new: IpAddr) {
+        let old = self.address(node).to_string();
+        let machine =
+            LocalOptions::default().state_root.join(format!("{}/{}/machine/{node}", self.id(), site()));
+
+        for file in [
+            "record.json",
+            "upper/etc/hosts",
+            "upper/etc/systemd/network/10-cloud-init-eth0.network",
+            "upper/var/lib/cloud/seed/nocloud/network-config",
+        ] {
+            let text = fs::read_to_string(machine.join(file)).expect("a file of the machine");
+            fs::write(machine.join(file), text.replace(&old, &new.to_string())).expect("the file is written");
+        }
     }
 
     /// Deletes machines and their data without Castrum's knowledge.

@@ -1,4 +1,4 @@
-//! A member with damaged data, and the loss and return of two masters.
+//! A member with damaged data, the loss and return of two masters, and masters with new addresses.
 
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::client::Client;
 use super::output::assert_status_snapshot;
 use super::{MASTERS, Undo, address_holder, await_healthy, runbook};
+use crate::kubernetes::workloads;
 use crate::world::{Partition, Scenario, TestCluster, ok_if, poll_until, scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -15,6 +16,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     scenario("etcd-survivor", &one_master_is_enough),
     scenario("etcd-split", &removed_majority_stops_serving),
     scenario("etcd-deleted", &deleted_masters_are_created_again),
+    scenario("new-addresses", &all_masters_return_with_new_addresses),
 ];
 
 const TIMEOUT: Duration = Duration::from_mins(4);
@@ -132,7 +134,7 @@ fn removed_majority_stops_serving(world: &TestCluster) {
     assert_rejoined(world, old_cluster);
 }
 
-/// Runs last, because only the command under test can undo its fault.
+/// This scenario and the next run last, because only the command under test can undo their faults.
 fn deleted_masters_are_created_again(world: &TestCluster) {
     let old_cluster = header(world, SURVIVOR, "cluster_id");
     let client = Client::start(world);
@@ -148,6 +150,26 @@ fn deleted_masters_are_created_again(world: &TestCluster) {
     client.await_write();
     assert_new_cluster(world, old_cluster);
     client.stop().assert_no_write_lost(world);
+}
+
+fn all_masters_return_with_new_addresses(world: &TestCluster) {
+    let old_cluster = header(world, SURVIVOR, "cluster_id");
+    let client = Client::start(world);
+    client.await_write();
+
+    for (master, host) in MASTERS.into_iter().zip(31..) {
+        world.cut_power(master);
+        world.change_address(master, [10, 20, 0, host].into());
+    }
+    world.set_power(&MASTERS, PowerState::On);
+    await_plan(world);
+    assert_status_snapshot(world, "new-addresses", "next: castrum etcd recover");
+
+    world.run_ok(&["etcd", "recover", "--yes"]);
+    client.await_write();
+    assert_new_cluster(world, old_cluster);
+    client.stop().assert_no_write_lost(world);
+    workloads::assert_service_answers(world, "at-new-addresses");
 }
 
 /// The recovery is refused until the survivor reports the loss of its quorum.
