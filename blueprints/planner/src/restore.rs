@@ -73,8 +73,8 @@ fn must_participate(
     name: &ComponentName,
 ) -> bool {
     let desired = draft.desired;
-    let is_member = || members::member_list(desired, name).is_none_or(|list| list.members.contains_key(node));
+    let is_excluded = node_state.node.role == Role::Master && members::excludes(desired, name, node);
     desired.renderer.roles(name).contains(&node_state.node.role)
-        && (node_state.node.role != Role::Master || is_member())
+        && !is_excluded
         && !restores::is_gone(draft, node_state)
 }

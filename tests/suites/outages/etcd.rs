@@ -15,6 +15,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     scenario("etcd-damage", &damaged_member_rebuilds_itself),
     scenario("etcd-survivor", &one_master_is_enough),
     scenario("etcd-split", &removed_majority_stops_serving),
+    scenario("etcd-early-return", &masters_return_during_the_recovery),
     scenario("etcd-deleted", &deleted_masters_are_created_again),
     scenario("new-addresses", &all_masters_return_with_new_addresses),
 ];
@@ -24,6 +25,7 @@ const REFUSED: i32 = 24;
 const PARTIAL: i32 = 30;
 const SURVIVOR: &str = "masters-3";
 const LOST: [&str; 2] = ["masters-1", "masters-2"];
+const CONFIRMED_RECOVERY: [&str; 5] = ["etcd", "recover", "--yes", "--confirm-lost", "masters-1,masters-2"];
 
 fn bring_masters_back_after_failure(world: &TestCluster) {
     if std::thread::panicking() {
@@ -106,13 +108,10 @@ fn one_master_is_enough(world: &TestCluster) {
 fn removed_majority_stops_serving(world: &TestCluster) {
     let _undo = Undo(|| bring_masters_back_after_failure(world));
     let old_cluster = header(world, SURVIVOR, "cluster_id");
-    for master in LOST {
-        world.partition(master, Partition::Full);
-    }
-    await_refusal(world, "--confirm-lost masters-1,masters-2");
+    cut_off_the_majority(world);
     assert_status_snapshot(world, "etcd-quorum-lost", "castrum etcd recover");
 
-    let recovery = world.start(&["etcd", "recover", "--yes", "--confirm-lost", "masters-1,masters-2"]);
+    let recovery = world.start(&CONFIRMED_RECOVERY);
     poll_until(TIMEOUT, "the survivor to serve", || ok_if(header(world, SURVIVOR, "cluster_id").is_some()));
     poll_until(TIMEOUT, "the API to answer", || world.try_kubectl_line("get --raw /readyz"));
     poll_until(TIMEOUT, "the agent to drop the old masters", || {
@@ -131,6 +130,22 @@ fn removed_majority_stops_serving(world: &TestCluster) {
     }
 
     world.apply_ok();
+    assert_rejoined(world, old_cluster);
+}
+
+fn masters_return_during_the_recovery(world: &TestCluster) {
+    let _undo = Undo(|| bring_masters_back_after_failure(world));
+    let old_cluster = header(world, SURVIVOR, "cluster_id");
+    cut_off_the_majority(world);
+
+    let recovery = world.start(&CONFIRMED_RECOVERY);
+    poll_until(TIMEOUT, "the restore to begin", || {
+        ok_if(world.exec(SURVIVOR, "systemctl is-active castrum-kube-scheduler || true").trim() == "inactive")
+    });
+    world.heal_partitions();
+
+    let ran = recovery.wait(TIMEOUT);
+    assert_eq!(ran.code, 0, "{}", ran.tail());
     assert_rejoined(world, old_cluster);
 }
 
@@ -170,6 +185,13 @@ fn all_masters_return_with_new_addresses(world: &TestCluster) {
     assert_new_cluster(world, old_cluster);
     client.stop().assert_no_write_lost(world);
     workloads::assert_service_answers(world, "at-new-addresses");
+}
+
+fn cut_off_the_majority(world: &TestCluster) {
+    for master in LOST {
+        world.partition(master, Partition::Full);
+    }
+    await_refusal(world, "--confirm-lost masters-1,masters-2");
 }
 
 /// The recovery is refused until the survivor reports the loss of its quorum.

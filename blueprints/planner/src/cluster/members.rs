@@ -26,6 +26,11 @@ pub(crate) fn member_list<'a>(desired: &'a Desired, name: &ComponentName) -> Opt
     desired.state.members().get(name).filter(|list| !list.members.is_empty())
 }
 
+/// Whether `component` has a member list that lacks `node`.
+pub(crate) fn excludes(desired: &Desired, component: &ComponentName, node: &NodeName) -> bool {
+    member_list(desired, component).is_some_and(|list| !list.members.contains_key(node))
+}
+
 /// The node's entry in any member list.
 pub(crate) fn find_member<'a>(desired: &'a Desired, node: &NodeName) -> Option<&'a Member> {
     desired.state.members().values().find_map(|list| list.members.get(node))

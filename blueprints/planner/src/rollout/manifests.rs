@@ -23,6 +23,7 @@ use crate::cluster::restores::RestoreProgress;
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::Draft;
 use crate::infra::enrollment;
+use crate::lock::PendingRestore;
 use crate::observed::Observed;
 
 /// The inputs that all cached manifests depend on. The cache is cleared when either changes.
@@ -212,7 +213,11 @@ impl RenderCache {
             if let Some(rendered) = reusable.iter().find(|old| old.outline().name == *name) {
                 return Ok(rendered.clone());
             }
-            let rendered = render_component(session, name, node, restores, is_sampled)?;
+
+            // A removed master that returns must keep running the component that notices its removal.
+            let is_excluded = node.role == Role::Master && members::excludes(desired, name, node.name);
+            let restore = if is_excluded { None } else { restores.get(name) };
+            let rendered = render_component(session, name, node, restore, is_sampled)?;
             let mut held = self.held_versions.get(name).cloned();
             if node.architecture != desired.architecture {
                 held = held.and_then(|mut held| {
@@ -298,12 +303,12 @@ fn render_component(
     session: &mut Session<'_>,
     name: &ComponentName,
     node: &NodeContext<'_>,
-    restores: &RestoreProgress,
+    restore: Option<&PendingRestore>,
     is_sampled: bool,
 ) -> Result<Rendered, RenderError> {
     let render = if is_sampled { Session::render_sample } else { Session::render };
     let rendered = render(session, name, node)?;
-    match restores.get(name) {
+    match restore {
         Some(restore) => session.with_restore(&rendered, node, &restore.id, &restore.snapshot),
         None => Ok(rendered),
     }
