@@ -8,6 +8,7 @@ use castrum_model::manifest::Manifest;
 use castrum_model::names::{ComponentName, Timestamp};
 
 use crate::decide::Decision;
+use crate::decide::restore::pending_restore;
 use crate::facts::{NodeFacts, UnitSnapshot, UnitState};
 
 /// The note of a unit that is starting. The status replaces it with a line of the unit's log, once that was read.
@@ -53,9 +54,13 @@ impl Crashes {
         let mut previous = std::mem::take(&mut self.units);
         for component in &manifest.components {
             let name = &component.name;
-            let started_with = facts.components.get(name).and_then(|state| state.unit.started_with.as_ref());
-            // Forget the crashes once the component is healthy, or if they were of another configuration.
-            if decision.is_healthy(name) || started_with != Some(&component.process_digest()) {
+            let Some(state) = facts.components.get(name) else { continue };
+
+            // Forget the crashes once the component is healthy, or if its configuration or its data is being replaced.
+            if decision.is_healthy(name)
+                || state.unit.started_with != Some(component.process_digest())
+                || pending_restore(component, state).is_some()
+            {
                 continue;
             }
 

@@ -5,7 +5,7 @@ mod drain;
 mod hooks;
 mod live_config;
 mod membership;
-mod restore;
+pub(crate) mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

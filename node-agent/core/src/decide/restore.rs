@@ -13,7 +13,7 @@ use super::Decider;
 use crate::facts::{Action, ComponentFacts, UnitState};
 
 /// The restore that the manifest requests, unless it has completed.
-pub(super) fn pending_restore<'a>(
+pub(crate) fn pending_restore<'a>(
     component: &'a ComponentManifest,
     state: &ComponentFacts,
 ) -> Option<&'a RestoreManifest> {
