@@ -1,11 +1,11 @@
 //! Accepts connections and applies TLS, timeouts and connection limits. A connection counts as anonymous
-//! until it presents a certificate. Anonymous connections are limited separately and per address, so that
-//! they cannot lock out members. `axum::serve` can limit neither the time nor the memory for headers.
+//! until it presents a certificate. Anonymous connections are limited separately, and a new one displaces an
+//! old one, so that they cannot lock out members. `axum::serve` can limit neither the time nor the memory for headers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -15,7 +15,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tower_service::Service as _;
@@ -25,7 +25,6 @@ use super::caller::Caller;
 use super::error::to_wire;
 use super::{Context, Limits, routes};
 use crate::error::chain;
-use crate::sync::lock;
 
 /// The buffer size of one connection. With the connection limits, it bounds the total memory.
 const BUFFER: usize = 64 * 1024;
@@ -37,8 +36,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub async fn serve(ctx: Arc<Context>, listener: TcpListener) {
     let members = Arc::new(Semaphore::new(ctx.limits.member_connections));
     let Limits { anonymous_connections, anonymous_connections_per_address, .. } = ctx.limits;
-    let anonymous =
-        Arc::new(AnonymousConnections::new(anonymous_connections, anonymous_connections_per_address));
+    let mut anonymous = AnonymousConnections::new(anonymous_connections, anonymous_connections_per_address);
     let router = routes::router(Arc::clone(&ctx));
 
     let mut connections = JoinSet::new();
@@ -58,10 +56,7 @@ pub async fn serve(ctx: Arc<Context>, listener: TcpListener) {
 
         // Convert IPv4-mapped IPv6 addresses, which a dual-stack socket reports, to plain IPv4.
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-        let Some(slot) = AnonymousConnections::try_acquire(&anonymous, from.ip()) else {
-            debug!(%from, "too many unauthenticated connections");
-            continue;
-        };
+        let slot = anonymous.admit(from.ip());
         connections.spawn(serve_one(ctx.clone(), router.clone(), members.clone(), slot, stream, from));
     }
 }
@@ -70,7 +65,7 @@ async fn serve_one(
     ctx: Arc<Context>,
     router: Router,
     members: Arc<Semaphore>,
-    slot: ConnectionSlot,
+    mut slot: ConnectionSlot,
     stream: TcpStream,
     from: SocketAddr,
 ) {
@@ -82,7 +77,11 @@ async fn serve_one(
 
     let limited = |session: &mut rustls::ServerConnection| session.set_buffer_limit(Some(BUFFER));
     let handshake = TlsAcceptor::from(Arc::clone(&ctx.tls.server)).accept_with(stream, limited);
-    let stream = match tokio::time::timeout(ctx.limits.handshake, handshake).await {
+    let outcome = tokio::select! {
+        outcome = tokio::time::timeout(ctx.limits.handshake, handshake) => outcome,
+        _ = &mut slot => return debug!(%from, "too many unauthenticated connections"),
+    };
+    let stream = match outcome {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return debug!(%from, error = chain(&error), "the TLS handshake failed"),
         Err(_) => return debug!(%from, "the TLS handshake timed out"),
@@ -91,10 +90,9 @@ async fn serve_one(
     let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let caller =
         Caller { from: from.ip(), certificate: certificates.first().map(|der| der.clone().into_owned()) };
-    let mut slot = Some(slot);
-    let _member = if caller.certificate.is_some() {
+    let member = if caller.certificate.is_some() {
         let Ok(permit) = members.try_acquire() else { return warn!(%from, "too many connections") };
-        slot = None;
+        slot.close();
         Some(permit)
     } else {
         None
@@ -107,78 +105,76 @@ async fn serve_one(
         let response = router.clone().call(request);
         async { Ok::<_, Infallible>(to_wire(response.await?).await) }.instrument(span)
     });
-    let ended = http1::Builder::new()
+    let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(ctx.limits.header_timeout)
         .max_buf_size(BUFFER)
         .max_headers(MAX_HEADERS)
-        .serve_connection(TokioIo::new(stream), service)
-        .await;
+        .serve_connection(TokioIo::new(stream), service);
+    let ended = tokio::select! {
+        ended = connection => ended,
+        _ = slot, if member.is_none() => return debug!(%from, "too many unauthenticated connections"),
+    };
     if let Err(error) = ended {
         debug!(%from, error = chain(&error), "a connection failed");
     }
-    drop(slot);
 }
 
-/// Counts unauthenticated connections, in total and per address.
+/// Completes when a newer connection displaces this one. Closing or dropping it frees the slot.
+type ConnectionSlot = oneshot::Receiver<Infallible>;
+
+/// The unauthenticated connections, oldest first.
 #[derive(Debug)]
 struct AnonymousConnections {
     max_total: usize,
     max_per_address: usize,
-    counts: Mutex<BTreeMap<IpAddr, usize>>,
+    open: VecDeque<(IpAddr, oneshot::Sender<Infallible>)>,
 }
 
 impl AnonymousConnections {
     fn new(max_total: usize, max_per_address: usize) -> Self {
-        Self { max_total, max_per_address, counts: Mutex::default() }
+        Self { max_total, max_per_address, open: VecDeque::new() }
     }
 
-    fn try_acquire(this: &Arc<Self>, from: IpAddr) -> Option<ConnectionSlot> {
-        let mut counts = lock(&this.counts);
-        let count = counts.get(&from).copied().unwrap_or_default();
-        if counts.values().sum::<usize>() >= this.max_total || count >= this.max_per_address {
-            return None;
-        }
-        counts.insert(from, count + 1);
-        Some(ConnectionSlot { owner: Arc::clone(this), from })
-    }
-}
+    /// Above a limit, ends the oldest connection of the address that has the most. Refusing the new one would favour an
+    /// attacker: a tenant has many addresses, and can share one with a node.
+    fn admit(&mut self, from: IpAddr) -> ConnectionSlot {
+        let (sender, slot) = oneshot::channel();
+        self.open.retain(|(_, sender)| !sender.is_closed());
+        self.open.push_back((from, sender));
 
-/// The slot of one unauthenticated connection, released on drop.
-#[derive(Debug)]
-struct ConnectionSlot {
-    owner: Arc<AnonymousConnections>,
-    from: IpAddr,
-}
-
-impl Drop for ConnectionSlot {
-    fn drop(&mut self) {
-        let mut counts = lock(&self.owner.counts);
-        if let Some(count @ 2..) = counts.remove(&self.from) {
-            counts.insert(self.from, count - 1);
+        let mut counts = BTreeMap::<IpAddr, usize>::new();
+        for (address, _) in &self.open {
+            *counts.entry(*address).or_default() += 1;
         }
+        let most = counts.values().copied().max().unwrap_or_default();
+
+        let is_over_limit = self.open.len() > self.max_total || most > self.max_per_address;
+        if is_over_limit
+            && let Some(oldest) = self.open.iter().position(|(address, _)| counts[address] == most)
+        {
+            self.open.remove(oldest);
+        }
+        slot
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use oneshot::error::TryRecvError;
+
     use super::*;
 
     #[test]
-    fn one_address_cannot_take_all_connection_slots() {
-        let anonymous = Arc::new(AnonymousConnections::new(3, 2));
-        let one = IpAddr::from([10, 0, 0, 1]);
-        let other = IpAddr::from([10, 0, 0, 2]);
-        let first = AnonymousConnections::try_acquire(&anonymous, one);
-        let second = AnonymousConnections::try_acquire(&anonymous, one);
-        assert!(first.is_some() && second.is_some());
-        assert!(AnonymousConnections::try_acquire(&anonymous, one).is_none());
-        let third = AnonymousConnections::try_acquire(&anonymous, other);
-        assert!(third.is_some());
-        assert!(AnonymousConnections::try_acquire(&anonymous, other).is_none(), "the total limit is three");
-        drop(first);
-        assert!(AnonymousConnections::try_acquire(&anonymous, other).is_some());
-        drop((second, third));
-        assert!(anonymous.counts.lock().unwrap().is_empty());
+    fn busiest_address_loses_its_oldest_connection() {
+        let mut anonymous = AnonymousConnections::new(4, 2);
+        let mut admit = |host: u8| anonymous.admit([10, 0, 0, host].into());
+
+        let slots = [1, 2, 2, 2].map(&mut admit);
+        drop(admit(3));
+        let _later = [4, 5].map(&mut admit);
+
+        let is_open = slots.map(|mut slot| slot.try_recv() == Err(TryRecvError::Empty));
+        assert_eq!(is_open, [true, false, false, true]);
     }
 }

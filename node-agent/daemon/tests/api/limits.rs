@@ -152,6 +152,7 @@ async fn join_requests_are_rate_limited() {
 async fn anonymous_connections_do_not_lock_out_authenticated_callers() {
     let world = TestCluster::new(1);
     let limits = Limits {
+        anonymous_connections: 4,
         anonymous_connections_per_address: 4,
         handshake: Duration::from_mins(1),
         ..Limits::default()
