@@ -42,9 +42,10 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     inspection.observe_backups(&context).await;
 
     let cluster = view(&context.stack, &inspection);
-    note(&context.platform().version_notes(cluster.record));
-    note(&inspection.warnings());
-    note(ops::receiver_warning(&context));
+    // They come last, so that the first lines show the causes of an outage.
+    let warnings = context.platform().version_notes(cluster.record)
+        + &inspection.warnings()
+        + ops::receiver_warning(&context);
 
     let only: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     // During a run, nodes are expected to boot and restart.
@@ -59,6 +60,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
         let cluster = ClusterView { diagnoses: &diagnoses, ..cluster };
         let text = |opts: &_| status_text(&cluster, &global.file.to_string_lossy(), opts);
         print_view(global, now, text, || status_json(&cluster, now));
+        note(&warnings);
         return Ok(exit::SUCCESS);
     };
 
@@ -77,6 +79,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
         let document = node_json(&cluster, &node, &diagnoses, boot.as_ref(), now).ok_or_else(unknown)?;
         print_json(&document, global.output);
     }
+    note(&warnings);
     Ok(exit::SUCCESS)
 }
 
