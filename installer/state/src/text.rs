@@ -41,13 +41,13 @@ pub fn clean_lines(text: &str) -> String {
     text.replace("\r\n", "\n").replace(|char| is_hostile(char) && !matches!(char, '\n' | '\t'), "\u{fffd}")
 }
 
-/// Whether `char` is a control character, a direction mark or a zero-width character.
+/// Whether `char` is a control character, a direction mark, a zero-width character, or a blank that is no white space.
 pub fn is_hostile(char: char) -> bool {
     char.is_control()
         || matches!(char,
             '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
             | '\u{2060}'..='\u{206f}' | '\u{fe00}'..='\u{fe0f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}'
-            | '\u{e0000}'..='\u{e0fff}')
+            | '\u{115f}' | '\u{1160}' | '\u{2800}' | '\u{3164}' | '\u{ffa0}' | '\u{e0000}'..='\u{e0fff}')
 }
 
 /// A point in time as UTC, to the second.
