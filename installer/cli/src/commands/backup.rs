@@ -56,6 +56,9 @@ async fn list(args: &args::BackupSource, global: &Global) -> Result<u8, Error> {
 
     show(&list, true, global);
     note(&causes_text(&list));
+    if list.backups.is_empty() && args.from_node.is_none() {
+        note("hint: list a master's own snapshots of etcd with `--from-node NODE`\n");
+    }
     if !list.other_clusters.is_empty() {
         note(&format!(
             "note: the store has backups of other clusters: {}\nhint: list them with `--from-cluster ID`\n",
