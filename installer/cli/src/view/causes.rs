@@ -38,10 +38,11 @@ pub fn causes_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> S
 
     for cause in causes.iter().take(shown) {
         let title = format!("cause: {}", cause.describe(&ranges(&cause.nodes, 3)));
-        text.line(&paint(opts.color, Tone::Bad, &shorten(&title, MAX_LINE_CHARS)));
+        text.line(&paint(opts.color, Tone::Bad, &one_line(&title, MAX_LINE_CHARS)));
         for (label, detail) in [("log", &cause.log), ("affects", &effects(cause)), ("hint", &cause.hint)] {
             let Some(detail) = detail else { continue };
-            text.line(&shorten(&format!("  {label}: {detail}"), MAX_LINE_CHARS));
+            let line = one_line(&format!("{label}: {detail}"), MAX_LINE_CHARS - 2);
+            text.line(&format!("  {line}"));
         }
 
         text.line(&format!("  next: {}", next_command(cause, blueprint)));
@@ -62,6 +63,11 @@ pub fn cause_rows(cluster: &ClusterView<'_>, blueprint: &str, now: Timestamp) ->
         json!({ "title": title, "log": cause.log, "affects": effects(cause), "hint": cause.hint, "next": next })
     };
     safe(root_causes(cluster, now).iter().map(row).collect())
+}
+
+/// Removes padding, with which a quoted tenant could make its text look like the start of a line.
+fn one_line(text: &str, max_chars: usize) -> String {
+    shorten(&text.split_whitespace().collect::<Vec<_>>().join(" "), max_chars)
 }
 
 fn next_command(cause: &RootCause, blueprint: &str) -> String {
