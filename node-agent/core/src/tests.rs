@@ -500,6 +500,25 @@ fn restoring(generation: u64, role: Role, id: Option<&str>) -> Manifest {
 }
 
 #[test]
+fn pending_restore_ends_a_crash_loop() {
+    let running = restoring(1, Role::Master, None);
+    let mut facts = NodeFacts::default();
+    let _ = converge(&running, &mut facts);
+    facts.components.get_mut(&name("base")).expect("installed").unit.state = UnitState::Activating;
+
+    let mut crashes = crate::crash_loop::Crashes::default();
+    for (manifest, is_looping) in [(running, true), (restoring(2, Role::Master, Some("one")), false)] {
+        let decision = decide(&manifest, &facts, NOW);
+        for start in 0..10_u64 {
+            let unit = UnitSnapshot { invocation: Some(start.to_string()), ..UnitSnapshot::default() };
+            let units = BTreeMap::from([(name("base"), unit)]);
+            crashes.observe(&manifest, &facts, &decision, &units, NOW.plus(start * 5_000));
+        }
+        assert_eq!(crashes.is_looping(&name("base")), is_looping);
+    }
+}
+
+#[test]
 fn restore_runs_once_per_id_while_the_process_is_stopped() {
     let has = |facts: &NodeFacts| facts.blobs.contains(&Digest::of(b"snapshot"));
     for role in [Role::Master, Role::Agent] {
