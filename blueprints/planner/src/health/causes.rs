@@ -143,7 +143,11 @@ impl<'a> Analysis<'a> {
     }
 
     fn examine_nodes(&self, found: &mut Findings<'a>) {
-        let are_masters_silent = self.desired.masters().all(|(name, _)| self.health.nodes[name].is_down());
+        let has_moved = |name: &NodeName| {
+            self.diagnoses.iter().any(|one| one.node == *name && one.cause == Cause::AddressChanged)
+        };
+        let are_masters_silent =
+            self.desired.masters().all(|(name, _)| self.health.nodes[name].is_down() || has_moved(name));
 
         for (name, node) in self.health.nodes.iter().sorted_by_key(|(name, _)| !self.is_master(name)) {
             // Agents report through the masters.
