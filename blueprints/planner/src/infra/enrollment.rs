@@ -183,7 +183,8 @@ fn plan_unreachable_node(
     }
 
     let last_heartbeat = draft.observed.heartbeat(name);
-    let silent_since = last_heartbeat.map(|heartbeat| heartbeat.at.max(draft.observed.listening_since()));
+    let own_heartbeat = last_heartbeat.filter(|heartbeat| heartbeat.at >= machine.created_at);
+    let silent_since = own_heartbeat.map(|heartbeat| heartbeat.at.max(draft.observed.listening_since()));
     let awaited_since = observation.and_then(|observation| observation.awaited_since);
     let since = awaited_since.or(silent_since).unwrap_or(draft.now);
     if draft.overdue(since, draft.desired.limits.boot_seconds) {
