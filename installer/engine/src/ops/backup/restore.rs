@@ -13,6 +13,7 @@ mod rebuild;
 mod survivor;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use castrum_backup::{Store, snapshot};
 use castrum_kube_api::requests::StorageQuery;
@@ -47,6 +48,9 @@ use handover::Handover;
 use survivor::Recovery;
 
 pub use survivor::recover_etcd;
+
+/// How long a restore waits for a bucket that it can do without.
+const BUCKET_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct RestoreOptions {
     pub selection: RestoreSelection,

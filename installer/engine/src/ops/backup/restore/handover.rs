@@ -1,17 +1,14 @@
 //! Fences the masters before a restore, and stores its snapshots where any run that continues it finds them.
 
-use std::time::Duration;
-
 use castrum_backup::{Store, snapshot};
 use castrum_model::backup::Backup;
 
+use super::BUCKET_TIMEOUT;
 use crate::access::backup_store::{default_storage, own_store, project_storage};
 use crate::access::within;
 use crate::backup::{default_store, record_epoch};
 use crate::change::operation::Operation;
 use crate::error::{Error, ErrorClass};
-
-pub(super) const BUCKET_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Handover<'a> {
     source: &'a Store,

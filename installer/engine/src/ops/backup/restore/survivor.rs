@@ -8,8 +8,7 @@ use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::backup::{QuorumLoss, RecoveryRefusal, quorum_loss};
 use itertools::Itertools;
 
-use super::handover::BUCKET_TIMEOUT;
-use super::restore_components;
+use super::{BUCKET_TIMEOUT, restore_components};
 use crate::access::backup_store::own_store;
 use crate::access::preview::preview_with;
 use crate::access::within;
