@@ -199,7 +199,7 @@ STEPS_sources := run-mirror run-sources
 STEPS_conformance := setup-conformance run-conformance
 STEPS_vm := setup-vm agent kube imager run-vm
 STEPS_platforms := setup-vm setup-cross build-arm64 run-cli-arm64 run-macos run-platforms
-STEPS_soak := run-soak-sim run-mutants run-soak-aws run-soak-clouds run-azurite
+STEPS_soak := run-soak-properties run-soak-sim run-mutants run-soak-aws run-soak-clouds run-azurite
 
 SUITES := unit sim smoke providers $(SLOW_SUITES) soak
 $(SUITES:%=test-%): test-%:
@@ -288,6 +288,8 @@ CARGO := env RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS="--no-deps$(SEPAR
 CARGO_TEST := $(CARGO) test --no-fail-fast --config 'target."cfg(unix)".runner=["$(CURDIR)/tests/scripts/runner.sh"]'
 # Otherwise the snapshot tests would run Cargo to find the directory.
 export INSTA_WORKSPACE_ROOT := $(CURDIR)
+# Property tests draw the same inputs in every run, so that a commit that passed once passes again.
+export PROPTEST_RNG_SEED ?= 1
 # The binaries that tests run, stripped because every node gets a copy of the agent.
 TESTED := $(abspath $(TARGET)/tested)
 run-%: export CASTRUM_BIN := $(TESTED)/castrum
@@ -378,6 +380,9 @@ run-cli-arm64:
 run-macos: export PATH := $(abspath $(TARGET))/zig-venv/bin:$(PATH)
 run-macos:
 	$(IF_SELECTED) installer/packaging/cross.sh aarch64-apple-darwin cargo-zigbuild check --profile quick --package castrum
+
+run-soak-properties:
+	$(MAKE) run-crates run-sim PROPTEST_RNG_SEED=$(shell date +%s)
 
 run-soak-sim:
 	$(CARGO_TEST) --test sim --test approval -- --ignored

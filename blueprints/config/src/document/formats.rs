@@ -146,7 +146,7 @@ impl StringFormat {
             ),
             Self::LabelKey => (
                 "the key of a label",
-                "^([a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$",
+                "^(([a-z0-9]([a-z0-9-]*[a-z0-9])?\\.)*[a-z0-9]([a-z0-9-]*[a-z0-9])?/)?[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$",
                 "use 1 to 63 letters, digits, `.`, `_` and `-`, optionally after a DNS name and `/`, as in `example.com/tier`",
             ),
             Self::Taint => (
@@ -161,7 +161,8 @@ impl StringFormat {
             ),
             Self::Host => (
                 "a host name or address",
-                "^[A-Za-z0-9_:]([A-Za-z0-9_.:%-]{0,251}[A-Za-z0-9_])?$",
+                // No colon, or at least two.
+                "^([A-Za-z0-9_][A-Za-z0-9_.%-]{0,251})?(:[A-Za-z0-9_.%-]*:[A-Za-z0-9_.:%-]*)?[A-Za-z0-9_]$",
                 "write a host name, an IP address or a host alias from `~/.ssh/config`, without a user or a port",
             ),
             Self::User => (
@@ -609,7 +610,7 @@ fn host(text: &str) -> bool {
     let inner = |b: u8| last(b) || matches!(b, b'.' | b':' | b'%' | b'-');
     let bytes = text.as_bytes();
     let (Some(first), Some(end)) = (bytes.first(), bytes.last()) else { return false };
-    let ends = (last(*first) || *first == b':') && (last(*end) || bytes.len() == 1);
+    let ends = (last(*first) || *first == b':') && last(*end);
     // An IPv6 address has at least two colons, so a single one introduces a port.
     let has_port = text.matches(':').count() == 1;
     bytes.len() <= 253 && ends && !has_port && bytes.iter().all(|b| inner(*b))

@@ -512,12 +512,36 @@ proptest! {
     /// exactly.
     #[test]
     fn schema_patterns_accept_every_value_that_the_parser_accepts(format in proptest::sample::select(&STRING_FORMATS[..]), text in "[a-zA-Z0-9_./:@%=+ -]{0,45}|[0-9]{1,6}(s|m|h|GiB|MiB|/tcp|/udp)|(/[a-z._-]{1,4}){1,3}|ssh-rsa [A-Z=]{1,6}( a)?") {
-        let schema = json!({ "type": "string", "pattern": format.spec().pattern });
-        let by_schema = jsonschema::is_valid(&schema, &json!(text));
-        let by_parser = format.accepts(&text);
-        prop_assert!(by_schema || !by_parser, "{format:?} {text:?}: the schema rejects a valid value");
-        let looser = matches!(format, StringFormat::Duration | StringFormat::Port | StringFormat::Address);
-        prop_assert!(by_parser || !by_schema || looser, "{format:?} {text:?}: the schema accepts an invalid value");
+        assert_pattern_agrees_with_parser(format, &[text]);
+    }
+}
+
+/// Random text rarely has two separators in a row.
+#[test]
+fn schema_patterns_agree_with_the_parser_on_all_short_texts() {
+    let mut texts = vec![String::new()];
+    for _ in 0..6 {
+        let longer = texts.iter().flat_map(|text| "a.-:/".chars().map(move |last| format!("{text}{last}")));
+        texts = longer.chain([String::new()]).collect();
+    }
+
+    for format in STRING_FORMATS {
+        assert_pattern_agrees_with_parser(format, &texts);
+    }
+}
+
+fn assert_pattern_agrees_with_parser(format: StringFormat, texts: &[String]) {
+    let schema = jsonschema::validator_for(&json!({ "pattern": format.spec().pattern })).expect("a schema");
+    let is_looser = matches!(format, StringFormat::Duration | StringFormat::Port | StringFormat::Address);
+
+    for text in texts {
+        let by_schema = schema.is_valid(&json!(text));
+        let by_parser = format.accepts(text);
+        assert!(by_schema || !by_parser, "{format:?} {text:?}: the schema rejects a valid value");
+        assert!(
+            by_parser || !by_schema || is_looser,
+            "{format:?} {text:?}: the schema accepts an invalid value"
+        );
     }
 }
 
