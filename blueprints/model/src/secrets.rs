@@ -87,6 +87,9 @@ pub struct CertificateRequest {
     pub usages: BTreeSet<CertificateUsage>,
     /// The subject alternative names: IP addresses and DNS names.
     pub names: BTreeSet<String>,
+    /// Whether the certificate lasts as long as its CA, whatever `certificates.lifetime` says.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub long_lived: bool,
 }
 
 /// The side of a TLS connection that may present a certificate.

@@ -57,7 +57,8 @@ impl Authority {
         (&self.key.key).into()
     }
 
-    /// Issues a certificate with a new key. It expires at `not_after` (Unix seconds), or with the CA if sooner.
+    /// Issues a certificate with a new key. It expires at `not_after` (Unix seconds), or with the CA if that is sooner
+    /// or the request is for a long-lived certificate.
     pub fn issue(
         &self,
         request: &CertificateRequest,
@@ -102,7 +103,7 @@ impl Authority {
             CertificateUsage::Server => ExtendedKeyUsagePurpose::ServerAuth,
         });
         params.extended_key_usages = usages.collect();
-        let not_after = not_after.min(self.not_after);
+        let not_after = if request.long_lived { self.not_after } else { not_after.min(self.not_after) };
         let serial = set_validity_and_serial(&mut params, now, not_after, rng)?;
 
         let signed = params.signed_by(key, &Issuer::from_params(&self.params, &self.key));

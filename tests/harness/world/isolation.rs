@@ -1,22 +1,15 @@
 //! Gives a test a network namespace with no route out. The namespace has a name, so that a kept cluster stays reachable.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use castrum_artifacts::{Cache, Mirror, artifact_specs};
-use castrum_config::blueprint::StackConfig;
-use castrum_config::stack::Stack;
-use castrum_config::stacks;
-use castrum_image::{Recipe, Target};
-use castrum_model::os::{Architecture, RELEASE};
-use castrum_provider_local::LocalOptions;
-use castrum_software::helm;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use serde_json::json;
 
+use super::TestCluster;
 use super::process::shell;
-use super::{TestCluster, block_on};
 
 impl TestCluster {
     /// Moves this thread into the project's network namespace, with all threads and processes that it starts later.
@@ -29,27 +22,26 @@ impl TestCluster {
         let routes = shell("ip link set lo up; ip route show default", &[]);
         assert!(routes.is_empty(), "the namespace has a route out: {routes}");
     }
-}
 
-/// Caches the node image, Helm and the packages of the default stack, so that `apply` needs no network.
-pub fn fill_caches() {
-    let cache = Cache::open(Cache::default_root()).expect("the cache");
-    let recipe = Recipe::new(RELEASE, Architecture::HOST, Target::Container).expect("a recipe");
+    /// Downloads everything that the blueprint needs now, by creating an offline bundle. That contacts no node.
+    pub fn fill_caches(&self) {
+        let dir = tempfile::tempdir_in(&self.dir).expect("a directory");
+        let key = dir.path().join("key");
+        let bundle = dir.path().join("bundle");
+        let signer = shell(r#"ssh-keygen -q -t ed25519 -N '' -f "$1"; cat "$1.pub""#, &[&key]);
 
-    let files = stacks::files("kubernetes").expect("a built-in stack");
-    let stack = Stack::read(&files).expect("a valid stack");
-    let config = StackConfig::default();
-    let mut specs =
-        artifact_specs(&stack, &files, &config, &stack.version, Architecture::HOST).expect("the sources");
-    specs.retain(|_, spec| spec.program().is_none());
-
-    thread::scope(|threads| {
-        threads.spawn(|| LocalOptions::default().images().build(&recipe, &|_| ()).expect("the node image"));
-
-        let mirror = Mirror::for_specs(None, &specs);
-        block_on(mirror.resolve_and_fetch(&cache, &specs, &|_| ())).expect("the packages");
-        block_on(helm::program(&cache, &config)).expect("Helm");
-    });
+        let blueprint = fs::read(self.blueprint()).expect("a blueprint");
+        self.set("bundle.signers", json!([signer.trim()]));
+        self.run_ok(&[
+            "bundle",
+            "create",
+            "--key",
+            &key.to_string_lossy(),
+            "--out",
+            &bundle.to_string_lossy(),
+        ]);
+        fs::write(self.blueprint(), blueprint).expect("the file is written");
+    }
 }
 
 /// The file of the project's network namespace, if it has one.

@@ -27,7 +27,6 @@ use castrum_model::names::ClusterId;
 
 pub use existing_hosts::ExistingHosts;
 pub use faults::Partition;
-pub use isolation::fill_caches;
 pub use journal::{FollowedRun, Journal, is_component_phase, is_event, is_node_event, is_step_event};
 pub use kubernetes::SETTLE_TIMEOUT;
 pub use monitor::AvailabilityMonitor;

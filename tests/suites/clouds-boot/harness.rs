@@ -115,20 +115,10 @@ impl BootedCloud {
         Self { world, account, runtime, hosts, enforcer, node_thread, host_namespace, namespaces }
     }
 
-    /// Downloads everything that the blueprint needs now, by creating an offline bundle. That contacts no node.
+    /// Downloads everything that the blueprint needs now.
     pub fn fill_cache(&self) {
-        let dir = tempfile::tempdir_in(self.world.dir()).expect("a directory");
-        let key = dir.path().join("key").display().to_string();
-        let bundle = dir.path().join("bundle").display().to_string();
-        let created = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", &key]).status();
-        assert!(created.expect("`ssh-keygen` starts").success());
-        let signer = fs::read_to_string(format!("{key}.pub")).expect("a public key");
-
-        let blueprint = fs::read(self.world.blueprint()).expect("a blueprint");
-        self.world.set("bundle.signers", json!([signer.trim()]));
         let world = &self.world;
-        self.on_host_network(|| world.run_ok(&["bundle", "create", "--key", &key, "--out", &bundle]));
-        fs::write(self.world.blueprint(), blueprint).expect("the file is written");
+        self.on_host_network(|| world.fill_caches());
     }
 
     /// Runs `download` with this machine's routes. It must not contact the cluster, whose addresses may exist in reality.

@@ -9,15 +9,13 @@ use castrum_tests::print_uncaptured;
 use serde_json::json;
 
 use super::client::Client;
-use super::{MASTERS, SETUP, await_healthy, cluster};
+use super::{MASTERS, SETUP, await_healthy, cluster_with_software, database};
 use crate::kubernetes::workloads;
 use crate::world::{Scenario, TestCluster, ok_if, poll_until, run_scenarios, scenario, teardown};
 
 const LIFETIME: Duration = Duration::from_mins(8);
 const API_PORT: u16 = 6443;
-pub(crate) const KUBELET_PORT: u16 = 10250;
-/// No other unit restarts for a renewal.
-const RESTARTED: [&str; 2] = ["castrum-kubelet.service", "castrum-log-server.service"];
+const NODE_EXPORTER_PORT: u16 = 19100;
 
 const SCENARIOS: &[Scenario] = &[
     scenario("three lifetimes", &three_lifetimes_pass_unnoticed),
@@ -28,7 +26,7 @@ const SCENARIOS: &[Scenario] = &[
 
 #[test]
 fn certificates_renew_themselves() {
-    let world = cluster("renewal");
+    let world = cluster_with_software("renewal", json!({ "db": { "chart": "castrum/postgresql" } }));
     world.set("certificates.lifetime", json!(format!("{}m", LIFETIME.as_secs() / 60)));
     run_scenarios("certificates", &world, &[SETUP, SCENARIOS].concat());
 }
@@ -36,6 +34,7 @@ fn certificates_renew_themselves() {
 fn three_lifetimes_pass_unnoticed(world: &TestCluster) {
     let containers = app_containers(world);
     let units = invocations(world);
+    database::start_writer(world);
     let client = Client::start(world);
 
     let started = Instant::now();
@@ -45,6 +44,7 @@ fn three_lifetimes_pass_unnoticed(world: &TestCluster) {
         sleep(Duration::from_secs(30));
     }
     let traffic = client.stop();
+    let inserts = database::stop_writer(world);
 
     traffic.assert_no_write_lost(world);
     assert_eq!(app_containers(world), containers);
@@ -53,7 +53,8 @@ fn three_lifetimes_pass_unnoticed(world: &TestCluster) {
 
     assert!(served.len() >= 12, "the API served {} certificates", served.len());
     assert_eq!(invocations(world), units);
-    for requests in [&traffic.api, &traffic.app] {
+    for requests in [&traffic.api, &traffic.app, &inserts] {
+        assert!(requests.total >= 1000, "{requests:?}");
         assert!(requests.failures.len() * 1000 <= requests.total, "{:#?}", requests.failures);
     }
 }
@@ -66,8 +67,8 @@ fn cluster_returns_after_the_expiry(world: &TestCluster) {
     for master in &MASTERS[1..] {
         world.cut_power(master);
     }
-    let read = || served_certificate(world, "agents-1", KUBELET_PORT);
-    let before = poll_until(LIFETIME, "the kubelet's certificate", read);
+    let read = || served_certificate(world, "agents-1", NODE_EXPORTER_PORT);
+    let before = poll_until(LIFETIME, "an agent's certificate", read);
     let last = poll_until(LIFETIME / 2, "a renewal without the API", || {
         let current = read()?;
         ok_if(current != before).map(|()| current)
@@ -95,7 +96,7 @@ fn cluster_returns_after_the_expiry(world: &TestCluster) {
     workloads::assert_service_answers(world, "after-expiry");
 }
 
-/// Identifies the processes of all units except [`RESTARTED`], which may be down at any moment.
+/// Identifies the processes of all units.
 fn invocations(world: &TestCluster) -> BTreeSet<String> {
     let mut units = BTreeSet::new();
     for node in world.nodes() {
@@ -103,7 +104,6 @@ fn invocations(world: &TestCluster) -> BTreeSet<String> {
         units.extend(shown.trim().split("\n\n").map(|unit| format!("{node} {unit}")));
     }
 
-    units.retain(|unit| !RESTARTED.iter().any(|name| unit.contains(name)));
     assert!(units.iter().any(|unit| unit.contains("castrum-etcd.service")), "{units:?}");
     units
 }

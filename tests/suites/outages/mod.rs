@@ -3,6 +3,7 @@
 mod alerts;
 pub(crate) mod certificates;
 pub(crate) mod client;
+mod database;
 mod etcd;
 mod health;
 pub(crate) mod output;
@@ -20,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::kubernetes::{apply, workloads};
 use crate::world::{
-    LARGE, SETTLE_TIMEOUT, Scenario, TestCluster, fill_caches, poll_until, run_scenarios, setup, teardown,
+    LARGE, SETTLE_TIMEOUT, Scenario, TestCluster, poll_until, run_scenarios, setup, teardown,
 };
 
 pub(crate) const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
@@ -64,14 +65,20 @@ impl<F: Fn()> Drop for Undo<F> {
 
 /// Creates the project for [`SETUP`]. The calling thread then has no route out, so it can download nothing.
 pub(crate) fn cluster(name: &str) -> TestCluster {
+    cluster_with_software(name, json!({}))
+}
+
+fn cluster_with_software(name: &str, software: Value) -> TestCluster {
     let world = TestCluster::kubernetes(name, LARGE);
-    fill_caches();
-    world.isolate_network();
+    world.set("software", software);
 
     // Every range is free in the namespace. The test has the address 10.20.0.1, and nodes start at 10.20.0.10.
     world.set("sites.here.settings.cidr", json!("10.20.0.0/24"));
     world.set("stack.settings.keepalived.address", json!("10.20.0.250"));
     world.set("timeouts.heartbeat", json!("30s"));
+
+    world.fill_caches();
+    world.isolate_network();
     world
 }
 

@@ -33,7 +33,7 @@ fn pod_pulls_its_image_through_nat_beside_a_firewall() {
     world.set("groups.masters.schedulable", json!(true));
     world
         .set("stack.settings.registry-mirror.mirrors", json!({ "docker.io": ["http://registry.test:5000"] }));
-    fill_caches(&world, &testbed);
+    world.fill_caches();
     testbed.shell(SET_UP);
 
     run_scenarios(
@@ -98,18 +98,4 @@ fn destroy_restores_the_firewall(world: &TestCluster, testbed: &Testbed) {
 
 fn packets_sent(testbed: &Testbed) -> String {
     testbed.shell("iptables -t mangle -nvxL POSTROUTING | awk '/br0/ { print $1 }'")
-}
-
-/// Creating an offline bundle downloads everything, and starts no node.
-fn fill_caches(world: &TestCluster, testbed: &Testbed) {
-    let signer = testbed.shell("ssh-keygen -q -t ed25519 -N '' -f key; cat key.pub");
-    world.set("bundle.signers", json!([signer]));
-    world.run_ok(&[
-        "bundle",
-        "create",
-        "--key",
-        &testbed.dir.join("key").to_string_lossy(),
-        "--out",
-        "bundle.tar",
-    ]);
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::{run_old_version, web_values};
 use crate::kubernetes::{assert_printed, await_ready_nodes, second_apply_changes_nothing, workloads};
 use crate::outages::await_healthy;
-use crate::outages::certificates::{KUBELET_PORT, is_valid, served_certificate};
+use crate::outages::certificates::{is_valid, served_certificate};
 use crate::outages::client::Client;
 use crate::world::{
     APPLY_TIMEOUT, SETTLE_TIMEOUT, Scenario, TestCluster, ok_if, poll_until, run_scenarios, scenario, setup,
@@ -18,6 +18,7 @@ use crate::world::{
 
 /// Counts from each node's join, and must outlast the setup beside another test.
 const LIFETIME: Duration = Duration::from_mins(7);
+const KUBELET_PORT: u16 = 10250;
 
 const SCENARIOS: &[Scenario] = &[
     setup("old version", &|world| run_old_version(world, &["apply", "cluster.yaml", "--yes"])),

@@ -947,7 +947,7 @@ static CERTIFICATES: Record = Record {
         key: "lifetime",
         shape: Shape::Text(StringFormat::Lifetime),
         presence: Presence::Optional("`365d`"),
-        description: "How long a certificate is valid. Nodes renew theirs four times in this period.",
+        description: "How long a certificate is valid. Nodes renew theirs four times in this period. The certificates that the node agent, the kubelet and the log server serve last as long as their CA.",
         example: "90d",
     }],
 };

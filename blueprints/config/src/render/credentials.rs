@@ -61,6 +61,7 @@ impl TemplateExpander<'_> {
             organizations: organizations.collect::<Result<_, _>>()?,
             usages: template.usages.clone(),
             names,
+            long_lived: template.long_lived,
         })
     }
 }

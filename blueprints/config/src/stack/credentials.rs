@@ -84,6 +84,9 @@ pub struct CertificateTemplate {
     /// The roles whose nodes get the certificate. If empty, all nodes that run the component do.
     #[serde(default)]
     pub roles: BTreeSet<Role>,
+    /// Whether the certificate lasts as long as its CA. Only for a server that cannot load a new one while it runs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub long_lived: bool,
 }
 
 /// The longest name of an authority that fits in the 64 characters of a common name (RFC 5280, appendix A.1).
@@ -161,6 +164,9 @@ impl Stack {
             if certificate.usages.contains(&CertificateUsage::Server) && certificate.names.is_empty() {
                 report(&format!("certificate `{name}` is for a server, but has no `names`"));
             }
+            if certificate.long_lived && certificate.usages.contains(&CertificateUsage::Client) {
+                report(&format!("certificate `{name}` gives a client access, so it cannot be `longLived`"));
+            }
             if !certificate.roles.is_subset(&component.roles) {
                 report(&format!(
                     "certificate `{name}`: `roles` contains a role that does not run the component"
@@ -206,6 +212,7 @@ mod tests {
             ("{secrets: [token]}".to_owned(), "`token` is not in the stack's `secrets`"),
             (certificate("api-ca"), "would overwrite"),
             (certificate("../client"), "lowercase letters"),
+            (certificate("client").replace("usages", "longLived: true, usages"), "cannot be `longLived`"),
         ] {
             assert!(findings(&credentials).concat().contains(expected), "{credentials}");
         }

@@ -87,8 +87,8 @@ settings:
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [api]
-  # Up to 1.34, a client that connects by address gets the certificate from the kubelet's start (kubernetes#133001).
-  onRenewal: restart
+  # client-go reads the client certificate again within five minutes.
+  onRenewal: none
   certificates:
     client:
       authority: api
@@ -101,7 +101,9 @@ credentials:
         - "castrum:address:{{node.address}}"
         - "castrum:provider-id:{{node.providerId}}"
       usages: [client]
-    server: {authority: api, commonName: "{{node.name}}", usages: [server], names: ["{{node.address}}"]}
+    # Before 1.36, a client that connects by address gets the certificate from the kubelet's start (kubernetes#133001).
+    # A restart would make the node's pods unready until their next probe.
+    server: {authority: api, commonName: "{{node.name}}", usages: [server], names: ["{{node.address}}"], longLived: true}
     drain: {authority: api, commonName: "castrum:drain", usages: [client], roles: [master]}
 config:
   kubeconfig: common/kubeconfig.hbs

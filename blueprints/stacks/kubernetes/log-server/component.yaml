@@ -23,10 +23,15 @@ settings:
     default: 1024
 credentials:
   trust: [logs]
-  # rsyslog reads its certificate only when it starts. The forwarders buffer their lines meanwhile.
-  onRenewal: restart
+  onRenewal: none
   certificates:
-    server: {authority: logs, commonName: log-server.castrum.internal, usages: [server], names: [log-server.castrum.internal]}
+    server:
+      authority: logs
+      commonName: log-server.castrum.internal
+      usages: [server]
+      names: [log-server.castrum.internal]
+      # rsyslog reads it only when it starts, and a restart loses the lines in transit.
+      longLived: true
 config:
   rsyslog.conf: log-server/rsyslog.conf.hbs
   prune.sh: log-server/prune.sh.hbs

@@ -98,6 +98,7 @@ pub async fn issue_kubeconfig(
         organizations: groups.clone(),
         usages: BTreeSet::from([CertificateUsage::Client]),
         names: BTreeSet::new(),
+        long_lived: false,
     };
     let issued = keyring.issue_user(&request, options.ttl, unix_seconds(), &SystemRandom::new());
     let issued = issued.with_class(ErrorClass::Other)?;

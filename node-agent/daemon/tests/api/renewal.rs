@@ -45,6 +45,7 @@ fn subject(common_name: &str) -> CertificateRequest {
         organizations: ["nodes".to_owned()].into(),
         usages: [CertificateUsage::Client].into(),
         names: BTreeSet::new(),
+        long_lived: false,
     }
 }
 

@@ -17,6 +17,7 @@ fn files(keyring: &Keyring, role: Role) -> Files {
         organizations: ["first-group", "second-group", "third-group"].map(str::to_owned).into(),
         usages: [CertificateUsage::Client].into(),
         names: BTreeSet::new(),
+        long_lived: false,
     };
     let wanted = SecretFiles {
         signers: [].into(),
