@@ -102,15 +102,15 @@ pub(crate) async fn repeat_probes(
 }
 
 /// Waits up to `limit` for a converged cluster to be healthy, and keeps `observed` current. Returns the last answer of
-/// the API, and an error if the cluster is still unhealthy.
+/// the API, and an error if the cluster is still unhealthy. See [`extended_limit`] for a component that fails meanwhile.
 pub(crate) async fn await_health(
     context: &Context,
     engine: &Engine,
     desired: &Desired,
     observed: &mut Observed,
-    limit: Duration,
+    mut limit: Duration,
 ) -> (ObservedApi, Option<Error>) {
-    let deadline = Instant::now() + limit;
+    let started = Instant::now();
     let mut announced = None;
     loop {
         engine.catch_up(observed);
@@ -122,10 +122,11 @@ pub(crate) async fn await_health(
                 context.blueprint.software.get(release.name.as_str()).is_none_or(|declared| declared.wait)
             });
         }
-        let Some(error) = health_error(&ClusterHealth::new(desired, observed, &awaited, at)) else {
-            return (api, None);
-        };
-        if Instant::now() >= deadline || engine.cancel.is_set() {
+        let health = ClusterHealth::new(desired, observed, &awaited, at);
+        let Some(error) = health_error(&health) else { return (api, None) };
+
+        limit = extended_limit(limit, &health, desired.limits.ready_seconds);
+        if started.elapsed() >= limit || engine.cancel.is_set() {
             return (api, Some(error));
         }
 
@@ -140,6 +141,12 @@ pub(crate) async fn await_health(
         }
         sleep(API_POLL_INTERVAL).await;
     }
+}
+
+/// An unhealthy component gets the ready timeout, as in the reconcile loop, because its node may be about to repair it.
+fn extended_limit(limit: Duration, health: &ClusterHealth, ready_seconds: u32) -> Duration {
+    let may_be_repaired = health.nodes.values().any(|node| !node.components.is_empty());
+    if may_be_repaired { limit.max(Duration::from_secs(ready_seconds.into())) } else { limit }
 }
 
 /// The error if releases cannot become healthy, because the data of their volumes is lost.
@@ -183,4 +190,30 @@ fn health_error(health: &ClusterHealth) -> Option<Error> {
     let (layer, class, message, hint) = layers.into_iter().find(|(layer, ..)| !layer.problems.is_empty())?;
     let causes = layer.problems.iter().take(MAX_CAUSES).map(|finding| clean(&finding.to_string())).collect();
     Some(Error { causes, ..Error::new(class, message).hint(hint) })
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_planner::health::{AgentReachability, ComponentProblem, MachineState, ReleaseProblem};
+
+    use super::*;
+
+    #[test]
+    fn only_an_unhealthy_component_extends_the_wait() {
+        let coredns = ComponentProblem { component: "coredns".parse().unwrap(), phase: None, cause: None };
+        for (components, expected) in [(Vec::new(), 15), (vec![coredns], 180)] {
+            let node = NodeHealth {
+                machine: MachineState::On,
+                agent: AgentReachability::Reachable,
+                problems: Vec::new(),
+                components,
+            };
+            let health = ClusterHealth {
+                nodes: [("agents-1".parse().unwrap(), node)].into(),
+                api_error: None,
+                releases: [("db".to_owned(), vec![ReleaseProblem::Failed])].into(),
+            };
+            assert_eq!(extended_limit(Duration::from_secs(15), &health, 180).as_secs(), expected);
+        }
+    }
 }
