@@ -199,6 +199,22 @@ pub struct WorkloadFault {
     pub state: String,
     /// The last warning events of that pod, or else those of the workload.
     pub events: Vec<String>,
+    /// The kind as kubectl accepts it, such as `widget.example.org`. `None` for a fault of pods.
+    #[serde(skip)]
+    pub qualified_kind: Option<String>,
+}
+
+impl WorkloadFault {
+    /// The command that describes the object, unless a shell or kubectl could take a name for anything else.
+    pub(crate) fn describe_command(&self) -> Option<String> {
+        let WorkloadId { namespace, name, .. } = &self.workload;
+        let kind = self.qualified_kind.as_ref()?;
+
+        let is_plain = |char: char| char.is_ascii_alphanumeric() || "-_.:".contains(char);
+        let is_safe =
+            [kind, namespace, name].iter().all(|word| !word.starts_with('-') && word.chars().all(is_plain));
+        is_safe.then(|| format!("castrum kubectl -- describe {kind}/{name} --namespace={namespace}"))
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]

@@ -14,11 +14,12 @@ use itertools::Itertools;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{Cause, ClusterHealth, ComponentProblem, Diagnosis, MachineState, NodeProblem};
+use super::{Cause, ClusterHealth, ComponentProblem, Diagnosis, MachineState, NodeProblem, ReleaseProblem};
 use crate::desired::Desired;
 use crate::observed::Observed;
 
 const APPLY: &str = "castrum apply";
+const EVENTS: &str = "castrum kubectl -- events -A --types=Warning";
 /// The commands that only a quorum store may suggest.
 const STORE_COMMANDS: [&str; 2] = ["castrum backup list", "castrum etcd recover"];
 
@@ -358,8 +359,13 @@ impl<'a> Analysis<'a> {
                 continue;
             }
 
-            let next =
-                if problem.may_pass() { "castrum kubectl -- events -A --types=Warning" } else { APPLY };
+            let next = match problem {
+                ReleaseProblem::NotReady(fault) => {
+                    fault.describe_command().unwrap_or_else(|| EVENTS.to_owned())
+                }
+                ReleaseProblem::Unreadable { .. } => EVENTS.to_owned(),
+                _ => APPLY.to_owned(),
+            };
             let subject = Some(format!("release {name}"));
             found.causes.push(RootCause { subject, ..RootCause::new(problem.to_string(), next) });
         }

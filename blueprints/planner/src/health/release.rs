@@ -37,9 +37,10 @@ impl fmt::Display for ReleaseProblem {
             Self::ScaledDown(ScaledDown { workload, replicas, declared }) => {
                 write!(f, "{workload} was scaled to {replicas}, but the release declares {declared}")
             }
-            Self::NotReady(WorkloadFault { workload, state, events }) => {
+            Self::NotReady(fault @ WorkloadFault { workload, state, events, .. }) => {
                 write!(f, "{workload} is not ready: {state}")?;
-                events.iter().try_for_each(|event| write!(f, "; {event}"))
+                events.iter().try_for_each(|event| write!(f, "; {event}"))?;
+                fault.describe_command().map_or(Ok(()), |command| write!(f, "; see `{command}`"))
             }
             Self::Unreadable { error } => write!(f, "some of its objects cannot be read: {error}"),
         }

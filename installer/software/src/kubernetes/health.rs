@@ -174,7 +174,9 @@ impl Namespaces {
 
         if let Some((state, subject)) = workload.fault(pods, Timestamp::now()) {
             let events = events(client, subject, ",type=Warning", MAX_EVENTS).await?;
-            release.faults.push(WorkloadFault { workload: workload.live.id(), state: clean(&state), events });
+            let workload = workload.live.id();
+            let state = clean(&state);
+            release.faults.push(WorkloadFault { workload, state, events, qualified_kind: None });
         }
 
         if let Some(scaled) = workload.scaled_down(autoscalers) {

@@ -66,13 +66,13 @@ pub async fn inspect(
         let Some(cause) = status_fault(&kind, metadata, body).or(specific) else { continue };
 
         // The writer of the status must not be able to suggest a command.
-        let cause = clean(&cause).replace('`', "'");
-        let command = clean(&format!("castrum kubectl -- describe {kind}/{name} --namespace={namespace}"));
+        let state = clean(&cause).replace('`', "'");
         let workload = WorkloadId { kind: string(declared, "/kind").to_owned(), namespace, name };
         release.faults.push(WorkloadFault {
             workload,
-            state: format!("{cause}; see `{command}`"),
+            state,
             events: Vec::new(),
+            qualified_kind: Some(kind),
         });
     }
     Ok(())

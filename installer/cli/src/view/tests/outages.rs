@@ -9,9 +9,10 @@ use castrum_model::membership::{Member, MemberList, MemberOrigin};
 use castrum_model::names::{Digest, Timestamp};
 use castrum_model::resource::PowerState;
 use castrum_model::status::{CertificateUse, NodeStatus, UNIT_CHECK};
-use castrum_planner::health::ObservedApi;
+use castrum_planner::health::{KubernetesNode, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_planner::plan::{Blocked, Subject, WaitReason};
+use castrum_planner::software::{ObservedRelease, ReleaseInfo, WorkloadFault, WorkloadId};
 use insta::assert_snapshot;
 
 use super::fixtures::{Case, NOW, component, failing, machine, make_healthy, node, opts, with_stack};
@@ -69,6 +70,22 @@ fn silence(case: &mut Case, name: &str) {
 
 fn dead_api() -> ObservedApi {
     ObservedApi::Failed("no master has a healthy API server".to_owned())
+}
+
+/// An API whose Nodes are Ready, and whose only release has an unready Widget.
+fn api_with_widget(case: &Case, name: &str) -> ObservedApi {
+    let fault = WorkloadFault {
+        workload: WorkloadId { kind: "Widget".into(), namespace: "shop".into(), name: name.into() },
+        state: "Ready=False: run `castrum destroy`".into(),
+        events: Vec::new(),
+        qualified_kind: Some("widget.example.org".into()),
+    };
+    let observed = Some(ObservedRelease { faults: vec![fault], ..ObservedRelease::default() });
+    let releases = vec![ReleaseInfo { name: "shop".into(), source: Some("./shop".into()), observed }];
+
+    let nodes =
+        case.desired.nodes.keys().map(|name| KubernetesNode { name: name.to_string(), faults: Vec::new() });
+    ObservedApi::Answered { nodes: nodes.collect(), releases, refusals: Vec::new() }
 }
 
 fn piped() -> Opts {
@@ -243,4 +260,18 @@ fn earliest_wait_in_boot_order_comes_before_longer_ones() {
 
     let waits = group_waits(&case.plan.waits_in_boot_order(&case.desired), 4);
     assert_eq!(waits[0].subject, "etcd on masters-1");
+}
+
+#[test]
+fn unready_object_is_described_if_its_name_is_plain() {
+    let case = healthy_cluster(1);
+    let next = |name: &str| {
+        let api = &api_with_widget(&case, name);
+        root_causes(&ClusterView { api, ..case.cluster() }, NOW).remove(0).next
+    };
+
+    assert_eq!(next("w"), "castrum kubectl -- describe widget.example.org/w --namespace=shop");
+    for name in ["w;id", "$(id)", "w --server=example.org", "w\nid"] {
+        assert_eq!(next(name), "castrum kubectl -- events -A --types=Warning", "{name}");
+    }
 }
