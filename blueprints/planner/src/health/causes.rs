@@ -20,6 +20,10 @@ use crate::observed::Observed;
 
 const APPLY: &str = "castrum apply";
 const EVENTS: &str = "castrum kubectl -- events -A --types=Warning";
+/// How long unready components count as part of a boot, from the start of the node agent.
+const STARTUP_SECONDS: u32 = 60;
+/// The kubelet has only this text for a graceful shutdown (`ShutdownStatus` in `pkg/kubelet/nodeshutdown`).
+const SHUTDOWN_MESSAGE: &str = "node is shutting down";
 /// The commands that only a quorum store may suggest.
 const STORE_COMMANDS: [&str; 2] = ["castrum backup list", "castrum etcd recover"];
 
@@ -155,7 +159,7 @@ impl<'a> Analysis<'a> {
             let cannot_report = are_masters_silent && !self.is_master(name) && !node.is_stopped();
             if cannot_report && !found.causes.is_empty() {
                 found.attribute_node(0, name);
-            } else if let Some(cause) = self.node_fault(name) {
+            } else if let Some(cause) = self.node_fault(name).or_else(|| self.reboot(name)) {
                 let index = found.add(name, cause);
                 found.broken_nodes.insert(name, index);
             } else if let Some(problem) =
@@ -197,6 +201,24 @@ impl<'a> Analysis<'a> {
         let log = status.renewal_error.clone();
         let next = if log.is_some() { format!("castrum node logs {name} agent") } else { APPLY.to_owned() };
         Some(RootCause { log, ..RootCause::new("its certificates have expired", next) })
+    }
+
+    /// The cause for a node that still reports during its shutdown, or already reports during its boot.
+    fn reboot(&self, name: &NodeName) -> Option<RootCause> {
+        let node = &self.health.nodes[name];
+        let next = format!("castrum status --node {name}");
+        let mut conditions = node.problems.iter().filter(|one| matches!(one, NodeProblem::Condition { .. }));
+        if conditions.any(|condition| condition.to_string().contains(SHUTDOWN_MESSAGE)) {
+            return Some(RootCause::new("it is shutting down", next));
+        }
+
+        let status = self.status(name)?;
+        let limit_ms = u64::from(STARTUP_SECONDS.min(self.desired.limits.ready_seconds)) * 1000;
+        let is_starting = status.at.since(status.started_at) < limit_ms
+            && status.components.values().any(|one| one.phase != Phase::Healthy);
+        let has_fault = !node.problems.iter().all(NodeProblem::may_follow_from_component)
+            || status.components.values().any(|one| one.phase == Phase::Failing || one.crash_loop);
+        (is_starting && !has_fault).then(|| RootCause::new("it is starting its components", next))
     }
 
     fn node_cause(&self, name: &NodeName, problem: &NodeProblem) -> RootCause {

@@ -8,7 +8,7 @@ use castrum_model::manifest::Blob;
 use castrum_model::membership::{Member, MemberList, MemberOrigin};
 use castrum_model::names::{Digest, Timestamp};
 use castrum_model::resource::PowerState;
-use castrum_model::status::{CertificateUse, NodeStatus, UNIT_CHECK};
+use castrum_model::status::{CertificateUse, NodeStatus, Phase, UNIT_CHECK};
 use castrum_planner::health::{KubernetesNode, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_planner::plan::{Blocked, Subject, WaitReason};
@@ -273,5 +273,36 @@ fn unready_object_is_described_if_its_name_is_plain() {
     assert_eq!(next("w"), "castrum kubectl -- describe widget.example.org/w --namespace=shop");
     for name in ["w;id", "$(id)", "w --server=example.org", "w\nid"] {
         assert_eq!(next(name), "castrum kubectl -- events -A --types=Warning", "{name}");
+    }
+}
+
+#[test]
+fn shutdown_is_one_cause() {
+    let mut case = healthy_cluster(1);
+    status_of(&mut case, "agents-1").components.insert(component("pod-probe"), failing("not Ready"));
+    let mut api = api_with_widget(&case, "w");
+    let ObservedApi::Answered { nodes, .. } = &mut api else { unreachable!() };
+    let agent = nodes.iter_mut().find(|node| node.name == "agents-1").unwrap();
+    agent.faults.push(("NotReady".into(), "node is shutting down".into()));
+
+    let status = checked_status(&case, &api, "castrum status --node agents-1");
+    assert!(status.contains("cause: agents-1: it is shutting down"), "{status}");
+}
+
+#[test]
+fn boot_is_one_cause_until_it_takes_too_long_or_a_component_fails() {
+    for (age_ms, phase, is_boot) in
+        [(10_000, Phase::Starting, true), (70_000, Phase::Starting, false), (10_000, Phase::Failing, false)]
+    {
+        let mut case = healthy_cluster(1);
+        let status = status_of(&mut case, "agents-1");
+        status.started_at = Timestamp(status.at.0 - age_ms);
+        for name in ["containerd", "node-exporter"] {
+            status.components.get_mut(name).unwrap().phase = phase;
+        }
+
+        let api = &api_with_widget(&case, "w");
+        let causes = root_causes(&ClusterView { api, ..case.cluster() }, NOW);
+        assert_eq!(causes.len() == 1, is_boot, "{causes:#?}");
     }
 }
