@@ -45,7 +45,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     // They come last, so that the first lines show the causes of an outage.
     let warnings = context.platform().version_notes(cluster.record)
         + &inspection.warnings()
-        + ops::receiver_warning(&context);
+        + ops::receiver_warning(&context, &inspection.api).await;
 
     let only: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
     // During a run, nodes are expected to boot and restart.

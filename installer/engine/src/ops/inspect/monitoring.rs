@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use castrum_config::stack::KubernetesComponent;
 use castrum_model::trust::node_dns;
+use castrum_planner::health::ObservedApi;
 use castrum_state::keyring::trust::unix_seconds;
 use futures_util::future::{select_ok, try_join3};
 use reqwest::{Certificate, Client, Identity, Url};
@@ -15,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::access::admin_cert::{issuing_keyring, router_endpoints};
+use crate::access::within;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
 use crate::project::stack_features::require_component;
@@ -24,6 +26,8 @@ const CERTIFICATE_USER: &str = "castrum-monitoring";
 const CERTIFICATE_TTL: u32 = 600;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const WARNING_TIMEOUT: Duration = Duration::from_secs(5);
+const DELIVERY_ALERT: &str = "NotificationsFailing";
 const HISTORY_SECONDS: u64 = 30 * 60;
 const HISTORY_STEP_SECONDS: u64 = 30;
 
@@ -96,13 +100,20 @@ pub async fn cluster_usage(context: &Context) -> Result<ClusterUsage, Error> {
     Ok(ClusterUsage { cpu, memory, disk })
 }
 
-/// A line that warns if the cluster's alerts have no receiver; otherwise empty.
-pub fn receiver_warning(context: &Context) -> &'static str {
+/// A line that warns if the cluster's alerts have no receiver, or are known not to reach one; otherwise empty.
+pub async fn receiver_warning(context: &Context, api: &ObservedApi) -> &'static str {
     if context.environment().has_machines() && context.stack.lacks_alert_receiver(&context.blueprint.stack) {
-        "warning: alerts have no receiver; add `alerts: { webhook: URL }` to the blueprint\n"
-    } else {
-        ""
+        return "warning: alerts have no receiver; add `alerts: { webhook: URL }` to the blueprint\n";
     }
+
+    // In an outage, the request would only delay the causes.
+    if matches!(api, ObservedApi::Answered { .. })
+        && let Ok(alerts) = within(WARNING_TIMEOUT, Box::pin(list_alerts(context))).await
+        && alerts.iter().filter_map(|alert| alert.labels.get("alertname")).any(|name| name == DELIVERY_ALERT)
+    {
+        return "warning: the masters have failed to deliver alerts; see `castrum explain NotificationsFailing`\n";
+    }
+    ""
 }
 
 /// The alerts that are firing, including silenced and inhibited ones, but not the heartbeat.
