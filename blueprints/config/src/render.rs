@@ -831,6 +831,19 @@ mod tests {
     }
 
     #[test]
+    fn alert_has_the_command_or_the_link_for_its_runbook() {
+        let stack = Stack::read(&crate::stacks::files("kubernetes").unwrap()).unwrap();
+        let templates = parse_templates(&stack).unwrap();
+        let rule = "a:\n  {{> prometheus/runbook.hbs alert=\"NodeDown\"}}\n  b:\n";
+
+        for (url, line) in [("", "runbook: castrum explain NodeDown"), ("/r", "runbook_url: \"/r#nodedown\"")]
+        {
+            let text = templates.render_template(rule, &json!({ "settings": { "runbookUrl": url } }));
+            assert_eq!(text.unwrap(), format!("a:\n  {line}\n  b:\n"));
+        }
+    }
+
+    #[test]
     fn check_timeout_of_the_blueprint_raises_only_shorter_timeouts() {
         let mut blueprint = blueprint();
         blueprint.limits.check_seconds = Some(30);

@@ -106,9 +106,7 @@ fn every_alert_links_to_its_runbook_and_every_runbook_has_an_alert() {
     let rules = read("blueprints/stacks/kubernetes/prometheus/default-rules.yaml.hbs");
     let mut alerts = BTreeSet::new();
     for (name, rule) in rules.split("- alert: ").skip(1).filter_map(|rule| rule.split_once('\n')) {
-        let link = rule.lines().find(|line| line.contains("runbook_url:")).unwrap_or_default();
-        assert!(link.contains(&format!("#{}\"", name.to_lowercase())), "{name} links to `{link}`");
-        assert!(link.contains(&format!("castrum explain {name}{{")), "{name} links to `{link}`");
+        assert!(rule.contains(&format!("runbook.hbs alert=\"{name}\"")), "{name} lacks its runbook: {rule}");
         alerts.insert(name);
     }
 

@@ -1,4 +1,4 @@
-//! The template helpers `json`, `quote`, `cidrhost`, `flags`, `replace`, `contains` and `toml`.
+//! The template helpers `json`, `quote`, `cidrhost`, `flags`, `replace`, `lower`, `contains` and `toml`.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -19,6 +19,7 @@ pub(super) fn register(templates: &mut Handlebars<'_>) {
         ("cidrhost", TextHelper { function: cidrhost, usage: "an IPv4 range and a host number within it" }),
         ("flags", TextHelper { function: flags, usage: "one map of scalars or lists of scalars" }),
         ("replace", TextHelper { function: replace, usage: "three strings" }),
+        ("lower", TextHelper { function: lower, usage: "one string" }),
         ("contains", TextHelper { function: contains, usage: "a list and a value" }),
     ];
     for (name, helper) in helpers {
@@ -125,6 +126,11 @@ fn replace(arguments: &[&Value]) -> Option<String> {
     Some(text.as_str()?.replace(from.as_str()?, to.as_str()?))
 }
 
+fn lower(arguments: &[&Value]) -> Option<String> {
+    let [text] = arguments else { return None };
+    Some(text.as_str()?.to_lowercase())
+}
+
 /// Handlebars treats the empty string as false.
 fn contains(arguments: &[&Value]) -> Option<String> {
     let [Value::Array(items), value] = arguments else { return None };
@@ -190,6 +196,7 @@ mod tests {
             ("{{flags value}}", json!({ "a": "\"b\"\nUser=root" }), Some(r#" "--a=\"b\"\x0aUser=root""#)),
             ("{{flags value}}", json!({ "a": {} }), None),
             (r#"{{replace value ":" "_"}}"#, json!("a:5000"), Some("a_5000")),
+            ("{{lower value}}", json!("NodeDown"), Some("nodedown")),
             ("{{#if (contains value 1)}}a{{/if}}{{#if (contains value 2)}}b{{/if}}", json!([2]), Some("b")),
         ];
         for (template, value, expected) in cases {
