@@ -31,7 +31,6 @@ mod volume_moves;
 use castrum_planner::plan::Progress;
 
 use crate::error::Error;
-use crate::software::needs_review;
 use check::CheckedPlan;
 use execute::ApplyResult;
 use frontend::Confirmation;
@@ -64,7 +63,8 @@ pub(crate) async fn converge(operation: &Operation<'_>, intent: Intent<'_>) -> R
 
     let mut result = Box::pin(approved.execute(operation)).await?;
     let is_converged = result.run.outcome.progress == Some(Progress::Converged);
-    let awaits_review = were_releases_unknown && is_converged && result.errors.iter().any(needs_review);
+    let awaits_review =
+        were_releases_unknown && is_converged && result.errors.iter().any(|error| error.needs_review);
 
     if let Some(guard) = guard {
         Box::pin(guard.roll_back_on_failure(operation, &mut result)).await;

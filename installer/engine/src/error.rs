@@ -68,6 +68,8 @@ pub struct Error {
     pub hints: Vec<String>,
     /// The blueprint's diagnostics, if it is invalid.
     pub findings: Option<Box<Findings>>,
+    /// Whether a change was skipped only because the approved plan did not list it.
+    pub needs_review: bool,
 }
 
 impl Error {
@@ -76,7 +78,8 @@ impl Error {
     }
 
     pub fn new(class: ErrorClass, message: impl Into<String>) -> Self {
-        Self { class, message: message.into(), causes: Vec::new(), hints: Vec::new(), findings: None }
+        let message = message.into();
+        Self { class, message, causes: Vec::new(), hints: Vec::new(), findings: None, needs_review: false }
     }
 
     pub fn other(message: impl Into<String>) -> Self {
@@ -284,6 +287,6 @@ impl From<castrum_software::Error> for Error {
             ErrorKind::Refused => ErrorClass::Refused,
             ErrorKind::Release | ErrorKind::Template => ErrorClass::Software,
         };
-        Self { class, message, causes, hints, findings: None }
+        Self { causes, hints, ..Self::new(class, message) }
     }
 }

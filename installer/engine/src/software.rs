@@ -351,17 +351,11 @@ pub(crate) fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) 
             change.action.as_str(),
             change.name
         );
-        Error::new(ErrorClass::Software, text).hint(REVIEW_HINT)
+        Error { needs_review: true, ..Error::new(ErrorClass::Software, text) }
+            .hint("run `castrum apply` again to review it")
     });
 
     unapproved.collect()
-}
-
-const REVIEW_HINT: &str = "run `castrum apply` again to review it";
-
-/// Whether `error` is from [`skip_unapproved`].
-pub(crate) fn needs_review(error: &Error) -> bool {
-    error.hints == [REVIEW_HINT]
 }
 
 /// Stands for a value that is only known once the cluster's keyring or an image exists.
@@ -434,8 +428,9 @@ mod tests {
         };
         let mut plan = uninstall(&["cache", "db"]);
         let approved = uninstall(&["cache"]);
-        let errors: Vec<_> =
-            skip_unapproved(&mut plan, &approved).into_iter().map(|error| error.message).collect();
+        let errors = skip_unapproved(&mut plan, &approved);
+        assert!(errors[0].needs_review);
+        let errors: Vec<_> = errors.into_iter().map(|error| error.message).collect();
         assert_eq!(errors, ["did not uninstall `db`, because the approved plan did not list that"]);
         assert_eq!(plan, approved);
     }
