@@ -28,7 +28,7 @@ pub struct SimulatedSite {
 /// The engine's connection to the node agents of a cluster.
 #[async_trait]
 pub trait Fleet: Send + Sync {
-    /// Sets the nodes' endpoints. Connections to the masters among them are opened and maintained in the
+    /// Sets these nodes' endpoints, and keeps the others. Connections to the masters among them are opened and maintained in the
     /// background.
     fn set_endpoints(&self, nodes: Vec<NodeEndpoint>);
 

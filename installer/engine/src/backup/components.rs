@@ -34,15 +34,23 @@ pub(crate) struct Snapshotter<'a> {
 }
 
 impl<'a> Snapshotter<'a> {
-    /// Refuses the machines of a cluster that has since been rebuilt elsewhere.
     pub(crate) async fn observe(context: &Context, notifier: &'a dyn Notifier) -> Result<Self, Error> {
-        let record = context.existing_record()?;
-        let current = Box::pin(preview(context, notifier, Some(record.clone()))).await?;
+        let current = Box::pin(preview(context, notifier, Some(context.existing_record()?))).await?;
+        Self::new(context, notifier, &current)
+    }
+
+    /// Refuses the machines of a cluster that has since been rebuilt elsewhere.
+    pub(crate) fn new(
+        context: &Context,
+        notifier: &'a dyn Notifier,
+        current: &Preview,
+    ) -> Result<Self, Error> {
         current.refuse_abandoned_machines(&context.project)?;
 
         let Preview { desired, observed, .. } = current;
+        let record = context.existing_record()?;
         let fleet = real_fleet(context, &record, &context.trust(&record.pins.cluster_id)?)?;
-        Ok(Self { notifier, desired, observed, pins: record.pins, fleet })
+        Ok(Self { notifier, desired: desired.clone(), observed: observed.clone(), pins: record.pins, fleet })
     }
 
     pub(super) async fn take(

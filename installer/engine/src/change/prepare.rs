@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use castrum_model::names::SiteName;
 use castrum_planner::change::update_replacement_marks;
+use castrum_planner::desired::Desired;
 use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_software::kubernetes::inventory::exceptions_in_use;
 use castrum_software::kubernetes::refusals;
@@ -21,7 +22,7 @@ use super::safeguards::{refuse_fixed_settings, refuse_overlaps};
 use crate::access::environment::{check_other_architectures, record_with_local_programs};
 use crate::access::kubernetes::kubernetes;
 use crate::access::moved_hosts::follow_moved_hosts;
-use crate::access::preview::{Preview, preview};
+use crate::access::preview::{Preview, preview, preview_with};
 use crate::access::refusals::find_refusals;
 use crate::access::site_preflight::refuse_inaccessible_clouds;
 use crate::access::sites::refuse_renamed;
@@ -31,6 +32,7 @@ use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 use crate::project::stack_secrets::pin_secrets;
+use crate::reconcile::Engine;
 use crate::software::Software;
 
 /// An intent, with the observation that it was planned against.
@@ -234,7 +236,11 @@ async fn observe(
         notifier.note(&rebuild_warning(&current));
     }
 
-    let mut preview = preview(context, notifier, record.is_some().then_some(current)).await?;
+    let skip_lost = async |engine: &Engine, desired: &Desired| {
+        engine.observe(&Desired { confirmed_lost: intent.confirmed_lost.clone(), ..desired.clone() }).await
+    };
+    let current = record.is_some().then_some(current);
+    let mut preview = Box::pin(preview_with(context, notifier, current, skip_lost)).await?;
     preview.refuse_abandoned_machines(&context.project)?;
     // A restore that starts with new masters needs nothing of the state that was lost with the old ones.
     if !intent.state_changes.contains(&StateChange::ClearMembers)

@@ -57,8 +57,14 @@ impl Engine {
     }
 
     async fn query_masters(&self, mut observed: Observed, desired: &Desired) -> Observed {
-        self.fleet.set_endpoints(endpoints(&desired.adjusted_to(&observed), &observed));
+        let all = endpoints(&desired.adjusted_to(&observed), &observed);
+        let (lost, awaited) =
+            all.into_iter().partition(|node| desired.confirmed_lost.contains(&node.peer.name));
+        self.fleet.set_endpoints(awaited);
         self.fleet.wait_for_first_contact().await;
+
+        // Lost masters would only time out, but they may return later.
+        self.fleet.set_endpoints(lost);
         self.catch_up(&mut observed);
         observed
     }

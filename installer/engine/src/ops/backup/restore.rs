@@ -137,7 +137,7 @@ pub async fn restore(
         return Err(Error::usage("a component cannot be restored under another name").hint("remove `--as`"));
     }
 
-    let result = Box::pin(restore_components(&operation, store, &components, None, None)).await?;
+    let result = Box::pin(restore_components(&operation, store, &components, None)).await?;
     if can_move_volumes(context.platform()) {
         Box::pin(locate_volumes(context, frontend)).await;
         frontend.note(
@@ -181,10 +181,8 @@ async fn restore_components(
     store: &Store,
     backups: &[Backup],
     next: Option<ClusterRecord>,
-    recovery: Option<&Recovery<'_>>,
 ) -> Result<ApplyResult, Error> {
     let context = operation.context;
-    let frontend = operation.frontend;
     let pinned = next.clone().map_or_else(|| context.existing_record(), Ok)?;
     for backup in backups {
         refuse_unknown_encryption_key(context, &pinned, backup)?;
@@ -193,10 +191,26 @@ async fn restore_components(
         while plaintext.try_next().await?.is_some() {}
     }
 
-    // Observe with retries, because a master whose machine is not observed now is permanently removed from the
-    // membership.
-    let preview = preview_with(context, frontend, Some(pinned.clone()), Engine::observe_for_run).await?;
-    let mut record = pinned.clone();
+    let preview = observe(operation, pinned).await?;
+    Box::pin(restore_observed(operation, store, backups, next, preview, None)).await
+}
+
+/// Observes with retries, because a master whose machine is not observed now is permanently removed from the membership.
+async fn observe(operation: &Operation<'_>, record: ClusterRecord) -> Result<Preview, Error> {
+    Box::pin(preview_with(operation.context, operation.frontend, Some(record), Engine::observe_for_run)).await
+}
+
+/// Like [`restore_components`], for `backups` that are known to be readable, and a `preview` from [`observe`].
+async fn restore_observed(
+    operation: &Operation<'_>,
+    store: &Store,
+    backups: &[Backup],
+    next: Option<ClusterRecord>,
+    preview: Preview,
+    recovery: Option<&Recovery<'_>>,
+) -> Result<ApplyResult, Error> {
+    let Operation { context, frontend, .. } = *operation;
+    let mut record = next.clone().map_or_else(|| context.existing_record(), Ok)?;
     let abandoned = abandoned_restores(&preview.desired, &preview.observed);
     end_superseded_restores(frontend, &mut record, backups, &abandoned);
 

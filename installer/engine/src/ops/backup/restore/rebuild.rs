@@ -89,7 +89,7 @@ pub(super) async fn rebuild(
 
     let mut result = None;
     if is_resumed && !record.state.restores().is_empty() {
-        result = Some(Box::pin(restore_components(operation, store, &components, None, None)).await?);
+        result = Some(Box::pin(restore_components(operation, store, &components, None)).await?);
     } else {
         let masters = Box::pin(observe_masters(operation, &record)).await;
         if is_resumed && !matches!(masters, Ok((Masters::Gone, _))) {
@@ -97,8 +97,7 @@ pub(super) async fn rebuild(
         } else {
             let next = Box::pin(begin(operation, record, masters, confirm_lost)).await?;
             frontend.note(&describe_stored(&listing));
-            result =
-                Some(Box::pin(restore_components(operation, store, &components, Some(next), None)).await?);
+            result = Some(Box::pin(restore_components(operation, store, &components, Some(next))).await?);
         }
     }
     if let Some(failed) = result.filter(|result| result.run.failure.is_some()) {

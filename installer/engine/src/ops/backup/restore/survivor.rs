@@ -8,9 +8,9 @@ use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::backup::{QuorumLoss, RecoveryRefusal, quorum_loss};
 use itertools::Itertools;
 
-use super::{BUCKET_TIMEOUT, restore_components};
+use super::{BUCKET_TIMEOUT, observe, restore_components, restore_observed};
 use crate::access::backup_store::own_store;
-use crate::access::preview::preview_with;
+use crate::access::preview::Preview;
 use crate::access::within;
 use crate::backup::{Snapshotter, default_store, require_data};
 use crate::change::execute::ApplyResult;
@@ -18,7 +18,6 @@ use crate::change::frontend::Frontend;
 use crate::change::operation::Operation;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
-use crate::reconcile::Engine;
 
 const RESTORE_HINT: &str = "find a backup with `castrum backup list`, and run `castrum backup restore`";
 
@@ -48,17 +47,19 @@ pub async fn recover_etcd(
     let store = own_store(context, &record, storage::directory(scratch.path()))?;
     if let Some(pending) = record.state.restores().get(component) {
         frontend.note(&format!("resuming the restore of {component} from `{}`\n", pending.backup));
-        return Box::pin(restore_components(&operation, &store, &[], None, None)).await;
+        return Box::pin(restore_components(&operation, &store, &[], None)).await;
     }
 
-    let recovery = Box::pin(Recovery::observe(&operation, component, confirmed)).await?;
+    // Each observation waits for the unreachable masters to time out, so the next steps share this one.
+    let preview = observe(&operation, record).await?;
+    let recovery = Recovery::new(component, confirmed, &preview)?;
     for (node, address) in &recovery.loss.moved {
         frontend.note(&format!("{component}: {node} will use its new address {address}\n"));
     }
 
-    let newest = Box::pin(recovery.newest_snapshot(&operation, &store)).await?;
+    let newest = Box::pin(recovery.newest_snapshot(&operation, &store, &preview)).await?;
     Box::pin(warn_of_newer_backup(&operation, &newest)).await;
-    Box::pin(restore_components(&operation, &store, &[newest], None, Some(&recovery))).await
+    Box::pin(restore_observed(&operation, &store, &[newest], None, preview, Some(&recovery))).await
 }
 
 /// A survivor that was cut off for long can be behind a backup. An outage of the bucket must not block the recovery.
@@ -84,15 +85,11 @@ async fn warn_of_newer_backup(operation: &Operation<'_>, salvaged: &Backup) {
 }
 
 impl<'a> Recovery<'a> {
-    async fn observe(
-        operation: &Operation<'_>,
+    fn new(
         component: &'a ComponentName,
         confirmed: &'a BTreeSet<NodeName>,
+        preview: &Preview,
     ) -> Result<Self, Error> {
-        let Operation { context, frontend, .. } = *operation;
-        let record = context.existing_record()?;
-        let preview = preview_with(context, frontend, Some(record), Engine::observe_for_run).await?;
-
         let loss =
             quorum_loss(component, confirmed, &preview.desired, &preview.observed, preview.clock.now())?;
         Ok(Self { component, confirmed, loss })
@@ -100,16 +97,22 @@ impl<'a> Recovery<'a> {
 
     /// A master that has returned while the plan waited for approval may have newer data than the snapshot.
     pub(super) async fn refuse_if_outdated(&self, operation: &Operation<'_>) -> Result<(), Error> {
-        if Self::observe(operation, self.component, self.confirmed).await?.loss == self.loss {
+        let preview = observe(operation, operation.context.existing_record()?).await?;
+        if Self::new(self.component, self.confirmed, &preview)?.loss == self.loss {
             return Ok(());
         }
         Err(Error::refused("a master has returned or failed since the plan was made; nothing was changed")
             .hint("run the command again"))
     }
 
-    async fn newest_snapshot(&self, operation: &Operation<'_>, store: &Store) -> Result<Backup, Error> {
+    async fn newest_snapshot(
+        &self,
+        operation: &Operation<'_>,
+        store: &Store,
+        preview: &Preview,
+    ) -> Result<Backup, Error> {
         let Operation { context, frontend, .. } = *operation;
-        let snapshotter = Snapshotter::observe(context, frontend).await?;
+        let snapshotter = Snapshotter::new(context, frontend, preview)?;
 
         let mut snapshots = Vec::new();
         for node in &self.loss.survivors {
