@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
+use castrum_model::keys::{NodeCertificate, PublicKeys, Renewal, RotationStage};
 use castrum_model::names::{Role, Timestamp};
 use castrum_model::status::{CertificateUse, Phase};
 use castrum_model::trust::Validity;
@@ -395,33 +395,65 @@ fn expired_certificates_are_renewed_and_delivered_over_ssh_to_unreachable_nodes(
     );
 }
 
-#[test]
-fn expired_agent_with_a_stale_heartbeat_is_enrolled_until_the_boot_timeout() {
+/// A cluster in which `agents-1` fell silent a month ago, just before its certificate was renewed.
+fn with_undelivered_certificate(cause: Renewal) -> PlanFixture {
     let mut fixture = PlanFixture::converged(&test_cluster());
     let renewed = NodeCertificate {
         certificate: Some("another".to_owned()),
         issued: fixture.now,
         expires: fixture.now.plus(YEAR),
         from_current_ca: true,
-        replaces_expired: true,
+        replaces_expired: cause == Renewal::Expired,
         renewable: true,
     };
     let nodes = [(name("agents-1"), renewed)].into();
     let authorities = vec!["CA 1".to_owned()];
     fixture.desired = fixture.desired.with_keys(PublicKeys { authorities, nodes, ..PublicKeys::default() });
 
-    let expired_at = fixture.now;
-    fixture.now = expired_at.plus(YEAR / 12);
+    fixture.now = fixture.now.plus(YEAR / 12);
     for (node, observed) in &mut fixture.observed.nodes {
         if node.as_str() != "agents-1" {
             observed.heartbeat.as_mut().expect("a heartbeat").at = fixture.now;
         }
     }
-    let enrolls = |fixture: &PlanFixture| fixture.steps().iter().any(|step| step == "enroll agents-1");
-
     fixture.observed.listening_since = Some(fixture.now);
+    fixture
+}
+
+fn enrolls(fixture: &PlanFixture) -> bool {
+    fixture.steps().iter().any(|step| step == "enroll agents-1")
+}
+
+#[test]
+fn agent_that_missed_a_timely_renewal_is_enrolled_once_its_certificate_has_expired() {
+    let mut fixture = with_undelivered_certificate(Renewal::ShortLived);
+
+    for until in [fixture.now.plus(YEAR), fixture.now] {
+        fixture.edit_status("agents-1", |status| {
+            status.certificates.insert(CertificateUse::Agent, Validity { from: Timestamp(0), until });
+        });
+        assert_eq!(enrolls(&fixture), until == fixture.now, "{:#?}", fixture.plan());
+    }
+}
+
+#[test]
+fn renewed_agent_without_a_status_is_enrolled_after_the_heartbeat_timeout() {
+    let mut fixture = with_undelivered_certificate(Renewal::ShortLived);
+    let timeout_ms = u64::from(fixture.desired.limits.heartbeat_seconds) * 1000;
+
+    for waited_ms in [0, timeout_ms] {
+        let node = fixture.observed.nodes.get_mut("agents-1").expect("a node");
+        node.heartbeat = None;
+        node.awaited_since = Some(Timestamp(fixture.now.0 - waited_ms));
+        assert_eq!(enrolls(&fixture), waited_ms > 0, "{:#?}", fixture.plan());
+    }
+}
+
+#[test]
+fn expired_agent_with_a_stale_heartbeat_is_enrolled_until_the_boot_timeout() {
+    let mut fixture = with_undelivered_certificate(Renewal::Expired);
     assert!(enrolls(&fixture), "{:#?}", fixture.plan());
 
-    fixture.observed.listening_since = Some(expired_at);
+    fixture.observed.listening_since = Some(Timestamp(fixture.now.0 - YEAR / 12));
     assert!(!enrolls(&fixture) && !fixture.plan().failures.is_empty(), "{:#?}", fixture.plan());
 }

@@ -2,6 +2,7 @@
 
 use castrum_model::names::{ComponentName, NodeName, Role, Timestamp};
 use castrum_model::resource::{ObservedMachine, PowerState};
+use castrum_model::status::CertificateUse;
 
 use super::resources::ensure_id;
 use crate::cluster::nodes::{self, NodeState, NodeStates};
@@ -135,8 +136,7 @@ fn plan_node<'a>(
 
     // A heartbeat from a previous machine, from before the power-on or from before the expiry promises no reconnection.
     let is_booting = observation.is_some_and(|observation| observation.awaited_since.is_some());
-    let is_expired = nodes::has_expired_certificate(draft, name)
-        || nodes::needs_expired_certificate_replaced(draft.desired, name, heartbeat);
+    let is_expired = nodes::has_expired_certificate(draft, name) || has_missed_renewal(draft, name);
     let may_reconnect = !is_booting && !is_expired;
     let Some(heartbeat) = heartbeat.filter(|heartbeat| heartbeat.at >= machine.created_at && may_reconnect)
     else {
@@ -160,6 +160,18 @@ fn plan_node<'a>(
         fail_node(draft, name, WaitReason::Agent { reconnect: true }, reason, heartbeat.at);
     }
     None
+}
+
+fn was_renewed(draft: &Draft<'_>, name: &NodeName) -> bool {
+    draft.desired.keys.nodes.get(name).is_some_and(|known| known.certificate.is_some())
+}
+
+/// Whether the node's certificate is known to have expired before the renewed one reached the node.
+fn has_missed_renewal(draft: &Draft<'_>, name: &NodeName) -> bool {
+    let heartbeat = draft.observed.heartbeat(name);
+    let reported = heartbeat.and_then(|last| last.status.certificates.get(&CertificateUse::Agent));
+    nodes::needs_expired_certificate_replaced(draft.desired, name, heartbeat)
+        || (was_renewed(draft, name) && reported.is_some_and(|validity| validity.until <= draft.now))
 }
 
 fn may_be_rebooting(draft: &mut Draft<'_>, heartbeat: &Heartbeat) -> bool {
@@ -196,7 +208,7 @@ fn plan_unreachable_node(
     let enrolled_at =
         observation.and_then(|observation| observation.enrolled_at).filter(|at| *at >= machine.created_at);
     // A node agent with an expired certificate cannot connect, so only SSH can deliver a new one.
-    let expired = nodes::needs_expired_certificate_replaced(draft.desired, name, last_heartbeat);
+    let expired = has_missed_renewal(draft, name);
     // An agent node reports through the masters, so restarting its node agent cannot help until a master reports.
     let can_report = node.role == Role::Master
         || draft.masters().any(|(master, _)| draft.observed.heartbeat(master).is_some());
@@ -204,10 +216,13 @@ fn plan_unreachable_node(
     let is_known_agent =
         node.role != Role::Master && observation.is_some_and(|known| known.published.is_some());
     let may_seek_old_addresses = is_known_agent && can_report && !draft.desired.state.restores().is_empty();
+    // Without a status, nothing shows whether the node was off during a renewal.
+    let may_lack_renewal = last_heartbeat.is_none() && can_report && was_renewed(draft, name);
     let needs_ssh = node.is_enrolled_over_ssh()
         || predates_all_masters(draft, machine)
         || may_seek_old_addresses
-        || expired;
+        || expired
+        || (may_lack_renewal && draft.overdue(since, draft.desired.limits.heartbeat_seconds));
     let is_attempt_due = enrolled_at.is_none_or(|at| can_report && draft.overdue(at, ENROLL_AGAIN_SECONDS));
     let awaits_renewal = nodes::has_expired_certificate(draft, name);
 

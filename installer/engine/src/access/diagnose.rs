@@ -38,6 +38,9 @@ echo "Time=$(date +%s)"
 echo "Addresses=$(hostname -I)"
 df -Pk /var/lib/castrum | awk 'NR == 2 { print "FreeKiB=" $4 }'
 df -Pi /var/lib/castrum | awk 'NR == 2 && $2 > 0 { print "FreeInodes=" $4 }'
+pki=/var/lib/castrum/pki
+cat $pki/agent.pem $pki/node.crt 2>/dev/null | openssl x509 -noout -checkend 0 2>/dev/null |
+    sed -n 's/.*will expire.*/Certificate=expired/p'
 journalctl --unit $unit --since=-10min --lines=200 --output=cat | grep -iE '^ *(warn|error)' | tail -n 1 |
     cut -c1-400 | sed 's/^ */LastError=/'
 "#;
@@ -262,7 +265,8 @@ impl Suspect {
         if self.is_reporting {
             return found;
         }
-        if is_expired {
+        // The keyring knows only the newest certificate, which the node may never have received.
+        if is_expired || fact("Certificate") == "expired" {
             add(Cause::CertificateExpired, "its certificate has expired", "run `castrum apply` to renew it");
         }
 
@@ -323,6 +327,7 @@ mod tests {
             ("FreeKiB=12", Cause::DiskFull, "is full"),
             ("FreeInodes=0", Cause::DiskFull, "is full"),
             ("Time=4600", Cause::ClockWrong, "by 3600 seconds"),
+            ("Certificate=expired", Cause::CertificateExpired, "has expired"),
             ("LoadState=not-found", Cause::AgentStopped, "not installed"),
             ("ActiveState=inactive", Cause::AgentStopped, "is stopped"),
             (
