@@ -22,6 +22,7 @@ pub enum Cause {
     AddressChanged,
     DiskFull,
     ClockWrong,
+    KeyLost,
     CertificateExpired,
     AgentStopped,
     AgentCrashing,

@@ -39,6 +39,7 @@ echo "Addresses=$(hostname -I)"
 df -Pk /var/lib/castrum | awk 'NR == 2 { print "FreeKiB=" $4 }'
 df -Pi /var/lib/castrum | awk 'NR == 2 && $2 > 0 { print "FreeInodes=" $4 }'
 pki=/var/lib/castrum/pki
+if [ -s $pki/node.crt ] && ! grep -qs 'END.*PRIVATE KEY-----' $pki/node.key; then echo Key=lost; fi
 cat $pki/agent.pem $pki/node.crt 2>/dev/null | openssl x509 -noout -checkend 0 2>/dev/null |
     sed -n 's/.*will expire.*/Certificate=expired/p'
 journalctl --unit $unit --since=-10min --lines=200 --output=cat | grep -iE '^ *(warn|error)' | tail -n 1 |
@@ -262,6 +263,11 @@ impl Suspect {
             add(Cause::ClockWrong, &message, hint);
         }
 
+        if fact("Key") == "lost" {
+            let message = "its private key `/var/lib/castrum/pki/node.key` is missing or truncated";
+            add(Cause::KeyLost, message, &format!("restore the file, or run `castrum node replace {name}`"));
+            return found;
+        }
         if self.is_reporting {
             return found;
         }
@@ -328,6 +334,7 @@ mod tests {
             ("FreeInodes=0", Cause::DiskFull, "is full"),
             ("Time=4600", Cause::ClockWrong, "by 3600 seconds"),
             ("Certificate=expired", Cause::CertificateExpired, "has expired"),
+            ("Key=lost\nActiveState=activating", Cause::KeyLost, "node.key"),
             ("LoadState=not-found", Cause::AgentStopped, "not installed"),
             ("ActiveState=inactive", Cause::AgentStopped, "is stopped"),
             (
