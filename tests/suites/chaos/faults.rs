@@ -6,10 +6,11 @@ use std::time::Duration;
 use castrum_tests::print_uncaptured;
 use castrum_tests::simulation::rng::SeededRng;
 use jiff::Timestamp;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::outages::MASTERS;
-use crate::world::{APPLY_TIMEOUT, Partition, RunningProcess, TestCluster, is_step_event};
+use crate::kubernetes::workloads::{CHANGE_TIMEOUT, ETCDCTL};
+use crate::outages::{MASTERS, address_holder};
+use crate::world::{APPLY_TIMEOUT, Partition, RunningProcess, TestCluster, is_step_event, poll_until};
 
 /// The units with a long-running process, without the prefix `castrum-`.
 const NODE_UNITS: &[&str] = &["agent", "api-proxy", "containerd", "coredns", "kube-proxy", "kubelet"];
@@ -33,8 +34,7 @@ pub(super) enum Fault {
     },
     /// Kills or freezes the main process of a unit.
     Signal {
-        node: String,
-        unit: &'static str,
+        victim: Victim,
         signal: &'static str,
     },
     /// The delay starts when `apply` publishes its first manifest.
@@ -47,39 +47,61 @@ pub(super) enum Fault {
     },
 }
 
-impl Fault {
-    /// Power cuts, partitions, full disks, killed processes, frozen processes and killed commands are equally likely.
-    pub(super) fn draw(rng: &mut SeededRng, nodes: &[String]) -> Self {
+#[derive(Debug)]
+pub(super) enum Victim {
+    Unit {
+        node: String,
+        unit: &'static str,
+    },
+    EtcdLeader,
+    /// The API server behind the virtual address.
+    ActiveApiServer,
+}
+
+impl Victim {
+    fn draw(rng: &mut SeededRng, nodes: &[String]) -> Self {
         let node = rng.pick(nodes);
-        // Both shorter and longer than the heartbeat timeouts of Castrum and Kubernetes.
-        let duration = Duration::from_secs(rng.between(10, 70));
-
-        match rng.below(6) {
-            0 => Self::PowerCut { nodes: draw_nodes(rng, nodes), duration },
-            1 => {
-                let cut = rng.pick(&[Partition::Full, Partition::Inbound, Partition::Outbound]);
-                Self::Partition { node, cut, duration }
-            }
-            2 => Self::FullDisks { nodes: draw_nodes(rng, nodes), duration },
-            3 => Self::draw_signal(rng, node, "KILL"),
-            4 => Self::draw_signal(rng, node, "STOP"),
-            _ => Self::draw_killed_command(rng, &node),
-        }
-    }
-
-    fn draw_signal(rng: &mut SeededRng, node: String, signal: &'static str) -> Self {
         let hits_control_plane = MASTERS.contains(&node.as_str()) && rng.percent(70);
         let unit = rng.pick(if hits_control_plane { MASTER_UNITS } else { NODE_UNITS });
-        Self::Signal { node, unit, signal }
+        Self::Unit { node, unit }
     }
 
-    fn draw_killed_command(rng: &mut SeededRng, node: &str) -> Self {
-        let delay = Duration::from_millis(rng.between(2_000, 12_000));
-        match rng.below(3) {
-            0 => Self::KilledApply { delay },
-            1 => Self::KilledCommand { line: "backup create --component etcd".to_owned(), delay: delay / 3 },
-            _ => Self::KilledCommand { line: format!("node power cycle {node} --yes"), delay },
+    fn send(&self, world: &TestCluster, signal: &str) {
+        let (node, unit) = match self {
+            Self::Unit { node, unit } => (node.as_str(), *unit),
+            Self::EtcdLeader => (etcd_leader(world), "etcd"),
+            Self::ActiveApiServer => (address_holder(world), "kube-apiserver"),
+        };
+
+        print_uncaptured(format!("chaos: sending SIG{signal} to {unit} on {node}"));
+        world.exec(node, &format!("systemctl kill --kill-whom=main --signal={signal} castrum-{unit}"));
+    }
+}
+
+impl Fault {
+    /// Fifteen faults in random order, which cover every kind of fault, partition, victim and command.
+    pub(super) fn shuffled_deck(rng: &mut SeededRng, nodes: &[String]) -> Vec<Self> {
+        let power_cycle = format!("node power cycle {} --yes", rng.pick(nodes));
+        let backup = "backup create --component etcd".to_owned();
+        let mut deck = vec![
+            Self::PowerCut { nodes: draw_nodes(rng, nodes), duration: draw_duration(rng) },
+            Self::PowerCut { nodes: draw_nodes(rng, nodes), duration: draw_duration(rng) },
+            Self::FullDisks { nodes: draw_nodes(rng, nodes), duration: draw_duration(rng) },
+            Self::KilledApply { delay: draw_delay(rng) },
+            Self::KilledCommand { line: backup, delay: draw_delay(rng) / 3 },
+            Self::KilledCommand { line: power_cycle, delay: draw_delay(rng) },
+        ];
+
+        for cut in [Partition::Full, Partition::Inbound, Partition::Outbound] {
+            deck.push(Self::Partition { node: rng.pick(nodes), cut, duration: draw_duration(rng) });
         }
+        for signal in ["KILL", "STOP"] {
+            let victims = [Victim::EtcdLeader, Victim::ActiveApiServer, Victim::draw(rng, nodes)];
+            deck.extend(victims.map(|victim| Self::Signal { victim, signal }));
+        }
+
+        deck.sort_by_cached_key(|_| rng.below(u64::MAX));
+        deck
     }
 
     /// Causes the fault. Before it returns, it removes a cause that no software could remove.
@@ -108,16 +130,35 @@ impl Fault {
                     world.free_data_disk(node);
                 }
             }
-            Self::Signal { node, unit, signal } => {
-                world
-                    .exec(node, &format!("systemctl kill --kill-whom=main --signal={signal} castrum-{unit}"));
-            }
+            Self::Signal { victim, signal } => victim.send(world, signal),
             Self::KilledApply { delay } => kill_after(start_rollout(world), *delay),
             Self::KilledCommand { line, delay } => {
                 kill_after(world.start(&line.split(' ').collect::<Vec<_>>()), *delay);
             }
         }
     }
+}
+
+fn etcd_leader(world: &TestCluster) -> &'static str {
+    let leads = |master: &&str| {
+        let output = world.exec(master, &format!("{ETCDCTL} endpoint status --write-out=json || true"));
+        let members: Value = serde_json::from_str(&output).unwrap_or_default();
+        let status = &members[0]["Status"];
+        status["leader"].is_u64() && status["leader"] == status["header"]["member_id"]
+    };
+
+    poll_until(CHANGE_TIMEOUT, "etcd to have a leader", || {
+        MASTERS.into_iter().find(leads).ok_or_else(|| "no member leads".to_owned())
+    })
+}
+
+/// Both shorter and longer than the heartbeat timeouts of Castrum and Kubernetes.
+fn draw_duration(rng: &mut SeededRng) -> Duration {
+    Duration::from_secs(rng.between(10, 70))
+}
+
+fn draw_delay(rng: &mut SeededRng) -> Duration {
+    Duration::from_millis(rng.between(2_000, 12_000))
 }
 
 /// One node, several or all.

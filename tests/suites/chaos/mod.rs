@@ -7,6 +7,7 @@ mod checks;
 mod faults;
 
 use std::env;
+use std::iter::repeat_with;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -48,13 +49,13 @@ fn run_faults(world: &TestCluster) {
     print_uncaptured(format!("chaos: CASTRUM_SEED={seed} CASTRUM_FAULTS={count}"));
 
     let mut rng = SeededRng::new(seed);
+    let faults = repeat_with(|| Fault::shuffled_deck(&mut rng, world.nodes())).flatten();
     let mut all_traffic = Vec::new();
-    for number in 1..=count {
+    for (number, fault) in (1..=count).zip(faults) {
         // A repair may have replaced a machine, and its disk with it.
         world.attach_data_disks();
         await_healthy(world);
 
-        let fault = Fault::draw(&mut rng, world.nodes());
         print_uncaptured(format!("chaos: seed {seed}, fault {number} at {:.0}: {fault:?}", Timestamp::now()));
         all_traffic.push(survive(world, &fault));
     }
