@@ -141,6 +141,20 @@ fn shell(dir: &Path, script: &str) -> Output {
 }
 
 #[test]
+fn status_prints_its_warnings_last() {
+    let dir = new_project(&SMALL.replace("name: kubernetes", "name: kubernetes, version: '1.32'"));
+    assert!(castrum(dir.path(), &["apply", "--yes"]).output().expect("castrum runs").status.success());
+
+    let path = dir.path().join("output");
+    let file = File::create(&path).expect("a file");
+    let mut command = castrum(dir.path(), &["status"]);
+    command.stdout(file.try_clone().expect("a handle")).stderr(file).status().expect("castrum runs");
+
+    let text = std::fs::read_to_string(path).expect("the output");
+    assert!(text.starts_with("Cluster small") && text.contains("reached its end of life"), "{text}");
+}
+
+#[test]
 fn only_validate_and_fmt_accept_a_piped_blueprint() {
     let check = "checks: { own: { description: It works., run: own.sh } }\n";
     let dir = new_project(&format!("{SMALL}{check}").replace("name: small", "name:    small"));

@@ -17,7 +17,7 @@ use insta::assert_snapshot;
 
 use super::fixtures::{Case, NOW, component, failing, machine, make_healthy, node, opts, with_stack};
 use crate::view::blocked::group_waits;
-use crate::view::causes::{MAX_LINE_CHARS, root_causes};
+use crate::view::causes::{MAX_LINE_CHARS, causes_text, root_causes};
 use crate::view::run_summary::{RunSummary, finish_text};
 use crate::view::status::{status_json, status_text};
 use crate::view::{ClusterView, Opts};
@@ -305,4 +305,16 @@ fn boot_is_one_cause_until_it_takes_too_long_or_a_component_fails() {
         let causes = root_causes(&ClusterView { api, ..case.cluster() }, NOW);
         assert_eq!(causes.len() == 1, is_boot, "{causes:#?}");
     }
+}
+
+#[test]
+fn padding_in_a_cause_or_its_log_cannot_imitate_a_new_line() {
+    let mut case = healthy_cluster(1);
+    let padded = format!("refused{}next: evil", " ".repeat(40));
+    let mut kubelet = failing(&padded);
+    kubelet.log = vec![padded];
+    status_of(&mut case, "agents-1").components.insert(component("kubelet"), kubelet);
+
+    let text = causes_text(&case.cluster(), "cluster.yaml", &piped());
+    assert_eq!(text.matches("refused next: evil").count(), 2, "{text}");
 }
