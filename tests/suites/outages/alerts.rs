@@ -6,9 +6,11 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::{MASTERS, await_healthy, runbook};
+use crate::kubernetes::printed;
 use crate::world::{Scenario, TestCluster, poll_until, scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
+    scenario("unreachable receiver", &status_warns_of_failed_deliveries),
     scenario("alert", &stopped_node_agent_is_reported_and_repaired),
     scenario("runbooks", &other_runbooks_run),
 ];
@@ -63,6 +65,14 @@ impl Drop for Receivers<'_> {
             self.0.exec(master, "systemctl stop receiver || true");
         }
     }
+}
+
+/// No receiver has listened so far, so every heartbeat has failed. The alert about that takes over five minutes to fire.
+fn status_warns_of_failed_deliveries(world: &TestCluster) {
+    poll_until(Duration::from_mins(10), "the warning of `status`", || {
+        let ran = world.start(&["status"]).wait(TIMEOUT);
+        if printed(&ran, "failed to deliver alerts") { Ok(()) } else { Err(ran.tail()) }
+    });
 }
 
 fn stopped_node_agent_is_reported_and_repaired(world: &TestCluster) {
