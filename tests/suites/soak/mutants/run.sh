@@ -9,7 +9,7 @@ patches=$PWD/tests/suites/soak/mutants
 
 copy_and_patch() {
     mkdir -p "$1"
-    tar -c --exclude=.castrum Cargo.toml Cargo.lock .cargo blueprints installer node-agent providers tests | tar -x -C "$1"
+    tar -c --exclude=.castrum Cargo.toml Cargo.lock .cargo blueprints docs installer node-agent providers tests | tar -x -C "$1"
     for patch in "$patches"/*.patch; do
         patch --silent --strip=1 --fuzz=0 --forward --no-backup-if-mismatch --directory="$1" <"$patch" ||
             { echo "$patch does not apply; update it to match the code" >&2; exit 1; }
