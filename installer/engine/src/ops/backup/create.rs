@@ -89,7 +89,7 @@ async fn select(context: &Context, options: &BackupOptions) -> Result<Selection,
     for name in &options.releases {
         let Some(release) = installed.iter().find(|release| release.name == *name) else {
             return Err(Error::usage(format!("the release `{name}` is not installed"))
-                .hint("`castrum status` shows the releases"));
+                .hint("`castrum package list` shows the releases"));
         };
         if release.volumes.is_empty() {
             return Err(Error::usage(format!("the release `{name}` has no claim"))
