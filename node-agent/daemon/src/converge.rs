@@ -399,7 +399,7 @@ impl Converger {
             let systemd = self.executor.systemd.clone();
             warn!(component = %name, check, "restarting the unit, because its check keeps failing");
             tokio::spawn(async move {
-                if let Err(error) = systemd.restart_if_running(&name).await {
+                if let Err(error) = systemd.try_restart(&name).await {
                     warn!(component = %name, error = chain(&error), "the restart has not succeeded");
                 }
             });

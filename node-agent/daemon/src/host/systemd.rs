@@ -175,10 +175,6 @@ impl Systemd {
         self.job(component, "ReloadUnit", LIVE_RELOAD_TIMEOUT).await
     }
 
-    pub async fn restart_if_running(&self, component: &ComponentName) -> Result<(), SystemdError> {
-        self.job(component, "TryRestartUnit", JOB_TIMEOUT).await
-    }
-
     pub async fn stop(&self, component: &ComponentName) -> Result<(), SystemdError> {
         self.job(component, "StopUnit", JOB_TIMEOUT).await
     }
