@@ -28,6 +28,8 @@ const RUNTIME_PATHS: [&str; 4] =
     [cni::CONFIG_DIRECTORY, cni::PLUGIN_DIRECTORY, "/run/castrum-containerd", "/run/castrum-kubelet"];
 /// A pod on another node that is younger than this is probably still starting.
 const START_TIME: SignedDuration = SignedDuration::from_mins(1);
+/// A pod that was created further in the future is from before a correction of a master's clock.
+const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_hours(24);
 const MAX_PEERS: u32 = 5;
 
 /// The probe pod of another node.
@@ -70,8 +72,11 @@ fn target_node(pod: &Pod) -> Option<&str> {
     Some(term.match_fields.as_ref()?.first()?.values.as_ref()?.first()?)
 }
 
+/// A pod from the far future counts as old, or it would never be replaced.
 fn age(pod: &Pod) -> SignedDuration {
-    pod.creation_timestamp().map(|created| Timestamp::now().duration_since(created.0)).unwrap_or_default()
+    let Some(created) = pod.creation_timestamp() else { return SignedDuration::ZERO };
+    let age = Timestamp::now().duration_since(created.0);
+    if age < -MAX_CLOCK_SKEW { age.abs() } else { age }
 }
 
 /// Whether a path of the runtime changed after the pod's container started. Both times are from this node's clock.
@@ -240,6 +245,16 @@ mod tests {
     fn large_cluster_replaces_one_pod_every_ten_seconds() {
         assert_eq!(max_age(3).as_secs(), 300);
         assert_eq!(max_age(1000).as_secs(), 10_000);
+    }
+
+    #[test]
+    fn pod_from_the_future_is_old_unless_the_local_clock_may_be_slow() {
+        let created_in = |hours: i64| -> Pod {
+            let created = Timestamp::now() + SignedDuration::from_hours(hours);
+            from_yaml(&format!("metadata: {{creationTimestamp: '{created}'}}"))
+        };
+        assert!(age(&created_in(3 * 365 * 24)) >= max_age(1000));
+        assert!(age(&created_in(1)) < MIN_AGE);
     }
 
     #[test]
