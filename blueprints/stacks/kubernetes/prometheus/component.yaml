@@ -80,6 +80,17 @@ checks:
         url: "http://127.0.0.1:9090/prometheus/api/v1/query?query=up%7Bjob%3D%22prometheus%22%7D%20or%20on()%20vector(1)"
         pointer: /data/result/0/value/1
         equals: "1"
+  # Prometheus refuses samples that are an hour older than its newest, also after a restart. The node does not delete
+  # the database by itself, because the present time may be the wrong one.
+  - name: no-future-samples
+    description: No sample from a wrong clock keeps Prometheus from storing new ones.
+    every: 30
+    assert:
+      http:
+        # `last_over_time(up{job="prometheus"}[100y] offset -100y1h)`, with the message as a label.
+        url: "http://127.0.0.1:9090/prometheus/api/v1/query?query=label_replace(last_over_time(up%7Bjob%3D%22prometheus%22%7D%5B100y%5D+offset+-100y1h),%22problem%22,%22samples+from+the+future+block+new+ones%3B+run+%60castrum+explain+NodeClockSkew%60%22,%22%22,%22%22)"
+        pointer: /data/result/0/metric/problem
+        absent: true
 changes:
   settings:
     retention: {undo: irreversible, reason: Prometheus restarts with the new value and deletes older metrics}
