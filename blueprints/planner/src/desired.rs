@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use castrum_config::blueprint::{Blueprint, Limits};
+use castrum_config::blueprint::{Blueprint, Group, Limits};
 use castrum_config::open_port::OpenPort;
 use castrum_config::render::{ComponentInputs, NodeContext, RenderError, RenderInputs, Renderer};
 use castrum_config::stack::{ServicePort, Stack, container_ranges};
@@ -288,6 +288,9 @@ pub struct DesiredNode {
     pub disks: Vec<Disk>,
     /// Whether the node is behind a load balancer of its provider.
     pub is_load_balanced: bool,
+    /// The only address that an agent on an SSH host may report, once it is installed. The host reports its address
+    /// itself, and could otherwise get certificates for that of an API server or of another node.
+    pub installed_address: Option<IpAddr>,
 }
 
 impl DesiredNode {
@@ -403,6 +406,7 @@ pub fn resolve(
                     zone: infrastructure.zone(group, ordinal),
                     disks: group.disks.clone(),
                     is_load_balanced,
+                    installed_address: installed_address(record, group, &node_name, host),
                 };
                 nodes.insert(node_name, node);
             }
@@ -456,6 +460,20 @@ pub fn resolve(
         eventually_consistent_sites: eventually_consistent.map(|(site, _)| site.clone()).collect(),
         renderer,
     })
+}
+
+/// See [`DesiredNode::installed_address`]. The member lists have the addresses of the masters.
+fn installed_address(
+    record: &ClusterRecord,
+    group: &Group,
+    node: &NodeName,
+    host: Option<&ListedHost>,
+) -> Option<IpAddr> {
+    let is_declared = host?.ssh()?.private_address.is_some();
+    if is_declared || group.role == Role::Master || record.state.is_replaced(node) {
+        return None;
+    }
+    record.pins.sites.get(&group.site)?.node_addresses.get(node).copied()
 }
 
 /// Fails if a running node would get programs that it cannot run.

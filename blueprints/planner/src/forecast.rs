@@ -292,8 +292,9 @@ impl SimulatedCluster {
 
     fn simulated_resource(&self, path: &ResourcePath, spec: &ResourceSpec) -> ObservedResource {
         let known_address = self.observed.machine(path).and_then(|machine| machine.address);
+        let installed = self.desired.nodes.get(path.name.as_str()).and_then(|node| node.installed_address);
         let machine = (path.kind == ResourceKind::Machine).then(|| ObservedMachine {
-            address: known_address.or(Some(self.address(path))),
+            address: known_address.or(installed).or(Some(self.address(path))),
             public_address: None,
             power: PowerState::On,
             created_at: self.now,

@@ -1,13 +1,15 @@
 //! Preflight failures: which node is marked as failed, and which nodes that blocks.
 
+use std::sync::Arc;
+
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::{Digest, Role, Timestamp};
 use castrum_model::os::Architecture;
 use castrum_model::preflight::{PreflightCategory, PreflightFailure, PreflightReport};
 use castrum_model::status::Phase;
-use castrum_planner::plan::{Action, Condition, FailureArea, Progress};
+use castrum_planner::plan::{Action, Condition, FailureArea, FailureReason, Progress};
 use castrum_tests::cluster::small;
-use castrum_tests::fixture::{PlanFixture, name};
+use castrum_tests::fixture::{PlanFixture, machine, name};
 
 #[test]
 fn node_fails_after_three_failed_preflight_attempts() {
@@ -170,4 +172,23 @@ fn reachability_is_decided_only_after_all_nodes_finish_their_attempts() {
     assert_eq!(failed_nodes(&fixture), Vec::<String>::new());
     set_attempt(&mut fixture, 3);
     assert_eq!(failed_nodes(&fixture), ["masters-3", "masters-2"]);
+}
+
+#[test]
+fn agent_that_reports_the_address_of_a_master_gets_no_manifest_for_it() {
+    let mut fixture = PlanFixture::converged(&small(2));
+    let agent = name("agents-1");
+    let [own, forged] = ["agents-1", "masters-1"]
+        .map(|node| fixture.observed.machine(&machine(node)).expect("a machine").address);
+    Arc::make_mut(&mut fixture.desired.nodes).get_mut("agents-1").expect("a node").installed_address = own;
+    assert_eq!(fixture.plan().progress(), Progress::Converged);
+
+    let resource = fixture.observed.resources.get_mut(&machine("agents-1")).expect("a resource");
+    resource.machine.as_mut().expect("a machine").address = forged;
+
+    let plan = fixture.plan();
+    assert!(
+        plan.failures.iter().any(|failure| matches!(failure.reason, FailureReason::AddressChanged { .. }))
+    );
+    assert!(plan.steps.iter().all(|step| step.action.node().as_ref() != Some(&agent)));
 }

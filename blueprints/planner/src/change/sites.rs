@@ -40,7 +40,7 @@ impl Pins {
                 if replaced.contains(node) || host.private_address.is_some() {
                     site.node_addresses.remove(node);
                 }
-                if host.private_address.or(host.address.parse().ok()) != Some(address) {
+                if host.private_address.is_none() {
                     site.node_addresses.entry(node.clone()).or_insert(address);
                 }
             }
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn recorded_address_changes_only_when_the_node_is_replaced() {
         let node: NodeName = "agents-1".parse().unwrap();
-        let host: ListedHost = serde_json::from_value(serde_json::json!({ "address": "worker" })).unwrap();
+        let host: ListedHost = serde_json::from_value(serde_json::json!({ "address": "10.0.0.1" })).unwrap();
         let id = host.ssh().unwrap().id();
         let mut pins = ClusterRecord::new(ClusterId::from_bytes([0; 6]), "demo".parse().unwrap()).pins;
         let site = LockedSite { hosts: [(node.clone(), host)].into(), ..LockedSite::default() };

@@ -64,13 +64,20 @@ pub(crate) fn plan<'a>(draft: &mut Draft<'a>) -> NodeStates<'a> {
     node_states
 }
 
-/// The error for a machine whose address is in a container range. Some addresses are only known once the machine exists.
+/// The error for a machine whose address is in a container range, or is not the installed one. Some addresses are only
+/// known once the machine exists.
 fn address_conflict(draft: &Draft<'_>, name: &NodeName, machine: &ObservedMachine) -> Option<FailureReason> {
     if draft.desired.state.is_replaced(name) {
         return None;
     }
 
     let address = machine.address?;
+    if let Some(installed) = draft.desired.nodes[name].installed_address
+        && installed != address
+    {
+        return Some(FailureReason::AddressChanged { node: name.clone(), address, installed });
+    }
+
     let range = draft.desired.container_ranges.iter().find(|range| range.contains(address))?;
     Some(FailureReason::AddressConflict { address, range: range.to_string(), hint: range.hint() })
 }

@@ -28,7 +28,7 @@ pub struct LockedSite {
     /// The site's listed hosts by node name, until they are released.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hosts: BTreeMap<NodeName, ListedHost>,
-    /// The node address that each SSH host was installed with, unless its entry states it. A host name, for example, does not.
+    /// The node address that each SSH host was installed with, unless its entry has a `privateAddress`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub node_addresses: BTreeMap<NodeName, IpAddr>,
     /// The groups that have moved into the site, and those that are moving out of it.

@@ -87,6 +87,11 @@ pub enum FailureReason {
     MachineNotListed,
     #[error("its address {address} is in {range}: {hint}")]
     AddressConflict { address: IpAddr, range: String, hint: String },
+    #[error(
+        "it reports the address {address}, but was installed with {installed}; if you made that change, run \
+         `castrum node replace {node}`, and otherwise remove the host"
+    )]
+    AddressChanged { node: NodeName, address: IpAddr, installed: IpAddr },
     #[error("preflight: {}: {}: {}{}", .failure.category, .failure.message, .failure.hint, and_more(*.others))]
     Preflight { failure: Box<PreflightFailure>, others: usize },
     #[error("its agent did not connect within the boot timeout: {}",

@@ -67,7 +67,7 @@ pub(crate) fn member_address(record: &ClusterRecord, node: &NodeName) -> Option<
     record.state.members().values().find_map(|list| Some(list.members.get(node)?.address))
 }
 
-/// The address that an SSH host was installed with, if its entry in the blueprint does not state it.
+/// The address that an SSH host was installed with, unless its entry in the blueprint has a `privateAddress`.
 pub(crate) fn recorded_address(record: &ClusterRecord, site: &SiteName, node: &NodeName) -> Option<IpAddr> {
     record.pins.sites.get(site)?.node_addresses.get(node).copied()
 }
@@ -146,7 +146,9 @@ fn moved_host(
     let node = resource.path.node()?;
     let machine = resource.machine.as_ref()?;
     let to = machine.address?;
-    let recorded = recorded_address(record, &path.site, &node);
+    // A record that only repeats the listed address is judged as `listed` below.
+    let recorded =
+        recorded_address(record, &path.site, &node).filter(|address| former.address.parse() != Ok(*address));
 
     // Without a record, a host name or an address behind NAT does not reveal the former cluster address. A reinstallation
     // deletes data, so an unknown address counts as unchanged.

@@ -271,6 +271,11 @@ async fn begin(
         Err(error) => return Err(error.with_hints(confirmation)),
     };
 
+    // The names of lost SSH hosts may now lead to new ones.
+    for site in record.pins.sites.values_mut() {
+        site.node_addresses.clear();
+    }
+
     // A group without machines has none that a change of its site or size would replace.
     let mut machines = record.state.applied_machines().clone();
     machines
