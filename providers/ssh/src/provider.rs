@@ -155,8 +155,16 @@ impl Provider for SshProvider {
 
     async fn observe(&self) -> Observation {
         let taken_at = now();
+
+        // Root on a host can write any node into its owner file, so the host that is listed for a node comes first.
+        let mut answers = self.read_owners().await;
+        answers.sort_by_key(|(path, _, output)| {
+            let claim = output.as_ref().ok().and_then(|output| self.own_claim(output));
+            claim.is_some_and(|owner| owner.resource != **path)
+        });
+
         let mut resources = BTreeMap::new();
-        for (path, machine, output) in self.read_owners().await {
+        for (path, machine, output) in answers {
             let last_address = self.hosts.last_addresses.get(path).copied();
             let unreachable = |failure| unreachable_host(path, machine, last_address, failure, taken_at);
             let found = match output {

@@ -497,3 +497,18 @@ async fn release_keeps_the_hosts_disks_and_the_sources_of_volumes_and_restores_s
 
     assert_eq!(shell(&admin, state).await, before);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forged_owner_file_does_not_displace_the_listed_host() {
+    let servers = [Server::start(), Server::start()];
+    let hosts = servers.each_ref().map(machine);
+    let (mut ssh, requests) = site(OURS, &hosts);
+    // The forger then answers first.
+    ssh.options.parallel = 1;
+    for request in &requests {
+        ssh.ensure(request).await.unwrap();
+    }
+
+    shell(&session(&servers[0]).await, "sed -i s/masters-1/masters-2/ /etc/castrum/owner").await;
+    assert_eq!(ssh.observe().await.resources[&path(2)].id, hosts[1].id());
+}
