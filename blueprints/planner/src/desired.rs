@@ -34,7 +34,7 @@ use crate::lock::{
     ClusterRecord, ClusterState, ImageKey, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles,
     node_ordinals, site_machines, undeclared_hosts,
 };
-use crate::observed::{Heartbeat, Observed};
+use crate::observed::{DecommissionStage, Heartbeat, Observed};
 use crate::requirements::{for_role, platform};
 use infrastructure::{AGENT, Infrastructure};
 
@@ -254,6 +254,16 @@ impl Desired {
     /// Whether the node runs on an SSH host that the blueprint lists.
     pub fn is_existing_host(&self, node: &DesiredNode) -> bool {
         matches!(self.resources.get(&node.machine), Some(ResourceSpec::Machine(spec)) if spec.existing.is_some())
+    }
+
+    /// The machines whose nodes keep their keys. An SSH host that this run has decommissioned is not among them, because
+    /// it can refuse its release.
+    pub fn machines_with_access<'a>(&self, observed: &'a Observed) -> Vec<&'a ResourcePath> {
+        let has_left = |path: &ResourcePath| {
+            self.undeclared_hosts.get(path).and_then(ListedHost::ssh).is_some()
+                && observed.decommissioning.get(path.name.as_str()) == Some(&DecommissionStage::Removed)
+        };
+        observed.machine_paths().filter(|path| !has_left(path)).collect()
     }
 
     /// The components that can cordon and drain `node`. A master has none unless it is schedulable.

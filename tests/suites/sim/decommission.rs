@@ -487,3 +487,16 @@ fn volume_vanishes_with_its_machine_only_if_the_site_was_observed() {
     observed.unobserved.push(UnobservedSite { site, kind: None, reason: "timeout".to_owned() });
     assert!(!has_vanished(&volume, &observed));
 }
+
+#[test]
+fn decommissioned_ssh_host_loses_its_access_without_being_released() {
+    let mut fixture = scaled_down(1);
+    let path = machine("agents-2");
+    let host = on_existing_hosts(&["192.0.2.2"]).blueprint.groups["agents"].machines[0].clone();
+    fixture.desired.undeclared_hosts.insert(path.clone(), host);
+
+    for (stage, has_access) in [(DecommissionStage::Cordoned, true), (DecommissionStage::Removed, false)] {
+        fixture.observed.record_decommission_stage(&name("agents-2"), stage);
+        assert_eq!(fixture.desired.machines_with_access(&fixture.observed).contains(&&path), has_access);
+    }
+}

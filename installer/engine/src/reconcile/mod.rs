@@ -195,12 +195,12 @@ impl Engine {
         }
     }
 
-    /// Revokes the keys of undeclared nodes whose machines are gone. Sends them to the masters, together with those
+    /// Revokes the keys of undeclared nodes that have left. Sends them to the masters, together with those
     /// of replaced machines.
     async fn revoke_departed_nodes(&self, desired: &mut Desired, observed: &Observed) {
         let undeclared = desired.keys.nodes.keys().filter(|node| !desired.nodes.contains_key(*node));
         let mut departed: BTreeSet<NodeName> = undeclared.cloned().collect();
-        for machine in observed.machine_paths() {
+        for machine in desired.machines_with_access(observed) {
             departed.remove(machine.name.as_str());
         }
 
