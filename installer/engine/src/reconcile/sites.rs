@@ -53,15 +53,40 @@ impl Sites {
     }
 
     pub async fn observe(&self) -> Observation {
-        let mut combined = Observation::default();
-        for observation in join_all(self.0.keys().map(|site| self.observe_site(site))).await {
-            combined.resources.extend(observation.resources);
-            combined.unobserved.extend(observation.unobserved);
-            combined.taken_at = observation.taken_at;
-        }
-        combined
+        let observations = join_all(self.0.keys().map(|site| self.observe_site(site))).await;
+        combine(self.0.keys().zip(observations))
     }
+}
+
+/// The listing of a resource's own site wins, because an SSH host can write any path into its owner file.
+fn combine<'a>(observations: impl IntoIterator<Item = (&'a SiteName, Observation)>) -> Observation {
+    let mut combined = Observation::default();
+    for (site, mut observation) in observations {
+        observation.resources.retain(|path, _| path.site == *site || !combined.resources.contains_key(path));
+        combined.resources.extend(observation.resources);
+        combined.unobserved.extend(observation.unobserved);
+        combined.taken_at = observation.taken_at;
+    }
+    combined
 }
 
 /// A site whose provider takes longer to list its resources counts as unobserved, so that a hung provider does not block the others.
 const OBSERVE_TIMEOUT: Duration = Duration::from_mins(2);
+
+#[cfg(test)]
+mod tests {
+    use castrum_provider::resource_status;
+
+    use super::*;
+
+    #[test]
+    fn site_cannot_displace_a_machine_of_another_site() {
+        let path: ResourcePath = "cloud/machine/masters-1".parse().unwrap();
+        let sites = ["attic", "cloud", "rack"].map(|site| site.parse::<SiteName>().unwrap());
+        let observations = sites.iter().map(|site| {
+            let resource = resource_status(path.clone(), site.to_string(), None, None);
+            (site, Observation { resources: [(path.clone(), resource)].into(), ..Observation::default() })
+        });
+        assert_eq!(combine(observations).resources[&path].id, "cloud");
+    }
+}
