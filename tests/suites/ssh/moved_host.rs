@@ -25,11 +25,30 @@ fn dead_and_moved_hosts_are_diagnosed_and_only_agents_may_move() {
         &world,
         &[
             setup("apply", &apply),
+            scenario("forged address", &|world| forged_address_gets_no_certificate(world, &hosts)),
             scenario("moved agent", &|world| moved_agent_is_reinstalled(world, &hosts)),
             scenario("dead host", &|world| dead_host_that_is_listed_by_name_keeps_its_address(world, &hosts)),
             scenario("moved master", &|world| moved_master_is_refused(world, &hosts)),
         ],
     );
+}
+
+/// Root on an agent's host controls the environment from which Castrum learns the node's address.
+fn forged_address_gets_no_certificate(world: &TestCluster, hosts: &ExistingHosts) {
+    let read_certificates =
+        || hosts.exec(2, "find /etc/castrum /var/lib/castrum -xdev -name '*.crt' -exec cksum {} + | sort");
+    let before = read_certificates();
+    assert!(before.contains("kubelet"), "{before}");
+
+    let forged = "192.0.2.9";
+    hosts.exec(2, &format!("sed -i '1i export SSH_CONNECTION=\"192.0.2.1 1 {forged} 22\"' /etc/bash.bashrc"));
+    let refused = world.apply();
+    hosts.exec(2, "sed -i 1d /etc/bash.bashrc");
+
+    assert_ne!(refused.code, 0, "{}", refused.tail());
+    assert!(refused.tail().contains(&format!("it reports the address {forged}")), "{}", refused.tail());
+    assert_eq!(read_certificates(), before);
+    world.apply_ok();
 }
 
 fn moved_agent_is_reinstalled(world: &TestCluster, hosts: &ExistingHosts) {
