@@ -193,6 +193,7 @@ STEPS_openstack := run-unit-openstack run-provider-openstack
 STEPS_clouds-boot := setup-clouds $(BOOTED:%=run-boot-%)
 STEPS_e2e := agent run-e2e
 STEPS_kubernetes := setup-oidc setup-promtool agent run-kubernetes
+STEPS_outages := setup-promtool run-outages
 STEPS_upgrade := setup-old-version run-upgrade
 STEPS_software := setup-browser run-software
 STEPS_sources := run-mirror run-sources

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::output::assert_status_snapshot;
-use super::{Undo, await_healthy};
+use super::{Undo, await_healthy, runbook};
 use crate::kubernetes::workloads::{SYSTEM_IMAGE, WEBHOOK, add_failing_webhook};
 use crate::world::{Scenario, TestCluster, poll_until, scenario};
 
@@ -16,13 +16,18 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     scenario("cluster faults", &cluster_faults_cause_warnings_and_alerts),
     scenario("no scheduler", &printed_command_frees_the_lease_of_the_scheduler),
     scenario("read-only disk", &read_only_data_directory_is_named),
+    scenario("future samples", &runbook_repairs_a_prometheus_with_samples_from_the_future),
 ];
 
 const TIMEOUT: Duration = Duration::from_mins(3);
 const EXPIRED_CERTIFICATE: &str = "openssl req -new -newkey rsa:2048 -nodes -keyout expired.key -subj /CN=shop.example.org \
     -out expired.csr && openssl x509 -req -in expired.csr -signkey expired.key -days 0 -out expired.crt";
-const READ_ALERTS: &str = "no_proxy=127.0.0.1 python3 -c 'import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).read())' \
-    http://127.0.0.1:9090/prometheus/api/v1/alerts";
+
+/// The answer of the API of the Prometheus on `masters-1`.
+fn ask_prometheus(world: &TestCluster, path: &str) -> String {
+    let get = "no_proxy=127.0.0.1 python3 -c 'import sys, urllib.request as r; print(r.urlopen(sys.argv[1]).read())'";
+    world.exec("masters-1", &format!("{get} 'http://127.0.0.1:9090/prometheus/api/v1/{path}'"))
+}
 
 fn kubectl_on_drop(world: &TestCluster, line: &str) -> Undo<impl Fn()> {
     Undo(move || drop(world.try_kubectl_line(line)))
@@ -155,7 +160,7 @@ fn cluster_faults_cause_warnings_and_alerts(world: &TestCluster) {
     ];
     run_printed_commands(world, &await_status(world, "/refusals", &expected));
     poll_until(TIMEOUT, "a pending alert for each fault", || {
-        let alerts = world.exec("masters-1", READ_ALERTS);
+        let alerts = ask_prometheus(world, "alerts");
         if expected.iter().all(|text| alerts.contains(text)) { Ok(()) } else { Err(alerts) }
     });
 
@@ -203,4 +208,32 @@ fn read_only_data_directory_is_named(world: &TestCluster) {
 
     drop(mount);
     await_healthy(world);
+}
+
+/// Containers share this machine's clock, so `promtool` writes the block that a fast clock would leave.
+fn runbook_repairs_a_prometheus_with_samples_from_the_future(world: &TestCluster) {
+    const DATABASE: &str = "var/lib/castrum/prometheus/tsdb";
+    let next_year = world.exec("masters-1", "date --date='1 year' +%s");
+    let samples = world.dir().join("samples");
+    fs::write(&samples, format!("up{{job=\"prometheus\"}} 1 {}\n# EOF\n", next_year.trim()))
+        .expect("the file is written");
+
+    let imported = Command::new(std::env::var("CASTRUM_PROMTOOL").expect("the Makefile sets it"))
+        .args(["tsdb", "create-blocks-from", "openmetrics"])
+        .args([samples, world.root("masters-1").join(DATABASE)])
+        .output()
+        .expect("promtool starts");
+    assert!(imported.status.success(), "{imported:?}");
+    world.exec(
+        "masters-1",
+        &format!("chown -R castrum-prometheus: /{DATABASE} && systemctl restart castrum-prometheus"),
+    );
+
+    await_status(world, "/health/platform/problems", &["samples from the future", "explain NodeClockSkew"]);
+    runbook::run_block(world, "NodeClockSkew", 1, "masters-1");
+    await_healthy(world);
+    poll_until(TIMEOUT, "Prometheus to store samples again", || {
+        let answer = ask_prometheus(world, "query?query=up");
+        if answer.contains("masters-1") { Ok(()) } else { Err(answer) }
+    });
 }

@@ -8,7 +8,12 @@ const PAGE: &str = include_str!("../../../docs/runbooks.md");
 
 /// Runs the commands of the alert's first block, which need no approval. Each must succeed.
 pub(crate) fn run(world: &TestCluster, alert: &str, node: &str) {
-    for line in block(alert, 0).lines() {
+    run_block(world, alert, 0, node);
+}
+
+/// Runs the commands of the alert's block with this `index`, from 0. Each must succeed.
+pub(super) fn run_block(world: &TestCluster, alert: &str, index: usize, node: &str) {
+    for line in block(alert, index).lines() {
         world.run_ok(&arguments(&line.replace("NODE", node)));
     }
 }
