@@ -43,8 +43,9 @@ fn invalid_tokens_manifests_blobs_and_host_keys_are_rejected() {
     );
 }
 
+/// Does not use SSH, because a scenario replaces the node's host key.
 fn boot_config(world: &TestCluster) -> BootConfig {
-    serde_json::from_str(&world.ssh(NODE, "sudo cat /var/lib/castrum/boot.json")).expect("a boot config")
+    serde_json::from_str(&world.exec(NODE, "cat /var/lib/castrum/boot.json")).expect("a boot config")
 }
 
 fn wrong_and_spent_tokens_are_refused(world: &TestCluster) {
