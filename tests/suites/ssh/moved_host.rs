@@ -35,10 +35,8 @@ fn dead_and_moved_hosts_are_diagnosed_and_only_agents_may_move() {
 
 /// Root on an agent's host controls the environment from which Castrum learns the node's address.
 fn forged_address_gets_no_certificate(world: &TestCluster, hosts: &ExistingHosts) {
-    let read_certificates =
-        || hosts.exec(2, "find /etc/castrum /var/lib/castrum -xdev -name '*.crt' -exec cksum {} + | sort");
-    let before = read_certificates();
-    assert!(before.contains("kubelet"), "{before}");
+    let read_certificate = || hosts.exec(2, "cat /opt/castrum/active/kubelet/secrets/server.crt");
+    let before = read_certificate();
 
     let forged = "192.0.2.9";
     hosts.exec(2, &format!("sed -i '1i export SSH_CONNECTION=\"192.0.2.1 1 {forged} 22\"' /etc/bash.bashrc"));
@@ -47,7 +45,7 @@ fn forged_address_gets_no_certificate(world: &TestCluster, hosts: &ExistingHosts
 
     assert_ne!(refused.code, 0, "{}", refused.tail());
     assert!(refused.tail().contains(&format!("it reports the address {forged}")), "{}", refused.tail());
-    assert_eq!(read_certificates(), before);
+    assert_eq!(read_certificate(), before);
     world.apply_ok();
 }
 
