@@ -158,7 +158,7 @@ fn a_corrupted_blob_is_not_unpacked(world: &TestCluster) {
     world.await_healthy(TIMEOUT, &[NODE], |_| true);
 }
 
-/// Must run last, because SSH logins to the node fail afterwards.
+/// SSH logins to the node fail afterwards.
 fn changed_host_key_is_refused(world: &TestCluster) {
     world.ssh(
         NODE,
