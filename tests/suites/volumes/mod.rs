@@ -424,15 +424,20 @@ pub(crate) fn assert_keeps_acknowledged_rows(world: &TestCluster, change: impl F
     let sql = |statement: &str| world.try_kubectl(&["exec", "db-0", "--", "psql", "-qtAc", statement]);
     sql("DROP TABLE IF EXISTS numbers; CREATE TABLE numbers (n int)").expect("a table");
 
+    // Only the database's answer counts: `kubectl exec` also exits with 0 if the kubelet restarts (kubernetes/kubectl#1726).
+    let insert = |number: &u32| {
+        let answer =
+            sql(&format!("BEGIN; INSERT INTO numbers VALUES ({number}); COMMIT; SELECT 'committed'"));
+        answer.is_ok_and(|answer| answer.trim() == "committed")
+    };
+
     let acknowledged = std::thread::scope(|scope| {
         let (running, stopped) = mpsc::channel::<()>();
         let writer = scope.spawn(move || {
             let is_running =
                 || stopped.recv_timeout(Duration::from_millis(500)) == Err(RecvTimeoutError::Timeout);
             let numbers = (1..u32::MAX).take_while(|_| is_running());
-            numbers
-                .filter(|number| sql(&format!("INSERT INTO numbers VALUES ({number})")).is_ok())
-                .collect::<Vec<_>>()
+            numbers.filter(insert).collect::<Vec<_>>()
         });
         change();
         drop(running);
