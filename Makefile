@@ -32,7 +32,7 @@ BOOTED := $(filter $(CLOUDS),$(or $(PROVIDERS),$(CLOUDS)))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 # The suites on real nodes. `make test-NAME` runs the module tests/suites/NAME.
-NODE_SUITES := e2e kubernetes upgrade resilience outages chaos ssh distributions software catalog volumes backups sources conformance vm platforms
+NODE_SUITES := e2e kubernetes upgrade resilience outages chaos ssh servers distributions software catalog volumes backups sources conformance vm platforms
 # `make test-all` runs these after `make test` and `make test-providers`.
 SLOW_SUITES := $(NODE_SUITES) openstack clouds-boot
 
@@ -195,6 +195,7 @@ STEPS_e2e := agent run-e2e
 STEPS_kubernetes := setup-oidc setup-promtool agent run-kubernetes
 STEPS_outages := setup-promtool run-outages
 STEPS_upgrade := setup-old-version run-upgrade
+STEPS_servers := setup-servers run-servers
 STEPS_software := setup-browser run-software
 STEPS_sources := run-mirror run-sources
 STEPS_conformance := setup-conformance run-conformance
@@ -239,7 +240,7 @@ setup-promtool:
 setup-old-version:
 	@tests/suites/upgrade/build-old.sh $(OLD_VERSION)
 
-setup-browser setup-clouds: setup-%:
+setup-browser setup-clouds setup-servers: setup-%:
 	@tests/scripts/packages.sh $*
 
 setup-conformance: setup

@@ -35,16 +35,11 @@ pub struct Request {
 impl Bucket {
     /// Listens on this machine's address in the network of `client`.
     pub fn start(client: IpAddr) -> Self {
-        let weed = program(
-            "seaweedfs-4.18-hfc2019e_0.conda",
-            "9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288",
-            "bin/weed",
-        );
         let address = own_address_for(client);
         let dir = tempfile::tempdir_in("/var/tmp").expect("a directory");
 
         let mut python = Command::new("python3");
-        python.args(["-c", include_str!("../emulators/s3/bucket.py")]).arg(weed);
+        python.args(["-c", include_str!("../emulators/s3/bucket.py")]).arg(seaweedfs());
         python.arg(address.to_string()).arg(dir.path()).arg(format!("{KEY_ID}:{SECRET}"));
         python.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut bucket =
@@ -141,6 +136,15 @@ pub fn mount_pool(root: &Path, file_system: &str, size: &str) {
 pub fn parse_backups(output: &str) -> Vec<Backup> {
     let mut document: Value = serde_json::from_str(output).expect(output);
     serde_json::from_value(document["items"].take()).expect(output)
+}
+
+/// Downloads the S3 server, unless the cache has it.
+pub fn seaweedfs() -> PathBuf {
+    program(
+        "seaweedfs-4.18-hfc2019e_0.conda",
+        "9267bfd6eaa3b3c0fd8278f28cca98b8f63c8593b1ab02b309aad26043445288",
+        "bin/weed",
+    )
 }
 
 pub fn restic() -> PathBuf {

@@ -21,6 +21,7 @@ mod kubernetes;
 mod outages;
 mod platforms;
 mod resilience;
+mod servers;
 mod smoke;
 mod software;
 mod sources;

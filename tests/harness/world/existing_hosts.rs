@@ -12,11 +12,12 @@ use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Role};
 use castrum_model::os::Architecture;
 use castrum_model::resource::Size;
 use castrum_provider::{
-    Attachments, EnsureRequest, ImageSpec, MachineSpec, NetworkSpec, Provider, ResourceSpec, UserData,
+    Attachments, EnsureRequest, ImageSpec, MachineSpec, NetworkSpec, PowerState, Provider, ResourceSpec,
+    UserData,
 };
 use castrum_provider_local::{LocalOptions, LocalProvider};
 
-use super::faults::{enter, init_pid};
+use super::faults::{enter, init_pid, kill_init};
 use super::{block_on, castrum_binary, leftovers, ok_if, poll_until};
 
 /// File in the project directory that records the cluster ID under which the hosts were created.
@@ -160,6 +161,28 @@ impl ExistingHosts {
     /// Runs a shell command as root on a host, bypassing Castrum and SSH, and returns its stdout.
     pub fn exec(&self, number: usize, line: &str) -> String {
         self.try_exec(number, line).unwrap_or_else(|message| panic!("`{line}` in rack-{number}: {message}"))
+    }
+
+    /// Runs a shell command in a host's network namespace, with this machine's programs.
+    pub fn exec_in_network(&self, number: usize, line: &str) -> Result<String, String> {
+        self.enter(number, &["--net", "sh", "-c", line])
+    }
+
+    /// Simulates power loss. The link goes down first, because the kernel would close the connections of killed processes.
+    pub fn cut_power(&self, number: usize) {
+        self.exec_in_network(number, "ip link set eth0 down").expect("the link goes down");
+        kill_init(&self.machine_dir(number));
+    }
+
+    /// Starts a host after [`Self::cut_power`]. Does not wait until it has booted.
+    pub fn power_on(&self, number: usize) {
+        let provider = local(&self.cluster, LocalOptions::default());
+        let power = provider.power().expect("the local provider supports power control");
+        let path = resource_path(ResourceKind::Machine, &format!("rack-{number}"));
+
+        for state in [PowerState::Off, PowerState::On] {
+            block_on(power.set(&path, state)).expect("the power state is set");
+        }
     }
 
     fn try_exec(&self, number: usize, line: &str) -> Result<String, String> {

@@ -74,6 +74,11 @@ pub(super) fn init_pid(dir: &Path) -> Result<i32, String> {
     init["pid"].as_i64().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(|| init.to_string())
 }
 
+pub(super) fn kill_init(dir: &Path) {
+    let init = rustix::process::Pid::from_raw(init_pid(dir).expect("a PID 1")).expect("a valid PID");
+    rustix::process::kill_process(init, rustix::process::Signal::KILL).expect("the init process is killed");
+}
+
 impl TestCluster {
     pub(super) fn machine_dir(&self, node: &str) -> PathBuf {
         Path::new("/var/lib/castrum/local").join(self.id().as_str()).join("here/machine").join(node)
@@ -110,10 +115,7 @@ impl TestCluster {
 
     /// Simulates power loss by killing the node's init process.
     pub fn cut_power(&self, node: &str) {
-        let init = init_pid(&self.machine_dir(node)).expect("a PID 1");
-        let init = rustix::process::Pid::from_raw(init).expect("a valid PID");
-        rustix::process::kill_process(init, rustix::process::Signal::KILL)
-            .expect("the init process is killed");
+        kill_init(&self.machine_dir(node));
         poll_until(TIMEOUT, "the machine to be off", || ok_if(self.machines()[node].1 == PowerState::Off));
     }
 

@@ -63,7 +63,7 @@ pub fn ok_if(condition: bool) -> Result<(), String> {
 
 /// Runs a shell script on this machine with `paths` as its arguments, and returns its stdout. It must succeed.
 #[track_caller]
-pub(super) fn shell(script: &str, paths: &[&Path]) -> String {
+pub fn shell(script: &str, paths: &[&Path]) -> String {
     let output = Command::new("sh").args(["-euc", script, "sh"]).args(paths).output().expect("sh starts");
     assert!(output.status.success(), "`{script}` failed for {paths:?}: {output:?}");
     String::from_utf8_lossy(&output.stdout).into_owned()

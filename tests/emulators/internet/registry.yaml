@@ -1,0 +1,5 @@
+version: 0.1
+log: {level: error}
+storage:
+  filesystem: {rootdirectory: images}
+http: {addr: "127.0.0.1:5000"}

@@ -1,0 +1,51 @@
+//! The masters get certificates from Pebble, and curl judges them.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::internet::{self, Internet, NEIGHBOUR};
+use super::visit;
+use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
+
+const ORDER_TIMEOUT: Duration = Duration::from_mins(2);
+
+pub fn app_has_a_trusted_certificate(world: &TestCluster, internet: &Internet) {
+    poll_until(ORDER_TIMEOUT, "a certificate", || internet.curl("https://shop.example.org/"));
+    assert_eq!([visit(internet), visit(internet)], [1, 2]);
+
+    for (family, client) in [("--ipv4", internet::ADDRESS), ("--ipv6", internet::IPV6_ADDRESS)] {
+        assert_eq!(internet.curl(&format!("{family} https://shop.example.org/peer")).as_deref(), Ok(client));
+    }
+
+    let target =
+        internet.curl("--output /dev/null --write-out %{redirect_url} http://shop.example.org/cart?id=1");
+    assert_eq!(target.as_deref(), Ok("https://shop.example.org/cart?id=1"));
+    world.assert_converged();
+}
+
+pub fn wrong_dns_is_reported(world: &TestCluster, internet: &Internet) {
+    internet.set_records("www.example.org", &internet.addresses(NEIGHBOUR));
+    world.set("software.web.values.hosts", json!(["www.example.org"]));
+    world.apply_ok();
+
+    poll_until(ORDER_TIMEOUT, "`status` to give the CA's reason", || {
+        let status = world.start(&["status"]).wait(SETTLE_TIMEOUT).stdout;
+        if status.contains("www.example.org") && status.contains("refused") { Ok(()) } else { Err(status) }
+    });
+    let without_certificate = internet.curl("--connect-to ::vps.example.org: http://www.example.org/");
+    assert_eq!(without_certificate.as_deref(), Ok("open"));
+
+    internet.set_records("www.example.org", &internet.addresses(1));
+    poll_until(SETTLE_TIMEOUT, "a certificate", || internet.curl("https://www.example.org/"));
+
+    world.remove("software.web.values.hosts");
+    world.apply_ok();
+}
+
+/// The serial number of the app's certificate, which must be valid.
+pub fn serial_number(internet: &Internet) -> Result<String, String> {
+    let chain = internet.curl("--write-out %{certs} https://shop.example.org/")?;
+    let serial = chain.lines().find(|line| line.starts_with("Serial Number:"));
+    Ok(serial.expect(&chain).to_owned())
+}

@@ -1,0 +1,160 @@
+//! Four rented servers on one segment, with both address families. The test's network namespace has no route out. It is
+//! their router, the operator's machine, and the services of `tests/emulators/internet/run.sh`.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+use std::thread;
+
+use castrum_artifacts::Cache;
+use castrum_provider::NetworkSpec;
+use castrum_tests::backups::{self, Bucket, KEY_ID, SECRET};
+
+use crate::world::{ExistingHosts, RunningProcess, SETTLE_TIMEOUT, TestCluster, ok_if, poll_until, shell};
+
+/// The address of the test and of the services.
+pub const ADDRESS: &str = "203.0.113.1";
+pub const IPV6_ADDRESS: &str = "2001:db8::ff";
+pub const VIRTUAL_ADDRESS: &str = "203.0.113.250";
+/// The last host. It is someone else's, until it becomes an agent.
+pub const NEIGHBOUR: usize = 4;
+
+pub struct Internet {
+    pub hosts: ExistingHosts,
+    dir: PathBuf,
+    services: RunningProcess,
+    _bucket: Bucket,
+}
+
+impl Internet {
+    /// Also moves this thread into the namespace, and gives `castrum` the operator's environment.
+    pub fn start(world: &mut TestCluster) -> Self {
+        let hosts = create_hosts(world);
+        hosts.install_packages(1, &["nftables"]);
+        backups::seaweedfs();
+
+        world.isolate_network();
+        let bridge = format!("$(ip -o address show to {ADDRESS} | cut -d' ' -f2)");
+        shell(&format!("ip address add {IPV6_ADDRESS}/64 dev {bridge} nodad"), &[]);
+
+        let names = "acme-v02.api.letsencrypt.org registry.example.org s3.example.org";
+        world.write("internet/hosts/services", &format!("{ADDRESS} {names}\n"));
+        let dir = world.dir().join("internet");
+        let bucket = Bucket::start(hosts.address(1));
+
+        let mut command = Command::new("unshare");
+        command.args([
+            "--pid",
+            "--kill-child",
+            concat!(env!("CARGO_MANIFEST_DIR"), "/emulators/internet/run.sh"),
+        ]);
+        command.arg(bucket.endpoint.trim_start_matches("http://")).current_dir(&dir);
+        let services = RunningProcess::start(command, &dir);
+
+        let mut internet = Self { hosts, dir, services, _bucket: bucket };
+        internet.await_services();
+        for number in 1..=NEIGHBOUR {
+            internet.set_up_host(number);
+        }
+        internet.set_records("shop.example.org", &internet.addresses(1));
+        internet.set_up_operator(world);
+        internet
+    }
+
+    fn await_services(&mut self) {
+        poll_until(SETTLE_TIMEOUT, "the services", || {
+            assert!(!self.services.has_ended(), "{}", self.services.output(-1).tail());
+            ok_if(self.dir.join("ready").exists())
+        });
+    }
+
+    fn set_up_host(&self, number: usize) {
+        let [_, ipv6] = self.addresses(number);
+        self.set_records(&host_name(number), &self.addresses(number));
+
+        let trusted = self.hosts.root(number).join("usr/local/share/ca-certificates/internet.crt");
+        fs::copy(self.dir.join("ca.crt"), trusted).expect("the certificate is copied");
+
+        let script = format!(
+            r"set -e
+            update-ca-certificates
+            install -D -m 600 /home/deploy/.ssh/authorized_keys /root/.ssh/authorized_keys
+            echo 'nameserver {ADDRESS}' >/etc/resolv.conf
+            printf '[Network]\nLinkLocalAddressing=ipv6\nAddress={ipv6}/64\nGateway={ADDRESS}\n' \
+                >/etc/systemd/network/10-cloud-init-eth0.network.d/rented.conf
+            networkctl reload"
+        );
+        self.hosts.exec(number, &script);
+        poll_until(SETTLE_TIMEOUT, "the host's IPv6 address", || {
+            ok_if(self.hosts.exec(number, "ip -6 address show -tentative").contains(&ipv6))
+        });
+    }
+
+    /// The operator has logged in to each host before.
+    fn set_up_operator(&self, world: &mut TestCluster) {
+        let names: Vec<_> = (1..=NEIGHBOUR).map(host_name).collect();
+        world.write(".ssh/known_hosts", &shell(&format!("ssh-keyscan -t ed25519 {}", names.join(" ")), &[]));
+        shell(r#"cp -p "$1/id_ed25519" "$1/.ssh/""#, &[world.dir()]);
+
+        let cache = Cache::default_root().parent().expect("a directory").display().to_string();
+        let variables = [
+            ("HOME", world.dir().display().to_string()),
+            ("XDG_CACHE_HOME", cache),
+            ("SSL_CERT_FILE", self.dir.join("ca.crt").display().to_string()),
+            ("NO_PROXY", "*".to_owned()),
+            ("CASTRUM_BACKUP_CREDENTIALS", format!("{KEY_ID}:{SECRET}")),
+        ];
+        world.environment.extend(variables.map(|(name, value)| (name.to_owned(), value)));
+    }
+
+    /// A host's IPv4 and IPv6 address.
+    pub fn addresses(&self, number: usize) -> [String; 2] {
+        [self.hosts.address(number).to_string(), format!("2001:db8::{number}")]
+    }
+
+    /// Replaces the A and AAAA records of a name.
+    pub fn set_records(&self, name: &str, addresses: &[impl AsRef<str>]) {
+        let lines: Vec<_> =
+            addresses.iter().map(|address| format!("{} {name}\n", address.as_ref())).collect();
+        fs::write(self.dir.join("hosts").join(name), lines.concat()).expect("the file is written");
+    }
+
+    /// Runs curl for at most 5 s, as a visitor who trusts only the ACME server. No argument has a space.
+    pub fn curl(&self, arguments: &str) -> Result<String, String> {
+        let mut curl = Command::new("curl");
+        curl.args("--silent --show-error --fail --noproxy * --max-time 5 --cacert pebble.crt".split(' '));
+        let output = curl.args(arguments.split(' ')).current_dir(&self.dir).output().expect("curl starts");
+
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    }
+
+    /// The ports that nmap finds open from the neighbour, among all of TCP and that of DNS over UDP.
+    pub fn open_ports(&self, address: &str) -> Vec<u16> {
+        let family = if address.contains(':') { "-6" } else { "" };
+        let scan = format!("nmap {family} -n -Pn -T4 --min-rate 20000 -sS -sU -p T:1-65535,U:53 {address}");
+        let report = self.hosts.exec_in_network(NEIGHBOUR, &scan).expect("nmap succeeds");
+
+        let open = report.lines().filter(|line| line.contains(" open "));
+        open.filter_map(|line| line.split_once('/')?.0.parse().ok()).collect()
+    }
+}
+
+pub fn host_name(number: usize) -> String {
+    if number == 1 { "vps.example.org".to_owned() } else { format!("vps{number}.example.org") }
+}
+
+/// The calling thread stays outside the namespace, so that it can still download.
+fn create_hosts(world: &TestCluster) -> ExistingHosts {
+    ExistingHosts::prepare(&world.second_hosts_dir());
+
+    thread::scope(|threads| {
+        let inside = threads.spawn(|| {
+            world.isolate_network();
+            let network =
+                NetworkSpec { nodes: 4, cidr: Some("203.0.113.0/24".to_owned()), ..NetworkSpec::default() };
+            ExistingHosts::create_in(world.dir(), network)
+        });
+        inside.join().expect("the hosts are created")
+    })
+}

@@ -1,0 +1,104 @@
+//! Follows `docs/first-server.md` on an `ssh` host, and grows that cluster. `make test-servers` runs this test.
+
+mod failover;
+mod firewall;
+mod https;
+mod internet;
+mod tutorial;
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until, run_scenarios, scenario, setup, teardown};
+use internet::{Internet, NEIGHBOUR, VIRTUAL_ADDRESS};
+
+#[test]
+fn one_server_grows_into_a_cluster() {
+    let mut world = TestCluster::kubernetes("servers", &[("servers", "master", 1)]);
+    tutorial::fill_caches(&world);
+    let internet = &Internet::start(&mut world);
+
+    run_scenarios(
+        "servers",
+        &world,
+        &[
+            setup("tutorial", &tutorial::follow),
+            scenario("certificate", &|world| https::app_has_a_trusted_certificate(world, internet)),
+            scenario("wrong DNS", &|world| https::wrong_dns_is_reported(world, internet)),
+            scenario("closed ports", &|world| firewall::only_public_ports_answer(world, internet)),
+            scenario("firewall reload", &|world| firewall::reload_opens_nothing(world, internet))
+                .needs(&["closed ports"]),
+            scenario("reboot", &|world| firewall::reboot_opens_nothing(world, internet))
+                .needs(&["closed ports"]),
+            scenario("admin", &|world| firewall::admin_opens_the_api(world, internet)),
+            scenario("three servers", &|world| grow_to_three(world, internet)),
+            scenario("load balancer", &|world| service_sees_its_client(world, internet))
+                .needs(&["three servers"]),
+            scenario("backups", &masters_have_taken_backups),
+            scenario("power cuts", &|world| failover::any_server_may_lose_power(world, internet))
+                .needs(&["three servers"]),
+            scenario("separate agent", &|world| move_workloads_to_an_agent(world, internet))
+                .needs(&["three servers"]),
+            teardown("destroy", &|world| firewall::destroy_removes_the_rules(world, internet)),
+        ],
+    );
+}
+
+/// Adds a row to the app's database, and returns the number of rows.
+fn visit(internet: &Internet) -> u32 {
+    let body = poll_until(SETTLE_TIMEOUT, "the app", || internet.curl("https://shop.example.org/visit"));
+    body.trim().parse().expect(&body)
+}
+
+fn grow_to_three(world: &TestCluster, internet: &Internet) {
+    let visits = visit(internet);
+
+    let machines = [1, 2, 3].map(|number| json!({ "address": internet::host_name(number) }));
+    world.set("groups.servers.machines", json!(machines));
+    world.set("stack.settings.ingress-keepalived.address", json!(VIRTUAL_ADDRESS));
+    world.set("software.web.values.replicas", json!(3));
+    world.run_ok(&["apply", "--yes"]);
+
+    world.await_field("ingress/web", "{.status.loadBalancer.ingress[*].ip}", VIRTUAL_ADDRESS);
+    internet.set_records("shop.example.org", &[VIRTUAL_ADDRESS]);
+    assert!(visit(internet) > visits, "the database lost rows");
+    assert_eq!(internet.open_ports(VIRTUAL_ADDRESS), [22, 80, 443]);
+}
+
+fn service_sees_its_client(world: &TestCluster, internet: &Internet) {
+    world.set("groups.servers.openPorts", json!(["9000/tcp"]));
+    world.apply_ok();
+    world.kubectl_line(
+        r#"expose deployment/web --name=direct --type=LoadBalancer --port=9000 --target-port=8080
+           --overrides={"spec":{"externalTrafficPolicy":"Local"}}"#,
+    );
+    world.await_field("service/direct", "{.status.loadBalancer.ingress[*].ip}", VIRTUAL_ADDRESS);
+
+    let url = format!("http://{VIRTUAL_ADDRESS}:9000/peer");
+    let client = poll_until(Duration::from_mins(1), "the Service", || internet.curl(&url));
+    assert_eq!(client, internet::ADDRESS);
+}
+
+/// No command has asked for a backup. The first ones start about ten minutes after the masters.
+fn masters_have_taken_backups(world: &TestCluster) {
+    poll_until(Duration::from_mins(15), "backups of etcd and the database", || {
+        let list = world.run_ok(&["backup", "list"]).stdout;
+        if list.contains("etcd") && list.contains("data-db-0") { Ok(()) } else { Err(list) }
+    });
+    world.run_ok(&["backup", "verify"]);
+}
+
+fn move_workloads_to_an_agent(world: &TestCluster, internet: &Internet) {
+    let visits = visit(internet);
+
+    let machine = json!({ "address": internet::host_name(NEIGHBOUR) });
+    world.set("groups.workers", json!({ "role": "agent", "machines": [machine] }));
+    world.run_ok(&["apply", "--yes"]);
+    world.run_ok(&["volume", "move", "default/data-db-0", "--to", "workers-1", "--yes"]);
+    world.set("groups.servers.schedulable", json!(false));
+    world.run_ok(&["apply", "--yes"]);
+
+    world.await_field("pod/db-0", "{.spec.nodeName}", "workers-1");
+    assert!(visit(internet) > visits, "the database lost rows");
+}

@@ -1,0 +1,69 @@
+//! Runs the commands and the blueprint of the tutorial as they are written.
+
+use std::fs;
+use std::process::Command;
+
+use castrum_tests::backups::{KEY_ID, SECRET};
+use serde_json::{Value, json};
+
+use crate::world::{APPLY_TIMEOUT, RunningProcess, TestCluster, castrum_binary};
+
+const TUTORIAL: &str = include_str!("../../../docs/first-server.md");
+const README: &str = include_str!("../../../README.md");
+
+/// The contents of a page's code blocks in one language.
+fn blocks<'a>(page: &'a str, language: &str) -> Vec<&'a str> {
+    let fenced = page.split("```").skip(1).step_by(2);
+    fenced.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
+}
+
+#[test]
+fn tutorial_is_short_and_opens_the_readme() {
+    let blueprint = blocks(TUTORIAL, "yaml").concat();
+
+    assert!(blocks(TUTORIAL, "sh").concat().lines().count() <= 3);
+    assert!(blueprint.lines().count() <= 15);
+    assert_eq!(blocks(README, "yaml")[0], blueprint);
+}
+
+/// Downloads what the cluster will need, and leaves the project without a blueprint.
+pub fn fill_caches(world: &TestCluster) {
+    world.set("groups.servers.schedulable", json!(true));
+    world.set("groups.servers.ingress", json!(true));
+    world.set("stack.settings.keepalived.address", json!(super::VIRTUAL_ADDRESS));
+    world.set("software.db.chart", json!("castrum/postgresql"));
+    world.fill_caches();
+
+    crate::world::shell(r#"cd "$1"; rm -rf cluster.yaml castrum.lock .castrum"#, &[world.dir()]);
+}
+
+pub fn follow(world: &TestCluster) {
+    let [init, apply] = blocks(TUTORIAL, "sh")[..] else { panic!("the tutorial has two steps") };
+    let blueprint = blocks(TUTORIAL, "yaml").concat();
+
+    run_in_terminal(world, init);
+    let written = fs::read_to_string(world.blueprint()).expect("a blueprint");
+    let written: Vec<_> = written.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+    assert_eq!(written, blueprint.lines().take(6).collect::<Vec<_>>());
+
+    world.write("cluster.yaml", &blueprint);
+    let printed = run_in_terminal(world, &apply.replace("KEY_ID:SECRET", &format!("{KEY_ID}:{SECRET}")));
+    assert!(printed.contains("letsencrypt.org/repository"), "the plan lacks the CA's terms:\n{printed}");
+
+    // Later scenarios edit the blueprint with `set`.
+    let blueprint: Value = serde_saphyr::from_str(&blueprint).expect("YAML");
+    world.write("cluster.yaml", &format!("{blueprint:#}"));
+}
+
+/// Runs shell commands on a terminal, at which the user types `yes`. Returns what they print.
+fn run_in_terminal(world: &TestCluster, commands: &str) -> String {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", r#"echo yes | PATH="${1%/*}:$PATH" script --quiet --return --command "$0" /dev/null"#]);
+    shell.arg(commands).arg(castrum_binary()).current_dir(world.dir());
+    shell.envs(&world.environment).env_remove("CASTRUM_BACKUP_CREDENTIALS");
+    shell.env("XDG_CONFIG_HOME", world.dir().join("config")).env("SHELL", "/bin/sh").env("TERM", "dumb");
+
+    let ran = RunningProcess::start(shell, world.dir()).wait(APPLY_TIMEOUT);
+    assert_eq!(ran.code, 0, "`{commands}` failed\n{}", ran.tail());
+    ran.stdout
+}
