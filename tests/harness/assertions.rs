@@ -12,12 +12,12 @@ use crate::harness::Harness;
 pub fn converged_summary(harness: &Harness) -> BTreeMap<NodeName, Vec<String>> {
     let desired = harness.desired();
     let line = |name: &ComponentName| format!("{name} healthy");
-    let lines = |role: Role| {
-        let mut names: Vec<_> = desired.role_components[&role].iter().collect();
+    let lines = |kind| {
+        let mut names: Vec<_> = desired.components(kind).iter().collect();
         names.sort();
         names.into_iter().map(line).collect()
     };
-    desired.nodes.iter().map(|(name, node)| (name.clone(), lines(node.role))).collect()
+    desired.nodes.iter().map(|(name, node)| (name.clone(), lines(node.kind()))).collect()
 }
 
 /// Asserts that every declared resource exists once and is healthy, and that no other resource exists.
@@ -51,7 +51,7 @@ pub fn assert_dependency_order(harness: &Harness, events: &[SimEvent]) {
                 for component in components.iter().filter(|c| enabled.insert((node, c))) {
                     for required in renderer.requires(component) {
                         let healthy_nodes = healthy.get(required).cloned().unwrap_or_default();
-                        if renderer.roles(required).contains(&desired.nodes[node].role) {
+                        if renderer.runs_on(required, desired.nodes[node].kind()) {
                             assert!(
                                 healthy_nodes.contains(node),
                                 "{component} was enabled on {node} before {required}"
@@ -98,7 +98,7 @@ pub fn assert_masters_one_at_a_time(harness: &Harness, events: &[SimEvent]) {
 /// `before` lists the nodes that served at the start, and `after` those that may have joined since. A
 /// cordoned node no longer counts as serving.
 pub fn min_serving_nodes(harness: &Harness, role: Role, before: &[&str], after: &[&str]) -> usize {
-    let component_count = harness.desired().role_components[&role].len();
+    let component_count = harness.desired().components(role.into()).len();
     let mut healthy: BTreeMap<NodeName, BTreeSet<ComponentName>> = BTreeMap::new();
     let mut serving: BTreeSet<String> = before.iter().map(|node| (*node).to_owned()).collect();
     let mut fewest = serving.len();

@@ -93,6 +93,7 @@ impl Cluster {
             labels: BTreeMap::new(),
             taints: Vec::new(),
             schedulable: None,
+            ingress: None,
             settings: BTreeMap::new(),
             host: castrum_config::host::HostConfig::default(),
             cloud_init: [].into(),

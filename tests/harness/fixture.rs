@@ -131,7 +131,9 @@ impl PlanFixture {
     /// Removes a component from every node.
     pub fn disable_everywhere(&mut self, component: &str) {
         for node in self.nodes() {
-            if self.desired.role_components[&self.desired.nodes[&node].role]
+            if self
+                .desired
+                .components(self.desired.nodes[&node].kind())
                 .iter()
                 .any(|c| c.as_str() == component)
             {

@@ -93,14 +93,14 @@ impl Blueprint {
             .unwrap_or_default()
     }
 
-    /// The roles of the groups that have nodes, for each CPU architecture other than that of the masters.
-    pub fn other_architectures(&self) -> BTreeMap<Architecture, BTreeSet<Role>> {
-        let mut roles: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    /// The kinds of the declared nodes, for each CPU architecture other than that of the masters.
+    pub fn other_architectures(&self) -> BTreeMap<Architecture, BTreeSet<NodeKind>> {
+        let mut kinds: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for group in self.groups.values().filter(|group| group.count > 0) {
-            roles.entry(group.architecture).or_default().insert(group.role);
+            kinds.entry(group.architecture).or_default().insert(group.kind());
         }
-        roles.remove(&self.master_architecture());
-        roles
+        kinds.remove(&self.master_architecture());
+        kinds
     }
 
     /// The image of a site's groups that choose none.
@@ -169,6 +169,8 @@ pub struct Group {
     pub taints: Vec<String>,
     /// The field as written. [`Group::is_schedulable`] applies the default.
     pub schedulable: Option<bool>,
+    /// The field as written. [`Group::kind`] applies the default.
+    pub ingress: Option<bool>,
     /// Provider-specific settings for the group's machines.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub settings: Settings,
@@ -187,6 +189,35 @@ impl Group {
     /// Whether the group's nodes run ordinary workloads. By default, only private agents do.
     pub fn is_schedulable(&self) -> bool {
         self.schedulable.unwrap_or(self.role == Role::Agent)
+    }
+
+    pub fn kind(&self) -> NodeKind {
+        NodeKind::new(self.role, self.ingress)
+    }
+}
+
+/// The properties of a node that decide which components it runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NodeKind {
+    pub role: Role,
+    /// Whether the node accepts outside traffic. A public agent always does.
+    pub ingress: bool,
+}
+
+impl NodeKind {
+    /// `ingress` is the group's field as written.
+    pub fn new(role: Role, ingress: Option<bool>) -> Self {
+        Self { role, ingress: role == Role::PublicAgent || ingress == Some(true) }
+    }
+
+    pub fn all() -> BTreeSet<Self> {
+        Role::ALL.into_iter().flat_map(|role| [role.into(), Self { role, ingress: true }]).collect()
+    }
+}
+
+impl From<Role> for NodeKind {
+    fn from(role: Role) -> Self {
+        Self::new(role, None)
     }
 }
 

@@ -82,7 +82,7 @@ fn why_unusable(
 ) -> Option<String> {
     let ip = IpAddr::V4(address);
     for (name, group) in blueprint.groups.iter().filter(|(_, group)| group.count > 0) {
-        if component.roles.contains(&group.role)
+        if component.runs_on(group.kind())
             && let Some(cidr) = blueprint.sites.get(&group.site).and_then(|site| site.common_settings().cidr)
             && (address <= cidr.network() || address >= cidr.broadcast())
         {

@@ -32,7 +32,7 @@ use serde_json::{Value, json};
 
 pub use self::version::ComponentVersion;
 use self::version::EMULATION_FILE;
-use crate::blueprint::Blueprint;
+use crate::blueprint::{Blueprint, NodeKind};
 use crate::stack::{CheckTemplate, Component, SharedSecret, Stack, Variables, only_prints_identity};
 use classes::{ClassComponent, ClassInstance, Classes, Identity, Sharing};
 
@@ -67,6 +67,8 @@ pub struct NodeContext<'a> {
     pub labels: &'a BTreeMap<String, String>,
     pub taints: &'a [String],
     pub schedulable: bool,
+    /// Whether the node accepts outside traffic.
+    pub ingress: bool,
     pub disks: &'a [Disk],
     pub instance: Option<&'a CloudInstance>,
     /// Whether the node is behind a load balancer of its provider.
@@ -302,6 +304,11 @@ impl Renderer {
         self.components[name].component.availability.is_some()
     }
 
+    pub fn runs_on(&self, name: &ComponentName, kind: NodeKind) -> bool {
+        self.components[name].component.runs_on(kind)
+    }
+
+    /// The field `roles` of `name`, which is empty for a component with `ingress`.
     pub fn roles(&self, name: &ComponentName) -> &BTreeSet<Role> {
         &self.components[name].component.roles
     }
@@ -436,6 +443,7 @@ impl Renderer {
             labels: &group.labels,
             taints: &group.taints,
             schedulable: group.is_schedulable(),
+            ingress: group.kind().ingress,
             disks: &group.disks,
             instance: None,
             is_load_balanced: true,
@@ -446,7 +454,7 @@ impl Renderer {
         let mut session = self.session(&cluster);
         let first_master = nodes.iter().find(|node| node.role == Role::Master);
         for node in &nodes {
-            for name in self.names().filter(|name| self.roles(name).contains(&node.role)) {
+            for name in self.names().filter(|name| self.runs_on(name, node.kind())) {
                 session.render(name, node)?;
                 if first_master == Some(node) {
                     let expander = self.expander(name, node, &cluster);
@@ -477,7 +485,7 @@ impl Renderer {
 pub struct Session<'a> {
     renderer: &'a Renderer,
     cluster: &'a ClusterContext<'a>,
-    shared: BTreeMap<(ComponentName, Role, Architecture), Rendered>,
+    shared: BTreeMap<(ComponentName, NodeKind, Architecture), Rendered>,
     shared_files: BTreeMap<(ComponentName, Role, Architecture), SharedFiles>,
     classes: Classes,
     /// The results of [`Self::render_sample`], by group.
@@ -496,7 +504,7 @@ impl Session<'_> {
                 _ => self.render_one(name, node),
             };
         }
-        let key = (name.clone(), node.role, node.architecture);
+        let key = (name.clone(), node.kind(), node.architecture);
         if let Some(rendered) = self.shared.get(&key) {
             return Ok(rendered.clone());
         }
@@ -582,7 +590,7 @@ impl Session<'_> {
             classes::insert_placeholders(&mut expander.context.data_mut()["node"]);
         }
 
-        let is_on_node = |required: &&ComponentName| self.renderer.roles(required).contains(&node.role);
+        let is_on_node = |required: &&ComponentName| self.renderer.runs_on(required, node.kind());
         let mut config = expander.files(&component.config)?;
         config.extend(inputs.emulation.clone().map(|text| (EMULATION_FILE.to_owned(), text)));
         Ok(ComponentManifest {
@@ -928,6 +936,7 @@ mod tests {
             labels,
             taints: &[],
             schedulable: true,
+            ingress: false,
             disks: &[],
             instance: None,
             is_load_balanced: true,
@@ -980,6 +989,7 @@ mod tests {
         let labels = BTreeMap::new();
         let nodes = names.iter().zip(0_u8..).map(|(name, number)| NodeContext {
             role: [Role::Master, Role::Agent, Role::PublicAgent][usize::from(number % 3)],
+            ingress: number % 3 == 2,
             address: IpAddr::from([192, 0, 2, number * 2]),
             zone: (number % 2 == 0).then_some("a"),
             instance: (number >= 30).then(|| &instances[usize::from(number)]),
@@ -991,7 +1001,7 @@ mod tests {
 
         let mut session = renderer.session(&cluster);
         for node in &nodes {
-            for name in renderer.names().filter(|name| renderer.roles(name).contains(&node.role)) {
+            for name in renderer.names().filter(|name| renderer.runs_on(name, node.kind())) {
                 let alone = renderer.session(&cluster).render(name, node).unwrap();
                 let shared = session.render(name, node).unwrap();
                 assert_eq!(shared.manifest(), alone.manifest(), "{name} on {}", node.name);
@@ -1096,6 +1106,27 @@ mod tests {
         assert_eq!(changed, ["backup"]);
         let provided = &with["backup"].secrets.as_ref().unwrap().provided;
         assert_eq!(provided["bucket"].reference, "env:CASTRUM_BACKUP_CREDENTIALS");
+    }
+
+    #[test]
+    fn services_cannot_get_the_ports_of_a_master_with_ingress() {
+        let text = "apiVersion: castrum/v1\nname: a\nsites: {a: {provider: ssh}}\n\
+                    groups: {a: {role: master, ingress: true, machines: [{address: 192.0.2.1, port: 2222}]}}";
+        let blueprint = check(&read("a.yaml", text.as_bytes())).unwrap().blueprint;
+        let renderer = renderer(&blueprint, &crate::stacks::files("kubernetes").unwrap()).unwrap();
+        let name = "a-1".parse().unwrap();
+        let labels = BTreeMap::new();
+        let nodes = [NodeContext { role: Role::Master, ingress: true, ..agent(&name, &labels) }];
+        let cluster = ClusterContext::new(&nodes);
+
+        let output = renderer.session(&cluster).render(&"load-balancer".parse().unwrap(), &nodes[0]).unwrap();
+        let settings: Value =
+            serde_saphyr::from_str(&output.manifest().live_config["public-agents.yaml"]).unwrap();
+
+        assert_eq!(settings["nodes"], json!({ "a-1": "192.0.2.1" }));
+        for port in ["22/tcp", "80/tcp", "2222/tcp", "2379/tcp", "6443/tcp", "7443/tcp", "8472/udp"] {
+            assert!(settings["platformPorts"].as_array().unwrap().contains(&json!(port)), "{port}");
+        }
     }
 
     #[test]

@@ -1,8 +1,8 @@
-//! Checks the groups' `taints` and `schedulable` against the stack, which may not support them.
+//! Checks the groups' `taints`, `schedulable` and `ingress` against the stack, which may not support them.
 
 use castrum_model::names::Role;
 
-use crate::blueprint::{Blueprint, Group};
+use crate::blueprint::{Blueprint, Group, NodeKind};
 use crate::document::{Code, Problem};
 use crate::stack::{Stack, container_ranges};
 
@@ -10,10 +10,15 @@ use crate::stack::{Stack, container_ranges};
 pub fn check_scheduling(blueprint: &Blueprint, stack: &Stack) -> Vec<Problem> {
     let variables: Vec<_> = stack.components.values().map(|component| stack.variables(component)).collect();
     let is_read = |field: &str| variables.iter().any(|read| read.contains_node_field(field));
+    let has_ingress = stack.declared_components().any(|(_, component)| component.ingress);
 
     let mut problems = Vec::new();
     for (name, group) in &blueprint.groups {
-        let fields = [("taints", !group.taints.is_empty()), ("schedulable", group.schedulable.is_some())];
+        let fields = [
+            ("taints", !group.taints.is_empty()),
+            ("schedulable", group.schedulable.is_some()),
+            ("ingress", group.kind() != NodeKind::from(group.role) && !has_ingress),
+        ];
         let ignored = fields.into_iter().filter(|(field, is_set)| *is_set && !is_read(field));
         problems.extend(ignored.map(|(field, _)| Problem {
             keys: ["groups", name.as_str(), field].map(str::to_owned).into(),

@@ -39,7 +39,7 @@ use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::blueprint::{Alerts, Blueprint};
+use crate::blueprint::{Alerts, Blueprint, NodeKind};
 
 pub use backup::{BackupScripts, ScriptKind};
 pub use changes::{ChangeClass, Reversibility};
@@ -145,7 +145,11 @@ pub struct Component {
     /// A one-sentence description.
     pub description: String,
     /// The roles whose nodes run the component.
+    #[serde(default)]
     pub roles: BTreeSet<Role>,
+    /// In place of `roles`: the component runs on public agents, and on the groups with `ingress: true`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub ingress: bool,
     /// The setting that enables the component, as `SETTING` or `COMPONENT.SETTING`. If its value is `false`, `none`
     /// or empty, the component is left out and dropped from the `requires` of others. A leading `!` inverts this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -341,7 +345,7 @@ pub enum PortScope {
     Masters,
     /// Every node of the cluster.
     Cluster,
-    /// Clients outside the cluster: the admin zone on masters, and any address on public agents.
+    /// Clients outside the cluster: any address on public agents and for a component with `ingress`, else the admin zone.
     Outside,
 }
 
@@ -406,6 +410,20 @@ impl ServicePort {
 }
 
 impl Component {
+    pub fn runs_on(&self, kind: NodeKind) -> bool {
+        self.roles.contains(&kind.role) || (self.ingress && kind.ingress)
+    }
+
+    /// The roles whose nodes all run the component.
+    pub fn default_roles(&self) -> BTreeSet<Role> {
+        Role::ALL.into_iter().filter(|&role| self.runs_on(role.into())).collect()
+    }
+
+    /// Whether its ports with `from: outside` are open to any address on nodes of `role`, and not only to administrators.
+    pub fn is_public_on(&self, role: Role) -> bool {
+        self.ingress || role == Role::PublicAgent
+    }
+
     /// The paths of all the component's templates, without the partials that they include.
     pub fn template_paths(&self) -> impl Iterator<Item = &String> {
         let files = [&self.config, &self.bootstrap_config, &self.live_config];
@@ -422,9 +440,9 @@ impl Component {
 }
 
 impl Stack {
-    /// The ports of all components that nodes of this role run.
-    pub fn ports(&self, role: Role) -> impl Iterator<Item = &ServicePort> {
-        let components = self.components.values().filter(move |component| component.roles.contains(&role));
+    /// The ports of all components that nodes of this kind run.
+    pub fn ports(&self, kind: NodeKind) -> impl Iterator<Item = &ServicePort> {
+        let components = self.components.values().filter(move |component| component.runs_on(kind));
         components.flat_map(|component| &component.ports)
     }
 
@@ -456,6 +474,7 @@ impl Stack {
             templates::check_references(component, &templates, &document.components, &mut report);
             members::check(component, &mut report);
             check_component(component, &document.components, &mut report);
+            check_ingress(name, &document.components, &mut report);
             upgrade_order::check(name, &document.components, &mut report);
             source::check(component, &document, &mut report);
         }
@@ -491,9 +510,9 @@ impl Stack {
         if findings.is_empty() { Ok(stack) } else { Err(StackError { findings }) }
     }
 
-    /// The components that nodes of `role` run, in boot order.
-    pub fn components_of(&self, role: Role) -> Vec<&ComponentName> {
-        let names = self.components.iter().filter(|(_, c)| c.roles.contains(&role)).map(|(name, _)| name);
+    /// The components that nodes of `kind` run, in boot order.
+    pub fn components_of(&self, kind: NodeKind) -> Vec<&ComponentName> {
+        let names = self.components.iter().filter(|(_, c)| c.runs_on(kind)).map(|(name, _)| name);
         names.sorted_by_key(|name| (self.waves[*name], *name)).collect()
     }
 }
@@ -540,12 +559,38 @@ fn add_component_files(
     if findings.is_empty() { Ok(paths) } else { Err(StackError { findings }) }
 }
 
+/// A component with `ingress` can share a node with any other, so its ports must be unique in the stack.
+fn check_ingress(
+    name: &ComponentName,
+    all: &BTreeMap<ComponentName, Component>,
+    report: &mut impl FnMut(&str),
+) {
+    let component = &all[name];
+    if !component.ingress {
+        return;
+    }
+    if !component.roles.is_empty() {
+        report("has both `roles` and `ingress`; remove one");
+    }
+
+    let own: BTreeSet<Port> = component.ports.iter().filter_map(ServicePort::port).collect();
+    for (other, declared) in all.iter().filter(|(other, _)| *other != name) {
+        if let Some(port) =
+            declared.ports.iter().filter_map(ServicePort::port).find(|port| own.contains(port))
+        {
+            report(&format!(
+                "port {port} also belongs to `{other}`, which can share its node; choose another"
+            ));
+        }
+    }
+}
+
 fn check_component(
     component: &Component,
     all: &BTreeMap<ComponentName, Component>,
     report: &mut impl FnMut(&str),
 ) {
-    if component.roles.is_empty() {
+    if component.roles.is_empty() && !component.ingress {
         report("`roles` is empty, so no node would run the component");
     }
     for required in component.requires.iter().filter(|required| !all.contains_key(*required)) {

@@ -65,7 +65,7 @@ fn compare(
             (Some(status), None) => deployed.add_unknown(status.components.keys()),
             (None, _) if is_before_bootstrap => {}
             (None, _) if has_unobserved_site || observed.resources.contains_key(&node.machine) => {
-                deployed.add_unknown(&desired.role_components[&node.role]);
+                deployed.add_unknown(desired.components(node.kind()));
             }
             (None, _) => {}
         }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use castrum_config::blueprint::{Blueprint, Group, Limits};
+use castrum_config::blueprint::{Blueprint, Group, Limits, NodeKind};
 use castrum_config::open_port::OpenPort;
 use castrum_config::render::{ComponentInputs, NodeContext, RenderError, RenderInputs, Renderer};
 use castrum_config::stack::{ServicePort, Stack, container_ranges};
@@ -26,16 +26,17 @@ use castrum_model::network::{ContainerRange, Port};
 use castrum_model::os::{Architecture, OS_UPDATE_SECONDS};
 use castrum_model::preflight::{Conflict, Platform, Preflight, PreflightCategory};
 use castrum_model::resource::{
-    Capabilities, CloudInstance, Disk, FirewallRule, ListedHost, MachineWarnings, ResourceSpec,
+    Capabilities, CloudInstance, Disk, FirewallRule, ListedHost, MachineSpec, MachineWarnings, ResourceSpec,
 };
 use castrum_model::settings::Settings;
+use itertools::Itertools;
 
 use crate::lock::{
     ClusterRecord, ClusterState, ImageKey, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles,
-    node_ordinals, site_machines, undeclared_hosts,
+    machine_role, node_ordinals, site_machines, undeclared_hosts,
 };
 use crate::observed::{DecommissionStage, Heartbeat, Observed};
-use crate::requirements::{for_role, platform};
+use crate::requirements::{for_kind, platform};
 use infrastructure::{AGENT, Infrastructure};
 
 pub use infrastructure::balancer_name;
@@ -50,10 +51,10 @@ pub struct Desired {
     pub name: ClusterName,
     pub resources: Arc<BTreeMap<ResourcePath, ResourceSpec>>,
     pub nodes: Arc<BTreeMap<NodeName, DesiredNode>>,
-    /// The components that each role runs, in boot order.
-    pub role_components: BTreeMap<Role, Vec<ComponentName>>,
-    /// The requirements that each role's machines must meet before anything is installed.
-    pub preflight: BTreeMap<(Role, Architecture), Arc<Preflight>>,
+    /// The components that each kind of node runs, in boot order.
+    pub components_by_kind: BTreeMap<NodeKind, Vec<ComponentName>>,
+    /// The requirements that the machines of each kind of node must meet before anything is installed.
+    pub preflight: BTreeMap<(NodeKind, Architecture), Arc<Preflight>>,
     /// The address ranges of container networks. No node may have an address in one.
     pub container_ranges: Arc<[ContainerRange]>,
     /// The state from the state file. A run and a forecast advance it with [`ClusterState::apply`].
@@ -159,8 +160,13 @@ impl Desired {
         &self.agents[&self.nodes.get(node).map_or(self.architecture, |node| node.architecture)]
     }
 
+    /// The components that nodes of `kind` run, in boot order.
+    pub fn components(&self, kind: NodeKind) -> &[ComponentName] {
+        &self.components_by_kind[&kind]
+    }
+
     pub fn preflight_of(&self, node: &DesiredNode) -> &Arc<Preflight> {
-        &self.preflight[&(node.role, node.architecture)]
+        &self.preflight[&(node.kind(), node.architecture)]
     }
 
     pub fn masters(&self) -> impl Iterator<Item = (&NodeName, &DesiredNode)> {
@@ -210,12 +216,15 @@ impl Desired {
         self.host_users(path, observed).into_iter().find(|other| !self.resources.contains_key(*other))
     }
 
-    /// Infers an undeclared node's role from its role-exclusive components. Defaults to private agent.
+    /// Infers an undeclared node's role from its role-exclusive components. Defaults to private agent. An agent with
+    /// `ingress: true` runs the same components as a public agent, and counts as one.
     pub(crate) fn infer_role(&self, heartbeat: &Heartbeat) -> Role {
         let renderer = &self.renderer;
         let runs_component_exclusive_to = |role: Role| {
             let known = renderer.names().filter(|name| heartbeat.status.components.contains_key(*name));
-            known.into_iter().any(|name| renderer.roles(name).iter().eq([&role]))
+            known.into_iter().any(|name| {
+                Role::ALL.into_iter().filter(|&other| renderer.runs_on(name, other.into())).eq([role])
+            })
         };
         [Role::Master, Role::PublicAgent]
             .into_iter()
@@ -243,12 +252,16 @@ impl Desired {
         on_host.filter_map(|(path, _)| Some(&observed.resources.get(path)?.path)).collect()
     }
 
-    /// The node's zone, if it has one.
-    pub fn zone_of(&self, node: &DesiredNode) -> Option<&str> {
+    pub fn machine_spec(&self, node: &DesiredNode) -> Option<&MachineSpec> {
         match self.resources.get(&node.machine)? {
-            ResourceSpec::Machine(spec) => spec.zone.as_deref(),
+            ResourceSpec::Machine(spec) => Some(spec),
             _ => None,
         }
+    }
+
+    /// The node's zone, if it has one.
+    pub fn zone_of(&self, node: &DesiredNode) -> Option<&str> {
+        self.machine_spec(node)?.zone.as_deref()
     }
 
     /// Whether the node runs on an SSH host that the blueprint lists.
@@ -269,7 +282,7 @@ impl Desired {
     /// The components that can cordon and drain `node`. A master has none unless it is schedulable.
     pub fn drainable_components(&self, node: &DesiredNode) -> impl Iterator<Item = &ComponentName> {
         let runs_workloads = node.role != Role::Master || node.schedulable;
-        let components = if runs_workloads { self.role_components.get(&node.role) } else { None };
+        let components = if runs_workloads { self.components_by_kind.get(&node.kind()) } else { None };
         components.into_iter().flatten().filter(|name| self.renderer.has_availability(name))
     }
 }
@@ -294,6 +307,8 @@ pub struct DesiredNode {
     pub taints: Vec<String>,
     /// Whether the node runs ordinary workloads.
     pub schedulable: bool,
+    /// The group's field as written. [`DesiredNode::kind`] applies the default of the current role.
+    pub ingress: Option<bool>,
     pub zone: Option<String>,
     pub disks: Vec<Disk>,
     /// Whether the node is behind a load balancer of its provider.
@@ -304,6 +319,10 @@ pub struct DesiredNode {
 }
 
 impl DesiredNode {
+    pub fn kind(&self) -> NodeKind {
+        NodeKind::new(self.role, self.ingress)
+    }
+
     /// The node's template variables.
     pub fn context<'a>(
         &'a self,
@@ -322,6 +341,7 @@ impl DesiredNode {
             labels: &self.labels,
             taints: &self.taints,
             schedulable: self.schedulable,
+            ingress: self.kind().ingress,
             disks: &self.disks,
             instance,
             is_load_balanced: self.is_load_balanced,
@@ -362,6 +382,11 @@ pub enum ResolveError {
          a new group and then remove the old one"
     )]
     ArchitectureChanged { group: GroupName, applied: Architecture },
+    #[error(
+        "running agents cannot move between a cloud's private and public subnets: undo the change of `groups.{group}.ingress`, \
+         and add a new group with that value"
+    )]
+    IngressChanged { group: GroupName },
     #[error("failed to render the stack")]
     Render(#[from] RenderError),
 }
@@ -398,7 +423,12 @@ pub fn resolve(
             if !group.cloud_init.is_empty() && !provider.user_data {
                 return Err(ResolveError::CloudInitUnsupported { group: name.clone() });
             }
-            let is_load_balanced = infrastructure.balancer_spec(group.role).is_some();
+            let applied = record.state.applied_machines().get(name);
+            if applied.is_some_and(|applied| applied.changes_subnet(group, provider)) {
+                return Err(ResolveError::IngressChanged { group: name.clone() });
+            }
+
+            let is_load_balanced = infrastructure.balancer_spec(machine_role(group, provider)).is_some();
             for (ordinal, host) in node_ordinals(&pins.sites, name, group) {
                 resources.extend(infrastructure.machine(name, group, ordinal, host, image));
                 let node_name = NodeName::of(name, ordinal);
@@ -413,6 +443,7 @@ pub fn resolve(
                     labels: group.labels.clone(),
                     taints: group.taints.clone(),
                     schedulable: group.is_schedulable(),
+                    ingress: group.ingress,
                     zone: infrastructure.zone(group, ordinal),
                     disks: group.disks.clone(),
                     is_load_balanced,
@@ -422,10 +453,10 @@ pub fn resolve(
             }
         }
     }
-    let components = |role| (role, stack.components_of(role).into_iter().cloned().collect());
-    let platforms = agents.keys().flat_map(|&architecture| Role::ALL.map(|role| (role, architecture)));
-    let preflight = platforms.map(|(role, architecture)| {
-        ((role, architecture), Arc::new(Preflight::new(for_role(role, architecture, blueprint, stack, pins))))
+    let components = |kind| (kind, stack.components_of(kind).into_iter().cloned().collect());
+    let platforms = NodeKind::all().into_iter().cartesian_product(agents.keys().copied());
+    let preflight = platforms.map(|(kind, architecture)| {
+        ((kind, architecture), Arc::new(Preflight::new(for_kind(kind, architecture, blueprint, stack, pins))))
     });
     let undeclared = pins.sites.keys().flat_map(|site| undeclared_hosts(blueprint, &pins.sites, site));
     let eventually_consistent = capabilities.iter().filter(|(_, provider)| provider.stale_ms > 0);
@@ -435,7 +466,7 @@ pub fn resolve(
         name: blueprint.name.clone(),
         resources: Arc::new(resources),
         nodes: Arc::new(nodes),
-        role_components: Role::ALL.map(components).into(),
+        components_by_kind: NodeKind::all().into_iter().map(components).collect(),
         preflight: preflight.collect(),
         container_ranges: container_ranges(blueprint, stack).into(),
         state: record.state.clone(),
@@ -530,8 +561,8 @@ pub fn listening_ports(
     pins: &Pins,
     site: &SiteName,
 ) -> BTreeMap<ResourcePath, BTreeSet<Port>> {
-    let ports = |role| stack.ports(role).filter_map(ServicePort::port).chain([AGENT]).collect();
-    site_machines(blueprint, &pins.sites, site).map(|(path, group, _)| (path, ports(group.role))).collect()
+    let ports = |kind| stack.ports(kind).filter_map(ServicePort::port).chain([AGENT]).collect();
+    site_machines(blueprint, &pins.sites, site).map(|(path, group, _)| (path, ports(group.kind()))).collect()
 }
 
 /// The inbound traffic that each listed host of a site must allow, by resource path.
@@ -557,9 +588,9 @@ pub fn conflicting_software(
     if blueprint.preflight.ignored.contains(&PreflightCategory::Conflicts) {
         return BTreeMap::new();
     }
-    let conflicts = |role| for_role(role, pins.architecture, blueprint, stack, pins).conflicts;
+    let conflicts = |kind| for_kind(kind, pins.architecture, blueprint, stack, pins).conflicts;
     site_machines(blueprint, &pins.sites, site)
-        .map(|(path, group, _)| (path, conflicts(group.role)))
+        .map(|(path, group, _)| (path, conflicts(group.kind())))
         .collect()
 }
 
@@ -575,7 +606,7 @@ pub fn required_platforms(
     }
     let hosts =
         site_machines(blueprint, &pins.sites, site).filter(|(_, group, _)| !group.machines.is_empty());
-    hosts.map(|(path, group, _)| (path, platform(group.role, group.architecture, stack, pins))).collect()
+    hosts.map(|(path, group, _)| (path, platform(group.kind(), group.architecture, stack, pins))).collect()
 }
 
 fn pinned_image<'a>(pins: &'a Pins, key: &ImageKey) -> Result<&'a str, ResolveError> {

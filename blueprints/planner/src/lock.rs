@@ -23,7 +23,7 @@ pub use applied_config::{
     AppliedConfig, AppliedConfigs, Attribute, IrreversibleChange, IrreversibleChanges, component_configs,
 };
 pub use applied_machines::{MachineConfig, MachineConfigs, machine_configs};
-pub(crate) use applied_machines::{group_zones, inherited_settings};
+pub(crate) use applied_machines::{group_zones, inherited_settings, machine_role};
 pub use hosts::{declared_hosts, declared_nodes, existing_machines, inventory, undeclared_hosts};
 pub(crate) use hosts::{highest_ordinal, node_ordinals, site_machines};
 pub use lifecycle::NodeLifecycle;

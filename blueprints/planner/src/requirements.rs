@@ -1,8 +1,8 @@
-//! Adds up the machine requirements of the components that a role runs.
+//! Adds up the machine requirements of the components that a node runs.
 
 use std::collections::BTreeSet;
 
-use castrum_config::blueprint::Blueprint;
+use castrum_config::blueprint::{Blueprint, NodeKind};
 use castrum_config::stack::{Component, PortScope, Stack};
 use castrum_model::manifest::{STATE_DIR, STORE_DIR};
 use castrum_model::names::{ComponentName, Role};
@@ -18,16 +18,16 @@ mod tests;
 const UNPACK_RATIO: u64 = 4;
 const MIB: u64 = 1 << 20;
 
-/// The machine requirements of `role`.
-pub fn for_role(
-    role: Role,
+/// The machine requirements of `kind`.
+pub fn for_kind(
+    kind: NodeKind,
     architecture: Architecture,
     blueprint: &Blueprint,
     stack: &Stack,
     pins: &Pins,
 ) -> Requirements {
     let ignored = blueprint.preflight.ignored.clone();
-    let platform = Some(platform(role, architecture, stack, pins));
+    let platform = Some(platform(kind, architecture, stack, pins));
     let mut requirements = Requirements { ignored, platform, ..Requirements::default() };
 
     let sites: BTreeSet<_> = blueprint.groups.values().map(|group| &group.site).collect();
@@ -39,10 +39,10 @@ pub fn for_role(
     for (name, component) in &stack.components {
         let bundle = pins.components.get(name).and_then(|locked| locked.bundle.as_ref());
         let size = bundle.map_or(0, |bundle| bundle.size.div_ceil(MIB));
-        let runs = component.roles.contains(&role);
+        let runs = component.runs_on(kind);
 
         // Masters also store the bundles of components that they do not run, to serve them to other nodes.
-        if runs || role == Role::Master {
+        if runs || kind.role == Role::Master {
             add_disk_space(&mut requirements, STATE_DIR, size);
         }
         if runs {
@@ -53,9 +53,9 @@ pub fn for_role(
     requirements
 }
 
-/// The requirements of `role` on a machine's CPU and operating system.
-pub(crate) fn platform(role: Role, architecture: Architecture, stack: &Stack, pins: &Pins) -> Platform {
-    let components = || stack.components.iter().filter(|(_, component)| component.roles.contains(&role));
+/// The requirements of `kind` on a machine's CPU and operating system.
+pub(crate) fn platform(kind: NodeKind, architecture: Architecture, stack: &Stack, pins: &Pins) -> Platform {
+    let components = || stack.components.iter().filter(|(_, component)| component.runs_on(kind));
     let programs = components().flat_map(|(_, component)| component.requirements.programs.iter().cloned());
     Platform {
         architecture,

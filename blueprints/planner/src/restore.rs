@@ -74,7 +74,7 @@ fn must_participate(
 ) -> bool {
     let desired = draft.desired;
     let is_excluded = node_state.node.role == Role::Master && members::excludes(desired, name, node);
-    desired.renderer.roles(name).contains(&node_state.node.role)
+    desired.renderer.runs_on(name, node_state.node.kind())
         && !is_excluded
         && !restores::is_gone(draft, node_state)
 }

@@ -154,7 +154,7 @@ fn validate_reports_each_problem_of_a_release_at_its_line() {
             "`r0.password`",
         ),
         ("{ chart: castrum/app }", "values.image", "The container image"),
-        ("{ chart: castrum/app, values: { image: a, host: a.example.org } }", "values.host", "public-agent"),
+        ("{ chart: castrum/app, values: { image: a, host: a.example.org } }", "values.host", "ingress: true"),
         (
             "{ chart: castrum/app, values: { image: a, replicas: 2, volume: { mountPath: /a, size: 1Gi } } }",
             "values.replicas",

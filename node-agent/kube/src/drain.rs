@@ -14,9 +14,7 @@ use kube::core::Status;
 use kube::{Api, Client, ResourceExt as _};
 use tokio::time::{sleep, timeout};
 
-use crate::api::{
-    self, MergePatch, NodeSpecPatch, PUBLIC_AGENT_LABEL, ignore_race, is_cordoned, node_selector, only,
-};
+use crate::api::{self, MergePatch, NodeSpecPatch, ignore_race, is_cordoned, node_selector, only};
 use crate::controller::list_with;
 use crate::readiness::LEAVING_ANNOTATION;
 use crate::status::describe;
@@ -211,8 +209,8 @@ pub async fn remove(name: &str) -> Result<()> {
     // The cordon tells the role `registration` that the deletion is planned.
     let Some(node) = set_cordon(&nodes, name, Availability::Cordoned).await? else { return Ok(()) };
 
-    // Without its Node, a public agent cannot reach any pod.
-    if node.labels().contains_key(PUBLIC_AGENT_LABEL) {
+    // Without its Node, the ingress cannot reach any pod.
+    if api::is_ingress(&node) {
         set_leaving(&nodes, &node, true).await?;
         sleep(BALANCER_DELAY).await;
     }

@@ -1,4 +1,6 @@
 //! The addresses that Ingresses and `LoadBalancer` Services show in their status.
+//!
+//! The controllers treat every node with `ingress: true` as a public agent.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -9,7 +11,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt as _};
 use serde::Deserialize;
 
-use crate::api::{self, NODE_LABEL, PUBLIC_AGENT_LABEL};
+use crate::api::{self, NODE_LABEL};
 use crate::controller::{Cache, Controller};
 
 /// The blueprint's settings. They reach all masters at once, so that the masters do not overwrite each other's status.
@@ -62,9 +64,10 @@ pub struct PublicAgents(Cache<PublicAgent>);
 
 impl PublicAgents {
     pub fn watch(controller: &Controller, client: &Client) -> Self {
-        Self(controller.watch(Api::all(client.clone()), PUBLIC_AGENT_LABEL, |node: &Node| {
-            Some(PublicAgent {
-                name: node.labels().get(NODE_LABEL)?.clone(),
+        Self(controller.watch(Api::all(client.clone()), "", |node: &Node| {
+            let name = node.labels().get(NODE_LABEL)?;
+            api::is_ingress(node).then(|| PublicAgent {
+                name: name.clone(),
                 external_address: api::address(node, "ExternalIP").map(|address| address.to_string()),
                 is_ready: api::is_node_ready(node),
             })

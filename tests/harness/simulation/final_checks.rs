@@ -78,7 +78,7 @@ impl ScenarioRunner {
             return self.checker.violation("no resource is orphaned or missing", format!("{other:?}"));
         }
         for (node, installed) in harness.world.installed_components() {
-            let desired_components = &desired.role_components[&desired.nodes[&node].role];
+            let desired_components = desired.components(desired.nodes[&node].kind());
             let other: Vec<_> = installed.iter().filter(|name| !desired_components.contains(name)).collect();
             if !other.is_empty() {
                 return self

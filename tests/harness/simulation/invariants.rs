@@ -472,7 +472,9 @@ fn masters(desired: &Desired) -> impl Iterator<Item = &NodeName> {
 fn has_recovered(context: &StepContext<'_>, node: &NodeName, tracked: &TrackedNode) -> bool {
     let Some(role) = context.desired.nodes.get(node).map(|node| node.role) else { return true };
     let is_enabled = |name: &&ComponentName| tracked.enabled.contains(*name);
-    context.desired.role_components[&role]
+    context
+        .desired
+        .components(role.into())
         .iter()
         .filter(is_enabled)
         .all(|name| tracked.healthy.contains(name))

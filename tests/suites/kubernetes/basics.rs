@@ -105,7 +105,7 @@ fn load_balancer_answers_at_the_public_agent(world: &TestCluster) {
     world.exec("public-1", "systemd-run --unit=other --socket-property=ListenStream=2222 /bin/true");
     let cases = [
         ("second", 8080, "port 8080/tcp belongs to the Service default/web"),
-        ("ssh", 22, "port 22/tcp of the public agents belongs to the platform"),
+        ("ssh", 22, "port 22/tcp belongs to the platform"),
         ("taken", 2222, "listens on port 2222/tcp"),
         ("closed", 8081, "do not allow port 8081/tcp"),
     ];

@@ -254,7 +254,7 @@ fn public_agent_reads_only_named_certificates(world: &TestCluster) {
     }
     let await_listed = |is_listed: bool| {
         poll_until(CHANGE_TIMEOUT, "the gateway to follow the Ingress", || {
-            let secrets = as_component(world, "ingress", &["https://127.0.0.1:6445/api/v1/secrets"])?;
+            let secrets = as_component(world, "ingress", &["https://127.0.0.1:6442/api/v1/secrets"])?;
             assert!(!secrets.contains("other-"), "{secrets}");
             ok_if(secrets.contains("\"named\"") == is_listed)
         });

@@ -621,7 +621,7 @@ fn inject(fixture: &mut PlanFixture, problem: &NodeProblem) {
                 .at = at;
         }
         NodeProblem::Unhealthy(_, c) => {
-            let components = &fixture.desired.role_components[&fixture.desired.nodes[&node].role];
+            let components = fixture.desired.components(fixture.desired.nodes[&node].kind());
             let component = components[c % components.len()].to_string();
             fixture.set_phase(node.as_str(), &component, Phase::Failing);
         }

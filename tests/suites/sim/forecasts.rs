@@ -314,7 +314,7 @@ fn assert_plan_is_safe(fixture: &PlanFixture, plan: &Plan) {
     for master in &changed_masters {
         let others = desired.nodes.iter().filter(|(name, n)| n.role == Role::Master && *name != master);
         for (other, _) in others {
-            let is_healthy = desired.role_components[&Role::Master].iter().all(|name| {
+            let is_healthy = desired.components(Role::Master.into()).iter().all(|name| {
                 let observed_node = observed.nodes.get(other);
                 let is_enabled =
                     observed_node.is_some_and(|observed_node| observed_node.enabled.contains(name));

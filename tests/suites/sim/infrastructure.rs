@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use castrum_config::blueprint::Site;
+use castrum_config::blueprint::{NodeKind, Site};
 use castrum_config::open_port::{OpenPort, PortSource};
 use castrum_config::stack::{PortScope, ServicePort};
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
@@ -88,7 +88,8 @@ fn port_range_is_only_opened_in_the_firewall_and_a_repeated_port_is_checked_once
     };
     assert_eq!(balancer.ports, [Port { number: 443, protocol: Protocol::Tcp }]);
     let desired = cluster.desired();
-    let [served] = &desired.preflight[&(Role::PublicAgent, Architecture::Amd64)].requirements.ports[..]
+    let [served] =
+        &desired.preflight[&(NodeKind::from(Role::PublicAgent), Architecture::Amd64)].requirements.ports[..]
     else {
         panic!("one port")
     };

@@ -19,6 +19,7 @@ mod hooks;
 mod hosts;
 mod images;
 mod infrastructure;
+mod ingress_groups;
 mod keys;
 mod kills;
 mod known_failures;

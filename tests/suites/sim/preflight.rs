@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use castrum_config::blueprint::NodeKind;
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::{Digest, Role, Timestamp};
 use castrum_model::os::Architecture;
@@ -16,7 +17,8 @@ fn node_fails_after_three_failed_preflight_attempts() {
     let mut fixture = PlanFixture::converged(&small(2));
     fixture.set_phase("agents-1", "runtime", Phase::Waiting);
     fixture.observed.listening_since = None;
-    let requirements = fixture.desired.preflight[&(Role::Agent, Architecture::Amd64)].digest.clone();
+    let requirements =
+        fixture.desired.preflight[&(NodeKind::from(Role::Agent), Architecture::Amd64)].digest.clone();
     let problem = PreflightFailure {
         category: PreflightCategory::Ports,
         severity: Severity::Error,
@@ -90,7 +92,7 @@ fn report_unreachable_peers(fixture: &mut PlanFixture, reports: &[(&str, &[&str]
     fixture.observed.listening_since = None;
     for (node, peers) in reports {
         let role = fixture.desired.nodes[&name(node)].role;
-        let digest = fixture.desired.preflight[&(role, Architecture::Amd64)].digest.clone();
+        let digest = fixture.desired.preflight[&(NodeKind::from(role), Architecture::Amd64)].digest.clone();
         let problem = |peer: &&str| PreflightFailure {
             category: PreflightCategory::Reach,
             severity: Severity::Error,

@@ -53,7 +53,7 @@ fn outages(harness: &Harness, from: usize) -> Vec<(NodeName, Timestamp, Timestam
                 let components = healthy.entry(event.node.clone()).or_default();
                 components.insert(component.to_string());
                 let role = desired.nodes[&event.node].role;
-                if components.len() == desired.role_components[&role].len()
+                if components.len() == desired.components(role.into()).len()
                     && let Some(outage) = all
                         .iter_mut()
                         .find(|(node, _, until)| *node == event.node && *until == Timestamp(u64::MAX))

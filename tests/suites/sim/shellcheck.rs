@@ -47,6 +47,7 @@ fn rendered_scripts(mut stack: Stack, blueprint: &str) -> BTreeMap<String, Strin
         labels: &BTreeMap::new(),
         taints: &[],
         schedulable: true,
+        ingress: false,
         disks: &[],
         instance: None,
         is_load_balanced: true,

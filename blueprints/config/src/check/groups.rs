@@ -173,6 +173,7 @@ impl Validator<'_> {
             labels: group.labels.clone(),
             taints: group.taints.clone(),
             schedulable: group.schedulable,
+            ingress: group.ingress,
             settings: group.settings.clone(),
             host: self.site(group)?.host.merged_with(&group.host),
             cloud_init: group.cloud_init.clone(),

@@ -56,13 +56,19 @@ impl Validator<'_> {
             );
         }
 
+        if group.role == Some(Role::PublicAgent) && group.ingress == Some(false) {
+            let path = steps!["groups", group.name.as_str(), "ingress"];
+            let hint = "remove `ingress`, or use `role: agent`";
+            self.error(Code::Conflict, path, "public agents always accept outside traffic", hint);
+        }
+
         let has_firewall = !lists_hosts && provider != "local";
         let has_public_port = group.open_ports.iter().flatten().any(OpenPort::is_public);
-        if has_firewall && has_public_port && group.role == Some(Role::Agent) {
+        if has_firewall && has_public_port && group.role == Some(Role::Agent) && group.ingress != Some(true) {
             self.warn(
                 steps!["groups", group.name.as_str(), "openPorts"],
                 "private agents have no public address, so these ports are only reachable inside the site",
-                "add a source, as in `9100/tcp from cluster`, or open the ports on a group with `role: public-agent`",
+                "add a source, as in `9100/tcp from cluster`, or open the ports on a group with `ingress: true`",
             );
         }
     }

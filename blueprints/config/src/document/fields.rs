@@ -423,6 +423,14 @@ static GROUP: Record = Record {
             example: "true",
         },
         Field {
+            key: "ingress",
+            shape: Shape::Boolean,
+            presence: Presence::Optional("only public agents accept outside traffic"),
+            description: "Whether the nodes accept outside traffic, for Ingresses and LoadBalancer Services. In a \
+                 cloud, it cannot change for running agents.",
+            example: "true",
+        },
+        Field {
             key: "settings",
             shape: SETTINGS,
             presence: Presence::Default("{}"),

@@ -290,6 +290,7 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("groups.NAME.openPorts", "count: 3", "count: 3, openPorts: [1/udp]"),
         ("groups.NAME.labels", "count: 3", "count: 3, labels: { a: b }"),
         ("groups.NAME.taints", "count: 3", "count: 3, taints: [\"a:NoSchedule\"]"),
+        ("groups.NAME.ingress", "count: 3", "count: 3, ingress: true"),
         ("groups.NAME.schedulable", "count: 3", "count: 3, schedulable: true"),
         ("groups.NAME.settings", "count: 3", "count: 3, settings: { a: b }"),
         ("groups.NAME.host.proxy.http", "count: 3", "count: 3, host: { proxy: { http: \"http://p\" } }"),

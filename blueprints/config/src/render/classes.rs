@@ -8,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use castrum_model::manifest::ComponentManifest;
-use castrum_model::names::{ComponentName, Digest, Role};
+use castrum_model::names::{ComponentName, Digest};
 use castrum_model::os::Architecture;
 use castrum_model::resource::Disk;
 use serde_json::Value;
 
 use super::{Content, NodeContext, Rendered};
+use crate::blueprint::NodeKind;
 
 /// The fields of the variable `node` that make up its identity, each with its placeholder. Unicode reserves these
 /// noncharacters for a program's internal use.
@@ -85,7 +86,7 @@ impl Classes {
 /// All template variables of a node of one group, except its identity.
 #[derive(Debug)]
 struct Class {
-    role: Role,
+    kind: NodeKind,
     architecture: Architecture,
     site: String,
     zone: String,
@@ -101,7 +102,7 @@ struct Class {
 impl Class {
     fn of(node: &NodeContext<'_>) -> Self {
         Self {
-            role: node.role,
+            kind: node.kind(),
             architecture: node.architecture,
             site: node.site.to_owned(),
             zone: node.effective_zone().to_owned(),
@@ -123,7 +124,8 @@ impl Class {
             group: _,
             zone: _,
             instance: _,
-            role,
+            role: _,
+            ingress: _,
             architecture,
             site,
             labels,
@@ -133,7 +135,7 @@ impl Class {
             is_load_balanced,
         } = *node;
 
-        self.role == role
+        self.kind == node.kind()
             && self.architecture == architecture
             && self.site == site
             && self.zone == node.effective_zone()

@@ -1,15 +1,18 @@
 //! The template variables. `docs/extending/writing-a-stack.md` describes them.
 
+use std::collections::BTreeSet;
+
 use castrum_model::manifest::{ACTIVE_DIR, BOOTSTRAP_CONFIG_DIR, LIVE_CONFIG_DIR, PKI_DIR};
 use castrum_model::names::ComponentName;
+use castrum_model::network::{AGENT_PORT, Port, Protocol};
 use castrum_model::os::Architecture;
 use castrum_model::resource::Disk;
 use castrum_model::secrets::SECRETS_DIR;
 use serde_json::{Map, Value, json};
 
 use super::{ClusterContext, NodeContext, PreparedComponent, RenderInputs};
-use crate::blueprint::{Blueprint, Group};
-use crate::stack::{Stack, Variables};
+use crate::blueprint::{Blueprint, Group, NodeKind};
+use crate::stack::{PortScope, Stack, Variables};
 
 /// The variables of the component `name` that depend only on a node's architecture. `components` has only the entries in `read`,
 /// because Handlebars copies all variables for each partial.
@@ -46,7 +49,7 @@ pub(super) fn constants(
         "cluster": { "id": inputs.cluster, "name": inputs.name },
         "component": name,
         "components": components,
-        "groups": read.contains("groups").then(|| groups(blueprint)),
+        "groups": read.contains("groups").then(|| groups(blueprint, stack)),
         "settings": stack.settings(name.as_str(), config),
         "store": store(name),
         "config": format!("{ACTIVE_DIR}/{name}/config"),
@@ -58,12 +61,31 @@ pub(super) fn constants(
     })
 }
 
-fn groups(blueprint: &Blueprint) -> Value {
+fn groups(blueprint: &Blueprint, stack: &Stack) -> Value {
     let value = |group: &Group| {
         let open_ports: Vec<_> = group.open_ports.iter().map(|open| open.port.to_string()).collect();
-        json!({ "role": group.role, "schedulable": group.is_schedulable(), "openPorts": open_ports })
+        json!({
+            "role": group.role,
+            "schedulable": group.is_schedulable(),
+            "ingress": group.kind().ingress,
+            "openPorts": open_ports,
+            "platformPorts": platform_ports(group, stack),
+        })
     };
     blueprint.groups.iter().map(|(name, group)| (name.as_str(), value(group))).collect()
+}
+
+/// The single ports on which other machines reach SSH, the node agent and the components of the group's nodes.
+fn platform_ports(group: &Group, stack: &Stack) -> BTreeSet<String> {
+    let ssh = group.machines.iter().filter_map(|host| host.ssh()?.port);
+    let own = ssh.chain([22, AGENT_PORT]).map(|number| Port { number, protocol: Protocol::Tcp });
+
+    // An add-on's port is a range of one.
+    let declared = stack
+        .ports(group.kind())
+        .filter(|port| port.from != PortScope::Node && port.range().last == port.number)
+        .map(|port| Port { number: port.number, protocol: port.protocol });
+    own.chain(declared).map(|port| port.to_string()).collect()
 }
 
 /// The variables of the component `name` on `node`, except `nodes`.
@@ -90,6 +112,10 @@ pub(super) fn for_node(
 }
 
 impl NodeContext<'_> {
+    pub fn kind(&self) -> NodeKind {
+        NodeKind { role: self.role, ingress: self.ingress }
+    }
+
     pub(super) fn registered_name(&self) -> &str {
         let required_name = self.instance.and_then(|instance| instance.node_name.as_deref());
         required_name.unwrap_or(self.name.as_str())
@@ -120,6 +146,7 @@ impl NodeContext<'_> {
             "labels": self.labels,
             "taints": self.taints,
             "schedulable": self.schedulable,
+            "ingress": self.ingress,
             "disks": self.disks.iter().map(disk).collect::<Value>(),
         })
     }

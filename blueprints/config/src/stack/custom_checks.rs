@@ -48,7 +48,7 @@ impl Stack {
     }
 
     fn custom_check_component(&self, name: &str, check: &CustomCheck) -> Component {
-        let everywhere = |component: &Component| check.roles.is_subset(&component.roles);
+        let everywhere = |component: &Component| check.roles.is_subset(&component.default_roles());
         let requires = self.components.iter().filter(|(_, component)| everywhere(component));
         let file =
             FileSource { path: custom_check_file(name), target: SCRIPT_NAME.to_owned(), executable: true };

@@ -13,7 +13,7 @@ use castrum_model::settings::plain_text;
 
 use super::units::TASK_UNIT_PATH;
 use super::{Category, CheckTemplate, Component, RestartTriggers, Stack, StackError, container_ranges};
-use crate::blueprint::Blueprint;
+use crate::blueprint::{Blueprint, NodeKind};
 use crate::host::{COMPONENT as NAME, HostConfig};
 use crate::host_variables::lowest_mtu;
 
@@ -49,7 +49,7 @@ impl Stack {
             ));
         }
         for (name, group) in &blueprint.groups {
-            let conflicts = [group.host.file_conflicts(), self.sysctl_conflicts(&group.host, group.role)];
+            let conflicts = [group.host.file_conflicts(), self.sysctl_conflicts(&group.host, group.kind())];
             findings.extend(conflicts.concat().iter().map(|conflict| format!("group `{name}`: {conflict}")));
         }
 
@@ -105,13 +105,12 @@ impl Stack {
         if findings.is_empty() { Ok(self) } else { Err(StackError { findings }) }
     }
 
-    /// Describes each sysctl of `host` that contradicts a component of the nodes with `role`.
-    fn sysctl_conflicts(&self, host: &HostConfig, role: Role) -> Vec<String> {
+    /// Describes each sysctl of `host` that contradicts a component of the nodes of `kind`.
+    fn sysctl_conflicts(&self, host: &HostConfig, kind: NodeKind) -> Vec<String> {
         let mut conflicts = Vec::new();
         for (key, value) in &host.sysctls {
             let value = plain_text(value);
-            let mut components =
-                self.components.iter().filter(|(_, component)| component.roles.contains(&role));
+            let mut components = self.components.iter().filter(|(_, component)| component.runs_on(kind));
             conflicts.extend(components.find_map(|(name, component)| {
                 let needed = unmet_sysctl(component, key, &value)?;
                 Some(format!(

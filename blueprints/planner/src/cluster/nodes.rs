@@ -279,7 +279,7 @@ pub(crate) fn last_enabled_components<'a>(
         |heartbeat: &&Heartbeat| machine.is_none_or(|machine| heartbeat.at >= machine.created_at);
     let last = observed.heartbeat.as_ref().filter(is_current);
     let was_reported = |name: &ComponentName| component_status(last, name).is_some();
-    let components = draft.desired.role_components[&node_state.node.role].iter();
+    let components = draft.desired.components(node_state.node.kind()).iter();
     let enabled: Vec<_> =
         components.filter(|name| observed.enabled.contains(*name) || was_reported(name)).collect();
     (!enabled.is_empty()).then_some(enabled)

@@ -49,7 +49,7 @@ impl<'a> ClusterReadiness<'a> {
             desired.renderer.names().map(|name| (name, InstanceCounts::default())).collect();
         for (node, node_state) in node_states {
             let is_master = node_state.node.role == Role::Master;
-            for name in &desired.role_components[&node_state.node.role] {
+            for name in desired.components(node_state.node.kind()) {
                 // A master that is not a member yet does not count towards the quorum size.
                 let list = || members::member_list(desired, name);
                 if is_master && list().is_some_and(|list| !list.members.contains_key(*node)) {
@@ -136,7 +136,7 @@ pub(crate) fn dependency_wait_reason(
     }
 
     for required in renderer.requires(name) {
-        let here = renderer.roles(required).contains(&live.node_state.node.role);
+        let here = renderer.runs_on(required, live.node_state.node.kind());
         if here && !members::is_healthy(Some(live.heartbeat), required) {
             return Some(WaitReason::LocalDependency {
                 component: required.clone(),

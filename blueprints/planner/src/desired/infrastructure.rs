@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_config::blueprint::{Blueprint, Group, Site};
 use castrum_config::open_port::PortSource;
-use castrum_config::stack::{PortScope, ServicePort, Stack};
+use castrum_config::stack::{Component, PortScope, ServicePort, Stack};
 use castrum_model::names::{Digest, GroupName, NodeName, ResourceKind, ResourcePath, Role, SiteName};
 use castrum_model::network::{AGENT_PORT, Port, PortRange, Protocol};
 use castrum_model::resource::{
@@ -16,7 +16,7 @@ use castrum_model::resource::{
 };
 
 use super::ResolveError;
-use crate::lock::{group_zones, inherited_settings};
+use crate::lock::{group_zones, inherited_settings, machine_role};
 
 // The names of the resources that exist once per site.
 const NETWORK: &str = "nodes";
@@ -143,7 +143,21 @@ impl<'a> Infrastructure<'a> {
     }
 
     fn has_role(&self, role: Role) -> bool {
-        self.blueprint.populated_groups(self.site).any(|group| group.role == role)
+        self.blueprint.populated_groups(self.site).any(|group| self.role_of(group) == role)
+    }
+
+    fn role_of(&self, group: &Group) -> Role {
+        machine_role(group, self.capabilities)
+    }
+
+    fn groups_with(&self, role: Role) -> Vec<&'a Group> {
+        self.groups().map(|(_, group)| group).filter(|group| self.role_of(group) == role).collect()
+    }
+
+    /// The components that any of `groups` runs.
+    fn components_of(&self, groups: &[&Group]) -> Vec<&'a Component> {
+        let all = self.stack.components.values();
+        all.filter(|component| groups.iter().any(|group| component.runs_on(group.kind()))).collect()
     }
 
     /// All resources except machines and their volumes and addresses.
@@ -183,13 +197,11 @@ impl<'a> Infrastructure<'a> {
 
     fn firewall(&self) -> FirewallSpec {
         let roles = Role::ALL.into_iter().filter(|role| self.has_role(*role));
-        let groups: Vec<_> = self.groups().map(|(_, group)| group).collect();
-        let rules: BTreeSet<_> = roles.flat_map(|role| self.rules(role, &groups)).collect();
+        let rules: BTreeSet<_> = roles.flat_map(|role| self.rules(role, &self.groups_with(role))).collect();
         FirewallSpec { network: self.reference(ResourceKind::Network, NETWORK), rules: merge_ranges(rules) }
     }
 
-    /// The firewall rules for a role's nodes. Ports that a component exposes externally are open to administrators, or to
-    /// the internet on public agents. The `groups` with that role add their `openPorts`.
+    /// The firewall rules for `groups`, whose machines have the role `to`: the ports of their components, and their `openPorts`.
     fn rules(&self, to: Role, groups: &[&Group]) -> Vec<FirewallRule> {
         let mut rules = Vec::new();
         let mut allow = |ports: PortRange, sources: &[TrafficSource]| {
@@ -201,26 +213,31 @@ impl<'a> Infrastructure<'a> {
 
         allow(SSH.into(), &[TrafficSource::Admin]);
         allow(AGENT.into(), &nodes);
-        match to {
-            Role::Master => allow(AGENT.into(), &[TrafficSource::Admin]),
-            // Private agents have no public address, so SSH goes through a master.
-            Role::Agent => allow(SSH.into(), &masters),
-            Role::PublicAgent => {}
-        }
-
-        for port in self.stack.ports(to) {
-            match port.from {
-                PortScope::Node => {}
-                PortScope::Masters => allow(port.range(), &masters),
-                PortScope::Cluster => allow(port.range(), &nodes),
-                PortScope::Outside if to == Role::PublicAgent => {
-                    allow(port.range(), &[TrafficSource::Anywhere]);
-                }
-                PortScope::Outside => allow(port.range(), &[TrafficSource::Admin]),
+        for group in groups {
+            match group.role {
+                Role::Master => allow(AGENT.into(), &[TrafficSource::Admin]),
+                // SSH to an agent without a public address goes through a master.
+                Role::Agent => allow(SSH.into(), &masters),
+                Role::PublicAgent => {}
             }
         }
 
-        for open in groups.iter().filter(|group| group.role == to).flat_map(|group| &group.open_ports) {
+        for component in self.components_of(groups) {
+            let is_public = groups
+                .iter()
+                .any(|group| component.runs_on(group.kind()) && component.is_public_on(group.role));
+            for port in &component.ports {
+                match port.from {
+                    PortScope::Node => {}
+                    PortScope::Masters => allow(port.range(), &masters),
+                    PortScope::Cluster => allow(port.range(), &nodes),
+                    PortScope::Outside if is_public => allow(port.range(), &[TrafficSource::Anywhere]),
+                    PortScope::Outside => allow(port.range(), &[TrafficSource::Admin]),
+                }
+            }
+        }
+
+        for open in groups.iter().flat_map(|group| &group.open_ports) {
             let ports = open.port.into();
             match &open.from {
                 PortSource::Anywhere => allow(ports, &[TrafficSource::Anywhere]),
@@ -247,15 +264,12 @@ impl<'a> Infrastructure<'a> {
         {
             return BTreeSet::new();
         }
-        self.groups()
-            .filter(|(_, group)| group.role == role)
-            .flat_map(|(_, group)| self.open_ports(group))
-            .collect()
+        self.groups_with(role).into_iter().flat_map(|group| self.open_ports(group)).collect()
     }
 
     /// The ports of a group's nodes that are reachable from outside: those of the stack and those that the group adds.
     fn open_ports(&self, group: &Group) -> BTreeSet<Port> {
-        let external = self.stack.ports(group.role).filter(|port| port.from == PortScope::Outside);
+        let external = self.stack.ports(group.kind()).filter(|port| port.from == PortScope::Outside);
         let added = group.open_ports.iter().filter(|open| open.is_public()).map(|open| open.port);
         external.filter_map(ServicePort::port).chain(added).collect()
     }
@@ -270,9 +284,11 @@ impl<'a> Infrastructure<'a> {
         if ports.is_empty() {
             return None;
         }
-        let health_checks = self.stack.ports(role).filter_map(|declared| {
-            Some(PortHealthCheck { port: declared.port()?, check: declared.health_check.clone()? })
-        });
+        let components = self.components_of(&self.groups_with(role));
+        let health_checks =
+            components.into_iter().flat_map(|component| &component.ports).filter_map(|declared| {
+                Some(PortHealthCheck { port: declared.port()?, check: declared.health_check.clone()? })
+            });
         Some(LoadBalancerSpec {
             network: self.reference(ResourceKind::Network, NETWORK),
             firewall: self.reference(ResourceKind::Firewall, FIREWALL),
@@ -306,11 +322,11 @@ impl<'a> Infrastructure<'a> {
         }
 
         // A load balancer forwards the ports of the whole role, so a change in any of its groups updates this machine.
-        let open_ports = &self.open_ports(group) | &self.balanced_ports(group.role);
+        let open_ports = &self.open_ports(group) | &self.balanced_ports(self.role_of(group));
         let spec = MachineSpec {
             architecture: group.architecture,
             node: node.clone(),
-            role: group.role,
+            role: self.role_of(group),
             size: group.size,
             disks: group.disks.clone(),
             zone,
@@ -346,7 +362,7 @@ impl<'a> Infrastructure<'a> {
             firewall,
             address: if is_master { self.reference(ResourceKind::Address, node.as_str()) } else { None },
             volumes,
-            balancer: self.balancer(group.role).map(|(name, _)| name),
+            balancer: self.balancer(self.role_of(group)).map(|(name, _)| name),
         }
     }
 }

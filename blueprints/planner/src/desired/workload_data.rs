@@ -22,7 +22,7 @@ impl WorkloadData {
             let exempt = blueprint.groups.iter().filter(|(_, group)| {
                 // An agent that is no longer schedulable may still hold data.
                 let has_workloads = group.role == Role::Agent || group.is_schedulable();
-                !has_workloads || !component.roles.contains(&group.role)
+                !has_workloads || !component.runs_on(group.kind())
             });
             Some((description, exempt.map(|(name, _)| name.clone()).collect()))
         });

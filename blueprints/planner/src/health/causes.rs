@@ -282,10 +282,13 @@ impl<'a> Analysis<'a> {
 
     fn examine_component(&self, component: &'a ComponentName, found: &mut Findings<'a>) {
         let requires = self.desired.renderer.requires(component);
-        let roles = self.desired.renderer.roles(component);
+        let renderer = &self.desired.renderer;
         let outage = requires.iter().chain([component]).find_map(|name| found.outages.get(name).copied());
-        let nodes =
-            self.health.nodes.iter().filter(|(name, _)| roles.contains(&self.desired.nodes[*name].role));
+        let nodes = self
+            .health
+            .nodes
+            .iter()
+            .filter(|(name, _)| renderer.runs_on(component, self.desired.nodes[*name].kind()));
 
         let mut likely_cause = None;
         let mut works_somewhere = false;

@@ -275,7 +275,7 @@ fn component_problems(desired: &Desired, node: &DesiredNode, heartbeat: &Heartbe
         phase: Some(status.phase),
         cause: cause(&desired.renderer, name, status),
     });
-    let expected = desired.role_components.get(&node.role).into_iter().flatten();
+    let expected = desired.components(node.kind()).iter();
     let missing = expected.filter(|name| !reported.contains_key(*name));
     let missing = missing.map(|name| ComponentProblem { component: name.clone(), phase: None, cause: None });
 

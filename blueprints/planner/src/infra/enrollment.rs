@@ -96,7 +96,7 @@ fn role_conflict(
         renderer.names().any(|known| known == name) && renderer.requires(name).contains(store)
     };
     stores.iter().find_map(|&store| {
-        let should_run = renderer.roles(store).contains(&node.role);
+        let should_run = renderer.runs_on(store, node.kind());
         let is_member = running.contains_key(store);
         let conflicts = if is_member {
             !should_run

@@ -184,7 +184,7 @@ fn component_config(
     };
 
     AppliedConfig {
-        roles: component.roles.clone(),
+        roles: component.default_roles(),
         quorum: component.quorum,
         versions: versions(component, pins, name),
         bundle: pins.components.get(name).and_then(|locked| Some(locked.bundle.as_ref()?.digest.clone())),
@@ -223,18 +223,19 @@ fn inputs(
         inputs.extend(settings.chain([enabled]).filter(|(variable, _)| read.contains(variable)));
     }
 
-    let is_visible = |role: Role| {
-        component.roles.contains(&role)
+    let is_visible = |group: &Group| {
+        component.runs_on(group.kind())
             || read.contains("nodes")
             || read.contains("groups")
-            || (role == Role::Master && read.contains("masters"))
+            || (group.role == Role::Master && read.contains("masters"))
     };
-    for (group_name, group) in groups.iter().filter(|(_, group)| is_visible(group.role)) {
+    for (group_name, group) in groups.iter().filter(|(_, group)| is_visible(group)) {
         let fields = [
             ("labels", json!(group.labels)),
             ("openPorts", json!(group.open_ports.iter().map(ToString::to_string).collect::<Vec<_>>())),
             ("taints", json!(group.taints)),
             ("schedulable", json!(group.is_schedulable())),
+            ("ingress", json!(group.kind().ingress)),
         ];
         let fields = fields.into_iter().filter(|(field, _)| read.contains_node_field(field));
         inputs.extend(fields.map(|(field, value)| (format!("groups.{group_name}.{field}"), value)));

@@ -6,11 +6,14 @@
 use std::collections::BTreeMap;
 
 use castrum_config::blueprint::{Blueprint, Group};
-use castrum_model::names::{Digest, GroupName, Role, SiteName};
+use castrum_model::names::{Digest, GroupName, ResourceKind, Role, SiteName};
 use castrum_model::os::{Architecture, unrecorded_release};
 use castrum_model::resource::{Capabilities, MachineSettings};
 use castrum_model::settings::Settings;
 use serde::{Deserialize, Serialize};
+
+/// The machine setting of agents that a cloud places like public agents.
+const INGRESS_SETTING: &str = "ingress";
 
 /// The machine configuration of a group.
 #[serde_with::skip_serializing_none]
@@ -85,12 +88,23 @@ pub fn machine_configs(
 /// The site's settings for a group's machines, without those that the group overrides. The digest of the group's
 /// `cloudInit` is one of them, because it also applies only when a machine is created.
 pub(crate) fn inherited_settings(group: &Group, provider: &Capabilities) -> MachineSettings {
-    let mut settings = provider.machine_settings.get(&group.role).cloned().unwrap_or_default();
+    let role = machine_role(group, provider);
+    let mut settings = provider.machine_settings.get(&role).cloned().unwrap_or_default();
     settings.retain(|name, _| !group.settings.contains_key(name));
     if !group.cloud_init.is_empty() {
         settings.insert("cloudInit".to_owned(), Digest::of_json(&group.cloud_init).short().to_owned());
     }
+    if role != group.role {
+        settings.insert(INGRESS_SETTING.to_owned(), "true".to_owned());
+    }
     settings
+}
+
+/// The role by which the provider places a group's machines. In a cloud, an agent that accepts outside traffic needs the
+/// subnet, the firewall rules and the load balancer of a public agent.
+pub(crate) fn machine_role(group: &Group, provider: &Capabilities) -> Role {
+    let is_cloud = provider.kinds.contains(&ResourceKind::Firewall);
+    if is_cloud && group.role == Role::Agent && group.kind().ingress { Role::PublicAgent } else { group.role }
 }
 
 /// The zones over which a group's machines are spread: its own, or else those of the provider.
@@ -103,6 +117,14 @@ pub(crate) fn group_zones(group: &Group, provider: &Capabilities) -> Vec<String>
 }
 
 impl MachineConfig {
+    /// Whether the `ingress` of `group` would move these machines to another subnet. Until their replacement, they would
+    /// have no firewall rules.
+    pub(crate) fn changes_subnet(&self, group: &Group, provider: &Capabilities) -> bool {
+        let stays = self.count > 0 && self.site == group.site && self.role == Some(group.role);
+        let is_public = machine_role(group, provider) != group.role;
+        stays && self.settings.contains_key(INGRESS_SETTING) != is_public
+    }
+
     /// Clears the properties that Castrum does not control on listed hosts.
     pub(crate) fn for_existing_hosts(self) -> Self {
         Self {

@@ -22,7 +22,7 @@ pub(super) fn enabled_components<'a>(
 ) -> Vec<&'a ComponentName> {
     let desired = draft.desired;
     let mut enabled = Vec::new();
-    for name in &desired.role_components[&live.node_state.node.role] {
+    for name in desired.components(live.node_state.node.kind()) {
         if nodes::is_enabled(live.node_state, name) {
             enabled.push(name);
             continue;

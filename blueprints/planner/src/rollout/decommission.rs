@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_config::blueprint::NodeKind;
 use castrum_model::availability::DecommissionStep;
 use castrum_model::names::{NodeName, ResourcePath, Role, Timestamp};
 use castrum_model::resource::PowerState;
@@ -197,16 +198,26 @@ impl<'n, 'a> NewNodes<'n, 'a> {
         Self { desired, observed, node_states, progress, progressing: draft.progressing_nodes() }
     }
 
-    /// The nodes of `role` that are not serving yet, and whose machine is missing or was created after
+    /// The successors for `role` that are not serving yet, and whose machine is missing or was created after
     /// `since`. An older node never counts as new, even if it is unhealthy.
     pub(crate) fn in_role(&self, role: Role, since: Timestamp) -> BTreeSet<&'a NodeName> {
         let is_new = |node_state: &NodeState<'_>| {
             let machine = self.observed.machine(&node_state.node.machine);
             machine.is_none_or(|machine| machine.created_at > since && !self.has_served(node_state))
         };
-        let in_role = self.node_states.iter().filter(|(_, node_state)| node_state.node.next_role == role);
-        let awaited = in_role.filter(|(_, state)| state.node.role != role || is_new(state));
+        let in_role =
+            self.node_states.iter().filter(|(_, node_state)| self.takes_over(node_state.node, role));
+        let awaited = in_role.filter(|(_, state)| state.node.role != state.node.next_role || is_new(state));
         awaited.map(|(name, _)| *name).collect()
+    }
+
+    /// Whether `node` takes over traffic or workloads from a departing node with the inferred `role`.
+    fn takes_over(&self, node: &DesiredNode, role: Role) -> bool {
+        let agent_with_ingress = NodeKind { role: Role::Agent, ingress: true };
+        let may_be_agent_with_ingress = role == Role::PublicAgent
+            && self.desired.components(role.into()) == self.desired.components(agent_with_ingress);
+        let replaces_agent = node.next_role == Role::Agent || node.kind().ingress;
+        node.next_role == role || (may_be_agent_with_ingress && replaces_agent)
     }
 
     /// The new nodes that must be serving before `node` is replaced with a different role. Nodes that are
@@ -215,20 +226,23 @@ impl<'n, 'a> NewNodes<'n, 'a> {
         let declared = self.node_states[node].node;
         let role = Some(declared.role).filter(|role| *role != declared.next_role)?;
         let mut awaited = self.in_role(role, self.observed.machine(&declared.machine)?.created_at);
-        awaited.retain(|name| self.node_states[name].node.role == role);
+        awaited.retain(|name| {
+            let other = self.node_states[name].node;
+            other.role == other.next_role
+        });
         Some(awaited).filter(|awaited| !awaited.is_empty())
     }
 
     /// Whether all of the node's components were healthy in its last heartbeat.
     fn has_served(&self, node_state: &NodeState<'_>) -> bool {
         let healthy = |name| members::is_healthy(node_state.last_heartbeat(), name);
-        self.desired.role_components[&node_state.node.role].iter().all(healthy)
+        self.desired.components(node_state.node.kind()).iter().all(healthy)
     }
 
     /// Whether the node can still become ready in this run.
     fn can_become_ready(&self, name: &NodeName) -> bool {
         let node_state = &self.node_states[name];
-        let mut components = self.desired.role_components[&node_state.node.role].iter();
+        let mut components = self.desired.components(node_state.node.kind()).iter();
         let is_stuck =
             self.progress.is_stuck(name) || components.any(|c| self.progress.is_component_stalled(c, name));
         let exists = node_state.address.is_some() && node_state.node.role == node_state.node.next_role;

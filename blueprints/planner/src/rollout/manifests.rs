@@ -273,7 +273,7 @@ impl RenderedNode {
             agent: agent.clone(),
             other_agents,
             masters: masters.to_vec(),
-            preflight: desired.preflight.get(&(node.role, node.architecture)).cloned(),
+            preflight: desired.preflight.get(&(node.kind(), node.architecture)).cloned(),
             failed_peers: node_fields.excused,
             certificate_lifetime: desired.certificate_lifetime,
             authorized_keys: desired.authorized_keys.clone(),
@@ -379,7 +379,7 @@ pub(crate) fn desired_manifests(
         let Some(node) = context(desired, name, node_state) else { continue };
         let Some(last) = node_state.last_heartbeat() else { continue };
 
-        let components = desired.role_components[&node_state.node.role].iter();
+        let components = desired.components(node_state.node.kind()).iter();
         let reported: Vec<&ComponentName> =
             components.filter(|name| last.status.components.contains_key(*name)).collect();
         let fields =

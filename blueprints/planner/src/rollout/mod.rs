@@ -144,7 +144,7 @@ fn node_update<'a>(
 
     let is_retry = rollback.is_none() && nodes::is_retry_pending(desired, name, node_state);
     let published = nodes::latest_content(node_state) == Some(&content.outline.content) && !is_retry;
-    let complete = enabled.len() == desired.role_components[&node_state.node.role].len();
+    let complete = enabled.len() == desired.components(node_state.node.kind()).len();
 
     let agent = match node_state.heartbeat.filter(|heartbeat| nodes::runs_other_agent(desired, heartbeat)) {
         None => AgentChange::None,

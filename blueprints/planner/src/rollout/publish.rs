@@ -108,7 +108,7 @@ fn upcoming_bundles(
 ) -> BTreeMap<ComponentName, Blob> {
     let node = live.node_state.node;
     let mut bundles = BTreeMap::new();
-    for name in &desired.role_components[&node.role] {
+    for name in desired.components(node.kind()) {
         if manifest.component(name).is_none()
             && let Some(bundle) = desired.renderer.bundle(name, node.architecture)
             && readiness.blobs.contains(&bundle.digest)

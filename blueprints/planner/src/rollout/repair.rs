@@ -44,7 +44,7 @@ impl<'a> Outage<'a> {
         }
 
         let mut down = BTreeSet::new();
-        for name in &desired.role_components[&Role::Master] {
+        for name in desired.components(Role::Master.into()) {
             let is_control_plane = desired.renderer.roles(name).iter().eq([&Role::Master]);
             if !is_control_plane || masters().any(|(_, state)| nodes::is_healthy(state, name)) {
                 continue;

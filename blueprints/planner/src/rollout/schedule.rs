@@ -208,7 +208,7 @@ impl<'a> ScheduleContext<'a> {
 
     /// The master-role components that are in `differing` or depend on one that is.
     fn interrupted(&self, differing: &[&ComponentName]) -> Vec<&'a ComponentName> {
-        let components = self.desired.role_components[&Role::Master].iter();
+        let components = self.desired.components(Role::Master.into()).iter();
         components.filter(|name| differing.iter().any(|changed| self.depends_on(name, changed))).collect()
     }
 

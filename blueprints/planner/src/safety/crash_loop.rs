@@ -37,7 +37,7 @@ pub(crate) fn crashing_since(
 
     let mut since = waiting_since(node_state, name, draft.now);
     for required in requires {
-        let is_local = renderer.roles(required).contains(&node_state.node.role);
+        let is_local = renderer.runs_on(required, node_state.node.kind());
         since = since.max(if is_local {
             healthy_since(node_state.observed?, required)?
         } else {

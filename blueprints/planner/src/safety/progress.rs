@@ -57,8 +57,7 @@ impl<'a> ProgressAnalysis<'a> {
 
         let renderer = &draft.desired.renderer;
         for name in renderer.names().sorted_by_key(|name| (renderer.wave(name), *name)) {
-            let instances =
-                node_states.iter().filter(|(_, state)| renderer.roles(name).contains(&state.node.role));
+            let instances = node_states.iter().filter(|(_, state)| renderer.runs_on(name, state.node.kind()));
             let stalled = instances
                 .filter(|(node, state)| analysis.cannot_become_ready(draft, readiness, node, state, name));
             let stalled: BTreeSet<&NodeName> = stalled.map(|(node, _)| *node).collect();
@@ -109,7 +108,7 @@ impl<'a> ProgressAnalysis<'a> {
         }
 
         renderer.requires(name).iter().any(|required| {
-            let is_local = renderer.roles(required).contains(&node_state.node.role);
+            let is_local = renderer.runs_on(required, node_state.node.kind());
             let quorum = renderer.is_quorum(required);
             (is_local && self.is_component_stalled(required, node))
                 || ((!is_local || quorum) && !self.can_suffice(readiness, required, quorum))
@@ -127,7 +126,7 @@ impl<'a> ProgressAnalysis<'a> {
 /// Whether the node has failed, has rolled back, or has missed a deadline.
 fn is_node_stuck(draft: &Draft<'_>, name: &NodeName, node_state: &NodeState<'_>) -> bool {
     let desired = draft.desired;
-    let components = &desired.role_components[&node_state.node.role];
+    let components = desired.components(node_state.node.kind());
     let is_newly_overdue =
         |name| is_overdue(draft, node_state, name) && !failed_before_change(node_state, name);
 

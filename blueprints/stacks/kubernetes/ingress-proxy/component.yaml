@@ -1,6 +1,6 @@
 category: networking
 description: Connects the ingress to the gateway of a healthy master.
-roles: [public-agent]
+ingress: true
 enabledBy: ingress.enabled
 source:
   deb:
@@ -9,7 +9,7 @@ source:
     keep: [usr/sbin/haproxy]
 account: castrum-ingress-proxy
 ports:
-  - {number: 6445, protocol: tcp, from: node, purpose: the ingress's view of the Kubernetes API}
+  - {number: 6442, protocol: tcp, from: node, purpose: the ingress's view of the Kubernetes API}
 requirements: {memoryMiB: 16}
 credentials:
   trust: [ingress]
@@ -22,4 +22,4 @@ unit: ingress-proxy/unit.service.hbs
 checks:
   - name: listens
     description: The proxy accepts connections.
-    assert: {tcp: "127.0.0.1:6445"}
+    assert: {tcp: "127.0.0.1:6442"}

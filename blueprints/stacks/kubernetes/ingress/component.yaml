@@ -1,6 +1,6 @@
 category: networking
 description: Traefik, which serves Ingress objects on ports 80 and 443.
-roles: [public-agent]
+ingress: true
 enabledBy: enabled
 requires: [ingress-gateway, ingress-proxy]
 source:
@@ -25,7 +25,7 @@ ports:
   - {number: 6446, protocol: tcp, from: node, purpose: the health check of the ingress}
 requirements: {cpus: 0.1, memoryMiB: 128}
 settings:
-  enabled: {description: Whether public agents serve Ingress objects., type: boolean, default: true}
+  enabled: {description: Whether ingress nodes serve Ingress objects., type: boolean, default: true}
   requestTimeoutSeconds: {description: "How long a client may take to send one request, or 0 for no limit.", type: integer, min: 0, default: 3600}
   extraArgs: {description: Additional flags., type: flags, default: {}}
 # Traefik reads all Secrets that it may list, so it has no credential for the API. See `ingress-gateway`.

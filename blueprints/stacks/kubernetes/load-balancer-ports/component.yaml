@@ -1,6 +1,6 @@
 category: networking
-description: Forwards the ports of LoadBalancer Services from the public agent to their pods.
-roles: [public-agent]
+description: Forwards the ports of LoadBalancer Services from the ingress node to their pods.
+ingress: true
 requires: [api-proxy, castrum-kube, kube-apiserver, netfilter]
 enabledBy: load-balancer.enabled
 requirements: {memoryMiB: 8}

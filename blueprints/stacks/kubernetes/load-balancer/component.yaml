@@ -1,14 +1,14 @@
 category: networking
-description: Gives Services of the type LoadBalancer the addresses of the public agents, and grants each port to one Service.
+description: Gives Services of the type LoadBalancer the addresses of the ingress nodes, and grants each port to one Service.
 roles: [master]
 requires: [api-proxy, castrum-kube, kube-apiserver]
 enabledBy: enabled
 account: castrum-load-balancer
 requirements: {memoryMiB: 8}
 settings:
-  enabled: {description: Whether the public agents serve LoadBalancer Services., type: boolean, default: true}
+  enabled: {description: Whether the ingress nodes serve LoadBalancer Services., type: boolean, default: true}
   addresses:
-    description: The IP addresses or DNS names that Services and Ingresses show, if clients reach the public agents through NAT or a load balancer.
+    description: The IP addresses or DNS names that Services and Ingresses show, if clients reach the ingress nodes through NAT or a load balancer.
     default: []
     schema:
       type: array
@@ -26,6 +26,6 @@ liveConfig:
 unit: load-balancer/unit.service.hbs
 checks:
   - name: synced
-    description: The controller has read the Services and the public agents.
+    description: The controller has read the Services and the ingress nodes.
     assert:
       statusFile: "/run/castrum-{{component}}/status"

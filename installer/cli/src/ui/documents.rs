@@ -76,7 +76,7 @@ impl Snapshot {
         let cluster = ClusterView { diagnoses: &diagnoses, ..self.view() };
 
         let components = self.stack.components.iter().map(|(name, component)| {
-            (name.as_str(), json!({ "description": component.description, "requires": component.requires, "roles": component.roles }))
+            (name.as_str(), json!({ "description": component.description, "requires": component.requires, "roles": component.default_roles() }))
         });
         let mut status = status_json(&cluster, self.now);
         status["cause_rows"] = cause_rows(&cluster, blueprint, self.now);

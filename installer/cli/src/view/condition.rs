@@ -162,7 +162,7 @@ fn roles(desired: &Desired) -> BTreeSet<Role> {
 
 /// Returns the components that at least one declared node runs.
 fn deployed_components(desired: &Desired) -> BTreeSet<&ComponentName> {
-    roles(desired).iter().filter_map(|role| desired.role_components.get(role)).flatten().collect()
+    desired.nodes.values().flat_map(|node| desired.components(node.kind())).collect()
 }
 
 fn down_reason(node: &NodeHealth) -> Option<String> {
@@ -179,8 +179,7 @@ fn component(desired: &Desired, health: &ClusterHealth, component: &ComponentNam
         let outdated = node.problems.iter().find(|problem| problem.is_outdated());
         component_problem(node, component).or(outdated.map(ToString::to_string))
     };
-    let hosts =
-        desired.nodes.iter().filter(|(_, node)| desired.role_components[&node.role].contains(component));
+    let hosts = desired.nodes.iter().filter(|(_, node)| desired.components(node.kind()).contains(component));
     let awaited = format!("{component} to be healthy on every node that runs it");
     outcome(hosts.map(|(name, _)| (name, problem(&health.nodes[name]))), &awaited)
 }

@@ -21,13 +21,15 @@ pub(super) fn endpoints<'a>(cluster: &ClusterView<'a>) -> Vec<Endpoint<'a>> {
     // A site's load balancers sort before its machines.
     for (resource, spec) in cluster.desired.resources.iter() {
         let Some(observed) = cluster.observed.resources.get(resource) else { continue };
+        let node = cluster.desired.nodes.get(resource.name.as_str());
+        let has_clients = node.is_some_and(|node| node.role == Role::Master || node.kind().ingress);
         let (role, address, ports) = match spec {
             ResourceSpec::LoadBalancer(balancer) if observed.address.is_some() => {
                 balanced.insert((&resource.site, balancer.role));
                 (balancer.role, observed.address.clone(), &balancer.ports)
             }
             ResourceSpec::Machine(machine)
-                if machine.role != Role::Agent && !balanced.contains(&(&resource.site, machine.role)) =>
+                if has_clients && !balanced.contains(&(&resource.site, machine.role)) =>
             {
                 let address = observed.machine.as_ref().and_then(|machine| machine.public_address);
                 (machine.role, address.map(|address| address.to_string()), &machine.open_ports)

@@ -6,6 +6,7 @@ mod ports;
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
+use castrum_config::blueprint::NodeKind;
 use castrum_model::names::{ComponentName, GroupName, Role, SiteName, Timestamp};
 use castrum_planner::desired::DesiredNode;
 use clap::ValueEnum;
@@ -137,17 +138,27 @@ impl Filter {
             && self.site.as_ref().is_none_or(|site| *site == node.machine.site)
     }
 
-    /// The roles of the matching nodes. An empty filter gives all roles, even those that no node has.
-    fn roles(&self, cluster: &ClusterView<'_>) -> BTreeSet<Role> {
+    /// The kinds of the matching nodes. An empty filter also gives the roles that no node has.
+    fn kinds(&self, cluster: &ClusterView<'_>) -> BTreeSet<NodeKind> {
+        let nodes = cluster.desired.nodes.values().filter(|node| self.matches(node));
+        let mut kinds: BTreeSet<_> = nodes.map(DesiredNode::kind).collect();
         if self.matches_all() {
-            return Role::ALL.into_iter().collect();
+            kinds.extend(Role::ALL.map(NodeKind::from));
         }
-        cluster.desired.nodes.values().filter(|node| self.matches(node)).map(|node| node.role).collect()
+        kinds
     }
 
-    /// Whether a node with one of `roles` runs the component.
-    fn matches_component(roles: &BTreeSet<Role>, cluster: &ClusterView<'_>, name: &ComponentName) -> bool {
-        cluster.stack.components.get(name).is_none_or(|component| !component.roles.is_disjoint(roles))
+    /// Whether a node of one of `kinds` runs the component.
+    fn matches_component(
+        kinds: &BTreeSet<NodeKind>,
+        cluster: &ClusterView<'_>,
+        name: &ComponentName,
+    ) -> bool {
+        cluster
+            .stack
+            .components
+            .get(name)
+            .is_none_or(|component| kinds.iter().any(|&kind| component.runs_on(kind)))
     }
 }
 

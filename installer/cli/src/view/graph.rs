@@ -134,7 +134,7 @@ impl Graph {
         for (name, component) in &stack.components {
             let wave = stack.waves.get(name).copied().unwrap_or(1);
             let quorum = if component.quorum { ", quorum" } else { "" };
-            let detail = format!("wave {wave}{quorum}: {}", comma_list(&component.roles));
+            let detail = format!("wave {wave}{quorum}: {}", comma_list(component.default_roles()));
             self.vertex(&format!("component/{name}"), "component", name.to_string(), detail, base + wave);
         }
         for (name, component) in &stack.components {
@@ -144,9 +144,9 @@ impl Graph {
             }
             // Link the component to each node group that runs it, unless a required component runs there too.
             let required = || component.requires.iter().filter_map(|name| stack.components.get(name));
-            let implied = |role: &Role| required().any(|required| required.roles.contains(role));
+            let implied = |kind| required().any(|required| required.runs_on(kind));
             for (group, members) in groups {
-                if component.roles.contains(&members.first.role) && !implied(&members.first.role) {
+                if component.runs_on(members.first.kind()) && !implied(members.first.kind()) {
                     self.edge(&id, &format!("nodes/{group}"));
                 }
             }

@@ -167,7 +167,7 @@ fn summarize<'a>(
     let published = observed.and_then(|observed| observed.published.as_ref());
     let status = heartbeat.map(|heartbeat| &*heartbeat.status);
 
-    let components = cluster.desired.role_components.get(&node.role).map_or(&[][..], Vec::as_slice);
+    let components = cluster.desired.components(node.kind());
     let phase = |name: &ComponentName| status.and_then(|s| s.components.get(name)).map(|c| c.phase);
     let healthy = components.iter().filter(|name| phase(name) == Some(Phase::Healthy)).count();
 

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::KubernetesStack;
-use castrum_model::names::{Digest, NodeName, Role};
-use castrum_model::resource::ResourceSpec;
+use castrum_model::names::{Digest, NodeName, ResourceKind, ResourcePath};
 use castrum_planner::data_loss::Disk;
-use castrum_planner::desired::Desired;
+use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::lock::{ClusterRecord, declared_nodes};
 use castrum_planner::observed::Observed;
 use castrum_planner::software::{ObservedRelease, ReleaseInfo};
@@ -157,19 +156,17 @@ fn origin(project: &Project) -> String {
     Digest::of_json(&metadata.map(|directory| (directory.ino(), directory.created().ok()))).short().to_owned()
 }
 
-/// Gives the URLs of Ingress rules without a host the address of the public agents: that of their load balancer, or else
+/// Gives the URLs of Ingress rules without a host the address of the ingress nodes: that of their load balancer, or else
 /// of the first one.
 pub(crate) fn resolve_urls(releases: &mut [ReleaseInfo], desired: &Desired, observed: &Observed) {
-    // A site's load balancers sort before its machines.
-    let host = desired.resources.iter().find_map(|(path, spec)| match spec {
-        ResourceSpec::LoadBalancer(balancer) if balancer.role == Role::PublicAgent => {
-            observed.resources.get(path)?.address.clone()
-        }
-        ResourceSpec::Machine(spec) if spec.role == Role::PublicAgent => {
-            let machine = observed.machine(path)?;
-            Some(machine.public_address.or(machine.address)?.to_string())
-        }
-        _ => None,
+    let balancer_address = |node: &DesiredNode| {
+        let name = desired.machine_spec(node)?.attached.balancer.clone()?;
+        let path = ResourcePath { site: node.machine.site.clone(), kind: ResourceKind::LoadBalancer, name };
+        observed.resources.get(&path)?.address.clone()
+    };
+    let host = desired.nodes.values().filter(|node| node.kind().ingress).find_map(|node| {
+        let machine = observed.machine(&node.machine)?;
+        balancer_address(node).or_else(|| Some(machine.public_address.or(machine.address)?.to_string()))
     });
     let Some(host) = host else { return };
     for url in

@@ -113,7 +113,7 @@ fn drained_nodes(desired: &Desired, forecast: &Forecast, deployed: &DeployedVers
 
 /// Whether `component` has a process that the workloads of `node` depend on.
 fn is_workload_process(desired: &Desired, node: &DesiredNode, component: &ComponentName) -> bool {
-    let on_node = &desired.role_components[&node.role];
+    let on_node = desired.components(node.kind());
     let mut pending: Vec<_> = desired.drainable_components(node).collect();
     let mut needed = BTreeSet::new();
     while let Some(name) = pending.pop() {

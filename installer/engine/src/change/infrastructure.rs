@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use castrum_config::blueprint::Blueprint;
+use castrum_config::blueprint::{Blueprint, NodeKind};
 use castrum_config::document::Document;
 use castrum_config::host::HostFile;
 use castrum_model::names::{Digest, ResourceKind, ResourcePath, Role};
@@ -107,8 +107,13 @@ pub(super) fn changed_addresses(desired: &Desired, observed: &Observed) -> Vec<O
     let mut changes = Vec::new();
     for (site, group) in &desired.site_moves.departures {
         let Some(successor) = desired.nodes.values().find(|node| node.group == *group) else { continue };
-        let Some(balancer) = balancer_name(successor.role) else { continue };
-        let purpose = if successor.role == Role::Master { "API" } else { "ingress" };
+        let (role, purpose) = match successor.kind() {
+            NodeKind { role: Role::Master, ingress: true } => (Role::Master, "API and ingress"),
+            NodeKind { role: Role::Master, .. } => (Role::Master, "API"),
+            NodeKind { ingress: true, .. } => (Role::PublicAgent, "ingress"),
+            _ => continue,
+        };
+        let Some(balancer) = balancer_name(role) else { continue };
 
         let balancer =
             ResourcePath { site: site.clone(), kind: ResourceKind::LoadBalancer, name: balancer.to_owned() };

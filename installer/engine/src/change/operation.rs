@@ -244,7 +244,7 @@ pub(crate) fn classify(outcome: &Outcome, desired: &Desired) -> Option<ErrorClas
 /// Whether the cluster is usable despite failures: every component is healthy on a majority of the masters, or of those
 /// that are members. The two differ after `etcd recover`.
 fn is_usable(outcome: &Outcome, desired: &Desired) -> bool {
-    let components = &desired.role_components[&Role::Master];
+    let components = desired.components(Role::Master.into());
     let healthy = |name| {
         outcome.observed.heartbeat(name).is_some_and(|heartbeat| {
             let phase = |component| heartbeat.status.components.get(component).map(|status| status.phase);

@@ -172,7 +172,7 @@ mod tests {
             assert_eq!(release.needs.contains("cilium"), name.as_str() != "cilium");
         }
         assert!(stack.disabled.contains_key("pod-network") && stack.disabled.contains_key("load-balancer"));
-        assert!(stack.ports(Role::Agent).any(|port| port.number == 7946));
+        assert!(stack.ports(Role::Agent.into()).any(|port| port.number == 7946));
         assert!(stack.components["add-on-cilium"].kernel_setup().contains("vxlan"));
     }
 

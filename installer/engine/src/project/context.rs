@@ -186,7 +186,7 @@ impl Context {
             let mut missing =
                 specs.iter().filter(|(_, spec)| spec.has_fixed_archive()).map(|(component, _)| component);
             if let Some(component) =
-                missing.find(|component| self.stack.components[*component].roles.contains(&group.role))
+                missing.find(|component| self.stack.components[*component].runs_on(group.kind()))
             {
                 let message =
                     format!("the source of `{component}` in version {version} exists only for amd64");

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use castrum_artifacts::{ArtifactSpec, artifact_specs};
-use castrum_config::blueprint::Blueprint;
+use castrum_config::blueprint::{Blueprint, NodeKind};
 use castrum_config::stack::{Stack, StackFiles};
 use castrum_model::manifest::Blob;
-use castrum_model::names::{ClusterId, ComponentName, Digest, Role};
+use castrum_model::names::{ClusterId, ComponentName, Digest};
 use castrum_model::os::{Architecture, SUITE};
 use castrum_planner::change::{Change, DeployedVersions, changes};
 use castrum_planner::lock::{
@@ -78,9 +78,9 @@ impl PlatformSpec<'_> {
         self,
         pins: &Pins,
     ) -> Result<BTreeMap<Architecture, BTreeMap<ComponentName, ArtifactSpec>>, PinError> {
-        let sources_of = |(architecture, roles): (_, BTreeSet<Role>)| {
+        let sources_of = |(architecture, kinds): (_, BTreeSet<NodeKind>)| {
             let mut sources = self.sources_for(pins, architecture)?;
-            sources.retain(|name, _| !self.stack.components[name].roles.is_disjoint(&roles));
+            sources.retain(|name, _| kinds.iter().any(|&kind| self.stack.components[name].runs_on(kind)));
             Ok((architecture, sources))
         };
         self.blueprint.other_architectures().into_iter().map(sources_of).collect()

@@ -10,7 +10,7 @@ use castrum_config::software::{Release, ReleaseSource, SecretSource};
 use castrum_config::stack::{KubernetesComponent, Stack};
 use castrum_kube_api::backups::CHECK_ANNOTATION;
 use castrum_model::diagnostic::{did_you_mean, quote};
-use castrum_model::names::{ReleaseName, Role};
+use castrum_model::names::ReleaseName;
 use castrum_software::chart::{APP_VERSION_FORMAT, Chart, recipes_of, secret_sources, set_value, value_at};
 use castrum_software::sources::{Charts, Location, is_constraint, satisfies};
 use castrum_state::text::clean;
@@ -137,11 +137,11 @@ fn check_registry(name: &ReleaseName, release: &Release, chart: &Chart, stack: &
 
 fn check_host(name: &ReleaseName, release: &Release, blueprint: &Blueprint) -> Option<Problem> {
     let host = release.values.get("host")?.as_str().filter(|host| !host.is_empty())?;
-    if blueprint.groups.values().any(|group| group.role == Role::PublicAgent && group.count > 0) {
+    if blueprint.groups.values().any(|group| group.kind().ingress && group.count > 0) {
         return None;
     }
-    let message = format!("{} is not reachable, because the cluster has no public agent", quote(host));
-    Some(problem(name, &["values", "host"], Code::Advice, message, "add a group with `role: public-agent`"))
+    let message = format!("{} is not reachable, because no node accepts outside traffic", quote(host));
+    Some(problem(name, &["values", "host"], Code::Advice, message, "set `ingress: true` on a group"))
 }
 
 /// Finds catalog releases with the same `host`. Each of them routes the path `/`, so only one would get requests.

@@ -64,7 +64,7 @@ fn allocate(service: &Service, owners: &BTreeMap<Port, &Service>, settings: &Set
                 80 | 443 => "use an Ingress, or set `stack.settings.ingress.enabled` to false",
                 _ => "choose another port",
             };
-            warn("PortInUse", format!("port {port} of the public agents belongs to the platform: {advice}"));
+            warn("PortInUse", format!("port {port} belongs to the platform: {advice}"));
         } else if owner.uid() != service.uid() {
             let owner = format!("{}/{}", owner.namespace().unwrap_or_default(), owner.name_any());
             warn("PortInUse", format!("port {port} belongs to the Service {owner}: choose another port"));
@@ -72,7 +72,7 @@ fn allocate(service: &Service, owners: &BTreeMap<Port, &Service>, settings: &Set
             allocation.ports.push(port);
             if !settings.open_ports.contains(&port.to_string()) {
                 let note = format!(
-                    "Castrum's firewall rules do not allow port {port}: add it to the public agents' `openPorts`"
+                    "Castrum's firewall rules do not allow port {port}: add it to the ingress nodes' `openPorts`"
                 );
                 warn("PortNotOpen", note);
             }
@@ -142,8 +142,8 @@ pub async fn run(args: Args) -> Result<()> {
         for service in services.iter().map(AsRef::as_ref) {
             let Allocation { ports, mut warnings } = allocate(service, &owners, &settings);
             if addresses.is_empty() {
-                let note = "the cluster has no public agent: add a group with `role: public-agent`, or the add-on metallb";
-                warnings = vec![("NoPublicAgent", note.to_owned())];
+                let note = "no node accepts outside traffic: set `ingress: true` on a group, or install the add-on metallb";
+                warnings = vec![("NoIngressNode", note.to_owned())];
             }
 
             // The status also records the ports, which a Service keeps while the only public agent is replaced.

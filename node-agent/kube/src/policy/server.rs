@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::NodeRules;
 use super::compile::{Cluster, Compiled};
 use super::objects::{Endpoint, Policy};
-use crate::api::{self, PUBLIC_AGENT_LABEL};
+use crate::api;
 use crate::controller::{Controller, RESYNC};
 use crate::events::Warnings;
 use crate::network::{DNS_ADDRESS, ingress_address};
@@ -107,8 +107,9 @@ pub async fn run(args: Args) -> Result<()> {
     let namespaces = controller.watch(Api::all(client.clone()), "", |namespace: &Namespace| {
         Some((namespace.name_any(), namespace.labels().clone()))
     });
-    let ingresses = controller.watch(Api::all(client.clone()), PUBLIC_AGENT_LABEL, |node: &Node| {
-        Some(Arc::new(Endpoint::ingress(ingress_address(pod_range(node)?))))
+    let ingresses = controller.watch(Api::all(client.clone()), "", |node: &Node| {
+        let range = pod_range(node)?;
+        api::is_ingress(node).then(|| Arc::new(Endpoint::ingress(ingress_address(range))))
     });
     let ranges = controller
         .watch(Api::all(client.clone()), "", |node: &Node| Some((node.name_any(), pod_range(node)?)));

@@ -178,7 +178,7 @@ fn bundled_stack(name: &str) -> [String; 5] {
         components.push([
             format!("`{name}`"),
             stack.waves[name].to_string(),
-            code_list(&component.roles),
+            if component.ingress { "any, with `ingress`".to_owned() } else { code_list(&component.roles) },
             code_list(&component.requires),
             component.description.clone(),
         ]);

@@ -54,6 +54,7 @@ fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentM
         labels: &labels,
         taints: &[],
         schedulable: true,
+        ingress: false,
         disks: &[],
         instance: None,
         is_load_balanced: false,

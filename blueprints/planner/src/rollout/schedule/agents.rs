@@ -285,12 +285,13 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
                 WaitReason::MasterRollout { nodes: NodeList::new(behind.iter().map(|(node, ..)| *node)) };
             return Err(ScheduleHold::new(waits_for, behind.iter().any(|(.., can_update)| *can_update)));
         }
-        let runs_on_masters =
-            |name: &ComponentName| self.context.desired.role_components[&Role::Master].contains(name);
+        let renderer = &self.context.desired.renderer;
         let reachable = self.context.masters().filter(|(_, state)| state.heartbeat.is_some());
         let unhealthy = reachable.filter(|(_, state)| {
             differing.iter().any(|name| {
-                runs_on_masters(name) && !is_healthy(state, name) && !failed_before_change(state, name)
+                renderer.runs_on(name, state.node.kind())
+                    && !is_healthy(state, name)
+                    && !failed_before_change(state, name)
             })
         });
         self.context.wait_for(unhealthy, |nodes| WaitReason::MasterRolloutHealth { nodes })
@@ -387,9 +388,9 @@ fn min_public_agents(context: &ScheduleContext<'_>) -> usize {
     if declared == 0 { 0 } else { context.desired.limits.min_public_agents(declared).max((all > 1).into()) }
 }
 
-/// Whether `pending` updates the node agent, or a component that the role of `node` also runs.
+/// Whether `pending` updates the node agent, or a component that `node` also runs.
 fn shares_change(context: &ScheduleContext<'_>, node: &NodeName, pending: &NodeUpdate<'_>) -> bool {
-    let components = &context.desired.role_components[&context.node_states[node].node.role];
+    let components = context.desired.components(context.node_states[node].node.kind());
     pending.agent != AgentChange::None || pending.differing.iter().any(|name| components.contains(name))
 }
 
@@ -433,7 +434,7 @@ fn is_fully_ready(context: &ScheduleContext<'_>, node_state: &NodeState<'_>) -> 
     let runs = |name| component_status(node_state.heartbeat, name).is_some();
     node_state.address.is_some()
         && is_ready(context.desired, node_state)
-        && context.desired.role_components[&node_state.node.role].iter().all(runs)
+        && context.desired.components(node_state.node.kind()).iter().all(runs)
 }
 
 /// The canary state of one node. A node that is still booting validates nothing.

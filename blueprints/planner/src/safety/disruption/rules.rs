@@ -61,7 +61,7 @@ struct PlanPoint<'n, 'a> {
 impl<'a> RuleChecker<'a> {
     pub(super) fn new(desired: &'a Desired, capacity: &ClusterCapacity<'a>) -> Self {
         let renderer = &desired.renderer;
-        let replicated = desired.role_components[&Role::Master].iter();
+        let replicated = desired.components(Role::Master.into()).iter();
         let replicated = replicated
             .filter(|name| renderer.is_quorum(name) || renderer.upgrade_gates(name).next().is_some());
         let count_next_role =

@@ -97,10 +97,10 @@ fn resource<'a>(cluster: &ClusterView<'a>, path: &'a ResourcePath) -> json::Reso
 }
 
 pub(super) fn waves<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::Wave<'a>> {
-    let roles = filter.roles(cluster);
+    let kinds = filter.kinds(cluster);
     let mut waves: BTreeMap<u32, Vec<&ComponentName>> = BTreeMap::new();
     for name in in_order(cluster) {
-        if Filter::matches_component(&roles, cluster, name) {
+        if Filter::matches_component(&kinds, cluster, name) {
             waves.entry(wave(cluster, name)).or_default().push(name);
         }
     }
@@ -113,9 +113,9 @@ pub(super) fn waves<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json:
 }
 
 pub(super) fn packages<'a>(cluster: &ClusterView<'a>, filter: &Filter) -> Vec<json::PinnedPackage<'a>> {
-    let roles = filter.roles(cluster);
+    let kinds = filter.kinds(cluster);
     let pinned = &cluster.record.pins.components;
-    let matching = pinned.iter().filter(|(name, _)| Filter::matches_component(&roles, cluster, name));
+    let matching = pinned.iter().filter(|(name, _)| Filter::matches_component(&kinds, cluster, name));
     let items = matching.flat_map(|(name, locked)| {
         locked.packages.iter().map(move |package| json::PinnedPackage {
             component: name,

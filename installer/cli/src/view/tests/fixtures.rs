@@ -209,7 +209,7 @@ pub(super) fn machine(case: &Case, name: &NodeName, power: PowerState, last: u8)
 }
 
 pub(super) fn status(case: &Case, name: &NodeName) -> NodeStatus {
-    let desired = &case.desired.role_components[&case.desired.nodes[name].role];
+    let desired = case.desired.components(case.desired.nodes[name].kind());
     let components = desired.iter().map(|name| (name.clone(), healthy())).collect();
     NodeStatus {
         format_version: 1,

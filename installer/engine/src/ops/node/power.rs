@@ -81,7 +81,7 @@ pub async fn set_power(
 fn check_quorum(current: &Preview, frontend: &dyn Frontend, options: &PowerOptions) -> Result<(), Error> {
     let desired = &current.desired;
     let node = &options.node;
-    let components = desired.role_components[&Role::Master].iter();
+    let components = desired.components(Role::Master.into()).iter();
     for store in components.filter(|name| desired.renderer.is_quorum(name)) {
         let members: Vec<&NodeName> = match desired.state.members().get(store) {
             Some(list) => list.members.keys().collect(),
