@@ -12,6 +12,8 @@ use castrum_transport::{
     command_line, parse_public_key,
 };
 
+const MAIN_ADDRESS: &str = include_str!("scripts/main-address.sh");
+
 /// SSH identities, timeouts and concurrency for the provider.
 #[derive(Debug, Clone)]
 pub struct SshOptions {
@@ -78,6 +80,7 @@ impl SshOptions {
 
 /// A script's standard output, and both ends of the connection as the host sees them (from `SSH_CONNECTION`).
 pub(crate) struct ScriptOutput {
+    /// The host's main IPv4 address replaces an end that is IPv6 or link-local.
     pub(crate) own_address: Option<IpAddr>,
     pub(crate) client_address: Option<IpAddr>,
     pub(crate) text: String,
@@ -102,6 +105,7 @@ pub(crate) async fn run_script(
         let sudo: &[&str] = if session.user() == "root" { &[] } else { &["sudo", "-n"] };
         let shell = command_line(&[sudo, &["sh", "-s", "--"], arguments].concat())?;
         let command = format!("echo \"$SSH_CONNECTION\" && {shell}");
+        let script = [MAIN_ADDRESS, script].concat();
         let output = session.check(&command, script, &Limits::time_limit(options.script)).await?;
         session.close().await;
         Ok(output)
@@ -109,8 +113,18 @@ pub(crate) async fn run_script(
     let output = work.await.map_err(|error| failure(&machine.address, &error))?;
     let text = String::from_utf8_lossy(&output.stdout);
     let (connection, rest) = text.split_once('\n').unwrap_or((&text, ""));
-    let address = |field| connection.split(' ').nth(field).and_then(|address| address.parse().ok());
-    Ok(ScriptOutput { own_address: address(2), client_address: address(0), text: rest.to_owned() })
+    let (main_address, rest) = rest.split_once('\n').unwrap_or((rest, ""));
+
+    // A link-local IPv6 address ends in `%INTERFACE`.
+    let address = |field: usize| connection.split(' ').nth(field)?.split('%').next()?.parse::<IpAddr>().ok();
+    let own_address =
+        address(2).map(|end| if is_supported(end) { end } else { main_address.parse().unwrap_or(end) });
+    Ok(ScriptOutput { own_address, client_address: address(0), text: rest.to_owned() })
+}
+
+/// Whether nodes can have this kind of address. The cluster's networks are IPv4, and the kubelet refuses a link-local address.
+pub(crate) fn is_supported(address: IpAddr) -> bool {
+    matches!(address, IpAddr::V4(address) if !address.is_link_local())
 }
 
 /// Converts and classifies an SSH error.

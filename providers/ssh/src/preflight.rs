@@ -11,7 +11,7 @@ use castrum_provider::Failure;
 use itertools::Itertools;
 
 use crate::firewall::{self, host_range, parse_range};
-use crate::machine::ScriptOutput;
+use crate::machine::{ScriptOutput, is_supported};
 use crate::owner::Owner;
 use crate::provider::{SshProvider, addresses};
 
@@ -163,19 +163,25 @@ fn route_overlaps(route: &str, range: Ipv4Net) -> bool {
     })
 }
 
-/// Reports a host whose end of the SSH connection cannot be its node address, as behind a tunnel or NAT. `addresses`
+/// Reports a host whose node address cannot work, as behind a tunnel or NAT. `addresses`
 /// has the node address of every host.
 fn unusable_address(
     machine: &ExistingMachine,
     output: &ScriptOutput,
     addresses: &[IpAddr],
 ) -> Option<Failure> {
-    if machine.private_address.is_some() {
-        return None;
-    }
+    let address = machine.private_address.or(output.own_address)?;
+    // A claimed host lists no addresses.
+    let local: Vec<IpAddr> = output.values("ipv4").filter_map(|text| text.parse().ok()).collect();
+    let is_foreign = !local.is_empty() && !local.contains(&address) && !address.is_loopback();
 
-    let address = output.own_address?;
-    let problem = if addresses.iter().filter(|other| **other == address).count() > 1 {
+    let problem = if !is_supported(address) {
+        "a node needs an IPv4 address that is not link-local"
+    } else if is_foreign {
+        "none of its interfaces has that address, as behind NAT"
+    } else if machine.private_address.is_some() {
+        return None;
+    } else if addresses.iter().filter(|other| **other == address).count() > 1 {
         "another machine would use the same one"
     } else if address.is_loopback() && (addresses.len() > 1 || machine.address.parse() != Ok(address)) {
         "other nodes cannot reach a loopback address"
@@ -183,6 +189,6 @@ fn unusable_address(
         return None;
     };
     let message = format!("machine `{}` would use the node address {address}, but {problem}", machine.id());
-    let hint = "set the machine's `privateAddress` to the address at which the other nodes reach it";
+    let hint = "set the machine's `privateAddress` to one of its own IPv4 addresses (see `ip -4 address`) that the other nodes reach; a host with only IPv6 first needs one, which may be private";
     Some(Failure::unsupported(message).with_hint(hint))
 }

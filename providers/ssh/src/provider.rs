@@ -273,13 +273,13 @@ fn merge(resources: &mut BTreeMap<ResourcePath, ObservedResource>, found: Observ
     }
 }
 
-/// A host's node address, and the IP address that the blueprint lists if it differs. `own_address` is the host's end of
+/// A host's node address, and the IPv4 address that the blueprint lists if it differs. `own_address` is the host's end of
 /// the SSH connection.
 pub(crate) fn addresses(
     machine: &ExistingMachine,
     own_address: Option<IpAddr>,
 ) -> (Option<IpAddr>, Option<IpAddr>) {
-    let declared_address = machine.address.parse().ok();
+    let declared_address = machine.address.parse().ok().filter(IpAddr::is_ipv4);
     let address = machine.private_address.or(own_address).or(declared_address);
     (address, declared_address.filter(|declared_address| Some(*declared_address) != address))
 }

@@ -521,7 +521,7 @@ static MACHINE: Record = Record {
             key: "privateAddress",
             shape: Shape::Text(StringFormat::Address),
             presence: Presence::Optional("the machine's own end of the SSH connection"),
-            description: "The address at which the other nodes reach the machine.",
+            description: "The IPv4 address at which the other nodes reach the machine. One of its interfaces must have it.",
             example: "10.1.0.5",
         },
         SSH_PORT,

@@ -156,7 +156,12 @@ fn moved_host(
     // A public or loopback address that gives way to a private one was most likely forwarded to it.
     let is_private = |address: IpAddr| matches!(address, IpAddr::V4(address) if address.is_private());
     let was_forwarded = |listed: IpAddr| listed.is_loopback() || (is_private(to) && !is_private(listed));
-    let listed = former.address.parse().ok().filter(|listed| !is_behind_nat && !was_forwarded(*listed));
+    let listed = former
+        .address
+        .parse()
+        .ok()
+        .filter(IpAddr::is_ipv4)
+        .filter(|listed| !is_behind_nat && !was_forwarded(*listed));
     let from = member_address(record, &node).or(former.private_address).or(recorded).or(listed).unwrap_or(to);
 
     Some(MovedHost {

@@ -31,6 +31,7 @@ describe_platform $(printf '%s\n' "$@" | sed -n 's/^program://p')
 find_conflicts "$@"
 # Releasing the host deletes these paths, so they must not contain existing files.
 find /opt/castrum /var/lib/castrum /var/log/castrum /etc/systemd/system/castrum-* ! -type d -printf 'file %p\n' -quit 2>/dev/null
+ip -4 -oneline address show 2>/dev/null | awk -F '[ /]+' '{print "ipv4", $4}'
 # VPNs such as Tailscale and WireGuard keep their routes in tables of their own.
 ip -4 -oneline route show table all 2>/dev/null | sed 's/^/route /'
 # Each socket table is read once, because the kernel scans all its buckets. The state is 0A for a TCP listener, 07 for UDP.

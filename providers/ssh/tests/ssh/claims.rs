@@ -413,7 +413,7 @@ async fn preflight_asks_for_a_private_address_behind_a_tunnel_or_nat() {
     let servers = [Server::start(), Server::start()];
     let [first, second] = servers.each_ref().map(machine);
     let tunneled = ExistingMachine { address: "localhost".into(), ..first.clone() };
-    let explicit = ExistingMachine { private_address: "10.1.0.1".parse().ok(), ..tunneled.clone() };
+    let explicit = ExistingMachine { private_address: "127.0.0.2".parse().ok(), ..tunneled.clone() };
     for (machines, problem, expected) in [
         (vec![tunneled], "loopback", 1),
         (vec![first, second.clone()], "the same one", 2),
@@ -423,6 +423,49 @@ async fn preflight_asks_for_a_private_address_behind_a_tunnel_or_nat() {
         let errors = preflight_errors(&site(OURS, &machines).0).await;
         assert_eq!(errors.iter().filter(|error| error.contains(problem)).count(), expected, "{errors:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preflight_refuses_a_private_address_that_the_node_cannot_use() {
+    let server = Server::start();
+    for (address, problem) in [
+        ("2001:db8::1", "needs an IPv4 address"),
+        ("169.254.1.1", "link-local"),
+        ("203.0.113.9", "behind NAT"),
+    ] {
+        let host = ExistingMachine { private_address: address.parse().ok(), ..machine(&server) };
+        let errors = preflight_errors(&site(OURS, &[host]).0).await;
+        assert!(errors.iter().any(|error| error.contains(problem)), "{errors:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn host_that_is_reached_over_ipv6_uses_its_ipv4_address_or_is_refused() {
+    let server = Server::with(&Setup {
+        own_network: true,
+        config: "ListenAddress ::\n".to_owned(),
+        ..Setup::default()
+    });
+    server.wait_for("Server listening on ::");
+    let config = format!(
+        "Host *\n ProxyCommand nsenter --net={} bash -c 'exec 3<>/dev/tcp/::1/22; cat <&3 & cat >&3'\n",
+        server.network()
+    );
+    let (mut ssh, requests) =
+        site(OURS, &[ExistingMachine { address: "::1".to_owned(), ..machine(&server) }]);
+    ssh.options.config = ClientConfig::parse(&config, Path::new("/nonexistent"), "root").unwrap();
+
+    let errors = preflight_errors(&ssh).await;
+    assert!(errors.iter().any(|error| error.contains("needs an IPv4 address")), "{errors:?}");
+
+    server.inside(&[
+        "sh",
+        "-c",
+        "ip address add 192.0.2.7 dev lo && ip route add default dev lo src 192.0.2.7",
+    ]);
+    assert_eq!(preflight_errors(&ssh).await, Vec::<String>::new());
+    let claimed = ssh.ensure(&requests[0]).await.unwrap().resource.machine.unwrap();
+    assert_eq!(claimed.address, "192.0.2.7".parse().ok());
 }
 
 async fn preflight_errors(ssh: &SshProvider) -> Vec<String> {

@@ -1,5 +1,7 @@
 //! Opens a session along a route: connects to each hop, verifies its host key and authenticates.
 
+use std::io;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ use futures_util::FutureExt as _;
 use russh::client::{self, ChannelOpenHandle, DisconnectReason, Msg};
 use russh::keys::{PublicKey, PublicKeyOrCertificate};
 use russh::{Channel, Preferred, cipher, compression};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -23,6 +25,8 @@ use crate::session::stream::{AbortOnDrop, AbortableStream, ByteStream};
 use crate::session::tunnel::Tunnel;
 use crate::session::{Inner, Session};
 
+/// How long one address of a host may take to accept a connection, if there is another one to try.
+const ADDRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between keepalives on an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(5);
 /// How many keepalives may go unanswered before the session is closed.
@@ -334,9 +338,27 @@ async fn open_stream(target: &Target, via: Option<&Session>) -> Result<Box<dyn B
         return Ok(Box::new(via.open_tunnel(&target.address, target.port).await?));
     }
     let unreachable = |source| SshError::Unreachable { address: target.to_string(), source };
-    let stream = TcpStream::connect((target.address.as_str(), target.port)).await.map_err(unreachable)?;
+    let addresses = lookup_host((target.address.as_str(), target.port)).await.map_err(unreachable)?.collect();
+    let stream = connect_to_any(addresses).await.map_err(unreachable)?;
     stream.set_nodelay(true).map_err(unreachable)?;
     Ok(Box::new(stream))
+}
+
+/// Tries IPv4 first, because the host's end of the connection becomes its node address. Returns the first error, since a
+/// later one often says only that this machine has no IPv6.
+async fn connect_to_any(mut addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    addresses.sort_by_key(SocketAddr::is_ipv6);
+
+    let mut first_error = None;
+    for address in &addresses {
+        let limit = if addresses.last() == Some(address) { Duration::MAX } else { ADDRESS_TIMEOUT };
+        match timeout(limit, TcpStream::connect(*address)).await.unwrap_or_else(|elapsed| Err(elapsed.into()))
+        {
+            Ok(stream) => return Ok(stream),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    Err(first_error.unwrap_or_else(|| io::ErrorKind::AddrNotAvailable.into()))
 }
 
 fn protocol_config(check: &HostKeyCheck) -> client::Config {
@@ -371,4 +393,21 @@ async fn prove_host_key(session: Session, policy: &HostKeyPolicy) -> Result<Sess
     let verdict = verifier.verify(&key_line(session.host_key()), &proof).await;
     verdict.map_err(|reason| SshError::HostKeyUnproven { address, found, reason })?;
     Ok(session)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn ipv6_is_used_only_if_ipv4_fails() {
+        let [ipv6, ipv4] = ["[::1]:0", "127.0.0.1:0"].map(|address| TcpListener::bind(address).unwrap());
+        let addresses = vec![ipv6.local_addr().unwrap(), ipv4.local_addr().unwrap()];
+        assert!(connect_to_any(addresses.clone()).await.unwrap().peer_addr().unwrap().is_ipv4());
+
+        drop(ipv4);
+        assert!(connect_to_any(addresses).await.unwrap().peer_addr().unwrap().is_ipv6());
+    }
 }

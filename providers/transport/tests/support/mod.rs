@@ -182,7 +182,7 @@ impl Server {
         panic!("no server: {}", std::fs::read_to_string(self.path("log")).unwrap_or_default());
     }
 
-    fn wait_for(&self, line: &str) {
+    pub fn wait_for(&self, line: &str) {
         let until = Instant::now() + TIMEOUT;
         while !std::fs::read_to_string(self.path("log")).unwrap().contains(line) {
             assert!(Instant::now() < until, "no `{line}` in the log of the server");
