@@ -104,6 +104,63 @@ fn text(value: &Value) -> String {
     value.as_str().expect("a string").to_owned()
 }
 
+/// A cluster whose etcd never started. The cause is already removed from the blueprint.
+fn failed_first_apply(masters: u32) -> Project {
+    let project = Project(tempfile::tempdir().expect("a directory"));
+    let settings = json!({ "components": { "etcd": { "breaksWith": ["no-such-flag"] } } });
+    project.edit(|blueprint| {
+        *blueprint = json!({
+            "apiVersion": "castrum/v1",
+            "name": "small",
+            "sites": { "here": { "provider": "sim", "settings": settings } },
+            "groups": { "masters": { "role": "master", "count": masters, "schedulable": true } },
+            "stack": { "settings": { "etcd": { "extraArgs": { "no-such-flag": true } } } },
+        });
+    });
+    project.run("apply --yes", 22);
+    project.edit(|blueprint| blueprint["stack"]["settings"] = json!({}));
+    project
+}
+
+fn change_service_range(blueprint: &mut Value) {
+    blueprint["stack"]["settings"]["kube-apiserver"] = json!({ "serviceCidr": "172.29.0.0/16" });
+}
+
+#[test]
+fn failed_first_apply_starts_over_with_other_masters() {
+    for (masters, group) in [(3, "masters"), (1, "servers")] {
+        let project = failed_first_apply(masters);
+        project.edit(|blueprint| {
+            blueprint["groups"] = json!({ group: { "role": "master", "schedulable": true } });
+        });
+        project.edit(change_service_range);
+
+        let before = project.read(STATE);
+        for preview in ["plan", "apply --dry-run"] {
+            let [plan, notes] = project.run(preview, 0);
+            assert!(notes.contains("starts over") && plan.contains("masters-1"), "{notes}{plan}");
+        }
+        assert_eq!(project.read(STATE), before);
+
+        project.run("apply --yes", 0);
+        project.run("plan --detailed-exitcode", 0);
+    }
+}
+
+#[test]
+fn finished_cluster_never_starts_over_even_with_the_state_of_its_failed_first_apply() {
+    let project = failed_first_apply(1);
+    let unfinished = project.read(STATE);
+    assert!(!project.run("apply --yes", 0)[1].contains("starts over"));
+
+    project.edit(change_service_range);
+    project.run("apply --yes", REFUSED);
+    fs::write(project.0.path().join(STATE), unfinished).expect("written");
+    project.run("apply --yes", STALE);
+    fs::remove_file(project.0.path().join(STATE)).expect("removed");
+    project.run("apply --yes", REFUSED);
+}
+
 fn one_disk() -> Value {
     json!([{ "size": "10GiB", "mount": "/data" }])
 }

@@ -25,6 +25,7 @@ pub(crate) mod releases;
 pub(crate) mod report;
 pub(crate) mod safeguards;
 pub(crate) mod saved_plan;
+pub(crate) mod start_over;
 mod upgrade_guard;
 mod volume_moves;
 

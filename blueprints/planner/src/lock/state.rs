@@ -17,6 +17,8 @@ use crate::diff::Fields;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterState {
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    installing: bool,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     masters: BTreeSet<NodeName>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -60,6 +62,8 @@ pub struct PendingRebuild {}
 /// A transition of the [`ClusterState`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StateChange {
+    /// Begins the first installation. Does nothing unless the state is empty.
+    BeginInstallation,
     /// Records the masters that the blueprint declares.
     SetMasters(BTreeSet<NodeName>),
     /// Records the members of a component, unless another run has changed them since `members` was derived from them.
@@ -144,6 +148,11 @@ pub enum StateChange {
 }
 
 impl ClusterState {
+    /// Whether the first `apply` has begun, and the platform has neither converged nor been restored since.
+    pub fn is_installing(&self) -> bool {
+        self.installing
+    }
+
     /// The masters of the last `apply`.
     pub fn masters(&self) -> &BTreeSet<NodeName> {
         &self.masters
@@ -226,7 +235,17 @@ impl ClusterState {
     /// Makes one transition. A change whose precondition no longer holds, because another run was first,
     /// silently does nothing, so read the state afterwards if the result matters.
     pub fn apply(&mut self, change: StateChange) {
+        if matches!(
+            change,
+            StateChange::EndRollout { .. }
+                | StateChange::BeginRestore { .. }
+                | StateChange::BeginRebuild { .. }
+        ) {
+            self.installing = false;
+        }
+
         match change {
+            StateChange::BeginInstallation => self.installing |= *self == Self::default(),
             StateChange::SetMasters(masters) => self.masters = masters,
             StateChange::SetMembers { component, members } => {
                 pin_member_list(&mut self.members, &component, &members);

@@ -9,6 +9,7 @@ use castrum_planner::observed::Observed;
 use super::check::CheckedPlan;
 use super::frontend::{Confirmation, Frontend, Report};
 use super::prepare::Plan;
+use super::report::PlanReport;
 use super::safeguards::irreversible_differences;
 use crate::error::Error;
 use crate::text::difference_sentence;
@@ -66,6 +67,12 @@ pub(crate) fn approve_destroy(
     }
     let removals = inventory.resources.keys().cloned().collect();
     approve_without_plan(frontend, Confirmation::Destroy(&record.pins.cluster_name), removals)
+}
+
+/// Shows `plan`, which deletes every resource of an unfinished installation, and asks for approval.
+pub(crate) fn approve_start_over(frontend: &dyn Frontend, plan: &PlanReport) -> Result<Approval, Error> {
+    frontend.report(Report::Plan { plan, for_approval: true });
+    ask(frontend, Confirmation::Apply, plan.observed.resources.keys().cloned().collect())
 }
 
 /// The only input of the executor.

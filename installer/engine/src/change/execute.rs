@@ -341,6 +341,7 @@ async fn start(
     let deployed = &report.deployed_versions;
     let mut record = intent.next.take().map_or_else(|| context.record_or_new(), Ok)?;
     let masters = preview.masters(Some(&record))?;
+    record.state.apply(StateChange::BeginInstallation);
     record.state.apply(StateChange::SetMasters(masters));
     record.pins.variables = overridden_variables(&context.document, &record.pins);
     record.pins.pin_sites(&context.blueprint, &preview.observed);

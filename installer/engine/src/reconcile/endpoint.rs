@@ -23,7 +23,7 @@ pub fn reach(
 }
 
 /// The endpoint of the node `name` on the machine `resource`. `None` until the machine has an address.
-pub(super) fn machine_endpoint(
+pub(crate) fn machine_endpoint(
     name: &NodeName,
     role: Role,
     resource: &ObservedResource,

@@ -56,6 +56,7 @@ use contention::Contention;
 use execute::{Effect, Job, StepError, StepResult};
 use rate_limit::RateLimiter;
 
+pub(crate) use endpoint::machine_endpoint;
 pub use endpoint::reach;
 pub use evacuation::EvacuationRequest;
 pub(crate) use execute::HOST_DEADLINE;
@@ -318,7 +319,7 @@ fn undeclared_members(desired: &Desired, observed: &Observed) -> Vec<NodeEndpoin
         let resource =
             observed.resources.values().find(|resource| is_on(resource) && is_machine(&resource.path))?;
         let existing = desired.undeclared_hosts.get(&resource.path).and_then(ListedHost::ssh).cloned();
-        endpoint::machine_endpoint(name, Role::Master, resource, existing)
+        machine_endpoint(name, Role::Master, resource, existing)
     };
     members.into_iter().filter(|name| !desired.nodes.contains_key(*name)).filter_map(endpoint).collect()
 }

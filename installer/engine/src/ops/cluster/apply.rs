@@ -9,6 +9,7 @@ use crate::change::operation::Operation;
 use crate::change::prepare::{Plan, prepare};
 use crate::change::report::PlanReport;
 use crate::change::safeguards::warn_about_state;
+use crate::change::start_over::StartOver;
 use crate::error::Error;
 use crate::offline_bundle::OfflineBundle;
 use crate::project::blueprint_edit::BlueprintEdit;
@@ -21,6 +22,10 @@ pub async fn plan(
     frontend: &dyn Frontend,
     options: ApplyOptions,
 ) -> Result<PlanReport, Error> {
+    if let Some(unfinished) = Box::pin(StartOver::find(context, frontend)).await? {
+        return Ok(unfinished.report());
+    }
+
     let mut next = None;
     if let Some(path) = &options.bundle {
         let bundle = OfflineBundle::load(context, path).await?;
@@ -48,6 +53,13 @@ pub async fn apply(
     options: ApplyOptions,
 ) -> Result<ApplyResult, Error> {
     let operation = Operation::begin(context, frontend, "apply")?;
+    // A saved plan approves no second one.
+    if options.saved.is_none()
+        && let Some(unfinished) = Box::pin(StartOver::find(context, frontend)).await?
+    {
+        Box::pin(unfinished.remove(&operation)).await?;
+    }
+
     let mut bundle = None;
     let mut next = None;
     if let Some(path) = &options.bundle {

@@ -10,19 +10,16 @@ use castrum_model::names::ResourceKind;
 use castrum_planner::desired::machine_warnings;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::observed::Observed;
-use castrum_state::keyring::{Keyring, KeyringError};
-use castrum_state::store::Project;
 use castrum_state::text::clean;
 use itertools::Itertools;
 use tokio::time::timeout;
 
-use crate::access::kubeconfig::remove_kubeconfigs;
-use crate::access::kubernetes::SIMULATED_RELEASES_FILE;
 use crate::access::preview::preview;
 use crate::access::site_preflight::{is_cloud, refuse_inaccessible_clouds};
 use crate::change::approve::approve_destroy;
 use crate::change::frontend::Frontend;
 use crate::change::operation::{Operation, RunResult, classify_progress};
+use crate::change::start_over::clear_node_state;
 use crate::error::Error;
 use crate::project::context::Context;
 use crate::project::variables::refuse_omitted_variables;
@@ -144,41 +141,4 @@ fn warnings(sites: &Sites, inventory: &Observed, record: &ClusterRecord) -> Vec<
         all.push(format!("these releases and their volumes are deleted with the machines: {releases}"));
     }
     all
-}
-
-/// Forgets the destroyed nodes in the keyring, and empties the state. The lock file stays, and so do the keys, which backups need.
-fn clear_node_state(
-    project: &Project,
-    frontend: &dyn Frontend,
-    mut record: ClusterRecord,
-) -> Result<(), Error> {
-    if let Err(error) = remove_kubeconfigs(project, &record) {
-        frontend.note(&format!("warning: failed to remove the cluster's kubeconfig: {error}\n"));
-    }
-
-    record.reset();
-    record.serial += 1;
-    project.replace_state(&record)?;
-    let _ = std::fs::remove_file(project.work_dir().join(SIMULATED_RELEASES_FILE));
-
-    if project.has_keyring()? {
-        let file = project.keyring(&record.pins.cluster_id)?;
-        if let Err(error) = file.open() {
-            let path = file.path().display();
-            // All nodes are deleted, so an unreadable keyring is only a warning.
-            frontend.note(&format!(
-                "warning: {error}\nhint: this keyring is no longer needed, unless you have backups; remove `{path}` before the next `castrum apply`\n"
-            ));
-            return Ok(());
-        }
-
-        file.update(|keyring: &mut Keyring| {
-            let nodes: Vec<_> = keyring.enrollments().map(|(node, _)| node.clone()).collect();
-            for node in nodes {
-                keyring.forget(&node);
-            }
-            Ok::<(), KeyringError>(())
-        })?;
-    }
-    Ok(())
 }
