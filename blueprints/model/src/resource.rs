@@ -380,6 +380,11 @@ pub enum ListedHost {
 }
 
 impl ListedHost {
+    /// See [`ExistingMachine::node_name`].
+    pub fn node_name(&self) -> Option<&str> {
+        self.ssh()?.node_name.as_deref()
+    }
+
     pub fn ssh(&self) -> Option<&ExistingMachine> {
         match self {
             Self::Ssh(machine) => Some(machine),
@@ -506,6 +511,9 @@ pub struct ExistingMachine {
     pub key: Option<String>,
     /// The host's public key line (`ssh-ed25519 AAAA...`). With `None`, the key must be in `known_hosts`.
     pub host_key: Option<String>,
+    /// The name of the host's Kubernetes Node. `None` uses Castrum's name for the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node_name: Option<String>,
 }
 
 impl ExistingMachine {

@@ -316,6 +316,8 @@ pub struct DesiredNode {
     /// The only address that an agent on an SSH host may report, once it is installed. The host reports its address
     /// itself, and could otherwise get certificates for that of an API server or of another node.
     pub installed_address: Option<IpAddr>,
+    /// The `nodeName` of an SSH host, in the form in which a cloud reports such a name. The host has no say in it.
+    pub named_instance: Option<CloudInstance>,
 }
 
 impl DesiredNode {
@@ -343,7 +345,7 @@ impl DesiredNode {
             schedulable: self.schedulable,
             ingress: self.kind().ingress,
             disks: &self.disks,
-            instance,
+            instance: instance.or(self.named_instance.as_ref()),
             is_load_balanced: self.is_load_balanced,
         }
     }
@@ -448,6 +450,7 @@ pub fn resolve(
                     disks: group.disks.clone(),
                     is_load_balanced,
                     installed_address: installed_address(record, group, &node_name, host),
+                    named_instance: pins.host(&node_name).or(host).and_then(named_instance),
                 };
                 nodes.insert(node_name, node);
             }
@@ -500,6 +503,14 @@ pub fn resolve(
         keys: Arc::default(),
         eventually_consistent_sites: eventually_consistent.map(|(site, _)| site.clone()).collect(),
         renderer,
+    })
+}
+
+fn named_instance(host: &ListedHost) -> Option<CloudInstance> {
+    Some(CloudInstance {
+        provider_id: String::new(),
+        node_name: Some(host.node_name()?.to_owned()),
+        zone: None,
     })
 }
 

@@ -133,6 +133,7 @@ fn on_existing_hosts(addresses: &[&str]) -> Cluster {
 fn with_existing_hosts(mut cluster: Cluster, group: &str, addresses: &[&str]) -> Cluster {
     let machines = addresses.iter().map(|address| ExistingMachine {
         address: (*address).to_owned(),
+        node_name: None,
         private_address: None,
         port: None,
         user: None,

@@ -296,8 +296,15 @@ fn existing_host_cannot_become_a_master_under_another_name() {
             let user = none.clone();
             let key = none.clone();
             let host_key = none;
-            spec.existing =
-                Some(ExistingMachine { address, private_address: None, port: None, user, key, host_key });
+            spec.existing = Some(ExistingMachine {
+                address,
+                node_name: None,
+                private_address: None,
+                port: None,
+                user,
+                key,
+                host_key,
+            });
         }
     }
     let refused = masters_to_pin(&pinned, &desired, &converged.observed);

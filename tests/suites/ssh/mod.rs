@@ -1,5 +1,6 @@
 //! Tests Kubernetes on existing hosts and behind bastions. `make test-ssh` runs these tests.
 
 mod bastion;
+mod first_apply;
 mod moved_host;
 mod unusual_hosts;

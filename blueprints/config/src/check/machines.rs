@@ -13,9 +13,10 @@ use crate::document::path::steps;
 use crate::document::raw::{FieldValue, RawGroup};
 
 /// The blueprint fields of an SSH host, other than `address`.
-const SSH_KEYS: [&str; 5] = ["privateAddress", "port", "user", "key", "hostKey"];
+const SSH_KEYS: [&str; 6] = ["privateAddress", "nodeName", "port", "user", "key", "hostKey"];
 const INVENTORY_KEYS: [&str; 2] = ["name", "settings"];
-const KINDS_HINT: &str = "an SSH host has an `address`; an inventory host has a `name` and `settings`";
+const KINDS_HINT: &str =
+    "an SSH host has an `address`, and may have a `nodeName`; an inventory host has a `name` and `settings`";
 
 impl Validator<'_> {
     pub(super) fn machines(&mut self, group: &RawGroup) {
@@ -71,9 +72,10 @@ impl Validator<'_> {
 
     /// Checks that no machine is listed twice in the cluster.
     pub(super) fn check_unique_machines(&mut self) {
-        // Each map gives the first node that uses an SSH endpoint, a private address or an inventory name.
+        // Each map gives the first node that uses an SSH endpoint, a private address or a name.
         let mut endpoints = BTreeMap::new();
         let mut private_addresses = BTreeMap::new();
+        let mut node_names = BTreeMap::new();
         let mut names = BTreeMap::new();
 
         for group in &self.raw.groups {
@@ -96,6 +98,27 @@ impl Validator<'_> {
                 if *first != node {
                     let message = format!("{} is already used by `{first}`", quote(value));
                     self.report(Code::DuplicateValue, &path(key), &message, None);
+                }
+
+                if let Some(name) = host.node_name() {
+                    let first = node_names.entry(name).or_insert_with(|| node.clone());
+                    let numbered = name
+                        .rsplit_once('-')
+                        .filter(|(_, number)| !number.starts_with('0') && number.parse::<u32>().is_ok());
+                    if *first != node {
+                        let message = format!("`{name}` is already the `nodeName` of `{first}`");
+                        self.report(Code::DuplicateValue, &path("nodeName"), &message, None);
+                    } else if let Some((prefix, _)) = numbered
+                        && self.raw.groups.iter().any(|other| other.name.as_str() == prefix)
+                    {
+                        let message = format!("`{name}` is reserved for a node of the group `{prefix}`");
+                        self.error(
+                            Code::Conflict,
+                            &path("nodeName"),
+                            &message,
+                            "omit `nodeName`, or rename the group",
+                        );
+                    }
                 }
 
                 let Some(address) = host.ssh().and_then(|machine| machine.private_address) else { continue };

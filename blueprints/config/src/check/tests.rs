@@ -131,6 +131,21 @@ fn lone_master_without_agents_gets_two_warnings() {
 }
 
 #[test]
+fn node_names_are_unique_host_names_that_no_group_can_generate() {
+    let with_name = |name: &str| {
+        let machines =
+            format!("{{ address: a, nodeName: db1 }}, {{ address: b, nodeName: {name} }}, {{ address: c }}");
+        blueprint_with_groups(&format!("  web: {{ role: master, machines: [{machines}] }}"))
+    };
+    for name in ["db2.example.org", "web-01", "rack-1"] {
+        valid_blueprint(&with_name(name));
+    }
+    for name in ["db1", "web-3", "DB2", "localhost", "localhost.localdomain", "a..b"] {
+        assert_eq!(codes(&with_name(name)).len(), 1, "{name}");
+    }
+}
+
+#[test]
 fn group_is_rejected_if_its_node_names_would_exceed_40_characters() {
     let group = |letters: usize, count: u32| {
         blueprint_with_groups(&format!(

@@ -524,6 +524,13 @@ static MACHINE: Record = Record {
             description: "The IPv4 address at which the other nodes reach the machine. One of its interfaces must have it.",
             example: "10.1.0.5",
         },
+        Field {
+            key: "nodeName",
+            shape: Shape::Text(StringFormat::NodeName),
+            presence: Presence::Optional("the group's name and a number"),
+            description: "The name of an SSH host's Kubernetes Node, such as its host name. It cannot change later.",
+            example: "db1.example.org",
+        },
         SSH_PORT,
         SSH_USER,
         SSH_KEY,

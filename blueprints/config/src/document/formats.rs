@@ -34,6 +34,8 @@ pub(crate) enum StringFormat {
     Taint,
     /// A host name, address or SSH alias.
     Host,
+    /// The name of a Kubernetes Node, which is also the value of a label.
+    NodeName,
     User,
     /// The path of a file on the machine that runs the CLI.
     File,
@@ -164,6 +166,11 @@ impl StringFormat {
                 // No colon, or at least two.
                 "^([A-Za-z0-9_][A-Za-z0-9_.%-]{0,251})?(:[A-Za-z0-9_.%-]*:[A-Za-z0-9_.:%-]*)?[A-Za-z0-9_]$",
                 "write a host name, an IP address or a host alias from `~/.ssh/config`, without a user or a port",
+            ),
+            Self::NodeName => (
+                "the name of a Node",
+                "^[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?$",
+                "write a host name other than `localhost`, in lower case and with at most 63 characters",
             ),
             Self::User => (
                 "a user name",
@@ -359,6 +366,7 @@ impl StringFormat {
             Self::Taint => parse_taint(text).is_some(),
             Self::LabelValue => text.is_empty() || matches_charset(text, 63, alphanumeric, dotted),
             Self::Host => host(text),
+            Self::NodeName => node_name(text),
             Self::User => {
                 let first = |c: char| c.is_ascii_alphanumeric() || c == '_';
                 let rest = |c: char| first(c) || ".@-".contains(c);
@@ -488,6 +496,10 @@ fn label_key(text: &str) -> bool {
 
 fn is_dns_label(text: &str) -> bool {
     matches_charset(text, 63, alphanumeric, |b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+}
+
+fn node_name(text: &str) -> bool {
+    text.len() <= 63 && text.split('.').all(|label| is_dns_label(label) && label != "localhost")
 }
 
 /// Returns the key and the effect of a valid taint.

@@ -429,6 +429,7 @@ fn read_machine(machine: View<'_>) -> Option<ExistingMachine> {
         user: machine.owned("user"),
         key: machine.owned("key"),
         host_key: machine.owned("hostKey"),
+        node_name: machine.owned("nodeName"),
     })
 }
 

@@ -6,7 +6,7 @@ use castrum_model::manifest::{ACTIVE_DIR, BOOTSTRAP_CONFIG_DIR, LIVE_CONFIG_DIR,
 use castrum_model::names::ComponentName;
 use castrum_model::network::{AGENT_PORT, Port, Protocol};
 use castrum_model::os::Architecture;
-use castrum_model::resource::Disk;
+use castrum_model::resource::{Disk, ListedHost};
 use castrum_model::secrets::SECRETS_DIR;
 use serde_json::{Map, Value, json};
 
@@ -64,8 +64,10 @@ pub(super) fn constants(
 fn groups(blueprint: &Blueprint, stack: &Stack) -> Value {
     let value = |group: &Group| {
         let open_ports: Vec<_> = group.open_ports.iter().map(|open| open.port.to_string()).collect();
+        let node_names: Vec<_> = group.machines.iter().filter_map(ListedHost::node_name).collect();
         json!({
             "role": group.role,
+        "nodeNames": node_names,
             "schedulable": group.is_schedulable(),
             "ingress": group.kind().ingress,
             "openPorts": open_ports,

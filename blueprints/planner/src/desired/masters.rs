@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use castrum_model::membership::MemberList;
 use castrum_model::names::{ComponentName, GroupName, NodeName, ResourceKind, ResourcePath, Role};
 
-use super::{Desired, DesiredNode};
+use super::{Desired, DesiredNode, named_instance};
 use crate::observed::Observed;
 
 /// The undeclared masters that must stay for now: until the declared ones hold half of the votes, or are all
@@ -41,6 +41,7 @@ pub(super) fn still_needed(desired: &Desired, observed: &Observed) -> Vec<(NodeN
             next_role: Role::Master,
             group: group_of(name)?,
             next_site: machine.site.clone(),
+            named_instance: desired.undeclared_hosts.get(&machine).and_then(named_instance),
             machine,
             user_data: true,
             ..declared?.clone()

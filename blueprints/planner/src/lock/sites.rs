@@ -62,6 +62,11 @@ impl LockedSite {
 }
 
 impl Pins {
+    /// The listed host of `node`, as it was last applied.
+    pub fn host(&self, node: &NodeName) -> Option<&ListedHost> {
+        self.sites.values().find_map(|site| site.hosts.get(node))
+    }
+
     /// The pinned sites that the blueprint no longer declares.
     pub fn former_sites(&self, blueprint: &Blueprint) -> impl Iterator<Item = (&SiteName, &LockedSite)> {
         self.sites.iter().filter(|(name, _)| !blueprint.sites.contains_key(*name))

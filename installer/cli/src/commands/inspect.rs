@@ -47,7 +47,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
         + &inspection.warnings()
         + ops::receiver_warning(&context, &inspection.api).await;
 
-    let only: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
+    let only: Option<NodeName> = args.node.as_deref().map(|node| context.node_named(node)).transpose()?;
     // During a run, nodes are expected to boot and restart.
     let diagnoses = if inspection.is_running {
         Vec::new()
@@ -86,7 +86,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
 pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
     let record = context.record()?;
-    let node: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
+    let node: Option<NodeName> = args.node.as_deref().map(|node| context.node_named(node)).transpose()?;
     let inspection = ops::inspect(&context, &Terminal::new(global), record).await?;
     if let Some(node) = node.as_ref().filter(|node| !inspection.preview.desired.nodes.contains_key(*node)) {
         return Err(undeclared("node", node.as_str()).hint("use `-f` to specify the blueprint file"));

@@ -3,7 +3,7 @@
 use castrum_engine::ops::{self, Error, LogQuery};
 use castrum_model::names::NodeName;
 
-use super::{load_quietly, parse};
+use super::load_quietly;
 use crate::args::{Format, Global, Logs};
 use crate::exit;
 use crate::output::{note, print, print_json};
@@ -11,7 +11,8 @@ use crate::terminal::Terminal;
 use crate::view::logs::{collected_json, collected_text};
 
 pub async fn search(args: &Logs, global: &Global) -> Result<u8, Error> {
-    let node: Option<NodeName> = args.node.as_deref().map(parse).transpose()?;
+    let context = load_quietly(global)?;
+    let node: Option<NodeName> = args.node.as_deref().map(|node| context.node_named(node)).transpose()?;
     let query = LogQuery {
         node: node.as_ref(),
         component: args.component.as_deref(),
@@ -22,7 +23,6 @@ pub async fn search(args: &Logs, global: &Global) -> Result<u8, Error> {
         hide_own_access: false,
         limit: args.lines,
     };
-    let context = load_quietly(global)?;
     let lines = ops::search_logs(&context, &Terminal::new(global), query).await?;
     match global.output {
         Format::Table if lines.is_empty() => note("No collected log line matches.\n"),

@@ -13,7 +13,7 @@ use castrum_state::text::clean;
 use castrum_transport::ExitStatus;
 
 use super::apply::summarize;
-use super::{load, load_quietly, machine, parse};
+use super::{load, load_quietly, machine};
 use crate::args::{self, Global, Node};
 use crate::exit;
 use crate::output::{note, note_summary, print, print_data};
@@ -25,7 +25,13 @@ use crate::view::logs::collected_text;
 pub async fn run(args: &Node, global: &Global) -> Result<u8, Error> {
     let options = |node: &str, want, reason: &Option<String>| {
         let reason = reason.clone();
-        parse(node).map(|node| AvailabilityOptions { node, want, reason, timeout: None, force: false })
+        load_quietly(global)?.node_named(node).map(|node| AvailabilityOptions {
+            node,
+            want,
+            reason,
+            timeout: None,
+            force: false,
+        })
     };
 
     match args {
@@ -63,7 +69,7 @@ async fn logs(
 ) -> Result<u8, Error> {
     let context = load_quietly(global)?;
     let command = ops::log_command(&context.stack, component, lines, follow)?;
-    let node = parse(node)?;
+    let node = context.node_named(node)?;
 
     match ops::node_session(&context, &node).await {
         Ok(session) => exit_code(shell::command(&session, &command).await),
@@ -85,7 +91,7 @@ async fn logs(
 }
 
 async fn ssh(context: &Context, node: &str, words: &[String]) -> Result<u8, Error> {
-    let session = ops::node_session(context, &parse(node)?).await?;
+    let session = ops::node_session(context, &context.node_named(node)?).await?;
     if !words.is_empty() {
         // As with `ssh HOST COMMAND...`, the arguments are joined into one line, which `sh` runs.
         return exit_code(shell::command(&session, &words.join(" ")).await);
@@ -114,7 +120,7 @@ fn exit_code(status: Result<ExitStatus, shell::ShellError>) -> Result<u8, Error>
 
 async fn replace(args: &args::Replace, global: &Global) -> Result<u8, Error> {
     let context = load(global)?;
-    let node: NodeName = parse(&args.node)?;
+    let node: NodeName = context.node_named(&args.node)?;
     let terminal = Terminal::approving_plan(global, args.approval);
     if !args.cancel {
         let result = ops::replace_node(&context, &terminal, &node).await?;

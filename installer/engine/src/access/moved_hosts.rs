@@ -166,7 +166,7 @@ fn moved_host(
 
     Some(MovedHost {
         site: path.site.clone(),
-        host: host.clone(),
+        host: ExistingMachine { node_name: former.node_name.clone(), ..host.clone() },
         from,
         to,
         is_master: record.state.masters().contains(&node),

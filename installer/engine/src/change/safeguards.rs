@@ -7,9 +7,10 @@ use castrum_config::document::Document;
 use castrum_config::overlaps::address_conflict;
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind};
+use castrum_model::resource::ListedHost;
 use castrum_planner::backup::{all_masters_lost, quorum_loss};
 use castrum_planner::change::{Change, Difference, ShrunkVolume, shrunk_volume};
-use castrum_planner::lock::ClusterRecord;
+use castrum_planner::lock::{ClusterRecord, declared_hosts};
 use castrum_planner::membership::masters_to_pin;
 use castrum_planner::observed::Observed;
 use castrum_planner::safety::DisruptionReport;
@@ -25,13 +26,14 @@ use crate::text::{difference_sentence, violation_sentence};
 
 const IMAGE: &str = "image";
 
-/// Refuses a shrunk volume, a changed `cidr` of an existing network, and a changed pinned `image`.
+/// Refuses a renamed Node, a shrunk volume, a changed `cidr` of an existing network, and a changed pinned `image`.
 pub(crate) fn refuse_fixed_settings(
     blueprint: &Blueprint,
     record: Option<&ClusterRecord>,
     preview: &Preview,
 ) -> Result<(), Error> {
     let Some(record) = record else { return Ok(()) };
+    refuse_renamed_nodes(blueprint, record, &preview.observed)?;
     if let Some(ShrunkVolume { path, from_gib, to_gib }) =
         shrunk_volume(record.state.applied_machines(), &preview.desired, &preview.observed)
     {
@@ -64,6 +66,41 @@ pub(crate) fn refuse_fixed_settings(
             );
             return Err(Error::refused(text)
                     .hint("run `castrum upgrade --images` to pin the new image and replace the machines, or revert the setting"));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses another `nodeName` for an installed host, and one that another host's Node still has.
+fn refuse_renamed_nodes(
+    blueprint: &Blueprint,
+    record: &ClusterRecord,
+    observed: &Observed,
+) -> Result<(), Error> {
+    let installed: Vec<_> = observed
+        .machine_paths()
+        .map(|path| (path, path.node().and_then(|node| record.pins.host(&node))))
+        .collect();
+
+    for (path, host) in
+        blueprint.sites.keys().flat_map(|site| declared_hosts(blueprint, &record.pins.sites, site))
+    {
+        let wanted = host.node_name().unwrap_or(&path.name);
+        for &(other, pinned) in &installed {
+            let node = &other.name;
+            let current = pinned.and_then(ListedHost::node_name).unwrap_or(node);
+            let is_same_node = *node == path.name;
+
+            if is_same_node && pinned.is_some() && current != wanted {
+                return Err(Error::refused(format!("the Node of {node} cannot be renamed from `{current}` to `{wanted}`"))
+                    .hint("revert `nodeName`; or remove the host and run `castrum apply`, which moves its volumes, and then add it again"));
+            }
+            // A host that moves to another group is released before it is installed again.
+            if !is_same_node && current == wanted && !pinned.is_some_and(|pinned| pinned.is_same_host(&host))
+            {
+                return Err(Error::refused(format!("`{wanted}` is still the name of the Node of {node}"))
+                    .hint("choose another `nodeName`, or remove that node in an `apply` of its own first"));
+            }
         }
     }
     Ok(())

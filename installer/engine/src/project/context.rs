@@ -10,7 +10,7 @@ use castrum_config::document::{Document, Findings, Problem, VariableInputs};
 use castrum_config::render::parse_templates;
 use castrum_config::stack::{Stack, StackFiles, custom_check_file};
 use castrum_config::{check, stacks};
-use castrum_model::names::ClusterId;
+use castrum_model::names::{ClusterId, NodeName};
 use castrum_planner::desired::{Desired, renderer, resolve};
 use castrum_planner::lock::ClusterRecord;
 use castrum_software::chart::AddOn;
@@ -274,6 +274,14 @@ impl Context {
         Err(Error::refused(text)
             .hint(format!("restore the lock file of the cluster {owner} from version control; that cluster may still be running"))
             .hint(format!("only if you have destroyed that cluster, move `{keyring}` elsewhere")))
+    }
+
+    /// The node that `text` names, by Castrum's name or by the applied `nodeName` of its host. The node need not exist.
+    pub fn node_named(&self, text: &str) -> Result<NodeName, Error> {
+        let sites = self.record()?.map(|record| record.pins.sites).unwrap_or_default();
+        let named =
+            sites.into_values().flat_map(|site| site.hosts).find(|(_, host)| host.node_name() == Some(text));
+        named.map_or_else(|| text.parse::<NodeName>().with_class(ErrorClass::Usage), |(node, _)| Ok(node))
     }
 
     /// The record of a cluster that must exist.

@@ -30,6 +30,7 @@ fn path(number: usize) -> ResourcePath {
 fn machine(server: &Server) -> ExistingMachine {
     ExistingMachine {
         address: server.address.clone(),
+        node_name: None,
         private_address: None,
         port: Some(server.port),
         user: Some("root".into()),

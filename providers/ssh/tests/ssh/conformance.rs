@@ -84,6 +84,7 @@ async fn ssh_provider_passes_the_conformance_suite() {
     }
     let machine = |server: &Server| ExistingMachine {
         address: server.address.clone(),
+        node_name: None,
         private_address: server.address.parse().ok(),
         port: Some(server.port),
         user: Some("root".into()),
