@@ -202,10 +202,12 @@ impl<'a> Validator<'a> {
             _ => {
                 let message = format!("there are {masters} masters, and a quorum needs 1, 3, 5 or 7");
                 let hint = match masters {
-                    2 | 4 | 6 => format!("{} masters tolerate as many failures as {masters}", masters - 1),
-                    _ => "more than 7 masters slow down every write; add agents instead".to_owned(),
+                    2 | 4 | 6 => {
+                        "add a master, or move one to a group with `role: agent`; an even number tolerates no more failures"
+                    }
+                    _ => "more than 7 masters slow down every write; add agents instead",
                 };
-                self.error(Code::Quorum, path, &message, &hint);
+                self.error(Code::Quorum, path, &message, hint);
             }
         }
 

@@ -30,7 +30,6 @@ use path::{Step, show};
 use raw::RawBlueprint;
 use source::{Source, Span};
 use tree::Node;
-use types::Shape;
 
 pub use compose::compose;
 pub use compose::variables::{ENV_PREFIX, Variable, VariableInputs};
@@ -80,7 +79,7 @@ impl Document {
     fn from_tree(source: Source, root: Option<Node>, mut diagnostics: DiagnosticCollector) -> Self {
         let intact = root.is_some() && diagnostics.is_empty();
         if let Some(root) = &root {
-            validate::walk(&source, root, &Shape::Record(&fields::BLUEPRINT), &mut diagnostics);
+            validate::walk(&source, root, &mut diagnostics);
         }
         let raw = raw::read(root.as_ref());
         Self { source, root, raw, diagnostics, intact, variables: BTreeMap::new() }

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::blueprint::{Blueprint, StackConfig};
 use crate::document::{Code, Problem, is_zone};
+use crate::hints;
 use crate::stack::{KubernetesComponent, Source, Stack};
 
 /// Checks the values of the [`CommonSettings`](crate::blueprint::CommonSettings).
@@ -44,6 +45,7 @@ pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
             let known: Vec<&str> = stack.declared_components().map(|(name, _)| name.as_str()).collect();
             let message = format!("the stack has no component `{name}`");
             let problem = SettingProblem::new(name, message, suggestion(name, &known));
+            let problem = with_known_hint(problem, &format!("a {} component", stack.name));
             problems.push(locate(problem, &["stack", "settings"]));
             continue;
         };
@@ -52,16 +54,16 @@ pub fn check_stack(choice: &StackConfig, stack: &Stack) -> Vec<Problem> {
         let unknown = SettingProblem::unknown(&format!("component `{name}`"), values, &known);
         let malformed =
             values.iter().filter_map(|(key, value)| component.settings.get(key)?.check(key, value));
-        let invalid = unknown.into_iter().map(explain_removal).chain(malformed);
+        let context = format!("a {} setting", stack.name);
+        let invalid = unknown.into_iter().map(|problem| with_known_hint(problem, &context)).chain(malformed);
         problems.extend(invalid.map(|problem| locate(problem, &["stack", "settings", name])));
     }
     problems
 }
 
-/// Names the replacement of a setting from an earlier version of Castrum.
-fn explain_removal(mut problem: SettingProblem) -> SettingProblem {
-    if problem.path == ["maxBackupAgeHours"] {
-        let hint = "remove it; the alert `BackupOverdue` now follows the blueprint's `backup.schedule`";
+/// Replaces the hint for a name that comes from another tool, or from an earlier version of Castrum.
+fn with_known_hint(mut problem: SettingProblem, context: &str) -> SettingProblem {
+    if let Some(hint) = hints::lookup(context, &problem.path.join(".")) {
         problem.hint = Some(hint.to_owned());
     }
     problem

@@ -87,7 +87,7 @@ pub fn did_you_mean<'a>(input: &str, known: impl IntoIterator<Item = &'a str>) -
 }
 
 /// Drops case and separators, so that `open_ports` and `openports` match `openPorts`.
-fn normalize(name: &str) -> String {
+pub fn normalize(name: &str) -> String {
     name.chars().filter(|c| !matches!(c, '-' | '_')).map(|c| c.to_ascii_lowercase()).collect()
 }
 

@@ -86,7 +86,7 @@ impl Validator<'_> {
         {
             let known = self.raw.repositories.keys().map(String::as_str).chain([CATALOG]);
             let hint = did_you_mean(repository, known).unwrap_or_else(|| {
-                "add it under `repositories`, or begin the path of a local chart with `./`".to_owned()
+                format!("add `repositories: {{ {repository}: URL }}` with the URL from `helm repo add`, or begin the path of a local chart with `./`")
             });
             let message = format!("the blueprint has no repository {}", quote(repository));
             self.error(Code::UnknownReference, steps!["software", name, "chart"], &message, &hint);

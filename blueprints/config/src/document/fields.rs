@@ -5,9 +5,11 @@ mod backup;
 mod host;
 
 use castrum_model::diagnostic::did_you_mean;
+use itertools::Itertools;
 
 use super::formats::StringFormat;
 use super::types::{Field, Map, Presence, Record, Shape, listed};
+use crate::hints;
 
 /// The blueprint format version that this build supports.
 pub const API_VERSION: &str = "castrum/v1";
@@ -716,7 +718,7 @@ static RELEASE: Record = Record {
             key: "manifests",
             shape: Shape::Text(StringFormat::LocalPath),
             presence: Presence::Optional("`chart` is required"),
-            description: "A directory of Kubernetes manifests, which are installed as they are.",
+            description: "A file or directory of Kubernetes manifests, which are installed as they are.",
             example: "./manifests",
         },
         Field {
@@ -1019,48 +1021,43 @@ pub(crate) fn all() -> Vec<(String, &'static Field)> {
     BLUEPRINT.nested_fields("")
 }
 
-/// A hint for a `key` that `record` does not have: the key's new name, a similar key, the section that the key
-/// belongs in, or else the list of valid keys.
+/// A hint for a `key` that `record` does not have: Castrum's term for it, a similar key, the adjacent section that has
+/// the key, or else the list of valid keys. In a more distant section, the same key means something else.
 pub(crate) fn unknown_key_hint(key: &str, record: &Record) -> String {
-    renamed(key)
+    let specific = hints::lookup(record.title, key)
+        .map(str::to_owned)
         .or_else(|| did_you_mean(key, record.keys()))
-        .or_else(|| belongs_elsewhere(key))
-        .unwrap_or_else(|| format!("{} has {}", record.title, listed(&record.keys().collect::<Vec<_>>())))
+        .or_else(|| belongs_below(key, record))
+        .or_else(|| belongs_above(key, record));
+
+    specific.unwrap_or_else(|| {
+        let keys = format!("use one of {}", listed(&record.keys().collect::<Vec<_>>()));
+        std::iter::once(keys.as_str()).chain(hints::lookup(record.title, hints::ANY)).join("; ")
+    })
 }
 
-/// A hint that names the replacement of a key from an earlier version of Castrum.
-fn renamed(key: &str) -> Option<String> {
-    let replacement = match key {
-        "limits" => {
-            let hint = "`limits` was split: use `timeouts.boot`, `timeouts.ready` (was `settle`), `timeouts.heartbeat` \
-                        (was `silence`), `timeouts.drain`, `rollout.maxUnavailable` (was `agentsAtOnce`), \
-                        `rollout.minAvailable` (was `publicMinimum`) and `rollout.minReady` (was `canary`)";
-            return Some(hint.to_owned());
-        }
-        "compose" => {
-            let hint = "Compose files are no longer supported; use `chart: castrum/app` for each service, or `manifests`";
-            return Some(hint.to_owned());
-        }
-        "depotSeeds" => return Some("`depotSeeds` no longer exists; remove it".to_owned()),
-        "settle" => "timeouts.ready",
-        "silence" => "timeouts.heartbeat",
-        "agentsAtOnce" => "rollout.maxUnavailable",
-        "publicMinimum" => "rollout.minAvailable",
-        "canary" => "rollout.minReady",
-        "place" => "state.url",
-        _ => return None,
-    };
-    Some(format!("`{key}` was renamed to `{replacement}`"))
+/// A hint that names the sections directly inside `record` that have `key`.
+fn belongs_below(key: &str, record: &Record) -> Option<String> {
+    let mut paths = record.fields.iter().filter_map(|field| {
+        let (suffix, inner) = field.shape.inner();
+        inner?.field(key).map(|_| format!("`{}{suffix}.{key}`", field.key))
+    });
+    let paths = paths.join(" or ");
+    (!paths.is_empty()).then(|| format!("did you mean {paths}?"))
 }
 
-/// A hint that names the sections in which `key` is valid. `None` if it is unknown or only top-level.
-pub(crate) fn belongs_elsewhere(key: &str) -> Option<String> {
-    let parents: Vec<String> = all()
-        .into_iter()
-        .filter(|(_, field)| field.key == key)
-        .filter_map(|(path, _)| path.rsplit_once('.').map(|(parent, _)| format!("`{parent}`")))
-        .collect();
-    (!parents.is_empty()).then(|| format!("`{key}` belongs in {}", parents.join(" or ")))
+/// A hint for a `key` of the section that encloses `record`.
+fn belongs_above(key: &str, record: &Record) -> Option<String> {
+    // A `name` is always meant for the section that it is written in.
+    if key == "name" {
+        return None;
+    }
+
+    let leads_here = |field: &Field| field.shape.inner().1.is_some_and(|inner| inner.title == record.title);
+    let records = all().into_iter().filter_map(|(_, field)| field.shape.inner().1).chain([&BLUEPRINT]);
+    let mut parents = records.filter(|parent| parent.fields.iter().any(leads_here));
+    let parent = parents.find(|parent| parent.field(key).is_some())?;
+    Some(format!("`{key}` is a key of {}; move it there, or check its indentation", parent.title))
 }
 
 static VARIABLE: Record = Record {

@@ -124,7 +124,7 @@ fn every_field_description_reaches_the_schema_and_explain() {
 fn parser_and_schema_reject_misspelled_fields() {
     for (path, field) in fields::all() {
         // `https` is a field too.
-        let misspelt = if field.key == "http" { "htp".to_owned() } else { format!("{}s_", field.key) };
+        let misspelt = if field.key == "http" { "htp".to_owned() } else { format!("{}x_", field.key) };
         let data = changed(&full(&BLUEPRINT), &path, |object, key| {
             let value = object[key].take();
             object.as_object_mut().expect("an object").remove(key);
@@ -544,13 +544,6 @@ fn assert_pattern_agrees_with_parser(format: StringFormat, texts: &[String]) {
             "{format:?} {text:?}: the schema accepts an invalid value"
         );
     }
-}
-
-#[test]
-fn key_in_the_wrong_section_gets_a_hint_that_names_the_right_section() {
-    let hint = super::fields::belongs_elsewhere;
-    assert_eq!(hint("cpus").as_deref(), Some("`cpus` belongs in `groups.NAME.size`"));
-    assert_eq!(hint("nothing"), None);
 }
 
 #[test]

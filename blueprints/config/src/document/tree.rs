@@ -174,7 +174,7 @@ impl Builder<'_> {
     fn begin_document(&mut self, span: Span) -> bool {
         self.documents += 1;
         if self.documents > 1 {
-            let hint = "one file declares one cluster: split it at `---`";
+            let hint = "one file declares one cluster: split it at `---`; Kubernetes objects belong in `software.NAME.manifests`";
             self.reject(span, "several YAML documents in one file", hint);
         }
         self.documents == 1

@@ -2,21 +2,52 @@
 //!
 //! Rules that involve several values are in [`check`](crate::check).
 
-use castrum_model::diagnostic::{did_you_mean, quote};
+use castrum_model::diagnostic::{did_you_mean, normalize, quote};
 
-use super::fields::unknown_key_hint;
+use super::fields::{BLUEPRINT, unknown_key_hint};
 use super::finding::{Code, DiagnosticCollector, SpanDiagnostic};
 use super::formats::StringFormat;
 use super::path::{Step, show};
 use super::scalar::ScalarValue;
 use super::source::{Source, Span};
 use super::tree::{Kind, Node};
-use super::types::{Map, Presence, Record, Shape};
+use super::types::{Field, Map, Presence, Record, Shape};
+use crate::hints;
 
-/// Reports every part of `node` that does not match `shape`.
-pub(crate) fn walk(source: &Source, node: &Node, shape: &Shape, diagnostics: &mut DiagnosticCollector) {
-    let at = diagnostic_span(node, None);
-    Walker { source, diagnostics, path: Vec::new() }.value(node, shape, at);
+const VARIABLE_HINT: &str = "declare the variable under `variables` and write `${var.NAME}`; a release's `secrets` can read `env:NAME`";
+/// The line of an unknown key with one of these endings is not shown.
+const SECRET_ENDINGS: [&str; 6] = ["password", "passphrase", "token", "secret", "secretkey", "accesskey"];
+
+/// Reports every part of `root` that does not match the field table.
+pub(crate) fn walk(source: &Source, root: &Node, diagnostics: &mut DiagnosticCollector) {
+    if let Some(diagnostic) = file_of_another_tool(root) {
+        return diagnostics.add(source, || diagnostic);
+    }
+
+    let mut walker = Walker { source, diagnostics, path: Vec::new(), field: None };
+    walker.value(root, &Shape::Record(&BLUEPRINT), root.span);
+}
+
+/// One error for a file such as a Compose file, in which every key would be an error.
+fn file_of_another_tool(root: &Node) -> Option<SpanDiagnostic> {
+    let api_version = root.entry("apiVersion").and_then(|entry| entry.value.text());
+    let api_group = api_version.and_then(|version| version.split('/').next());
+    if api_group == Some("castrum") || root.entry("sites").is_some() || root.entry("groups").is_some() {
+        return None;
+    }
+
+    root.entries().iter().find_map(|entry| {
+        let term = if &*entry.key == "apiVersion" { api_group? } else { &*entry.key };
+        let hint = hints::lookup("another file", term)?;
+        let message = "this file is written for another tool, and is not a blueprint";
+        Some(SpanDiagnostic::new(Code::UnknownKey, entry.key_span, message).hint(hint))
+    })
+}
+
+/// Whether `text` has a reference such as `${TAG}`. Text with spaces may be a script, which expands its own.
+fn has_shell_variable(text: &str) -> bool {
+    let mut names = text.split("${").skip(1);
+    !text.contains(char::is_whitespace) && names.any(|name| name.starts_with(char::is_uppercase))
 }
 
 /// The span that a diagnostic about `node` points at: its key if it is a list, a map or empty, else itself.
@@ -32,6 +63,37 @@ struct Walker<'a> {
     source: &'a Source,
     diagnostics: &'a mut DiagnosticCollector,
     path: Vec<Step<'a>>,
+    /// The innermost field along `path`.
+    field: Option<CurrentField>,
+}
+
+#[derive(Clone, Copy)]
+struct CurrentField {
+    record: &'static Record,
+    field: &'static Field,
+}
+
+impl CurrentField {
+    /// The hint for an invalid value, if the mistake is a known one.
+    fn known_hint(self, node: &Node) -> Option<String> {
+        let text = node.text().unwrap_or(hints::ANY);
+        if has_shell_variable(text) {
+            return Some(VARIABLE_HINT.to_owned());
+        }
+
+        let context = format!("{} of {}", self.field.key, self.record.title);
+        hints::lookup_or_any(&context, text).map(str::to_owned)
+    }
+
+    /// The hint for a value that does not have `shape`. Unless the mistake is a known one, it shows a valid value.
+    fn hint(self, node: &Node, shape: &Shape) -> String {
+        self.known_hint(node).unwrap_or_else(|| match (shape, &node.kind) {
+            (Shape::List(Shape::Text(_) | Shape::Choice(_)), Kind::Scalar(text, _)) => {
+                format!("to make it a list, write `[{}]`", quote(text).trim_matches('`'))
+            }
+            _ => format!("write it as in `{}: {}`", self.field.key, self.field.example),
+        })
+    }
 }
 
 impl<'a> Walker<'a> {
@@ -90,16 +152,15 @@ impl<'a> Walker<'a> {
                 SpanDiagnostic::new(Code::WrongType, at, format!("{path} has no value")).hint(hint)
             });
         }
-        let field = (!self.path.is_empty() && !self.diagnostics.is_full()).then(|| show(&self.path));
+
+        let field = self.field;
         self.report(|path| {
-            let hint = field.map(|field| match (shape, &node.kind) {
-                (Shape::List(_), Kind::Scalar(text, _)) => {
-                    format!("to make it a list, write `[{}]`", quote(text).trim_matches('`'))
-                }
-                _ => format!("see `castrum explain {field}`"),
-            });
+            let hint = field.map_or_else(
+                || "`castrum init -` prints an example".to_owned(),
+                |field| field.hint(node, shape),
+            );
             let message = format!("{path} must be {}, but it is {given}", shape.title());
-            SpanDiagnostic::new(Code::WrongType, at, message).maybe_hint(hint)
+            SpanDiagnostic::new(Code::WrongType, at, message).hint(hint)
         });
     }
 
@@ -154,6 +215,7 @@ impl<'a> Walker<'a> {
             StringFormat::Name => Code::BadName,
             _ => Code::BadValue,
         };
+        let field = self.field;
         self.report(|path| {
             let given = if is_text { "not" } else { resolved.map_or("", ScalarValue::describe) };
             let message = format!("{path} must be {}; {} is {given}", format.spec().title, quote(text));
@@ -162,7 +224,9 @@ impl<'a> Walker<'a> {
             } else if format.accepts(text.trim_end_matches('/')) {
                 "remove the trailing slash".to_owned()
             } else {
-                format.spec().rule.to_owned()
+                field
+                    .and_then(|field| field.known_hint(node))
+                    .unwrap_or_else(|| format.spec().rule.to_owned())
             };
             SpanDiagnostic::new(code, at, message).hint(hint)
         });
@@ -186,11 +250,18 @@ impl<'a> Walker<'a> {
 
     fn choice(&mut self, node: &Node, choices: &'static [&'static str], text: &str, at: Span) {
         let shape = Shape::Choice(choices);
+        let field = self.field;
         match node.scalar_value() {
             Some(ScalarValue::Text) if choices.contains(&text) => {}
             Some(ScalarValue::Text) => self.report(|path| {
                 let message = format!("{path} must be {}; {} is not", shape.title(), quote(text));
-                let hint = did_you_mean(text, choices.iter().copied());
+                // A combination such as `master+agent` is not a misspelling of its first part.
+                let similar = if text.contains(['+', ',']) {
+                    None
+                } else {
+                    did_you_mean(text, choices.iter().copied())
+                };
+                let hint = similar.or_else(|| field.map(|field| field.hint(node, &shape)));
                 SpanDiagnostic::new(Code::BadValue, at, message).maybe_hint(hint)
             }),
             _ => self.wrong_type(node, &shape, at),
@@ -204,8 +275,11 @@ impl<'a> Walker<'a> {
                 continue;
             };
             let at = diagnostic_span(&entry.value, Some(entry.key_span));
+            let outer = self.field.replace(CurrentField { record, field });
             self.inside(field.key, |walker| walker.value(&entry.value, &field.shape, at));
+            self.field = outer;
         }
+
         let required = record.fields.iter().filter(|field| field.presence == Presence::Required);
         for field in required.filter(|field| node.entry(field.key).is_none()) {
             self.report(|path| {
@@ -219,7 +293,9 @@ impl<'a> Walker<'a> {
     fn unknown(&mut self, key: &str, at: Span, record: &'static Record) {
         self.report(|_| {
             let message = format!("{} is not a key of {}", quote(key), record.title);
-            SpanDiagnostic::new(Code::UnknownKey, at, message).hint(unknown_key_hint(key, record))
+            let is_secret = SECRET_ENDINGS.iter().any(|ending| normalize(key).ends_with(ending));
+            let code = if is_secret { Code::BadSecret } else { Code::UnknownKey };
+            SpanDiagnostic::new(code, at, message).hint(unknown_key_hint(key, record))
         });
     }
 
@@ -256,6 +332,16 @@ impl<'a> Walker<'a> {
             let at = diagnostic_span(&entry.value, Some(entry.key_span));
             self.inside(&*entry.key, |walker| walker.free(&entry.value, at));
         }
+
+        let is_chart_value = self.path.first() == Some(&Step::Key("software"));
+        if is_chart_value && node.text().is_some_and(has_shell_variable) {
+            self.report(|path| {
+                let message =
+                    format!("{path} refers to an environment variable, which Castrum does not expand");
+                SpanDiagnostic::new(Code::Advice, at, message).hint(VARIABLE_HINT)
+            });
+        }
+
         if matches!(node.scalar_value(), Some(ScalarValue::Float(value)) if !value.is_finite()) {
             self.report(|path| {
                 let message = format!("{path} must be a finite number");
