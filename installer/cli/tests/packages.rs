@@ -153,7 +153,7 @@ fn validate_reports_each_problem_of_a_release_at_its_line() {
             "secrets.storage",
             "`r0.password`",
         ),
-        ("{ chart: castrum/app }", "values.image", "The container image"),
+        ("{ chart: castrum/app }", "values.image", "as one string"),
         ("{ chart: castrum/app, values: { image: a, host: a.example.org } }", "values.host", "ingress: true"),
         (
             "{ chart: castrum/app, values: { image: a, replicas: 2, volume: { mountPath: /a, size: 1Gi } } }",
@@ -177,7 +177,7 @@ fn validate_reports_each_problem_of_a_release_at_its_line() {
             "values.envFromSecrets[0]",
             "the same `namespace`",
         ),
-        ("{ chart: castrum/nothing }", "chart", "postgresql"),
+        ("{ chart: castrum/nothing }", "chart", "castrum package search"),
         ("{ chart: ./hooks }", "chart", "replace `backup` with `formatValue: major`"),
         ("{ chart: ./old, values: { pair: [1] } }", "values.pair[0]", "string"),
         ("{ manifests: ./nowhere }", "manifests", "relative path"),

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Component, Path};
 
+use castrum_config::hints;
 use castrum_config::software::{Release, SecretSource};
 use castrum_config::stack::ServicePort;
 use castrum_config::value_path::{Segment, segments};
@@ -24,6 +25,8 @@ static CATALOG: Dir<'_> = include_dir!("$CARGO_MANIFEST_DIR/../../blueprints/cat
 const MAX_CHART_BYTES: u64 = 100 << 20;
 /// How deep packed subcharts may be nested. An archive can contain itself.
 const MAX_SUBCHART_DEPTH: u32 = 16;
+
+const NOT_A_CHART: &str = "name a chart's directory or `.tgz` archive, relative to the blueprint; for plain Kubernetes objects, use `manifests`";
 
 /// The `formatValue` of a package whose data format is the version of its application.
 pub const APP_VERSION_FORMAT: &str = ".Chart.AppVersion";
@@ -101,7 +104,7 @@ impl Chart {
     /// `origin` names the chart in errors.
     pub fn new(origin: &str, files: Files) -> Result<Self, Error> {
         let metadata = parse_yaml(origin, &files, "Chart.yaml")?;
-        let metadata = metadata.ok_or_else(|| invalid(origin, "it has no `Chart.yaml`"))?;
+        let metadata = metadata.ok_or_else(|| invalid(origin, "it has no `Chart.yaml`").hint(NOT_A_CHART))?;
         let package = parse_yaml(origin, &files, "castrum.yaml")?.unwrap_or_default();
         Ok(Self { files, metadata, package })
     }
@@ -139,28 +142,41 @@ impl Chart {
         let files =
             if path.is_dir() { read_directory(path) } else { File::open(path).and_then(read_archive) };
         let origin = path.display().to_string();
-        let unreadable = |error| Error::other(format!("cannot read the chart `{origin}`: {error}"));
+        let unreadable =
+            |error| Error::other(format!("cannot read the chart `{origin}`: {error}")).hint(NOT_A_CHART);
         Self::new(&origin, files.map_err(unreadable)?)
     }
 
-    /// Wraps the YAML and JSON files of a directory in a chart that installs them unchanged.
-    pub fn from_manifests(dir: &Path) -> Result<Self, Error> {
-        let origin = dir.display().to_string();
+    /// Wraps a YAML or JSON file, or those of a directory, in a chart that installs them unchanged.
+    pub fn from_manifests(location: &Path) -> Result<Self, Error> {
+        let origin = location.display().to_string();
         let failed =
             |cause: String| Error::other(format!("cannot read the manifests in `{origin}`: {cause}"));
         let is_manifest =
             |path: &str| path.rsplit_once('.').is_some_and(|(_, end)| matches!(end, "yaml" | "yml" | "json"));
 
-        let mut found = read_directory(dir).map_err(|error| failed(error.to_string()))?;
+        if origin.contains("://") {
+            return Err(
+                Error::other("`manifests` cannot be a URL").hint("download the file, and name its path")
+            );
+        }
+
+        let mut found = read_file_or_directory(location).map_err(|error| failed(error.to_string()))?;
         found.retain(|path, _| is_manifest(path));
         if found.is_empty() {
-            return Err(failed("the directory has no `.yaml`, `.yml` or `.json` file".to_owned()));
+            return Err(failed("there is no `.yaml`, `.yml` or `.json` file".to_owned()));
         }
 
         let mut files =
             Files::from([("Chart.yaml".into(), b"{apiVersion: v2, name: manifests, version: 0.0.0}".into())]);
         for (path, content) in found {
             let text = String::from_utf8_lossy(&content);
+            if let Some(hint) = hints::lookup("a manifest file", &path)
+                && !has_objects(&text)
+            {
+                return Err(failed(format!("`{path}` has no Kubernetes objects")).hint(hint));
+            }
+
             // Helm must know a custom resource's definition before it can read the other objects.
             let (definitions, others): (Vec<_>, Vec<_>) = documents(&text)
                 .partition(|document| kind_of(document).as_deref() == Some("CustomResourceDefinition"));
@@ -313,6 +329,12 @@ pub fn kind_of(document: &str) -> Option<String> {
     Some(parse_document::<Value>(document).ok()?["kind"].as_str()?.to_owned())
 }
 
+/// Kustomize's own file has a `kind` too, but no API server knows it.
+fn has_objects(stream: &str) -> bool {
+    documents(stream)
+        .any(|document| kind_of(document).is_some() && !document.contains("kustomize.config.k8s.io/"))
+}
+
 /// `None` if there is no such file.
 fn parse_yaml<T: DeserializeOwned>(chart: &str, files: &Files, path: &str) -> Result<Option<T>, Error> {
     let parse = |bytes: &Vec<u8>| parse_document(str::from_utf8(bytes).map_err(|error| error.to_string())?);
@@ -325,6 +347,17 @@ fn invalid(chart: &str, cause: &str) -> Error {
 
 fn relative(path: &Path, root: &Path) -> String {
     path.strip_prefix(root).unwrap_or(path).to_string_lossy().into_owned()
+}
+
+fn read_file_or_directory(path: &Path) -> io::Result<Files> {
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_file() {
+        return read_directory(path);
+    }
+
+    check_size(metadata.len())?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    Ok(Files::from([(name, fs::read(path)?)]))
 }
 
 /// Follows symbolic links, as Helm does, and skips hidden directories such as `.git`.

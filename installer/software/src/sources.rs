@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use castrum_artifacts::Cache;
 use castrum_config::blueprint::Blueprint;
+use castrum_config::hints;
 use castrum_config::software::{CATALOG, ChartRef, Release, ReleaseSource};
+use castrum_model::diagnostic::did_you_mean;
 use castrum_model::names::ReleaseName;
 use castrum_planner::lock::LockedChart;
-use itertools::Itertools;
 use semver::{Comparator, Op, Version, VersionReq};
 
 use crate::chart::Chart;
@@ -65,16 +66,20 @@ impl Location {
     /// Reads the chart without the network. Returns `None` for a remote chart.
     pub fn read(&self) -> Result<Option<Chart>, Error> {
         Ok(Some(match self {
-            Self::Catalog(name) => Chart::built_in(name).ok_or_else(|| {
-                let names = Chart::built_in_names().join(", ");
-                Error::other(format!("the catalog has no package `{CATALOG}/{name}`"))
-                    .hint(format!("its packages are {names}"))
-            })?,
+            Self::Catalog(name) => Chart::built_in(name).ok_or_else(|| unknown_package(name))?,
             Self::Path(path) => Chart::read(path)?,
-            Self::Manifests(dir) => Chart::from_manifests(dir)?,
+            Self::Manifests(path) => Chart::from_manifests(path)?,
             Self::Remote { .. } => return Ok(None),
         }))
     }
+}
+
+fn unknown_package(name: &str) -> Error {
+    let known = hints::lookup("the catalog", name).map(str::to_owned);
+    let specific = known.or_else(|| did_you_mean(name, Chart::built_in_names()));
+    let general = "`castrum package search` lists the packages; `castrum/app` runs any image, and `repositories` adds other charts";
+    Error::other(format!("the catalog has no package `{CATALOG}/{name}`"))
+        .hint(specific.as_deref().unwrap_or(general))
 }
 
 /// Whether `version` satisfies a constraint. As in Helm, a full version without an operator must match exactly.

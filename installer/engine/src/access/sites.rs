@@ -148,9 +148,14 @@ impl SiteOpener<'_> {
     /// Converts an error from opening a site's provider. An unknown provider is reported at its position in
     /// the blueprint.
     fn open_error(&self, site: &SiteName, error: OpenError) -> Error {
-        let OpenError::Missing(missing) = error else { return error.into_error(&format!("site `{site}`: ")) };
+        let OpenError::Missing(name) = error else { return error.into_error(&format!("site `{site}`: ")) };
         let keys = ["sites", site.as_str(), "provider"];
-        invalid_reference(self.document, &keys, missing, Some(providers::missing_hint()))
+        invalid_reference(
+            self.document,
+            &keys,
+            providers::missing_message(&name),
+            Some(providers::missing_hint(&name)),
+        )
     }
 
     /// Refuses a site whose provider has changed, or whose new settings find none of the cluster's resources

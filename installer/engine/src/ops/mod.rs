@@ -86,6 +86,7 @@ pub use crate::offline_bundle::{BundleContent, BundleIndex, BundleInfo, create_b
 pub use crate::project::blueprint_edit::BlueprintEdit;
 pub use crate::project::context::{ChartRepositories, Context};
 pub use crate::project::platform::PlatformSpec;
+pub use crate::project::providers::check_provider_name;
 pub use crate::project::variables::{read_variables, reread_variables};
 pub use crate::project::version_notes::support_notes;
 pub use crate::software::registry::PushedImage;

@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use castrum_config::hints;
+use castrum_model::diagnostic::did_you_mean;
 use castrum_provider::conformance::ProviderInstance;
 use castrum_provider::{
     CallTimeouts, EXECUTABLE_PREFIX, Executable, Failure, Hello, ProcessProvider, search_dirs,
@@ -19,10 +21,12 @@ use crate::reconcile::HOST_DEADLINE;
 pub(crate) const SIM: &str = "sim";
 /// The built-in providers. They take precedence over executables with the same name.
 pub(crate) const BUILT_IN: [&str; 2] = [SIM, "ssh"];
+/// Castrum's own providers that are separate executables, and so may not be installed.
+const SEPARATE: [&str; 7] = ["aws", "azure", "gcp", "libvirt", "local", "metal", "openstack"];
 
 /// An error from opening a provider.
 pub(crate) enum OpenError {
-    /// There is no such provider. Holds the error message.
+    /// There is no such provider. Holds its name.
     Missing(String),
     /// The provider failed to start or rejected the site.
     Failed(Failure),
@@ -33,18 +37,40 @@ impl OpenError {
     /// Converts to an operation error. `prefix` says what the provider was needed for.
     pub(crate) fn into_error(self, prefix: &str) -> Error {
         match self {
-            Self::Missing(missing) => Error::other(format!("{prefix}{missing}")).hint(missing_hint()),
+            Self::Missing(name) => {
+                Error::other(format!("{prefix}{}", missing_message(&name))).hint(missing_hint(&name))
+            }
             Self::Failed(failure) => Error::from_failure(prefix, failure),
             Self::Other(error) => error,
         }
     }
 }
 
-pub(crate) fn missing_hint() -> String {
-    format!(
-        "use {}, or put the executable next to `castrum` or in a directory on `PATH`; see `castrum provider list`",
-        BUILT_IN.map(|name| format!("`{name}`")).join(", ")
-    )
+/// Fails unless `name` is one of Castrum's own providers, or an installed one.
+pub fn check_provider_name(name: &str) -> Result<(), Error> {
+    let is_own = BUILT_IN.contains(&name) || SEPARATE.contains(&name);
+    if is_own || Executable::find(name, &search_dirs()).is_some() {
+        return Ok(());
+    }
+    Err(Error::usage(missing_message(name)).hint(missing_hint(name)))
+}
+
+pub(crate) fn missing_message(name: &str) -> String {
+    let dirs = search_dirs().iter().map(|dir| format!("`{}`", dir.display())).join(", ");
+    format!("unknown provider `{name}`: `{EXECUTABLE_PREFIX}{name}` was not found in {dirs}")
+}
+
+pub(crate) fn missing_hint(name: &str) -> String {
+    let install =
+        "put the executable next to `castrum` or in a directory on `PATH`; see `castrum provider list`";
+    if SEPARATE.contains(&name) {
+        return install.to_owned();
+    }
+
+    let known = hints::lookup("a provider", name).map(str::to_owned);
+    known.or_else(|| did_you_mean(name, BUILT_IN.into_iter().chain(SEPARATE))).unwrap_or_else(|| {
+        format!("create the servers yourself and use the provider `ssh`, as `castrum init root@HOST` does; or {install}")
+    })
 }
 
 /// Opens the provider `name` for the site of `hello`. All simulated sites of a cluster must share one `world`.
@@ -68,13 +94,8 @@ pub(crate) async fn open(
             Ok(ProviderInstance::in_process(sim.map_err(OpenError::Other)?))
         }
         _ => {
-            let dirs = search_dirs();
-            let Some(executable) = Executable::find(name, &dirs) else {
-                let dirs = dirs.iter().map(|dir| format!("`{}`", dir.display())).join(", ");
-                return Err(OpenError::Missing(format!(
-                    "unknown provider `{name}`: `{EXECUTABLE_PREFIX}{name}` was not found in {dirs}"
-                )));
-            };
+            let executable =
+                Executable::find(name, &search_dirs()).ok_or_else(|| OpenError::Missing(name.to_owned()))?;
 
             let mut timeouts = CallTimeouts::default();
             if !hello.hosts.is_empty() {

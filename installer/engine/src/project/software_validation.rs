@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::{Code, Problem};
-use castrum_config::software::{Release, ReleaseSource, SecretSource};
+use castrum_config::hints;
+use castrum_config::software::{ChartRef, Release, ReleaseSource, SecretSource};
 use castrum_config::stack::{KubernetesComponent, Stack};
 use castrum_kube_api::backups::CHECK_ANNOTATION;
 use castrum_model::diagnostic::{did_you_mean, quote};
@@ -320,6 +321,13 @@ fn schema_problems(
 
     for problem in &mut problems {
         let path = problem.keys.join(".");
+        if let ReleaseSource::Chart(ChartRef::Repository { repository, name: package }) = &release.source
+            && problem.code != Code::Conflict
+            && let Some(hint) = hints::lookup(&format!("{repository}/{package}"), &path)
+        {
+            problem.hint = Some(hint.to_owned());
+        }
+
         let is_below = |secret: &&String| **secret == path || secret.starts_with(&format!("{path}."));
         let secret =
             release.secrets.keys().find(is_below).filter(|_| value_at(&release.values, &path).is_none());

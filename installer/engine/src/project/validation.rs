@@ -57,7 +57,8 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
 
                 let keys = ["sites", name.as_str(), "provider"];
                 let message = format!("the settings of site `{name}` were not fully validated: {reason}");
-                problems.push(problem_at(&keys, Code::Advice, message, unusable_provider_hint(&reason)));
+                let hint = unusable_provider_hint(&site.provider, &reason);
+                problems.push(problem_at(&keys, Code::Advice, message, &hint));
                 Validation::default()
             }
         };
@@ -272,11 +273,15 @@ fn validate_with_executable(
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn unusable_provider_hint(reason: &str) -> &'static str {
+fn unusable_provider_hint(provider: &str, reason: &str) -> String {
+    if Executable::find(provider, &search_dirs()).is_none() {
+        return providers::missing_hint(provider);
+    }
+
     // The dynamic loader's message names the library.
     if reason.contains("libvirt.so") {
-        "install the libvirt client library: `libvirt0` on Debian and Ubuntu, or `libvirt-libs` on Rocky Linux"
+        "install the libvirt client library: `libvirt0` on Debian and Ubuntu, or `libvirt-libs` on Rocky Linux".to_owned()
     } else {
-        "`castrum provider list` shows the installed providers"
+        "`castrum provider list` shows the installed providers".to_owned()
     }
 }
