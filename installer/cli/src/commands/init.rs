@@ -12,6 +12,7 @@ use crate::exit;
 use crate::output::{note, print};
 
 pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
+    ops::check_provider_name(&args.provider)?;
     let mut text = template(&super::parse(&args.name)?, &args.provider)?;
     let stack = stacks::files(stacks::NAMES[0])
         .and_then(|files| Stack::read(&files).ok())
