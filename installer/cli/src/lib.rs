@@ -4,6 +4,7 @@ mod args;
 mod commands;
 mod exit;
 mod interrupt;
+mod os_error;
 mod output;
 mod preferences;
 mod terminal;
@@ -14,6 +15,7 @@ use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 
 use castrum_engine::ops::ErrorClass;
+use clap::error::ContextKind;
 use clap::{CommandFactory as _, FromArgMatches as _};
 
 use args::Cli;
@@ -29,9 +31,16 @@ pub fn main() -> ExitCode {
         command().try_get_matches().and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
     let (mut cli, matches) = match parsed {
         Ok(parsed) => parsed,
-        Err(error) => {
+        Err(mut error) => {
+            let hint = args::usage_hint(&command(), &error);
+            if hint.is_some() {
+                // Clap guesses by spelling, and so offers `destroy` for `deploy`.
+                error.remove(ContextKind::SuggestedSubcommand);
+                error.remove(ContextKind::Suggested);
+            }
+
             let _ = error.print();
-            if let Some(hint) = args::usage_hint(&command(), &error) {
+            if let Some(hint) = hint {
                 output::note(&format!("hint: {hint}\n"));
             }
             return ExitCode::from(if error.use_stderr() { ErrorClass::Usage.code() } else { exit::SUCCESS });
@@ -41,7 +50,7 @@ pub fn main() -> ExitCode {
     let code = args::reject_ignored(&cli, &matches)
         .and_then(|()| preferences::apply(&mut cli.global, &matches))
         .and_then(|()| commands::run(&mut cli))
-        .unwrap_or_else(|error| exit::fail(&error, &cli.global));
+        .unwrap_or_else(|error| exit::fail(&os_error::with_hint(error), &cli.global));
     ExitCode::from(exit::finish(code, &cli.global))
 }
 

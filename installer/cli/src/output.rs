@@ -14,6 +14,7 @@ use rustix::termios::tcgetwinsize;
 use serde_json::Value;
 
 use crate::args::{Format, Global};
+use crate::os_error;
 use crate::view::json::{self, Document};
 use crate::view::progress::{HumanScreen, JsonScreen, ScreenOpts};
 use crate::view::{Opts, style};
@@ -100,7 +101,7 @@ impl Listener for YamlEvents {
 pub(super) fn note(text: &str) {
     if !text.is_empty() {
         let mut err = io::stderr().lock();
-        let _ = err.write_all(text.as_bytes()).and_then(|()| err.flush());
+        let _ = err.write_all(os_error::without_codes(text).as_bytes()).and_then(|()| err.flush());
     }
 }
 

@@ -45,6 +45,14 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
         {
             reject("this command does not expand variables", "remove `--var` and `--var-file`")
         }
+        Command::Logs(_)
+            if given(matches, "file") && !cli.global.file.exists() && !is_stream(&cli.global.file) =>
+        {
+            reject(
+                &format!("`-f` names the blueprint, and `{}` does not exist", cli.global.file.display()),
+                "to follow a pod's log, run `castrum kubectl logs --follow POD`",
+            )
+        }
         command if command.positional_blueprint().is_some() && given(matches, "file") => {
             reject("the blueprint is given twice", "remove `--file` or the other path")
         }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use castrum_config::hints;
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use itertools::Itertools;
@@ -35,7 +36,7 @@ pub fn with_headings(command: Command) -> Command {
     command.help_template(template)
 }
 
-/// A hint for a blueprint that lacks `-f`, or for a verb that lacks its noun.
+/// A hint for a blueprint that lacks `-f`, for a command or flag of another tool, or for a verb that lacks its noun.
 pub fn usage_hint(command: &Command, error: &clap::Error) -> Option<String> {
     let unexpected = match error.kind() {
         ErrorKind::InvalidSubcommand => error.get(ContextKind::InvalidSubcommand),
@@ -47,7 +48,24 @@ pub fn usage_hint(command: &Command, error: &clap::Error) -> Option<String> {
         return Some(format!("to select the blueprint, pass `-f {word}`"));
     }
 
+    let context = if word.starts_with('-') { "a flag".to_owned() } else { command_before(command, word) };
+    if let Some(hint) = hints::lookup_or_any(&context, word) {
+        return Some(hint.to_owned());
+    }
+
     let nouns = command.get_subcommands().filter(|noun| noun.find_subcommand(word).is_some());
     let commands = nouns.map(|noun| format!("`castrum {} {word}`", noun.get_name())).join(" or ");
     (!commands.is_empty()).then(|| format!("did you mean {commands}?"))
+}
+
+/// The command that precedes `word` in the program's arguments, such as `castrum node`.
+fn command_before(mut command: &Command, word: &str) -> String {
+    let mut names = vec![command.get_name()];
+    for argument in std::env::args_os().skip(1).take_while(|argument| argument != word) {
+        if let Some(subcommand) = command.find_subcommand(argument) {
+            names.push(subcommand.get_name());
+            command = subcommand;
+        }
+    }
+    names.join(" ")
 }

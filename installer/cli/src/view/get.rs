@@ -36,7 +36,7 @@ pub enum ListKind {
 
 /// The error for an unknown `castrum get` argument.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` cannot be listed; expected one of: {kinds}", kinds = comma_list(ListKind::value_variants()))]
+#[error("`{0}` cannot be listed; expected one of: {kinds}; for Kubernetes objects, run `castrum kubectl get {0}`", kinds = comma_list(ListKind::value_variants()))]
 pub struct UnknownListKind(String);
 
 impl ListKind {
