@@ -15,6 +15,7 @@ mod evaluate;
 mod paths;
 mod platform;
 mod requirements;
+mod resources;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +31,7 @@ pub use evaluate::{CLOCK_HINT, CLOCK_WARNING_MS, ROUTE_HINT, clock_severity, eva
 pub use paths::{PathMtu, PathState, SitePath};
 pub use platform::{PLATFORM_SCRIPT, Platform};
 pub use requirements::{ComponentRequirements, KernelRequirement, Recommendation, Requirements, ServedPort};
+pub use resources::RESOURCES_SCRIPT;
 
 /// A category of preflight checks. Each name is valid in a blueprint's `preflight.ignore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]

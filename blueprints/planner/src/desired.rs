@@ -24,7 +24,7 @@ use castrum_model::names::{
 };
 use castrum_model::network::{ContainerRange, Port};
 use castrum_model::os::{Architecture, OS_UPDATE_SECONDS};
-use castrum_model::preflight::{Conflict, Platform, Preflight, PreflightCategory};
+use castrum_model::preflight::{Preflight, Requirements};
 use castrum_model::resource::{
     Capabilities, CloudInstance, Disk, FirewallRule, ListedHost, MachineSpec, MachineWarnings, ResourceSpec,
 };
@@ -36,7 +36,7 @@ use crate::lock::{
     machine_role, node_ordinals, site_machines, undeclared_hosts,
 };
 use crate::observed::{DecommissionStage, Heartbeat, Observed};
-use crate::requirements::{for_kind, platform};
+use crate::requirements::for_kind;
 use infrastructure::{AGENT, Infrastructure};
 
 pub use infrastructure::balancer_name;
@@ -589,35 +589,20 @@ pub fn host_firewall_rules(
         .collect()
 }
 
-/// The software that must not be on each machine of a site, by resource path. Empty if the blueprint ignores conflicts.
-pub fn conflicting_software(
+/// The requirements on each listed host of a site, by resource path. [`listening_ports`] has their ports.
+pub fn host_requirements(
     blueprint: &Blueprint,
     stack: &Stack,
     pins: &Pins,
     site: &SiteName,
-) -> BTreeMap<ResourcePath, Vec<Conflict>> {
-    if blueprint.preflight.ignored.contains(&PreflightCategory::Conflicts) {
-        return BTreeMap::new();
-    }
-    let conflicts = |kind| for_kind(kind, pins.architecture, blueprint, stack, pins).conflicts;
-    site_machines(blueprint, &pins.sites, site)
-        .map(|(path, group, _)| (path, conflicts(group.kind())))
-        .collect()
-}
-
-/// The requirements on the CPU and the OS of each machine of a site, by resource path. Empty if the blueprint ignores them.
-pub fn required_platforms(
-    blueprint: &Blueprint,
-    stack: &Stack,
-    pins: &Pins,
-    site: &SiteName,
-) -> BTreeMap<ResourcePath, Platform> {
-    if blueprint.preflight.ignored.contains(&PreflightCategory::Os) {
-        return BTreeMap::new();
-    }
+) -> BTreeMap<ResourcePath, Requirements> {
     let hosts =
         site_machines(blueprint, &pins.sites, site).filter(|(_, group, _)| !group.machines.is_empty());
-    hosts.map(|(path, group, _)| (path, platform(group.kind(), group.architecture, stack, pins))).collect()
+    let requirements = hosts.map(|(path, group, _)| {
+        let all = for_kind(group.kind(), group.architecture, blueprint, stack, pins);
+        (path, Requirements { ports: Vec::new(), ..all })
+    });
+    requirements.collect()
 }
 
 fn pinned_image<'a>(pins: &'a Pins, key: &ImageKey) -> Result<&'a str, ResolveError> {

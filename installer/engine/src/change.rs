@@ -45,7 +45,7 @@ pub(crate) async fn checked_plan<'a>(
     intent: Intent<'a>,
 ) -> Result<CheckedPlan<'a>, Error> {
     let plan = Box::pin(prepare::prepare(operation.context, operation.frontend, intent)).await?;
-    let checked = Box::pin(plan.check()).await?;
+    let checked = Box::pin(plan.check(operation.frontend)).await?;
     Box::pin(backups::bucket::check(checked.plan(), operation.frontend)).await?;
     Ok(checked)
 }

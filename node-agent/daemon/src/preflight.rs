@@ -3,7 +3,6 @@
 //! [`castrum_model::preflight::evaluate_requirements`] evaluates the result. A value that cannot be measured
 //! is omitted, which fails its requirement.
 
-mod kernel;
 mod listeners;
 mod path_mtu;
 pub(crate) mod peers;
@@ -12,23 +11,18 @@ mod reachability;
 pub(crate) mod sites;
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use castrum_model::network::Port;
 use castrum_model::preflight::{
-    CONFLICTS_SCRIPT, Conflict, DiskMeasurement, Measurements, PLATFORM_SCRIPT, Platform, Requirements,
+    CONFLICTS_SCRIPT, Conflict, Measurements, PLATFORM_SCRIPT, Platform, RESOURCES_SCRIPT, Requirements,
 };
-use rustix::fs::statvfs;
 
 use crate::paths::Paths;
 
 pub use listeners::ProbeListeners;
 
-const MIB: u64 = 1 << 20;
-
-/// Measures this machine for `requirements`; disks, ports and conflicts only if `is_fresh` (nothing is
+/// Measures this machine for `requirements`; ports and conflicts only if `is_fresh` (nothing is
 /// installed). `probe_ports`, which this agent itself listens on, count as free. This function blocks on the
 /// disk.
 pub fn measure(
@@ -37,21 +31,19 @@ pub fn measure(
     is_fresh: bool,
     probe_ports: &BTreeSet<Port>,
 ) -> Measurements {
-    let recommended = requirements.recommended.iter().map(|recommendation| &recommendation.kernel);
-    let features = requirements.kernel.iter().chain(recommended).cloned().collect();
+    let arguments =
+        std::iter::once(paths.root().display().to_string()).chain(requirements.resource_subjects());
+    let resources = call_shell_function(RESOURCES_SCRIPT, "measure_resources", arguments).unwrap_or_default();
     let mut measurements = Measurements {
         is_fresh,
+        // Unlike `nproc`, this respects a container's CPU quota.
         millicpus: std::thread::available_parallelism().ok().map(|cpus| cpus.get() as u64 * 1000),
-        memory_mib: memory(paths),
-        kernel: kernel::measure_kernel(paths, &features),
         platform: requirements.platform.as_ref().and_then(describe_platform),
-        ..Measurements::default()
+        ..Measurements::of_resources(requirements, &resources)
     };
 
     if is_fresh {
         measurements.conflicts = find_conflicts(&requirements.conflicts);
-        let disk = |dir: &String| Some((dir.clone(), disk(&paths.at(dir))?));
-        measurements.disks = requirements.disk_mib.keys().filter_map(disk).collect();
 
         let ports = requirements.ports.iter().map(|served| served.port);
         let (own, others): (Vec<Port>, Vec<Port>) = ports.partition(|port| probe_ports.contains(port));
@@ -78,28 +70,6 @@ fn call_shell_function(script: &str, name: &str, arguments: impl Iterator<Item =
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn memory(paths: &Paths) -> Option<u64> {
-    let text = fs::read_to_string(paths.at("/proc/meminfo")).ok()?;
-    let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let total = line.split_ascii_whitespace().next()?.parse::<u64>().ok()? / 1024;
-    let limit = fs::read_to_string(paths.at("/sys/fs/cgroup/memory.max")).ok();
-    let limit = limit.and_then(|text| text.trim().parse::<u64>().ok()).map(|bytes| bytes / MIB);
-    Some(limit.map_or(total, |limit| limit.min(total)))
-}
-
-/// Measures the file system of `dir`, or of its nearest existing ancestor.
-fn disk(dir: &Path) -> Option<DiskMeasurement> {
-    let existing = dir.ancestors().find(|path| path.is_dir())?;
-    let device = std::os::unix::fs::MetadataExt::dev(&fs::metadata(existing).ok()?);
-    let stats = statvfs(existing).ok()?;
-    Some(DiskMeasurement {
-        device,
-        free_mib: stats.f_bavail.saturating_mul(stats.f_frsize) / MIB,
-        // File systems that allocate inodes dynamically report a total of zero.
-        free_inodes: (stats.f_files > 0).then_some(stats.f_favail),
-    })
-}
-
 /// Returns a port that no other test uses: below the ephemeral range, and derived from the process ID.
 #[cfg(test)]
 fn test_port(offset: u16) -> u16 {
@@ -108,7 +78,9 @@ fn test_port(offset: u16) -> u16 {
 
 #[cfg(test)]
 mod tests {
-    use castrum_model::preflight::Sign;
+    use std::fs;
+
+    use castrum_model::preflight::{KernelRequirement, Sign};
 
     use super::*;
 
@@ -152,5 +124,46 @@ mod tests {
         let unmet = platform.unmet(&describe_platform(&platform).unwrap());
         let messages: Vec<_> = unmet.iter().map(|(message, _)| message.as_str()).collect();
         assert_eq!(messages, ["the program `no-such-program` is not installed"]);
+    }
+
+    #[test]
+    fn kernel_features_are_detected_from_every_source() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = Paths::new(dir.path());
+        let release = rustix::system::uname().release().to_string_lossy().into_owned();
+        let put = |path: String, text: &str| {
+            let path = paths.at(&path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        };
+        put("/proc/filesystems".into(), "nodev\toverlay\n\text4\n");
+        put("/sys/module/bridge/refcnt".into(), "0");
+        put(format!("/lib/modules/{release}/modules.builtin"), "kernel/drivers/net/veth.ko\n");
+        put(format!("/lib/modules/{release}/modules.dep"), "kernel/net/nf-nat.ko.xz: kernel/net/core.ko\n");
+        put(format!("/boot/config-{release}"), "CONFIG_VXLAN=y\nCONFIG_IP_VS=m\nCONFIG_FUSE_FS=y\n");
+        put("/proc/sys/fs/inotify/max_user_instances".into(), "128\n");
+        put("/sys/fs/cgroup/cgroup.controllers".into(), "cpuset memory\n");
+        let requirements = [
+            ("cgroup:memory", Some(1)),
+            ("cgroup:cpu", Some(0)),
+            ("filesystem:overlay", Some(1)),
+            ("filesystem:ext4", Some(1)),
+            ("filesystem:fuse", Some(1)),
+            ("filesystem:ext", Some(0)),
+            ("module:bridge", Some(1)),
+            ("module:veth", Some(1)),
+            ("module:nf_nat", Some(1)),
+            ("module:core", Some(0)),
+            ("module:vxlan", Some(1)),
+            ("module:ip_vs", Some(0)),
+            ("sysctl:fs.inotify.max_user_instances>=256", Some(128)),
+            ("sysctl:fs.nothing>=1", None),
+        ];
+        for (text, value) in requirements {
+            let requirement: KernelRequirement = text.parse().unwrap();
+            let required = Requirements { kernel: [requirement.clone()].into(), ..Requirements::default() };
+            let measured = measure(&paths, &required, false, &BTreeSet::new()).kernel;
+            assert_eq!(measured.get(&requirement).copied(), value, "{text}");
+        }
     }
 }

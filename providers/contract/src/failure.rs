@@ -47,11 +47,21 @@ pub struct Failure {
     /// The name of the backend API operation that failed, if the provider method calls several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<String>,
+    /// Whether a run continues despite this result of `preflight`. Only built-in providers set it.
+    #[serde(skip)]
+    pub is_warning: bool,
 }
 
 impl Failure {
     pub fn new(class: FailureClass, message: impl Into<String>) -> Self {
-        Self { class, message: message.into(), hint: None, retry_after_ms: None, operation: None }
+        Self {
+            class,
+            message: message.into(),
+            hint: None,
+            retry_after_ms: None,
+            operation: None,
+            is_warning: false,
+        }
     }
 
     pub fn transient(message: impl Into<String>) -> Self {

@@ -1,13 +1,18 @@
 //! Checks existing hosts before they are claimed.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::sync::LazyLock;
 
-use castrum_model::names::ResourcePath;
+use castrum_model::diagnostic::Severity;
+use castrum_model::names::{ResourcePath, Timestamp};
 use castrum_model::network::{Ipv4Net, overlap};
-use castrum_model::preflight::{CONFLICTS_SCRIPT, PLATFORM_SCRIPT, PreflightCategory};
+use castrum_model::preflight::{
+    CLOCK_HINT, CONFLICTS_SCRIPT, Measurements, PLATFORM_SCRIPT, PreflightCategory, RESOURCES_SCRIPT,
+    clock_severity, evaluate_requirements,
+};
 use castrum_model::resource::ExistingMachine;
-use castrum_provider::Failure;
+use castrum_provider::{Failure, now};
 use itertools::Itertools;
 
 use crate::firewall::{self, host_range, parse_range};
@@ -15,16 +20,22 @@ use crate::machine::{ScriptOutput, is_supported};
 use crate::owner::Owner;
 use crate::provider::{SshProvider, addresses};
 
-static CHECK: LazyLock<String> =
-    LazyLock::new(|| [CONFLICTS_SCRIPT, PLATFORM_SCRIPT, include_str!("scripts/check.sh")].concat());
+static CHECK: LazyLock<String> = LazyLock::new(|| {
+    [CONFLICTS_SCRIPT, PLATFORM_SCRIPT, RESOURCES_SCRIPT, include_str!("scripts/check.sh")].concat()
+});
 
 /// A route with a shorter prefix stands for the default route, like the `0.0.0.0/1` and `128.0.0.0/1` of a VPN.
 const MIN_ROUTE_PREFIX: u8 = 8;
+/// etcd's FAQ asks that 99 % of the writes to its log take less than this many milliseconds.
+const MAX_FSYNC_MS: u64 = 10;
 
 impl SshProvider {
     pub(crate) async fn check_hosts(&self) -> Vec<Failure> {
+        let started = now();
         let checked =
             self.run_on_all(self.hosts.machines.iter(), &CHECK, |path| self.check_arguments(path)).await;
+        let period = started..=now();
+
         let node_addresses: Vec<_> = checked
             .iter()
             .filter_map(|(_, machine, output)| machine.private_address.or(output.as_ref().ok()?.own_address))
@@ -45,7 +56,7 @@ impl SshProvider {
                     failures.push(self.not_owned(path, machine, Owner::parse(&output.text)));
                 }
                 Ok(output) => {
-                    failures.extend(self.unmet_requirements(path, machine, &output));
+                    failures.extend(self.unmet_requirements(path, machine, &output, &period));
                     failures.extend(self.range_conflicts(machine, &output));
                     failures.extend(unusable_address(machine, &output, &node_addresses));
                     if checks_firewalls {
@@ -63,14 +74,17 @@ impl SshProvider {
     }
 
     fn check_arguments(&self, path: &ResourcePath) -> Vec<String> {
-        let programs = self.hosts.platforms.get(path).into_iter().flat_map(|platform| &platform.programs);
         let ports = self.hosts.listening.get(path).into_iter().flatten();
-        let signs = self.hosts.conflicts.get(path).into_iter().flatten().flat_map(|conflict| &conflict.signs);
-        programs
-            .map(|program| format!("program:{program}"))
-            .chain(ports.map(|port| format!("{}:{}", port.protocol.as_str(), port.number)))
-            .chain(signs.map(ToString::to_string))
-            .collect()
+        let mut arguments: Vec<_> =
+            ports.map(|port| format!("{}:{}", port.protocol.as_str(), port.number)).collect();
+        if let Some(requirements) = self.hosts.requirements.get(path) {
+            let programs = requirements.platform.iter().flat_map(|platform| &platform.programs);
+            let signs = requirements.conflicts.iter().flat_map(|conflict| &conflict.signs);
+            arguments.extend(programs.map(|program| format!("program:{program}")));
+            arguments.extend(signs.map(ToString::to_string));
+            arguments.extend(requirements.resource_subjects());
+        }
+        arguments
     }
 
     /// The ranges of all nodes and containers. `observed` has the node addresses of the hosts that answered.
@@ -86,35 +100,60 @@ impl SshProvider {
         sources.into_iter().sorted().dedup().collect()
     }
 
+    /// The script ran during `period`, by the clock of this machine.
     fn unmet_requirements(
         &self,
         path: &ResourcePath,
         machine: &ExistingMachine,
         output: &ScriptOutput,
+        period: &RangeInclusive<Timestamp>,
     ) -> Vec<Failure> {
         let mut failures = Vec::new();
-        let mut add = |problem: &str, hint: &str| {
+        let mut add = |severity: Severity, problem: &str, hint: &str| {
             let message = format!("on machine `{}`, {problem}", machine.address);
-            failures.push(Failure::unsupported(message).with_hint(hint));
+            let is_warning = severity == Severity::Warning;
+            failures.push(Failure { is_warning, ..Failure::unsupported(message).with_hint(hint) });
         };
 
         for missing in output.values("lacks") {
-            add(&format!("the operating system lacks {missing}"), "use a Linux machine with systemd");
+            add(
+                Severity::Error,
+                &format!("the operating system lacks {missing}"),
+                "use a Linux machine with systemd",
+            );
         }
         if !is_claimed(output)
-            && let Some(platform) = self.hosts.platforms.get(path)
+            && let Some(requirements) = self.hosts.requirements.get(path)
         {
-            for (problem, hint) in platform.unmet(&output.text) {
-                add(&problem, &hint);
+            let measurements = Measurements {
+                is_fresh: true,
+                conflicts: Some(output.text.clone()),
+                platform: Some(output.text.clone()),
+                ..Measurements::of_resources(requirements, &output.text)
+            };
+            for failure in evaluate_requirements(requirements, &measurements) {
+                add(failure.severity, &failure.message, &failure.hint);
             }
         }
-        for conflict in self.hosts.conflicts.get(path).into_iter().flatten() {
-            if let Some(problem) = conflict.found_in(&output.text) {
-                add(&problem, &conflict.hint);
-            }
+
+        let number = |key| output.values(key).find_map(|text| text.parse::<u64>().ok());
+        let skew_ms = number("clock").map_or(0, |clock| {
+            Timestamp(clock).since(*period.end()).max(period.start().since(Timestamp(clock)))
+        });
+        if !self.hosts.ignored.contains(&PreflightCategory::Clock)
+            && let Some(severity) = clock_severity(skew_ms)
+        {
+            add(severity, &format!("the clock differs from yours by {} seconds", skew_ms / 1000), CLOCK_HINT);
         }
+        if let Some(latency) = number("fsync-ms").filter(|latency| *latency > MAX_FSYNC_MS) {
+            let problem =
+                format!("a write to disk takes {latency} ms, but etcd expects at most {MAX_FSYNC_MS} ms");
+            add(Severity::Warning, &problem, "mount an SSD at `/var/lib/castrum`, or expect a slow API");
+        }
+
         for file in output.values("file") {
             add(
+                Severity::Error,
                 &format!(
                     "`{file}` exists although no cluster has claimed the machine; Castrum would overwrite or delete it"
                 ),
@@ -127,7 +166,7 @@ impl SshProvider {
             let hint = format!(
                 "find the process with `ss -lnp 'sport = :{number}'` and stop it, or use another machine"
             );
-            add(&problem, &hint);
+            add(Severity::Error, &problem, &hint);
         }
         failures
     }

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use castrum_model::names::{ClusterId, Digest, ResourceKind, ResourcePath, Timestamp};
 use castrum_model::network::{ContainerRange, Ipv4Net, Port};
 use castrum_model::os::Architecture;
-use castrum_model::preflight::{Conflict, Platform, PreflightCategory};
+use castrum_model::preflight::{PreflightCategory, Requirements};
 use castrum_model::resource::{ExistingMachine, FirewallRule};
 use castrum_provider::{
     Capabilities, Change, EnsureRequest, EnsureResponse, Failure, MachineSpec, Observation, ObservedMachine,
@@ -46,10 +46,8 @@ pub struct ExistingHosts {
     pub last_addresses: BTreeMap<ResourcePath, IpAddr>,
     /// The ports that components will listen on, which must be free.
     pub listening: BTreeMap<ResourcePath, BTreeSet<Port>>,
-    /// The software that must not already be installed on each host.
-    pub conflicts: BTreeMap<ResourcePath, Vec<Conflict>>,
-    /// The requirements on the CPU and the operating system of each host.
-    pub platforms: BTreeMap<ResourcePath, Platform>,
+    /// The requirements that each host must meet before it is claimed.
+    pub requirements: BTreeMap<ResourcePath, Requirements>,
     /// The IP ranges that containers use, which must not overlap a host's addresses or routes.
     pub container_ranges: Vec<ContainerRange>,
     /// The networks of the nodes of all sites, as far as the blueprint determines them.

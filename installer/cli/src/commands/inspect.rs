@@ -93,7 +93,7 @@ pub async fn preflight(args: &args::Preflight, global: &Global) -> Result<u8, Er
     }
     ops::warn_about_state(&context.project, &Terminal::new(global), &inspection.preview)?;
 
-    let failures = inspection.preview.site_preflight().await;
+    let failures = inspection.preview.site_preflight(&Terminal::new(global)).await;
     let now = inspection.preview.clock.now();
     let mut preflight = Preflight::new(view(&context.stack, &inspection), &failures, node.as_ref(), now);
     if node.is_none() {

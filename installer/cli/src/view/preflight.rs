@@ -4,6 +4,7 @@ use castrum_engine::ops::{Error, SiteFailure};
 use castrum_model::diagnostic::Severity;
 use castrum_model::names::{NodeName, Timestamp};
 use castrum_model::preflight::{PreflightCategory, PreflightFailure, PreflightReport, ROUTE_HINT};
+use castrum_model::resource::ResourceSpec;
 use castrum_planner::clocks::check_clock_skew;
 use castrum_planner::health::{AgentReachability, MachineState};
 use castrum_state::text::clean;
@@ -66,13 +67,21 @@ fn is_blocked(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> bool {
     report(cluster, node).is_some_and(|report| report.blocks_install)
 }
 
+/// Whether the node is an existing host that is not claimed yet. Its site reports the failures.
+fn is_checked_over_ssh(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> bool {
+    let path = &node.desired.machine;
+    let spec = cluster.desired.resources.get(path);
+    matches!(spec, Some(ResourceSpec::Machine(machine)) if machine.existing.is_some())
+        && !cluster.observed.resources.contains_key(path)
+}
+
 /// Returns why a node has no preflight report, and a hint. `None` if it has a report, or needs none because
 /// the cluster does not exist yet or the node already runs a healthy component.
 fn unmeasured(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> Option<(String, String)> {
     let observed = cluster.observed;
     let exists =
         !observed.unobserved.is_empty() || observed.resources.values().any(|seen| seen.machine.is_some());
-    if !exists || report(cluster, node).is_some() || node.healthy > 0 {
+    if !exists || report(cluster, node).is_some() || node.healthy > 0 || is_checked_over_ssh(cluster, node) {
         return None;
     }
 
@@ -155,8 +164,9 @@ pub(super) fn warning_section(text: &mut Text, cluster: &ClusterView<'_>, all: &
     }
 }
 
-fn state(report: Option<&PreflightReport>) -> (Tone, &'static str) {
-    match report {
+fn state(cluster: &ClusterView<'_>, node: &NodeSummary<'_>) -> (Tone, &'static str) {
+    match report(cluster, node) {
+        None if is_checked_over_ssh(cluster, node) => (Tone::Dim, "checked over SSH"),
         None => (Tone::Dim, "not measured"),
         Some(report) if report.blocks_install => (Tone::Bad, "blocked"),
         Some(report) if report.failures.is_empty() => (Tone::Good, "ok"),
@@ -239,7 +249,7 @@ fn table(cluster: &ClusterView<'_>, all: &[NodeSummary<'_>], opts: &Opts) -> Str
     let mut table = Table::new(&["NODE", "ROLE", "STATE", "MEASURED", "ERRORS", "WARNINGS"]);
     for node in all {
         let report = report(cluster, node);
-        let (tone, message) = state(report);
+        let (tone, message) = state(cluster, node);
         let errors = report.map_or(0, |report| report.errors().count());
         let failures = report.map_or(0, |report| report.failures.len());
         let measured = report.and_then(|report| node.age_text(report.at, opts.now));
@@ -262,7 +272,7 @@ pub fn preflight_json<'a>(preflight: &Preflight<'a>) -> Value {
         json::NodePreflight {
             name: node.name,
             role: node.desired.role,
-            state: state(report).1.to_owned(),
+            state: state(cluster, node).1.to_owned(),
             blocked: is_blocked(cluster, node),
             attempts: report.map(|report| report.attempt),
             failures: report.map_or(&[][..], |report| &report.failures),

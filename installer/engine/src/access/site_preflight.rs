@@ -13,6 +13,7 @@ use serde::Serialize;
 use super::bastions::bastion_failure;
 use super::preview::Preview;
 use crate::error::{Error, ErrorClass};
+use crate::notifier::Notifier;
 use crate::project::platform::UNPINNED_IMAGE;
 use crate::reconcile::Sites;
 
@@ -53,10 +54,10 @@ pub(crate) fn is_cloud(provider: &dyn Provider) -> bool {
 }
 
 /// Refuses to continue if a provider's preflight check fails.
-pub(crate) async fn preflight(preview: &Preview) -> Result<NewImages, Error> {
+pub(crate) async fn preflight(preview: &Preview, notifier: &dyn Notifier) -> Result<NewImages, Error> {
     let deletes_machine = preview.removals().iter().any(|path| path.kind == ResourceKind::Machine);
     let scope = if deletes_machine { Scope::All } else { Scope::CreatedMachines };
-    let (failures, images) = preview.check_sites(scope).await;
+    let (failures, images) = preview.check_sites(scope, notifier).await;
     refuse_failures(&preview.blocking(failures))?;
     Ok(images)
 }
@@ -93,13 +94,13 @@ pub(crate) fn refuse_failures(failures: &[SiteFailure]) -> Result<(), Error> {
 
 impl Preview {
     /// Runs the preflight checks of every provider, including those of each machine that a run would create.
-    pub async fn site_preflight(&self) -> Vec<SiteFailure> {
-        self.check_sites(Scope::All).await.0
+    pub async fn site_preflight(&self, notifier: &dyn Notifier) -> Vec<SiteFailure> {
+        self.check_sites(Scope::All, notifier).await.0
     }
 
     /// The failures that would block a run, in the clouds that get new machines or could not be observed.
-    pub(crate) async fn cloud_preflight(&self) -> Vec<SiteFailure> {
-        self.blocking(self.check_sites(Scope::Clouds).await.0)
+    pub(crate) async fn cloud_preflight(&self, notifier: &dyn Notifier) -> Vec<SiteFailure> {
+        self.blocking(self.check_sites(Scope::Clouds, notifier).await.0)
     }
 
     /// The updates of machines in `forecast` that their providers will refuse. A run fails only for these machines.
@@ -129,7 +130,8 @@ impl Preview {
         unobserved.any(|unobserved| unobserved.kind.is_none() && unobserved.site.as_str() == site)
     }
 
-    async fn check_sites(&self, scope: Scope) -> (Vec<SiteFailure>, NewImages) {
+    /// Returns the errors, and passes the warnings to `notifier`.
+    async fn check_sites(&self, scope: Scope, notifier: &dyn Notifier) -> (Vec<SiteFailure>, NewImages) {
         let mut all = Vec::new();
         let mut images = NewImages::new();
         for (site, provider) in &self.sites.0 {
@@ -146,7 +148,15 @@ impl Preview {
                 images.extend(found);
                 failures
             };
-            all.extend(failures.into_iter().map(|failure| SiteFailure::new(site, failure)));
+
+            for failure in failures {
+                if failure.is_warning {
+                    let hint = failure.hint.unwrap_or_default();
+                    notifier.note(&format!("warning: {}\nhint: {hint}\n", failure.message));
+                } else {
+                    all.push(SiteFailure::new(site, failure));
+                }
+            }
         }
         (all, images)
     }

@@ -9,9 +9,7 @@ use castrum_config::document::Document;
 use castrum_config::stack::{Stack, container_ranges};
 use castrum_model::names::{ResourcePath, SiteName};
 use castrum_model::network::parse_cidr;
-use castrum_planner::desired::{
-    conflicting_software, host_firewall_rules, listening_ports, required_platforms,
-};
+use castrum_planner::desired::{host_firewall_rules, host_requirements, listening_ports};
 use castrum_planner::lock::{ClusterRecord, LockedSite, existing_machines, inventory, undeclared_hosts};
 use castrum_provider::{Hello, Provider};
 use castrum_provider_sim::World;
@@ -117,8 +115,7 @@ impl SiteOpener<'_> {
             enrolled: pinned_hosts.map(|node| ResourcePath::machine(name, node)).collect(),
             last_addresses: addresses.map(|(node, ip)| (ResourcePath::machine(name, node), *ip)).collect(),
             listening: listening_ports(self.blueprint, self.stack, &record.pins, name),
-            conflicts: conflicting_software(self.blueprint, self.stack, &record.pins, name),
-            platforms: required_platforms(self.blueprint, self.stack, &record.pins, name),
+            requirements: host_requirements(self.blueprint, self.stack, &record.pins, name),
             container_ranges: container_ranges(self.blueprint, self.stack),
             node_ranges: node_ranges.filter_map(|range| parse_cidr(range)).collect(),
             firewall_rules: host_firewall_rules(self.blueprint, self.stack, &record.pins, name),

@@ -9,6 +9,7 @@ use super::safeguards::refuse_without_keyring;
 use super::saved_plan::plan_digest;
 use crate::access::site_preflight::{NewImages, preflight};
 use crate::error::{Error, ErrorClass};
+use crate::notifier::Notifier;
 
 /// A plan that has passed every safety check.
 pub(crate) struct CheckedPlan<'a> {
@@ -18,7 +19,7 @@ pub(crate) struct CheckedPlan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub(crate) async fn check(self) -> Result<CheckedPlan<'a>, Error> {
+    pub(crate) async fn check(self, notifier: &dyn Notifier) -> Result<CheckedPlan<'a>, Error> {
         self.preview.refuse_without_masters(self.record.as_ref())?;
         if self.intent.goal != Goal::Restore
             && let Some(store) = self.context.stack.recoverable_store()
@@ -34,7 +35,7 @@ impl<'a> Plan<'a> {
             }
             _ => error,
         })?;
-        let images = preflight(&self.preview).await?;
+        let images = preflight(&self.preview, notifier).await?;
         refuse_without_keyring(&self.context.project, &self.preview.observed)?;
         Ok(CheckedPlan { plan: self, images })
     }

@@ -1,5 +1,5 @@
 # Prints `KEY VALUE` lines about the host, and changes nothing. The arguments are programs such as `program:ip`, ports
-# such as `tcp:2379` and conflict signs such as `unit:x.service`.
+# such as `tcp:2379`, conflict signs such as `unit:x.service`, and the subjects of `measure_resources`.
 export LC_ALL=C PATH="$PATH:/usr/sbin:/sbin"
 [ -d /run/systemd/system ] || echo 'lacks systemd'
 [ "$(uname -s)" = Linux ] || echo 'lacks Linux'
@@ -29,6 +29,16 @@ fi
 # shellcheck disable=SC2046 # Each program is one word.
 describe_platform $(printf '%s\n' "$@" | sed -n 's/^program://p')
 find_conflicts "$@"
+measure_resources / "$@"
+echo "clock $(date +%s%3N)"
+# The mean time of a synchronous write like those of etcd's log. The file loses its name at once, so nothing remains.
+for subject; do
+    case $subject in disk:*/etcd) (
+        file=$(mktemp -p "$(nearest_directory "${subject#disk:}")") && exec 3>"$file" && rm "$file" || exit
+        start=$(date +%s%3N)
+        dd if=/dev/zero bs=2300 count=20 oflag=dsync of=/proc/self/fd/3 && echo "fsync-ms $((($(date +%s%3N) - start) / 20))"
+    ) 2>/dev/null ;; esac
+done
 # Releasing the host deletes these paths, so they must not contain existing files.
 find /opt/castrum /var/lib/castrum /var/log/castrum /etc/systemd/system/castrum-* ! -type d -printf 'file %p\n' -quit 2>/dev/null
 ip -4 -oneline address show 2>/dev/null | awk -F '[ /]+' '{print "ipv4", $4}'

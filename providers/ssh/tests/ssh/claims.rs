@@ -323,7 +323,7 @@ async fn preflight_ignores_unreachable_enrolled_nodes() {
 async fn preflight_reports_an_old_glibc_and_a_missing_program() {
     let server = Server::start();
     let (mut ssh, _) = site(OURS, &[machine(&server)]);
-    let platform = ssh.hosts.platforms.entry(path(1)).or_default();
+    let platform = ssh.hosts.requirements.entry(path(1)).or_default().platform.get_or_insert_default();
     platform.glibc = Some((9, 0));
     platform.programs = ["sh", "no-such-program"].map(str::to_owned).into();
     let mut findings = ssh.preflight(&[]).await;
@@ -469,6 +469,26 @@ async fn host_that_is_reached_over_ipv6_uses_its_ipv4_address_or_is_refused() {
     assert_eq!(claimed.address, "192.0.2.7".parse().ok());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn preflight_measures_a_new_host_and_leaves_no_file() {
+    let server = Server::start();
+    let (mut ssh, _) = site(OURS, &[machine(&server)]);
+    let required = ssh.hosts.requirements.entry(path(1)).or_default();
+    required.millicpus = 9_000_000;
+    required.memory_mib = 1 << 30;
+    required.disk_mib = [("/var/lib/castrum/etcd".to_owned(), 100)].into();
+    required.kernel = ["filesystem:proc", "module:absent"].map(|text| text.parse().unwrap()).into();
+    let admin = session(&server).await;
+    shell(&admin, "mkdir /var/lib/castrum; mount -t tmpfs -o size=8m tmpfs /var/lib/castrum").await;
+
+    let errors = preflight_errors(&ssh).await.join("\n");
+    for part in ["require 9000", "MiB of memory", "8 MiB are free", "has no `absent`"] {
+        assert!(errors.contains(part), "{errors}");
+    }
+    assert!(!errors.contains("`proc`") && !errors.contains("clock"), "{errors}");
+    assert_eq!(shell(&admin, "ls -A /var/lib/castrum").await, "");
+}
+
 async fn preflight_errors(ssh: &SshProvider) -> Vec<String> {
     let errors = ssh.preflight(&[]).await.into_iter().map(|failure| failure.message);
     errors.filter(|message| !message.contains("lacks systemd")).collect()
@@ -485,7 +505,7 @@ async fn preflight_refuses_conflicting_software_and_foreign_files_until_the_mach
         Sign::Account("castrum-own".into()),
     ];
     let conflict = Conflict { software: "Other".into(), signs, hint: "remove it".into() };
-    ssh.hosts.conflicts = [(path(1), vec![conflict])].into();
+    ssh.hosts.requirements.entry(path(1)).or_default().conflicts = vec![conflict];
     let prepare = "echo 'castrum-own:x:987:987:castrum component:/:/bin/false' >>/etc/passwd; \
         mkdir -p /opt/castrum /var/lib/castrum/lost+found; touch /var/lib/castrum/data";
     shell(&session(&server).await, prepare).await;

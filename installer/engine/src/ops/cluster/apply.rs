@@ -41,7 +41,7 @@ pub async fn plan(
             ));
         }
     }
-    let mut preflight = preview.cloud_preflight().await;
+    let mut preflight = preview.cloud_preflight(frontend).await;
     preflight.extend(preview.refused_updates(&report.forecast));
     Ok(PlanReport { preflight, ..report })
 }
