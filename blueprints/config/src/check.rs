@@ -194,10 +194,7 @@ impl<'a> Validator<'a> {
                 let hint = "add a group with `role: master` and `count: 3`";
                 self.error(Code::Quorum, path, "the cluster has no master", hint);
             }
-            1 => {
-                let hint = "3 masters survive the loss of one";
-                self.warn(path, "a cluster with 1 master does not survive the loss of that master", hint);
-            }
+            1 => {}
             3 | 5 | 7 => self.master_zones(masters),
             _ => {
                 let message = format!("there are {masters} masters, and a quorum needs 1, 3, 5 or 7");

@@ -274,3 +274,16 @@ fn operating_system_is_rejected_on_a_simulated_site_without_images() {
     let with_images = project(&blueprint("sim, os: debian-12, settings: { newestImage: image-1 }", "", ""));
     assert_exit(&castrum(with_images.path(), &["validate"]), 0, &[]);
 }
+
+#[test]
+fn only_the_first_apply_warns_of_a_single_master() {
+    let dir = project(
+        "apiVersion: castrum/v1\nname: small\nsites: { here: { provider: sim } }\n\
+         groups: { servers: { role: master, schedulable: true } }\n",
+    );
+    let warnings = ["validate", "plan", "apply --yes", "apply --yes", "status"].map(|command| {
+        let output = castrum(dir.path(), &command.split(' ').collect::<Vec<_>>());
+        String::from_utf8_lossy(&output.stderr).matches("does not survive").count()
+    });
+    assert_eq!(warnings, [0, 0, 1, 0, 0]);
+}

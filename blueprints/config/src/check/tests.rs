@@ -124,9 +124,9 @@ fn quorum_check_is_skipped_if_a_count_or_role_is_invalid() {
 }
 
 #[test]
-fn lone_master_without_agents_gets_two_warnings() {
+fn lone_master_without_agents_gets_a_warning() {
     let (_, warnings) = valid_blueprint(&blueprint_with_groups("  m: { role: master }"));
-    assert_eq!(warnings.count(Severity::Warning), 2);
+    assert_eq!(warnings.count(Severity::Warning), 1);
     assert!(!warnings.has_errors());
 }
 

@@ -289,11 +289,7 @@ mod tests {
             let text = template(&name, provider).expect("a blueprint");
             let verdict = validate("cluster.yaml", text.as_bytes());
             let findings: Vec<_> = verdict.findings.list.iter().map(|finding| &finding.message).collect();
-            if text.contains("trial account") {
-                assert_eq!(findings, ["a cluster with 1 master does not survive the loss of that master"]);
-            } else {
-                assert_eq!(findings, [""; 0], "{provider}");
-            }
+            assert_eq!(findings, [""; 0], "{provider}");
             let document = castrum_config::document::read("cluster.yaml", text.as_bytes());
             assert_eq!(
                 castrum_config::document::fmt::format(&document).expect("valid YAML"),

@@ -111,7 +111,7 @@ pub(super) mod tests {
             "apiVersion: castrum/v1\nname: a\nsites: {s: {provider: sim}}\ngroups: {m: {role: master}}\n";
         let report = validate("cluster.yaml", text.as_bytes());
         assert!(report.blueprint.is_some());
-        assert!(report.render().ends_with("in 1 site; 2 warnings\n"), "{}", report.render());
+        assert!(report.render().ends_with("in 1 site; 1 warning\n"), "{}", report.render());
     }
 
     #[test]

@@ -37,6 +37,12 @@ impl<'a> Plan<'a> {
         })?;
         let images = preflight(&self.preview, notifier).await?;
         refuse_without_keyring(&self.context.project, &self.preview.observed)?;
+
+        let desired = &self.preview.desired;
+        let is_new = !desired.is_bootstrapped() && self.preview.observed.resources.is_empty();
+        if is_new && desired.masters().count() == 1 {
+            notifier.note("warning: a cluster with 1 master does not survive its loss; keep backups, or use 3 masters\n");
+        }
         Ok(CheckedPlan { plan: self, images })
     }
 
