@@ -78,11 +78,10 @@ impl SshOptions {
     }
 }
 
-/// A script's standard output, and both ends of the connection as the host sees them (from `SSH_CONNECTION`).
+/// A script's standard output, and the host's end of the connection (from `SSH_CONNECTION`).
 pub(crate) struct ScriptOutput {
     /// The host's main IPv4 address replaces an end that is IPv6 or link-local.
     pub(crate) own_address: Option<IpAddr>,
-    pub(crate) client_address: Option<IpAddr>,
     pub(crate) text: String,
 }
 
@@ -116,10 +115,10 @@ pub(crate) async fn run_script(
     let (main_address, rest) = rest.split_once('\n').unwrap_or((rest, ""));
 
     // A link-local IPv6 address ends in `%INTERFACE`.
-    let address = |field: usize| connection.split(' ').nth(field)?.split('%').next()?.parse::<IpAddr>().ok();
+    let own_end = connection.split(' ').nth(2).and_then(|end| end.split('%').next()?.parse::<IpAddr>().ok());
     let own_address =
-        address(2).map(|end| if is_supported(end) { end } else { main_address.parse().unwrap_or(end) });
-    Ok(ScriptOutput { own_address, client_address: address(0), text: rest.to_owned() })
+        own_end.map(|end| if is_supported(end) { end } else { main_address.parse().unwrap_or(end) });
+    Ok(ScriptOutput { own_address, text: rest.to_owned() })
 }
 
 /// Whether nodes can have this kind of address. The cluster's networks are IPv4, and the kubelet refuses a link-local address.

@@ -15,7 +15,7 @@ use castrum_model::resource::ExistingMachine;
 use castrum_provider::{Failure, now};
 use itertools::Itertools;
 
-use crate::firewall::{self, host_range, parse_range};
+use crate::firewall::{Traffic, host_range, parse_range};
 use crate::machine::{ScriptOutput, is_supported};
 use crate::owner::Owner;
 use crate::provider::{SshProvider, addresses};
@@ -45,7 +45,7 @@ impl SshProvider {
         // The firewalls of the nodes must admit a new host. Without a new host, they must not block a repair.
         let has_new_host =
             checked.iter().any(|(.., output)| output.as_ref().is_ok_and(|output| !is_claimed(output)));
-        let checks_firewalls = has_new_host && !self.hosts.ignored.contains(&PreflightCategory::Firewall);
+        let checks_firewalls = !self.hosts.ignored.contains(&PreflightCategory::Firewall);
 
         let mut failures = Vec::new();
         for (path, machine, output) in checked {
@@ -60,12 +60,14 @@ impl SshProvider {
                     failures.extend(self.range_conflicts(machine, &output));
                     failures.extend(unusable_address(machine, &output, &node_addresses));
                     if checks_firewalls {
-                        // The owner of a claimed host may have narrowed the rules for its external ports.
-                        let rules = match self.hosts.firewall_rules.get(path) {
-                            Some(rules) if !is_claimed(&output) => rules.as_slice(),
-                            _ => &[],
-                        };
-                        failures.extend(firewall::check(&machine.id(), &output, &sources, rules));
+                        let own = machine.private_address.or(output.own_address).and_then(host_range);
+                        let others = sources.iter().copied().filter(|source| Some(*source) != own).collect();
+                        for mut failure in
+                            Traffic::new(&self.hosts, path, others).check(&machine.id(), &output)
+                        {
+                            failure.is_warning |= !has_new_host;
+                            failures.push(failure);
+                        }
                     }
                 }
             }

@@ -52,6 +52,8 @@ pub struct ExistingHosts {
     pub container_ranges: Vec<ContainerRange>,
     /// The networks of the nodes of all sites, as far as the blueprint determines them.
     pub node_ranges: Vec<Ipv4Net>,
+    /// The site's `admin` setting.
+    pub admin_ranges: Vec<Ipv4Net>,
     /// The inbound traffic that each host's firewall must allow.
     pub firewall_rules: BTreeMap<ResourcePath, Vec<FirewallRule>>,
     /// The blueprint's `preflight.ignore`.

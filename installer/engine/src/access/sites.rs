@@ -109,6 +109,7 @@ impl SiteOpener<'_> {
         let addresses = record.pins.sites.get(name).into_iter().flat_map(|pinned| &pinned.node_addresses);
         let former = undeclared_hosts(self.blueprint, &record.pins.sites, name).into_iter();
         let node_ranges = self.blueprint.sites.values().flat_map(|site| &site.node_ranges);
+        let admin = site.settings.get("admin").and_then(serde_json::Value::as_array).into_iter().flatten();
         let hosts = ExistingHosts {
             machines: existing_machines(self.blueprint, &record.pins.sites, name),
             former: former.filter_map(|(path, host)| Some((path, host.ssh()?.clone()))).collect(),
@@ -118,6 +119,7 @@ impl SiteOpener<'_> {
             requirements: host_requirements(self.blueprint, self.stack, &record.pins, name),
             container_ranges: container_ranges(self.blueprint, self.stack),
             node_ranges: node_ranges.filter_map(|range| parse_cidr(range)).collect(),
+            admin_ranges: admin.filter_map(|range| parse_cidr(range.as_str()?)).collect(),
             firewall_rules: host_firewall_rules(self.blueprint, self.stack, &record.pins, name),
             ignored: self.blueprint.preflight.ignored.clone(),
         };

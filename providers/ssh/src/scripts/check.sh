@@ -4,18 +4,23 @@ export LC_ALL=C PATH="$PATH:/usr/sbin:/sbin"
 [ -d /run/systemd/system ] || echo 'lacks systemd'
 [ "$(uname -s)" = Linux ] || echo 'lacks Linux'
 
-# An active firewall, and the sources from which it allows everything.
+# An active firewall, the ranges for which it allows everything, and its open ports.
 if grep -qisE '^ENABLED="?yes' /etc/ufw/ufw.conf && command -v ufw >/dev/null; then
     echo 'ufw active'
-    ! grep -qE '^DEFAULT_INPUT_POLICY="?ACCEPT' /etc/default/ufw || echo 'ufw-input 0.0.0.0/0'
-    ! grep -qE '^DEFAULT_FORWARD_POLICY="?ACCEPT' /etc/default/ufw || echo 'ufw-forward 0.0.0.0/0'
+    ! grep -qE '^DEFAULT_INPUT_POLICY="?ACCEPT' /etc/default/ufw || printf '%s\n' 'ufw-input 0.0.0.0/0' 'ufw-port 1:65535/any'
+    ! grep -qE '^DEFAULT_FORWARD_POLICY="?ACCEPT' /etc/default/ufw || printf '%s 0.0.0.0/0\n' ufw-forward ufw-forward-to
     # ufw stores a rule as ACTION PROTOCOL PORT DESTINATION SOURCE-PORT SOURCE DIRECTION.
     everything='allow any any 0.0.0.0/0 any ([0-9./]+) in( .*)?$'
     sed -nE "s,^### tuple ### $everything,ufw-input \1,p; s,^### tuple ### route:$everything,ufw-forward \1,p" /etc/ufw/user.rules
+    sed -nE 's|^### tuple ### route:allow any any ([0-9./]+) any 0.0.0.0/0 in( .*)?$|ufw-forward-to \1|p
+        s|^### tuple ### allow[^ ]* ([a-z]+) ([0-9:,]+) .* in([_ ].*)?$|ufw-port \2/\1|p' /etc/ufw/user.rules
 fi
 if systemctl is-active --quiet firewalld.service 2>/dev/null; then
     link=$(awk '$2 == "00000000" {print $1; exit}' /proc/net/route)
-    echo "firewalld-zone $(firewall-cmd --get-zone-of-interface="${link:-lo}" 2>/dev/null || firewall-cmd --get-default-zone)"
+    zone=$(firewall-cmd --get-zone-of-interface="${link:-lo}" 2>/dev/null) || zone=$(firewall-cmd --get-default-zone)
+    echo "firewalld-zone $zone"
+    firewall-cmd --zone="$zone" --list-all | sed -nE 's|.* port="([0-9-]+)" protocol="([a-z]+)" accept.*|\1/\2|p
+        s|^ *ports:||p; /^ *services:/ { s| http\b| 80/tcp|; s| https\b| 443/tcp|; p }' | xargs -r -n 1 echo firewalld-port
     firewall-cmd --zone=trusted --list-sources | xargs -r -n 1 echo firewalld-trusted
 fi </dev/null
 
