@@ -164,7 +164,7 @@ impl From<DryRun> for Approval {
 /// The subcommands of `castrum`, in the order of the help.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Create a commented starter blueprint (`-` prints it)
+    /// Create a blueprint for your hosts, or a commented example (`-` prints it)
     Init(Init),
     /// Check a blueprint and report all errors and warnings (`-` reads standard input)
     Validate(Blueprint),
@@ -264,8 +264,8 @@ impl Command {
     /// The blueprint's path, if it was given without `-f`.
     pub fn positional_blueprint(&self) -> Option<&PathBuf> {
         match self {
-            Self::Init(Init { blueprint, .. })
-            | Self::Validate(blueprint)
+            Self::Init(init) => init.blueprint(),
+            Self::Validate(blueprint)
             | Self::Fmt(Fmt { blueprint, .. })
             | Self::Plan(Plan { blueprint, .. })
             | Self::Apply(Apply { blueprint, .. })
@@ -286,14 +286,25 @@ pub struct Ui {
 /// Arguments of `castrum init`.
 #[derive(Debug, Args)]
 pub struct Init {
-    #[command(flatten)]
-    pub blueprint: Blueprint,
-    /// Provider of the blueprint's site
-    #[arg(long, default_value = "local")]
-    pub provider: String,
-    /// Name of the cluster
-    #[arg(long, default_value = "demo")]
-    pub name: String,
+    /// Hosts as `[USER@]HOST[:PORT]` or SSH aliases; `-` or a YAML file is short for `--file`
+    #[arg(value_name = "HOST")]
+    pub targets: Vec<PathBuf>,
+    /// Provider of the blueprint's site (default: `ssh` with hosts, else `local`)
+    #[arg(long)]
+    pub provider: Option<String>,
+    /// Name of the cluster (default: the directory's name with hosts, else `demo`)
+    #[arg(long)]
+    pub name: Option<String>,
+}
+
+impl Init {
+    /// The argument that names the file to write, and not a host.
+    pub fn blueprint(&self) -> Option<&PathBuf> {
+        self.targets.iter().find(|path| {
+            path.as_os_str() == "-"
+                || path.extension().is_some_and(|suffix| suffix == "yaml" || suffix == "yml")
+        })
+    }
 }
 
 /// Arguments of `castrum explain`.

@@ -76,7 +76,7 @@ impl<'a> Terminal<'a> {
     }
 
     /// Unless `--yes` was given, asks `question` and fails if the user does not type `yes`.
-    fn prompt_yes(&self, question: &str) -> Result<(), Error> {
+    pub fn prompt_yes(&self, question: &str) -> Result<(), Error> {
         self.prompt_for(&format!("{question} Type `yes` to continue: "), "yes")
     }
 

@@ -1,4 +1,4 @@
-//! Tests an interactive terminal connected to a shell on a real SSH server.
+//! Tests an interactive shell and `castrum init` against a real SSH server.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests fail by panicking, as tests do")]
 
@@ -9,6 +9,7 @@ mod support;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::os::fd::OwnedFd;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use castrum_engine::fleet::shell::{Terminal, shell};
@@ -95,4 +96,38 @@ async fn terminal_mode_is_restored_when_the_node_dies() {
     assert!(result.unwrap().is_err());
     assert!(tcgetattr(&program).unwrap().local_modes.contains(LocalModes::ECHO));
     drop(pty);
+}
+
+/// Runs `castrum init` in the server's directory, where `box` is an alias of the server. Returns its standard error.
+fn init(server: &Server, hosts: &[&str], stdin: Stdio) -> String {
+    let config = format!(
+        "IdentityFile {}\nHost box\n HostName 127.0.0.1\n Port {}\n",
+        server.client.0.display(),
+        server.port
+    );
+    std::fs::create_dir_all(server.path(".ssh")).unwrap();
+    std::fs::write(server.path(".ssh/config"), config).unwrap();
+
+    let mut command = Command::new(env!("CARGO_BIN_EXE_castrum"));
+    command.current_dir(server.dir.path()).env("HOME", server.dir.path()).stdin(stdin);
+    String::from_utf8(command.arg("init").args(hosts).output().unwrap().stderr).unwrap()
+}
+
+#[test]
+fn init_records_a_confirmed_host_key_and_reports_duplicate_and_unfit_hosts() {
+    let server = Server::start();
+    let unknown = init(&server, &["root@box"], Stdio::null());
+    assert!(["SHA256:", "hostKey", "known_hosts"].iter().all(|part| unknown.contains(part)), "{unknown}");
+
+    let (mut pty, program) = terminal();
+    pty.write_all(b"yes\nyes\nyes\n").unwrap();
+    let direct = format!("root@127.0.0.1:{}", server.port);
+    let twice = init(&server, &["root@box", &direct], program.try_clone().unwrap().into());
+    assert!(twice.contains("are the same host"), "{twice}");
+    assert!(!server.path("cluster.yaml").exists());
+
+    let unfit = init(&server, &[&direct], program.into());
+    assert!(unfit.contains("lacks systemd"), "{unfit}");
+    let blueprint = std::fs::read_to_string(server.path("cluster.yaml")).unwrap();
+    assert!(blueprint.contains(&server.host.public_line()), "{blueprint}");
 }

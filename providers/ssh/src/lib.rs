@@ -7,6 +7,8 @@ mod machine;
 mod owner;
 mod preflight;
 mod provider;
+mod survey;
 
 pub use machine::SshOptions;
 pub use provider::{ExistingHosts, SshProvider, validate};
+pub use survey::SurveyedHost;

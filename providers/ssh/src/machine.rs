@@ -127,7 +127,7 @@ pub(crate) fn is_supported(address: IpAddr) -> bool {
 }
 
 /// Converts and classifies an SSH error.
-fn failure(machine: &str, error: &SshError) -> Failure {
+pub(crate) fn failure(machine: &str, error: &SshError) -> Failure {
     let sudo_failed = matches!(error, SshError::CommandFailed { stderr, .. } if stderr.contains("sudo:"));
     let class = match error.kind() {
         SshErrorKind::Refused | SshErrorKind::HostKey => FailureClass::Denied,

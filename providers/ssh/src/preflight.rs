@@ -182,7 +182,9 @@ impl SshProvider {
                 }
                 _ if self.hosts.ignored.contains(&PreflightCategory::Routes) => return None,
                 _ => {
-                    let route = output.values("route").find(|route| route_overlaps(route, range.range))?;
+                    let route = output
+                        .values("route")
+                        .find(|route| destination(route).is_some_and(|to| overlap(to, range.range)))?;
                     format!("the route `{}` of machine `{}` overlaps {range}", route.trim(), machine.address)
                 }
             };
@@ -196,12 +198,9 @@ fn is_claimed(output: &ScriptOutput) -> bool {
     output.values("claimed").next().is_some()
 }
 
-/// `route` starts with `[TYPE] DESTINATION`, as in ip-route(8).
-fn route_overlaps(route: &str, range: Ipv4Net) -> bool {
-    let destination = route.split(' ').take(2).find_map(parse_range);
-    destination.is_some_and(|destination| {
-        destination.prefix_len() >= MIN_ROUTE_PREFIX && overlap(destination, range)
-    })
+/// `route` starts with `[TYPE] DESTINATION`, as in ip-route(8). `None` for a default route.
+pub(crate) fn destination(route: &str) -> Option<Ipv4Net> {
+    route.split(' ').take(2).find_map(parse_range).filter(|range| range.prefix_len() >= MIN_ROUTE_PREFIX)
 }
 
 /// Reports a host whose node address cannot work, as behind a tunnel or NAT. `addresses`

@@ -166,7 +166,10 @@ impl SshError {
                 "find the cause before you continue; if the machine was re-created, replace the recorded host key".into()
             }
             Self::HostKeyUnknown { line, .. } => {
-                format!("compare the fingerprint with the one on the machine's console, then declare the host key `{line}`")
+                format!(
+                    "compare the fingerprint with the one on the machine's console; then log in once with `ssh`, which adds \
+                     the key to `known_hosts`, or set `hostKey: {line}` for this host in the blueprint"
+                )
             }
             Self::HostCertificate { .. } => {
                 "compare `ssh-keygen -L` of the certificate with the `@cert-authority` line in `known_hosts`; \

@@ -23,7 +23,7 @@ pub use config::{ClientConfig, HostSettings};
 pub use error::{ExitStatus, SshError, SshErrorKind, fingerprint};
 pub use host_key::{HostKeyPolicy, HostKeyProof, KnownHosts, parse_public_key};
 pub use quote::{command_line, quote};
-pub use route::{Hop, Route, RouteRequest, Target};
+pub use route::{Hop, Route, RouteRequest, Target, parse_destination};
 pub use russh::keys::{PrivateKey, PublicKey};
 pub use session::Session;
 pub use session::channel::Stdin;

@@ -55,6 +55,10 @@ impl Route {
         Self { bastion: None, proxy_command: None, jumps: Vec::new(), last: Hop { target, auth, policy } }
     }
 
+    pub fn destination(&self) -> &Target {
+        &self.last.target
+    }
+
     /// Adds `jump` as the last host before the destination.
     #[must_use]
     pub fn through(mut self, jump: Hop) -> Self {
@@ -115,7 +119,7 @@ impl ClientConfig {
         let mut proxy_command = settings.proxy_command.clone();
         let mut jumps = Vec::new();
         for jump in &settings.proxy_jump {
-            let jump = parse_jump(jump, request.auth.for_jump_host())
+            let jump = parse_destination(jump, request.auth.for_jump_host())
                 .ok_or_else(|| refuse("failed to parse a host in `ProxyJump`"))?;
             // Follow only the first jump host's own proxy settings; the others are reached through it.
             if jumps.is_empty() {
@@ -145,7 +149,7 @@ impl ClientConfig {
 }
 
 /// Parses `[ssh://][user@]host[:port]`. An IPv6 address with a port must be in brackets.
-fn parse_jump(text: &str, auth: Auth) -> Option<RouteRequest> {
+pub fn parse_destination(text: &str, auth: Auth) -> Option<RouteRequest> {
     let text = text.strip_prefix("ssh://").unwrap_or(text);
     let (user, rest) =
         text.rsplit_once('@').map_or((None, text), |(user, rest)| (Some(user.to_owned()), rest));

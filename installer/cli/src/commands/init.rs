@@ -1,4 +1,4 @@
-//! `castrum init`: writes a valid, commented starter blueprint.
+//! `castrum init`: writes a blueprint for existing hosts, or a commented example.
 
 use std::path::Path;
 
@@ -10,15 +10,28 @@ use castrum_model::names::{ClusterName, SiteName};
 use crate::args::{self, Global};
 use crate::exit;
 use crate::output::{note, print};
+use crate::terminal::Terminal;
 
 pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
-    ops::check_provider_name(&args.provider)?;
-    let mut text = template(&super::parse(&args.name)?, &args.provider)?;
+    let path = global.file.display();
+    if global.file != Path::new("-") && global.file.exists() {
+        return Err(Error::other(format!("`{path}` already exists")).hint("choose another file name"));
+    }
     let stack = stacks::files(stacks::NAMES[0])
         .and_then(|files| Stack::read(&files).ok())
         .expect("a valid built-in stack");
+
+    let hosts = args.targets.iter().filter(|target| Some(*target) != args.blueprint());
+    let hosts: Vec<_> = hosts.map(|host| host.display().to_string()).collect();
+    if !hosts.is_empty() {
+        return super::run_on(ops::runtime_for_provider(None)?, for_hosts(args, global, &stack, &hosts));
+    }
+
+    let provider = args.provider.as_deref().unwrap_or("local");
+    ops::check_provider_name(provider)?;
+    let mut text = template(&super::parse(args.name.as_deref().unwrap_or("demo"))?, provider)?;
     let newest = stack.upstream.minor_versions.last().map(|minor| minor.version.as_str());
-    let selected = if matches!(args.provider.as_str(), "local" | "sim") { None } else { newest };
+    let selected = if matches!(provider, "local" | "sim") { None } else { newest };
     if let Some(version) = selected {
         text = text.replace(
             STACK,
@@ -30,14 +43,47 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
         print(&text);
         return Ok(exit::SUCCESS);
     }
-    let path = global.file.display();
-    if global.file.exists() {
-        return Err(Error::other(format!("`{path}` already exists")).hint("choose another file name"));
-    }
     ops::write_blueprint(&global.file, &text)?;
     note(&ops::support_notes(&stack, selected.unwrap_or(&stack.version), jiff::Timestamp::now()));
     note(&format!("created `{path}`; review it, then run `castrum plan {path}`\n"));
     Ok(exit::SUCCESS)
+}
+
+/// Writes the blueprint even if a host is unfit, because some hints refer to its keys.
+async fn for_hosts(args: &args::Init, global: &Global, stack: &Stack, hosts: &[String]) -> Result<u8, Error> {
+    if args.provider.as_deref().is_some_and(|provider| provider != "ssh") {
+        return Err(Error::usage("existing hosts use the provider `ssh`").hint("omit `--provider`"));
+    }
+    let name: ClusterName = match &args.name {
+        Some(name) => super::parse(name)?,
+        None => directory_name(&global.file).map_or_else(|| super::parse("cluster"), Ok)?,
+    };
+
+    let terminal = Terminal::new(global);
+    let trusts = |address: &str, fingerprint: &str| {
+        terminal
+            .prompt_yes(&format!("`{address}` has the unknown host key {fingerprint}. Do you trust it?"))
+            .is_ok()
+    };
+    let text = Box::pin(ops::blueprint_for_hosts(&name, stack, hosts, &trusts)).await?;
+
+    if global.file == Path::new("-") {
+        print(&text);
+    } else {
+        ops::write_blueprint(&global.file, &text)?;
+        note(&format!("created `{}`\n", global.file.display()));
+    }
+
+    let checked = Box::pin(ops::check_new_blueprint(&global.file, &text, &terminal)).await;
+    checked.map_err(|error| error.hint("afterwards, check again with `castrum preflight`"))?;
+    note("every host meets the requirements; review the blueprint, then run `castrum apply`\n");
+    Ok(exit::SUCCESS)
+}
+
+/// The name of the directory of `file`, if a cluster can have it.
+fn directory_name(file: &Path) -> Option<ClusterName> {
+    let file = std::path::absolute(file).ok()?;
+    file.parent()?.file_name()?.to_str()?.to_lowercase().replace(['_', '.', ' '], "-").parse().ok()
 }
 
 /// Returns a starter blueprint for the cluster `name` on `provider`.

@@ -7,6 +7,7 @@
 mod backup;
 mod cluster;
 mod image;
+mod init;
 mod inspect;
 mod keys;
 mod node;
@@ -30,6 +31,7 @@ pub use cluster::watch::{MaxUnhealthy, Watch, WatchAlert, WatchOptions, WatchPas
 pub use image::{
     ImageDeletion, ImageOptions, StoredImage, build_image, delete_image, list_images, push_image,
 };
+pub use init::{blueprint_for_hosts, check_new_blueprint};
 pub use inspect::explain::{explain_settings, explain_stack_setting};
 pub use inspect::journal::{JournalWatch, find_run, journal_project, read_events};
 pub use inspect::logs::{LogLine, LogQuery, search_logs};

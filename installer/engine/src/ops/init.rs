@@ -1,0 +1,264 @@
+//! Derives the smallest blueprint that fits a list of existing hosts.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+
+use castrum_config::check::check;
+use castrum_config::document::{self, VariableInputs};
+use castrum_config::stack::{Stack, container_ranges};
+use castrum_model::names::{ClusterName, Role};
+use castrum_model::network::{ContainerRange, Ipv4Net, overlap, parse_cidr};
+use castrum_model::resource::ExistingMachine;
+use castrum_provider_ssh::SurveyedHost;
+use castrum_transport::{Auth, RouteRequest, parse_destination};
+use itertools::Itertools;
+
+use crate::access::preview::preview;
+use crate::access::site_preflight::preflight;
+use crate::error::Error;
+use crate::notifier::Notifier;
+use crate::project::context::Context;
+use crate::project::providers::ssh_options;
+
+/// The networks in which a container range is placed if its default is in use (RFC 1918 and RFC 6598).
+const SPARE_NETWORKS: [&str; 3] = ["10.192.0.0/10", "172.16.0.0/12", "100.64.0.0/10"];
+
+const EXAMPLES: &str = r#"# https: { email: ops@example.org }
+# backup: { to: s3://my-backups, schedule: "0 3 * * *" }
+# software: { db: { chart: castrum/postgresql } }
+"#;
+
+/// Logs in to each of `targets`, given as `[USER@]HOST[:PORT]`, and returns the text of a blueprint. `trusts` gets the address
+/// and the fingerprint of each unknown host key.
+pub async fn blueprint_for_hosts(
+    name: &ClusterName,
+    stack: &Stack,
+    targets: &[String],
+    trusts: &dyn Fn(&str, &str) -> bool,
+) -> Result<String, Error> {
+    let options = ssh_options(PathBuf::new())?;
+    let mut hosts: Vec<SurveyedHost> = Vec::new();
+    for target in targets {
+        let RouteRequest { name: address, port, user, .. } = parse_destination(target, Auth::default())
+            .ok_or_else(|| {
+                Error::usage(format!("`{target}` is not a host")).hint("write `[USER@]HOST[:PORT]`")
+            })?;
+        let machine =
+            ExistingMachine { address, port, user, private_address: None, key: None, host_key: None };
+        let host = Box::pin(SurveyedHost::read(&options, machine, trusts)).await?;
+
+        if let Some(index) = hosts.iter().position(|other| other.identity == host.identity) {
+            let text = format!("`{}` and `{target}` are the same host", targets[index]);
+            return Err(Error::usage(text).hint("list each host once"));
+        }
+        hosts.push(host);
+    }
+    compose(name, stack, hosts)
+}
+
+/// Runs the preflight checks of a first `apply` for the blueprint `text`, as if it were at `path`.
+pub async fn check_new_blueprint(path: &Path, text: &str, notifier: &dyn Notifier) -> Result<(), Error> {
+    let context = Context::from_bytes(path, text.as_bytes(), &VariableInputs::default())?;
+    let preview = Box::pin(preview(&context, notifier, None)).await?;
+    preflight(&preview, notifier).await.map(drop)
+}
+
+fn compose(name: &ClusterName, stack: &Stack, mut hosts: Vec<SurveyedHost>) -> Result<String, Error> {
+    let private = private_addresses(&hosts).unwrap_or_default();
+    for (host, address) in hosts.iter_mut().zip(private) {
+        host.machine.private_address = Some(IpAddr::V4(address)).filter(|ip| host.own_address != Some(*ip));
+    }
+
+    let mut site = "provider: ssh".to_owned();
+    let shared_user = hosts.iter().map(|host| host.machine.user.clone()).all_equal_value();
+    if let Ok(Some(user)) = shared_user {
+        site = format!("{site}, ssh: {{ user: {} }}", scalar(&user));
+        for host in &mut hosts {
+            host.machine.user = None;
+        }
+    }
+
+    let name = scalar(name.as_str());
+    let mut lines =
+        vec![format!("apiVersion: castrum/v1\nname: {name}\nsites:\n  rented: {{ {site} }}\ngroups:")];
+    let (masters, agents) = hosts.split_at(if hosts.len() < 3 { 1 } else { 3 });
+    lines.extend(groups(Role::Master, masters));
+    lines.extend(groups(Role::Agent, agents));
+
+    let draft =
+        check(&document::read("the new blueprint", lines.join("\n").as_bytes())).map_err(Error::invalid)?;
+    let settings = range_settings(&container_ranges(&draft.blueprint, stack), &hosts);
+    let mut choice = Vec::new();
+    // The stack's default version is built only for the default architecture.
+    if hosts.iter().any(|host| !host.architecture.is_default()) {
+        choice.extend(
+            stack.upstream.minor_versions.last().map(|minor| format!("version: \"{}\"", minor.version)),
+        );
+    }
+    if !settings.is_empty() {
+        choice.push(format!("settings:\n    {}", settings.join("\n    ")));
+    }
+    if !choice.is_empty() {
+        lines.push(format!("stack:\n  {}", choice.join("\n  ")));
+    }
+    Ok(format!("{}\n{EXAMPLES}", lines.join("\n")))
+}
+
+/// Each host's address in a private network to which all have a route. A host's own bridge, such as Docker's, does not
+/// qualify, because it has the same address everywhere.
+fn private_addresses(hosts: &[SurveyedHost]) -> Option<Vec<Ipv4Addr>> {
+    let [first, _, ..] = hosts else { return None };
+    let addresses_in = |network: &Ipv4Net| {
+        let routed = hosts.iter().filter(|host| host.routes.contains(network));
+        let found =
+            routed.filter_map(|host| host.addresses.iter().find(|address| network.contains(*address)));
+        let addresses: Vec<_> = found.copied().filter(Ipv4Addr::is_private).unique().collect();
+        (addresses.len() == hosts.len()).then_some(addresses)
+    };
+
+    // Prefer the network through which the user has logged in.
+    first
+        .routes
+        .iter()
+        .filter_map(addresses_in)
+        .min_by_key(|found| first.own_address != Some(IpAddr::V4(found[0])))
+}
+
+/// The entries of `groups` for the hosts of one role, with one group for each architecture.
+fn groups(role: Role, hosts: &[SurveyedHost]) -> Vec<String> {
+    let mut by_architecture: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for host in hosts {
+        by_architecture.entry(host.architecture).or_default().push(machine_entry(&host.machine));
+    }
+
+    let base = if role == Role::Master { "servers" } else { "agents" };
+    let entries = by_architecture.iter().enumerate().map(|(index, (architecture, machines))| {
+        let name = if index == 0 { base.to_owned() } else { format!("{base}-{architecture}") };
+        let mut fields = vec![format!("role: {}", role.as_str())];
+        if !architecture.is_default() {
+            fields.push(format!("architecture: {architecture}"));
+        }
+        if role == Role::Master {
+            fields.extend(["schedulable: true", "ingress: true"].map(str::to_owned));
+        }
+
+        match machines.as_slice() {
+            [only] => format!("  {name}: {{ {}, machines: [{only}] }}", fields.join(", ")),
+            _ => format!(
+                "  {name}:\n    {}\n    machines:\n      - {}",
+                fields.join("\n    "),
+                machines.join("\n      - ")
+            ),
+        }
+    });
+    entries.collect()
+}
+
+fn machine_entry(machine: &ExistingMachine) -> String {
+    let mut fields = vec![format!("address: {}", scalar(&machine.address))];
+    fields.extend(machine.private_address.map(|address| format!("privateAddress: {address}")));
+    fields.extend(machine.port.map(|port| format!("port: {port}")));
+    fields.extend(machine.user.as_ref().map(|user| format!("user: {}", scalar(user))));
+    fields.extend(machine.host_key.as_ref().map(|key| format!("hostKey: {}", scalar(key))));
+    format!("{{ {} }}", fields.join(", "))
+}
+
+/// Quotes `text` unless YAML reads it as a string.
+fn scalar(text: &str) -> String {
+    let is_word = text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+    let has_other_type = serde_json::from_str::<serde_json::Value>(text).is_ok();
+    if is_word && !has_other_type { text.to_owned() } else { serde_json::Value::from(text).to_string() }
+}
+
+/// The entries of `stack.settings` that move container ranges away from the hosts' routes. If no spare range is free, the
+/// default stays, and preflight reports the overlap.
+fn range_settings(defaults: &[ContainerRange], hosts: &[SurveyedHost]) -> Vec<String> {
+    let routes = || hosts.iter().flat_map(|host| host.routes.iter().copied());
+    let mut used: Vec<_> = routes().chain(defaults.iter().map(|default| default.range)).collect();
+
+    let mut settings = Vec::new();
+    for default in defaults.iter().filter(|default| routes().any(|route| overlap(route, default.range))) {
+        let networks = SPARE_NETWORKS.into_iter().filter_map(parse_cidr);
+        let mut spare =
+            networks.filter_map(|network| network.subnets(default.range.prefix_len()).ok()).flatten();
+        if let Some(free) = spare.find(|range| !used.iter().any(|other| overlap(*other, *range))) {
+            used.push(free);
+            settings.push(format!("{}: {{ {}: {free} }}", default.component, default.setting));
+        }
+    }
+    settings
+}
+
+#[cfg(test)]
+mod tests {
+    use castrum_config::stacks;
+    use castrum_model::os::Architecture;
+
+    use super::*;
+
+    /// A rented server with Docker's bridge and a private network.
+    fn host(number: u8) -> SurveyedHost {
+        let public = Ipv4Addr::new(203, 0, 113, number);
+        SurveyedHost {
+            machine: ExistingMachine {
+                address: format!("vps{number}.example.org"),
+                user: Some("root".to_owned()),
+                private_address: None,
+                port: None,
+                key: None,
+                host_key: None,
+            },
+            identity: number.to_string(),
+            architecture: Architecture::Amd64,
+            own_address: Some(public.into()),
+            addresses: vec![public, Ipv4Addr::new(172, 17, 0, 1), Ipv4Addr::new(10, 0, 0, number)],
+            routes: ["203.0.113.0/24", "172.17.0.0/16", "10.0.0.0/16"]
+                .map(|text| text.parse().unwrap())
+                .into(),
+        }
+    }
+
+    fn valid_blueprint(hosts: Vec<SurveyedHost>) -> String {
+        let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
+        let text = compose(&"shop".parse().unwrap(), &stack, hosts).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        Context::from_bytes(&dir.path().join("cluster.yaml"), text.as_bytes(), &VariableInputs::default())
+            .unwrap();
+        text
+    }
+
+    #[test]
+    fn one_host_needs_six_lines() {
+        let expected = "apiVersion: castrum/v1
+name: shop
+sites:
+  rented: { provider: ssh, ssh: { user: root } }
+groups:
+  servers: { role: master, schedulable: true, ingress: true, machines: [{ address: vps1.example.org }] }
+";
+        assert_eq!(valid_blueprint(vec![host(1)]), [expected, EXAMPLES].concat());
+    }
+
+    #[test]
+    fn second_host_is_an_agent_in_the_shared_private_network() {
+        let text = valid_blueprint(vec![host(1), host(2)]);
+        assert!(
+            text.contains("agent, machines: [{ address: vps2.example.org, privateAddress: 10.0.0.2 }]"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn mixed_architectures_and_occupied_ranges_give_a_valid_blueprint() {
+        let mut hosts: Vec<_> = (1..=5).map(host).collect();
+        hosts[2].architecture = Architecture::Arm64;
+        hosts[4].routes = vec!["172.16.0.0/12".parse().unwrap()];
+
+        let text = valid_blueprint(hosts);
+        for part in ["servers-arm64:", "podCidr: 10.192.0.0/14", "serviceCidr: 10.196.0.0/16"] {
+            assert!(text.contains(part), "{text}");
+        }
+        assert!(!text.contains("privateAddress"), "{text}");
+    }
+}

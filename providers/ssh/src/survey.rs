@@ -1,0 +1,61 @@
+//! Reads the facts about a host that determine its entry in a new blueprint.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use castrum_model::network::Ipv4Net;
+use castrum_model::os::Architecture;
+use castrum_model::resource::ExistingMachine;
+use castrum_provider::Failure;
+use castrum_transport::{Session, SshError};
+
+use crate::machine::{SshOptions, failure, run_script};
+use crate::preflight::destination;
+
+/// A host, and what it reports about itself.
+#[derive(Debug)]
+pub struct SurveyedHost {
+    pub machine: ExistingMachine,
+    /// Equal for two names of one host.
+    pub identity: String,
+    /// The default for an unsupported CPU, which `preflight` reports.
+    pub architecture: Architecture,
+    /// The host's end of the SSH connection.
+    pub own_address: Option<IpAddr>,
+    /// The primary address of each interface.
+    pub addresses: Vec<Ipv4Addr>,
+    /// The destinations of all routes but the default ones.
+    pub routes: Vec<Ipv4Net>,
+}
+
+impl SurveyedHost {
+    /// Logs in to `machine`. An unknown host key becomes its `host_key` if `trusts` accepts the address and the fingerprint.
+    pub async fn read(
+        options: &SshOptions,
+        mut machine: ExistingMachine,
+        trusts: &dyn Fn(&str, &str) -> bool,
+    ) -> Result<Self, Failure> {
+        let route = options.route(&machine).map_err(|error| failure(&machine.address, &error))?;
+        match Session::open(&route, options.connect).await {
+            Ok(session) => session.close().await,
+            // `host_key` does not apply to a jump host.
+            Err(SshError::HostKeyUnknown { address, found, line })
+                if address == route.destination().to_string() && trusts(&address, &found) =>
+            {
+                machine.host_key = Some(line);
+            }
+            Err(error) => return Err(failure(&machine.address, &error)),
+        }
+
+        let output = run_script(options, &machine, include_str!("scripts/survey.sh"), &[]).await?;
+        let cpu = output.values("machine").next();
+        let architecture = Architecture::ALL.into_iter().find(|known| cpu == Some(known.machine()));
+        Ok(Self {
+            machine,
+            identity: output.values("identity").collect(),
+            architecture: architecture.unwrap_or_default(),
+            own_address: output.own_address,
+            addresses: output.values("address").filter_map(|text| text.parse().ok()).collect(),
+            routes: output.values("route").filter_map(destination).collect(),
+        })
+    }
+}
