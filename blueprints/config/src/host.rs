@@ -32,6 +32,8 @@ pub struct HostConfig {
     pub files: Vec<HostFile>,
     pub sysctls: BTreeMap<String, Value>,
     pub kernel_modules: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub packages: Vec<String>,
 }
 
 /// The HTTP proxy of the container runtime. An empty URL means a direct connection.
@@ -87,6 +89,7 @@ impl HostConfig {
             files: [site.files, group.files].concat(),
             sysctls: site.sysctls,
             kernel_modules: [site.kernel_modules, group.kernel_modules].concat(),
+            packages: [site.packages, group.packages].concat(),
         }
     }
 
@@ -138,6 +141,7 @@ impl HostConfig {
             "files": self.files.iter().map(file).collect::<Value>(),
             "sysctls": self.sysctls.iter().map(sysctl).collect::<Value>(),
             "kernelModules": self.kernel_modules,
+            "packages": self.packages,
         })
     }
 }

@@ -1,8 +1,9 @@
-//! `upgrade --os` with the real apt, and a repository on each node's own disk.
+//! `upgrade --os` and `host.packages` with the real apt, and a repository on each node's own disk.
 
 use std::cell::LazyCell;
 
 use super::{DESTROY, PAIR, host_settings};
+use crate::kubernetes::printed;
 use crate::world::{APPLY_TIMEOUT, SETTLE_TIMEOUT, TestCluster, poll_until, run_scenarios, scenario, setup};
 
 /// Installs version 1 of a package, and offers version 2, which asks agent nodes to reboot.
@@ -43,6 +44,9 @@ fn os_updates_and_host_settings_reach_the_nodes() {
             scenario("changed host settings", &host_settings::sysctl_is_changed).needs(&["host settings"]),
             scenario("removed host settings", &host_settings::settings_are_undone)
                 .needs(&["changed host settings"]),
+            scenario("packages", &package_is_installed_after_another_program_releases_the_lock),
+            scenario("unknown package", &unknown_package_is_reported_and_nothing_is_uninstalled)
+                .needs(&["packages"]),
             DESTROY,
         ],
     );
@@ -87,4 +91,38 @@ fn pending_reboot_is_reported_and_done(world: &TestCluster) {
     assert!(after[0] != before[0] && after[1] == before[1], "{before:?} {after:?}");
     assert!(!world.run_ok(&["status"]).stdout.contains("reboot"));
     world.assert_converged();
+}
+
+fn package_is_installed_after_another_program_releases_the_lock(world: &TestCluster) {
+    for node in world.nodes() {
+        world.exec(node, &format!("{OFFER_UPDATE}\ndpkg --purge probe"));
+    }
+    // Like unattended-upgrades, this holds dpkg's lock. It ends once apt says that it waits.
+    let holder = r#"systemd-run --unit=lock-holder python3 -c 'import fcntl, os
+lock = open("/var/lib/dpkg/lock-frontend", "w")
+fcntl.lockf(lock, fcntl.LOCK_EX)
+os.system("until journalctl -t castrum-host | grep -q Waiting.for.cache.lock; do sleep 1; done")'"#;
+    world.exec("masters-1", holder);
+
+    world.edit("provider: local", "provider: local, host: { packages: [probe] }");
+    world.apply_ok();
+    world.exec("masters-1", "journalctl -t castrum-host | grep 'Waiting for cache lock'");
+    assert_probe_is_installed(world);
+}
+
+fn unknown_package_is_reported_and_nothing_is_uninstalled(world: &TestCluster) {
+    // As a regular expression, this name would match `probe`.
+    world.edit("packages: [probe]", "packages: [pro.e]");
+    let failed = world.apply();
+    assert!(failed.code != 0 && printed(&failed, "Unable to locate package pro.e"), "{}", failed.tail());
+
+    world.edit(", host: { packages: [pro.e] }", "");
+    world.apply_ok();
+    assert_probe_is_installed(world);
+}
+
+fn assert_probe_is_installed(world: &TestCluster) {
+    for node in world.nodes() {
+        world.exec(node, "dpkg --status probe | grep 'install ok installed'");
+    }
 }

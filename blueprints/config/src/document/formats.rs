@@ -99,6 +99,8 @@ pub(crate) enum StringFormat {
     FileMode,
     /// The name of a kernel module or parameter.
     KernelName,
+    /// The name of a Debian or RPM package. It cannot end with `-`, which tells apt to remove the package.
+    OsPackage,
     /// The reference of a container image.
     Image,
 }
@@ -339,6 +341,11 @@ impl StringFormat {
                 "^0[0-7]{3}$",
                 "write four octal digits in quotes, from `\"0000\"` to `\"0777\"`",
             ),
+            Self::OsPackage => (
+                "a package name",
+                "^[A-Za-z0-9]([A-Za-z0-9._+-]{0,126}[A-Za-z0-9+])?$",
+                "write one name for each entry, without a version, as in `[nfs-common, open-iscsi]`",
+            ),
             Self::KernelName => (
                 "a kernel name",
                 "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$",
@@ -415,6 +422,7 @@ impl StringFormat {
             }
             Self::FileContent => !text.contains('\0'),
             Self::FileMode => matches!(text.as_bytes(), [b'0', b'0'..=b'7', b'0'..=b'7', b'0'..=b'7']),
+            Self::OsPackage => is_os_package(text),
             Self::KernelName => matches_charset(text, 128, alphanumeric, dotted),
             Self::Url => after_http_scheme(text).is_some_and(|rest| {
                 !rest.is_empty() && rest.bytes().all(|b| b.is_ascii_graphic() && b != b'@')
@@ -610,6 +618,12 @@ fn matches_charset(text: &str, max_len: usize, edge: fn(u8) -> bool, inner: fn(u
     let bytes = text.as_bytes();
     let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else { return false };
     bytes.len() <= max_len && edge(*first) && edge(*last) && bytes.iter().all(|b| inner(*b))
+}
+
+fn is_os_package(text: &str) -> bool {
+    let edge = |b: u8| b.is_ascii_alphanumeric() || b == b'+';
+    let inner = |b: u8| b.is_ascii_alphanumeric() || b"._+-".contains(&b);
+    !text.starts_with('+') && matches_charset(text, 128, edge, inner)
 }
 
 fn printable(text: &str) -> bool {

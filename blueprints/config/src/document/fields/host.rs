@@ -114,6 +114,13 @@ static HOST: Record = Record {
             description: "Kernel modules to load.",
             example: "[dm_crypt]",
         },
+        Field {
+            key: "packages",
+            shape: Shape::List(&Shape::Text(StringFormat::OsPackage)),
+            presence: Presence::Default("[]"),
+            description: "Packages that apt or dnf installs from the node's own sources. They are never uninstalled.",
+            example: "[nfs-common, open-iscsi]",
+        },
     ],
 };
 

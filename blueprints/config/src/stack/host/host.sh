@@ -1,7 +1,7 @@
 # host.sh apply|check|stop: applies, verifies or undoes the file `settings`, which has one `KIND VALUE` per line.
 # Values are only data. File contents are encoded for `printf %b`. The state directory holds the original of everything
 # that was changed. `apply` continues after an error. `check` repairs drift, and reports each setting that is still not in
-# effect.
+# effect. `apply` starts `host.sh install` in the background if packages are missing.
 set -uf
 umask 022
 export LC_ALL=C PATH=/usr/sbin:/usr/bin:/sbin:/bin
@@ -146,11 +146,47 @@ apply_kernel() {
     fi
 }
 
+# Reads only the local database. A name also counts as installed if an installed package provides it.
+missing_packages() {
+    for package in $(values package); do
+        if command -v apt-get; then
+            dpkg-query --show --showformat='${db:Status-Status}: ${Package} ${Provides}\n' |
+                sed -nE 's/^(installed|triggers-[a-z]+): //p' | tr ', ' '[\n*]' | grep -xF "$package"
+        else
+            rpm --query --whatprovides "$package"
+        fi >/dev/null || echo "$package"
+    done
+}
+
+# install_packages NAME...
+install_packages() {
+    export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 $(values environment | grep -v '=$')
+    if command -v apt-get >/dev/null; then
+        # These two may fail: another source may have the packages, and only `install` waits for dpkg's lock.
+        apt-get update --quiet --error-on=any
+        dpkg --configure --pending --force-confdef --force-confold
+        # Without `Pattern-Only`, apt takes an unknown name with `.` or `+` for a regular expression.
+        apt-get install --quiet --yes --no-remove --no-install-recommends -o APT::Cmd::Pattern-Only=true \
+            -o DPkg::Lock::Timeout=600 -o DPkg::Options::=--force-confdef -o DPkg::Options::=--force-confold "$@"
+    else
+        dnf install --assumeyes --setopt=install_weak_deps=False "$@"
+    fi
+}
+
+# In a unit of its own, the package manager delays no boot or check, and no timeout or rollback interrupts it.
+# systemd refuses a second unit with this name. A failed installation is repeated after a minute.
+apply_packages() {
+    [ -n "$(missing_packages)" ] && [ -z "$(find $state -maxdepth 1 -name package-error -mmin -1)" ] || return 0
+    systemd-run --quiet --collect --no-block --unit=castrum-host-packages --property=SyslogIdentifier=castrum-host \
+        /bin/sh "$0" install 2>/dev/null
+}
+
 apply() {
     mkdir -p $state/files $state/sysctls
     chmod 700 $state/files
     touch $state/managed $state/pending
     apply_files
+    apply_packages
     apply_kernel
 }
 
@@ -158,6 +194,12 @@ apply() {
 problems() {
     container=
     ! shares_kernel || container=" (the node is a container, which cannot change the shared kernel)"
+    missing=$(missing_packages | paste -sd ' ' -)
+    if [ -n "$missing" ] && [ -e $state/package-error ]; then
+        echo "cannot install $missing ($(cat $state/package-error)): check host.packages and the node's package sources"
+    elif [ -n "$missing" ]; then
+        echo "waiting for the package manager to install $missing"
+    fi
     wanted_files | cut -d ' ' -f 2 | sort | uniq -d | sed 's/.*/`files` and another setting both write &/'
     wanted_files | while read -r mode path content; do
         file_matches "$mode" "$path" "$content" || echo "the file $path differs from the blueprint"
@@ -199,7 +241,15 @@ case $1 in
     apply)
         lock
         (umask 077 && cat "$settings" >$state/applied)
+        rm -f $state/package-error
         apply
+        ;;
+    install)
+        install_packages $(missing_packages) 2>&1 | tee $state/package-log
+        rm -f $state/package-error
+        # A source's URL may contain a login.
+        [ -z "$(missing_packages)" ] || { grep -E '^(E|Error):' $state/package-log || tail -n 1 $state/package-log; } |
+            sed 's|://[^/ ]*@|://|g' | sed -n '1p; 1!{$p}' | paste -sd ' ' - >$state/package-error
         ;;
     check)
         drift=$(summary)

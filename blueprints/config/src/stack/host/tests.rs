@@ -115,6 +115,17 @@ fn group_extends_the_site_and_content_is_not_a_template() {
 }
 
 #[test]
+fn packages_of_the_site_and_the_group_are_installed_through_the_proxy() {
+    let site = r#"packages: [nfs-common], proxy: { http: "http://p:3128", noProxy: [.corp] }"#;
+    let blueprint = blueprint(site, "packages: [g++]").unwrap();
+    assert_eq!(
+        render(&blueprint, "agents", "host").config["settings"],
+        "package nfs-common\npackage g++\nenvironment http_proxy=http://p:3128\nenvironment https_proxy=\n\
+         environment no_proxy=localhost,.corp\n"
+    );
+}
+
+#[test]
 fn proxy_and_certificates_change_only_the_runtime_units_of_their_group() {
     let agents = r#"proxy: { https: "http://p:3128", noProxy: [.corp] }, caCertificates: [a]"#;
     let with = blueprint("", agents).unwrap();
@@ -190,6 +201,10 @@ fn invalid_host_settings_are_refused() {
         ("dns: { servers: [127.0.0.53] }", "cannot reach"),
         (r#"proxy: { http: "http://p:99999" }"#, "a proxy URL"),
         (r#"proxy: { http: "http://p:1", noProxy: [10.0.0.0/33] }"#, "a host, domain or range"),
+        ("packages: [openssh-server-]", "a package name"),
+        ("packages: [--purge]", "a package name"),
+        ("packages: ['a b']", "a package name"),
+        ("packages: [a=1]", "a package name"),
         ("sysctls: { swappiness: 1 }", "full name"),
         ("files: [{ path: /etc/a }]", "exactly one of"),
         ("files: [{ path: /etc/castrum/a, content: a }]", "reserved"),
