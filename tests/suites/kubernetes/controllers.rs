@@ -15,7 +15,7 @@ use crate::world::{
 const AGENT: &str = "agents-1";
 /// The name of the agent's Node differs from Castrum's name for it.
 const AGENT_NODE: &str = "agents-1.example.org";
-const NFT: &str = "/opt/castrum/active/netfilter/store/usr/sbin/nft";
+const NFT: &str = "/opt/castrum/active/netfilter/config/nft";
 /// Twice the promised time, for a busy machine.
 const REPAIR_TIMEOUT: Duration = Duration::from_mins(1);
 

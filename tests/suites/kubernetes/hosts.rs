@@ -118,6 +118,8 @@ fn prepare(world: &TestCluster, hosts: &ExistingHosts) {
     hosts.exec(AGENT, "dpkg --remove cloud-init");
     hosts.install_packages(AGENT, &["firewalld", "iptables", "nftables", "dnsmasq-base"]);
     hosts.exec(AGENT, "systemctl reload dbus && systemctl start firewalld && firewall-cmd --state");
+    // A set like that of fail2ban, from an nft that is newer than the bundled one.
+    hosts.exec(AGENT, "nft 'add table inet bans; add set inet bans hosts { type ipv4_addr; }'");
 }
 
 #[track_caller]

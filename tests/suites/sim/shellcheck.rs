@@ -91,6 +91,7 @@ fn assert_clean(stack: Stack) {
     assert!(scripts.contains_key("etcd:etcd:restore.sh.hbs"), "{:?}", scripts.keys());
     let directory = tempfile::tempdir().expect("a directory");
     for (name, text) in &scripts {
+        let text = text.trim_start_matches("#!/bin/sh\n");
         // The node agent runs scripts with these options.
         std::fs::write(directory.path().join(name), format!("set -eu\n{text}")).expect("the file is written");
     }

@@ -36,6 +36,7 @@ pub(super) fn constants(
                 "enabled": stack.components.contains_key(other),
                 "settings": stack.settings(other.as_str(), config),
                 "store": store(other),
+                "config": format!("{ACTIVE_DIR}/{other}/config"),
                 "bundle": bundle(other).map(|bundle| bundle.digest.to_string()).unwrap_or_default(),
                 "liveConfig": live_config(other),
             });

@@ -12,5 +12,7 @@ source:
       usr/sbin/iptables-save: xtables-nft-multi
       usr/sbin/ip6tables-save: xtables-nft-multi
     keep: [usr/sbin/conntrack, usr/sbin/nft, usr/sbin/xtables-nft-multi, usr/lib/*-linux-gnu/xtables]
+config:
+  nft: netfilter/nft.sh.hbs
 requirements:
   kernel: ["module:nf_tables", "module:nf_nat"]

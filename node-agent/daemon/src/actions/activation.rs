@@ -46,7 +46,8 @@ pub(crate) fn configure(
     for (path, content) in &component.config {
         let destination = join_inside(&files, path, "the path escapes the config tree")?;
         make_dir(parent(&destination))?;
-        write_file(&destination, content.as_bytes(), 0o644)?;
+        let mode = if content.starts_with("#!") { 0o755 } else { 0o644 };
+        write_file(&destination, content.as_bytes(), mode)?;
     }
     if let Some(unit) = &component.unit {
         write_file(&temporary.join(component.unit_name()), unit.as_bytes(), 0o644)?;

@@ -120,6 +120,8 @@ restore_sysctl() {
 netfilter() {
     store=/opt/castrum/active/netfilter/store
     program=$store/usr/sbin/$1
+    wrapper=/opt/castrum/active/netfilter/config/$1
+    [ ! -x "$wrapper" ] || program=$wrapper
     shift
     XTABLES_LIBDIR=$store/usr/lib/$(uname -m)-linux-gnu/xtables "$program" "$@"
 }

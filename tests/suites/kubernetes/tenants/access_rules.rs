@@ -196,7 +196,7 @@ pub fn remote_pod_changes_a_set_without_a_reload(world: &TestCluster) {
     allow_egress(world, "caller", &[pods_without("hidden")]);
 
     // A table that is loaded again gets a new handle.
-    let list = "/opt/castrum/active/netfilter/store/usr/sbin/nft --handle list table inet castrum-policy";
+    let list = "/opt/castrum/active/netfilter/config/nft --handle list table inet castrum-policy";
     let handle = || world.exec("agents-1", &format!("{list} | grep '^table.*handle'"));
 
     // The policy itself and the pods of the node's probe do cause a reload, so this may need a second attempt.

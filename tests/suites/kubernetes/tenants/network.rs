@@ -38,7 +38,7 @@ pub fn metadata_service_is_unreachable(world: &TestCluster) {
         "",
         "the node could reach a real metadata service"
     );
-    let nft = "/opt/castrum/active/netfilter/store/usr/sbin/nft";
+    let nft = "/opt/castrum/active/netfilter/config/nft";
     let hop_limit =
         "table ip imds { chain out { type filter hook output priority 0; tcp sport 80 ip ttl set 1; }; }";
     world.exec("masters-1", &format!("ip address add 169.254.169.254/32 dev lo && {nft} '{hop_limit}'"));
@@ -89,7 +89,7 @@ pub fn policy_applies_on_every_path(world: &TestCluster) {
     from_tenant(None);
 
     // With only the periodic passes, this would take two minutes.
-    let nft = "/opt/castrum/active/netfilter/store/usr/sbin/nft";
+    let nft = "/opt/castrum/active/netfilter/config/nft";
     let table = "table inet castrum-policy";
     let delete =
         format!("{nft} delete {table}; until {nft} list {table} >/dev/null 2>&1; do sleep 0.1; done");
