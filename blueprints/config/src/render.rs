@@ -168,6 +168,8 @@ pub struct RenderInputs {
     pub secrets: BTreeMap<String, Digest>,
     /// The number of the last OS update.
     pub os_update: Option<u32>,
+    /// The version of the stack's defaults when the cluster was created.
+    pub defaults_version: Option<u32>,
 }
 
 /// The values from the lock file that rendering needs for one component.
@@ -795,6 +797,7 @@ mod tests {
         let stack = stack.with_backup(blueprint.backup.clone()).with_alerts(blueprint.alerts.clone());
         let unpinned = ComponentInputs::default();
         let inputs = RenderInputs {
+            defaults_version: Some(1),
             os_update: None,
             secrets: BTreeMap::new(),
             cluster: ClusterId::from_bytes([1; 6]),

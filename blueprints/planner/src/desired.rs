@@ -632,6 +632,7 @@ pub fn renderer(
         components: components.collect(),
         secrets: record.pins.secrets.clone(),
         os_update: record.pins.os_update,
+        defaults_version: record.pins.defaults_version,
     };
     Renderer::new(blueprint, stack, &inputs)
 }

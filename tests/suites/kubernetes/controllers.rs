@@ -26,6 +26,7 @@ const SCENARIOS: &[Scenario] = &[
     scenario("claims", &volumes_are_created_and_deleted_with_their_claims),
     scenario("least privilege", &credentials_reach_only_their_own_objects),
     scenario("kernel drift", &kernel_state_is_restored),
+    scenario("kube-proxy modes", &each_proxy_mode_replaces_the_other_and_survives_a_flush),
     scenario("Node drift", &labels_and_taints_are_restored),
     scenario("deleted objects", &deleted_objects_are_restored),
     scenario("deleted files", &deleted_plugins_and_pause_image_are_restored),
@@ -184,7 +185,7 @@ fn kernel_state_is_restored(world: &TestCluster) {
     await_host_port();
 
     let state = format!(
-        "{NFT} list table ip castrum; {NFT} list chain ip nat KUBE-SERVICES 2>/dev/null | grep -c 'jump KUBE-NODEPORTS'
+        "{NFT} list table ip castrum; {NFT} list chain ip kube-proxy services 2>/dev/null | grep -c '@service-ips'
          ip -4 -brief address show lo; ip -4 -brief address show castrum-vxlan; ip route show dev castrum-vxlan
          ip neighbour show dev castrum-vxlan nud permanent; bridge fdb show dev castrum-vxlan
          cat /sys/class/net/castrum-vxlan/mtu /proc/sys/net/ipv4/ip_forward /etc/cni/net.d/* /var/lib/castrum/volumes/*/data/file"
@@ -215,12 +216,25 @@ fn kernel_state_is_restored(world: &TestCluster) {
         ),
     );
     await_host_port();
-    await_output(
-        world,
-        &format!("{NFT} list chain ip nat OUTPUT 2>/dev/null | grep -c 'jump KUBE-SERVICES'"),
-        "1\n",
-    );
     world.kubectl(&["delete", "job/host-port"]);
+}
+
+fn each_proxy_mode_replaces_the_other_and_survives_a_flush(world: &TestCluster) {
+    let jumps = format!("{NFT} list ruleset 2>/dev/null | grep -oE 'jump (services|KUBE-SVC)' | sort -u");
+    let api = world.kubectl_line("get service/kubernetes --output=jsonpath={.spec.clusterIP}");
+    let dns = world.kubectl_line("get -n kube-system service/kube-dns --output=jsonpath={.spec.clusterIP}");
+    let connect = format!("timeout 3 bash -c ': </dev/tcp/{api}/443 </dev/tcp/{dns}/53'; echo $?");
+
+    for (mode, table, jump) in
+        [("iptables", "nat", "jump KUBE-SVC\n"), ("auto", "kube-proxy", "jump services\n")]
+    {
+        world.set("stack.settings.kube-proxy.mode", json!(mode));
+        world.apply_ok();
+        await_output(world, &jumps, jump);
+
+        world.exec(AGENT, &format!("{NFT} flush table ip {table}"));
+        await_output(world, &connect, "0\n");
+    }
 }
 
 fn labels_and_taints_are_restored(world: &TestCluster) {

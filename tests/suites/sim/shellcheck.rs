@@ -30,6 +30,7 @@ fn rendered_scripts(mut stack: Stack, blueprint: &str) -> BTreeMap<String, Strin
         check::check(&document::read("lint.yaml", blueprint.as_bytes())).expect("valid").blueprint;
     let unpinned = ComponentInputs::default();
     let inputs = RenderInputs {
+        defaults_version: Some(1),
         os_update: None,
         cluster: ClusterId::from_bytes([0; 6]),
         name: blueprint.name.clone(),

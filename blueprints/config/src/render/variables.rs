@@ -47,7 +47,7 @@ pub(super) fn constants(
     json!({
         "alerts": stack.alerts,
         "backup": stack.backup_settings(),
-        "cluster": { "id": inputs.cluster, "name": inputs.name },
+        "cluster": { "id": inputs.cluster, "name": inputs.name, "defaultsVersion": inputs.defaults_version },
         "component": name,
         "components": components,
         "groups": read.contains("groups").then(|| groups(blueprint, stack)),

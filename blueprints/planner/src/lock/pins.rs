@@ -29,6 +29,9 @@ pub struct Pins {
     /// The default OS release when the cluster was created. A newer default must not replace the machines.
     #[serde(default = "unrecorded_release")]
     pub default_os: String,
+    /// The version of the stack's defaults when the cluster was created; `None` for a cluster from Castrum 0.1.0.
+    /// Templates read it to apply a new default only to new clusters.
+    pub defaults_version: Option<u32>,
     /// The CPU architecture of the masters, of `agent` and of `components`. Builds for other architectures are *variants*.
     #[serde(default)]
     pub architecture: Architecture,
@@ -73,6 +76,7 @@ impl Pins {
             cluster_id,
             cluster_name,
             default_os: RELEASE.to_owned(),
+            defaults_version: Some(1),
             architecture: Architecture::default(),
             variables: BTreeMap::new(),
             stack: None,
@@ -117,6 +121,7 @@ impl Pins {
         }
 
         self.default_os = locked.default_os;
+        self.defaults_version = locked.defaults_version;
         self.stack = locked.stack.or(self.stack.take());
         self.agent = locked.agent.or(self.agent.take());
         self.agent_variants.extend(locked.agent_variants);
@@ -333,5 +338,6 @@ mod tests {
                 .all(|(key, image)| key.site.as_str() == "here" && key.release == image.release)
         );
         assert_eq!((pins.architecture, pins.default_os.as_str()), (Architecture::Amd64, "debian-12"));
+        assert_eq!(pins.defaults_version, None);
     }
 }

@@ -21,6 +21,10 @@ sysctls:
 requirements: {cpus: 0.05, memoryMiB: 64}
 settings:
   enabled: {description: "Whether to run kube-proxy. Disable it only for a network provider that replaces it.", type: boolean, default: true}
+  mode:
+    description: "`iptables` or `nftables`. With `auto`, nodes use nftables where they can, unless Castrum 0.1.0 created the cluster."
+    schema: {enum: [auto, iptables, nftables]}
+    default: auto
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [api]
@@ -30,6 +34,7 @@ credentials:
     client: {authority: api, commonName: "system:kube-proxy", usages: [client]}
 config:
   kubeconfig: common/kubeconfig.hbs
+  start.sh: kube-proxy/start.sh.hbs
 unit: kube-proxy/unit.service.hbs
 checks:
   - name: synced

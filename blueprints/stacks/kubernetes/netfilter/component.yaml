@@ -16,3 +16,6 @@ config:
   nft: netfilter/nft.sh.hbs
 requirements:
   kernel: ["module:nf_tables", "module:nf_nat"]
+  recommended:
+    - kernel: "module:nft_compat"
+      warning: pods with a `hostPort` and kube-proxy's iptables mode do not work; on Rocky Linux, install `kernel-modules-extra`

@@ -28,6 +28,8 @@ struct LockFile {
     #[serde(default = "unrecorded_release")]
     default_os: String,
     #[serde(skip_serializing_if = "Option::is_none")]
+    defaults_version: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     stack: Option<LockedStack>,
     /// The account of each site, and the node name of each listed host. They lead to the masters if the state is lost.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -104,6 +106,7 @@ pub(super) fn to_text(pins: &Pins) -> String {
         cluster_id: pins.cluster_id.clone(),
         cluster_name: pins.cluster_name.clone(),
         default_os: pins.default_os.clone(),
+        defaults_version: pins.defaults_version,
         stack: pins.stack.clone(),
         sites: map_values(&pins.sites, |site| LockedSite { node_addresses: BTreeMap::new(), ..site.clone() }),
         charts: map_values(&pins.software.charts, |chart| FlowMap(chart.clone())),
@@ -135,6 +138,7 @@ pub(super) fn from_text(text: &str) -> Result<Pins, LockError> {
     Ok(Pins {
         architecture,
         default_os: file.default_os,
+        defaults_version: file.defaults_version,
         stack: file.stack,
         agent: binaries.agent.map(|agent| agent.0),
         agent_variants: map_values(&binaries.agent_variants, |agent| agent.0.clone()),

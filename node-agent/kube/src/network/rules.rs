@@ -6,11 +6,12 @@ use nftables::expr::{Expression, Fib, FibFlag, FibResult, MetaKey, NamedExpressi
 use nftables::stmt::{NAT, NATFlag, Statement};
 use nftables::types::{NfChainType, NfFamily, NfHook};
 
-use super::{Args, Network, VXLAN_PORT, ingress_address};
+use super::{Args, DNS_ADDRESS, Network, VXLAN_PORT, ingress_address};
 use crate::nft::{DROP, Ruleset, destination, field, is, is_not, meta, number, prefix, source, text};
 
 /// Before connection tracking (nft(8), "Standard priority names").
 const RAW_PRIORITY: i32 = -300;
+const DESTINATION_NAT_PRIORITY: i32 = -100;
 /// After the source NAT of kube-proxy.
 const MASQUERADE_PRIORITY: i32 = 110;
 
@@ -35,6 +36,11 @@ pub(super) fn desired(args: &Args, network: &Network) -> Ruleset {
     table.rule("input", [is_vxlan(), is_not(destination(), text("@nodes")), DROP]);
     table.base_chain("forward", NfChainType::Filter, NfHook::Forward, 0);
     table.rule("forward", [is_vxlan(), is(destination(), text("@nodes")), DROP]);
+
+    // In its nftables mode, kube-proxy drops the node's own packets to a Service address that it does not manage.
+    let nat = NAT { addr: Some(text(DNS_ADDRESS)), family: None, port: None, flags: None };
+    table.base_chain("output", NfChainType::NAT, NfHook::Output, DESTINATION_NAT_PRIORITY);
+    table.rule("output", [is(destination(), text(args.dns_service)), Statement::DNAT(Some(nat))]);
 
     let nat = NAT { addr: None, family: None, port: None, flags: Some([NATFlag::FullyRandom].into()) };
     let to_outside = is_not(destination(), prefix(args.pod_cidr));

@@ -33,6 +33,7 @@ fn render(blueprint: &Blueprint, group: &str, component: &str) -> Arc<ComponentM
     let stack = stack(blueprint).unwrap();
     let unpinned = ComponentInputs::default();
     let inputs = RenderInputs {
+        defaults_version: Some(1),
         os_update: None,
         secrets: BTreeMap::new(),
         cluster: ClusterId::from_bytes([1; 6]),
