@@ -18,8 +18,16 @@ pub const SUITE: &str = "bookworm";
 pub const ACCEPT_EXPIRED_LISTS: &str = "CASTRUM_ACCEPT_EXPIRED_LISTS";
 
 /// The values of a blueprint's `os` field.
-pub const RELEASES: [&str; 6] =
-    ["debian-11", "debian-12", "debian-13", "ubuntu-22.04", "ubuntu-24.04", "rocky-9"];
+pub const RELEASES: [&str; 8] = [
+    "debian-11",
+    "debian-12",
+    "debian-13",
+    "ubuntu-22.04",
+    "ubuntu-24.04",
+    "ubuntu-26.04",
+    "rocky-9",
+    "rocky-10",
+];
 
 /// The releases that Castrum can build an image of, each with its Debian suite.
 pub const BUILDABLE: [(&str, &str); 3] =

@@ -49,7 +49,14 @@ pub fn vendor_image(release: &str, architecture: Architecture) -> Result<VendorI
             "ubuntu-2404-lts-amd64",
             Some("Canonical:ubuntu-24_04-lts:server"),
         ),
+        ("ubuntu-26.04", Amd64) => image(
+            ubuntu,
+            "ubuntu/images/hvm-ssd-gp3/ubuntu-resolute-26.04-amd64-server-*",
+            "ubuntu-2604-lts-amd64",
+            Some("Canonical:ubuntu-26_04-lts:server"),
+        ),
         ("rocky-9", Amd64) => image(rocky, "Rocky-9-EC2-Base-9.*", "rocky-linux-9", None),
+        ("rocky-10", Amd64) => image(rocky, "Rocky-10-EC2-Base-10.*", "rocky-linux-10", None),
         ("debian-12", Arm64) => {
             image(debian, "debian-12-arm64-*", "debian-12-arm64", Some("Debian:debian-12:12-arm64"))
         }
@@ -68,7 +75,14 @@ pub fn vendor_image(release: &str, architecture: Architecture) -> Result<VendorI
             "ubuntu-2404-lts-arm64",
             Some("Canonical:ubuntu-24_04-lts:server-arm64"),
         ),
+        ("ubuntu-26.04", Arm64) => image(
+            ubuntu,
+            "ubuntu/images/hvm-ssd-gp3/ubuntu-resolute-26.04-arm64-server-*",
+            "ubuntu-2604-lts-arm64",
+            Some("Canonical:ubuntu-26_04-lts:server-arm64"),
+        ),
         ("rocky-9", Arm64) => image(rocky, "Rocky-9-EC2-Base-9.*", "rocky-linux-9-arm64", None),
+        ("rocky-10", Arm64) => image(rocky, "Rocky-10-EC2-Base-10.*", "rocky-linux-10-arm64", None),
         _ => Err(Failure::invalid(format!("no official {architecture} image is known for `{release}`"))
             .with_hint("set the site's `image`")),
     }

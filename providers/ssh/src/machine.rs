@@ -128,11 +128,10 @@ pub(crate) fn is_supported(address: IpAddr) -> bool {
 
 /// Converts and classifies an SSH error.
 pub(crate) fn failure(machine: &str, error: &SshError) -> Failure {
-    let sudo_failed = matches!(error, SshError::CommandFailed { stderr, .. } if stderr.contains("sudo:"));
     let class = match error.kind() {
         SshErrorKind::Refused | SshErrorKind::HostKey => FailureClass::Denied,
         SshErrorKind::Local => FailureClass::Invalid,
-        SshErrorKind::Command if sudo_failed => FailureClass::Denied,
+        SshErrorKind::Command if error.is_sudo_failure() => FailureClass::Denied,
         SshErrorKind::Unreachable | SshErrorKind::Command | SshErrorKind::TimedOut | SshErrorKind::Lost => {
             FailureClass::Transient
         }

@@ -111,6 +111,11 @@ pub enum SshErrorKind {
 }
 
 impl SshError {
+    /// Whether `sudo` refused the command. Ubuntu 26.04 has sudo-rs, some versions of which print their own name.
+    pub fn is_sudo_failure(&self) -> bool {
+        matches!(self, Self::CommandFailed { stderr, .. } if stderr.contains("sudo:") || stderr.contains("sudo-rs:"))
+    }
+
     pub fn kind(&self) -> SshErrorKind {
         match self {
             Self::Bastion { source, .. } => source.kind(),
@@ -186,7 +191,7 @@ impl SshError {
                 "sudo has the option `requiretty`, but Castrum uses no terminal; add `Defaults:USER !requiretty` for the \
                  SSH user with `visudo`, or log in as root".into()
             }
-            Self::CommandFailed { stderr, .. } if stderr.contains("sudo:") => {
+            Self::CommandFailed { .. } if self.is_sudo_failure() => {
                 "log in as root, or let the user run `sudo` without a password".into()
             }
             _ => return None,

@@ -21,13 +21,13 @@ original_state() {
     find /run/castrum-* /run/netns/* -maxdepth 0 -printf 'path %p\n'
     mount_points | sed 's/^/mount /'
 
-    # The parameters that the CNI plugins, kube-proxy and the kubelet set. A write to `ip_forward` resets the two after it.
+    # The parameters that containerd's unit, the CNI plugins, kube-proxy and the kubelet set. A write to `ip_forward` resets the two after it.
     cd /proc/sys
     for name in net/ipv4/ip_forward net/ipv4/conf/*/forwarding net/ipv4/conf/all/accept_redirects \
         net/ipv4/conf/*/route_localnet net/netfilter/nf_conntrack_max net/netfilter/nf_conntrack_tcp_be_liberal \
         net/netfilter/nf_conntrack_tcp_timeout_established net/netfilter/nf_conntrack_tcp_timeout_close_wait \
         vm/overcommit_memory vm/panic_on_oom kernel/panic kernel/panic_on_oops kernel/keys/root_maxkeys \
-        kernel/keys/root_maxbytes; do
+        kernel/keys/root_maxbytes kernel/apparmor_restrict_unprivileged_unconfined; do
         [ ! -e "$name" ] || echo "sysctl $name $(cat "$name")"
     done
 }
