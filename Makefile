@@ -183,7 +183,7 @@ check: ## Before a commit: format, lints, the crates' unit tests, and the checks
 test: ## Before a merge: also the CLI, the simulator and one real cluster
 	$(SUITE) setup-test format lint-scripts lint run-unit run-sim run-smoke
 
-test-all: ## Before a release: all suites but soak and fuzz. A second run resumes the first
+test-all: ## Before a release: all suites but server-vm, soak and fuzz. A second run resumes the first
 	$(SUITE) --resume test test-providers $(SLOW_SUITES:%=test-%)
 
 # The steps of the suite NAME after the build. The default is `run-NAME`.
@@ -200,10 +200,11 @@ STEPS_software := setup-browser run-software
 STEPS_sources := run-mirror run-sources
 STEPS_conformance := setup-conformance run-conformance
 STEPS_vm := setup-vm agent kube imager run-vm
+STEPS_server-vm := setup-vm agent kube run-server-vm
 STEPS_platforms := setup-vm setup-cross build-arm64 run-cli-arm64 run-macos run-platforms
 STEPS_soak := run-soak-properties run-soak-sim run-mutants run-soak-aws run-soak-clouds run-azurite
 
-SUITES := unit sim smoke providers $(SLOW_SUITES) soak
+SUITES := unit sim smoke providers $(SLOW_SUITES) server-vm soak
 $(SUITES:%=test-%): test-%:
 	$(SUITE) setup-test lint $(or $(STEPS_$*),run-$*)
 
@@ -331,12 +332,14 @@ run-backups run-e2e run-kubernetes run-resilience run-ssh run-software run-boot-
 # The programs that a suite takes from the release build: to check the agent's size and memory use, or for emulated machines.
 run-e2e run-kubernetes: OPTIMIZED := agent
 run-vm: OPTIMIZED := agent kube imager
-run-vm run-platforms: export RUST_TEST_NOCAPTURE := 1
+run-server-vm: OPTIMIZED := agent kube
+run-vm run-server-vm run-platforms: export RUST_TEST_NOCAPTURE := 1
 MODULES = $*
 # The harness has a few tests of its own.
 run-smoke: MODULES := smoke world
+run-server-vm: MODULES := server_vm
 
-run-smoke $(NODE_SUITES:%=run-%): run-%:
+run-smoke run-server-vm $(NODE_SUITES:%=run-%): run-%:
 	$(if $(OPTIMIZED),install -D -t $(TESTED)/release $(addprefix $(TESTED)/,castrum castrum-kube $(LINUX_PROVIDERS)))
 	$(if $(OPTIMIZED),install -t $(TESTED)/release $(OPTIMIZED:%=$(DIST)/castrum-%))
 	DEBIAN_MIRROR="$(DEBIAN_MIRROR)" CASTRUM_BIN=$(TESTED)$(if $(OPTIMIZED),/release)/castrum CASTRUM_MODULES="$(MODULES)" \

@@ -21,6 +21,8 @@ mod kubernetes;
 mod outages;
 mod platforms;
 mod resilience;
+#[path = "server-vm/mod.rs"]
+mod server_vm;
 mod servers;
 mod smoke;
 mod software;

@@ -201,7 +201,7 @@ fn metal_project(testbed: &Testbed, name: &str, template: &str) -> TestCluster {
 
 /// Runs a command that must succeed. Prints its output and duration, and returns its standard output.
 #[track_caller]
-fn run(world: &TestCluster, args: &[&str]) -> String {
+pub fn run(world: &TestCluster, args: &[&str]) -> String {
     let ran = world.start(args).wait(TIMEOUT);
     assert_eq!(ran.code, 0, "`{}` failed\n{}", args.join(" "), ran.tail());
     println!("{}{}`{}` took {:?}", ran.stderr, ran.stdout, args.join(" "), ran.took);
@@ -224,7 +224,7 @@ fn assert_host_settings_are_in_effect(world: &TestCluster) {
 }
 
 /// Retries, because a login to a busy emulated machine can outlast the SSH keepalives.
-fn ssh(world: &TestCluster, node: &str, command: &str) -> String {
+pub fn ssh(world: &TestCluster, node: &str, command: &str) -> String {
     poll_until(Duration::from_mins(5), &format!("`{command}` on {node}"), || {
         let ran = world.try_ssh(node, command);
         if ran.code == 0 { Ok(ran.stdout) } else { Err(ran.tail()) }
@@ -242,7 +242,7 @@ fn build_image(world: &TestCluster, testbed: &Testbed, release: &str, target: &s
 }
 
 /// `apply` succeeds only when every node is healthy.
-fn assert_becomes_healthy(world: &TestCluster) {
+pub fn assert_becomes_healthy(world: &TestCluster) {
     run(world, &["apply", "--yes"]);
     world.assert_converged();
 }
