@@ -12,6 +12,7 @@ mod kube_proxy;
 pub mod metadata;
 mod routes;
 mod rules;
+mod silent_nodes;
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -129,9 +130,12 @@ pub async fn run(args: Args) -> Result<()> {
     let mut jumps = kube_proxy::Jumps::watch(controller.trigger());
     let mut host_ports_are_intact = false;
 
+    let (send_peers, peers) = tokio::sync::watch::channel(Vec::new());
+
     let reconcile = async || {
         let uplink = device::uplink(&netlink, args.address).await?;
         let network = Network::desired(&args, &nodes.list()?, uplink.mtu)?;
+        send_peers.send_replace(network.peers.iter().map(|peer| peer.range).collect());
 
         // The rules come first, so that the device never receives unfiltered packets. Pods start once CNI is configured.
         host_ports_are_intact &= table.ensure(rules::desired(&args, &network)).await?;
@@ -151,7 +155,10 @@ pub async fn run(args: Args) -> Result<()> {
         }
         attachments::check_range(&attachments, network.own_range)
     };
-    controller.run(reconcile).await
+    tokio::select! {
+        result = controller.run(reconcile) => result,
+        never = silent_nodes::watch(peers), if args.ingress => match never {},
+    }
 }
 
 #[cfg(test)]
