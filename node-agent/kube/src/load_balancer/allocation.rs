@@ -86,10 +86,6 @@ fn allocate(service: &Service, owners: &BTreeMap<Port, &Service>, settings: &Set
             "`loadBalancerIP` has no effect: install the add-on metallb to choose an address".to_owned(),
         );
     }
-    if spec.external_traffic_policy.as_deref() == Some("Local") {
-        let note = "`externalTrafficPolicy: Local` has no effect: install the add-on metallb to see the addresses of clients";
-        warn("Unsupported", note.to_owned());
-    }
     allocation
 }
 

@@ -2,10 +2,13 @@
 //!
 //! A connection can have only one destination NAT, which kube-proxy needs. So these rules just rewrite the first packet to
 //! the Service's cluster IP. Connection tracking has already recorded the original address, and restores it in replies.
+//!
+//! A `Local` Service is reached through its node port instead, where kube-proxy keeps the client's address. A node without a
+//! ready pod still uses the cluster IP, because neither DNS nor a virtual address follows the pods of one Service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, TcpListener, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 
 use anyhow::Result;
 use ipnet::Ipv4Net;
@@ -33,6 +36,9 @@ const LINK_LOCAL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 1
 
 #[derive(clap::Args)]
 pub struct Args {
+    /// The name of this node's Node
+    #[arg(long)]
+    node_name: String,
     /// The address of this node
     #[arg(long)]
     address: Ipv4Addr,
@@ -43,13 +49,13 @@ pub struct Args {
 
 struct Forward {
     port: Port,
-    cluster_ip: Ipv4Addr,
+    target: SocketAddrV4,
     clients: Vec<Ipv4Net>,
 }
 
 impl Forward {
     /// Returns `None` if no IPv4 client can reach the Service.
-    fn new(service: &Service, port: Port) -> Option<Self> {
+    fn new(service: &Service, port: Port, local_target: Option<SocketAddrV4>) -> Option<Self> {
         let spec = service.spec.as_ref()?;
         let listed = spec.load_balancer_source_ranges.as_ref().map(|ranges| ranges.join(","));
         let listed = listed
@@ -62,7 +68,8 @@ impl Forward {
             }
         };
         let cluster_ip = spec.cluster_ip.as_ref()?.parse().ok()?;
-        (!clients.is_empty()).then_some(Self { port, cluster_ip, clients })
+        let target = local_target.unwrap_or(SocketAddrV4::new(cluster_ip, port.number));
+        (!clients.is_empty()).then_some(Self { port, target, clients })
     }
 }
 
@@ -82,10 +89,14 @@ fn desired(forwards: &[Forward], service_cidr: Ipv4Net) -> Ruleset {
         "services",
         [is(destination(), any_of([LOOPBACK, LINK_LOCAL, service_cidr].map(prefix))), ACCEPT],
     );
-    for Forward { port, cluster_ip, clients } in forwards {
+    for Forward { port, target, clients } in forwards {
         let has_port = is(field(port.protocol.name(), "dport"), number(port.number));
         let is_client = is(source(), any_of(clients.iter().copied().map(prefix)));
-        table.rule("services", [has_port, is_client, assign(destination(), text(cluster_ip)), ACCEPT]);
+        let set_port = assign(field(port.protocol.name(), "dport"), number(target.port()));
+        table.rule(
+            "services",
+            [has_port, is_client, assign(destination(), text(target.ip())), set_port, ACCEPT],
+        );
     }
     table
 }
@@ -98,17 +109,23 @@ fn is_taken(address: Ipv4Addr, port: Port) -> bool {
     error.is_some_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
-/// The serving endpoints in one slice of a Service that has a UDP port.
+/// The endpoints in one slice of a Service.
 #[derive(Clone, PartialEq)]
-struct UdpEndpoints {
+struct Endpoints {
     namespace: Option<String>,
     service: String,
+    /// Those of the serving endpoints.
     addresses: Vec<Ipv4Addr>,
+    /// The Nodes that have a ready endpoint.
+    nodes: BTreeSet<String>,
 }
 
-impl UdpEndpoints {
+impl Endpoints {
     fn from_slice(slice: &EndpointSlice) -> Option<Self> {
-        slice.ports.as_ref()?.iter().find(|port| port.protocol.as_deref() == Some("UDP"))?;
+        let ready = slice
+            .endpoints
+            .iter()
+            .filter(|endpoint| endpoint.conditions.as_ref().is_none_or(|state| state.ready != Some(false)));
         let serving = slice
             .endpoints
             .iter()
@@ -117,15 +134,39 @@ impl UdpEndpoints {
             namespace: slice.namespace(),
             service: slice.labels().get("kubernetes.io/service-name")?.clone(),
             addresses: serving.filter_map(|endpoint| endpoint.addresses.first()?.parse().ok()).collect(),
+            nodes: ready.filter_map(|endpoint| endpoint.node_name.clone()).collect(),
         })
     }
 }
 
-fn endpoints_of(service: &Service, slices: &[UdpEndpoints]) -> BTreeSet<Ipv4Addr> {
+fn slices_of<'a>(service: &Service, slices: &'a [Endpoints]) -> Vec<&'a Endpoints> {
     let own = slices
         .iter()
         .filter(|slice| slice.namespace == service.metadata.namespace && slice.service == service.name_any());
-    own.flat_map(|slice| &slice.addresses).copied().collect()
+    own.collect()
+}
+
+/// The node port that keeps the client's address, or `None` unless the Service is `Local` and has a ready pod. The error is
+/// the advice for a Service whose clients this node must hide.
+fn local_target(
+    service: &Service,
+    port: Port,
+    slices: &[&Endpoints],
+    args: &Args,
+) -> Result<Option<SocketAddrV4>, &'static str> {
+    let Some(spec) = &service.spec else { return Ok(None) };
+    let has_ready_pod = slices.iter().any(|slice| !slice.nodes.is_empty());
+    if spec.external_traffic_policy.as_deref() != Some("Local") || !has_ready_pod {
+        return Ok(None);
+    }
+    if !slices.iter().any(|slice| slice.nodes.contains(&args.node_name)) {
+        return Err("run a pod of the Service on every ingress node");
+    }
+
+    let mut entries = spec.ports.iter().flatten();
+    let entry = entries.find(|entry| Port::new(entry.port, entry.protocol.as_deref()) == Some(port));
+    let node_port = entry.and_then(|entry| u16::try_from(entry.node_port?).ok());
+    Ok(Some(SocketAddrV4::new(args.address, node_port.ok_or("set `allocateLoadBalancerNodePorts` to true")?)))
 }
 
 /// Whether the rules of [`desired`] apply to this destination. Only a local address can be bound.
@@ -138,7 +179,7 @@ pub async fn run(args: Args) -> Result<()> {
     let client = api::client().await?;
     let events = Warnings::new(client.clone(), CONTROLLER);
     let controller = Controller::default();
-    let slices = controller.watch(Api::all(client.clone()), "", UdpEndpoints::from_slice);
+    let slices = controller.watch(Api::all(client.clone()), "", Endpoints::from_slice);
     let services = controller.watch(Api::all(client), "", own_service);
     let mut table = Table::new(controller.trigger());
     let mut udp_ports = Vec::new();
@@ -148,6 +189,7 @@ pub async fn run(args: Args) -> Result<()> {
         let mut forwards = Vec::new();
         let mut udp_endpoints = BTreeMap::new();
         for service in services.list()? {
+            let slices = slices_of(&service, &slices);
             for port in granted_ports(&service) {
                 if is_taken(args.address, port) {
                     let note = format!(
@@ -156,9 +198,19 @@ pub async fn run(args: Args) -> Result<()> {
                     );
                     events.send(&*service, "PortInUse", note).await;
                 } else {
-                    forwards.extend(Forward::new(&service, port));
+                    let target = local_target(&service, port, &slices, &args);
+                    if let Err(advice) = target {
+                        let note = format!(
+                            "pods do not see the addresses of clients that arrive at {}: {advice}",
+                            args.node_name
+                        );
+                        events.send(&*service, "ClientAddressHidden", note).await;
+                    }
+
+                    forwards.extend(Forward::new(&service, port, target.unwrap_or_default()));
                     if port.protocol == Protocol::Udp {
-                        udp_endpoints.insert(port.number, endpoints_of(&service, &slices));
+                        let addresses = slices.iter().flat_map(|slice| &slice.addresses).copied();
+                        udp_endpoints.insert(port.number, addresses.collect::<BTreeSet<_>>());
                     }
                 }
             }
@@ -175,4 +227,33 @@ pub async fn run(args: Args) -> Result<()> {
         Ok(())
     };
     controller.run(reconcile).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::from_yaml;
+
+    #[test]
+    fn local_service_uses_its_node_port_only_next_to_a_ready_pod() {
+        let target = |policy: &str, node: &str| {
+            let service = from_yaml(&format!(
+                "spec: {{externalTrafficPolicy: {policy}, ports: [{{port: 25, nodePort: 30025}}]}}"
+            ));
+            let slice = Endpoints::from_slice(&from_yaml(
+                "metadata: {labels: {kubernetes.io/service-name: mail}}\naddressType: IPv4\n\
+                 endpoints: [{addresses: [], nodeName: a}, {addresses: [], nodeName: b, conditions: {ready: false}}]",
+            ));
+            let args = Args {
+                node_name: node.to_owned(),
+                address: Ipv4Addr::new(192, 0, 2, 1),
+                service_cidr: Ipv4Net::default(),
+            };
+            local_target(&service, Port::new(25, None).unwrap(), &[&slice.unwrap()], &args)
+        };
+
+        assert_eq!(target("Local", "a"), Ok("192.0.2.1:30025".parse().ok()));
+        assert_eq!(target("Cluster", "a"), Ok(None));
+        assert!(target("Local", "b").is_err());
+    }
 }
