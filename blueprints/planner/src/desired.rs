@@ -8,7 +8,7 @@ mod workload_data;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use castrum_config::blueprint::{Blueprint, Group, Limits, NodeKind};
@@ -85,6 +85,8 @@ pub struct Desired {
     pub hooks: BTreeMap<String, Arc<Hooks>>,
     /// The `openPorts` of each group.
     pub open_ports: Arc<BTreeMap<GroupName, Vec<OpenPort>>>,
+    /// The virtual address of the ingress nodes.
+    pub ingress_address: Option<Ipv4Addr>,
     /// The `cloudInit` of each group.
     pub cloud_init: Arc<BTreeMap<GroupName, Settings>>,
     /// For each node, the rolled-back generation to retry.
@@ -474,6 +476,7 @@ pub fn resolve(
         container_ranges: container_ranges(blueprint, stack).into(),
         state: record.state.clone(),
         only: None,
+        ingress_address: stack.kubernetes().and_then(|stack| stack.ingress_address(&blueprint.stack)),
         undeclared_hosts: undeclared.collect(),
         site_moves: Arc::new(SiteMoves::new(blueprint, stack, pins, capabilities)?),
         warnings: Arc::new(machine_warnings(capabilities)),

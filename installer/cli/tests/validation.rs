@@ -73,6 +73,31 @@ fn unusable_virtual_address_is_rejected() {
 }
 
 #[test]
+fn unusable_ingress_address_is_rejected() {
+    let with_api = |site: &str, agents: &str, api: &str| {
+        blueprint(
+            site,
+            agents,
+            &format!("ingress-keepalived: {{ address: 10.1.0.9 }}, keepalived: {{ {api} }}"),
+        )
+    };
+    let ingress = ", ingress: true";
+    for (site, agents, api, part) in [
+        ("sim", "", "", "no node to hold it"),
+        ("sim, settings: { cloud: true }", ingress, "", "cloud network"),
+        ("sim", ingress, "address: 10.1.0.9", "same `address`"),
+        ("sim", ingress, "address: 10.1.0.8, routerId: 52", "same `routerId`"),
+    ] {
+        assert_rejected(&with_api(site, agents, api), 7, part);
+    }
+    assert_exit(
+        &castrum(project(&with_api("sim", ingress, "address: 10.1.0.8")).path(), &["validate"]),
+        0,
+        &[],
+    );
+}
+
+#[test]
 fn swarm_compose_and_releases_without_kubernetes_are_rejected() {
     let kubernetes = blueprint("sim", "", "");
     let with_stack = |name: &str| kubernetes.replace("stack: {", &format!("stack: {{ name: {name},"));

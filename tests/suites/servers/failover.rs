@@ -32,7 +32,8 @@ pub fn any_server_may_lose_power(world: &TestCluster, internet: &Internet) {
             &["get", "endpoints/web", "--output=jsonpath={.subsets[*].addresses[*].nodeName}"],
             |nodes| nodes.contains(&node),
         );
-        let lease = "get lease/acme --namespace=castrum-system --output=jsonpath={.spec.holderIdentity}";
+        let lease =
+            "get lease/https-orders --namespace=castrum-system --output=jsonpath={.spec.holderIdentity}";
         let orders_certificates = world.kubectl_line(lease).contains(&node);
         let has_address = internet.hosts.exec(server, "ip address").contains(VIRTUAL_ADDRESS);
 

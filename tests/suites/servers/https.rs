@@ -26,7 +26,7 @@ pub fn app_has_a_trusted_certificate(world: &TestCluster, internet: &Internet) {
 
 pub fn wrong_dns_is_reported(world: &TestCluster, internet: &Internet) {
     internet.set_records("www.example.org", &internet.addresses(NEIGHBOUR));
-    world.set("software.web.values.hosts", json!(["www.example.org"]));
+    world.set("software.web.values.extraHosts", json!(["www.example.org"]));
     world.apply_ok();
 
     poll_until(ORDER_TIMEOUT, "`status` to give the CA's reason", || {
@@ -39,7 +39,7 @@ pub fn wrong_dns_is_reported(world: &TestCluster, internet: &Internet) {
     internet.set_records("www.example.org", &internet.addresses(1));
     poll_until(SETTLE_TIMEOUT, "a certificate", || internet.curl("https://www.example.org/"));
 
-    world.remove("software.web.values.hosts");
+    world.remove("software.web.values.extraHosts");
     world.apply_ok();
 }
 

@@ -1,6 +1,7 @@
 //! The parts of the Kubernetes stack that the CLI relies on. Other code names its components only through this module.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
 use castrum_model::names::ComponentName;
 use serde::Deserialize as _;
@@ -21,6 +22,7 @@ pub enum KubernetesComponent {
     CastrumKube,
     Crane,
     IngressGateway,
+    IngressKeepalived,
     Keepalived,
     KubeApiserver,
     Kubectl,
@@ -76,6 +78,11 @@ impl KubernetesStack<'_> {
     pub fn virtual_address(self, config: &StackConfig) -> Option<String> {
         let address: String = self.setting(config, KubernetesComponent::Keepalived, "address")?;
         (!address.is_empty()).then_some(address)
+    }
+
+    /// The address that moves between the ingress nodes, if the blueprint sets one.
+    pub fn ingress_address(self, config: &StackConfig) -> Option<Ipv4Addr> {
+        self.setting(config, KubernetesComponent::IngressKeepalived, "address")
     }
 
     /// `None` if the blueprint does not declare `user`.

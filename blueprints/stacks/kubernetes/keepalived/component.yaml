@@ -5,9 +5,9 @@ enabledBy: address
 requires: [kube-apiserver, netfilter]
 source:
   deb:
-    packages: [keepalived, openssl]
+    packages: [busybox-static, keepalived, openssl]
     without: [iproute2]
-    keep: [usr/sbin/keepalived, usr/bin/openssl]
+    keep: [usr/bin/busybox, usr/bin/openssl, usr/sbin/keepalived]
 requirements: {programs: [ip, ss], memoryMiB: 16}
 settings:
   address:
@@ -25,7 +25,9 @@ credentials:
   trust: [api]
 config:
   keepalived.conf: keepalived/keepalived.conf.hbs
+  keepalived.config-opts: keepalived/config-opts.hbs
   hand-over.sh: keepalived/hand-over.sh.hbs
+  holders.sh: keepalived/holders.sh.hbs
   interface.sh: keepalived/interface.sh.hbs
   ready.sh: keepalived/ready.sh.hbs
 liveConfig:
@@ -38,3 +40,7 @@ checks:
     # A hand-over delays new connections.
     timeout: 10
     assert: {tcp: "{{settings.address}}:6443"}
+  - name: one-holder
+    description: Exactly one host has the virtual address.
+    timeout: 15
+    assert: {exec: [sh, "{{config}}/holders.sh"]}

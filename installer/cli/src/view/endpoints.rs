@@ -45,6 +45,14 @@ pub(super) fn endpoints<'a>(cluster: &ClusterView<'a>) -> Vec<Endpoint<'a>> {
 
 /// Adds the section that lists the endpoints, unless there are none.
 pub(super) fn endpoint_section(text: &mut Text, cluster: &ClusterView<'_>) {
+    if let Some(address) = cluster.desired.ingress_address {
+        text.separate();
+        text.wrapped(
+            0,
+            &format!("Ingresses and LoadBalancer Services answer at the virtual address {address}."),
+        );
+    }
+
     let all = endpoints(cluster);
     let opts = text.opts;
     if all.is_empty() {
@@ -57,5 +65,17 @@ pub(super) fn endpoint_section(text: &mut Text, cluster: &ClusterView<'_>) {
     text.section("Endpoints", &table.render(&opts));
     if all.len() > opts.limit(MAX_SHOWN) {
         text.line(&format!("and {} more; `castrum get resources` lists all", all.len() - MAX_SHOWN));
+    }
+
+    let nodes = all.iter().filter_map(|endpoint| cluster.desired.nodes.get(endpoint.resource.name.as_str()));
+    let has_several_addresses = nodes.filter(|node| node.kind().ingress).count() > 1;
+    if has_several_addresses
+        && cluster.desired.ingress_address.is_none()
+        && cluster.stack.kubernetes().is_some()
+    {
+        text.wrapped(
+            0,
+            "List every ingress node in DNS. Without a virtual address, failover depends on the clients.",
+        );
     }
 }

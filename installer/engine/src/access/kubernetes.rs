@@ -169,6 +169,7 @@ pub(crate) fn resolve_urls(releases: &mut [ReleaseInfo], desired: &Desired, obse
         balancer_address(node).or_else(|| Some(machine.public_address.or(machine.address)?.to_string()))
     });
     let Some(host) = host else { return };
+    let host = desired.ingress_address.map_or(host, |address| address.to_string());
     for url in
         releases.iter_mut().flat_map(|release| &mut release.observed).flat_map(|release| &mut release.urls)
     {

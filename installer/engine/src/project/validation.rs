@@ -8,7 +8,7 @@ use castrum_config::document::{Code, Problem};
 use castrum_config::overlaps::overlaps;
 use castrum_config::scheduling::check_scheduling;
 use castrum_config::settings::{check_backup, check_site, check_stack, locate};
-use castrum_config::stack::Stack;
+use castrum_config::stack::{KubernetesComponent, Stack};
 use castrum_model::names::{GroupName, SiteName};
 use castrum_model::network::parse_cidr;
 use castrum_model::resource::ListedHost;
@@ -71,7 +71,49 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
 
     problems.extend(overlaps(blueprint, stack, &default_pools));
     problems.extend(site_networks::check(blueprint, &answers));
+    problems.extend(check_ingress_address(blueprint, stack, &answers));
     (problems, answers)
+}
+
+/// Refuses a virtual address that the ingress nodes cannot share. Each node also checks that it is in its own subnet.
+fn check_ingress_address(
+    blueprint: &Blueprint,
+    stack: &Stack,
+    answers: &BTreeMap<SiteName, Validation>,
+) -> Option<Problem> {
+    let address = stack.kubernetes()?.ingress_address(&blueprint.stack)?;
+    let name = KubernetesComponent::IngressKeepalived.as_str();
+    let refuse = |cause: &str, hint: &str| {
+        let message = format!("the virtual address {address} {cause}");
+        Some(problem_at(&["stack", "settings", name, "address"], Code::Conflict, message, hint))
+    };
+
+    let mut sites = blueprint
+        .groups
+        .values()
+        .filter(|group| group.count > 0 && group.kind().ingress)
+        .map(|group| &group.site);
+    let Some(site) = sites.next() else {
+        return refuse("has no node to hold it", "set `ingress: true` on a group that has nodes");
+    };
+    if let Some(other) = sites.find(|other| *other != site) {
+        let cause = format!("cannot move between the sites `{site}` and `{other}`");
+        return refuse(&cause, "remove it, and list every ingress node in DNS");
+    }
+    let is_cloud = answers.get(site).is_some_and(|answer| answer.firewalls);
+    if is_cloud {
+        let cause = format!("cannot move in the cloud network of site `{site}`");
+        return refuse(&cause, "remove it, and use the site's load balancer");
+    }
+
+    stack.kubernetes()?.virtual_address(&blueprint.stack)?;
+    let [own, api] =
+        [name, KubernetesComponent::Keepalived.as_str()].map(|name| stack.settings(name, &blueprint.stack));
+    let key = ["address", "routerId"].into_iter().find(|key| own.get(*key) == api.get(*key))?;
+    refuse(
+        &format!("has the same `{key}` as that of the API"),
+        &format!("change `stack.settings.{name}.{key}`"),
+    )
 }
 
 /// Whether `problem` is the warning that a site's provider could not validate its settings.
