@@ -11,7 +11,6 @@ mod cluster;
 mod components;
 mod csi;
 mod job;
-mod lease;
 mod locks;
 mod mount;
 mod operations;
@@ -29,13 +28,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
-use castrum_kube_api::backups::BackupJob;
+use castrum_kube_api::backups::{BackupJob, LEASE};
 use castrum_model::diagnostic::is_unprintable;
 use futures_util::future::join3;
 use kube::Api;
 use tokio::time::{Instant, sleep};
 
 use crate::controller::Controller;
+use crate::lease::{self, Candidate};
 use crate::status::{StatusFile, describe};
 use cluster::Cluster;
 use job::Job;
@@ -79,9 +79,10 @@ async fn run_controller(args: cluster::Args) -> Result<()> {
 async fn lead_when_elected(cluster: &Rc<Cluster>) -> Result<()> {
     let controller = Controller::default();
     let cache = controller.watch(Api::all(cluster.client.clone()), "", |job: &BackupJob| Some(job.clone()));
+    let candidate = Candidate { client: &cluster.client, lease: LEASE, node: cluster.node.as_str() };
 
     loop {
-        let term = Box::pin(lease::acquire(cluster)).await;
+        let term = Box::pin(lease::acquire(&candidate)).await;
         tracing::info!("this master has the Lease");
 
         let work = join3(
@@ -92,7 +93,7 @@ async fn lead_when_elected(cluster: &Rc<Cluster>) -> Result<()> {
         tokio::select! {
             // After a suspension of the process, the term must end before any work continues.
             biased;
-            () = Box::pin(term.keep(cluster)) => tracing::warn!("lost the Lease, and stopped all work"),
+            () = Box::pin(term.keep(&candidate)) => tracing::warn!("lost the Lease, and stopped all work"),
             result = cluster.attachments.listen() => result?,
             _ = work => {}
         }

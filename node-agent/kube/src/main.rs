@@ -11,6 +11,7 @@ mod drain;
 mod etcd;
 mod events;
 mod ingress;
+mod lease;
 mod load_balancer;
 mod metrics;
 mod network;

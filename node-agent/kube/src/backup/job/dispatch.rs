@@ -18,10 +18,10 @@ use tokio::time::sleep;
 
 use super::{Job, tasks};
 use crate::api::{MergePatch, ignore_race, is_deleted, only};
-use crate::backup::lease::spans_restore;
 use crate::backup::locks::{Lock, LockGuard};
 use crate::backup::{Cluster, clean, explain, restore, wait_for};
 use crate::controller::{Cache, Controller, RESYNC};
+use crate::lease::spans_restore;
 
 /// Turns the deletion of a job into a request to cancel it.
 const FINALIZER: &str = "castrum.internal/backup-job";

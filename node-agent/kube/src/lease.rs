@@ -1,4 +1,4 @@
-//! Elects the master that runs the schedule and the jobs.
+//! Elects the master that does a task for the whole cluster.
 //!
 //! As in client-go, a candidate measures with its own monotonic clock how long the Lease has not changed. So the masters'
 //! clocks need not agree.
@@ -6,15 +6,14 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use castrum_kube_api::backups::LEASE;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::api::PostParams;
-use kube::{Api, ResourceExt as _};
+use kube::{Api, Client, ResourceExt as _};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::{Cluster, explain};
 use crate::api::SYSTEM_NAMESPACE;
+use crate::status::describe;
 
 const DURATION_SECONDS: u16 = 30;
 /// The holder stops all work this long after it began its last successful renewal.
@@ -24,6 +23,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Half of the number that a restore adds to etcd's revision.
 const RESTORE_GAP: u64 = 500_000_000;
+
+pub struct Candidate<'a> {
+    pub client: &'a Client,
+    /// The name of the Lease in the system namespace.
+    pub lease: &'a str,
+    pub node: &'a str,
+}
 
 /// The time during which this master has the Lease.
 pub struct Term {
@@ -59,18 +65,17 @@ pub fn spans_restore(earlier: Option<&str>, later: Option<&str>) -> bool {
 }
 
 /// Waits until this master has the Lease.
-pub async fn acquire(cluster: &Cluster) -> Term {
+pub async fn acquire(candidate: &Candidate<'_>) -> Term {
     let mut observed = Observation { version: None, since: Instant::now() };
     let mut last_problem = String::new();
     loop {
-        let attempt = try_to_write(cluster, |lease| {
-            observed.is_available(lease, cluster.node.as_str(), Instant::now())
-        });
+        let attempt =
+            try_to_write(candidate, |lease| observed.is_available(lease, candidate.node, Instant::now()));
         match attempt.await {
             Ok(Some(term)) => return term,
             Ok(None) => sleep(INTERVAL).await,
             Err(error) => {
-                let problem = explain(&error);
+                let problem = describe(&error);
                 if problem != last_problem {
                     tracing::warn!("cannot get the Lease: {problem}");
                     last_problem = problem;
@@ -83,12 +88,12 @@ pub async fn acquire(cluster: &Cluster) -> Term {
 
 impl Term {
     /// Renews the Lease. Returns before another master can take it, and after a restore of etcd.
-    pub async fn keep(mut self, cluster: &Cluster) {
+    pub async fn keep(mut self, candidate: &Candidate<'_>) {
         loop {
             let renewed = tokio::select! {
                 biased;
                 () = sleep_until(self.renewed_at + RENEW_DEADLINE) => None,
-                renewed = self.renew(cluster) => renewed,
+                renewed = self.renew(candidate) => renewed,
             };
             match renewed {
                 Some(next) if !spans_restore(self.version.as_deref(), next.version.as_deref()) => self = next,
@@ -97,12 +102,10 @@ impl Term {
         }
     }
 
-    async fn renew(&self, cluster: &Cluster) -> Option<Self> {
+    async fn renew(&self, candidate: &Candidate<'_>) -> Option<Self> {
         sleep_until(self.renewed_at + INTERVAL).await;
         loop {
-            if let Ok(term) =
-                try_to_write(cluster, |lease| holder(lease) == Some(cluster.node.as_str())).await
-            {
+            if let Ok(term) = try_to_write(candidate, |lease| holder(lease) == Some(candidate.node)).await {
                 return term;
             }
             sleep(RETRY_INTERVAL).await;
@@ -111,16 +114,20 @@ impl Term {
 }
 
 /// Makes this master the holder, if `is_available` accepts the Lease. A missing Lease has no holder.
-async fn try_to_write(cluster: &Cluster, is_available: impl FnOnce(&Lease) -> bool) -> Result<Option<Term>> {
-    let api = Api::<Lease>::namespaced(cluster.client.clone(), SYSTEM_NAMESPACE);
-    let mut lease = timeout(REQUEST_TIMEOUT, Box::pin(api.get_opt(LEASE))).await??.unwrap_or_default();
+async fn try_to_write(
+    candidate: &Candidate<'_>,
+    is_available: impl FnOnce(&Lease) -> bool,
+) -> Result<Option<Term>> {
+    let api = Api::<Lease>::namespaced(candidate.client.clone(), SYSTEM_NAMESPACE);
+    let mut lease =
+        timeout(REQUEST_TIMEOUT, Box::pin(api.get_opt(candidate.lease))).await??.unwrap_or_default();
     if !is_available(&lease) {
         return Ok(None);
     }
 
-    lease.metadata.name = Some(LEASE.to_owned());
+    lease.metadata.name = Some(candidate.lease.to_owned());
     lease.spec = Some(LeaseSpec {
-        holder_identity: Some(cluster.node.to_string()),
+        holder_identity: Some(candidate.node.to_owned()),
         lease_duration_seconds: Some(DURATION_SECONDS.into()),
         renew_time: Some(MicroTime(jiff::Timestamp::now())),
         ..LeaseSpec::default()
@@ -129,7 +136,7 @@ async fn try_to_write(cluster: &Cluster, is_available: impl FnOnce(&Lease) -> bo
     let params = PostParams::default();
     let renewed_at = Instant::now();
     let written = if lease.resource_version().is_some() {
-        timeout(REQUEST_TIMEOUT, Box::pin(api.replace(LEASE, &params, &lease))).await??
+        timeout(REQUEST_TIMEOUT, Box::pin(api.replace(candidate.lease, &params, &lease))).await??
     } else {
         timeout(REQUEST_TIMEOUT, Box::pin(api.create(&params, &lease))).await??
     };
