@@ -78,22 +78,27 @@ spec:
     {{- end }}
 {{- end }}
 
-{{- /* Routes the value `host`, if it is set, to the Service's port `http`. Uses the value `tlsSecret`. */ -}}
+{{- /* Routes the value `host`, if it is set, to the Service's port `http`. Uses the values `extraHosts`, `ingressAnnotations` and `tlsSecret`. */ -}}
 {{- define "castrum.ingress" -}}
 {{- with .Values.host -}}
+{{- $hosts := prepend ($.Values.extraHosts | default list) . | uniq -}}
 ---
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 {{ include "castrum.metadata" $ }}
+  {{- with $.Values.ingressAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   {{- with $.Values.tlsSecret }}
   tls:
     - secretName: {{ . | quote }}
-      {{- if ne $.Values.host "*" }}
-      hosts: [{{ $.Values.host | quote }}]
+      {{- with without $hosts "*" }}
+      hosts: {{ toJson . }}
       {{- end }}
   {{- end }}
   rules:
+    {{- range $hosts }}
     - http:
         paths:
           - path: /
@@ -103,6 +108,7 @@ spec:
       {{- if ne . "*" }}
       host: {{ . | quote }}
       {{- end }}
+    {{- end }}
 {{- end }}
 {{- end }}
 

@@ -150,13 +150,15 @@ fn check_duplicate_hosts(catalog: &BTreeMap<&ReleaseName, &Release>) -> Vec<Prob
     let mut owners = BTreeMap::new();
     let mut problems = Vec::new();
     for (name, release) in catalog {
-        let host = release.values.get("host").and_then(Value::as_str);
-        let Some(host) = host.filter(|host| !host.is_empty()) else { continue };
-        let owner = *owners.entry(host).or_insert(name);
-        if owner != name {
-            let message = format!("the release `{owner}` already uses the host {}", quote(host));
-            let hint = "give each release its own `host`";
-            problems.push(problem(name, &["values", "host"], Code::DuplicateValue, message, hint));
+        let extra = release.values.get("extraHosts").and_then(Value::as_array).into_iter().flatten();
+        let hosts = release.values.get("host").into_iter().chain(extra).filter_map(Value::as_str);
+        for host in hosts.filter(|host| !host.is_empty()) {
+            let owner = *owners.entry(host).or_insert(name);
+            if owner != name {
+                let message = format!("the release `{owner}` already uses the host {}", quote(host));
+                let hint = "give each release its own `host`";
+                problems.push(problem(name, &["values", "host"], Code::DuplicateValue, message, hint));
+            }
         }
     }
     problems
