@@ -86,10 +86,13 @@ fn install_shop(world: &TestCluster) {
         "tls": [{ "hosts": ["shop.example.org"], "secretName": "shop-tls" }],
         "rules": [{ "host": "shop.example.org", "http": { "paths": paths } }],
     });
+    let mut ingress = object("networking.k8s.io/v1", "Ingress", "shop", &ingress);
+    // Without an issuer, the missing Secret would be a fault.
+    ingress["metadata"]["annotations"] = json!({ "cert-manager.io/issuer": "pending" });
     let objects = [
         object("apps/v1", "Deployment", "shop", &deployment),
         object("v1", "Service", "shop", &json!({ "selector": labels, "ports": [{ "port": 80 }] })),
-        object("networking.k8s.io/v1", "Ingress", "shop", &ingress),
+        ingress,
         object("example.org/v1", "Widget", "shop", &json!({})),
     ];
 

@@ -6,15 +6,19 @@
 use std::collections::BTreeSet;
 
 use castrum_kube_api::faults::{ServiceId, ready_service};
+use castrum_kube_api::ingress::is_built_in;
 use castrum_model::trust::Validity;
 use castrum_planner::software::{ObservedRelease, WorkloadFault, WorkloadId};
 use castrum_state::text::{clean, utc};
 use itertools::Itertools as _;
 use k8s_openapi::api::core::v1::Secret;
-use kube::Client;
-use kube::api::ObjectMeta;
-use rustls::pki_types::CertificateDer;
+use k8s_openapi::api::networking::v1::Ingress;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ObjectMeta};
+use kube::{Api, Client};
 use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::diagnosis::awaits_first_pod;
@@ -56,7 +60,7 @@ pub async fn inspect(
         let specific = match kind.as_str() {
             "persistentvolumeclaim" => claim_fault(client, metadata, body).await?,
             // Each Secret costs a request, and a tenant could add thousands to the live Ingress.
-            "ingress.networking.k8s.io" => expired_certificate(client, &namespace, declared).await,
+            "ingress.networking.k8s.io" => certificate_fault(client, &namespace, declared).await,
             "service" if has_all_pods && needs_endpoints(declared, &revision.objects) => {
                 let id = ServiceId { namespace: namespace.clone(), name: name.clone() };
                 (!ready.contains(&id)).then(|| "its selector matches no ready pod".to_owned())
@@ -150,28 +154,53 @@ fn needs_endpoints(service: &Value, objects: &[Value]) -> bool {
     })
 }
 
-/// Ignores a Secret that is missing or unreadable, because an issuer may still be creating it.
-async fn expired_certificate(client: &Client, namespace: &str, ingress: &Value) -> Option<String> {
-    let now = timestamp(jiff::Timestamp::now())?;
-    for entry in list(ingress, "/spec/tls") {
-        let name = string(entry, "/secretName");
-        if !name.is_empty()
-            && let Ok(Some(secret)) = client.within::<Secret>(namespace).find(name).await
-            && let Some(Validity { until, .. }) = validity(&secret)
-            && until < now
-        {
-            return Some(format!(
-                "the certificate in the Secret {name} expired at {}: replace it",
-                utc(until)
-            ));
+/// Other controllers may look for their Secrets elsewhere, so only the built-in ingress can miss one.
+async fn certificate_fault(client: &Client, namespace: &str, ingress: &Value) -> Option<String> {
+    let needs_secrets = Ingress::deserialize(ingress).is_ok_and(|typed| is_built_in(&typed));
+    let names = list(ingress, "/spec/tls").iter().map(|entry| string(entry, "/secretName"));
+    let names: Vec<_> = names.filter(|name| !name.is_empty()).collect();
+
+    for name in names {
+        let fault = match client.within::<Secret>(namespace).find(name).await.ok()? {
+            Some(secret) => secret_fault(name, &secret),
+            None if !needs_secrets || awaits_cert_manager(client, namespace, ingress, name).await => None,
+            None => Some(format!("its TLS Secret {name} does not exist: create it, or remove the reference")),
+        };
+        if fault.is_some() {
+            return fault;
         }
     }
     None
 }
 
+/// cert-manager creates a `Certificate` for an annotated Ingress, and the Secret only after the issuance.
+async fn awaits_cert_manager(client: &Client, namespace: &str, ingress: &Value, secret: &str) -> bool {
+    let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("cert-manager.io", "v1", "Certificate"));
+    let api = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &kind);
+    let certificates = api.list_all().await.unwrap_or_default();
+
+    let keys = ["cert-manager.io/issuer", "cert-manager.io/cluster-issuer", "kubernetes.io/tls-acme"];
+    keys.iter().any(|key| ingress["metadata"]["annotations"][*key].is_string())
+        || certificates.iter().any(|certificate| certificate.data["spec"]["secretName"] == secret)
+}
+
+fn secret_fault(name: &str, secret: &Secret) -> Option<String> {
+    let Some(Validity { until, .. }) = validity(secret) else {
+        return Some(format!("the Secret {name} has no certificate with a matching key: replace it"));
+    };
+    (until < timestamp(jiff::Timestamp::now())?)
+        .then(|| format!("the certificate in the Secret {name} expired at {}: replace it", utc(until)))
+}
+
+/// `None` if the ingress cannot use the Secret.
 fn validity(secret: &Secret) -> Option<Validity> {
-    let pem = secret.data.as_ref()?.get("tls.crt")?;
-    Validity::from_der(&CertificateDer::from_pem_slice(&pem.0).ok()?)
+    let data = secret.data.as_ref()?;
+    let leaf = CertificateDer::from_pem_slice(&data.get("tls.crt")?.0).ok()?;
+    let key = PrivateKeyDer::from_pem_slice(&data.get("tls.key")?.0).ok()?;
+
+    // Traefik supports more kinds of keys than rustls, so other errors prove nothing.
+    let pair = CertifiedKey::from_der(vec![leaf.clone()], key, &rustls::crypto::ring::default_provider());
+    if matches!(pair, Err(rustls::Error::InconsistentKeys(_))) { None } else { Validity::from_der(&leaf) }
 }
 
 #[cfg(test)]
