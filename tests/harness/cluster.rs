@@ -72,6 +72,7 @@ impl Cluster {
             state: None,
             backup: None,
             alerts: Alerts::default(),
+            https: None,
         };
         Self { blueprint, stack, record }
     }

@@ -57,6 +57,8 @@ pub struct Blueprint {
     pub backup: Option<BackupSettings>,
     #[serde(default, skip_serializing_if = "Alerts::is_empty")]
     pub alerts: Alerts,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub https: Option<Https>,
 }
 
 impl Blueprint {
@@ -239,6 +241,30 @@ pub struct CustomCheck {
 pub struct PreflightConfig {
     /// The preflight checks whose failures are only warnings.
     pub ignored: BTreeSet<PreflightCategory>,
+}
+
+/// The blueprint's `https` section.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Https {
+    pub email: String,
+    /// The URL of the CA's ACME directory.
+    pub server: String,
+    /// The path in `caFile`, which the engine replaces with the file's PEM certificates.
+    pub ca_certificates: Vec<String>,
+}
+
+impl Https {
+    pub const DEFAULT_SERVER: &'static str = "https://acme-v02.api.letsencrypt.org/directory";
+
+    /// Names the terms that the account accepts, and where to read them.
+    pub fn terms(&self) -> String {
+        if self.server == Self::DEFAULT_SERVER {
+            "the terms of Let's Encrypt: https://letsencrypt.org/repository/".to_owned()
+        } else {
+            format!("the terms of the CA: see `meta.termsOfService` at {}", self.server)
+        }
+    }
 }
 
 /// The blueprint's `alerts` section.

@@ -322,6 +322,7 @@ impl<'a> Validator<'a> {
             state: raw.state.clone(),
             backup: raw.backup.clone(),
             alerts: raw.alerts.clone(),
+            https: raw.https.clone(),
         })
     }
 }

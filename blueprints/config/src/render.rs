@@ -795,6 +795,7 @@ mod tests {
     fn renderer(blueprint: &Blueprint, files: &StackFiles) -> Result<Renderer, RenderError> {
         let stack = Stack::read(files).expect("a valid stack").without_disabled(&blueprint.stack);
         let stack = stack.with_backup(blueprint.backup.clone()).with_alerts(blueprint.alerts.clone());
+        let stack = stack.with_https(blueprint.https.clone());
         let unpinned = ComponentInputs::default();
         let inputs = RenderInputs {
             defaults_version: Some(1),
@@ -839,6 +840,14 @@ mod tests {
             let blueprint = Blueprint { alerts, ..blueprint() };
             assert_eq!(renderer(&blueprint, &files).unwrap().check_templates(&blueprint), Ok(()));
         }
+    }
+
+    #[test]
+    fn https_section_renders() {
+        let files = crate::stacks::files("kubernetes").unwrap();
+        let section = json!({ "email": "ops@example.org", "server": "https://ca", "caCertificates": [] });
+        let blueprint = Blueprint { https: serde_json::from_value(section).unwrap(), ..blueprint() };
+        assert_eq!(renderer(&blueprint, &files).unwrap().check_templates(&blueprint), Ok(()));
     }
 
     #[test]

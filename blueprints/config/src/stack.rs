@@ -13,6 +13,7 @@ mod commands;
 mod credentials;
 mod custom_checks;
 mod host;
+mod https;
 mod kubernetes;
 mod members;
 mod optional;
@@ -39,7 +40,7 @@ use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::blueprint::{Alerts, Blueprint, NodeKind};
+use crate::blueprint::{Alerts, Blueprint, Https, NodeKind};
 
 pub use backup::{BackupScripts, ScriptKind};
 pub use changes::{ChangeClass, Reversibility};
@@ -94,6 +95,8 @@ pub struct Stack {
     backup: Option<BackupSettings>,
     /// The blueprint's `alerts` section, which [`Stack::with_alerts`] adds.
     pub alerts: Alerts,
+    /// The blueprint's `https` section, which [`Stack::with_https`] adds.
+    pub https: Option<Https>,
     /// The path of each `component.yaml`.
     pub(crate) component_files: BTreeMap<ComponentName, String>,
     /// The boot wave of each component, starting at 1: one more than the highest wave of its dependencies.
@@ -498,6 +501,7 @@ impl Stack {
             disabled: BTreeMap::new(),
             backup: None,
             alerts: Alerts::default(),
+            https: None,
             component_files,
             waves,
             templates,

@@ -223,6 +223,13 @@ fn releases_cannot_share_a_host() {
 }
 
 #[test]
+fn terms_of_the_ca_are_named_until_they_are_accepted() {
+    let dir = TestDir::new(&format!("{SMALL}https: {{ email: ops@example.org }}\n"));
+    assert_contains(&dir.run("apply -y", 0).1, &["accepts the terms of Let's Encrypt"]);
+    assert!(!dir.run("apply -y", 0).1.contains("accepts the terms"));
+}
+
+#[test]
 fn package_with_images_needs_the_registry() {
     let without_registry = format!("{SMALL}stack: {{ settings: {{ registry: {{ enabled: false }} }} }}\n");
     let dir = TestDir::new(&without_registry);

@@ -10,7 +10,7 @@ use crate::keys::SYSTEM_NAMESPACE;
 
 const CLASS: &str = "traefik";
 pub const MATCHER_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.pathmatcher";
-const ENTRY_POINTS_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
+pub const ENTRY_POINTS_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
 /// Each path gets a copy of the annotations.
 const MAX_OPTION_BYTES: usize = 2048;
 /// For one namespace. Traefik rebuilds the routes of all namespaces after each change.

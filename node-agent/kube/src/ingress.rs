@@ -8,6 +8,7 @@ mod backends;
 mod certificates;
 mod closed_paths;
 mod collections;
+mod https;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -34,6 +35,7 @@ use admission::{Hosts, Owners, Review};
 use backends::Backend;
 use certificates::{Certificate, Selection};
 use collections::{Collections, Item, Key};
+use https::routes::Admitted;
 
 const PORT: u16 = 6445;
 const SHARED_HOSTS_SELECTOR: &str = "castrum.internal/allow-shared-hosts=true";
@@ -48,6 +50,9 @@ const MAX_RECORD_BYTES: usize = 1_000_000;
 pub struct Args {
     /// A YAML file with the addresses of the public agents
     settings: PathBuf,
+    /// A JSON file with the blueprint's `https` section
+    #[arg(long)]
+    https: PathBuf,
     #[command(flatten)]
     tls: TlsFiles,
 }
@@ -184,12 +189,14 @@ pub async fn run(args: Args) -> Result<()> {
     let client = api::client().await?;
     let collections = Arc::new(Collections::default());
     let (send_outcome, last_outcome) = tokio::sync::watch::channel(None);
+    let (send_demand, demands) = tokio::sync::watch::channel(None);
 
     // Routes must follow the endpoints even while a webhook delays every write, so another controller does the writes.
     let reader = Controller::default();
     let writer = Controller::default();
 
     let records = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE);
+    let challenges = reader.watch(records.clone(), "", https::Challenge::from_record);
     let record = reader.watch(records, "", |map| (map.name_any() == RECORD_NAME).then(|| map.clone()));
     let ingresses = reader.watch(Api::all(client.clone()), "", own_ingress);
     let sharing = reader.watch(Api::all(client.clone()), SHARED_HOSTS_SELECTOR, |namespace: &Namespace| {
@@ -225,13 +232,26 @@ pub async fn run(args: Args) -> Result<()> {
         let selection =
             Selection::new(recorded_owners(record.as_ref(), CERTIFICATES_KEY), certificates, &hosts);
 
-        collections.publish::<Secret>(selection.served.iter().map(|certificate| certificate.secret.clone()));
+        let config = https::Config::read(&args.https)?;
+        let mut added = Admitted { hosts: &hosts, reviews: &reviews, served: &selection.served }.additions(
+            &config,
+            &secrets.list()?,
+            jiff::Timestamp::now(),
+        )?;
+        if let Some(challenge) = challenges.list()?.pop() {
+            added.route_challenge(&challenge, &config)?;
+        }
+        added.ingresses.extend(hosts.closed_routes(&reviews));
+        send_demand.send_replace(added.demand);
+
+        let served = selection.served.iter().map(|certificate| certificate.secret.clone());
+        collections.publish::<Secret>(served.chain(added.secrets));
         collections.publish::<Node>(nodes.list()?);
-        collections.publish::<Service>(services.iter().map(|backend| backend.service.clone()));
-        collections.publish::<EndpointSlice>(endpoints.list()?);
-        collections.publish::<IngressClass>(classes.list()?);
         collections
-            .publish::<Ingress>(admitted().chain(&hosts.closed_routes(&reviews)).filter_map(Item::new));
+            .publish::<Service>(services.iter().map(|backend| backend.service.clone()).chain(added.service));
+        collections.publish::<EndpointSlice>(endpoints.list()?.into_iter().chain(added.endpoints));
+        collections.publish::<IngressClass>(classes.list()?);
+        collections.publish::<Ingress>(admitted().chain(&added.ingresses).filter_map(Item::new));
 
         let external = services
             .iter()
@@ -264,6 +284,8 @@ pub async fn run(args: Args) -> Result<()> {
     tokio::select! {
         result = reader.run(publish) => result,
         result = write => result,
+        result = Box::pin(https::orders::run(&client, &args, demands)) => result,
+        result = Box::pin(https::answer_challenges(challenges.clone())) => result,
         result = server::serve(&client, &args.tls, PORT, collections.router()) => result,
     }
 }

@@ -59,7 +59,7 @@ enum Role {
     Etcd(etcd::Args),
     /// Prepare this node for the pod network of another provider
     ExternalNetwork(network::external::Args),
-    /// Give the ingress its view of the API, and write the status of Ingresses
+    /// Give the ingress its view of the API, write the status of Ingresses, and order their certificates
     IngressGateway(ingress::Args),
     /// Report the sizes of local volumes, and where they could move
     InspectVolumes(tls::TlsFiles),

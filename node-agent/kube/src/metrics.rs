@@ -1,4 +1,4 @@
-//! Exports the facts for the default alerts that no engine exports: restarts and backups.
+//! Exports the facts for the default alerts that no engine exports: restarts, backups and HTTPS certificates.
 
 mod cluster_faults;
 
@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use anyhow::Result;
 use axum::Router;
 use castrum_kube_api::backups::{BackupStatus, DATA_KEY, STATUS_CONFIG_MAP};
+use castrum_kube_api::https::{self, HostProblem};
 use http::header::CONTENT_TYPE;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::{Api, ResourceExt as _};
@@ -67,6 +68,20 @@ fn backup_metrics(status: &BackupStatus) -> String {
     lines.concat()
 }
 
+fn expiring_certificates(map: &ConfigMap) -> Option<String> {
+    if map.name_any() != https::CONFIG_MAP {
+        return None;
+    }
+    let problems: Vec<HostProblem> =
+        serde_json::from_str(map.data.as_ref()?.get(https::PROBLEMS_KEY)?).ok()?;
+
+    let expiring = problems.iter().filter(|problem| problem.is_expiring);
+    let lines: Vec<_> = expiring
+        .map(|problem| format!("castrum_https_expiring{{host={}}} 1\n", label_value(&problem.host)))
+        .collect();
+    Some(lines.concat())
+}
+
 /// Quotes a text that a tenant may have written.
 fn label_value(text: &str) -> String {
     let short: String = text.chars().take(MAX_LABEL_CHARS).collect();
@@ -78,12 +93,15 @@ pub async fn run(args: Args) -> Result<()> {
     let client = api::client().await?;
     let controller = Controller::default();
     let restarts = controller.watch(Api::all(client.clone()), "", restarts);
-    let backups = controller.watch(Api::namespaced(client.clone(), SYSTEM_NAMESPACE), "", backup_status);
+    let reports =
+        controller.watch(Api::namespaced(client.clone(), SYSTEM_NAMESPACE), "", |map: &ConfigMap| {
+            backup_status(map).or_else(|| expiring_certificates(map))
+        });
 
     let (publish, page) = watch::channel(String::new());
     let reconcile = async || {
         // An unreadable status raises the alert `BackupStatusStale`.
-        let text = restarts.list()?.concat() + &backups.list().unwrap_or_default().concat();
+        let text = restarts.list()?.concat() + &reports.list().unwrap_or_default().concat();
         publish.send_replace(text);
         Ok(())
     };

@@ -57,12 +57,12 @@ pub fn admin_opens_the_api(world: &TestCluster, internet: &Internet) {
     let ask_api = || internet.curl(&format!("--insecure https://{address}:{API_PORT}/readyz"));
     ask_api().expect_err("the API is closed");
 
-    world.set("sites.rented.admin", json!([format!("{}/32", internet::ADDRESS)]));
+    world.set("sites.rented.settings.admin", json!([format!("{}/32", internet::ADDRESS)]));
     world.apply_ok();
     assert_eq!(ask_api().as_deref(), Ok("ok"));
     assert_eq!(internet.open_ports(&address), PUBLIC_PORTS);
 
-    world.remove("sites.rented.admin");
+    world.remove("sites.rented.settings");
     world.apply_ok();
     ask_api().expect_err("the API is closed again");
 }

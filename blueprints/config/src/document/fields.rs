@@ -3,6 +3,7 @@
 mod alerts;
 mod backup;
 mod host;
+mod https;
 
 use castrum_model::diagnostic::did_you_mean;
 use itertools::Itertools;
@@ -196,6 +197,7 @@ pub(crate) static BLUEPRINT: Record = Record {
         },
         backup::BACKUP_FIELD,
         alerts::ALERTS_FIELD,
+        https::HTTPS_FIELD,
     ],
 };
 

@@ -37,6 +37,7 @@ pub(crate) enum StringFormat {
     /// The name of a Kubernetes Node, which is also the value of a label.
     NodeName,
     User,
+    Email,
     /// The path of a file on the machine that runs the CLI.
     File,
     /// An absolute directory path on a node.
@@ -179,6 +180,9 @@ impl StringFormat {
                 "^[A-Za-z0-9_][A-Za-z0-9_.@-]{0,254}$",
                 "use letters, digits, `_`, `.`, `@` and `-`, beginning with a letter, a digit or `_`; set any other name as `User` in `~/.ssh/config`",
             ),
+            Self::Email => {
+                ("an e-mail address", "^[^@ ]+@[^@ ]+$", "write one address, as in `ops@example.org`")
+            }
             Self::PublicKey => (
                 "an SSH public key",
                 "^(ssh-ed25519|ssh-rsa|ecdsa-sha2-nistp(256|384|521)|sk-ssh-ed25519@openssh\\.com|sk-ecdsa-sha2-nistp256@openssh\\.com) [A-Za-z0-9+/]+={0,2}( [^\\u0000-\\u001f\\u007f]*)?$",
@@ -379,6 +383,10 @@ impl StringFormat {
                 let rest = |c: char| first(c) || ".@-".contains(c);
                 text.len() <= 255 && text.starts_with(first) && text.chars().all(rest)
             }
+            Self::Email => text.split_once('@').is_some_and(|(user, domain)| {
+                let is_plain = user.chars().all(|c| c.is_ascii_alphanumeric() || "+-._'".contains(c));
+                is_plain && !user.is_empty() && domain.contains('.') && Self::Host.accepts(domain)
+            }),
             Self::File | Self::LocalPath => printable(text) && (1..=1024).contains(&text.chars().count()),
             Self::Directory => text.strip_prefix('/').is_some_and(is_safe_relative_path),
             Self::Script | Self::ArchivePath => is_safe_relative_path(text),

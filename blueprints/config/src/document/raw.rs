@@ -24,7 +24,7 @@ use super::scalar::ScalarValue;
 use super::tree::{Kind, Node};
 use super::types::{Presence, Record, Shape};
 use crate::blueprint::{
-    Access, AlertTarget, Alerts, CustomCheck, Limits, PreflightConfig, SourceOverride, StackConfig,
+    Access, AlertTarget, Alerts, CustomCheck, Https, Limits, PreflightConfig, SourceOverride, StackConfig,
     StateBackendConfig,
 };
 use crate::host::HostConfig;
@@ -53,6 +53,7 @@ pub(crate) struct RawBlueprint {
     pub(crate) state: Option<StateBackendConfig>,
     pub(crate) backup: Option<BackupSettings>,
     pub(crate) alerts: Alerts,
+    pub(crate) https: Option<Https>,
 }
 
 /// A site as written.
@@ -252,6 +253,7 @@ pub(crate) fn read(root: Option<&Node>) -> RawBlueprint {
         state: read_state(view.record("state")),
         backup: read_backup(view.record("backup")),
         alerts: read_alerts(view.record("alerts")),
+        https: read_https(view.record("https")),
     };
     ssh::with_defaults(view, blueprint)
 }
@@ -266,6 +268,14 @@ fn read_alerts(alerts: View<'_>) -> Alerts {
         if parse_secret(&text).is_some() { AlertTarget::Secret(text) } else { AlertTarget::Url(text) }
     };
     Alerts { webhook: alerts.owned("webhook").map(target), heartbeat: alerts.owned("heartbeat").map(target) }
+}
+
+fn read_https(https: View<'_>) -> Option<Https> {
+    Some(Https {
+        email: https.owned("email")?,
+        server: https.owned("server").unwrap_or_else(|| Https::DEFAULT_SERVER.to_owned()),
+        ca_certificates: https.owned("caFile").into_iter().collect(),
+    })
 }
 
 fn read_image(image: View<'_>) -> Option<ImageSource> {

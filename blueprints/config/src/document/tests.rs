@@ -193,6 +193,7 @@ groups:
   old: { role: agent, site: rack, machines: [{ address: h }] }
   bare: { role: agent, site: there, machines: [{ name: u1 }], image: { path: g.raw, sha256: dddddddddddddddddddddddddddddddddddddddddddddddddddddddddddddddd } }
 stack: { sources: { etcd: { url: \"file:///a.tar\", sha256: cccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccccc } } }
+https: { email: ops@example.org }
 repositories: { acme: oci://example.org/charts }
 repositoryCredentials: { acme: { username: robot, password: env:TOKEN } }
 software: { db: { chart: castrum/postgresql }, extra: { manifests: ./k8s } }
@@ -411,6 +412,9 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("backup.keep.monthly", "last: 9", "last: 9, monthly: 1"),
         ("alerts.webhook", "groups:", "alerts: { webhook: https://h }\ngroups:"),
         ("alerts.heartbeat", "groups:", "alerts: { heartbeat: env:URL }\ngroups:"),
+        ("https.email", "ops@example.org", "dev@example.org"),
+        ("https.server", "ops@example.org", "ops@example.org, server: https://ca/dir"),
+        ("https.caFile", "ops@example.org", "ops@example.org, caFile: ./ca.pem"),
     ];
     for (path, from, to) in changes {
         assert!(base.contains(from), "{from}");

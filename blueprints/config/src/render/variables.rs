@@ -51,6 +51,7 @@ pub(super) fn constants(
         "component": name,
         "components": components,
         "groups": read.contains("groups").then(|| groups(blueprint, stack)),
+        "https": stack.https,
         "settings": stack.settings(name.as_str(), config),
         "store": store(name),
         "config": format!("{ACTIVE_DIR}/{name}/config"),

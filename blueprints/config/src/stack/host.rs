@@ -75,8 +75,10 @@ impl Stack {
             // A needless restart does less harm than a process that keeps a stale setting.
             let has_unknown_inputs = !self.declares_restarts && component.restart_on.is_none();
             let reads_resolvers = restart_on.dns || is_runtime || has_unknown_inputs;
-            let connects_outside =
-                is_runtime || self.uses_backup_bucket(&name) || self.uses_alert_targets(&name);
+            let connects_outside = is_runtime
+                || self.uses_backup_bucket(&name)
+                || self.uses_alert_targets(&name)
+                || self.uses_acme_server(&name);
             let additions = [
                 (connects_outside && uses(|host| host.proxy.is_some()), proxy.as_str()),
                 (connects_outside && uses(|host| !host.ca_certificates.is_empty()), CA_COMMENT),

@@ -204,7 +204,7 @@ fn component_config(
     }
 }
 
-/// The values of other components, of node groups and of the sections `backup` and `alerts` that the templates of the component `name` read.
+/// The values of other components, of node groups and of the sections `backup`, `alerts` and `https` that the templates of the component `name` read.
 fn inputs(
     stack: &Stack,
     name: &ComponentName,
@@ -253,6 +253,15 @@ fn inputs(
         for (field, target) in stack.alerts.targets() {
             inputs.insert(format!("alerts.{field}"), json!(target.map(AlertTarget::redacted)));
         }
+    }
+
+    if read.contains("https") {
+        let section = json!(stack.https);
+        for field in ["email", "server"] {
+            inputs.insert(format!("https.{field}"), section[field].clone());
+        }
+        let trusted = stack.https.as_ref().map(|https| &https.ca_certificates).filter(|all| !all.is_empty());
+        inputs.insert("https.caFile".to_owned(), json!(trusted.map(Digest::of_json)));
     }
 
     if read.contains("node.host") {

@@ -1,11 +1,12 @@
 category: iam-and-security
-description: Shows the ingress only the admitted Ingress rules and the TLS Secrets that they name.
+description: Shows the ingress only the admitted Ingress rules and the TLS Secrets that they name, and orders HTTPS certificates.
 roles: [master]
 enabledBy: ingress.enabled
 requires: [api-proxy, castrum-kube, kube-apiserver]
 account: castrum-ingress-gateway
 ports:
   - {number: 6445, protocol: tcp, from: cluster, purpose: the ingress's view of the Kubernetes API}
+  - {number: 6460, protocol: tcp, from: cluster, purpose: the answers to ACME challenges}
 requirements: {memoryMiB: 16}
 credentials:
   trust: [api, ingress]
@@ -17,6 +18,7 @@ credentials:
 config:
   kubeconfig: common/kubeconfig.hbs
 liveConfig:
+  https.json: ingress-gateway/https.json.hbs
   public-agents.yaml: load-balancer/public-agents.yaml.hbs
 unit: ingress-gateway/unit.service.hbs
 checks:

@@ -91,6 +91,9 @@ pub(crate) async fn prepare<'a>(
     }
 
     notifier.note(&context.platform().release_mismatch_notes(record.as_ref()));
+    if intent.goal.requires_health() {
+        note_new_terms(context, notifier, &preview);
+    }
     if may_refuse_more(&report) && context.has_kubernetes_api() && preview.may_have_api() {
         for refusal in find_refusals(context, &preview).await {
             notifier.note(&format!("warning: {refusal}\n"));
@@ -103,6 +106,17 @@ pub(crate) async fn prepare<'a>(
         Box::pin(review_minor_upgrade(context, notifier, &record.pins)).await?;
     }
     Ok(Plan { context, intent, record, preview, software, report })
+}
+
+/// Names the CA's terms until an `apply` has accepted them.
+fn note_new_terms(context: &Context, notifier: &dyn Notifier, preview: &Preview) {
+    let Some(https) = &context.blueprint.https else { return };
+    let applied = preview.desired.state.applied_components();
+    let mut servers = applied.values().filter_map(|config| config.inputs.get("https.server"));
+
+    if !servers.any(|server| *server == https.server) {
+        notifier.note(&format!("note: with `https`, {} accepts {}\n", https.email, https.terms()));
+    }
 }
 
 /// A new version of a controller may refuse objects that the running one serves.

@@ -127,6 +127,7 @@ impl Context {
         });
         let stack = stack.map(|stack| stack.with_backup(blueprint.backup.clone()));
         let stack = stack.map(|stack| stack.with_alerts(blueprint.alerts.clone()));
+        let stack = stack.map(|stack| stack.with_https(blueprint.https.clone()));
         let stack = stack.and_then(|stack| stack.with_host_settings(&blueprint));
         let stack = stack.and_then(|stack| stack.with_checks(&blueprint.checks));
         let stack = stack.with_class(ErrorClass::InvalidBlueprint)?;

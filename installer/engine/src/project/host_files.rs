@@ -30,6 +30,28 @@ pub(crate) fn read_host_files(
             invalid_reference(document, &["groups", name.as_str()], message, Some(hint))
         })?;
     }
+
+    if let Some(https) = &mut blueprint.https {
+        read_certificates(&mut https.ca_certificates, dir).map_err(|cause| {
+            let hint = "name a PEM file in the blueprint's directory".to_owned();
+            invalid_reference(document, &["https", "caFile"], cause, Some(hint))
+        })?;
+    }
+    Ok(())
+}
+
+/// Replaces the paths in `entries` with the certificates in those files.
+fn read_certificates(entries: &mut Vec<String>, dir: &Path) -> Result<(), String> {
+    for path in std::mem::take(entries) {
+        let found = certificates(&read_text(dir, &path)?);
+        if found.is_empty() {
+            return Err(format!("`{path}` contains no PEM certificate"));
+        }
+        if !found.iter().all(|pem| is_certificate(pem)) {
+            return Err(format!("`{path}` contains a damaged certificate"));
+        }
+        entries.extend(found);
+    }
     Ok(())
 }
 
@@ -39,16 +61,7 @@ fn read_files(host: &mut HostConfig, dir: &Path) -> Result<(), String> {
             file.content = Some(read_text(dir, &source)?);
         }
     }
-    for path in std::mem::take(&mut host.ca_certificates) {
-        let found = certificates(&read_text(dir, &path)?);
-        if found.is_empty() {
-            return Err(format!("`{path}` contains no PEM certificate"));
-        }
-        if !found.iter().all(|pem| is_certificate(pem)) {
-            return Err(format!("`{path}` contains a damaged certificate"));
-        }
-        host.ca_certificates.extend(found);
-    }
+    read_certificates(&mut host.ca_certificates, dir)?;
     let contents = host.files.iter().filter_map(|file| file.content.as_ref()).chain(&host.ca_certificates);
     if contents.map(String::len).sum::<usize>() > SIZE_LIMIT {
         return Err(format!("the files and certificates exceed {} KiB in total", SIZE_LIMIT >> 10));

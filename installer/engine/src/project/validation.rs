@@ -32,6 +32,7 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     problems.extend(check_scheduling(blueprint, stack));
     problems.extend(check_backup(blueprint, stack));
     problems.extend(stack.check_alerts(&blueprint.stack));
+    problems.extend(stack.check_https());
 
     let mut default_pools = BTreeMap::new();
     let mut answers = BTreeMap::new();

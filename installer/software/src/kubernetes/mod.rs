@@ -100,6 +100,8 @@ pub struct Kubernetes {
     pub helm: OnceCell<PathBuf>,
     /// The blueprint's releases.
     pub declared: BTreeSet<ReleaseId>,
+    /// The blueprint's `https.server`, if it has that section.
+    pub acme_server: Option<String>,
     pub guard: OnceCell<Guard>,
 }
 
@@ -126,7 +128,7 @@ impl Kubernetes {
 
         let mut releases = Vec::new();
         for (revision, workloads) in revisions.iter().zip(workloads) {
-            let mut release = revision.observed(&live, &claims);
+            let mut release = revision.observed(&live, &claims, self.acme_server.as_deref());
             for workload in workloads {
                 namespaces.inspect(&self.client, workload, &mut release).await?;
             }

@@ -1,5 +1,5 @@
-//! Explains which Ingresses, load balancers and network policies the platform refuses. Each refusal harms only its own
-//! namespace, so it is a warning and no problem of the cluster's health.
+//! Explains which Ingresses, load balancers and network policies the platform refuses, and which hosts lack a certificate.
+//! Each refusal harms only its own namespace, so it is a warning and no problem of the cluster's health.
 //!
 //! Admission verifies only changes, so this also reports the Nodes and aliases that were forged before a policy existed.
 
@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use castrum_config::stack::{KubernetesComponent, Stack};
 use castrum_kube_api::access_rules::{AccessRule, load_balancer_refusal, uses_built_in_load_balancer};
+use castrum_kube_api::https::{self, HostProblem};
 use castrum_kube_api::ingress;
 use castrum_kube_api::keys::{NODE_LABEL, POLICY_REFUSALS, SYSTEM_NAMESPACE};
 use castrum_state::text::clean;
@@ -48,6 +49,14 @@ pub async fn in_cluster(client: &Client) -> Result<Vec<Refusal>, Error> {
         namespace,
         text,
     }));
+
+    let orders = client.within::<ConfigMap>(SYSTEM_NAMESPACE).find(https::CONFIG_MAP).await?;
+    let reported = orders.and_then(|orders| orders.data?.remove(https::PROBLEMS_KEY)).unwrap_or_default();
+    for HostProblem { namespace, message, .. } in
+        serde_json::from_str::<Vec<HostProblem>>(&reported).unwrap_or_default()
+    {
+        refusals.push(Refusal { component: INGRESS, namespace, text: message });
+    }
     Ok(refusals)
 }
 
@@ -144,7 +153,7 @@ pub fn warnings(refusals: &[Refusal], stack: &Stack) -> Vec<String> {
     for (namespace, mut texts) in by_namespace {
         if texts.len() > MAX_PER_NAMESPACE {
             let omitted = texts.split_off(MAX_PER_NAMESPACE);
-            texts.push(format!("{} more objects are not served", omitted.len()));
+            texts.push(format!("{} more warnings are not shown", omitted.len()));
         }
         warnings.extend(texts.iter().map(|text| clean(&format!("namespace {namespace}: {text}"))));
     }

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use castrum_kube_api::https::{CERTIFICATE_ANNOTATION, unsupported_name};
+use castrum_kube_api::ingress::is_built_in;
 use castrum_planner::software::{ObservedRelease, ReleaseStatus, ValueDigests};
 use castrum_state::text::clean;
 use flate2::Compression;
@@ -16,8 +18,10 @@ use flate2::write::GzEncoder;
 use futures_util::future::{join_all, try_join_all};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::networking::v1::Ingress;
 use kube::api::{DynamicObject, ObjectMeta};
 use kube::{Api, Client};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::adoption::confirmed_objects;
@@ -253,7 +257,12 @@ impl Revision {
     }
 
     /// The release without its workloads. `claims` are all `PersistentVolumeClaim`s of the cluster.
-    pub fn observed(&self, live: &LiveObjects, claims: &[ClaimMeta]) -> ObservedRelease {
+    pub fn observed(
+        &self,
+        live: &LiveObjects,
+        claims: &[ClaimMeta],
+        acme_server: Option<&str>,
+    ) -> ObservedRelease {
         let ReleaseId { namespace, name } = self.history.id.clone();
         let mut release = ObservedRelease {
             name,
@@ -291,7 +300,7 @@ impl Revision {
             let nearby = claims.iter().filter(|claim| claim.namespace_name() == self.namespace_of(object));
             release.volumes.extend(nearby.filter(|claim| owns_claim(object, claim.name())).map(claim_name));
             if kind == "Ingress" {
-                release.urls.extend(urls(object));
+                release.urls.extend(urls(object, acme_server));
             }
         }
         release
@@ -394,10 +403,15 @@ pub fn claim_ordinal(set: &Value, claim: &str) -> Option<u64> {
         .find_map(|template| claim.strip_prefix(&format!("{}-{name}-", name_of(template)))?.parse().ok())
 }
 
-fn urls(ingress: &Value) -> impl Iterator<Item = String> {
-    let scheme = if list(ingress, "/spec/tls").is_empty() { "http" } else { "https" };
+fn urls(ingress: &Value, acme_server: Option<&str>) -> impl Iterator<Item = String> {
+    let has_tls = !list(ingress, "/spec/tls").is_empty();
+    let wants_certificates = Ingress::deserialize(ingress)
+        .is_ok_and(|typed| is_built_in(&typed) && typed.annotation(CERTIFICATE_ANNOTATION) != Some("false"));
+
     list(ingress, "/spec/rules").iter().map(move |rule| {
         let host = rule["host"].as_str().filter(|host| !host.is_empty()).unwrap_or("*");
+        let is_issuable = acme_server.is_some_and(|server| unsupported_name(host, server).is_none());
+        let scheme = if has_tls || (wants_certificates && is_issuable) { "https" } else { "http" };
         format!("{scheme}://{host}/{}", string(rule, "/http/paths/0/path").trim_start_matches('/'))
     })
 }

@@ -22,12 +22,12 @@ use crate::api::SYSTEM_NAMESPACE;
 
 /// Stands for the host of a default backend, and of a rule without one.
 const ANY_HOST: &str = "*";
-const PRIORITY_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.priority";
-const MIDDLEWARES_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.middlewares";
+pub const PRIORITY_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.priority";
+pub const MIDDLEWARES_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.middlewares";
 /// Traefik replaces the priority 0 with its own.
 const FALLBACK_RANK: i64 = 1;
 /// Exact hosts, wildcards and rules without a host each have this many priorities.
-const PRIORITIES: i64 = 1_000_000;
+pub const PRIORITIES: i64 = 1_000_000;
 
 /// The namespace that owns each host.
 pub type Owners = BTreeMap<String, String>;

@@ -4,32 +4,39 @@
 //! (`pkg/tls/certificate_store.go`). An exact name wins over a wildcard, and the choice among equal names is arbitrary.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use castrum_kube_api::ingress::{MAX_RECORDED_BYTES, recorded_bytes};
+use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
 use super::admission::{Hosts, Owners};
 use super::collections::{Item, Key};
+use super::https::SERVER_ANNOTATION;
 use super::identity;
 
 #[derive(PartialEq)]
 pub struct Certificate {
     /// Only the certificate and the key of the Secret. Its annotations may repeat other data.
     pub secret: Item,
-    namespace: String,
+    pub namespace: String,
     created: Option<Time>,
     /// The Secret's chain and key.
     data: BTreeMap<String, ByteString>,
-    names: BTreeSet<String>,
+    pub names: BTreeSet<String>,
+    pub validity: Range<Timestamp>,
+    /// The CA from which the gateway ordered it.
+    pub acme_server: Option<String>,
 }
 
 impl Certificate {
@@ -40,7 +47,11 @@ impl Certificate {
             data.get("tls.key").filter(|key| String::from_utf8_lossy(&key.0).contains("-----BEGIN "))?;
         let chain: Vec<_> =
             CertificateDer::pem_slice_iter(&data.get("tls.crt")?.0).collect::<Result<_, _>>().ok()?;
-        let names = names(chain.first()?)?;
+        let (_, leaf) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
+        let names = names(&leaf)?;
+        // `jiff` cannot represent the last day of 9999, which stands for no expiry.
+        let [start, end] = [leaf.validity().not_before, leaf.validity().not_after]
+            .map(|time| Timestamp::from_second(time.timestamp()).unwrap_or(Timestamp::MAX));
 
         // In the original text, Traefik's parser could find another leaf.
         let chain = ByteString(chain.iter().flat_map(to_pem).collect());
@@ -55,6 +66,8 @@ impl Certificate {
             created: secret.creation_timestamp(),
             data,
             names,
+            validity: start..end,
+            acme_server: secret.annotations().get(SERVER_ANNOTATION).cloned(),
         })
     }
 }
@@ -65,8 +78,7 @@ fn to_pem(certificate: &CertificateDer<'_>) -> Vec<u8> {
 }
 
 /// The common name and the DNS names, in the form in which Traefik compares them. `None` if one cannot be read.
-fn names(leaf: &[u8]) -> Option<BTreeSet<String>> {
-    let (_, leaf) = x509_parser::parse_x509_certificate(leaf).ok()?;
+fn names(leaf: &X509Certificate<'_>) -> Option<BTreeSet<String>> {
     let mut fields: Vec<_> =
         leaf.subject().iter_common_name().map(|name| String::from_utf8_lossy(name.as_slice())).collect();
     for name in
