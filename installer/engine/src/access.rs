@@ -20,6 +20,7 @@ pub(crate) mod site_identity;
 pub(crate) mod site_preflight;
 pub(crate) mod sites;
 pub(crate) mod state_copy;
+pub(crate) mod tunnel;
 pub(crate) mod upstream;
 pub(crate) mod volumes;
 

@@ -518,7 +518,9 @@ fn unused_claim_is_explained_and_installs_once_mounted(world: &TestCluster) {
 /// Closes the API's port to this machine, as a firewall in front of private masters would.
 fn releases_are_installed_through_ssh(world: &TestCluster) {
     world.partition("masters-1", Partition::Port(6443));
-    assert!(world.try_kubectl(&["get", "nodes"]).is_err());
+    let direct = world.run_ok(&["kubeconfig", "--out", "-"]);
+    assert!(direct.stderr.contains("cannot connect"), "{}", direct.stderr);
+    world.kubectl(&["get", "nodes"]);
     install(world, json!({ "tunneled": app("true") }));
     world.heal_partitions();
     world.kubectl(&["get", "deployment/tunneled"]);

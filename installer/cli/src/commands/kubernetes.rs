@@ -1,5 +1,6 @@
 //! `castrum kubeconfig` and `kubectl`.
 
+use std::fs::File;
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -46,28 +47,38 @@ pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, 
 }
 
 /// Replaces this process with kubectl, which thereby gets the terminal and the signals, and sets the exit code.
+/// If the API needs a tunnel, kubectl runs as a child instead.
 pub fn kubectl(args: &args::Kubectl, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
     let server = args.server.as_deref();
     let options = KubeconfigOptions { user: None, ttl: KUBECTL_TTL, server, reuse_server: true };
     let runtime = ops::runtime_for_provider(None)?;
     let program = runtime.block_on(ops::kubectl_program(&context, &Terminal::new(global)))?;
-    let issued = run_on(runtime, ops::issue_kubeconfig(&context, options))?;
-    if let Some(error) = issued.unreachable {
-        return Err(error);
+    let cannot_run = |error: io::Error| Error::other(format!("cannot run `{}`: {error}", program.display()));
+
+    let issued = runtime.block_on(ops::issue_kubeconfig(&context, options))?;
+    if issued.unreachable.is_none() {
+        runtime.shutdown_background();
+        let file = inheritable_file(issued.text.as_bytes()).map_err(cannot_run)?;
+        return Err(cannot_run(kubectl_command(&program, args, &file).exec()));
     }
-    exec_kubectl(&program, args, &issued.text)
-        .map_err(|error| Error::other(format!("cannot run `{}`: {error}", program.display())))
+
+    run_on(runtime, async {
+        let (issued, _tunnel) = Box::pin(ops::tunneled_kubeconfig(&context, options)).await?;
+        let file = inheritable_file(issued.text.as_bytes()).map_err(cannot_run)?;
+        let mut command = tokio::process::Command::from(kubectl_command(&program, args, &file));
+        let status = command.status().await.map_err(cannot_run)?;
+        Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1))
+    })
 }
 
-/// Returns only on failure. The kubeconfig is an anonymous file in memory, so it is gone when kubectl ends.
-fn exec_kubectl(program: &Path, args: &args::Kubectl, kubeconfig: &str) -> io::Result<u8> {
-    let file = inheritable_file(kubeconfig.as_bytes())?;
+/// The kubeconfig is an anonymous file in memory, so it is gone when kubectl ends.
+fn kubectl_command(program: &Path, args: &args::Kubectl, kubeconfig: &File) -> Command {
     let mut command = Command::new(program);
-    command.args(&args.arguments).env("KUBECONFIG", inherited_path(&file));
+    command.args(&args.arguments).env("KUBECONFIG", inherited_path(kubeconfig));
     // kubectl's plugins and editors have no use for the keyring's passphrase.
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CASTRUM_")) {
         command.env_remove(name);
     }
-    Err(command.exec())
+    command
 }

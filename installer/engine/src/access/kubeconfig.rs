@@ -342,14 +342,18 @@ fn unreachable_error(blueprint: &Blueprint, address: &str) -> Error {
     let mut groups = blueprint.groups.values().filter(|group| group.role == Role::Master);
     let bastion = groups.find_map(|group| blueprint.sites.get(&group.site)?.bastion.as_ref());
     let hint = bastion.map_or_else(
-        || "check the cluster with `castrum status`, and that firewalls admit this machine".to_owned(),
+        || {
+            "add this machine's address range to `settings.admin` of the masters' site and run `castrum apply`, or use \
+             `castrum kubectl`, which goes through SSH; if `admin` has it already, check `castrum status`".to_owned()
+        },
         |bastion| {
             let host = &bastion.address;
             let port = KubernetesStack::API_PORT;
             let login = bastion.user.as_ref().map_or_else(|| host.clone(), |user| format!("{user}@{host}"));
             let ssh_port = bastion.port.map_or_else(String::new, |port| format!(" -p {port}"));
             format!(
-                "the masters are behind a bastion: keep `ssh -N -L {port}:{address}{ssh_port} {login}` running, and \
+                "the masters are behind a bastion: list it in the site's `settings.admin`, \
+                 keep `ssh -N -L {port}:{address}{ssh_port} {login}` running, and \
                  repeat this command with `--server https://127.0.0.1:{port}`"
             )
         },

@@ -1,9 +1,8 @@
 //! Connects to the cluster's Kubernetes API.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
-use std::time::Duration;
 
 use castrum_config::blueprint::Blueprint;
 use castrum_config::stack::KubernetesStack;
@@ -17,21 +16,20 @@ use castrum_software::kubernetes::{Kubernetes, ReleaseId, connection};
 use castrum_software::simulated::SimulatedInstaller;
 use castrum_software::{Installer, helm};
 use castrum_state::store::Project;
-use castrum_transport::{Session, SshError};
-use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, lookup_host};
+use castrum_transport::Session;
+use tokio::net::lookup_host;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::task::JoinSet;
 
 use super::environment::cache;
-use super::kubeconfig::{KubeconfigOptions, issue_kubeconfig};
+use super::kubeconfig::{Kubeconfig, KubeconfigOptions, issue_kubeconfig};
 use super::node::NodeAccess;
-use crate::error::{Error, ErrorClass, WithClass as _};
+use super::tunnel::LocalForward;
+use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
 
 /// The lifetime of the administrator's certificate in seconds. It exists only in memory.
 const CERTIFICATE_TTL: u32 = 6 * 3600;
-const TUNNEL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The file in the work directory with the releases of a simulated cluster.
 pub(crate) const SIMULATED_RELEASES_FILE: &str = "releases.json";
@@ -81,21 +79,15 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
 
     let mut tunnel = JoinSet::new();
     if master.is_none() && issued.unreachable.is_some() {
-        master = Some(NodeAccess::observe(context).await?.any_master().await?.1);
+        let access = NodeAccess::observe(context).await?;
+        master = Some(match access.master_serving(KubernetesStack::API_PORT).await {
+            Ok((_, session)) => session,
+            // The API may be about to start.
+            Err(_) => access.any_master().await?.1,
+        });
     }
     if let Some(session) = master {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.with_class(ErrorClass::Other)?;
-        let server = format!("https://{}", listener.local_addr().with_class(ErrorClass::Other)?);
-        // `forward` can only close a connection, which would hide this cause.
-        if let Err(error @ SshError::ForwardingProhibited { .. }) =
-            session.tunnel("127.0.0.1", KubernetesStack::API_PORT, TUNNEL_TIMEOUT).await
-        {
-            let message = format!("the Kubernetes API does not answer at {}, and {error}", issued.server);
-            return Err(Error::new(ErrorClass::Platform, message).with_hints(error.hint()));
-        }
-
-        tunnel.spawn(forward(listener, session, KubernetesStack::API_PORT));
-        issued = issue_kubeconfig(context, KubeconfigOptions { server: Some(&server), ..options }).await?;
+        (issued, tunnel) = issue_through(context, options, session).await?;
     }
 
     let host = issued.server.trim_start_matches("https://");
@@ -120,17 +112,26 @@ async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kuber
     })
 }
 
-/// Forwards every connection of `listener` to `port` on the other end of `session`.
-async fn forward(listener: TcpListener, session: Session, port: u16) {
-    let mut connections = JoinSet::new();
-    while let Ok((mut local, _)) = listener.accept().await {
-        let session = session.clone();
-        connections.spawn(async move {
-            if let Ok(mut remote) = session.tunnel("127.0.0.1", port, TUNNEL_TIMEOUT).await {
-                let _ = copy_bidirectional(&mut local, &mut remote).await;
-            }
-        });
-    }
+/// Issues a kubeconfig that reaches the API through SSH to a master, for as long as the returned task exists.
+pub async fn tunneled_kubeconfig(
+    context: &Context,
+    options: KubeconfigOptions<'_>,
+) -> Result<(Kubeconfig, JoinSet<()>), Error> {
+    context.require_machines("have no Kubernetes API")?;
+    let access = NodeAccess::observe(context).await?;
+    let (_, session) = access.master_serving(KubernetesStack::API_PORT).await?;
+    issue_through(context, options, session).await
+}
+
+async fn issue_through(
+    context: &Context,
+    options: KubeconfigOptions<'_>,
+    master: Session,
+) -> Result<(Kubeconfig, JoinSet<()>), Error> {
+    let forward = LocalForward::open(master, KubernetesStack::API_PORT).await?;
+    let server = format!("https://{}", forward.address);
+    let issued = issue_kubeconfig(context, KubeconfigOptions { server: Some(&server), ..options }).await?;
+    Ok((issued, forward.task))
 }
 
 pub(crate) fn has_software(record: &ClusterRecord) -> bool {

@@ -85,9 +85,10 @@ impl FallbackDialer {
 
     /// Warns once if the SSH server prohibits the tunnel, because the caller retries silently.
     fn warn_if_prohibited(&self, direct: &io::Error, tunnel: &SshError) {
-        // A refusal at the node's own address means only that the node agent is not listening yet.
+        // Before the node has joined, a refusal at its own address means only that the node agent is not listening yet.
         let needs_tunnel = direct.kind() != ErrorKind::ConnectionRefused
-            || self.endpoint.address != self.endpoint.peer.address;
+            || self.endpoint.address != self.endpoint.peer.address
+            || self.has_joined();
         if needs_tunnel
             && matches!(tunnel, SshError::ForwardingProhibited { .. })
             && !self.has_warned.swap(true, Ordering::Relaxed)

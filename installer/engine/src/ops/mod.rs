@@ -66,6 +66,7 @@ pub use crate::access::environment::{runtime_for_blueprint, runtime_for_loaded, 
 pub use crate::access::kubeconfig::{
     Kubeconfig, KubeconfigOptions, issue_kubeconfig, kubectl_program, save_kubeconfig,
 };
+pub use crate::access::kubernetes::tunneled_kubeconfig;
 pub use crate::access::node::{log_command, node_session};
 pub use crate::access::preview::Preview;
 pub use crate::access::site_preflight::SiteFailure;

@@ -13,9 +13,13 @@ use reqwest::{Certificate, Client, Identity, Url};
 use ring::rand::SystemRandom;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use crate::access::admin_cert::{issuing_keyring, router_endpoints};
+use crate::access::node::NodeAccess;
+use crate::access::tunnel::LocalForward;
 use crate::access::within;
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::project::context::Context;
@@ -147,6 +151,7 @@ struct Series {
 struct AdminRouter {
     client: Client,
     urls: Vec<String>,
+    _tunnel: Option<LocalForward>,
 }
 
 impl AdminRouter {
@@ -182,13 +187,30 @@ impl AdminRouter {
             )
             .identity(Identity::from_pem(identity.as_bytes()).with_class(ErrorClass::Other)?);
 
-        let mut urls = Vec::new();
+        let mut routers = Vec::new();
+        let mut probes = Vec::new();
         for (master, port) in endpoints {
-            let host = node_dns(&master.peer.name);
-            builder = builder.resolve(&host, SocketAddr::new(master.address, port));
-            urls.push(format!("https://{host}:{port}"));
+            let address = SocketAddr::new(master.address, port);
+            routers.push((node_dns(&master.peer.name), address));
+            probes.push(Box::pin(TcpStream::connect(address)));
         }
-        Ok(Self { client: builder.build().with_class(ErrorClass::Other)?, urls })
+
+        let mut tunnel = None;
+        if !matches!(timeout(CONNECT_TIMEOUT, select_ok(probes)).await, Ok(Ok(_))) {
+            let port = routers[0].1.port();
+            let access = Box::pin(NodeAccess::observe(context)).await?;
+            let (name, session) = access.master_serving(port).await?;
+            let forward = LocalForward::open(session, port).await?;
+            routers = vec![(node_dns(name), forward.address)];
+            tunnel = Some(forward);
+        }
+
+        let mut urls = Vec::new();
+        for (host, address) in routers {
+            builder = builder.resolve(&host, address);
+            urls.push(format!("https://{host}:{}", address.port()));
+        }
+        Ok(Self { client: builder.build().with_class(ErrorClass::Other)?, urls, _tunnel: tunnel })
     }
 
     /// Asks all masters, and returns the first successful response.
@@ -196,8 +218,7 @@ impl AdminRouter {
         let unanswered = |error: reqwest::Error| {
             let causes = Error::from_error(ErrorClass::Platform, &error.without_url()).lines().join(": ");
             let error = Error::new(ErrorClass::Platform, "no master answered through its admin router");
-            Error { causes: vec![causes], ..error }
-                .hint("check the masters with `castrum status`, and that this machine can reach the router's port directly")
+            Error { causes: vec![causes], ..error }.hint("check the masters with `castrum status`")
         };
         let requests = self.urls.iter().map(|base| {
             Box::pin(async move {
