@@ -33,6 +33,7 @@ use serde_json::{Value, json};
 pub use self::version::ComponentVersion;
 use self::version::EMULATION_FILE;
 use crate::blueprint::{Blueprint, NodeKind};
+use crate::firewall::{self, Firewall, FirewallExceptions, Peers};
 use crate::stack::{CheckTemplate, Component, SharedSecret, Stack, Variables, only_prints_identity};
 use classes::{ClassComponent, ClassInstance, Classes, Identity, Sharing};
 
@@ -82,6 +83,7 @@ pub struct ClusterContext<'a> {
     masters: Vec<Value>,
     all: &'a [NodeContext<'a>],
     member_lists: Option<&'a MemberLists>,
+    peers: Peers,
 }
 
 impl<'a> ClusterContext<'a> {
@@ -89,7 +91,12 @@ impl<'a> ClusterContext<'a> {
     pub fn new(nodes: &'a [NodeContext<'a>]) -> Self {
         let masters = nodes.iter().filter(|node| node.role == Role::Master);
         let masters = masters.map(NodeContext::value).collect();
-        Self { masters, all: nodes, member_lists: None }
+        Self { masters, all: nodes, member_lists: None, peers: Peers::default() }
+    }
+
+    #[must_use]
+    pub fn with_peers(self, peers: Peers) -> Self {
+        Self { peers, ..self }
     }
 
     #[must_use]
@@ -190,6 +197,7 @@ pub struct Renderer {
     secrets: BTreeMap<String, SharedSecret>,
     /// The variable `node.host`, by group.
     hosts: BTreeMap<String, Value>,
+    firewall: Firewall,
     os_update: Option<u32>,
 }
 
@@ -282,7 +290,21 @@ impl Renderer {
         let prepare = |name| PreparedComponent::new(name, stack, blueprint, inputs);
         let components = stack.components.keys().map(|name| (name.clone(), prepare(name))).collect();
         let hosts = crate::host_variables::variables(&blueprint.groups);
-        Ok(Self { components, templates, hosts, secrets: stack.secrets.clone(), os_update: inputs.os_update })
+        let firewall = Firewall::new(blueprint, stack);
+        Ok(Self {
+            components,
+            templates,
+            hosts,
+            firewall,
+            secrets: stack.secrets.clone(),
+            os_update: inputs.os_update,
+        })
+    }
+
+    #[must_use]
+    pub fn with_firewall_exceptions(mut self, exceptions: FirewallExceptions) -> Self {
+        self.firewall.exceptions = exceptions;
+        self
     }
 
     /// The components that must be healthy before `name` is started.
@@ -380,6 +402,11 @@ impl Renderer {
             && prepared.read.contains("node.host")
         {
             variables["node"]["host"] = host.clone();
+        }
+        match name.as_str() {
+            firewall::COMPONENT => variables["node"]["firewall"] = self.firewall.variables(node),
+            firewall::PEERS_COMPONENT => variables["peers"] = json!(cluster.peers),
+            _ => {}
         }
 
         let context = Context::from(variables);
@@ -1060,6 +1087,37 @@ mod tests {
         let stack = "{apiVersion: castrum.stack/v2, name: a, version: 1.0.0, description: A., authorities: {a: {description: A.}}}";
         let fields = format!("credentials: {{certificates: {{a: {certificate}}}}}");
         assert_sharing_changes_nothing(&blueprint(), &small_stack(&fields, &[("stack.yaml", stack)]));
+    }
+
+    #[test]
+    fn firewall_opens_the_ingress_to_all_and_the_api_to_admin() {
+        let mut blueprint = blueprint();
+        blueprint.stack.settings.clear();
+        let mut site = blueprint.sites.values().next().unwrap().clone();
+        site.settings.insert("admin".to_owned(), json!(["2001:db8::/32"]));
+        blueprint.sites.insert("here".parse().unwrap(), site);
+        let renderer = renderer(&blueprint, &crate::stacks::files("kubernetes").unwrap()).unwrap();
+
+        let name: NodeName = "servers-1".parse().unwrap();
+        let labels = BTreeMap::new();
+        let nodes = [NodeContext { role: Role::Master, ingress: true, ..agent(&name, &labels) }];
+        let cluster = ClusterContext::new(&nodes);
+        let component = renderer.session(&cluster).render(&"firewall".parse().unwrap(), &nodes[0]).unwrap();
+
+        let chains = &component.manifest().live_config["chains.nft"];
+        for rule in [
+            "ip6 saddr 2001:db8::/32 accept",
+            "tcp dport 443 jump from_anywhere\n",
+            "tcp dport 6443 jump from_admin",
+            "tcp dport 2379 jump from_masters",
+            "tcp dport 7443 goto refuse",
+            "proto-dst 30000-32767 goto refuse",
+        ] {
+            assert!(chains.contains(rule), "{rule} is not in {chains}");
+        }
+        for rule in ["6443 jump from_anywhere", "dport 22 ", "dport 30000"] {
+            assert!(!chains.contains(rule), "{rule} is in {chains}");
+        }
     }
 
     #[test]

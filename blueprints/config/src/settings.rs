@@ -8,13 +8,17 @@ use serde_json::Value;
 
 use crate::blueprint::{Blueprint, StackConfig};
 use crate::document::{Code, Problem, is_zone};
+use crate::firewall::admin_ranges;
 use crate::hints;
 use crate::stack::{KubernetesComponent, Source, Stack};
 
-/// Checks the values of the [`CommonSettings`](crate::blueprint::CommonSettings).
+/// Checks the values of `admin` and of the [`CommonSettings`](crate::blueprint::CommonSettings).
 pub fn check_site(settings: &Settings) -> Vec<SettingProblem> {
     let check = |(name, value): (&String, &Value)| match name.as_str() {
         "cidr" => check_range(name, value, false),
+        "admin" => admin_ranges(value).is_none().then(|| {
+            SettingProblem::malformed(name, value, "a list of address ranges, such as `[203.0.113.7/32]`")
+        }),
         "zones" => {
             let mut seen = BTreeSet::new();
             let valid = value.as_array().is_some_and(|zones| {

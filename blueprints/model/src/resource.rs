@@ -425,6 +425,7 @@ pub struct ObservedResource {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<ObservedMachine>,
     /// The IP address or DNS name at which clients reach a load balancer or an address resource.
+    /// For a network that exists only inside one machine, that machine's address in it. The nodes' firewalls admit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
 }

@@ -12,6 +12,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use castrum_config::blueprint::{Blueprint, Group, Limits, NodeKind};
+use castrum_config::firewall::FirewallExceptions;
 use castrum_config::open_port::OpenPort;
 use castrum_config::render::{ComponentInputs, NodeContext, RenderError, RenderInputs, Renderer};
 use castrum_config::stack::{ServicePort, Stack, container_ranges};
@@ -31,6 +32,7 @@ use castrum_model::resource::{
 use castrum_model::settings::Settings;
 use itertools::Itertools;
 
+use crate::firewall;
 use crate::lock::{
     ClusterRecord, ClusterState, ImageKey, NodeLifecycle, Pins, StateChange, irreversibly_upgraded_bundles,
     machine_role, node_ordinals, site_machines, undeclared_hosts,
@@ -63,6 +65,8 @@ pub struct Desired {
     pub only: Option<NodeName>,
     /// Listed hosts that are no longer declared and may still need to be released.
     pub undeclared_hosts: BTreeMap<ResourcePath, ListedHost>,
+    /// The recorded node address of each SSH host.
+    pub host_addresses: Arc<BTreeMap<ResourcePath, IpAddr>>,
     pub site_moves: Arc<SiteMoves>,
     /// The destructive side effects of creating or removing each machine, as its provider reports them.
     pub warnings: Arc<BTreeMap<ResourcePath, MachineWarnings>>,
@@ -411,7 +415,14 @@ pub fn resolve(
         agents.insert(other, pins.agent_variants.get(&other).cloned().ok_or_else(not_pinned)?);
     }
 
-    let renderer = Arc::new(renderer(blueprint, stack, record)?);
+    let guarded =
+        capabilities.iter().filter(|(_, provider)| provider.kinds.contains(&ResourceKind::Firewall));
+    let exceptions = FirewallExceptions {
+        guarded_sites: guarded.map(|(site, _)| site.clone()).collect(),
+        is_api_open: firewall::is_api_open(blueprint, stack, &record.state),
+    };
+    let renderer = Arc::new(renderer(blueprint, stack, record)?.with_firewall_exceptions(exceptions));
+
     let mut resources = BTreeMap::new();
     let mut nodes = BTreeMap::new();
     for site in blueprint.sites.keys() {
@@ -478,6 +489,7 @@ pub fn resolve(
         only: None,
         ingress_address: stack.kubernetes().and_then(|stack| stack.ingress_address(&blueprint.stack)),
         undeclared_hosts: undeclared.collect(),
+        host_addresses: Arc::new(firewall::host_addresses(pins)),
         site_moves: Arc::new(SiteMoves::new(blueprint, stack, pins, capabilities)?),
         warnings: Arc::new(machine_warnings(capabilities)),
         workload_data: Arc::new(WorkloadData::new(blueprint, stack)),

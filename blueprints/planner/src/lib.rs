@@ -18,6 +18,7 @@ pub mod diff;
 mod draft;
 pub mod event;
 pub mod explain;
+pub mod firewall;
 pub mod forecast;
 pub mod health;
 pub mod history;

@@ -10,6 +10,7 @@ mod controller;
 mod drain;
 mod etcd;
 mod events;
+mod firewall;
 mod ingress;
 mod lease;
 mod load_balancer;
@@ -59,6 +60,10 @@ enum Role {
     Etcd(etcd::Args),
     /// Prepare this node for the pod network of another provider
     ExternalNetwork(network::external::Args),
+    /// Keep the firewall of this node loaded
+    Firewall(firewall::Args),
+    /// Send the addresses of the cluster's machines to the firewalls of all nodes
+    FirewallPeers(firewall::peers::PeerArgs),
     /// Give the ingress its view of the API, write the status of Ingresses, and order their certificates
     IngressGateway(ingress::Args),
     /// Report the sizes of local volumes, and where they could move
@@ -110,6 +115,8 @@ async fn run(role: Role) -> Result<()> {
         Role::Check { file, after } => status::check(&file, &after).await,
         Role::Etcd(args) => etcd::run(args).await,
         Role::ExternalNetwork(args) => network::external::run(args).await,
+        Role::Firewall(args) => firewall::run(args).await,
+        Role::FirewallPeers(args) => firewall::peers::serve(args).await,
         Role::IngressGateway(args) => ingress::run(args).await,
         Role::InspectVolumes(tls) => volumes::inspect::run(&tls).await,
         Role::LoadBalancer(args) => load_balancer::allocation::run(args).await,

@@ -39,7 +39,15 @@ pub(crate) struct NatNetwork {
 impl NatNetwork {
     pub(crate) fn status(&self) -> ObservedResource {
         let problem = (!self.is_started).then(|| "the network is not started".to_owned());
-        resource_status(self.record.path.clone(), self.uuid.clone(), Some(self.record.spec.clone()), problem)
+        ObservedResource {
+            address: addressing(self.range).gateway.map(|address| address.to_string()),
+            ..resource_status(
+                self.record.path.clone(),
+                self.uuid.clone(),
+                Some(self.record.spec.clone()),
+                problem,
+            )
+        }
     }
 }
 

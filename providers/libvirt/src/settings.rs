@@ -62,6 +62,9 @@ struct RawSettings {
     /// How long a machine may take to shut down before its power is cut.
     #[schemars(range(max = 100), extend("default" = DEFAULT_SHUTDOWN_SECONDS))]
     shutdown_seconds: Option<u64>,
+    /// The IPv4 and IPv6 ranges from which operators reach the Kubernetes API and the other `admin` ports without SSH.
+    #[serde(rename = "admin")]
+    _admin: Vec<String>,
 }
 
 /// One hypervisor.

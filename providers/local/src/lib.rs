@@ -53,6 +53,8 @@ pub struct SiteSettings {
     /// Whether nodes reach other networks through NAT, and use this machine's DNS server. Defaults to true, unless
     /// `CASTRUM_LOCAL_OUTBOUND` is 0. A change replaces the machines.
     pub outbound: Option<bool>,
+    /// The IPv4 and IPv6 ranges from which operators reach the Kubernetes API and the other `admin` ports without SSH.
+    pub admin: Option<Vec<String>>,
 }
 
 /// Returns the schema of a `local` site's settings, and the problems that the schema cannot express.

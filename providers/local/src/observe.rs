@@ -77,7 +77,11 @@ pub(crate) fn status_of(store: &Store, record: &Record, links: &[Link]) -> Resul
     let problem =
         (!ready).then(|| "the resource is incomplete or out of date; apply again to repair it".to_owned());
     let status = resource_status(record.path.clone(), id, Some(record.spec.digest()), problem);
-    Ok(ObservedResource { machine, ..status })
+    let address = match &record.details {
+        ResourceDetails::Network { range, .. } => Some(crate::cidr::bridge_address(*range).to_string()),
+        _ => None,
+    };
+    Ok(ObservedResource { machine, address, ..status })
 }
 
 /// Describes each remaining trace of `cluster` on the host. Empty after a complete removal.

@@ -26,6 +26,8 @@ pub struct Site {
     /// This machine's network interface on the hosts' network. It must have an IPv4 address.
     #[schemars(pattern("^[A-Za-z0-9][A-Za-z0-9_.-]{0,14}$"))]
     pub interface: String,
+    /// The IPv4 and IPv6 ranges from which operators reach the Kubernetes API and the other `admin` ports without SSH.
+    pub admin: Vec<String>,
     /// `proxy` adds boot information beside the network's DHCP server. `server` is for a network without one, and needs
     /// a static address for each host.
     pub dhcp: DhcpMode,
@@ -49,6 +51,7 @@ impl Default for Site {
     fn default() -> Self {
         Self {
             interface: String::new(),
+            admin: Vec::new(),
             dhcp: DhcpMode::Proxy,
             http_port: None,
             state_dir: "/var/lib/castrum/metal".into(),

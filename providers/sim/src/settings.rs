@@ -65,6 +65,8 @@ impl From<Range> for [u64; 2] {
 pub struct Settings {
     /// The seed of all random values.
     pub seed: u64,
+    /// The address ranges of the operators. Simulated nodes accept no connections.
+    pub admin: Vec<String>,
     /// Whether the site builds machine images as resources.
     pub image: bool,
     /// The newest provider image that machines boot from. By default, the site offers no images.

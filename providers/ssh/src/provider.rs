@@ -63,9 +63,13 @@ pub struct ExistingHosts {
 /// Set connection options under `machines` or in `~/.ssh/config`, and a jump host as the site's `bastion`.
 #[derive(JsonSchema)]
 #[schemars(deny_unknown_fields)]
-struct SiteSettings {}
+struct SiteSettings {
+    /// The IPv4 and IPv6 ranges from which operators reach the Kubernetes API and the other `admin` ports without SSH.
+    #[schemars(rename = "admin")]
+    _admin: Option<Vec<String>>,
+}
 
-/// Returns the schema of an `ssh` site, which allows no settings.
+/// Returns the schema of an `ssh` site's settings.
 pub fn validate(_: &ValidationRequest) -> Validation {
     let site = Some(settings::schema::<SiteSettings>());
     Validation { schema: SettingsSchema { site, ..SettingsSchema::default() }, ..Validation::default() }

@@ -227,7 +227,7 @@ fn workloads_run(world: &TestCluster, hosts: &ExistingHosts) {
     let is_open = |host, port: u16| {
         TcpStream::connect_timeout(&(hosts.address(host), port).into(), Duration::from_secs(2)).is_ok()
     };
-    assert!(is_open(MASTER, 6443), "the API is closed to the operator");
+    assert!(!is_open(MASTER, 6443), "the API is open without `admin`");
     assert!(is_open(AGENT, 19100), "the group's `openPorts` are closed");
     assert_eq!(HOSTS.map(|host| is_open(host, 10250)), [false; 3], "a kubelet is open to the outside");
 }

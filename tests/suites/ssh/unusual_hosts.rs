@@ -42,7 +42,6 @@ fn unusual_hosts_are_installed_backed_up_and_released() {
             scenario("wrong node", &|world| wrong_node_at_the_gateway_changes_nothing(world, &hosts)),
             scenario("backup", &backup_is_created_and_verified).needs(&["wrong node"]),
             scenario("node ssh", &greetings_are_not_part_of_the_output),
-            setup("forward the API", &|_| forward_the_api(&hosts)),
             scenario("resolvers", &assert_pods_use_the_host_resolvers),
             scenario("firewall rules", &|_| hosts_have_kubernetes_rules(&hosts)),
             scenario("removed host", &|world| assert_removed_host_is_released(world, &hosts)),
@@ -63,6 +62,8 @@ fn install_on_unusual_hosts(world: &TestCluster, hosts: &ExistingHosts) {
         let forwarded = format!("address: {GATEWAY}, port: {port}, privateAddress: {address},");
         world.edit(&format!("address: {address},"), &forwarded);
     }
+    // The gateway must be able to reach the wrong node later.
+    world.edit("role: agent", "role: agent, openPorts: [7443/tcp]");
     world.apply_ok();
 }
 
@@ -83,11 +84,6 @@ fn greetings_are_not_part_of_the_output(world: &TestCluster) {
     for node in world.nodes() {
         assert_eq!(world.ssh(node, "word=quiet; echo $word"), "quiet\n");
     }
-}
-
-fn forward_the_api(hosts: &ExistingHosts) {
-    // `castrum kubectl` connects to the API directly.
-    forward(6443, hosts.address(1), 6443);
 }
 
 fn hosts_have_kubernetes_rules(hosts: &ExistingHosts) {

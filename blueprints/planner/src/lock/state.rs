@@ -29,6 +29,8 @@ pub struct ClusterState {
     rebuild: Option<PendingRebuild>,
     #[serde(skip_serializing_if = "Option::is_none")]
     backup_epoch: Option<u64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_api_open: bool,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     abandoned_sites: BTreeSet<SiteName>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -92,6 +94,8 @@ pub enum StateChange {
     EndRebuild,
     /// Records the epoch of a restored cluster, unless the current one is higher.
     RaiseBackupEpoch(u64),
+    /// Records the result of [`crate::firewall::is_api_open`].
+    SetApiOpen(bool),
     /// Records that the operator wants a node cordoned or drained.
     Cordon {
         node: NodeName,
@@ -170,6 +174,10 @@ impl ClusterState {
 
     pub fn rebuild(&self) -> Option<&PendingRebuild> {
         self.rebuild.as_ref()
+    }
+
+    pub(crate) fn is_api_open(&self) -> bool {
+        self.is_api_open
     }
 
     /// Grows with each restore of a component. Masters with a lower epoch than the backup bucket's cannot change it.
@@ -272,6 +280,7 @@ impl ClusterState {
                 self.rebuild.get_or_insert_default();
                 self.abandoned_sites.extend(abandoned);
             }
+            StateChange::SetApiOpen(is_open) => self.is_api_open = is_open,
             StateChange::EndRebuild => self.rebuild = None,
             StateChange::RaiseBackupEpoch(epoch) => {
                 if epoch > self.backup_epoch() {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use castrum_config::blueprint::Limits;
+use castrum_config::firewall::{PEERS_COMPONENT, Peers};
 use castrum_config::render::{
     ClusterContext, ComponentVersion, NodeContext, RenderError, Rendered, Renderer, Session,
 };
@@ -22,6 +23,7 @@ use crate::cluster::nodes::{NodeState, NodeStates};
 use crate::cluster::restores::RestoreProgress;
 use crate::desired::{Desired, DesiredNode};
 use crate::draft::Draft;
+use crate::firewall;
 use crate::infra::enrollment;
 use crate::lock::PendingRestore;
 use crate::observed::Observed;
@@ -48,6 +50,7 @@ pub(crate) struct RenderCache {
     cache_key: Option<CacheKey>,
     masters: Vec<Peer>,
     machines: Vec<MachineFacts>,
+    peers: Peers,
     member_lists: MemberLists,
     restores: RestoreProgress,
     /// The versions that components keep instead of their pinned ones.
@@ -121,6 +124,7 @@ impl RenderCache {
         &mut self,
         desired: &Desired,
         nodes: &[NodeContext<'_>],
+        peers: &Peers,
         restores: &RestoreProgress,
     ) {
         let masters = nodes.iter().filter(|node| node.role == Role::Master);
@@ -141,6 +145,10 @@ impl RenderCache {
         if self.machines != machines {
             self.machines = machines;
             stale.extend(desired.renderer.names().filter(|name| desired.renderer.needs_nodes(name)).cloned());
+        }
+        if self.peers != *peers {
+            self.peers.clone_from(peers);
+            stale.extend(desired.renderer.names().filter(|name| name.as_str() == PEERS_COMPONENT).cloned());
         }
         if self.member_lists != *desired.state.members() {
             // Render these components again, because their bootstrap config lists the members.
@@ -370,8 +378,9 @@ pub(crate) fn desired_manifests(
     let node_states = enrollment::plan(&mut Draft::new(desired, observed, observed.taken_at));
 
     let contexts = cache.listed_nodes(desired, &node_states);
-    cache.update_inputs(desired, &contexts, &RestoreProgress::default());
-    let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
+    let peers = firewall::peers(desired, observed);
+    cache.update_inputs(desired, &contexts, &peers, &RestoreProgress::default());
+    let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members()).with_peers(peers);
     let mut session = desired.renderer.session(&cluster);
 
     let mut manifests = BTreeMap::new();

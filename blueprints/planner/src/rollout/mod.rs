@@ -26,7 +26,7 @@ use crate::desired::Desired;
 use crate::draft::Draft;
 use crate::safety::preflight;
 use crate::safety::progress::ProgressAnalysis;
-use crate::{membership, restore};
+use crate::{firewall, membership, restore};
 use components::{await_health, enabled_components};
 use manifests::{NodeFields, RenderCache, RenderedNode, context};
 use publish::{has_stale_disruptive_manifest, publish, revoke_manifest};
@@ -51,9 +51,10 @@ pub(crate) fn plan<'a>(
 
     let Some(order) = UpgradeOrder::observe(draft, node_states) else { return Ok(()) };
     let readiness = ClusterReadiness::new(draft, node_states, uploads);
-    cache.update_inputs(desired, &contexts, &readiness.restores);
+    let peers = firewall::peers(desired, draft.observed);
+    cache.update_inputs(desired, &contexts, &peers, &readiness.restores);
     cache.hold_versions(order.held_versions());
-    let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members());
+    let cluster = ClusterContext::new(&contexts).with_member_lists(desired.state.members()).with_peers(peers);
     let mut session = desired.renderer.session(&cluster);
     let progress = ProgressAnalysis::new(draft, node_states, &readiness);
 

@@ -8,6 +8,7 @@ use castrum_model::names::{ResourceKind, Timestamp};
 use castrum_planner::change::{begin_decommissions, begin_rollout, forget_deleted_nodes};
 use castrum_planner::desired::Desired;
 use castrum_planner::event::Event;
+use castrum_planner::firewall::is_api_open;
 use castrum_planner::health::{ClusterHealth, Diagnosis, ObservedApi};
 use castrum_planner::lock::{ClusterRecord, ImageKey, StateChange, machine_configs};
 use castrum_planner::plan::{Action, Forecast, Progress, Step};
@@ -388,6 +389,8 @@ async fn start(
     refuse_forbidden(&changes)?;
     let approved = context.platform().changes(Some(&record), &preview.component_configs, deployed);
     refuse_unapproved_irreversible(&approved, &changes)?;
+    let is_open = is_api_open(&context.blueprint, &context.stack, &record.state);
+    record.state.apply(StateChange::SetApiOpen(is_open));
     begin_rollout(&mut record.state, configs, deployed);
     preview.machine_drift.record(&mut record.state, &preview.desired, &preview.observed);
     begin_decommissions(&mut record.state, &preview.desired, &preview.observed);

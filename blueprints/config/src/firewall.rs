@@ -1,0 +1,164 @@
+//! The template variables of the firewall on each node: the declared ports, and the sources that may reach them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use castrum_model::names::{Role, SiteName};
+use castrum_model::network::{AGENT_PORT, Port, PortRange, Protocol};
+use itertools::Itertools;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::blueprint::{Blueprint, Group, NodeKind, Site};
+use crate::open_port::PortSource;
+use crate::render::NodeContext;
+use crate::stack::{KubernetesStack, PortScope, Stack};
+
+/// The component that gets the variable `node.firewall`.
+pub const COMPONENT: &str = "firewall";
+/// The component that gets the variable `peers`.
+pub const PEERS_COMPONENT: &str = "firewall-peers";
+
+/// The machines of the cluster, as IPv4 ranges.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Peers {
+    pub cluster: Vec<String>,
+    pub masters: Vec<String>,
+    /// The machines that host a network of nodes, which are not restricted.
+    pub hypervisors: Vec<String>,
+}
+
+/// The exceptions that do not follow from the blueprint.
+#[derive(Debug, Clone, Default)]
+pub struct FirewallExceptions {
+    /// The sites whose provider has a firewall. Their nodes filter nothing.
+    pub guarded_sites: BTreeSet<SiteName>,
+    /// Whether any address may reach the Kubernetes API.
+    pub is_api_open: bool,
+}
+
+#[derive(Debug, Clone)]
+struct Rule {
+    ports: PortRange,
+    /// `None` if only the node itself may connect.
+    from: Option<PortSource>,
+}
+
+impl Rule {
+    fn tcp(number: u16, from: PortSource) -> Self {
+        Self { ports: Port { number, protocol: Protocol::Tcp }.into(), from: Some(from) }
+    }
+
+    fn value(&self) -> Value {
+        json!({
+            "protocol": self.ports.protocol.as_str(),
+            "numbers": self.ports.numbers(),
+            "from": self.from.as_ref().map(PortSource::as_str),
+            "range": matches!(self.from, Some(PortSource::Cidr(_))),
+        })
+    }
+}
+
+/// The parts of `node.firewall`. They are separate, because a departing node may differ from its group in role and site.
+#[derive(Debug, Clone)]
+pub(crate) struct Firewall {
+    kinds: BTreeMap<NodeKind, Vec<Rule>>,
+    groups: BTreeMap<String, Vec<Rule>>,
+    sites: BTreeMap<SiteName, Site>,
+    master_sites: BTreeSet<SiteName>,
+    pub(crate) exceptions: FirewallExceptions,
+}
+
+impl Firewall {
+    pub(crate) fn new(blueprint: &Blueprint, stack: &Stack) -> Self {
+        let masters = blueprint.groups.values().filter(|group| group.role == Role::Master);
+        Self {
+            kinds: NodeKind::all().into_iter().map(|kind| (kind, stack_rules(stack, kind))).collect(),
+            groups: blueprint
+                .groups
+                .iter()
+                .map(|(name, group)| (name.to_string(), group_rules(group)))
+                .collect(),
+            sites: blueprint.sites.clone(),
+            master_sites: masters.map(|group| group.site.clone()).collect(),
+            exceptions: FirewallExceptions::default(),
+        }
+    }
+
+    pub(crate) fn variables(&self, node: &NodeContext<'_>) -> Value {
+        if self.exceptions.guarded_sites.contains(node.site) {
+            return Value::Null;
+        }
+
+        let mut declared = self.kinds[&NodeKind::new(node.role, Some(node.ingress))].clone();
+        if self.exceptions.is_api_open && node.role == Role::Master {
+            declared.push(Rule::tcp(KubernetesStack::API_PORT, PortSource::Anywhere));
+        }
+        // Other programs may listen inside a range, so it is guarded only for the connections to workloads.
+        let (single, ranges): (Vec<&Rule>, Vec<&Rule>) =
+            declared.iter().partition(|rule| rule.ports.first == rule.ports.last);
+        let opened = self.groups.get(node.group).into_iter().flatten();
+        let host_ports: Value = single.into_iter().chain(opened.clone()).map(Rule::value).collect();
+        let workload_ports: Value = ranges.into_iter().chain(opened).map(Rule::value).collect();
+
+        let admin = self.sites.get(node.site).and_then(|site| admin_ranges(site.settings.get("admin")?));
+        let others = self.sites.iter().filter(|(name, _)| name.as_str() != node.site);
+        let with_masters = others.clone().filter(|(name, _)| self.master_sites.contains(*name));
+        json!({
+            "hostPorts": host_ports,
+            "workloadPorts": workload_ports,
+            "admin": admin.unwrap_or_default(),
+            "remoteNodes": others.flat_map(|(_, site)| &site.node_ranges).collect_vec(),
+            "remoteMasters": with_masters.flat_map(|(_, site)| &site.node_ranges).collect_vec(),
+        })
+    }
+}
+
+fn stack_rules(stack: &Stack, kind: NodeKind) -> Vec<Rule> {
+    let mut rules = vec![Rule::tcp(AGENT_PORT, PortSource::Cluster)];
+    if kind.role == Role::Master {
+        rules.push(Rule::tcp(AGENT_PORT, PortSource::Admin));
+    }
+
+    for component in stack.components.values().filter(|component| component.runs_on(kind)) {
+        for port in &component.ports {
+            let from = match port.from {
+                PortScope::Node => None,
+                PortScope::Masters => Some(PortSource::Masters),
+                PortScope::Cluster => Some(PortSource::Cluster),
+                PortScope::Outside if component.is_public_on(kind.role) => Some(PortSource::Anywhere),
+                PortScope::Outside => Some(PortSource::Admin),
+            };
+            rules.push(Rule { ports: port.range(), from });
+        }
+    }
+    rules
+}
+
+/// The group's `openPorts`, except for SSH, which is never restricted.
+fn group_rules(group: &Group) -> Vec<Rule> {
+    let ssh: BTreeSet<u16> = group.machines.iter().filter_map(|host| host.ssh()?.port).chain([22]).collect();
+    let opened = group.open_ports.iter().filter(|open| !ssh.contains(&open.port.number));
+    opened.map(|open| Rule { ports: open.port.into(), from: Some(open.from.clone()) }).collect()
+}
+
+/// The stack's ports that some other machines may reach, but not all.
+pub fn restricted_ports(stack: &Stack) -> BTreeSet<PortRange> {
+    let rules = NodeKind::all().into_iter().flat_map(|kind| stack_rules(stack, kind));
+    rules
+        .filter(|rule| !matches!(rule.from, None | Some(PortSource::Anywhere)))
+        .map(|rule| rule.ports)
+        .collect()
+}
+
+/// Each range of a site's `admin` setting, with its nftables family. `None` if the setting is malformed.
+pub(crate) fn admin_ranges(setting: &Value) -> Option<Vec<Value>> {
+    let parse = |range: &Value| {
+        let (address, prefix) = range.as_str()?.split_once('/')?;
+        let address: IpAddr = address.parse().ok()?;
+        let prefix: u8 = prefix.parse().ok()?;
+        let (family, bits) = if address.is_ipv4() { ("ip", 32) } else { ("ip6", 128) };
+        (prefix <= bits).then(|| json!({ "family": family, "range": format!("{address}/{prefix}") }))
+    };
+    setting.as_array()?.iter().map(parse).collect()
+}

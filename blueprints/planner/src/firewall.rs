@@ -1,0 +1,104 @@
+//! Decides which machines the firewalls on the nodes admit.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use castrum_config::blueprint::Blueprint;
+use castrum_config::firewall::{COMPONENT, Peers};
+use castrum_config::stack::{KubernetesComponent, Stack};
+use castrum_model::names::{ResourceKind, ResourcePath, Role};
+use castrum_model::network::Ipv4Net;
+
+use crate::cluster::members;
+use crate::desired::Desired;
+use crate::lock::{ClusterState, Pins};
+use crate::observed::Observed;
+
+/// Whether any address may reach the API. A cluster that ran without the firewall keeps that until its masters' site has `admin`.
+pub fn is_api_open(blueprint: &Blueprint, stack: &Stack, state: &ClusterState) -> bool {
+    let applied = state.applied_components();
+    let gains_firewall = applied.contains_key(KubernetesComponent::KubeApiserver.as_str())
+        && !applied.contains_key(COMPONENT)
+        && stack.components.contains_key(COMPONENT);
+
+    let mut masters = blueprint.groups.values().filter(|group| group.role == Role::Master);
+    let has_admin = masters.any(|group| blueprint.sites[&group.site].settings.contains_key("admin"));
+    (gains_firewall || state.is_api_open()) && !has_admin
+}
+
+/// The recorded node address of each SSH host.
+pub(crate) fn host_addresses(pins: &Pins) -> BTreeMap<ResourcePath, IpAddr> {
+    let mut addresses = BTreeMap::new();
+    for (name, site) in &pins.sites {
+        for (node, host) in &site.hosts {
+            let declared = host.ssh().and_then(|host| host.private_address);
+            let address = declared.or_else(|| site.node_addresses.get(node).copied());
+            addresses.extend(address.map(|address| (ResourcePath::machine(name, node), address)));
+        }
+    }
+    addresses
+}
+
+/// Every machine, from when it has an address until it is deleted. A host that the CLI cannot reach stays admitted.
+pub(crate) fn peers(desired: &Desired, observed: &Observed) -> Peers {
+    let address_of = |path: &ResourcePath| observed.machine(path)?.address;
+    let mut cluster: Vec<IpAddr> = observed.machine_paths().filter_map(address_of).collect();
+    let mut masters = Vec::new();
+    for (name, node) in desired.nodes.iter() {
+        let address =
+            address_of(&node.machine).or_else(|| desired.host_addresses.get(&node.machine).copied());
+        cluster.extend(address);
+        if node.role == Role::Master {
+            masters.extend(address.or_else(|| Some(members::find_member(desired, name)?.address)));
+        }
+    }
+    cluster.extend(&masters);
+
+    let networks = observed.resources.values().filter(|resource| resource.path.kind == ResourceKind::Network);
+    let hypervisors: Vec<IpAddr> =
+        networks.filter_map(|network| network.address.as_ref()?.parse().ok()).collect();
+    Peers { cluster: ranges(&cluster), masters: ranges(&masters), hypervisors: ranges(&hypervisors) }
+}
+
+fn ranges(addresses: &[IpAddr]) -> Vec<String> {
+    let hosts = addresses.iter().filter_map(|address| match *address {
+        IpAddr::V4(address) => Some(Ipv4Net::from(address)),
+        IpAddr::V6(_) => None,
+    });
+    Ipv4Net::aggregate(&hosts.collect()).iter().map(ToString::to_string).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use castrum_config::{check, document, stacks};
+    use castrum_model::names::ClusterId;
+
+    use super::*;
+    use crate::lock::{ClusterRecord, StateChange, component_configs};
+
+    #[test]
+    fn upgraded_cluster_keeps_its_api_open_until_it_has_admin() {
+        let document = document::read("sim.yaml", include_bytes!("../../examples/sim.yaml"));
+        let mut blueprint = check::check(&document).expect("a valid blueprint").blueprint;
+        let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
+        let ClusterRecord { pins, mut state, .. } =
+            ClusterRecord::new(ClusterId::from_bytes([0; 6]), blueprint.name.clone());
+        let rollout = |components| StateChange::BeginRollout { components, undeployed: BTreeSet::new() };
+        assert!(!is_api_open(&blueprint, &stack, &state), "a new cluster");
+
+        let current = component_configs(&stack, &blueprint.stack, &blueprint.groups, &pins);
+        let mut former = current.clone();
+        former.remove(COMPONENT);
+        state.apply(rollout(former));
+        state.apply(StateChange::SetApiOpen(is_api_open(&blueprint, &stack, &state)));
+        state.apply(rollout(current));
+        assert!(is_api_open(&blueprint, &stack, &state));
+
+        for site in blueprint.sites.values_mut() {
+            site.settings.insert("admin".to_owned(), serde_json::json!([]));
+        }
+        assert!(!is_api_open(&blueprint, &stack, &state));
+    }
+}
