@@ -69,7 +69,7 @@ fn groups(blueprint: &Blueprint, stack: &Stack) -> Value {
         let node_names: Vec<_> = group.machines.iter().filter_map(ListedHost::node_name).collect();
         json!({
             "role": group.role,
-        "nodeNames": node_names,
+            "nodeNames": node_names,
             "schedulable": group.is_schedulable(),
             "ingress": group.kind().ingress,
             "openPorts": open_ports,

@@ -44,8 +44,15 @@ pub async fn blueprint_for_hosts(
             .ok_or_else(|| {
                 Error::usage(format!("`{target}` is not a host")).hint("write `[USER@]HOST[:PORT]`")
             })?;
-        let machine =
-            ExistingMachine { address, port, user, private_address: None, key: None, host_key: None };
+        let machine = ExistingMachine {
+            address,
+            port,
+            user,
+            private_address: None,
+            key: None,
+            host_key: None,
+            node_name: None,
+        };
         let host = Box::pin(SurveyedHost::read(&options, machine, trusts)).await?;
 
         if let Some(index) = hosts.iter().position(|other| other.identity == host.identity) {
@@ -208,6 +215,7 @@ mod tests {
                 port: None,
                 key: None,
                 host_key: None,
+                node_name: None,
             },
             identity: number.to_string(),
             architecture: Architecture::Amd64,
