@@ -100,7 +100,7 @@ fn probe(urls: &str) -> Vec<Probe> {
 pub fn root_on_the_public_agent_gains_nothing(world: &TestCluster) {
     let master = world.address("masters-1");
     let agent = world.address("agents-1");
-    let [api, gateway, etcd, etcd_peer] = [6443, 6445, 2379, 2380].map(|port| SocketAddr::new(master, port));
+    let [api, gateway] = [6443, 6445].map(|port| SocketAddr::new(master, port));
 
     let secret = format!("/api/v1/namespaces/default/secrets/{SECRET}");
     let binding = json!({
@@ -148,19 +148,37 @@ pub fn root_on_the_public_agent_gains_nothing(world: &TestCluster) {
         }
 
         let requests = [
-            request(&credential, etcd, "/version", &[]),
-            request(&credential, etcd_peer, "/version", &[]),
             request(&credential, SocketAddr::new(agent, 10250), "/pods", &[]),
             request(&credential, api, &format!("/api/v1/nodes/{INTRUDER}"), &[]),
         ];
-        let [as_client, as_peer, kubelet, own_node] = curl_each_from(world, INTRUDER, requests);
-        for (server, response) in [(etcd, as_client), (etcd_peer, as_peer)] {
-            assert_eq!(response.status, 0, "{file} reaches etcd at {server}: {response:?}");
-        }
+        let [kubelet, own_node] = curl_each_from(world, INTRUDER, requests);
         assert!(matches!(kubelet.status, 0 | 401 | 403), "{file} opens another kubelet: {kubelet:?}");
         reached_api |= own_node.is_success();
     }
     assert!(reached_api && reached_gateway, "the credentials of the kubelet or the ingress were not found");
+}
+
+pub fn firewall_and_tls_each_protect_etcd(world: &TestCluster) {
+    let servers = [2379, 2380].map(|port| SocketAddr::new(world.address("masters-1"), port));
+    let ask = |node: &str, credential: &[String]| {
+        curl_each_from(world, node, servers.map(|server| request(credential, server, "/version", &[])))
+    };
+
+    let pem = world.exec("masters-1", "cd /opt/castrum/active/etcd/secrets && cat member.crt member.key");
+    world.write("member.pem", &pem);
+    let member = ["--cert", "member.pem"].map(str::to_owned);
+    for response in ask("masters-1", &member) {
+        assert!(response.is_success(), "etcd refuses its own certificate: {response:?}");
+    }
+    for response in ask(INTRUDER, &member) {
+        assert!(response.body.contains("Failed to connect"), "the firewall admits {INTRUDER}: {response:?}");
+    }
+
+    for (file, credential) in find_credentials(world) {
+        for response in ask("masters-1", &credential) {
+            assert_eq!(response.status, 0, "etcd accepts {file}: {response:?}");
+        }
+    }
 }
 
 /// The arguments of curl for one request.

@@ -38,6 +38,7 @@ const SCENARIOS: &[Scenario] = &[
     scenario("Secrets", &secret_is_encrypted_and_audited).needs(&["deploy StatefulSet"]),
     scenario("root on the public agent", &isolation::root_on_the_public_agent_gains_nothing)
         .needs(&["deploy StatefulSet", "Ingress with TLS"]),
+    scenario("etcd", &isolation::firewall_and_tls_each_protect_etcd),
     scenario("anonymous access", &isolation::only_health_and_ingress_answer_without_credentials)
         .needs(&["Ingress"]),
     scenario("CIS benchmark", &cis::published_results_are_true),
