@@ -2,6 +2,7 @@
 
 mod expired;
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -11,7 +12,7 @@ use crate::kubernetes::forgery::{
     assert_no_harm, declare_tenant, forged_secret, prepare_attack, tampered_secret, try_as_tenant,
     undecodable,
 };
-use crate::kubernetes::http::through_ingress;
+use crate::kubernetes::http::{curl_from, through_ingress};
 use crate::kubernetes::workloads::await_page;
 use crate::kubernetes::{apply, assert_printed, await_ready_nodes, second_apply_changes_nothing};
 use crate::volumes::assert_keeps_acknowledged_rows;
@@ -19,14 +20,22 @@ use crate::world::{
     APPLY_TIMEOUT, RunningProcess, Scenario, TestCluster, run_scenarios, scenario, setup, teardown,
 };
 
+const API_PORT: u16 = 6443;
+/// The ports of etcd, the node agent and the kubelet.
+const INTERNAL_PORTS: [u16; 4] = [2379, 2380, 7443, 10250];
+
 const SCENARIOS: &[Scenario] = &[
     setup("old version", &create_with_old_version),
     setup("old backups", &back_up_with_old_version),
     setup("attack", &forge_releases),
     scenario("plan", &plan_names_what_is_no_longer_trusted),
+    scenario("open ports", &plan_names_the_open_ports_that_it_closes),
     scenario("changed namespace", &plan_warns_of_a_release_that_would_stay_behind),
     setup("upgrade", &|world| assert_keeps_acknowledged_rows(world, || apply(world))),
     scenario("workloads", &workloads_answer),
+    scenario("new Ingress", &ingress_follows_new_rules),
+    scenario("closed ports", &only_the_api_stays_open),
+    scenario("kube-proxy", &kube_proxy_stays_on_iptables),
     scenario("second apply", &second_apply_changes_nothing),
     scenario("new backup", &|world| drop(only_backups(world))),
     scenario("retention", &retention_spares_the_old_backups),
@@ -136,6 +145,30 @@ fn plan_names_what_is_no_longer_trusted(world: &TestCluster) {
     assert_printed(&world.run_ok(&["plan"]), &expected);
 }
 
+fn plan_names_the_open_ports_that_it_closes(world: &TestCluster) {
+    let plan = world.run_ok(&["plan"]);
+    assert_printed(&plan, &["closes 2379/tcp", "stays open to everyone until"]);
+
+    for port in INTERNAL_PORTS {
+        assert!(neighbour_connects(world, port), "the old version closes port {port}");
+        assert_printed(&plan, &[&format!("{port}/tcp")]);
+    }
+}
+
+/// Connects to a master from an address of no node. The firewall would admit this machine, which hosts the network.
+fn neighbour_connects(world: &TestCluster, port: u16) -> bool {
+    let IpAddr::V4(master) = world.address("masters-1") else { panic!("nodes have IPv4 addresses") };
+    let neighbour = Ipv4Addr::from_bits(master.to_bits() + 100);
+    let script = format!(
+        "ip address add {neighbour}/32 dev lo
+        python3 -c 'import socket; s = socket.socket(); s.bind((\"{neighbour}\", 0)); print(s.connect_ex((\"{master}\", {port})))'
+        ip address delete {neighbour}/32 dev lo"
+    );
+
+    let errno: i32 = world.exec("public-1", &script).trim().parse().expect("an error number");
+    errno == 0
+}
+
 fn plan_warns_of_a_release_that_would_stay_behind(world: &TestCluster) {
     world.set("software.site.namespace", json!("victim"));
     let plan = world.start(&["plan"]).wait(APPLY_TIMEOUT);
@@ -150,6 +183,25 @@ fn workloads_answer(world: &TestCluster) {
 
     await_page(Some("hello"), || through_ingress(world, "web.test", "/"));
     await_page(None, || through_ingress(world, "private.test", "/"));
+}
+
+/// Traefik would keep serving its old rules if it had lost the gateway, whose local port changes in the upgrade.
+fn ingress_follows_new_rules(world: &TestCluster) {
+    world.kubectl_line("create -n tenant ingress later --rule=later.test/*=web:http");
+    await_page(Some("hello"), || through_ingress(world, "later.test", "/"));
+}
+
+fn only_the_api_stays_open(world: &TestCluster) {
+    assert!(neighbour_connects(world, API_PORT), "the upgrade has closed the API");
+    for port in INTERNAL_PORTS {
+        assert!(!neighbour_connects(world, port), "port {port} is still open");
+    }
+}
+
+fn kube_proxy_stays_on_iptables(world: &TestCluster) {
+    for node in world.nodes() {
+        assert_eq!(curl_from(world, node, &["http://127.0.0.1:10249/proxyMode"]).body, "iptables", "{node}");
+    }
 }
 
 /// The names of the backups of etcd and of the database. Each must have exactly one, apart from any from before a change.
