@@ -90,7 +90,17 @@ fn hosts_have_kubernetes_rules(hosts: &ExistingHosts) {
     for number in 1..=3 {
         hosts.save_iptables_binary(number);
         assert!(hosts.firewall_rules(number).iter().any(|rule| rule.contains("KUBE-")), "rack-{number}");
+
+        let tables = nft_tables(hosts, number);
+        assert!(
+            tables.contains("castrum-firewall") && tables.contains("kube-proxy"),
+            "rack-{number}: {tables}"
+        );
     }
+}
+
+fn nft_tables(hosts: &ExistingHosts, number: usize) -> String {
+    hosts.exec_in_network(number, "nft list tables").expect("nft lists the tables")
 }
 
 fn destroy_removes_all_rules(world: &TestCluster, hosts: &ExistingHosts) {
@@ -99,6 +109,9 @@ fn destroy_removes_all_rules(world: &TestCluster, hosts: &ExistingHosts) {
         let rules = hosts.firewall_rules(number);
         let is_open = rules.iter().all(|rule| !rule.starts_with("-A") && !rule.contains("DROP"));
         assert!(is_open, "rack-{number}: {rules:#?}");
+
+        let tables = nft_tables(hosts, number);
+        assert!(!tables.contains("castrum") && !tables.contains("kube"), "rack-{number}: {tables}");
     }
 }
 
