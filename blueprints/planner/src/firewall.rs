@@ -9,7 +9,6 @@ use castrum_config::stack::{KubernetesComponent, Stack};
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
 use castrum_model::network::Ipv4Net;
 
-use crate::cluster::members;
 use crate::desired::Desired;
 use crate::lock::{ClusterState, Pins};
 use crate::observed::Observed;
@@ -40,16 +39,19 @@ pub(crate) fn host_addresses(pins: &Pins) -> BTreeMap<ResourcePath, IpAddr> {
 }
 
 /// Every machine, from when it has an address until it is deleted. A host that the CLI cannot reach stays admitted.
-pub(crate) fn peers(desired: &Desired, observed: &Observed) -> Peers {
+pub fn peers(desired: &Desired, observed: &Observed) -> Peers {
     let address_of = |path: &ResourcePath| observed.machine(path)?.address;
     let mut cluster: Vec<IpAddr> = observed.machine_paths().filter_map(address_of).collect();
-    let mut masters = Vec::new();
-    for (name, node) in desired.nodes.iter() {
+
+    // A master that is no longer declared votes until it is removed as a member.
+    let members = desired.state.members().values().flat_map(|list| list.members.values());
+    let mut masters: Vec<IpAddr> = members.map(|member| member.address).collect();
+    for node in desired.nodes.values() {
         let address =
             address_of(&node.machine).or_else(|| desired.host_addresses.get(&node.machine).copied());
         cluster.extend(address);
         if node.role == Role::Master {
-            masters.extend(address.or_else(|| Some(members::find_member(desired, name)?.address)));
+            masters.extend(address);
         }
     }
     cluster.extend(&masters);

@@ -7,6 +7,7 @@ use castrum_model::membership::{MemberChange, PendingMemberChange};
 use castrum_model::names::{ComponentName, Role, Timestamp};
 use castrum_model::resource::{ExistingMachine, ResourceSpec};
 use castrum_model::status::Phase;
+use castrum_planner::firewall::peers;
 use castrum_planner::forecast::forecast;
 use castrum_planner::membership::{MasterChangeError, masters_to_pin};
 use castrum_planner::plan::{Action, FailureArea, Progress};
@@ -35,6 +36,18 @@ fn config_change_of_masters_waits_until_failing_undeclared_members_are_removed()
         "changing a master would leave only 2 of 5 members serving: {steps:?}"
     );
     assert_eq!(fixture.waits_for("change of masters-1"), "masters-4 to be removed as a member first");
+}
+
+#[test]
+fn firewall_admits_undeclared_masters_while_they_are_members() {
+    let three = PlanFixture::converged(&with_masters(3));
+    let all = peers(&three.desired, &three.observed).masters;
+
+    let mut one = with_masters(1);
+    assert_ne!(peers(&one.desired(), &three.observed).masters, all);
+
+    one.record.state.copy_membership(&three.desired.state);
+    assert_eq!(peers(&one.desired(), &three.observed).masters, all);
 }
 
 #[test]
