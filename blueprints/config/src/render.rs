@@ -1111,6 +1111,7 @@ mod tests {
             "tcp dport 6443 jump from_admin",
             "tcp dport 2379 jump from_masters",
             "tcp dport 7443 goto refuse",
+            "oifname \"docker0\" drop",
             "proto-dst 30000-32767 goto refuse",
         ] {
             assert!(chains.contains(rule), "{rule} is not in {chains}");
