@@ -85,6 +85,30 @@ impl Firewall {
         }
     }
 
+    pub(crate) fn summary(&self) -> Option<String> {
+        if self.sites.keys().all(|site| self.exceptions.guarded_sites.contains(site)) {
+            return None;
+        }
+
+        let restricted = self
+            .kinds
+            .values()
+            .flatten()
+            .filter(|rule| !matches!(rule.from, None | Some(PortSource::Anywhere)));
+        let mut ports: BTreeSet<PortRange> = restricted.map(|rule| rule.ports).collect();
+        let mut api = "";
+        if self.exceptions.is_api_open {
+            ports.retain(|range| range.first != KubernetesStack::API_PORT);
+            api = "; the API stays open to everyone until you set `admin`";
+        }
+
+        Some(format!(
+            "the nodes' firewall closes {} to other machines, and stops routing for them; a group's `openPorts` opens \
+             node ports, and a site's `settings.admin` opens the API and the admin router{api}",
+            ports.iter().join(", ")
+        ))
+    }
+
     pub(crate) fn variables(&self, node: &NodeContext<'_>) -> Value {
         if self.exceptions.guarded_sites.contains(node.site) {
             return Value::Null;
@@ -140,15 +164,6 @@ fn group_rules(group: &Group) -> Vec<Rule> {
     let ssh: BTreeSet<u16> = group.machines.iter().filter_map(|host| host.ssh()?.port).chain([22]).collect();
     let opened = group.open_ports.iter().filter(|open| !ssh.contains(&open.port.number));
     opened.map(|open| Rule { ports: open.port.into(), from: Some(open.from.clone()) }).collect()
-}
-
-/// The stack's ports that some other machines may reach, but not all.
-pub fn restricted_ports(stack: &Stack) -> BTreeSet<PortRange> {
-    let rules = NodeKind::all().into_iter().flat_map(|kind| stack_rules(stack, kind));
-    rules
-        .filter(|rule| !matches!(rule.from, None | Some(PortSource::Anywhere)))
-        .map(|rule| rule.ports)
-        .collect()
 }
 
 /// Each range of a site's `admin` setting, with its nftables family. `None` if the setting is malformed.

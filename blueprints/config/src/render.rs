@@ -307,6 +307,11 @@ impl Renderer {
         self
     }
 
+    /// One line on what the firewall component closes. `None` if the providers of all sites have their own firewall.
+    pub fn firewall_summary(&self) -> Option<String> {
+        self.firewall.summary()
+    }
+
     /// The components that must be healthy before `name` is started.
     pub fn requires(&self, name: &ComponentName) -> &BTreeSet<ComponentName> {
         &self.components[name].component.requires
@@ -1103,6 +1108,9 @@ mod tests {
         let nodes = [NodeContext { role: Role::Master, ingress: true, ..agent(&name, &labels) }];
         let cluster = ClusterContext::new(&nodes);
         let component = renderer.session(&cluster).render(&"firewall".parse().unwrap(), &nodes[0]).unwrap();
+
+        let summary = renderer.firewall_summary().unwrap();
+        assert!(summary.contains("2379/tcp") && !summary.contains(" 443/tcp"), "{summary}");
 
         let chains = &component.manifest().live_config["chains.nft"];
         for rule in [

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use castrum_config::firewall;
 use castrum_config::stack::{ChangeClass, Component, NEW_BINARY_REASON, Reversibility, Stack, Variables};
 use castrum_model::names::{ComponentName, Role};
 use castrum_model::settings::plain_text;
@@ -29,15 +28,7 @@ pub(super) struct ComponentComparison<'a> {
 }
 
 /// The difference for a component that is new in a running cluster.
-pub(super) fn addition(name: &ComponentName, stack: &Stack) -> Difference {
-    if stack.kubernetes && name.as_str() == firewall::COMPONENT {
-        let reason = format!(
-            "outside clouds, it closes {} to machines other than nodes and `admin`, and enforces the sources of `openPorts`; \
-             the API (6443/tcp) stays open to everyone until the masters' site has `settings.admin`",
-            firewall::restricted_ports(stack).iter().join(", ")
-        );
-        return Difference::new(Attribute::Added, ChangeClass::Live, reason);
-    }
+pub(super) fn addition() -> Difference {
     Difference::new(Attribute::Added, ChangeClass::Live, "it starts once its dependencies are healthy")
 }
 

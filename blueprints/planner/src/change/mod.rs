@@ -150,7 +150,7 @@ pub fn changes(
         }
 
         let differences = match stack.components.get(name).zip(desired.get(name)) {
-            Some(_) if is_added => vec![differences::addition(name, stack)],
+            Some(_) if is_added => vec![differences::addition()],
             Some((component, desired)) => {
                 let comparison = ComponentComparison { name, component, stack, applied, desired };
                 comparison.compare_all(previous, deployment)

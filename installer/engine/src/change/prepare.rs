@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use castrum_config::firewall;
 use castrum_model::names::SiteName;
 use castrum_planner::change::update_replacement_marks;
 use castrum_planner::desired::Desired;
@@ -93,6 +94,7 @@ pub(crate) async fn prepare<'a>(
     notifier.note(&context.platform().release_mismatch_notes(record.as_ref()));
     if intent.goal.requires_health() {
         note_new_terms(context, notifier, &preview);
+        note_new_firewall(context, notifier, &preview.desired);
     }
     if may_refuse_more(&report) && context.has_kubernetes_api() && preview.may_have_api() {
         for refusal in find_refusals(context, &preview).await {
@@ -116,6 +118,15 @@ fn note_new_terms(context: &Context, notifier: &dyn Notifier, preview: &Preview)
 
     if !servers.any(|server| *server == https.server) {
         notifier.note(&format!("note: with `https`, {} accepts {}\n", https.email, https.terms()));
+    }
+}
+
+/// Names the closed ports until an `apply` has added the firewall.
+fn note_new_firewall(context: &Context, notifier: &dyn Notifier, desired: &Desired) {
+    let is_enabled = context.stack.kubernetes && context.stack.components.contains_key(firewall::COMPONENT);
+    let is_new = is_enabled && !desired.state.applied_components().contains_key(firewall::COMPONENT);
+    if is_new && let Some(summary) = desired.renderer.firewall_summary() {
+        notifier.note(&format!("note: {summary}\n"));
     }
 }
 
