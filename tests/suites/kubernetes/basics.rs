@@ -107,7 +107,7 @@ fn load_balancer_answers_at_the_public_agent(world: &TestCluster) {
         ("second", 8080, "port 8080/tcp belongs to the Service default/web"),
         ("ssh", 22, "port 22/tcp belongs to the platform"),
         ("taken", 2222, "listens on port 2222/tcp"),
-        ("closed", 8081, "do not allow port 8081/tcp"),
+        ("closed", 8081, "port 8081/tcp is not in"),
     ];
     for (name, port, event) in cases {
         expose(world, name, port);

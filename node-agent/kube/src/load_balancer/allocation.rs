@@ -72,7 +72,7 @@ fn allocate(service: &Service, owners: &BTreeMap<Port, &Service>, settings: &Set
             allocation.ports.push(port);
             if !settings.open_ports.contains(&port.to_string()) {
                 let note = format!(
-                    "Castrum's firewall rules do not allow port {port}: add it to the ingress nodes' `openPorts`"
+                    "port {port} is not in the ingress nodes' `openPorts`: a cloud blocks it, and elsewhere everyone can connect"
                 );
                 warn("PortNotOpen", note);
             }

@@ -8,15 +8,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4, TcpListener, UdpSocket};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
+use futures_util::TryStreamExt as _;
 use ipnet::Ipv4Net;
+use itertools::Itertools as _;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::{Api, ResourceExt as _};
 use nftables::expr::{Expression, Fib, FibFlag, FibResult, NamedExpression};
 use nftables::types::{NfChainType, NfFamily, NfHook};
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 
 use super::{CONTROLLER, Port, flows, granted_ports, own_service};
 use crate::api::{self, Protocol};
@@ -47,6 +50,11 @@ pub struct Args {
     service_cidr: Ipv4Net,
 }
 
+struct Listener {
+    address: Ipv4Addr,
+    port: Port,
+}
+
 struct Forward {
     port: Port,
     target: SocketAddrV4,
@@ -73,7 +81,8 @@ impl Forward {
     }
 }
 
-fn desired(forwards: &[Forward], service_cidr: Ipv4Net) -> Ruleset {
+/// `taken` has the addresses and ports of other programs, which keep their traffic.
+fn desired(forwards: &[Forward], taken: &[Listener], service_cidr: Ipv4Net) -> Ruleset {
     let mut table = Ruleset::new(NfFamily::IP, "castrum-load-balancer");
     table.chain("services");
     for (name, hook) in [("prerouting", NfHook::Prerouting), ("output", NfHook::Output)] {
@@ -89,6 +98,11 @@ fn desired(forwards: &[Forward], service_cidr: Ipv4Net) -> Ruleset {
         "services",
         [is(destination(), any_of([LOOPBACK, LINK_LOCAL, service_cidr].map(prefix))), ACCEPT],
     );
+    for Listener { address, port } in taken {
+        let has_port = is(field(port.protocol.name(), "dport"), number(port.number));
+        table.rule("services", [has_port, is(destination(), text(address)), ACCEPT]);
+    }
+
     for Forward { port, target, clients } in forwards {
         let has_port = is(field(port.protocol.name(), "dport"), number(port.number));
         let is_client = is(source(), any_of(clients.iter().copied().map(prefix)));
@@ -107,6 +121,19 @@ fn is_taken(address: Ipv4Addr, port: Port) -> bool {
         Protocol::Tcp | Protocol::Sctp => TcpListener::bind((address, port.number)).err(),
     };
     error.is_some_and(|error| error.kind() == ErrorKind::AddrInUse)
+}
+
+/// The programs that have `port` at one of the node's `addresses`, such as the resolver of libvirt or of a VPN.
+fn listeners(addresses: &[AddressMessage], port: Port) -> impl Iterator<Item = Listener> {
+    let attributes = addresses.iter().flat_map(|message| &message.attributes);
+    let addresses = attributes.filter_map(|attribute| match attribute {
+        AddressAttribute::Local(IpAddr::V4(address)) => Some(*address),
+        _ => None,
+    });
+    addresses
+        .unique()
+        .filter(move |address| is_taken(*address, port))
+        .map(move |address| Listener { address, port })
 }
 
 /// The endpoints in one slice of a Service.
@@ -183,9 +210,13 @@ pub async fn run(args: Args) -> Result<()> {
     let services = controller.watch(Api::all(client), "", own_service);
     let mut table = Table::new(controller.trigger());
     let mut udp_ports = Vec::new();
+    let (connection, netlink, _) = rtnetlink::new_connection().context("failed to open a netlink socket")?;
+    tokio::spawn(connection);
 
     let reconcile = async || {
         let slices = slices.list()?;
+        let own_addresses: Vec<_> = netlink.address().get().execute().try_collect().await?;
+        let mut taken = Vec::new();
         let mut forwards = Vec::new();
         let mut udp_endpoints = BTreeMap::new();
         for service in services.list()? {
@@ -207,6 +238,7 @@ pub async fn run(args: Args) -> Result<()> {
                         events.send(&*service, "ClientAddressHidden", note).await;
                     }
 
+                    taken.extend(listeners(&own_addresses, port));
                     forwards.extend(Forward::new(&service, port, target.unwrap_or_default()));
                     if port.protocol == Protocol::Udp {
                         let addresses = slices.iter().flat_map(|slice| &slice.addresses).copied();
@@ -215,7 +247,7 @@ pub async fn run(args: Args) -> Result<()> {
                 }
             }
         }
-        table.ensure(desired(&forwards, args.service_cidr)).await?;
+        table.ensure(desired(&forwards, &taken, args.service_cidr)).await?;
 
         // A port that was just closed has no endpoints.
         for port in std::mem::replace(&mut udp_ports, udp_endpoints.keys().copied().collect()) {
@@ -233,6 +265,18 @@ pub async fn run(args: Args) -> Result<()> {
 mod tests {
     use super::*;
     use crate::api::from_yaml;
+
+    #[test]
+    fn program_at_another_address_keeps_its_port() {
+        let [free, bound] = [2, 3].map(|host| Ipv4Addr::new(127, 0, 0, host));
+        let program = TcpListener::bind((bound, 0)).unwrap();
+        let port = Port { number: program.local_addr().unwrap().port(), protocol: Protocol::Tcp };
+        let mut message = AddressMessage::default();
+        message.attributes.extend([free, bound].map(|address| AddressAttribute::Local(address.into())));
+
+        let found: Vec<_> = listeners(&[message], port).map(|listener| listener.address).collect();
+        assert_eq!(found, [bound]);
+    }
 
     #[test]
     fn local_service_uses_its_node_port_only_next_to_a_ready_pod() {
