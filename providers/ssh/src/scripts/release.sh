@@ -137,7 +137,7 @@ remove_rules() {
             $1 == "COMMIT" { print deleted "COMMIT" }
         ' | netfilter xtables-nft-multi "$family-restore" --noflush
     done
-    netfilter nft list tables | grep -E ' (castrum|castrum-firewall|castrum-hand-over|castrum-policy|castrum-load-balancer|kube-proxy)$' | sed 's/^/delete /' | netfilter nft -f -
+    netfilter nft list tables | grep -E ' (castrum|castrum-firewall|castrum-.*hand-over|castrum-policy|castrum-load-balancer|kube-proxy)$' | sed 's/^/delete /' | netfilter nft -f -
 }
 
 remove_pods() {
