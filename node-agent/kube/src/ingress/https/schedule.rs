@@ -81,6 +81,7 @@ pub(super) struct Ledger {
     server: String,
     /// The digest of the settings.
     settings: String,
+    last_order_at: Timestamp,
     attempts: BTreeMap<String, Attempt>,
     /// When each budget will have all its tokens again.
     full_at: BTreeMap<String, Timestamp>,
@@ -117,7 +118,9 @@ impl Host {
 impl Ledger {
     /// Drops old entries. Other settings may solve any failure, and another CA has its own limits.
     pub fn prune(&mut self, server: &str, settings: String, now: Timestamp) {
-        if self.server != server {
+        // Times from a clock that was a year ahead would block all orders for that year.
+        let was_clock_ahead = self.last_order_at > now + SignedDuration::from_hours(1);
+        if self.server != server || was_clock_ahead {
             *self = Self { server: server.to_owned(), ..Self::default() };
         }
         if self.settings != settings {
@@ -167,6 +170,7 @@ impl Ledger {
 
     /// Counts the order as a failure in advance, so that a crash cannot repeat it for free.
     pub fn begin(&mut self, host: &Host, addresses: Option<u64>, now: Timestamp) {
+        self.last_order_at = now;
         self.spend(Budget::for_orders(host), now);
 
         let attempt = self.attempts.entry(host.name.clone()).or_default();
@@ -292,6 +296,17 @@ mod tests {
             assert!(Ledger::default().next_order(&hosts, at(due - 1)).is_none());
             assert!(Ledger::default().next_order(&hosts, at(due)).is_some());
         }
+    }
+
+    #[test]
+    fn order_under_a_wrong_clock_blocks_no_later_renewal() {
+        let hosts = [Host { issued: Some(at(0)..at(90 * DAY)), ..host("shop", 0) }];
+        let mut ledger = Ledger::default();
+        ledger.prune(SERVER, String::new(), at(0));
+        ledger.begin(&hosts[0], None, at(365 * DAY));
+
+        ledger.prune(SERVER, String::new(), at(60 * DAY));
+        assert!(ledger.next_order(&hosts, at(60 * DAY)).is_some());
     }
 
     #[test]
