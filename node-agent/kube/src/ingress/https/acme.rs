@@ -3,13 +3,13 @@
 use std::pin::Pin;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use castrum_model::names::Digest;
 use http_body_util::BodyExt as _;
 use instant_acme::{
     Account, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType, Error, HttpClient, Identifier,
-    NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    NewAccount, NewOrder, Order, OrderStatus, Problem, RetryPolicy,
 };
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
@@ -24,7 +24,6 @@ use super::{CHALLENGE_PATH, Challenge, SERVER_ANNOTATION, Settings};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.3).timeout(Duration::from_secs(90));
 const ACCOUNT_KEY: &str = "account.json";
-const UNKNOWN_ACCOUNT: &str = "urn:ietf:params:acme:error:accountDoesNotExist";
 
 /// Unlike the crate's own client, it follows the proxy variables, and keeps the `Retry-After` of a refusal.
 #[derive(Clone)]
@@ -43,6 +42,9 @@ impl Transport {
         if !response.status().is_success() {
             self.retry_after.send_replace(retry_after(response.headers()));
         }
+
+        // The crate would report the CA's maintenance page as a malformed directory.
+        ensure!(response.status() != http::StatusCode::SERVICE_UNAVAILABLE, "the CA is down or busy");
         Ok(http::Response::<reqwest::Body>::from(response).into())
     }
 }
@@ -63,6 +65,17 @@ fn retry_after(headers: &http::HeaderMap) -> Option<Timestamp> {
     match text.parse() {
         Ok(seconds) => Timestamp::now().checked_add(Duration::from_secs(seconds)).ok(),
         Err(_) => DateTimeParser::new().parse_timestamp(text).ok(),
+    }
+}
+
+/// The text is that of Let's Encrypt. A CA may also refuse a host as `unauthorized`, with which a tenant must
+/// not be able to discard the account.
+fn is_account_lost(problem: &Problem) -> bool {
+    let is_deactivated = problem.detail.as_ref().is_some_and(|text| text.contains(r#"status "deactivated""#));
+    match problem.r#type.as_deref() {
+        Some("urn:ietf:params:acme:error:accountDoesNotExist") => true,
+        Some("urn:ietf:params:acme:error:unauthorized") => is_deactivated,
+        _ => false,
     }
 }
 
@@ -117,7 +130,7 @@ impl Session<'_> {
             account.context("the masters cannot use the CA (check the blueprint's https section)")?;
 
         let order = account.new_order(&NewOrder::new(&[Identifier::Dns(host.to_owned())])).await;
-        if matches!(&order, Err(Error::Api(problem)) if problem.r#type.as_deref() == Some(UNKNOWN_ACCOUNT)) {
+        if matches!(&order, Err(Error::Api(problem)) if is_account_lost(problem)) {
             self.secrets.delete(&name, &DeleteParams::default()).await?;
         }
         order.context("the CA did not accept the order")
@@ -141,8 +154,9 @@ impl Session<'_> {
         }
 
         let validated = Box::pin(wait_for_validation(&mut order)).await;
-        validated
-            .context("the CA could not validate it (its DNS records must lead to port 80 of the ingress)")?;
+        validated.context(
+            "the CA could not validate it (its A and AAAA records must lead to port 80 of the ingress)",
+        )?;
 
         let key = order.finalize().await?;
         let chain = order.poll_certificate(&POLLING).await?;
@@ -161,4 +175,20 @@ async fn wait_for_validation(order: &mut Order) -> Result<()> {
     let challenges = &authorization.refresh().await?.challenges;
     let problem = challenges.iter().find_map(|challenge| challenge.error.clone());
     bail!(problem.context("the order is invalid")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::from_yaml;
+
+    #[test]
+    fn deactivated_account_is_replaced_but_not_for_a_refused_host() {
+        let is_lost = |detail: &str| {
+            let problem = format!("{{type: 'urn:ietf:params:acme:error:unauthorized', detail: '{detail}'}}");
+            is_account_lost(&from_yaml(&problem))
+        };
+        assert!(is_lost(r#"Account is not valid, has status "deactivated""#));
+        assert!(!is_lost(r#"Account may not order "deactivated.example.org""#));
+    }
 }
