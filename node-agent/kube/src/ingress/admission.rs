@@ -140,7 +140,7 @@ impl Hosts {
                 close(ALL_PATHS.to_owned(), PRIORITIES - 1);
             } else {
                 close(AMBIGUOUS_PATHS.to_owned(), PRIORITIES - 1);
-                paths(rule).for_each(|path| close(syntax.pattern(path), rank(requested, path) + 1));
+                paths(rule).for_each(|path| close(syntax.pattern(path), rank(requested, path) + 2));
             }
         }
         closed
@@ -238,11 +238,12 @@ fn requested_priority(ingress: &Ingress) -> Option<i64> {
 }
 
 /// The order among the paths of one host. As Kubernetes specifies, the longest wins, and then the exact one.
-/// Ranks are even, which leaves room for a closed route to win over an open one with the same path.
+/// Each rank leaves room for the path's redirect, and above that for a closed route with the same path. A redirect passes
+/// a request to the backend if a trusted proxy has received it over HTTPS.
 fn rank(requested: Option<i64>, path: &HTTPIngressPath) -> i64 {
     let length = path.path.as_ref().map_or(0, |path| path.trim_end_matches('/').len());
     let specificity = 2 * (length + 1) + usize::from(path.path_type == "Exact");
-    2 * requested.unwrap_or(i64::try_from(specificity).unwrap_or(PRIORITIES)).clamp(1, PRIORITIES / 2 - 1)
+    3 * requested.unwrap_or(i64::try_from(specificity).unwrap_or(PRIORITIES)).clamp(1, PRIORITIES / 3 - 1)
 }
 
 /// Traefik prefers the longest expression, so a wildcard or a long path would win over an exact host. A priority applies

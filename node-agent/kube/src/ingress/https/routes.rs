@@ -286,6 +286,23 @@ mod tests {
     }
 
     #[test]
+    fn redirect_ranks_below_the_closed_route_for_its_path() {
+        let hosts = Hosts::assign(Owners::new(), &[], Vec::new());
+        let reviews = ["", "nginx.ingress.kubernetes.io/auth-type: basic"].map(|annotation| {
+            let ingress = from_yaml(&format!(
+                "metadata: {{name: web, namespace: shop, annotations: {{{annotation}}}}}\n\
+                 spec: {{rules: [{{host: a.test, http: {{paths: [{{path: /, pathType: Prefix, backend: {{}}}}]}}}}]}}"
+            ));
+            hosts.review(Arc::new(ingress), &ServiceRules::new())
+        });
+
+        let open = Route { admitted: &reviews[0].admitted[0], source: &reviews[0].ingress };
+        let priority = |route: &Ingress| route.annotations()[PRIORITY_ANNOTATION].parse::<i64>().unwrap();
+        let closed = hosts.closed_routes(&reviews).iter().map(priority).min().unwrap();
+        assert!(priority(&open.redirect().unwrap()) < closed);
+    }
+
+    #[test]
     fn challenge_gets_a_route_with_a_backend() {
         let mut additions = Additions::default();
         additions.route_challenge(&from_yaml("{host: a.test, path: /a, answer: b}"), &config()).unwrap();
