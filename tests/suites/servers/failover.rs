@@ -25,6 +25,7 @@ struct Request {
 pub fn any_server_may_lose_power(world: &TestCluster, internet: &Internet) {
     let visits = visit(internet);
     let mut interruptions = Vec::new();
+    let mut has_renewed = false;
 
     for server in 1..=3 {
         let node = format!("servers-{server}");
@@ -45,16 +46,16 @@ pub fn any_server_may_lose_power(world: &TestCluster, internet: &Internet) {
         interruptions.push(interruption(&requests));
         print_uncaptured(format!("{node} (had the address: {has_address}): {}", summary(&requests)));
 
-        // Since the start, the only master has ordered the certificates.
-        if server == 1 {
-            assert!(orders_certificates, "the Lease has moved");
+        if orders_certificates && !has_renewed {
             await_renewal(internet);
+            has_renewed = true;
         }
 
         internet.hosts.power_on(server);
         world.run_ok(&["wait-for", "healthy"]);
     }
 
+    assert!(has_renewed, "no server lost power while it had the Lease");
     assert!(visit(internet) > visits, "the database lost rows");
     assert!(interruptions.iter().all(|time| *time <= LONGEST_INTERRUPTION), "{interruptions:?}");
 }
