@@ -105,15 +105,15 @@ fn text(value: &Value) -> String {
 }
 
 /// A cluster whose etcd never started. The cause is already removed from the blueprint.
-fn failed_first_apply(masters: u32) -> Project {
+fn failed_first_apply(masters: u32, disks: &Value) -> Project {
     let project = Project(tempfile::tempdir().expect("a directory"));
-    let settings = json!({ "components": { "etcd": { "breaksWith": ["no-such-flag"] } } });
+    let settings = json!({ "cloud": true, "components": { "etcd": { "breaksWith": ["no-such-flag"] } } });
     project.edit(|blueprint| {
         *blueprint = json!({
             "apiVersion": "castrum/v1",
             "name": "small",
             "sites": { "here": { "provider": "sim", "settings": settings } },
-            "groups": { "masters": { "role": "master", "count": masters, "schedulable": true } },
+            "groups": { "masters": { "role": "master", "count": masters, "schedulable": true, "disks": disks } },
             "stack": { "settings": { "etcd": { "extraArgs": { "no-such-flag": true } } } },
         });
     });
@@ -129,7 +129,7 @@ fn change_service_range(blueprint: &mut Value) {
 #[test]
 fn failed_first_apply_starts_over_with_other_masters() {
     for (masters, group) in [(3, "masters"), (1, "servers")] {
-        let project = failed_first_apply(masters);
+        let project = failed_first_apply(masters, &json!([]));
         project.edit(|blueprint| {
             blueprint["groups"] = json!({ group: { "role": "master", "schedulable": true } });
         });
@@ -149,7 +149,7 @@ fn failed_first_apply_starts_over_with_other_masters() {
 
 #[test]
 fn finished_cluster_never_starts_over_even_with_the_state_of_its_failed_first_apply() {
-    let project = failed_first_apply(1);
+    let project = failed_first_apply(1, &json!([]));
     let unfinished = project.read(STATE);
     assert!(!project.run("apply --yes", 0)[1].contains("starts over"));
 
@@ -159,6 +159,18 @@ fn finished_cluster_never_starts_over_even_with_the_state_of_its_failed_first_ap
     project.run("apply --yes", STALE);
     fs::remove_file(project.0.path().join(STATE)).expect("removed");
     project.run("apply --yes", REFUSED);
+}
+
+#[test]
+fn starting_over_deletes_a_data_disk_only_with_consent() {
+    let project = failed_first_apply(1, &one_disk());
+    project.edit(|blueprint| {
+        blueprint["groups"] = json!({ "servers": { "role": "master", "schedulable": true } });
+    });
+
+    let [_, refusal] = project.run("apply --yes", REFUSED);
+    assert!(refusal.contains("starts over") && refusal.contains("--allow-data-loss"), "{refusal}");
+    project.run("apply --yes --allow-data-loss", 0);
 }
 
 fn one_disk() -> Value {

@@ -72,6 +72,9 @@ pub(crate) fn approve_destroy(
 /// Shows `plan`, which deletes every resource of an unfinished installation, and asks for approval.
 pub(crate) fn approve_start_over(frontend: &dyn Frontend, plan: &PlanReport) -> Result<Approval, Error> {
     frontend.report(Report::Plan { plan, for_approval: true });
+    if !plan.data_loss.losses.is_empty() {
+        frontend.confirm(Confirmation::DataLoss(&plan.data_loss.losses))?;
+    }
     ask(frontend, Confirmation::Apply, plan.observed.resources.keys().cloned().collect())
 }
 

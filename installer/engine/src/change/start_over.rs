@@ -1,12 +1,13 @@
 //! Corrects a failed first `apply` by removing the unfinished installation, if it cannot be changed in place.
 //!
 //! The state must say that the platform has never converged. It may be stale, and an unfinished cluster may be in use, so the
-//! masters' disks must also show that nothing was deployed.
+//! nodes' disks must also show that nothing was deployed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use castrum_model::names::{NodeName, ResourceKind, Role};
+use castrum_model::names::{ResourceKind, ResourcePath, Role};
+use castrum_planner::data_loss::{Data, DataLoss};
 use castrum_planner::destroy::plan_destroy;
 use castrum_planner::lock::{ClusterRecord, existing_machines};
 use castrum_planner::plan::{Forecast, Plan, Progress};
@@ -14,6 +15,7 @@ use castrum_state::keyring::{Keyring, KeyringError};
 use castrum_state::store::Project;
 use castrum_state::text::clean;
 use castrum_transport::Limits;
+use futures_util::future::join_all;
 
 use super::approve::approve_start_over;
 use super::frontend::{Confirmation, Frontend, Report};
@@ -71,7 +73,7 @@ impl<'a> StartOver<'a> {
 
         frontend.note(&format!(
             "The first `apply` never finished, and cannot be corrected in place: {obstacle}.\n\
-             Nothing was deployed, so Castrum starts over. This plan removes the installation, and a second one installs the cluster.\n"
+             No workload was found, so Castrum starts over. This plan removes the installation, and a second one installs the cluster.\n"
         ));
         Ok(Some(found))
     }
@@ -93,44 +95,39 @@ impl<'a> StartOver<'a> {
         (error.class == ErrorClass::Refused).then(|| error.summary())
     }
 
-    /// Fails unless a majority of the masters has stored no workload. Every write to etcd reaches a majority.
+    /// Fails if a machine has a workload. All machines must be searched, or a majority of the masters, which every write to
+    /// etcd reaches.
     async fn require_unused(&self) -> Result<(), Error> {
         let Preview { desired, observed, .. } = &self.preview;
-        let has_disks = observed
-            .resources
-            .keys()
-            .any(|path| matches!(path.kind, ResourceKind::Machine | ResourceKind::Volume));
-        if !has_disks {
-            return Ok(());
-        }
-
         let masters = self.record.state.masters();
+        let searches: Vec<_> = observed.machine_paths().map(|path| self.find_workload(path)).collect();
+        let results = join_all(searches).await;
+
+        let mut unused_masters = 0;
         let mut failures = Vec::new();
-        for master in masters {
-            match Box::pin(self.find_workload(master)).await {
-                Ok(None) => {}
+        for (path, result) in observed.machine_paths().zip(results) {
+            let node = path.name.as_str();
+            match result {
+                Ok(None) => unused_masters += usize::from(masters.contains(node)),
                 Ok(Some(key)) => {
-                    return Err(Error::refused(format!("the cluster was used; {master} stores `{key}`")));
+                    return Err(Error::refused(format!("the cluster was used; {node} stores `{key}`")));
                 }
-                Err(error) => failures.push(format!("{master}: {}", error.summary())),
+                Err(error) => failures.push(format!("{node}: {}", error.summary())),
             }
         }
 
         // etcd starts only after its members are recorded, and a master that answers has confirmed the state.
         let has_never_started =
             !desired.is_bootstrapped() && masters.iter().any(|master| observed.heartbeat(master).is_some());
-        if has_never_started || failures.len() * 2 < masters.len() {
+        if has_never_started || failures.is_empty() || unused_masters * 2 > masters.len() {
             return Ok(());
         }
-        Err(Error { causes: failures, ..Error::refused("too few masters can be checked for data") })
+        Err(Error { causes: failures, ..Error::refused("too few nodes can be checked for data") })
     }
 
-    /// The etcd key of one workload on the disk of `master`, which the blueprint may now list under another name.
-    async fn find_workload(&self, master: &NodeName) -> Result<Option<String>, Error> {
+    /// One volume or etcd key of a workload on the machine `path`, which the blueprint may now list under another name.
+    async fn find_workload(&self, path: &ResourcePath) -> Result<Option<String>, Error> {
         let Self { context, record, preview } = self;
-        let missing = || Error::other("its machine is missing or unreachable");
-        let path =
-            preview.observed.machine_paths().find(|path| path.name == master.as_str()).ok_or_else(missing)?;
         if !context.environment().has_machines() {
             let has_releases = context.project.work_dir().join(SIMULATED_RELEASES_FILE).exists();
             return Ok(has_releases.then(|| SIMULATED_RELEASES_FILE.to_owned()));
@@ -140,7 +137,10 @@ impl<'a> StartOver<'a> {
         let declared = existing_machines(&context.blueprint, &record.pins.sites, &path.site);
         let former = preview.desired.undeclared_hosts.get(path).and_then(|host| host.ssh().cloned());
         let host = declared.into_values().chain(former).find(|host| host.id() == resource.id);
-        let endpoint = machine_endpoint(master, Role::Master, resource, host).ok_or_else(missing)?;
+        let role = preview.desired.nodes.get(path.name.as_str()).map_or(Role::Master, |node| node.role);
+        let endpoint = path.node().and_then(|node| machine_endpoint(&node, role, resource, host));
+        let endpoint = endpoint.ok_or_else(|| Error::other("its machine is unreachable"))?;
+
         let fleet = real_fleet(context, record, &context.trust(&record.pins.cluster_id)?)?;
         let session = fleet.session(&endpoint).await?;
 
@@ -161,7 +161,25 @@ impl<'a> StartOver<'a> {
         let later =
             observed.resources.keys().filter(|path| !removed_paths(&forecast).any(|first| first == *path));
         let blocked_removals = later.cloned().collect();
-        PlanReport { blocked_removals, ..self.preview.report(forecast) }
+        let mut report = PlanReport { blocked_removals, ..self.preview.report(forecast) };
+        report.data_loss.losses = self.possible_losses();
+        report
+    }
+
+    /// The search does not cover all of a data disk. Without etcd, it finds only the volumes of Castrum's own provisioner.
+    fn possible_losses(&self) -> Vec<DataLoss> {
+        let Preview { desired, observed, .. } = &self.preview;
+        let masters = self.record.state.masters();
+        let remaining = observed.machine_paths().filter(|path| masters.contains(path.name.as_str())).count();
+        let has_lost_etcd = desired.is_bootstrapped() && remaining * 2 <= masters.len();
+
+        let data = observed.resources.keys().filter_map(|path| match path.kind {
+            ResourceKind::Volume => Some(Data::DataDisk { resource: path.clone() }),
+            ResourceKind::Machine if has_lost_etcd => path.node().map(|node| Data::Node { node }),
+            _ => None,
+        });
+        let cause = "the unfinished installation is removed";
+        data.map(|data| DataLoss { data, release: None, cause: cause.to_owned() }).collect()
     }
 
     /// Asks for approval, deletes the resources and empties the state.
@@ -181,7 +199,7 @@ impl<'a> StartOver<'a> {
         RunResult::finish(&engine, outcome, failure, &[]);
         if let Some(class) = failure {
             return Err(Error::new(class, "the unfinished installation was only partly removed")
-                .hint("run `castrum destroy` to remove the rest, and then `castrum apply`"));
+                .hint("run `castrum apply` again to continue"));
         }
         clear_node_state(&context.project, operation.frontend, record)
     }
@@ -241,4 +259,38 @@ pub(crate) fn clear_node_state(
         })?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// Searches the etcd of an unused cluster, after the shell command `change`. `None` if the search fails.
+    fn search(change: &str) -> Option<String> {
+        let dir = tempfile::tempdir().unwrap();
+        let unused = r"wal=etcd/member/member/wal; mkdir -p $wal; touch etcd.initialized
+            store() { printf '/registry/%s0\000/registry/%s\022' $1 $1 >>$wal/0.wal; }
+            store services/specs/default/kubernetes; store configmaps/default/kube-root-ca.crt";
+        let script = [unused, change, &FIND_WORKLOAD.replace("/var/lib/castrum", ".")].join("\n");
+
+        let output = Command::new("sh").args(["-c", &script]).current_dir(dir.path()).output().unwrap();
+        output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
+    }
+
+    #[test]
+    fn search_finds_only_the_data_of_users() {
+        assert_eq!(search("store secrets/castrum-https/account").unwrap(), "");
+        assert_eq!(search("rm -r etcd etcd.initialized").unwrap(), "");
+        assert!(search("store secrets/default/db").unwrap().contains("default/db"));
+        assert!(search("mkdir -p volumes/pvc-1").unwrap().contains("pvc-1"));
+    }
+
+    #[test]
+    fn failed_search_is_not_an_empty_result() {
+        for fault in ["PATH=/nowhere", "mv etcd moved", "mv etcd/member moved", "ln -s nowhere etcd/link"] {
+            assert_eq!(search(fault), None, "{fault}");
+        }
+    }
 }
