@@ -178,6 +178,18 @@ fn one_disk() -> Value {
 }
 
 #[test]
+fn group_with_a_claim_stays_schedulable() {
+    let project = Project::applied(&json!([]));
+    project.edit(|blueprint| {
+        blueprint["groups"]["agents"]["schedulable"] = json!(false);
+        blueprint["groups"]["workers"] = json!({ "role": "agent" });
+    });
+
+    let [_, refusal] = project.run("plan", REFUSED);
+    assert!(refusal.contains("`castrum volume move default/data-db-0 --to workers-1`"), "{refusal}");
+}
+
+#[test]
 fn only_a_node_with_a_claim_needs_consent() {
     let project = Project::applied(&json!([]));
     assert!(project.change("scale agents=1").is_empty());

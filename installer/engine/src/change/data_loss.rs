@@ -8,7 +8,7 @@ use castrum_model::availability::Availability;
 use castrum_model::names::{ComponentName, NodeName, ResourceKind, ResourcePath, Role};
 use castrum_planner::change::DeployedVersions;
 use castrum_planner::data_loss::{
-    Data, DataLossPlan, ObservedVolume, lost_with_claims, lost_with_drains, lost_with_resources,
+    Data, DataLossPlan, Disk, ObservedVolume, lost_with_claims, lost_with_drains, lost_with_resources,
 };
 use castrum_planner::desired::{Desired, DesiredNode};
 use castrum_planner::plan::{Action, Forecast};
@@ -53,6 +53,8 @@ pub(super) async fn plan_data_changes(
     plan.losses.clone_from(&software.lost_fields);
     let mut paths = preview.removals();
     paths.retain(|path| matches!(path.kind, ResourceKind::Machine | ResourceKind::Volume));
+    Box::pin(refuse_stranded_claims(context, desired, &paths)).await?;
+
     let mut drained = drained_nodes(desired, forecast, deployed_versions);
     drained.extend(paths.iter().filter_map(ResourcePath::node));
     if paths.is_empty() && drained.is_empty() && software.deleted_claims.is_empty() {
@@ -80,6 +82,44 @@ pub(super) async fn plan_data_changes(
         }
     }
     name_releases(context, plan).await
+}
+
+/// Refuses to make a node unschedulable while it keeps the volume of a claim, whose next pod could run nowhere.
+async fn refuse_stranded_claims(
+    context: &Context,
+    desired: &Desired,
+    removals: &BTreeSet<ResourcePath>,
+) -> Result<(), Error> {
+    let becomes_unschedulable = |node: &DesiredNode| {
+        let input = format!("groups.{}.schedulable", node.group);
+        let mut applied = desired.state.applied_components().values().filter_map(|configs| configs.last());
+        !node.schedulable
+            && !removals.contains(&node.machine)
+            && applied.any(|config| config.inputs.get(&input) == Some(&serde_json::Value::Bool(true)))
+    };
+    if !desired.nodes.values().any(becomes_unschedulable) {
+        return Ok(());
+    }
+
+    let mut moves = Vec::new();
+    for volume in observe_volumes(context, desired).await.unwrap_or_default() {
+        if let Some((claim, node)) = volume.claim.zip(volume.node)
+            && volume.disk != Disk::Unknown
+            && desired.nodes.get(&node).is_some_and(becomes_unschedulable)
+        {
+            let target = desired.nodes.iter().find(|(_, other)| other.schedulable);
+            let target = target.map_or("NODE", |(name, _)| name.as_str());
+            moves.push(format!("first run `castrum volume move {claim} --to {target}`"));
+        }
+    }
+    if moves.is_empty() {
+        return Ok(());
+    }
+    Err(Error::refused(
+        "a group that is no longer `schedulable` has local volumes, whose pods could not restart",
+    )
+    .with_hints(moves)
+    .hint("if the target is new, add it in an `apply` that leaves the group `schedulable`"))
 }
 
 /// The data that is lost if `node` is drained and nothing else changes.
