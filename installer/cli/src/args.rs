@@ -302,7 +302,9 @@ impl Init {
     pub fn blueprint(&self) -> Option<&PathBuf> {
         self.targets.iter().find(|path| {
             path.as_os_str() == "-"
-                || path.extension().is_some_and(|suffix| suffix == "yaml" || suffix == "yml")
+                || path
+                    .extension()
+                    .is_some_and(|suffix| suffix == "yaml" || suffix == "yml" || suffix == "json")
         })
     }
 }

@@ -109,7 +109,9 @@ fn compose(name: &ClusterName, stack: &Stack, mut hosts: Vec<SurveyedHost>) -> R
     if !choice.is_empty() {
         lines.push(format!("stack:\n  {}", choice.join("\n  ")));
     }
-    Ok(format!("{}\n{EXAMPLES}", lines.join("\n")))
+
+    let text = format!("{}\n{EXAMPLES}", lines.join("\n"));
+    document::fmt::format(&document::read("the new blueprint", text.as_bytes())).map_err(Error::invalid)
 }
 
 /// Each host's address in a private network to which all have a route. A host's own bridge, such as Docker's, does not
@@ -150,14 +152,7 @@ fn groups(role: Role, hosts: &[SurveyedHost]) -> Vec<String> {
             fields.extend(["schedulable: true", "ingress: true"].map(str::to_owned));
         }
 
-        match machines.as_slice() {
-            [only] => format!("  {name}: {{ {}, machines: [{only}] }}", fields.join(", ")),
-            _ => format!(
-                "  {name}:\n    {}\n    machines:\n      - {}",
-                fields.join("\n    "),
-                machines.join("\n      - ")
-            ),
-        }
+        format!("  {name}: {{ {}, machines: [{}] }}", fields.join(", "), machines.join(", "))
     });
     entries.collect()
 }
@@ -233,6 +228,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         Context::from_bytes(&dir.path().join("cluster.yaml"), text.as_bytes(), &VariableInputs::default())
             .unwrap();
+        assert_eq!(document::fmt::format(&document::read("cluster.yaml", text.as_bytes())).unwrap(), text);
         text
     }
 

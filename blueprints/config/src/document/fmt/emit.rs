@@ -13,7 +13,7 @@ use crate::document::tree::{Kind, Node};
 use crate::document::types::Shape;
 
 /// The line width beyond which a flow collection is expanded to block style.
-const WIDTH: usize = 100;
+const WIDTH: usize = 120;
 
 pub(super) fn emit(source: &Source, outline: &Outline<'_>) -> String {
     let mut emitter = Emitter { source, outline, out: String::new() };
