@@ -184,7 +184,7 @@ impl<'a> StartOver<'a> {
 
     /// Asks for approval, deletes the resources and empties the state.
     pub(crate) async fn remove(self, operation: &Operation<'_>) -> Result<(), Error> {
-        preflight(&self.preview).await?;
+        preflight(&self.preview, operation.frontend).await?;
         let approval = approve_start_over(operation.frontend, &self.report())?;
         // The prompt may have been open for long.
         Box::pin(self.require_unused()).await?;
