@@ -114,7 +114,7 @@ pub(crate) async fn prepare<'a>(
 fn note_new_terms(context: &Context, notifier: &dyn Notifier, preview: &Preview) {
     let Some(https) = &context.blueprint.https else { return };
     let applied = preview.desired.state.applied_components();
-    let mut servers = applied.values().filter_map(|config| config.inputs.get("https.server"));
+    let mut servers = applied.values().flatten().filter_map(|config| config.inputs.get("https.server"));
 
     if !servers.any(|server| *server == https.server) {
         notifier.note(&format!("note: with `https`, {} accepts {}\n", https.email, https.terms()));
