@@ -55,9 +55,11 @@ pub(super) fn desired(args: &Args, network: &Network) -> Ruleset {
             port: None,
             flags: None,
         };
+        // To this node's own pods, that address is the broadcast address.
+        let is_remote = is_not(destination(), prefix(network.own_range));
         table.rule(
             "postrouting",
-            [is(source(), text(network.own_range.network())), Statement::SNAT(Some(nat))],
+            [is(source(), text(network.own_range.network())), is_remote, Statement::SNAT(Some(nat))],
         );
     }
     table
