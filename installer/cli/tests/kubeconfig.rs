@@ -30,7 +30,7 @@ fn kubeconfig_has_the_users_groups_and_never_replaces_a_foreign_file() {
     let dir = temp_dir.path();
     fs::write(dir.join("cluster.yaml"), BLUEPRINT).expect("written");
     let applied = castrum(dir, &["apply", "--yes"]);
-    assert!(String::from_utf8_lossy(&applied.stderr).contains("castrum kubeconfig"), "{applied:?}");
+    assert!(String::from_utf8_lossy(&applied.stderr).contains("castrum kubectl"), "{applied:?}");
     let issue = |args: &[&str]| castrum(dir, &[&["kubeconfig"], args].concat());
 
     assert!(issue(&[]).stdout.starts_with(b"export KUBECONFIG="));

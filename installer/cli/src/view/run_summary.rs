@@ -228,7 +228,7 @@ fn next_commands(finish: &RunSummary<'_>, all: &[NodeSummary<'_>]) -> Vec<(Strin
     }
 
     if finish.code == 0 && finish.cluster.stack.kubernetes().is_some() {
-        next.push((format!("castrum kubeconfig{option}"), "write a kubeconfig file for kubectl"));
+        next.push((format!("castrum kubectl{option} -- get pods"), "run kubectl"));
     }
     next.push((format!("castrum status{option}"), "show the cluster's status"));
     next
