@@ -21,6 +21,14 @@ pub fn only_public_ports_answer(world: &TestCluster, internet: &Internet) {
         .hosts
         .exec(NEIGHBOUR, "sysctl net.ipv4.conf.all.accept_redirects=0 net.ipv4.conf.eth0.accept_redirects=0");
     world.kubectl_line("expose deployment/web --name=node-port --type=NodePort");
+
+    // The blueprint has not opened these ports.
+    for (port, policy) in [(9001, "Cluster"), (9002, "Local")] {
+        world.kubectl_line(&format!(
+            r#"expose deployment/web --name=port-{port} --type=LoadBalancer --port={port} --target-port=8080
+               --overrides={{"spec":{{"externalTrafficPolicy":"{policy}"}}}}"#
+        ));
+    }
     assert_closed(world, internet);
 
     // Another program's port stays open, even in the range of node ports.
@@ -83,7 +91,10 @@ fn assert_closed(world: &TestCluster, internet: &Internet) {
     let pod = field("endpoints/web", ".subsets[0].addresses[0].ip");
     let node_port = field("service/node-port", ".spec.ports[0].nodePort");
 
-    for (address, port) in [(&*service, "8080"), (&pod, "8080"), (&server, &node_port), (ELSEWHERE, "443")] {
+    let routed = [(&*service, "8080"), (&pod, "8080"), (ELSEWHERE, "443")];
+    let direct = [&*node_port, "9001", "9002"].map(|port| (&*server, port));
+
+    for (address, port) in routed.into_iter().chain(direct) {
         let connect = format!("timeout 2 bash -c ': </dev/tcp/{address}/{port}'");
         poll_until(Duration::from_mins(1), &format!("the server itself to reach {address}:{port}"), || {
             internet.hosts.exec_in_network(1, &connect)

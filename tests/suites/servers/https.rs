@@ -30,7 +30,7 @@ pub fn wrong_dns_is_reported(world: &TestCluster, internet: &Internet) {
     world.apply_ok();
 
     poll_until(ORDER_TIMEOUT, "`status` to give the CA's reason", || {
-        let status = world.start(&["status"]).wait(SETTLE_TIMEOUT).stdout;
+        let status = world.start(&["status"]).wait(SETTLE_TIMEOUT).stderr;
         if status.contains("www.example.org") && status.contains("refused") { Ok(()) } else { Err(status) }
     });
     let without_certificate = internet.curl("--connect-to ::vps.example.org: http://www.example.org/");

@@ -72,7 +72,7 @@ fn allocate(service: &Service, owners: &BTreeMap<Port, &Service>, settings: &Set
             allocation.ports.push(port);
             if !settings.open_ports.contains(&port.to_string()) {
                 let note = format!(
-                    "port {port} is not in the ingress nodes' `openPorts`: a cloud blocks it, and elsewhere everyone can connect"
+                    "port {port} is not in the ingress nodes' `openPorts`: add it there, so that firewalls admit its clients"
                 );
                 warn("PortNotOpen", note);
             }
