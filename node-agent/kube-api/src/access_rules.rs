@@ -194,7 +194,7 @@ pub fn uses_built_in_load_balancer(service: &Service) -> bool {
     })
 }
 
-/// Why the public agents must not serve this Service: it asks a cloud for a private or a filtered load balancer.
+/// Why the ingress nodes must not serve this Service: it asks a cloud for a private or a filtered load balancer.
 pub fn load_balancer_refusal(service: &Service) -> Option<String> {
     let (key, _) = service.metadata.annotations.iter().flatten().find(|(key, value)| {
         let key = key.to_lowercase().replace('-', "");

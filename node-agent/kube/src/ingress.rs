@@ -1,7 +1,7 @@
-//! The gateway between Traefik on the public agents and the API.
+//! The gateway between Traefik on the ingress nodes and the API.
 //!
 //! Traefik lists all Secrets that it may read, and trusts every Ingress. The gateway answers from its own caches, and shows
-//! only admitted rules and the certificates that those name. No request of a public agent reaches the API.
+//! only admitted rules and the certificates that those name. No request of an ingress node reaches the API.
 
 mod admission;
 mod backends;
@@ -48,7 +48,7 @@ const MAX_RECORD_BYTES: usize = 1_000_000;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// A YAML file with the addresses of the public agents
+    /// A YAML file with the addresses of the ingress nodes
     settings: PathBuf,
     /// A JSON file with the blueprint's `https` section
     #[arg(long)]
@@ -76,7 +76,7 @@ fn named_secrets(ingress: &Ingress) -> impl Iterator<Item = Key> {
     entries.filter_map(|tls| Some((ingress.namespace(), tls.secret_name.clone()?)))
 }
 
-/// Traefik skips such a backend, through which a tenant could publish any address that a public agent reaches.
+/// Traefik skips such a backend, through which a tenant could publish any address that an ingress node reaches.
 fn external_name_refusal(ingress: &Ingress, external: &BTreeSet<&Key>) -> Option<String> {
     let mut names = backends(ingress).filter_map(|backend| Some(backend.service.as_ref()?.name.clone()));
     let name = names.find(|name| external.contains(&(ingress.namespace(), name.clone())))?;

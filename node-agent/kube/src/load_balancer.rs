@@ -1,6 +1,6 @@
-//! Serves Services of the type `LoadBalancer` at the addresses of the public agents.
+//! Serves Services of the type `LoadBalancer` at the addresses of the ingress nodes.
 //!
-//! The masters grant each port to one Service, and record that in its status. A public agent forwards only granted ports.
+//! The masters grant each port to one Service, and record that in its status. An ingress node forwards only granted ports.
 //! The status has the `ipMode` `Proxy`, because kube-proxy would capture any port that a tenant adds, even that of SSH.
 
 pub mod allocation;

@@ -70,7 +70,7 @@ enum Role {
     InspectVolumes(tls::TlsFiles),
     /// Give Services of the type `LoadBalancer` their addresses and ports
     LoadBalancer(load_balancer::allocation::Args),
-    /// Forward the ports of those Services on this public agent
+    /// Forward the ports of those Services on this ingress node
     LoadBalancerPorts(load_balancer::forwarding::Args),
     /// Create, mount, copy and delete the local volumes of this node
     LocalVolumes(volumes::node::Args),

@@ -1,4 +1,4 @@
-//! Keeps a tenant from pointing Traefik at an address of its choice, such as the public agent's loopback address.
+//! Keeps a tenant from pointing Traefik at an address of its choice, such as the ingress node's loopback address.
 
 use castrum_kube_api::access_rules::AccessRule;
 use k8s_openapi::api::core::v1::Service;

@@ -21,7 +21,7 @@ const NODE_PORTS: RangeInclusive<u16> = 30000..=32767;
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// A YAML file with the addresses and ports of the public agents
+    /// A YAML file with the addresses and ports of the ingress nodes
     settings: PathBuf,
 }
 

@@ -1,4 +1,4 @@
-//! The nftables table `ip castrum-load-balancer` of a public agent.
+//! The nftables table `ip castrum-load-balancer` of an ingress node.
 //!
 //! A connection can have only one destination NAT, which kube-proxy needs. So these rules just rewrite the first packet to
 //! the Service's cluster IP. Connection tracking has already recorded the original address, and restores it in replies.

@@ -74,7 +74,7 @@ impl Endpoint {
         }
     }
 
-    /// The ingress on one public agent.
+    /// The ingress on one ingress node.
     pub fn ingress(address: Ipv4Addr) -> Self {
         Self {
             namespace: SYSTEM_NAMESPACE.to_owned(),
