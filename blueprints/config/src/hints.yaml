@@ -70,9 +70,9 @@
 - in: [a blueprint, a stack, a kubernetes component]
   terms: disable traefik servicelb local-storage local-path
   hint: "the components are `ingress` (Traefik), `load-balancer` and `local-volumes`; turn one off with `stack: { settings: { ingress: { enabled: false } } }`"
-- in: [a blueprint, a stack, a kubernetes component]
-  terms: vip kube-vip controlPlaneEndpoint
-  hint: "the API's virtual address is `stack.settings.keepalived.address`"
+- in: [a blueprint, a stack, a site, a group, a kubernetes component, a kubernetes setting]
+  terms: vip virtualIP kube-vip controlPlaneEndpoint keepalived ingress-keepalived
+  hint: "the virtual address of the API is `stack.settings.keepalived.address`, and that of the ingress is `stack.settings.ingress-keepalived.address`"
 - in: [a blueprint, a stack]
   terms: registries
   hint: "see `stack.settings.registry-mirror.mirrors` and `stack.settings.containerd.registryCredentials`"
@@ -85,6 +85,9 @@
 - in: [a blueprint, a site, a group, a machine, a bastion, the SSH defaults]
   terms: password sshPassword sudoPassword passphrase
   hint: "Castrum logs in only with SSH keys: remove it, run `ssh-copy-id USER@HOST`, and load an encrypted key with `ssh-add`"
+- in: [a blueprint, a site, a group, a machine]
+  terms: admin
+  hint: "to open the API to your addresses, add `settings: { admin: [203.0.113.7/32] }` to the site"
 - in: [a site]
   terms: type driver cloud
   hint: "write `provider`; for servers that exist, `provider: ssh`"
@@ -110,8 +113,11 @@
   terms: name releaseName
   hint: "remove it; the key of this entry is its name"
 - in: [a machine, a bastion]
-  terms: ip host hostname publicIp publicAddress ansible_host
+  terms: ip host publicIp publicAddress ansible_host
   hint: "write the host name or IP address as `address`"
+- in: [a machine, a bastion]
+  terms: hostname
+  hint: "write the host to connect to as `address`; a machine's name in Kubernetes is its `nodeName`"
 - in: [a machine]
   terms: ssh openSSH
   hint: "write the login in the machine itself: `{ address: HOST, user: root, port: 22, key: PATH }`"
@@ -136,6 +142,12 @@
 - in: [the `backup` section]
   terms: retention
   hint: "write `keep: { daily: 7 }`"
+- in: [the `https` section]
+  terms: domain domains host hosts dnsNames
+  hint: "remove it; each host of an Ingress gets a certificate, such as `values.host` of `castrum/app`"
+- in: [the `https` section, server of the `https` section]
+  terms: staging letsencrypt-staging
+  hint: "for untrusted test certificates, write `server: https://acme-staging-v02.api.letsencrypt.org/directory`"
 - in: [the `alerts` section]
   terms: email smtp pagerduty receivers
   hint: "configure other receivers in `stack.settings.alertmanager.receivers`"
@@ -163,8 +175,8 @@
   terms: port ports expose service containerPort targetPort
   hint: "with `castrum/app`, `values.port` is the one port of the container, such as `port: 80`, and `values.host` publishes it"
 - in: [a release, castrum/app]
-  terms: host ingress domain hostname
-  hint: "with `castrum/app`, write the name in lower case, without scheme, port or path: `values: { host: shop.example.org }`"
+  terms: host hosts ingress domain domains hostname
+  hint: "with `castrum/app`, write the name in lower case, without scheme, port or path: `values: { host: shop.example.org }`; list further names in `values.extraHosts`"
 - in: [a release, castrum/app]
   terms: env environment extraEnv
   hint: "with `castrum/app`, write a map: `values: { env: { NAME: VALUE } }`"
@@ -301,6 +313,9 @@
   terms: "*"
   hint: "select logs with `--pod`, `--node` or `--component`"
 - in: [castrum get]
+  terms: certificate certificates cert certs
+  hint: "`castrum status` says why a host has no certificate"
+- in: [castrum get]
   terms: "*"
   hint: "for Kubernetes objects, run `castrum kubectl get`"
 
@@ -327,8 +342,14 @@
   terms: "--follow --tail"
   hint: "to follow a pod's log, run `castrum kubectl logs --follow POD`"
 - in: [a flag]
-  terms: "--ip --host --hosts --ssh-key"
-  hint: "hosts belong in the blueprint; `castrum init root@HOST...` writes one"
+  terms: "--ip --host --hosts --user --ssh-user --port --ssh-port"
+  hint: "hosts belong in the blueprint; `castrum init USER@HOST[:PORT]...` writes one"
+- in: [a flag]
+  terms: "-i --identity-file --ssh-key"
+  hint: "load an SSH key with `ssh-add PATH`, or set `IdentityFile` in `~/.ssh/config`"
+- in: [a flag]
+  terms: "--email --https --domain"
+  hint: "in the blueprint, add `https: { email: ADDRESS }`, and write an app's host name as its `values.host`"
 - in: [a flag]
   terms: "--disable --tls-san --cluster-cidr"
   hint: "components are configured in the blueprint; see `castrum explain stack.settings`"

@@ -287,7 +287,7 @@ pub struct Ui {
 #[derive(Debug, Args)]
 pub struct Init {
     /// Hosts as `[USER@]HOST[:PORT]` or SSH aliases; `-` or a YAML file is short for `--file`
-    #[arg(value_name = "HOST")]
+    #[arg(value_name = "HOST", value_delimiter = ',')]
     pub targets: Vec<PathBuf>,
     /// Provider of the blueprint's site (default: `ssh` with hosts, else `local`)
     #[arg(long)]

@@ -36,8 +36,15 @@ pub enum ListKind {
 
 /// The error for an unknown `castrum get` argument.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` cannot be listed; expected one of: {kinds}; for Kubernetes objects, run `castrum kubectl get {0}`", kinds = comma_list(ListKind::value_variants()))]
+#[error("`{0}` cannot be listed; expected one of: {kinds}; {hint}", kinds = comma_list(ListKind::value_variants()), hint = self.hint())]
 pub struct UnknownListKind(String);
+
+impl UnknownListKind {
+    fn hint(&self) -> String {
+        let known = castrum_config::hints::lookup("castrum get", &self.0).map(str::to_owned);
+        known.unwrap_or_else(|| format!("for Kubernetes objects, run `castrum kubectl get {}`", self.0))
+    }
+}
 
 impl ListKind {
     /// The table's column headings, each with the JSON path of its field.
