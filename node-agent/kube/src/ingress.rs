@@ -189,7 +189,7 @@ pub async fn run(args: Args) -> Result<()> {
     let client = api::client().await?;
     let collections = Arc::new(Collections::default());
     let (send_outcome, last_outcome) = tokio::sync::watch::channel(None);
-    let (send_demand, demands) = tokio::sync::watch::channel(None);
+    let (send_desired, updates) = tokio::sync::watch::channel(None);
 
     // Routes must follow the endpoints even while a webhook delays every write, so another controller does the writes.
     let reader = Controller::default();
@@ -242,7 +242,7 @@ pub async fn run(args: Args) -> Result<()> {
             added.route_challenge(&challenge, &config)?;
         }
         added.ingresses.extend(hosts.closed_routes(&reviews));
-        send_demand.send_replace(added.demand);
+        send_desired.send_replace(added.desired);
 
         let served = selection.served.iter().map(|certificate| certificate.secret.clone());
         collections.publish::<Secret>(served.chain(added.secrets));
@@ -284,7 +284,7 @@ pub async fn run(args: Args) -> Result<()> {
     tokio::select! {
         result = reader.run(publish) => result,
         result = write => result,
-        result = Box::pin(https::orders::run(&client, &args, demands)) => result,
+        result = Box::pin(https::orders::run(&client, &args, updates)) => result,
         result = Box::pin(https::answer_challenges(challenges.clone())) => result,
         result = server::serve(&client, &args.tls, PORT, collections.router()) => result,
     }

@@ -77,7 +77,7 @@ struct Host {
 }
 
 /// The work for the gateway that orders.
-pub struct Demand {
+pub struct Desired {
     settings: Settings,
     hosts: Vec<Host>,
     /// The Secrets with an expired certificate that no host uses.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::acme::Session;
 use super::schedule::Ledger;
-use super::{CHALLENGE_KEY, Challenge, Config, Demand, Host, NAMESPACE, recorded};
+use super::{CHALLENGE_KEY, Challenge, Config, Desired, Host, NAMESPACE, recorded};
 use crate::api::{SYSTEM_NAMESPACE, ignore_race};
 use crate::ingress::Args;
 use crate::ingress::collections::hash;
@@ -33,7 +33,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Long enough for a Traefik to turn from a dead master to another. After it, a faulty node delays the order no further.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(45);
 
-type Demands = watch::Receiver<Option<Arc<Demand>>>;
+type DesiredUpdates = watch::Receiver<Option<Arc<Desired>>>;
 
 /// The `ConfigMap`. A write fails if another master has written since it was read.
 struct Record {
@@ -65,9 +65,9 @@ impl Record {
     }
 }
 
-pub async fn run(client: &Client, args: &Args, mut demands: Demands) -> Result<()> {
+pub async fn run(client: &Client, args: &Args, mut updates: DesiredUpdates) -> Result<()> {
     loop {
-        demands.wait_for(Option::is_some).await?;
+        updates.wait_for(Option::is_some).await?;
         let node = Config::read(&args.https)?.node;
         let candidate = Candidate { client, lease: LEASE, node: &node };
         let term = Box::pin(lease::acquire(&candidate)).await;
@@ -76,16 +76,16 @@ pub async fn run(client: &Client, args: &Args, mut demands: Demands) -> Result<(
         tokio::select! {
             biased;
             () = Box::pin(term.keep(&candidate)) => tracing::warn!("lost the Lease, and stopped ordering"),
-            () = Box::pin(lead(client, args, &demands)) => {}
+            () = Box::pin(lead(client, args, &updates)) => {}
         }
     }
 }
 
 /// Returns when the `https` section is removed.
-async fn lead(client: &Client, args: &Args, demands: &Demands) {
+async fn lead(client: &Client, args: &Args, updates: &DesiredUpdates) {
     for round in 0..usize::MAX {
-        let Some(demand) = demands.borrow().clone() else { return };
-        let outcome = timeout(PASS_TIMEOUT, Box::pin(pass(client, args, &demand, round))).await;
+        let Some(desired) = updates.borrow().clone() else { return };
+        let outcome = timeout(PASS_TIMEOUT, Box::pin(pass(client, args, &desired, round))).await;
         if let Err(error) = outcome.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             tracing::warn!("cannot order certificates: {}", describe(&error));
         }
@@ -93,8 +93,8 @@ async fn lead(client: &Client, args: &Args, demands: &Demands) {
     }
 }
 
-async fn pass(client: &Client, args: &Args, demand: &Demand, round: usize) -> Result<()> {
-    let Demand { settings, hosts, obsolete } = demand;
+async fn pass(client: &Client, args: &Args, desired: &Desired, round: usize) -> Result<()> {
+    let Desired { settings, hosts, obsolete } = desired;
     let secrets = Api::<Secret>::namespaced(client.clone(), NAMESPACE);
     let mut record = Record::read(client).await?;
     record.ledger.prune(&settings.server, Digest::of_json(settings).to_string(), Timestamp::now());

@@ -15,7 +15,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 use kube::ResourceExt as _;
 use serde_json::{from_value, json};
 
-use super::{CHALLENGE_PATH, CHALLENGE_PORT, Challenge, Config, Demand, Host, NAMESPACE};
+use super::{CHALLENGE_PATH, CHALLENGE_PORT, Challenge, Config, Desired, Host, NAMESPACE};
 use crate::ingress::admission::{Hosts, MIDDLEWARES_ANNOTATION, PRIORITIES, PRIORITY_ANNOTATION, Review};
 use crate::ingress::certificates::Certificate;
 use crate::ingress::collections::Item;
@@ -39,7 +39,7 @@ pub struct Additions {
     pub service: Option<Item>,
     pub endpoints: Option<Item>,
     /// `None` without an `https` section.
-    pub demand: Option<Arc<Demand>>,
+    pub desired: Option<Arc<Desired>>,
 }
 
 /// One admitted path, and the Ingress that declares it.
@@ -170,7 +170,8 @@ impl Admitted<'_> {
         hosts.sort_by(|a, b| a.name.cmp(&b.name));
         // Until it expires, a certificate spares a returning host a new order.
         unused.retain(|_, certificate| certificate.validity.end < now);
-        additions.demand = Some(Arc::new(Demand { settings, hosts, obsolete: unused.into_keys().collect() }));
+        additions.desired =
+            Some(Arc::new(Desired { settings, hosts, obsolete: unused.into_keys().collect() }));
         Ok(additions)
     }
 }
@@ -250,9 +251,9 @@ mod tests {
 
         let admitted = Admitted { hosts: &hosts, reviews: &reviews, served: &served };
         let additions = admitted.additions(&config(), stored, Timestamp::now()).unwrap();
-        let demand = additions.demand.unwrap();
+        let desired = additions.desired.unwrap();
 
-        let orders = demand.hosts.iter().filter(|host| host.obstacle.is_none() && host.issued.is_none());
+        let orders = desired.hosts.iter().filter(|host| host.obstacle.is_none() && host.issued.is_none());
         let objects = additions
             .ingresses
             .iter()

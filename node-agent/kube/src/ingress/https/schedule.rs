@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_dns_ends_the_back_off_but_not_the_wait_that_the_ca_demands() {
+    fn changed_dns_ends_the_back_off_but_not_the_wait_that_the_ca_requires() {
         let hosts = [host("shop", 0)];
         let mut ledger = Ledger::default();
         assert!(fail_until(&mut ledger, &hosts, 3 * DAY) < 60);
