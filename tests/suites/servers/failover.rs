@@ -60,6 +60,26 @@ pub fn any_server_may_lose_power(world: &TestCluster, internet: &Internet) {
     assert!(interruptions.iter().all(|time| *time <= LONGEST_INTERRUPTION), "{interruptions:?}");
 }
 
+/// The first server and one other then both take the address.
+pub fn blocked_vrrp_is_reported(world: &TestCluster, internet: &Internet) {
+    let block = "nft -f - <<RULES
+        table ip no-vrrp {
+            chain input { type filter hook input priority 0; ip protocol 112 drop; }
+            chain output { type filter hook output priority 0; ip protocol 112 drop; }
+        }\nRULES";
+    let await_warning = |is_expected: bool| {
+        poll_until(Duration::from_mins(3), "`status` to count the holders", || {
+            let status = world.start(&["status"]).wait(SETTLE_TIMEOUT).tail();
+            if status.contains("hold the virtual address") == is_expected { Ok(()) } else { Err(status) }
+        });
+    };
+
+    internet.hosts.exec(1, block);
+    await_warning(true);
+    internet.hosts.exec(1, "nft delete table ip no-vrrp");
+    await_warning(false);
+}
+
 /// No request waits for an earlier one.
 fn send_requests(internet: &Internet, count: usize) -> Vec<Request> {
     let first = Instant::now();

@@ -39,6 +39,17 @@ pub fn only_public_ports_answer(world: &TestCluster, internet: &Internet) {
     assert_eq!(open, [22, 80, 443, 30001]);
 }
 
+pub fn services_cannot_take_platform_ports(world: &TestCluster, internet: &Internet) {
+    world.kubectl_line("create service loadbalancer thief --tcp=22,443,2379,6443");
+    let events = ["get", "events", "--field-selector=involvedObject.name=thief,reason=PortInUse"];
+    world.await_kubectl(&events, |printed| printed.contains("thief"));
+
+    // kubectl needs SSH, the API and etcd.
+    assert_eq!(world.kubectl_line("get service/thief --output=jsonpath={.status.loadBalancer.ingress}"), "");
+    visit(internet);
+    world.kubectl_line("delete service/thief");
+}
+
 /// Debian's `/etc/nftables.conf` begins with `flush ruleset`.
 pub fn reload_opens_nothing(world: &TestCluster, internet: &Internet) {
     assert_etcd_is_closed_during(world, internet, || {

@@ -43,6 +43,20 @@ pub fn wrong_dns_is_reported(world: &TestCluster, internet: &Internet) {
     world.apply_ok();
 }
 
+pub fn missing_secret_is_reported(world: &TestCluster) {
+    world.set("software.web.values.tlsSecret", json!("absent"));
+    world.set("software.web.timeout", json!("30s"));
+    let applied = world.apply();
+    let status = world.start(&["status"]).wait(SETTLE_TIMEOUT);
+
+    world.remove("software.web.values.tlsSecret");
+    world.remove("software.web.timeout");
+    world.apply_ok();
+
+    assert_ne!(status.code, 0, "{}\n{}", applied.tail(), status.tail());
+    assert!(status.stdout.contains("TLS Secret absent"), "{}", status.tail());
+}
+
 /// The serial number of the app's certificate, which must be valid.
 pub fn serial_number(internet: &Internet) -> Result<String, String> {
     let chain = internet.curl("--write-out %{certs} https://shop.example.org/")?;

@@ -26,6 +26,10 @@ fn one_server_grows_into_a_cluster() {
             setup("tutorial", &tutorial::follow),
             scenario("certificate", &|world| https::app_has_a_trusted_certificate(world, internet)),
             scenario("wrong DNS", &|world| https::wrong_dns_is_reported(world, internet)),
+            scenario("missing Secret", &https::missing_secret_is_reported),
+            scenario("platform ports", &|world| {
+                firewall::services_cannot_take_platform_ports(world, internet)
+            }),
             scenario("closed ports", &|world| firewall::only_public_ports_answer(world, internet)),
             scenario("firewall reload", &|world| firewall::reload_opens_nothing(world, internet))
                 .needs(&["closed ports"]),
@@ -34,6 +38,8 @@ fn one_server_grows_into_a_cluster() {
             scenario("admin", &|world| firewall::admin_opens_the_api(world, internet)),
             scenario("three servers", &|world| grow_to_three(world, internet)),
             scenario("load balancer", &|world| service_sees_its_client(world, internet))
+                .needs(&["three servers"]),
+            scenario("two holders", &|world| failover::blocked_vrrp_is_reported(world, internet))
                 .needs(&["three servers"]),
             scenario("backups", &masters_have_taken_backups),
             scenario("power cuts", &|world| failover::any_server_may_lose_power(world, internet))
