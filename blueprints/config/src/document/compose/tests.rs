@@ -81,7 +81,7 @@ fn errors_name_the_file_and_line_of_the_value() {
         ..none.clone()
     };
     let edited = |from, to| overlay("", &BASE.replace(from, to), &none);
-    for (document, position, message) in [
+    let cases = vec![
         (overlay("groups: { spare: { count: x } }", BASE, &none), "envs/prod.yaml:2:", "groups.spare.count"),
         (overlay("groups: { spar: null }", BASE, &none), "envs/prod.yaml:2:", "`groups.spar` has no value"),
         (overlay("groups:", BASE, &none), "envs/prod.yaml:2:", "`groups` has no value"),
@@ -120,7 +120,9 @@ fn errors_name_the_file_and_line_of_the_value() {
             "envs/base.yaml:1:",
             "cannot read the base blueprint `envs/gone.yaml`",
         ),
-    ] {
+    ];
+
+    for (document, position, message) in cases {
         let text = check(&document).map(drop).expect_err(message).render();
         assert!(text.contains(position) && text.contains(message), "{position} {message}: {text}");
     }
