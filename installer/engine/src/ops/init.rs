@@ -86,10 +86,11 @@ fn compose(name: &ClusterName, stack: &Stack, mut hosts: Vec<SurveyedHost>) -> R
         }
     }
 
+    let master_count = move_masters_first(&mut hosts);
     let name = scalar(name.as_str());
     let mut lines =
         vec![format!("apiVersion: castrum/v1\nname: {name}\nsites:\n  rented: {{ {site} }}\ngroups:")];
-    let (masters, agents) = hosts.split_at(if hosts.len() < 3 { 1 } else { 3 });
+    let (masters, agents) = hosts.split_at(master_count);
     lines.extend(groups(Role::Master, masters));
     lines.extend(groups(Role::Agent, agents));
 
@@ -112,6 +113,17 @@ fn compose(name: &ClusterName, stack: &Stack, mut hosts: Vec<SurveyedHost>) -> R
 
     let text = format!("{}\n{EXAMPLES}", lines.join("\n"));
     document::fmt::format(&document::read("the new blueprint", text.as_bytes())).map_err(Error::invalid)
+}
+
+/// Returns the number of masters: three if that many hosts have one architecture, which masters must share, or else one.
+fn move_masters_first(hosts: &mut [SurveyedHost]) -> usize {
+    let architectures: Vec<_> = hosts.iter().map(|host| host.architecture).collect();
+    let shared =
+        architectures.iter().find(|one| architectures.iter().filter(|other| other == one).count() >= 3);
+    let Some(shared) = shared else { return 1 };
+
+    hosts.sort_by_key(|host| host.architecture != *shared);
+    3
 }
 
 /// Each host's address in a private network to which all have a route. A host's own bridge, such as Docker's, does not
@@ -260,7 +272,7 @@ groups:
         hosts[4].routes = vec!["172.16.0.0/12".parse().unwrap()];
 
         let text = valid_blueprint(hosts);
-        for part in ["servers-arm64:", "podCidr: 10.192.0.0/14", "serviceCidr: 10.196.0.0/16"] {
+        for part in ["agents-arm64:", "podCidr: 10.192.0.0/14", "serviceCidr: 10.196.0.0/16"] {
             assert!(text.contains(part), "{text}");
         }
         assert!(!text.contains("privateAddress"), "{text}");
