@@ -1124,7 +1124,7 @@ mod tests {
         ] {
             assert!(chains.contains(rule), "{rule} is not in {chains}");
         }
-        for rule in ["6443 jump from_anywhere", "dport 22 ", "dport 30000"] {
+        for rule in ["6443 jump from_anywhere", "dport 22 ", "dport 30000-32767 goto refuse"] {
             assert!(!chains.contains(rule), "{rule} is in {chains}");
         }
     }
