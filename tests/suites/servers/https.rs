@@ -45,15 +45,14 @@ pub fn wrong_dns_is_reported(world: &TestCluster, internet: &Internet) {
 
 pub fn missing_secret_is_reported(world: &TestCluster) {
     world.set("software.web.values.tlsSecret", json!("absent"));
-    world.set("software.web.timeout", json!("30s"));
     let applied = world.apply();
     let status = world.start(&["status"]).wait(SETTLE_TIMEOUT);
 
     world.remove("software.web.values.tlsSecret");
-    world.remove("software.web.timeout");
     world.apply_ok();
 
-    assert_ne!(status.code, 0, "{}\n{}", applied.tail(), status.tail());
+    assert_eq!(applied.code, 25, "{}", applied.tail());
+    assert!(status.stdout.contains("not healthy"), "{}", status.tail());
     assert!(status.stdout.contains("TLS Secret absent"), "{}", status.tail());
 }
 

@@ -28,7 +28,7 @@ fn one_server_grows_into_a_cluster() {
             scenario("wrong DNS", &|world| https::wrong_dns_is_reported(world, internet)),
             scenario("missing Secret", &https::missing_secret_is_reported),
             scenario("platform ports", &|world| {
-                firewall::services_cannot_take_platform_ports(world, internet)
+                firewall::services_cannot_take_platform_ports(world, internet);
             }),
             scenario("closed ports", &|world| firewall::only_public_ports_answer(world, internet)),
             scenario("firewall reload", &|world| firewall::reload_opens_nothing(world, internet))
