@@ -39,6 +39,8 @@ struct Tables {
     /// The ordinary table as `nft` listed it after the last load. `None` if a load is due.
     loaded: Option<Vec<u8>>,
     owner: Option<Child>,
+    /// The same listing from when `owner` started.
+    locked: Vec<u8>,
 }
 
 impl Tables {
@@ -50,6 +52,13 @@ impl Tables {
         let listing = list_table().await?;
         ensure!(!listing.is_empty(), "another program has deleted the table `inet {TABLE}`");
 
+        // `systemctl restart nftables` flushes twice. The second flush must still find the locked table.
+        let has_owner = self.owner.as_mut().is_some_and(|owner| matches!(owner.try_wait(), Ok(None)));
+        if has_owner && listing == self.locked {
+            self.loaded = Some(listing);
+            return Ok(());
+        }
+
         if let Some(mut previous) = self.owner.take() {
             // The process may have ended already.
             let _ = previous.kill().await;
@@ -60,7 +69,7 @@ impl Tables {
         let command = format!("include \"{}\"\n", config.join("locked.nft").display());
         owner.stdin.as_mut().expect("stdin is a pipe").write_all(command.as_bytes()).await?;
 
-        *self = Self { loaded: Some(listing), owner: Some(owner) };
+        *self = Self { loaded: Some(listing.clone()), owner: Some(owner), locked: listing };
         Ok(())
     }
 
