@@ -132,7 +132,7 @@ impl Internet {
     /// The ports that nmap finds open from the neighbour, among all of TCP and that of DNS over UDP.
     pub fn open_ports(&self, address: &str) -> Vec<u16> {
         let family = if address.contains(':') { "-6" } else { "" };
-        let scan = format!("nmap {family} -n -Pn -T4 --min-rate 20000 -sS -sU -p T:1-65535,U:53 {address}");
+        let scan = format!("nmap {family} -n -Pn -T4 -sS -sU -p T:1-65535,U:53 {address}");
         let report = self.hosts.exec_in_network(NEIGHBOUR, &scan).expect("nmap succeeds");
 
         let open = report.lines().filter(|line| line.contains(" open "));
