@@ -52,8 +52,10 @@ pub fn services_cannot_take_platform_ports(world: &TestCluster, internet: &Inter
 
 /// Debian's `/etc/nftables.conf` begins with `flush ruleset`.
 pub fn reload_opens_nothing(world: &TestCluster, internet: &Internet) {
-    assert_etcd_is_closed_during(world, internet, || {
-        internet.hosts.exec(1, "systemctl start nftables && systemctl reload nftables");
+    assert_stays_closed_during(world, internet, || {
+        internet
+            .hosts
+            .exec(1, "systemctl start nftables && systemctl reload nftables && systemctl restart nftables");
         visit(internet);
     });
     assert_closed(world, internet);
@@ -63,7 +65,7 @@ pub fn reboot_opens_nothing(world: &TestCluster, internet: &Internet) {
     internet.hosts.exec(1, "systemctl enable nftables");
     let visits = visit(internet);
 
-    assert_etcd_is_closed_during(world, internet, || {
+    assert_stays_closed_during(world, internet, || {
         internet.hosts.cut_power(1);
         internet.hosts.power_on(1);
         assert!(visit(internet) > visits, "the database lost rows");
@@ -122,14 +124,14 @@ fn assert_closed(world: &TestCluster, internet: &Internet) {
     }
 }
 
-/// Tries to connect about five times a second.
-fn assert_etcd_is_closed_during(world: &TestCluster, internet: &Internet, event: impl FnOnce()) {
+/// Tries the port of the node agent, which is the first to listen, about five times a second.
+fn assert_stays_closed_during(world: &TestCluster, internet: &Internet, event: impl FnOnce()) {
     let [server, _] = internet.addresses(1);
-    let script = format!("until timeout 0.1 bash -c ': </dev/tcp/{server}/2380'; do sleep 0.1; done");
+    let script = format!("until timeout 0.1 bash -c ': </dev/tcp/{server}/7443'; do sleep 0.1; done");
     let mut command = Command::new("sh");
     command.args(["-c", &script]);
 
     let mut intruder = RunningProcess::start(command, world.dir());
     event();
-    assert!(!intruder.has_ended(), "etcd accepted a connection from outside");
+    assert!(!intruder.has_ended(), "the node agent accepted a connection from outside");
 }
