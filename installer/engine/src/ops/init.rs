@@ -272,7 +272,7 @@ groups:
         hosts[4].routes = vec!["172.16.0.0/12".parse().unwrap()];
 
         let text = valid_blueprint(hosts);
-        for part in ["agents-arm64:", "podCidr: 10.192.0.0/14", "serviceCidr: 10.196.0.0/16"] {
+        for part in ["agents-arm64:", "serviceCidr: 10.192.0.0/16", "podCidr: 10.196.0.0/14"] {
             assert!(text.contains(part), "{text}");
         }
         assert!(!text.contains("privateAddress"), "{text}");
