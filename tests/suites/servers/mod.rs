@@ -6,8 +6,11 @@ mod https;
 mod internet;
 mod tutorial;
 
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
 use std::time::Duration;
 
+use castrum_tests::print_uncaptured;
 use serde_json::json;
 
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until, run_scenarios, scenario, setup, teardown};
@@ -57,18 +60,45 @@ fn visit(internet: &Internet) -> u32 {
     body.trim().parse().expect(&body)
 }
 
-fn grow_to_three(world: &TestCluster, internet: &Internet) {
-    let visits = visit(internet);
+/// A visitor adds rows throughout `change`. Each answer must count more rows than the one before.
+fn assert_loses_no_row(internet: &Internet, change: impl FnOnce()) {
+    let (in_progress, ended) = mpsc::channel::<()>();
+    let first = visit(internet);
+    let visitor = move || {
+        let mut counts = vec![first];
+        while ended.recv_timeout(Duration::from_millis(200)) == Err(RecvTimeoutError::Timeout) {
+            if let Ok(body) = internet.curl("https://shop.example.org/visit") {
+                counts.push(body.trim().parse().expect(&body));
+            }
+        }
+        counts
+    };
 
+    let mut counts = thread::scope(|threads| {
+        let visitor = threads.spawn(visitor);
+        change();
+        drop(in_progress);
+        visitor.join().expect("the visitor ends")
+    });
+    counts.push(visit(internet));
+
+    print_uncaptured(format!("{} writes were acknowledged", counts.len()));
+    assert!(counts.len() > 10, "the database was hardly used: {counts:?}");
+    assert!(counts.is_sorted_by(|earlier, later| earlier < later), "the database lost rows: {counts:?}");
+}
+
+fn grow_to_three(world: &TestCluster, internet: &Internet) {
     let machines = [1, 2, 3].map(|number| json!({ "address": internet::host_name(number) }));
     world.set("groups.servers.machines", json!(machines));
     world.set("stack.settings.ingress-keepalived.address", json!(VIRTUAL_ADDRESS));
     world.set("software.web.values.replicas", json!(3));
-    world.run_ok(&["apply", "--yes"]);
+    assert_loses_no_row(internet, || {
+        world.run_ok(&["apply", "--yes"]);
+    });
 
     world.await_field("ingress/web", "{.status.loadBalancer.ingress[*].ip}", VIRTUAL_ADDRESS);
     internet.set_records("shop.example.org", &[VIRTUAL_ADDRESS]);
-    assert!(visit(internet) > visits, "the database lost rows");
+    visit(internet);
     assert_eq!(internet.open_ports(VIRTUAL_ADDRESS), [22, 80, 443]);
 }
 
@@ -96,15 +126,14 @@ fn masters_have_taken_backups(world: &TestCluster) {
 }
 
 fn move_workloads_to_an_agent(world: &TestCluster, internet: &Internet) {
-    let visits = visit(internet);
-
     let machine = json!({ "address": internet::host_name(NEIGHBOUR) });
     world.set("groups.workers", json!({ "role": "agent", "machines": [machine] }));
-    world.run_ok(&["apply", "--yes"]);
-    world.run_ok(&["volume", "move", "default/data-db-0", "--to", "workers-1", "--yes"]);
-    world.set("groups.servers.schedulable", json!(false));
-    world.run_ok(&["apply", "--yes"]);
 
+    assert_loses_no_row(internet, || {
+        world.run_ok(&["apply", "--yes"]);
+        world.run_ok(&["volume", "move", "default/data-db-0", "--to", "workers-1", "--yes"]);
+        world.set("groups.servers.schedulable", json!(false));
+        world.run_ok(&["apply", "--yes"]);
+    });
     world.await_field("pod/db-0", "{.spec.nodeName}", "workers-1");
-    assert!(visit(internet) > visits, "the database lost rows");
 }
