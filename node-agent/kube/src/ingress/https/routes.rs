@@ -103,15 +103,15 @@ fn hosts_with_secret(ingress: &Ingress, routes: &[Route<'_>]) -> Vec<String> {
 }
 
 impl Admitted<'_> {
+    /// When the last of the host's own certificates expires.
     /// Another tenant's certificate does not count, or a self-signed wildcard would keep a host from getting one.
-    fn has_own_certificate(&self, host: &str, namespace: &str, now: Timestamp) -> bool {
+    fn own_expiry(&self, host: &str, namespace: &str) -> Option<Timestamp> {
         let names = covering_names(host);
-        self.served.iter().any(|certificate| {
+        let own = self.served.iter().filter(|certificate| {
             let is_own = certificate.namespace == namespace || self.hosts.is_sharing(&certificate.namespace);
-            is_own
-                && now < certificate.validity.end
-                && names.iter().any(|name| certificate.names.contains(name))
-        })
+            is_own && names.iter().any(|name| certificate.names.contains(name))
+        });
+        own.map(|certificate| certificate.validity.end).max()
     }
 
     /// `stored` has the certificates of all namespaces.
@@ -139,14 +139,17 @@ impl Admitted<'_> {
         for (name, routes) in all_routes.into_iter().into_group_map() {
             let owner = self.hosts.owners.get(&name).cloned();
             let namespace = owner.or_else(|| routes[0].source.namespace()).unwrap_or_default();
-            let mut has_certificate = self.has_own_certificate(&name, &namespace, now);
+            let own_expiry = self.own_expiry(&name, &namespace);
+            let needs_certificate = own_expiry.is_none_or(|end| end <= now);
+            // An expired one keeps the redirect, or clients would send their passwords in plain text without a warning.
+            let mut has_certificate = own_expiry.is_some();
 
-            if !has_certificate && !routes.iter().any(|route| route.opts_out(CERTIFICATE_ANNOTATION)) {
+            if needs_certificate && !routes.iter().any(|route| route.opts_out(CERTIFICATE_ANNOTATION)) {
                 // It stays in use until another CA or the host's own Secret provides a successor.
                 let certificate = unused.remove(&name);
                 if let Some(certificate) = certificate {
                     additions.serve(certificate)?;
-                    has_certificate = now < certificate.validity.end;
+                    has_certificate = true;
                 }
 
                 let current = certificate.filter(|each| each.acme_server.as_ref() == Some(&settings.server));
@@ -268,6 +271,18 @@ mod tests {
         assert_eq!(effects("", "", &stored), ["serve", "redirect"]);
         assert_eq!(effects("castrum.internal/https-redirect: 'false'", "", &stored), ["serve"]);
         assert!(effects("castrum.internal/https-certificate: 'false'", "", &stored).is_empty());
+    }
+
+    #[test]
+    fn expired_certificate_keeps_the_redirect() {
+        let expired = |namespace: &str| {
+            let mut stored = certificate(namespace, "a.test", "ca");
+            Arc::get_mut(&mut stored).unwrap().validity.end = Timestamp::UNIX_EPOCH;
+            [stored]
+        };
+        assert_eq!(effects("", "", &expired(NAMESPACE)), ["serve", "redirect"]);
+        assert_eq!(effects("", "{secretName: a.test}", &expired("shop")), ["redirect"]);
+        assert_eq!(effects("", "", &expired("shop")), ["order", "redirect"]);
     }
 
     #[test]
