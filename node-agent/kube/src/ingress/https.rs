@@ -74,6 +74,8 @@ struct Host {
     obstacle: Option<&'static str>,
     /// The validity of its certificate from the current CA.
     issued: Option<Range<Timestamp>>,
+    /// A Secret, as `NAMESPACE/NAME`, that Traefik may prefer to the ordered certificate.
+    shadowed_by: Option<String>,
 }
 
 /// The work for the gateway that orders.

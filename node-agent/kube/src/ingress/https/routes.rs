@@ -114,6 +114,13 @@ impl Admitted<'_> {
         own.map(|certificate| certificate.validity.end).max()
     }
 
+    /// Only the exact name competes with an ordered certificate. The Secret is not withdrawn: a tenant could then break
+    /// another's site by using a spare name of its certificate as a host.
+    fn shadowing_secret(&self, host: &str) -> Option<String> {
+        let certificate = self.served.iter().find(|each| each.names.contains(host))?;
+        Some(format!("{}/{}", certificate.namespace, certificate.secret.key.1))
+    }
+
     /// `stored` has the certificates of all namespaces.
     pub fn additions(
         &self,
@@ -159,6 +166,7 @@ impl Admitted<'_> {
                     unsupported_name(&name, &settings.server)
                 };
                 hosts.push(Host {
+                    shadowed_by: self.shadowing_secret(&name),
                     name,
                     namespace,
                     obstacle,
@@ -225,6 +233,7 @@ mod tests {
     use super::*;
     use crate::api::from_yaml;
     use crate::ingress::admission::Owners;
+    use crate::ingress::https::schedule::Ledger;
 
     fn config() -> Config {
         from_yaml("{node: m, address: 10.0.0.1, settings: {email: e, server: ca, caCertificates: []}}")
@@ -261,7 +270,9 @@ mod tests {
             .ingresses
             .iter()
             .map(|each| if each.name_any() == "a.test" { "serve" } else { "redirect" });
-        orders.map(|_| "order").chain(objects).collect()
+        let problems = Ledger::default().problems(&desired.hosts, Timestamp::now());
+        let warnings = problems.iter().filter(|problem| problem.message.contains("the Secret rival/"));
+        orders.map(|_| "order").chain(objects).chain(warnings.map(|_| "warn")).collect()
     }
 
     #[test]
@@ -299,6 +310,13 @@ mod tests {
         assert_eq!(effects("", "{secretName: other, hosts: [b.test]}", &[]), ["order"]);
         assert_eq!(effects("", "", &[certificate("shop", "*.test", "ca")]), ["redirect"]);
         assert_eq!(effects("", "", &[certificate("rival", "*.test", "ca")]), ["order"]);
+    }
+
+    #[test]
+    fn foreign_certificate_with_the_exact_name_is_reported() {
+        let stored = |name: &str| [certificate(NAMESPACE, "a.test", "ca"), certificate("rival", name, "ca")];
+        assert_eq!(effects("", "", &stored("a.test")), ["serve", "redirect", "warn"]);
+        assert_eq!(effects("", "", &stored("*.test")), ["serve", "redirect"]);
     }
 
     #[test]

@@ -113,6 +113,16 @@ impl Host {
             validity.end.duration_since(now) < validity.end.duration_since(validity.start) / 6
         })
     }
+
+    fn conflict(&self) -> Option<HostProblem> {
+        let Self { name, namespace, .. } = self;
+        let secret = self.shadowed_by.as_ref()?;
+        let message = format!(
+            "clients of {name} may get the certificate in the Secret {secret}, which also has that name: \
+             remove the name from that certificate, or the Secret from its Ingress"
+        );
+        Some(HostProblem { namespace: namespace.clone(), host: name.clone(), message, is_expiring: false })
+    }
 }
 
 impl Ledger {
@@ -247,7 +257,7 @@ impl Ledger {
 
     /// The namespaces take turns, so that one cannot push the problems of the others off the list.
     pub fn problems(&self, hosts: &[Host], now: Timestamp) -> Vec<HostProblem> {
-        let all = hosts.iter().filter_map(|host| self.problem(host, now));
+        let all = hosts.iter().filter_map(|host| self.problem(host, now).or_else(|| host.conflict()));
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
         let turns = all.sorted_by_key(|problem| !problem.is_expiring).map(|problem| {
             let count = counts.entry(problem.namespace.clone()).or_default();
@@ -271,7 +281,7 @@ mod tests {
 
     fn host(namespace: &str, index: usize) -> Host {
         let name = format!("{namespace}-{index}.example.org");
-        Host { name, namespace: namespace.to_owned(), obstacle: None, issued: None }
+        Host { name, namespace: namespace.to_owned(), obstacle: None, issued: None, shadowed_by: None }
     }
 
     /// Fails every order, with a restart in each minute. Returns the number of orders.
