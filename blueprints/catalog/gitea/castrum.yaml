@@ -2,6 +2,7 @@ category: source-control
 secrets: [password]
 immutable: [storage, storageClass]
 formatValue: .Chart.AppVersion
+httpsValue: https
 images:
   - name: "gitea:1.25"
     value: image

@@ -118,6 +118,9 @@ impl Software {
                 };
                 release.values.values_mut().try_for_each(|value| substitute(value, &variables))?;
             }
+            if let Some(https) = &context.blueprint.https {
+                chart.default_to_https(&mut release.values, &https.server);
+            }
 
             let mut values = release.values.clone();
             let mut secrets = Vec::new();

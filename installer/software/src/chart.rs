@@ -9,6 +9,7 @@ use castrum_config::hints;
 use castrum_config::software::{Release, SecretSource};
 use castrum_config::stack::ServicePort;
 use castrum_config::value_path::{Segment, segments};
+use castrum_kube_api::https::unsupported_name;
 use castrum_model::names::{Digest, ReleaseName, Role};
 use castrum_model::settings::Settings;
 use include_dir::{Dir, include_dir};
@@ -65,6 +66,8 @@ pub struct Package {
     pub immutable: BTreeSet<String>,
     /// The path of the value that selects the format of the stored data, or `.Chart.AppVersion`.
     pub format_value: Option<String>,
+    /// The path of the value that defaults to `true` if the cluster orders a certificate for the value `host`.
+    pub https_value: Option<String>,
     /// The backup hooks of Castrum 0.1.0. Validation rejects them, and names their replacement.
     pub backup: Option<Value>,
     pub add_on: Option<AddOn>,
@@ -107,6 +110,15 @@ impl Chart {
         let metadata = metadata.ok_or_else(|| invalid(origin, "it has no `Chart.yaml`").hint(NOT_A_CHART))?;
         let package = parse_yaml(origin, &files, "castrum.yaml")?.unwrap_or_default();
         Ok(Self { files, metadata, package })
+    }
+
+    /// Sets the package's `httpsValue`, if the CA at `server` can issue a certificate for the release's host.
+    pub fn default_to_https(&self, values: &mut Map<String, Value>, server: &str) {
+        let Some(path) = &self.package.https_value else { return };
+        let host = values.get("host").and_then(Value::as_str).unwrap_or_default();
+        if unsupported_name(host, server).is_none() && value_at(values, path).is_none() {
+            set_value(values, path, true.into());
+        }
     }
 
     /// Whether the templates may depend on the objects or APIs of a cluster. Packed subcharts are not searched.
@@ -583,5 +595,19 @@ mod tests {
         assert_eq!(inner("a/templates/b.yaml").as_deref(), Some("templates/b.yaml"));
         assert_eq!(inner("a//etc/passwd").as_deref(), Some("etc/passwd"));
         assert_eq!([inner("a/../../b"), inner("/a/b"), inner("a")], [None, None, None]);
+    }
+
+    #[test]
+    fn gitea_links_use_https_if_its_host_gets_a_certificate() {
+        let https_of = |text: &str| {
+            let mut values: Map<String, Value> = serde_json::from_str(text).unwrap();
+            let server = castrum_config::blueprint::Https::DEFAULT_SERVER;
+            Chart::built_in("gitea").unwrap().default_to_https(&mut values, server);
+            values.get("https").and_then(Value::as_bool)
+        };
+        assert_eq!(https_of(r#"{"host": "git.example.org"}"#), Some(true));
+        assert_eq!(https_of(r#"{"host": "git.example.org", "https": false}"#), Some(false));
+        assert_eq!(https_of(r#"{"host": "git.internal"}"#), None);
+        assert_eq!(https_of("{}"), None);
     }
 }
