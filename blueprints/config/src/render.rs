@@ -34,7 +34,9 @@ pub use self::version::ComponentVersion;
 use self::version::EMULATION_FILE;
 use crate::blueprint::{Blueprint, NodeKind};
 use crate::firewall::{self, Firewall, FirewallExceptions, Peers};
-use crate::stack::{CheckTemplate, Component, SharedSecret, Stack, Variables, only_prints_identity};
+use crate::stack::{
+    CheckTemplate, Component, PortScope, SharedSecret, Stack, Variables, only_prints_identity,
+};
 use classes::{ClassComponent, ClassInstance, Classes, Identity, Sharing};
 
 /// An address that is reserved for documentation (RFC 5737).
@@ -315,6 +317,14 @@ impl Renderer {
     /// The components that must be healthy before `name` is started.
     pub fn requires(&self, name: &ComponentName) -> &BTreeSet<ComponentName> {
         &self.components[name].component.requires
+    }
+
+    /// Whether `name` has a port that the firewall must guard from its first start. The firewall itself needs the list of peers.
+    pub fn needs_firewall(&self, name: &ComponentName) -> bool {
+        let listens = self.components[name].component.ports.iter().any(|port| port.from != PortScope::Node);
+        listens
+            && name.as_str() != firewall::PEERS_COMPONENT
+            && self.components.contains_key(firewall::PEERS_COMPONENT)
     }
 
     /// The enabled components that must be upgraded on every master before `name` is upgraded.

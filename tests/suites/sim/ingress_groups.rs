@@ -1,5 +1,6 @@
 //! Masters and agents with `ingress: true`.
 
+use castrum_config::blueprint::StackConfig;
 use castrum_config::stack::{PortScope, ServicePort, Stack};
 use castrum_model::names::{ResourcePath, Role};
 use castrum_model::resource::{ResourceSpec, TrafficSource};
@@ -7,11 +8,12 @@ use castrum_planner::desired::{ResolveError, resolve};
 use castrum_planner::forecast::forecast;
 use castrum_planner::lock::{StateChange, machine_configs};
 use castrum_planner::observed::Observed;
-use castrum_planner::plan::Progress;
+use castrum_planner::plan::{Action, Progress};
 use castrum_planner::safety::check_disruption;
 use castrum_provider_sim::Settings;
 use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::Cluster;
+use castrum_tests::fixture::PlanFixture;
 use castrum_tests::harness::{Harness, on_sim};
 use serde_json::json;
 
@@ -122,4 +124,22 @@ fn ingress_cannot_use_a_port_of_the_masters() {
 
     let findings = Stack::read(&files).expect_err("the ports clash").findings;
     assert!(findings[0].contains("port 6445/tcp also belongs to `ingress-gateway`"), "{findings:?}");
+}
+
+#[test]
+fn new_server_listens_only_behind_its_firewall() {
+    let files = castrum_config::stacks::files("kubernetes").expect("the stack is bundled");
+    let stack = Stack::read(&files).expect("the stack is valid").without_disabled(&StackConfig::default());
+    let cluster = with_ingress(Cluster::new(stack).group("servers", Role::Master, 1), "servers");
+    let PlanFixture { desired, observed, now } = PlanFixture::empty(&cluster);
+
+    let preview = forecast(&desired, &observed, now).expect("manifests render");
+    let start_of = |name: &str| {
+        let name = name.parse().expect("a valid name");
+        let starts = |action: &Action| matches!(action, Action::Publish { manifest, .. } if manifest.component(&name).is_some());
+        preview.steps().position(|step| starts(&step.action)).expect("the component starts")
+    };
+    for name in ["etcd", "node-exporter", "ingress"] {
+        assert!(start_of("firewall") < start_of(name), "{name}");
+    }
 }

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_config::firewall;
 use castrum_model::names::{ComponentName, Digest, Role, Timestamp};
 
 use super::members;
-use super::nodes::{self, NodeStates, ReachableNode};
+use super::nodes::{self, NodeState, NodeStates, ReachableNode};
 use super::restores::RestoreProgress;
 use crate::draft::Draft;
 use crate::plan::{DependencyHealth, WaitReason};
@@ -152,5 +153,30 @@ pub(crate) fn dependency_wait_reason(
             return Some(reason);
         }
     }
-    None
+
+    let component = awaited_firewall(draft, live.node_state, name)?.clone();
+    Some(WaitReason::LocalDependency { component, node: live.name.clone() })
+}
+
+/// The firewall, if `name` must wait for it to become healthy on a new node.
+///
+/// With `requires`, each change of the firewall would count as an interruption of etcd and the kubelet. A node that already
+/// listens does not wait, because its running components may require a new one in the upgrade that adds the firewall.
+pub(crate) fn awaited_firewall<'a>(
+    draft: &Draft<'a>,
+    node_state: &NodeState<'_>,
+    name: &ComponentName,
+) -> Option<&'a ComponentName> {
+    let desired = draft.desired;
+    if !desired.renderer.needs_firewall(name) {
+        return None;
+    }
+
+    let components = desired.components(node_state.node.kind());
+    let firewall = components.iter().find(|other| other.as_str() == firewall::COMPONENT)?;
+    let listens = |other: &ComponentName| {
+        desired.renderer.needs_firewall(other) && nodes::is_enabled(node_state, other)
+    };
+    let may_start = members::is_healthy(node_state.heartbeat, firewall) || components.iter().any(listens);
+    (!may_start).then_some(firewall)
 }

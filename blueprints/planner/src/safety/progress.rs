@@ -16,7 +16,7 @@ use crate::cluster::nodes::{
     NodeState, NodeStates, active_rollback, all_healthy, failed_agent_update, has_publish_failed, is_enabled,
     is_uncordoning, ready_timeout_seconds, waiting_since,
 };
-use crate::cluster::readiness::ClusterReadiness;
+use crate::cluster::readiness::{ClusterReadiness, awaited_firewall};
 use crate::draft::Draft;
 
 /// The nodes and components that cannot become ready in this run. Usually there are none.
@@ -103,6 +103,13 @@ impl<'a> ProgressAnalysis<'a> {
         if readiness.uploads_stalled
             && let Some(bundle) = renderer.bundle(name, node_state.node.architecture)
             && !readiness.blobs.contains(&bundle.digest)
+        {
+            return true;
+        }
+
+        // The firewall may be in a later wave, which has not been analyzed yet.
+        if let Some(firewall) = awaited_firewall(draft, node_state, name)
+            && (readiness.uploads_stalled || self.is_stuck(node) || is_overdue(draft, node_state, firewall))
         {
             return true;
         }
