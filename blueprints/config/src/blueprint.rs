@@ -212,6 +212,11 @@ impl NodeKind {
         Self { role, ingress: role == Role::PublicAgent || ingress == Some(true) }
     }
 
+    /// Whether `rollout.minAvailable` counts the node. Masters change one at a time in any case.
+    pub fn counts_as_public_agent(self) -> bool {
+        self.ingress && self.role != Role::Master
+    }
+
     pub fn all() -> BTreeSet<Self> {
         Role::ALL.into_iter().flat_map(|role| [role.into(), Self { role, ingress: true }]).collect()
     }

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use castrum_model::diagnostic::quote;
 use castrum_model::names::{ComponentName, Role};
 
-use crate::blueprint::{Blueprint, Site};
+use crate::blueprint::{Blueprint, NodeKind, Site};
 use crate::document::path::{Step, show, steps};
 use crate::document::raw::{FieldValue, RawBlueprint, RawGroup, RawSite};
 use crate::document::{Code, DiagnosticCollector, Document, Findings, SpanDiagnostic};
@@ -170,8 +170,10 @@ impl<'a> Validator<'a> {
     }
 
     /// Sums the node counts of the matching roles. `None` if a role or a needed count is invalid.
-    fn total(&self, matches_role: impl Fn(Role) -> bool) -> Option<u64> {
-        let count = |group: &RawGroup| if matches_role(group.role?) { self.count(group) } else { Some(0) };
+    fn total(&self, selects: impl Fn(NodeKind) -> bool) -> Option<u64> {
+        let count = |group: &RawGroup| {
+            if selects(NodeKind::new(group.role?, group.ingress)) { self.count(group) } else { Some(0) }
+        };
         self.raw.groups.iter().map(|group| count(group).map(u64::from)).sum()
     }
 
@@ -179,7 +181,7 @@ impl<'a> Validator<'a> {
         if self.raw.groups.is_empty() {
             return;
         }
-        let Some(masters) = self.total(|role| role == Role::Master) else { return };
+        let Some(masters) = self.total(|kind| kind.role == Role::Master) else { return };
 
         let groups: Vec<_> =
             self.raw.groups.iter().filter(|group| group.role == Some(Role::Master)).collect();
@@ -209,7 +211,7 @@ impl<'a> Validator<'a> {
         }
 
         let masters_run_workloads = groups.iter().any(|group| group.schedulable == Some(true));
-        if self.total(|role| role != Role::Master) == Some(0) && !masters_run_workloads {
+        if self.total(|kind| kind.role != Role::Master) == Some(0) && !masters_run_workloads {
             let hint =
                 "add a group with `role: agent`, or with Kubernetes, set `schedulable: true` on the masters";
             self.warn(steps!["groups"], "the cluster has no agent, so it cannot run workloads", hint);
@@ -267,7 +269,7 @@ impl<'a> Validator<'a> {
     /// Rejects a `minAvailable` that is not below the number of public agents, unless there are none.
     fn min_available(&mut self) {
         let Some(minimum) = self.raw.limits.min_available.map(u64::from) else { return };
-        let Some(all) = self.total(|role| role == Role::PublicAgent) else { return };
+        let Some(all) = self.total(NodeKind::counts_as_public_agent) else { return };
         if all > 0 && minimum >= all {
             let message =
                 format!("`minAvailable` is {minimum}, but with {all} public agents none could be updated");

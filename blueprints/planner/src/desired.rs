@@ -331,6 +331,11 @@ impl DesiredNode {
         NodeKind::new(self.role, self.ingress)
     }
 
+    /// Whether `rollout.minAvailable` counts the node's next machine.
+    pub(crate) fn will_be_public(&self) -> bool {
+        NodeKind::new(self.next_role, self.ingress).counts_as_public_agent()
+    }
+
     /// The node's template variables.
     pub fn context<'a>(
         &'a self,

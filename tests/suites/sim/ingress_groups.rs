@@ -15,6 +15,7 @@ use castrum_tests::assertions::assert_converged;
 use castrum_tests::cluster::Cluster;
 use castrum_tests::fixture::PlanFixture;
 use castrum_tests::harness::{Harness, on_sim};
+use castrum_tests::state::StateFixture as _;
 use serde_json::json;
 
 /// Masters of the test stack, in which `edge` follows the groups' `ingress`.
@@ -142,4 +143,20 @@ fn new_server_listens_only_behind_its_firewall() {
     for name in ["etcd", "node-exporter", "ingress"] {
         assert!(start_of("firewall") < start_of(name), "{name}");
     }
+}
+
+#[test]
+fn min_available_counts_agents_with_ingress() {
+    let cluster = servers(1).group("web", Role::Agent, 2).group("edges", Role::PublicAgent, 2);
+    let cluster = with_ingress(cluster, "web").limits(|limits| limits.min_available = Some(3));
+    let fixture = PlanFixture::converged(&cluster);
+    let mut desired = cluster.set("edge", "page", json!("other")).desired();
+    desired.state.set_members(fixture.desired.state.members());
+
+    let preview = forecast(&desired, &fixture.observed, fixture.now).expect("manifests render");
+    let sizes = preview.rounds.iter().map(|round| round.steps.len());
+    assert_eq!(sizes.filter(|size| *size > 0).collect::<Vec<_>>(), [1; 4]);
+
+    let report = check_disruption(&desired, &fixture.observed, &preview, &[], fixture.now);
+    assert!(report.is_safe(), "{:#?}", report.violations);
 }

@@ -906,7 +906,7 @@ static ROLLOUT: Record = Record {
             key: "minAvailable",
             shape: Shape::Integer(1, 10_000),
             presence: Presence::Optional("all public agents but one"),
-            description: "How many public agents must keep serving during a rollout.",
+            description: "How many public agents must keep serving during a rollout. Agents with `ingress: true` count too.",
             example: "2",
         },
         Field {

@@ -360,19 +360,19 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
 
     /// Checks that enough public agents keep serving without this node.
     fn check_public_capacity(&self, node: &NodeName) -> Admission {
-        if self.context.node_states[node].node.role != Role::PublicAgent || !self.serving.contains(node) {
+        let is_public = |state: &NodeState<'_>| state.node.kind().counts_as_public_agent();
+        if !is_public(&self.context.node_states[node]) || !self.serving.contains(node) {
             return Ok(());
         }
-        let all = self.context.agent_names(|_, state| state.node.role == Role::PublicAgent);
+        let all = self.context.agent_names(|_, state| is_public(state));
         let minimum = min_public_agents(self.context) + self.margin(node, |other| all.contains(other));
         let left = all.iter().filter(|name| self.serving.contains(*name)).count() - 1;
         if left >= minimum {
             return Ok(());
         }
         let away = all.into_iter().filter(|name| !self.serving.contains(name));
-        let becoming_public = self.context.agent_names(|_, state| {
-            state.node.role == Role::Agent && state.node.next_role == Role::PublicAgent
-        });
+        let becoming_public =
+            self.context.agent_names(|_, state| !is_public(state) && state.node.will_be_public());
         let waits_for = WaitReason::PublicCapacity { minimum, serving: left };
         Err(ScheduleHold::new(waits_for, self.context.any_can_progress(away.chain(becoming_public))))
     }
@@ -381,10 +381,9 @@ impl<'n, 'a> AgentScheduler<'n, 'a> {
 /// The minimum number of public agents that must keep serving. At least one if an old public agent is
 /// changing its role while a new one takes over.
 fn min_public_agents(context: &ScheduleContext<'_>) -> usize {
-    let is_public = |role: Role| role == Role::PublicAgent;
     let nodes = || context.node_states.values().map(|node_state| node_state.node);
-    let declared = nodes().filter(|node| is_public(node.next_role)).count();
-    let all = nodes().filter(|node| is_public(node.role) || is_public(node.next_role)).count();
+    let declared = nodes().filter(|node| node.will_be_public()).count();
+    let all = nodes().filter(|node| node.kind().counts_as_public_agent() || node.will_be_public()).count();
     if declared == 0 { 0 } else { context.desired.limits.min_public_agents(declared).max((all > 1).into()) }
 }
 

@@ -46,6 +46,8 @@ impl DownReason {
 #[derive(Debug)]
 pub(super) struct NodeCapacity<'a> {
     pub(super) role: Role,
+    /// Whether `rollout.minAvailable` counts the node.
+    is_public: bool,
     /// The node's group, or `None` if the node is no longer declared.
     pub(super) group: Option<&'a GroupName>,
     pub(super) zone: Option<&'a str>,
@@ -96,7 +98,8 @@ impl<'a> ClusterCapacity<'a> {
             let group = declared.nodes.contains_key(name).then_some(&node.group);
             let zone = group.and_then(|_| desired.zone_of(node));
             let components = component_states(observed.heartbeat(name));
-            capacity.put(name, NodeCapacity { role: node.role, group, zone, down, components });
+            let is_public = node.kind().counts_as_public_agent();
+            capacity.put(name, NodeCapacity { role: node.role, is_public, group, zone, down, components });
         }
 
         for path in observed.machine_paths().filter(|path| !desired.nodes.contains_key(path.name.as_str())) {
@@ -105,10 +108,11 @@ impl<'a> ClusterCapacity<'a> {
 
             let down = down_reason(desired, observed, path, Some(heartbeat), now);
             let role = desired.infer_role(heartbeat);
+            let is_public = role == Role::PublicAgent;
             let components = component_states(Some(heartbeat));
             // Drop any earlier entry first: two sites can each have a machine with this name.
             capacity.take(name);
-            capacity.put(name, NodeCapacity { role, group: None, zone: None, down, components });
+            capacity.put(name, NodeCapacity { role, is_public, group: None, zone: None, down, components });
         }
         capacity
     }
@@ -136,8 +140,10 @@ impl<'a> ClusterCapacity<'a> {
     fn count(&mut self, entry: &NodeCapacity<'a>, update: fn(&mut usize, usize)) {
         // A node has no machine of its own while another node occupies its host.
         let has_machine = entry.down != Some(DownReason::Occupied);
-        update(self.machine_counts.entry(entry.role).or_default(), has_machine.into());
-        update(self.serving.entry(entry.role).or_default(), entry.serves().into());
+        for role in Role::ALL.into_iter().filter(|role| entry.counts_as(*role)) {
+            update(self.machine_counts.entry(role).or_default(), has_machine.into());
+            update(self.serving.entry(role).or_default(), entry.serves().into());
+        }
         if let Some(zone) = entry.group_zone() {
             update(self.serving_by_zone.entry(zone).or_default(), entry.serves().into());
         }
@@ -229,6 +235,11 @@ impl<'a> ClusterCapacity<'a> {
 }
 
 impl<'a> NodeCapacity<'a> {
+    /// An agent with `ingress: true` counts both as a private and as a public agent.
+    pub(super) fn counts_as(&self, role: Role) -> bool {
+        self.role == role || (role == Role::PublicAgent && self.is_public)
+    }
+
     pub(super) fn group_zone(&self) -> Option<GroupZone<'a>> {
         Some((self.group?, self.zone.unwrap_or_default()))
     }

@@ -64,8 +64,6 @@ impl<'a> RuleChecker<'a> {
         let replicated = desired.components(Role::Master.into()).iter();
         let replicated = replicated
             .filter(|name| renderer.is_quorum(name) || renderer.upgrade_gates(name).next().is_some());
-        let count_next_role =
-            |role: Role| desired.nodes.values().filter(|node| node.next_role == role).count();
 
         let mut groups: BTreeMap<_, BTreeMap<_, usize>> = BTreeMap::new();
         let agents = capacity.nodes.values().filter(|entry| entry.role != Role::Master);
@@ -77,8 +75,8 @@ impl<'a> RuleChecker<'a> {
             desired,
             replicated: replicated.collect(),
             masters: desired.masters().map(|(name, _)| name).collect(),
-            public: count_next_role(Role::PublicAgent),
-            private: count_next_role(Role::Agent),
+            public: desired.nodes.values().filter(|node| node.will_be_public()).count(),
+            private: desired.nodes.values().filter(|node| node.next_role == Role::Agent).count(),
             groups,
             points_checked: 0,
             warnings: BTreeMap::new(),
@@ -314,7 +312,7 @@ impl<'a> RuleChecker<'a> {
         let already_down = point.capacity.nodes.iter().filter(|(node, entry)| match scope {
             Scope::Replicas(name) => entry.role == Role::Master && !entry.serves_component(name),
             Scope::Batch => taken_down.contains(**node) && !entry.serves(),
-            Scope::Role(role) => entry.role == role && entry.group.is_some() && !entry.serves(),
+            Scope::Role(role) => entry.counts_as(role) && entry.group.is_some() && !entry.serves(),
             Scope::Group(group) => entry.group == Some(group) && !entry.serves(),
             Scope::Zone(zone) => entry.group_zone() == Some(zone) && !entry.serves(),
         });
@@ -353,7 +351,7 @@ impl<'a> PlanPoint<'_, 'a> {
     fn role_impact(&self, role: Role) -> (usize, BTreeSet<&'a NodeName>) {
         let disruption = self.disruption.changed.keys().chain(&self.disruption.removed).copied();
         let serves = |node: &&NodeName| {
-            self.capacity.nodes.get(*node).is_some_and(|entry| entry.role == role && entry.serves())
+            self.capacity.nodes.get(*node).is_some_and(|entry| entry.counts_as(role) && entry.serves())
         };
         (self.capacity.serving(role), disruption.filter(serves).collect())
     }
