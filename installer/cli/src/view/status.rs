@@ -349,6 +349,7 @@ pub fn status_json(cluster: &ClusterView<'_>, now: Timestamp) -> Value {
         nodes: all.iter().map(|node| node_fields(node, now)).collect(),
         components: components_json(cluster, &all),
         endpoints: endpoints(cluster),
+        ingress_address: cluster.desired.ingress_address,
         warnings: warnings(cluster, &all),
         refusals: cluster.api.refusals(),
         steps: cluster.plan.steps.len(),

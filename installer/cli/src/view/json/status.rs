@@ -1,7 +1,7 @@
 //! The state of a cluster and of its nodes.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use castrum_engine::ops::{BackupHealth, Diagnosis, SiteFailure};
 use castrum_model::availability::Availability;
@@ -57,6 +57,9 @@ pub struct Status<'a> {
     pub nodes: Vec<Node<'a>>,
     pub components: Vec<Component<'a>>,
     pub endpoints: Vec<Endpoint<'a>>,
+    /// The virtual address of Ingresses and `LoadBalancer` Services, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ingress_address: Option<Ipv4Addr>,
     pub warnings: Vec<Warning<'a>>,
     /// One sentence for each Kubernetes object that breaks a rule of the platform, such as an Ingress that is not served,
     /// or that impairs the cluster, such as a webhook without a server.

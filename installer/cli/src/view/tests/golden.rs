@@ -72,6 +72,13 @@ fn status_shows_nodes_components_and_problems() {
 }
 
 #[test]
+fn status_has_the_virtual_address_of_the_ingress() {
+    let mut case = small();
+    case.desired.ingress_address = Some([203, 0, 113, 250].into());
+    assert_eq!(status_json(&case.cluster(), NOW)["ingress_address"], "203.0.113.250");
+}
+
+#[test]
 fn status_lists_the_public_addresses_of_nodes_without_a_load_balancer() {
     let mut case = small();
     for machine in case.observed.resources.values_mut().filter_map(|resource| resource.machine.as_mut()) {

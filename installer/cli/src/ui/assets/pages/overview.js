@@ -170,7 +170,8 @@ function backupsCard(result) {
   return card("Recent backups", loaded(result, content), all("backups", "backup"));
 }
 
-function endpointsCard({ endpoints }) {
+function endpointsCard({ endpoints: ofResources, ingress_address: address }) {
+  const endpoints = address ? [{ resource: "ingress", role: "ingress (virtual)", address, ports: [] }, ...ofResources] : ofResources;
   const columns = [
     ["Role", (endpoint) => endpoint.role],
     ["Address", (endpoint) => endpoint.address, "mono"],

@@ -9,7 +9,8 @@ export default function software() {
 }
 
 function content(releases, cluster) {
-  const ingress = cluster?.endpoints.find(({ role, ports }) => role === "public-agent" || ports.includes("80/tcp"))?.address;
+  const ingress =
+    cluster?.ingress_address ?? cluster?.endpoints.find(({ role, ports }) => role === "public-agent" || ports.includes("80/tcp"))?.address;
   const workloads = releases.flatMap(({ name, observed }) =>
     (observed?.workloads ?? []).map((workload) => ({ ...workload, release: name, namespace: observed.namespace })),
   );
