@@ -161,6 +161,7 @@ impl Frontend for Terminal<'_> {
                 note(&plan_text(&plan.forecast, Changes::of(plan), &plan.observed, &opts));
                 note(&blocked_removals_text(&plan.blocked_removals));
             }
+            Report::Plan { plan, .. } => plan.notes.iter().for_each(|text| note(&format!("note: {text}\n"))),
             Report::Inventory { observed, record } if self.is_table() || !self.yes || self.dry_run => {
                 note(&inventory_text(observed, record));
             }
@@ -174,7 +175,7 @@ impl Frontend for Terminal<'_> {
                 print(&checked_line(outcome, &opts(global, SystemClock.now())));
             }
             Report::DryRun { removals } => print_data(&Document::DryRun(json::DryRun { removals }), global),
-            Report::Plan { .. } | Report::Inventory { .. } | Report::ProviderCheck(_) => {}
+            Report::Inventory { .. } | Report::ProviderCheck(_) => {}
         }
     }
 

@@ -225,6 +225,9 @@ fn releases_cannot_share_a_host() {
 #[test]
 fn terms_of_the_ca_are_named_until_they_are_accepted() {
     let dir = TestDir::new(&format!("{SMALL}https: {{ email: ops@example.org }}\n"));
+    for command in ["plan", "plan -o json"] {
+        assert_contains(&dir.run(command, 0).0, &["accepts the terms of Let's Encrypt"]);
+    }
     assert_contains(&dir.run("apply -y", 0).1, &["accepts the terms of Let's Encrypt"]);
     assert!(!dir.run("apply -y", 0).1.contains("accepts the terms"));
 }

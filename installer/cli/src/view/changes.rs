@@ -32,6 +32,7 @@ pub struct Changes<'a> {
     pub machines: &'a [MachineChange],
     pub infrastructure: &'a [ObjectChange],
     pub billed: &'a [BilledItem],
+    pub notes: &'a [String],
     pub disruption: &'a DisruptionReport,
     pub software: &'a SoftwarePlan,
     /// The command's edit of the blueprint.
@@ -49,6 +50,7 @@ impl<'a> Changes<'a> {
             machines: &plan.machines,
             infrastructure: &plan.infrastructure,
             billed: &plan.billed,
+            notes: &plan.notes,
             disruption: &plan.disruption,
             software: &plan.software,
             blueprint_diff: None,
@@ -64,6 +66,7 @@ impl<'a> Changes<'a> {
             machines: self.machines,
             infrastructure: self.infrastructure,
             billed: self.billed,
+            notes: self.notes,
             disruption: disruption_json(self.disruption),
             software: self.software,
         }
@@ -78,6 +81,11 @@ impl<'a> Changes<'a> {
         disruption_lines(text, self.disruption);
         super::software::plan_lines(text, self.software, self.data_loss.skips_backup);
         billed_lines(text, self.billed);
+
+        for note in self.notes {
+            text.separate();
+            text.wrapped(2, &format!("Note: {note}"));
+        }
     }
 }
 

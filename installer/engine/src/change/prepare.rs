@@ -93,8 +93,8 @@ pub(crate) async fn prepare<'a>(
 
     notifier.note(&context.platform().release_mismatch_notes(record.as_ref()));
     if intent.goal.requires_health() {
-        note_new_terms(context, notifier, &preview);
-        note_new_firewall(context, notifier, &preview.desired);
+        report.notes.extend(new_terms(context, &preview));
+        report.notes.extend(newly_closed_ports(context, &preview.desired));
     }
     if may_refuse_more(&report) && context.has_kubernetes_api() && preview.may_have_api() {
         for refusal in find_refusals(context, &preview).await {
@@ -111,23 +111,20 @@ pub(crate) async fn prepare<'a>(
 }
 
 /// Names the CA's terms until an `apply` has accepted them.
-fn note_new_terms(context: &Context, notifier: &dyn Notifier, preview: &Preview) {
-    let Some(https) = &context.blueprint.https else { return };
+fn new_terms(context: &Context, preview: &Preview) -> Option<String> {
+    let https = context.blueprint.https.as_ref()?;
     let applied = preview.desired.state.applied_components();
     let mut servers = applied.values().flatten().filter_map(|config| config.inputs.get("https.server"));
 
-    if !servers.any(|server| *server == https.server) {
-        notifier.note(&format!("note: with `https`, {} accepts {}\n", https.email, https.terms()));
-    }
+    let is_new = !servers.any(|server| *server == https.server);
+    is_new.then(|| format!("with `https`, {} accepts {}", https.email, https.terms()))
 }
 
 /// Names the closed ports until an `apply` has added the firewall.
-fn note_new_firewall(context: &Context, notifier: &dyn Notifier, desired: &Desired) {
+fn newly_closed_ports(context: &Context, desired: &Desired) -> Option<String> {
     let is_enabled = context.stack.kubernetes && context.stack.components.contains_key(firewall::COMPONENT);
     let is_new = is_enabled && !desired.state.applied_components().contains_key(firewall::COMPONENT);
-    if is_new && let Some(summary) = desired.renderer.firewall_summary() {
-        notifier.note(&format!("note: {summary}\n"));
-    }
+    if is_new { desired.renderer.firewall_summary() } else { None }
 }
 
 /// A new version of a controller may refuse objects that the running one serves.

@@ -33,6 +33,8 @@ pub struct PlanReport {
     pub infrastructure: Vec<ObjectChange>,
     /// What the clouds will bill for the new resources.
     pub billed: Vec<BilledItem>,
+    /// Consequences that no step shows: the terms that a run accepts, and the ports that it closes.
+    pub notes: Vec<String>,
     pub disruption: DisruptionReport,
     /// The changes to releases, which follow the steps of `forecast`.
     pub software: SoftwarePlan,
@@ -124,6 +126,7 @@ impl Preview {
             machines: Vec::new(),
             infrastructure: Vec::new(),
             billed: Vec::new(),
+            notes: Vec::new(),
             disruption: DisruptionReport::default(),
             volume_moves: Vec::new(),
             data_loss: DataLossPlan::default(),

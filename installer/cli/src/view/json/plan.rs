@@ -29,6 +29,8 @@ pub struct Changes<'a> {
     pub infrastructure: &'a [ObjectChange],
     /// What the clouds will bill for the new resources.
     pub billed: &'a [BilledItem],
+    /// Consequences that no step shows: the terms that a run accepts, and the ports that it closes.
+    pub notes: &'a [String],
     pub disruption: Disruption<'a>,
     pub software: &'a SoftwarePlan,
 }

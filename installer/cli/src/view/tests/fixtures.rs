@@ -31,6 +31,7 @@ pub(super) fn no_changes() -> Changes<'static> {
         is_refused: false,
         infrastructure: &[],
         billed: &[],
+        notes: &[],
         disruption: Box::leak(Box::default()),
         volume_moves: &[],
         data_loss: Box::leak(Box::default()),
