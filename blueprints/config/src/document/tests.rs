@@ -23,6 +23,8 @@ const STRING_FORMATS: [StringFormat; 20] = {
     ]
 };
 
+static FULL_BLUEPRINT: LazyLock<Value> = LazyLock::new(|| full(&BLUEPRINT));
+
 /// Builds a blueprint that sets every field in the table to its example.
 fn full(record: &Record) -> Value {
     let entry = |field: &Field| (field.key.to_owned(), full_value(field));
@@ -75,7 +77,7 @@ static VALIDATOR: LazyLock<jsonschema::Validator> =
 
 #[test]
 fn every_field_example_is_valid() {
-    let data = full(&BLUEPRINT);
+    let data = FULL_BLUEPRINT.clone();
     assert_eq!(findings_of(&data).list, []);
     assert!(VALIDATOR.is_valid(&data), "{:?}", VALIDATOR.validate(&data));
     for (path, field) in fields::all() {
@@ -91,7 +93,7 @@ fn every_field_default_is_valid() {
         let Presence::Default(default) = field.presence else { continue };
         let value =
             read("default", format!("x: {default}\n").as_bytes()).data().expect("a default")["x"].clone();
-        let data = changed(&full(&BLUEPRINT), &path, |object, key| object[key] = value.clone());
+        let data = changed(&FULL_BLUEPRINT, &path, |object, key| object[key] = value.clone());
         assert_eq!(findings_of(&data).list, [], "{path}");
     }
 }
@@ -125,7 +127,7 @@ fn parser_and_schema_reject_misspelled_fields() {
     for (path, field) in fields::all() {
         // `https` is a field too.
         let misspelt = if field.key == "http" { "htp".to_owned() } else { format!("{}x_", field.key) };
-        let data = changed(&full(&BLUEPRINT), &path, |object, key| {
+        let data = changed(&FULL_BLUEPRINT, &path, |object, key| {
             let value = object[key].take();
             object.as_object_mut().expect("an object").remove(key);
             object[&misspelt] = value;
@@ -158,7 +160,7 @@ fn parser_and_schema_reject_wrong_types() {
             {
                 continue;
             }
-            let data = changed(&full(&BLUEPRINT), &path, |object, key| object[key] = value.clone());
+            let data = changed(&FULL_BLUEPRINT, &path, |object, key| object[key] = value.clone());
             assert!(findings_of(&data).has_errors(), "{path}: {value}");
             assert!(!VALIDATOR.is_valid(&data), "{path}: {value}");
         }
@@ -168,7 +170,7 @@ fn parser_and_schema_reject_wrong_types() {
 #[test]
 fn parser_and_schema_reject_missing_required_fields() {
     for (path, _) in fields::all().iter().filter(|(_, field)| field.presence == Presence::Required) {
-        let data = changed(&full(&BLUEPRINT), path, |object, key| {
+        let data = changed(&FULL_BLUEPRINT, path, |object, key| {
             object.as_object_mut().expect("an object").remove(key);
         });
         let findings = findings_of(&data);
