@@ -17,7 +17,7 @@ use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use castrum_model::manifest::{
     Assertion, Blob, Check, ComponentManifest, DigestCache, DirectoryManifest, HttpAssertion, TlsFiles,
@@ -35,7 +35,7 @@ use self::version::EMULATION_FILE;
 use crate::blueprint::{Blueprint, NodeKind};
 use crate::firewall::{self, Firewall, FirewallExceptions, Peers};
 use crate::stack::{
-    CheckTemplate, Component, PortScope, SharedSecret, Stack, Variables, only_prints_identity,
+    CheckTemplate, Component, PortScope, SharedSecret, Stack, StackFiles, Variables, only_prints_identity,
 };
 use classes::{ClassComponent, ClassInstance, Classes, Identity, Sharing};
 
@@ -194,7 +194,7 @@ pub struct ComponentInputs {
 /// Renders the components of one stack with one blueprint's settings.
 #[derive(Debug, Clone)]
 pub struct Renderer {
-    templates: Handlebars<'static>,
+    templates: Arc<Handlebars<'static>>,
     components: BTreeMap<ComponentName, PreparedComponent>,
     secrets: BTreeMap<String, SharedSecret>,
     /// The variable `node.host`, by group.
@@ -226,34 +226,40 @@ struct PreparedComponent {
 impl PreparedComponent {
     fn new(name: &ComponentName, stack: &Stack, blueprint: &Blueprint, inputs: &RenderInputs) -> Self {
         let component = &stack.components[name];
-        let read = stack.variables(component);
+        let texts: StackFiles =
+            component.template_paths().map(|path| (path.clone(), stack.template_text(path))).collect();
+        let inline = component.inline_templates();
+        let read = Variables::in_text(&texts.values().chain(&inline).map(String::as_str).collect::<String>());
+
         let settings = stack.settings(name.as_str(), &blueprint.stack);
         let references = stack.secret_references(name, &settings).into_iter();
         let provided_secrets = references.map(|(name, reference)| {
             (name, ProvidedSecret { fingerprint: inputs.secrets.get(&reference).cloned(), reference })
         });
 
-        let is_shared = |path: &&String| !Variables::in_text(&stack.template_text(path)).differ_within_role();
-        let reads_nodes = |text: &str| Variables::in_text(text).contains("nodes");
-        let files = component.template_paths().filter(|path| reads_nodes(&stack.template_text(path)));
-        let inline = component.inline_templates().into_iter().filter(|text| reads_nodes(text));
-        let texts = component.template_paths().map(|path| stack.template_text(path));
+        // A single template is searched only for variables that the component reads.
+        let is_per_node = read.differ_within_role();
+        let is_shared = |text: &str| !(is_per_node && Variables::in_text(text).differ_within_role());
+        let reads_nodes = |text: &str| read.contains("nodes") && Variables::in_text(text).contains("nodes");
+        let shared = component.template_paths().filter(|path| is_shared(&texts[*path]));
+        let node_list_files = component.template_paths().filter(|path| reads_nodes(&texts[*path]));
+        let node_list_inline = inline.iter().filter(|text| reads_nodes(text));
 
         let constants = Architecture::ALL.map(|architecture| {
             (architecture, variables::constants(name, &read, stack, blueprint, inputs, architecture))
         });
 
         let mut prepared = Self {
-            is_per_class: texts.chain(component.inline_templates()).all(|text| only_prints_identity(&text)),
-            node_list_templates: files.cloned().chain(inline).collect(),
-            shared_templates: component.template_paths().filter(is_shared).cloned().collect(),
+            is_per_class: texts.values().chain(&inline).map(String::as_str).all(only_prints_identity),
+            node_list_templates: node_list_files.chain(node_list_inline).cloned().collect(),
+            shared_templates: shared.cloned().collect(),
             provided_secrets: provided_secrets.collect(),
             component: component.clone(),
             inputs: inputs.components[name].clone(),
             wave: stack.waves[name],
             file: stack.component_files.get(name).map_or("stack.yaml", String::as_str).to_owned(),
             constants: constants.into(),
-            is_per_node: read.differ_within_role(),
+            is_per_node,
             read,
         };
         for check in &mut prepared.component.checks {
@@ -268,19 +274,31 @@ impl PreparedComponent {
 }
 
 /// Parses every template of the stack. Fails at the first syntax error.
-pub fn parse_templates(stack: &Stack) -> Result<Handlebars<'static>, RenderError> {
+///
+/// Validation and each renderer of a command need the same templates, so the last result is reused.
+pub fn parse_templates(stack: &Stack) -> Result<Arc<Handlebars<'static>>, RenderError> {
+    static LAST: Mutex<Option<(StackFiles, Arc<Handlebars<'static>>)>> = Mutex::new(None);
+    let last = || LAST.lock().unwrap_or_else(PoisonError::into_inner);
+
+    // An inline template is registered under its own text.
+    let inline = stack.components.values().flat_map(Component::inline_templates);
+    let mut sources = stack.templates.clone();
+    sources.extend(inline.map(|text| (text.clone(), text)));
+    if let Some((_, templates)) = last().as_ref().filter(|(parsed, _)| *parsed == sources) {
+        return Ok(Arc::clone(templates));
+    }
+
     let mut templates = Handlebars::new();
     templates.set_strict_mode(true);
     templates.register_escape_fn(handlebars::no_escape);
     helpers::register(&mut templates);
-
-    // An inline template is registered under its own text.
-    let inline = stack.components.values().flat_map(Component::inline_templates);
-    let inline = inline.map(|text| (text.clone(), text));
-    for (path, text) in stack.templates.clone().into_iter().chain(inline) {
-        let registered = templates.register_template_string(&path, text);
-        registered.map_err(|error| RenderError::Template { path, message: error.to_string() })?;
+    for (path, text) in &sources {
+        let invalid = |message| RenderError::Template { path: path.clone(), message };
+        templates.register_template_string(path, text).map_err(|error| invalid(error.to_string()))?;
     }
+
+    let templates = Arc::new(templates);
+    *last() = Some((sources, Arc::clone(&templates)));
     Ok(templates)
 }
 
@@ -823,7 +841,6 @@ mod tests {
     use super::*;
     use crate::check::check;
     use crate::document::read;
-    use crate::stack::StackFiles;
 
     fn blueprint() -> Blueprint {
         let document = read("sim.yaml", include_bytes!("../../examples/sim.yaml"));
@@ -890,6 +907,14 @@ mod tests {
         let section = json!({ "email": "ops@example.org", "server": "https://ca", "caCertificates": [] });
         let blueprint = Blueprint { https: serde_json::from_value(section).unwrap(), ..blueprint() };
         assert_eq!(renderer(&blueprint, &files).unwrap().check_templates(&blueprint), Ok(()));
+    }
+
+    #[test]
+    fn edited_template_is_parsed_again() {
+        for text in ["old", "old", "new"] {
+            let stack = Stack::read(&small_stack("config: {a: file}", &[("file", text)])).unwrap();
+            assert_eq!(parse_templates(&stack).unwrap().render("file", &json!({})).unwrap(), text);
+        }
     }
 
     #[test]
