@@ -70,7 +70,11 @@ pub fn blocked_vrrp_is_reported(world: &TestCluster, internet: &Internet) {
     let await_warning = |is_expected: bool| {
         poll_until(Duration::from_mins(3), "`status` to count the holders", || {
             let status = world.start(&["status"]).wait(SETTLE_TIMEOUT).tail();
-            if status.contains("hold the virtual address") == is_expected { Ok(()) } else { Err(status) }
+            if status.contains("also holds the virtual address") == is_expected {
+                Ok(())
+            } else {
+                Err(status)
+            }
         });
     };
 

@@ -34,14 +34,15 @@ pub(super) fn root_causes(cluster: &ClusterView<'_>, now: Timestamp) -> Vec<Root
 pub fn causes_text(cluster: &ClusterView<'_>, blueprint: &str, opts: &Opts) -> String {
     let causes = root_causes(cluster, opts.now);
     let shown = if opts.verbose { opts.limit(MAX_SHOWN) } else { MAX_SHOWN };
+    let max_chars = if opts.verbose { usize::MAX } else { MAX_LINE_CHARS };
     let mut text = Text::new(opts);
 
     for cause in causes.iter().take(shown) {
         let title = format!("cause: {}", cause.describe(&ranges(&cause.nodes, 3)));
-        text.line(&paint(opts.color, Tone::Bad, &one_line(&title, MAX_LINE_CHARS)));
+        text.line(&paint(opts.color, Tone::Bad, &one_line(&title, max_chars)));
         for (label, detail) in [("log", &cause.log), ("affects", &effects(cause)), ("hint", &cause.hint)] {
             let Some(detail) = detail else { continue };
-            let line = one_line(&format!("{label}: {detail}"), MAX_LINE_CHARS - 2);
+            let line = one_line(&format!("{label}: {detail}"), max_chars - 2);
             text.line(&format!("  {line}"));
         }
 
