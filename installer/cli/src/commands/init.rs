@@ -44,7 +44,8 @@ pub fn run(args: &args::Init, global: &Global) -> Result<u8, Error> {
         return Ok(exit::SUCCESS);
     }
     ops::write_blueprint(&global.file, &text)?;
-    note(&ops::support_notes(&stack, selected.unwrap_or(&stack.version), jiff::Timestamp::now()));
+    let version = selected.unwrap_or(&stack.version);
+    note(&ops::support_notes(&stack, version, ops::ClusterAge::New, jiff::Timestamp::now()));
     note(&format!("created `{path}`; review it, then run `castrum plan {path}`\n"));
     Ok(exit::SUCCESS)
 }

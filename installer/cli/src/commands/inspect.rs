@@ -43,7 +43,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
 
     let cluster = view(&context.stack, &inspection);
     // They come last, so that the first lines show the causes of an outage.
-    let warnings = context.platform().version_notes(cluster.record)
+    let warnings = context.platform().version_notes(cluster.record, ops::ClusterAge::Existing)
         + &inspection.warnings()
         + ops::receiver_warning(&context, &inspection.api).await;
 

@@ -33,6 +33,7 @@ use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 use crate::project::stack_secrets::pin_secrets;
+use crate::project::version_notes::ClusterAge;
 use crate::reconcile::Engine;
 use crate::software::Software;
 
@@ -254,7 +255,8 @@ async fn observe(
         pin_secrets(context.platform(), &context.project, &context.base_dir, &mut current.pins)?;
     }
     if intent.goal.requires_health() {
-        notifier.note(&context.platform().version_notes(&current));
+        let age = if record.is_some() { ClusterAge::Existing } else { ClusterAge::New };
+        notifier.note(&context.platform().version_notes(&current, age));
         notifier.note(&rebuild_warning(&current));
     }
 

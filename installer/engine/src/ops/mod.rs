@@ -91,6 +91,6 @@ pub use crate::project::context::{ChartRepositories, Context};
 pub use crate::project::platform::PlatformSpec;
 pub use crate::project::providers::check_provider_name;
 pub use crate::project::variables::{read_variables, reread_variables};
-pub use crate::project::version_notes::support_notes;
+pub use crate::project::version_notes::{ClusterAge, support_notes};
 pub use crate::software::registry::PushedImage;
 pub use castrum_planner::health::Diagnosis;

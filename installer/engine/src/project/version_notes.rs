@@ -8,11 +8,18 @@ use jiff::Timestamp;
 
 use super::platform::PlatformSpec;
 
+/// A new cluster can start with any version, while an existing one cannot skip a minor version.
+#[derive(Debug, Clone, Copy)]
+pub enum ClusterAge {
+    New,
+    Existing,
+}
+
 impl PlatformSpec<'_> {
     /// Whole lines about the versions that `record` pins.
-    pub fn version_notes(self, record: &ClusterRecord) -> String {
+    pub fn version_notes(self, record: &ClusterRecord, age: ClusterAge) -> String {
         let version = self.pinned_version(&record.pins).unwrap_or(&self.stack.version);
-        let mut notes = support_notes(self.stack, version, Timestamp::now());
+        let mut notes = support_notes(self.stack, version, age, Timestamp::now());
         match self.emulation_note(&record.pins) {
             Some(note) => notes.push_str(&note),
             None => notes.extend(self.pending_upgrades(&record.pins).into_iter().map(|(_, note)| note)),
@@ -58,18 +65,24 @@ impl PlatformSpec<'_> {
 }
 
 /// Whole lines that say whether `version` of the stack is past its end of life, or newer than every packaged version.
-pub fn support_notes(stack: &Stack, version: &str, now: Timestamp) -> String {
+pub fn support_notes(stack: &Stack, version: &str, age: ClusterAge, now: Timestamp) -> String {
     let name = &stack.name;
     let Some(release) = release_of(version) else { return String::new() };
     let [own, next] = [0, 1].map(|step| format!("{}.{}", release.major, release.minor + step));
     let today = now.strftime("%F").to_string();
+
+    let maintained = stack.upstream.minor_versions.last().filter(|minor| minor.end_of_life >= today);
+    let (goal, target) = match (age, maintained) {
+        (ClusterAge::New, Some(newest)) => ("start with a maintained but untested version", &newest.version),
+        _ => ("upgrade", &next),
+    };
 
     let mut notes = Vec::new();
     if let Some(minor) =
         stack.upstream.minor_versions.iter().find(|minor| minor.version == own && minor.end_of_life < today)
     {
         notes.push(format!(
-            "warning: {name} {own} reached its end of life on {}; to upgrade, set `stack.version` to \"{next}\"\n",
+            "warning: {name} {own} reached its end of life on {}; to {goal}, set `stack.version` to \"{target}\"\n",
             minor.end_of_life
         ));
     }
@@ -92,11 +105,15 @@ mod tests {
     #[test]
     fn notes_follow_the_date_and_the_tested_version() {
         let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
-        let notes =
-            |version, day: &str| support_notes(&stack, version, format!("{day}T12:00Z").parse().unwrap());
+        let notes = |version, day: &str| {
+            support_notes(&stack, version, ClusterAge::Existing, format!("{day}T12:00Z").parse().unwrap())
+        };
         assert_eq!(notes("1.34.3", "2026-10-27"), "");
         assert!(notes("1.34.3", "2026-10-28").ends_with("set `stack.version` to \"1.35\"\n"));
         assert!(notes("1.37", "2026-10-28").starts_with("note: kubernetes 1.37 is newer than 1.34.3"));
         assert!(!notes("1.99.0", "2040-01-01").contains("end of life"));
+
+        let first = support_notes(&stack, "1.34.3", ClusterAge::New, "2026-10-28T12:00Z".parse().unwrap());
+        assert!(first.ends_with("untested version, set `stack.version` to \"1.37\"\n"), "{first}");
     }
 }

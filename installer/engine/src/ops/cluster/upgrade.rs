@@ -35,6 +35,7 @@ use crate::offline_bundle::OfflineBundle;
 use crate::pin::{Fetcher, changed_archives, pin_newest_images, pinned_bundles};
 use crate::project::context::Context;
 use crate::project::platform::PlatformSpec;
+use crate::project::version_notes::ClusterAge;
 use crate::software::Software;
 use crate::software::upgrade::{roll_back_software, upgrade_software};
 
@@ -130,7 +131,7 @@ pub async fn check_upgrade(
     let record = context.existing_record()?;
     let next = pin_newest(context, frontend, &record, target, &fetch_events(frontend)).await?;
     let pins = PinChanges::between(&record, &next);
-    frontend.note(&context.platform().version_notes(&next));
+    frontend.note(&context.platform().version_notes(&next, ClusterAge::Existing));
     Box::pin(review_minor_upgrade(context, frontend, &next.pins)).await?;
     let software = plan_software(context, frontend, &next).await?;
     let preview = preview(context, frontend, Some(next)).await?;
@@ -173,7 +174,7 @@ pub async fn upgrade(
         if is_fully_rolled_out(context.platform(), &record)
             && plan_software(context, frontend, &record).await?.is_empty()
         {
-            frontend.note(&context.platform().version_notes(&record));
+            frontend.note(&context.platform().version_notes(&record, ClusterAge::Existing));
             return Ok(None);
         }
         frontend.note("Some nodes or releases do not run them yet:\n");
