@@ -5,6 +5,7 @@
 pub mod access_rules;
 pub mod backups;
 pub mod faults;
+pub mod hosts;
 pub mod https;
 pub mod images;
 pub mod ingress;

@@ -15,6 +15,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
+use castrum_kube_api::hosts::{
+    CERTIFICATES_KEY, HOSTS_KEY, Owners, RECORD_NAME, SHARED_HOSTS_SELECTOR, recorded_owners,
+};
 use castrum_kube_api::ingress::{backends, is_built_in, recorded_bytes};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, NodeStatus, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -31,18 +34,13 @@ use crate::public_agents::{Address, PublicAgents, Settings};
 use crate::server;
 use crate::status::describe;
 use crate::tls::TlsFiles;
-use admission::{Hosts, Owners, Review};
+use admission::{Hosts, Review};
 use backends::Backend;
 use certificates::{Certificate, Selection};
 use collections::{Collections, Item, Key};
 use https::routes::Admitted;
 
 const PORT: u16 = 6445;
-const SHARED_HOSTS_SELECTOR: &str = "castrum.internal/allow-shared-hosts=true";
-/// The `ConfigMap` that records which namespace owns each host, and each name in a certificate.
-const RECORD_NAME: &str = "ingress-hosts";
-const HOSTS_KEY: &str = "owners.json";
-const CERTIFICATES_KEY: &str = "certificates.json";
 /// The API refuses a `ConfigMap` of more than 1 MiB.
 const MAX_RECORD_BYTES: usize = 1_000_000;
 
@@ -83,10 +81,6 @@ fn external_name_refusal(ingress: &Ingress, external: &BTreeSet<&Key>) -> Option
     Some(format!(
         "the backend {name} is an ExternalName Service, which Traefik skips by default: use a Service with an EndpointSlice"
     ))
-}
-
-fn recorded_owners(record: Option<&ConfigMap>, key: &str) -> Owners {
-    record.and_then(|record| serde_json::from_str(record.data.as_ref()?.get(key)?).ok()).unwrap_or_default()
 }
 
 /// Removes the largest namespaces until the record fits, and returns them. If the write failed instead, an older Ingress

@@ -56,6 +56,29 @@ pub fn missing_secret_is_reported(world: &TestCluster) {
     assert!(status.stdout.contains("TLS Secret absent"), "{}", status.tail());
 }
 
+/// Another namespace's wildcard reserves a name, before the blueprint adds it to the app.
+pub fn taken_host_is_reported(world: &TestCluster, internet: &Internet) {
+    let [server, _] = internet.addresses(1);
+    world.kubectl_line("create namespace tenant");
+    world.kubectl_line("--namespace=tenant create ingress all --rule=*.example.org/*=none:80");
+    let owners = ["get", "configmap/ingress-hosts", "--namespace=castrum-system", "--output=yaml"];
+    world.await_kubectl(&owners, |record| record.contains("tenant"));
+
+    internet.set_records("blog.example.org", &[server]);
+    world.set("software.web.values.extraHosts", json!(["blog.example.org"]));
+    let applied = world.apply();
+    let answer = internet.curl("--insecure https://blog.example.org/");
+
+    world.kubectl_line("--namespace=tenant delete ingress/all");
+    poll_until(ORDER_TIMEOUT, "the app to get the host", || internet.curl("https://blog.example.org/"));
+    world.remove("software.web.values.extraHosts");
+    world.apply_ok();
+
+    answer.expect_err("the app does not get the requests");
+    assert_eq!(applied.code, 25, "{}", applied.tail());
+    assert!(applied.tail().contains("tenant owns the host blog.example.org"), "{}", applied.tail());
+}
+
 /// The serial number of the app's certificate, which must be valid.
 pub fn serial_number(internet: &Internet) -> Result<String, String> {
     let chain = internet.curl("--write-out %{certs} https://shop.example.org/")?;

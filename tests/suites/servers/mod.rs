@@ -30,6 +30,7 @@ fn one_server_grows_into_a_cluster() {
             scenario("certificate", &|world| https::app_has_a_trusted_certificate(world, internet)),
             scenario("wrong DNS", &|world| https::wrong_dns_is_reported(world, internet)),
             scenario("missing Secret", &https::missing_secret_is_reported),
+            scenario("taken host", &|world| https::taken_host_is_reported(world, internet)),
             scenario("platform ports", &|world| {
                 firewall::services_cannot_take_platform_ports(world, internet);
             }),

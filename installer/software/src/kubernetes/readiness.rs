@@ -6,12 +6,14 @@
 use std::collections::BTreeSet;
 
 use castrum_kube_api::faults::{ServiceId, ready_service};
+use castrum_kube_api::hosts::{HOSTS_KEY, RECORD_NAME, SHARED_HOSTS_SELECTOR, hosts, owner, recorded_owners};
 use castrum_kube_api::ingress::is_built_in;
+use castrum_kube_api::keys::SYSTEM_NAMESPACE;
 use castrum_model::trust::Validity;
 use castrum_planner::software::{ObservedRelease, WorkloadFault, WorkloadId};
 use castrum_state::text::{clean, utc};
 use itertools::Itertools as _;
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret};
 use k8s_openapi::api::networking::v1::Ingress;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ObjectMeta};
 use kube::{Api, Client};
@@ -22,7 +24,7 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::diagnosis::awaits_first_pod;
-use super::ext::{ApiExt as _, ClientExt as _, decode};
+use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _, decode};
 use super::manifest::{list, name_of, string};
 use super::releases::{HELM_SELECTOR, LiveObject, LiveObjects, Revision};
 use super::workloads::timestamp;
@@ -60,7 +62,10 @@ pub async fn inspect(
         let specific = match kind.as_str() {
             "persistentvolumeclaim" => claim_fault(client, metadata, body).await?,
             // Each Secret costs a request, and a tenant could add thousands to the live Ingress.
-            "ingress.networking.k8s.io" => certificate_fault(client, &namespace, declared).await,
+            "ingress.networking.k8s.io" => match host_fault(client, &namespace, declared).await {
+                None => certificate_fault(client, &namespace, declared).await,
+                fault => fault,
+            },
             "service" if has_all_pods && needs_endpoints(declared, &revision.objects) => {
                 let id = ServiceId { namespace: namespace.clone(), name: name.clone() };
                 (!ready.contains(&id)).then(|| "its selector matches no ready pod".to_owned())
@@ -154,6 +159,20 @@ fn needs_endpoints(service: &Value, objects: &[Value]) -> bool {
     })
 }
 
+/// The built-in ingress sends the requests for a host to the namespace that used it first.
+async fn host_fault(client: &Client, namespace: &str, ingress: &Value) -> Option<String> {
+    let ingress = Ingress::deserialize(ingress).ok().filter(is_built_in)?;
+    let record = client.within::<ConfigMap>(SYSTEM_NAMESPACE).find(RECORD_NAME).await.ok()?;
+    let owners = recorded_owners(record.as_ref(), HOSTS_KEY);
+    let (host, rival) = hosts(&ingress)
+        .filter_map(|host| Some((host, owner(&owners, host)?)))
+        .find(|(_, owner)| *owner != namespace)?;
+
+    let sharing = client.all::<Namespace>().list_labeled(SHARED_HOSTS_SELECTOR).await.ok()?;
+    let is_refused = sharing.iter().all(|sharing| sharing.name() != namespace);
+    is_refused.then(|| format!("the namespace {rival} owns the host {host}: delete its Ingress"))
+}
+
 /// Other controllers may look for their Secrets elsewhere, so only the built-in ingress can miss one.
 async fn certificate_fault(client: &Client, namespace: &str, ingress: &Value) -> Option<String> {
     let needs_secrets = Ingress::deserialize(ingress).is_ok_and(|typed| is_built_in(&typed));
@@ -164,7 +183,7 @@ async fn certificate_fault(client: &Client, namespace: &str, ingress: &Value) ->
         let fault = match client.within::<Secret>(namespace).find(name).await.ok()? {
             Some(secret) => secret_fault(name, &secret),
             None if !needs_secrets || awaits_cert_manager(client, namespace, ingress, name).await => None,
-            None => Some(format!("its TLS Secret {name} does not exist: create it, or remove the reference")),
+            None => Some(format!("its TLS Secret {name} does not exist: create it")),
         };
         if fault.is_some() {
             return fault;

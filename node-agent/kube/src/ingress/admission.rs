@@ -1,9 +1,10 @@
 //! Keeps one namespace from receiving the requests for the hosts of another, and closes the paths of refused Ingresses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use castrum_kube_api::access_rules::{AccessRule, ServiceRules};
+use castrum_kube_api::hosts::{ANY_HOST, Owners, host, hosts, owner, wildcard_owner};
 use castrum_kube_api::ingress::{
     MATCHER_ANNOTATION, OVERSIZED, options, oversized_namespaces, paths, refusal, rules,
 };
@@ -20,17 +21,12 @@ use super::collections::hash;
 use super::identity;
 use crate::api::SYSTEM_NAMESPACE;
 
-/// Stands for the host of a default backend, and of a rule without one.
-const ANY_HOST: &str = "*";
 pub const PRIORITY_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.priority";
 pub const MIDDLEWARES_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.middlewares";
 /// Traefik replaces the priority 0 with its own.
 const FALLBACK_RANK: i64 = 1;
 /// Exact hosts, wildcards and rules without a host each have this many priorities.
 pub const PRIORITIES: i64 = 1_000_000;
-
-/// The namespace that owns each host.
-pub type Owners = BTreeMap<String, String>;
 
 pub struct Hosts {
     pub owners: Owners,
@@ -55,15 +51,6 @@ pub struct Review {
     pub admitted: Vec<Ingress>,
     pub refusals: BTreeSet<String>,
     closed: Vec<ClosedRoute>,
-}
-
-fn host(rule: &IngressRule) -> &str {
-    rule.host.as_deref().filter(|host| !host.is_empty()).unwrap_or(ANY_HOST)
-}
-
-fn hosts(ingress: &Ingress) -> impl Iterator<Item = &str> {
-    let has_default = ingress.spec.as_ref().is_some_and(|spec| spec.default_backend.is_some());
-    rules(ingress).map(host).chain(has_default.then_some(ANY_HOST))
 }
 
 impl Hosts {
@@ -101,11 +88,7 @@ impl Hosts {
 
     /// The owner of `host`, or else of the wildcard that covers it.
     pub fn owner(&self, host: &str) -> Option<&String> {
-        self.owners.get(host).or_else(|| self.wildcard_owner(host))
-    }
-
-    fn wildcard_owner(&self, host: &str) -> Option<&String> {
-        self.owners.get(&format!("*.{}", host.split_once('.')?.1))
+        owner(&self.owners, host)
     }
 
     /// The other namespace that keeps `namespace` from using `host`.
@@ -184,7 +167,7 @@ impl Hosts {
     /// that another namespace's wildcard or default backend would get.
     pub fn closed_routes(&self, reviews: &[Review]) -> Vec<Ingress> {
         let exposed = self.owners.iter().filter(|(host, owner)| {
-            [self.wildcard_owner(host), self.owners.get(ANY_HOST)]
+            [wildcard_owner(&self.owners, host), self.owners.get(ANY_HOST)]
                 .iter()
                 .flatten()
                 .any(|other| other != owner)

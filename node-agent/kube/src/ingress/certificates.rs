@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use castrum_kube_api::hosts::Owners;
 use castrum_kube_api::ingress::{MAX_RECORDED_BYTES, recorded_bytes};
 use jiff::Timestamp;
 use k8s_openapi::ByteString;
@@ -20,7 +21,7 @@ use rustls::pki_types::pem::PemObject as _;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
-use super::admission::{Hosts, Owners};
+use super::admission::Hosts;
 use super::collections::{Item, Key};
 use super::https::SERVER_ANNOTATION;
 use super::identity;

@@ -229,10 +229,10 @@ mod tests {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD as BASE64;
     use castrum_kube_api::access_rules::ServiceRules;
+    use castrum_kube_api::hosts::Owners;
 
     use super::*;
     use crate::api::from_yaml;
-    use crate::ingress::admission::Owners;
     use crate::ingress::https::schedule::Ledger;
 
     fn config() -> Config {
