@@ -159,6 +159,15 @@ fn stack_rules(stack: &Stack, kind: NodeKind) -> Vec<Rule> {
     rules
 }
 
+/// The ports that the group's `openPorts` opens to everyone, although only the cluster's own machines need them.
+pub fn exposed_platform_ports(stack: &Stack, group: &Group) -> Vec<Port> {
+    let mut internal = stack_rules(stack, group.kind());
+    internal.retain(|rule| matches!(rule.from, Some(PortSource::Masters | PortSource::Cluster)));
+
+    let public = group.open_ports.iter().filter(|open| open.is_public()).map(|open| open.port);
+    public.filter(|port| internal.iter().any(|rule| rule.ports == PortRange::from(*port))).collect()
+}
+
 /// The group's `openPorts`, except for SSH, which is never restricted.
 fn group_rules(group: &Group) -> Vec<Rule> {
     let ssh: BTreeSet<u16> = group.machines.iter().filter_map(|host| host.ssh()?.port).chain([22]).collect();

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use castrum_config::blueprint::{Blueprint, Group, Site};
 use castrum_config::document::{Code, Problem};
+use castrum_config::firewall::exposed_platform_ports;
 use castrum_config::overlaps::overlaps;
 use castrum_config::scheduling::check_scheduling;
 use castrum_config::settings::{check_backup, check_site, check_stack, locate};
@@ -73,7 +74,21 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     problems.extend(overlaps(blueprint, stack, &default_pools));
     problems.extend(site_networks::check(blueprint, &answers));
     problems.extend(check_ingress_address(blueprint, stack, &answers));
+    problems.extend(blueprint.groups.iter().filter_map(|(name, group)| check_open_ports(stack, name, group)));
     (problems, answers)
+}
+
+/// Other installers ask their users to open the ports of etcd and the kubelet.
+fn check_open_ports(stack: &Stack, name: &GroupName, group: &Group) -> Option<Problem> {
+    let ports: Vec<_> = exposed_platform_ports(stack, group).iter().map(ToString::to_string).collect();
+    if ports.is_empty() {
+        return None;
+    }
+
+    let message = format!("this opens the platform's own {} to everyone", ports.join(", "));
+    let hint =
+        "remove it: the nodes reach each other without it, and a site's `settings.admin` opens the API";
+    Some(problem_at(&["groups", name.as_str(), "openPorts"], Code::Advice, message, hint))
 }
 
 /// Refuses a virtual address that the ingress nodes cannot share. Each node also checks that it is in its own subnet.
