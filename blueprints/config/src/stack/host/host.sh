@@ -196,7 +196,7 @@ problems() {
     ! shares_kernel || container=" (the node is a container, which cannot change the shared kernel)"
     missing=$(missing_packages | paste -sd ' ' -)
     if [ -n "$missing" ] && [ -e $state/package-error ]; then
-        echo "cannot install $missing ($(cat $state/package-error)): check host.packages and the node's package sources"
+        echo "cannot install $missing of host.packages: $(cat $state/package-error)"
     elif [ -n "$missing" ]; then
         echo "waiting for the package manager to install $missing"
     fi
