@@ -55,7 +55,10 @@ fn app_has_its_memory_limit(world: &TestCluster) {
 /// The chart's `preStop` hook also signals the server with `pg_ctl`.
 fn confined_command_signals_the_database(world: &TestCluster) {
     ssh(world, SERVER, "test -e /run/restricted");
-    assert_eq!(world.kubectl_line("exec db-0 -- cat /proc/self/attr/current").trim(), PROFILE);
+
+    // The image has no `cat`.
+    let print_profile = "read -r profile </proc/self/attr/current; echo $profile";
+    assert_eq!(world.kubectl(&["exec", "db-0", "--", "sh", "-c", print_profile]).trim(), PROFILE);
 
     world.kubectl_line("exec db-0 -- pg_ctl reload");
     world.await_kubectl(&["logs", "db-0"], |log| log.contains("received SIGHUP"));
