@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-use castrum_model::names::SiteName;
+use castrum_model::names::{ComponentName, SiteName};
 use castrum_model::network::{ContainerRange, Ipv4Net, overlap};
 use castrum_model::resource::ListedHost;
 
@@ -52,25 +52,42 @@ pub fn overlaps(
     }
 
     problems.extend(listed_machines(blueprint, &ranges));
-    problems.extend(virtual_addresses(blueprint, stack, &ranges));
+    for shared in virtual_addresses(blueprint, stack) {
+        let cause = why_unusable(shared.address, &stack.components[shared.component], blueprint, &ranges);
+        problems.extend(cause.map(|cause| shared.conflict(&cause)));
+    }
     problems
 }
 
-/// Checks the settings of the type `virtualIp`. Malformed values are skipped.
-fn virtual_addresses(blueprint: &Blueprint, stack: &Stack, ranges: &[ContainerRange]) -> Vec<Problem> {
-    let mut problems = Vec::new();
+/// The value of a setting of the type `virtualIp`.
+#[derive(Debug)]
+pub struct VirtualAddress<'a> {
+    pub address: Ipv4Addr,
+    component: &'a ComponentName,
+    setting: String,
+}
+
+impl VirtualAddress<'_> {
+    /// The error at this setting. `cause` continues the sentence "the virtual address 10.0.0.9".
+    pub fn conflict(&self, cause: &str) -> Problem {
+        let Self { address, component, setting } = self;
+        let keys = ["stack", "settings", component.as_str(), setting].map(str::to_owned);
+        let hint = format!("choose an unused address in the subnet of the nodes that run `{component}`");
+        conflict(keys.into(), format!("the virtual address {address} {cause}"), hint)
+    }
+}
+
+/// The virtual addresses of the enabled components. Malformed values are skipped.
+pub fn virtual_addresses<'a>(blueprint: &Blueprint, stack: &'a Stack) -> Vec<VirtualAddress<'a>> {
+    let mut addresses = Vec::new();
     for (name, component) in &stack.components {
         let values = stack.settings(name.as_str(), &blueprint.stack).into_iter();
         let is_virtual = |key: &str| component.settings[key].kind == Some(SettingType::VirtualIp);
-        problems.extend(values.filter(|(key, _)| is_virtual(key)).filter_map(|(key, value)| {
-            let address = value.as_str()?.parse().ok()?;
-            let cause = why_unusable(address, component, blueprint, ranges)?;
-            let keys = ["stack", "settings", name.as_str(), &key].map(str::to_owned);
-            let hint = format!("choose an unused address in the subnet of the nodes that run `{name}`");
-            Some(conflict(keys.into(), format!("the virtual address {address} {cause}"), hint))
+        addresses.extend(values.filter(|(key, _)| is_virtual(key)).filter_map(|(setting, value)| {
+            Some(VirtualAddress { address: value.as_str()?.parse().ok()?, component: name, setting })
         }));
     }
-    problems
+    addresses
 }
 
 /// The reason why the nodes of `component` cannot share `address`, if the blueprint reveals one.

@@ -73,6 +73,20 @@ fn unusable_virtual_address_is_rejected() {
 }
 
 #[test]
+fn address_of_a_running_node_cannot_become_virtual() {
+    let site = "sim, settings: { cidr: 10.1.0.0/24 }";
+    let project_dir = project(&blueprint(site, ", ingress: true", ""));
+    assert_exit(&castrum(project_dir.path(), &["apply", "--yes"]), 0, &[]);
+
+    let nodes = castrum(project_dir.path(), &["get", "nodes"]).stdout;
+    let nodes = String::from_utf8_lossy(&nodes);
+    let address = nodes.split_whitespace().find(|word| word.starts_with("10.1.0.")).expect(&nodes);
+    let settings = format!("ingress-keepalived: {{ address: {address} }}");
+    write(project_dir.path(), &blueprint(site, ", ingress: true", &settings));
+    assert_exit(&castrum(project_dir.path(), &["plan"]), 10, &["cluster.yaml:7:", "belongs to the node"]);
+}
+
+#[test]
 fn unusable_ingress_address_is_rejected() {
     let with_api = |site: &str, agents: &str, api: &str| {
         blueprint(

@@ -284,7 +284,7 @@ async fn observe(
     }
 
     refuse_renamed(&context.blueprint, record)?;
-    refuse_overlaps(&context.document, &preview)?;
+    refuse_overlaps(context, &preview)?;
     refuse_fixed_settings(&context.blueprint, record, &preview)?;
     preview.masters(record)?;
     Ok(preview)

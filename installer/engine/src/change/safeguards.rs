@@ -1,10 +1,10 @@
 //! Safety checks that refuse an operation before it changes anything.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use castrum_config::blueprint::{Blueprint, CommonSettings};
-use castrum_config::document::Document;
-use castrum_config::overlaps::address_conflict;
+use castrum_config::overlaps::{address_conflict, virtual_addresses};
 use castrum_config::stack::{ChangeClass, Reversibility};
 use castrum_model::names::{ComponentName, NodeName, ResourceKind};
 use castrum_model::resource::ListedHost;
@@ -21,6 +21,7 @@ use crate::access::preview::Preview;
 use crate::access::state_copy::{stale_state, state_of_running_cluster};
 use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
+use crate::project::context::Context;
 use crate::project::problems::refuse_problems;
 use crate::text::{difference_sentence, violation_sentence};
 
@@ -281,15 +282,22 @@ pub(crate) fn refuse_conflicts(plan: &castrum_planner::software::SoftwarePlan) -
         .map_or(Ok(()), |conflict| Err(Error::refused(conflict.to_string()).hint(conflict.hint())))
 }
 
-/// Rejects container ranges that contain the observed address of a node, unless its machine is being replaced.
-pub(crate) fn refuse_overlaps(document: &Document, preview: &Preview) -> Result<(), Error> {
+/// Rejects container ranges and virtual addresses that cover the observed address of a node, unless its machine is being
+/// replaced.
+pub(crate) fn refuse_overlaps(context: &Context, preview: &Preview) -> Result<(), Error> {
     let Preview { desired, observed, .. } = preview;
-    let retained = || desired.nodes.iter().filter(|(name, _)| !desired.state.is_replaced(name));
-    let conflicts = desired.container_ranges.iter().filter_map(|range| {
-        retained().find_map(|(name, node)| {
-            let address = observed.machine(&node.machine)?.address?;
-            range.contains(address).then(|| address_conflict(range, name.as_str(), address))
-        })
-    });
-    refuse_problems(document, &conflicts.collect::<Vec<_>>())
+    let retained = desired.nodes.iter().filter(|(name, _)| !desired.state.is_replaced(name));
+    let addresses: Vec<(&NodeName, IpAddr)> =
+        retained.filter_map(|(name, node)| Some((name, observed.machine(&node.machine)?.address?))).collect();
+
+    let mut conflicts = Vec::new();
+    for range in desired.container_ranges.iter() {
+        let inside = addresses.iter().find(|(_, address)| range.contains(*address));
+        conflicts.extend(inside.map(|(name, address)| address_conflict(range, name.as_str(), *address)));
+    }
+    for shared in virtual_addresses(&context.blueprint, &context.stack) {
+        let owner = addresses.iter().find(|(_, address)| *address == shared.address);
+        conflicts.extend(owner.map(|(name, _)| shared.conflict(&format!("belongs to the node {name}"))));
+    }
+    refuse_problems(&context.document, &conflicts)
 }
