@@ -1,10 +1,9 @@
 //! The template variables of the firewall on each node: the declared ports, and the sources that may reach them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use castrum_model::names::{Role, SiteName};
-use castrum_model::network::{AGENT_PORT, Port, PortRange, Protocol};
+use castrum_model::network::{AGENT_PORT, IpNet, Port, PortRange, Protocol};
 use itertools::Itertools;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -131,7 +130,7 @@ impl Firewall {
         json!({
             "hostPorts": host_ports,
             "workloadPorts": workload_ports,
-            "admin": admin.unwrap_or_default(),
+            "admin": admin.iter().flatten().map(nftables_source).collect_vec(),
             "remoteNodes": others.flat_map(|(_, site)| &site.node_ranges).collect_vec(),
             "remoteMasters": with_masters.flat_map(|(_, site)| &site.node_ranges).collect_vec(),
         })
@@ -175,14 +174,17 @@ fn group_rules(group: &Group) -> Vec<Rule> {
     opened.map(|open| Rule { ports: open.port.into(), from: Some(open.from.clone()) }).collect()
 }
 
-/// Each range of a site's `admin` setting, with its nftables family. `None` if the setting is malformed.
-pub(crate) fn admin_ranges(setting: &Value) -> Option<Vec<Value>> {
+/// The ranges of a site's `admin` setting. `None` if the setting is malformed.
+pub fn admin_ranges(setting: &Value) -> Option<Vec<IpNet>> {
+    // The parser of `IpNet` would accept leading zeros, which other programs read as octal.
     let parse = |range: &Value| {
         let (address, prefix) = range.as_str()?.split_once('/')?;
-        let address: IpAddr = address.parse().ok()?;
-        let prefix: u8 = prefix.parse().ok()?;
-        let (family, bits) = if address.is_ipv4() { ("ip", 32) } else { ("ip6", 128) };
-        (prefix <= bits).then(|| json!({ "family": family, "range": format!("{address}/{prefix}") }))
+        IpNet::new(address.parse().ok()?, prefix.parse().ok()?).ok()
     };
     setting.as_array()?.iter().map(parse).collect()
+}
+
+fn nftables_source(range: &IpNet) -> Value {
+    let family = if range.addr().is_ipv4() { "ip" } else { "ip6" };
+    json!({ "family": family, "range": range.to_string() })
 }

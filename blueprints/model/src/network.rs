@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use ipnet::{Ipv4Net, Ipv4Subnets};
+pub use ipnet::{IpNet, Ipv4Net, Ipv4Subnets};
 
 /// The port of the node agent's own API (mutual TLS).
 pub const AGENT_PORT: u16 = 7443;

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use castrum_config::blueprint::Blueprint;
-use castrum_config::firewall::{COMPONENT, Peers};
-use castrum_config::stack::{KubernetesComponent, Stack};
+use castrum_config::firewall::{COMPONENT, Peers, admin_ranges};
+use castrum_config::stack::{KubernetesComponent, KubernetesStack, Stack};
 use castrum_model::names::{ResourceKind, ResourcePath, Role};
-use castrum_model::network::Ipv4Net;
+use castrum_model::network::{IpNet, Ipv4Net};
+use castrum_model::settings::Settings;
+use itertools::Itertools;
 
 use crate::desired::Desired;
-use crate::lock::{ClusterState, Pins};
+use crate::lock::{ClusterRecord, ClusterState, Pins};
 use crate::observed::Observed;
 
 /// Whether any address may reach the API. A cluster that ran without the firewall keeps that until its masters' site has `admin`.
@@ -23,6 +25,29 @@ pub fn is_api_open(blueprint: &Blueprint, stack: &Stack, state: &ClusterState) -
     let mut masters = blueprint.groups.values().filter(|group| group.role == Role::Master);
     let has_admin = masters.any(|group| blueprint.sites[&group.site].settings.contains_key("admin"));
     (gains_firewall || state.is_api_open()) && !has_admin
+}
+
+/// One line for each source that could reach the API at the last `apply`, and that the blueprint no longer admits.
+pub fn revoked_admin_access(blueprint: &Blueprint, stack: &Stack, record: &ClusterRecord) -> Vec<String> {
+    let ranges = |settings: &Settings| settings.get("admin").and_then(admin_ranges).unwrap_or_default();
+    if record.state.is_api_open() && !is_api_open(blueprint, stack, &record.state) {
+        let port = KubernetesStack::API_PORT;
+        return vec![format!("the API ({port}/tcp) was open to everyone, and now closes to all but `admin`")];
+    }
+
+    let mut lines = Vec::new();
+    for (name, site) in &blueprint.sites {
+        let Some(applied) = record.pins.sites.get(name) else { continue };
+        let declared = ranges(&site.settings);
+        let is_revoked = |range: &IpNet| !declared.iter().any(|wider| wider.contains(range));
+        let revoked = ranges(&applied.settings).into_iter().filter(is_revoked).join(", ");
+        if !revoked.is_empty() {
+            lines.push(format!(
+                "in site `{name}`, the API, the node agent and the admin router close to {revoked}, which `admin` no longer covers"
+            ));
+        }
+    }
+    lines
 }
 
 /// The recorded node address of each SSH host.
@@ -78,29 +103,31 @@ mod tests {
     use castrum_model::names::ClusterId;
 
     use super::*;
-    use crate::lock::{ClusterRecord, StateChange, component_configs};
+    use crate::lock::{StateChange, component_configs};
 
     #[test]
     fn upgraded_cluster_keeps_its_api_open_until_it_has_admin() {
         let document = document::read("sim.yaml", include_bytes!("../../examples/sim.yaml"));
         let mut blueprint = check::check(&document).expect("a valid blueprint").blueprint;
         let stack = Stack::read(&stacks::files("kubernetes").unwrap()).unwrap();
-        let ClusterRecord { pins, mut state, .. } =
-            ClusterRecord::new(ClusterId::from_bytes([0; 6]), blueprint.name.clone());
+        let mut record = ClusterRecord::new(ClusterId::from_bytes([0; 6]), blueprint.name.clone());
         let rollout = |components| StateChange::BeginRollout { components, undeployed: BTreeSet::new() };
-        assert!(!is_api_open(&blueprint, &stack, &state), "a new cluster");
+        assert!(!is_api_open(&blueprint, &stack, &record.state), "a new cluster");
 
-        let current = component_configs(&stack, &blueprint.stack, &blueprint.groups, &pins);
+        let current = component_configs(&stack, &blueprint.stack, &blueprint.groups, &record.pins);
         let mut former = current.clone();
         former.remove(COMPONENT);
-        state.apply(rollout(former));
-        state.apply(StateChange::SetApiOpen(is_api_open(&blueprint, &stack, &state)));
-        state.apply(rollout(current));
-        assert!(is_api_open(&blueprint, &stack, &state));
+        record.state.apply(rollout(former));
+        record.state.apply(StateChange::SetApiOpen(is_api_open(&blueprint, &stack, &record.state)));
+        record.state.apply(rollout(current));
+        assert!(is_api_open(&blueprint, &stack, &record.state));
 
         for site in blueprint.sites.values_mut() {
             site.settings.insert("admin".to_owned(), serde_json::json!([]));
         }
-        assert!(!is_api_open(&blueprint, &stack, &state));
+        assert!(!is_api_open(&blueprint, &stack, &record.state));
+
+        let notes = revoked_admin_access(&blueprint, &stack, &record);
+        assert!(notes[0].contains("(6443/tcp) was open to everyone"), "{notes:?}");
     }
 }

@@ -233,6 +233,19 @@ fn terms_of_the_ca_are_named_until_they_are_accepted() {
 }
 
 #[test]
+fn plan_names_the_ranges_that_lose_the_api() {
+    let with_admin =
+        |ranges: &str| SMALL.replace("sim }", &format!("sim, settings: {{ admin: [{ranges}] }} }}"));
+    let dir = TestDir::new(&with_admin("192.0.2.7/32, 198.51.100.0/24"));
+    dir.run("apply -y", 0);
+
+    dir.write("cluster.yaml", &with_admin("192.0.2.0/24"));
+    assert_contains(&dir.json("plan", 0)["notes"].to_string(), &["close to 198.51.100.0/24, which"]);
+    dir.run("apply -y", 0);
+    assert_eq!(dir.json("plan", 0)["notes"], json!([]));
+}
+
+#[test]
 fn package_with_images_needs_the_registry() {
     let without_registry = format!("{SMALL}stack: {{ settings: {{ registry: {{ enabled: false }} }} }}\n");
     let dir = TestDir::new(&without_registry);

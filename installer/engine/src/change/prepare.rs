@@ -6,6 +6,7 @@ use castrum_config::firewall;
 use castrum_model::names::SiteName;
 use castrum_planner::change::update_replacement_marks;
 use castrum_planner::desired::Desired;
+use castrum_planner::firewall::revoked_admin_access;
 use castrum_planner::lock::{ClusterRecord, StateChange};
 use castrum_software::kubernetes::inventory::exceptions_in_use;
 use castrum_software::kubernetes::refusals;
@@ -95,7 +96,7 @@ pub(crate) async fn prepare<'a>(
     notifier.note(&context.platform().release_mismatch_notes(record.as_ref()));
     if intent.goal.requires_health() {
         report.notes.extend(new_terms(context, &preview));
-        report.notes.extend(newly_closed_ports(context, &preview.desired));
+        report.notes.extend(newly_closed_ports(context, &preview.desired, record.as_ref()));
     }
     if may_refuse_more(&report) && context.has_kubernetes_api() && preview.may_have_api() {
         for refusal in find_refusals(context, &preview).await {
@@ -121,11 +122,18 @@ fn new_terms(context: &Context, preview: &Preview) -> Option<String> {
     is_new.then(|| format!("with `https`, {} accepts {}", https.email, https.terms()))
 }
 
-/// Names the closed ports until an `apply` has added the firewall.
-fn newly_closed_ports(context: &Context, desired: &Desired) -> Option<String> {
+/// Names the closed ports until an `apply` has added the firewall, and after that the sources that lose their access.
+fn newly_closed_ports(context: &Context, desired: &Desired, record: Option<&ClusterRecord>) -> Vec<String> {
     let is_enabled = context.stack.kubernetes && context.stack.components.contains_key(firewall::COMPONENT);
-    let is_new = is_enabled && !desired.state.applied_components().contains_key(firewall::COMPONENT);
-    if is_new { desired.renderer.firewall_summary() } else { None }
+    if !is_enabled {
+        return Vec::new();
+    }
+
+    let is_applied = desired.state.applied_components().contains_key(firewall::COMPONENT);
+    match record {
+        Some(record) if is_applied => revoked_admin_access(&context.blueprint, &context.stack, record),
+        _ => desired.renderer.firewall_summary().into_iter().collect(),
+    }
 }
 
 /// A new version of a controller may refuse objects that the running one serves.
