@@ -10,4 +10,4 @@ truncate --size="$3" "$image"
 device=$(losetup --find --show "$image")
 trap 'rm "$image"; losetup --detach "$device"' EXIT
 cp --archive "$device" "/proc/$1/root/dev/pool"
-nsenter --target "$1" --all --root --wd=/ mount --types "$2" /dev/pool /var/lib/castrum/volume-data
+nsenter --target "$1" --all --root --wdns=/ mount --types "$2" /dev/pool /var/lib/castrum/volume-data

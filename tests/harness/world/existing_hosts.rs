@@ -78,7 +78,7 @@ impl ExistingHosts {
 
     /// Runs a shell command as root on the host `name`. Returns its stdout, or all output if it fails.
     pub fn exec_on(&self, name: &str, line: &str) -> Result<String, String> {
-        enter(&self.named_machine_dir(name), &["--all", "--root", "--wd=/", "sh", "-c", line])
+        enter(&self.named_machine_dir(name), &["--all", "--root", "--wdns=/", "sh", "-c", line])
     }
 
     /// Creates the hosts and waits until they have booted.
@@ -234,7 +234,7 @@ impl ExistingHosts {
         let init = init_pid(&self.machine_dir(number)).expect("a running host");
         let script = format!(
             "tar -ch /usr/bin/fish $(ldd /usr/bin/fish | grep -o '/[^ ]*') | \
-             nsenter --target {init} --all --root --wd=/ tar -x -C / --skip-old-files --no-same-owner"
+             nsenter --target {init} --all --root --wdns=/ tar -x -C / --skip-old-files --no-same-owner"
         );
         let output = Command::new("sh").args(["-c", &script]).output().expect("`sh` starts");
         assert!(output.status.success(), "{output:?}");

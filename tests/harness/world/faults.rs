@@ -86,7 +86,7 @@ impl TestCluster {
 
     /// Runs a shell command as root on a node through `nsenter`, and returns its stdout.
     pub fn exec(&self, node: &str, line: &str) -> String {
-        let args = ["--all", "--root", "--wd=/", "sh", "-c", line];
+        let args = ["--all", "--root", "--wdns=/", "sh", "-c", line];
         enter(&self.machine_dir(node), &args)
             .unwrap_or_else(|message| panic!("`{line}` in {node}: {message}"))
     }

@@ -128,7 +128,7 @@ impl Machines {
 
     /// Builds a command that runs `line` as root inside a machine.
     fn inside(&self, node: &str, line: &str) -> Command {
-        self.enter(node, &["--net", "--mount", "--pid", "--root", "--wd=/"], line)
+        self.enter(node, &["--net", "--mount", "--pid", "--root", "--wdns=/"], line)
     }
 
     /// Runs `line` in a machine's network namespace, with the host's tools.
