@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::http::curl;
 use super::workloads::{self, SYSTEM_IMAGE};
-use super::{apply, printed};
+use super::{NFT, apply, printed};
 use crate::world::{
     SETTLE_TIMEOUT, Scenario, TestCluster, poll_until, run_scenarios, scenario, setup, teardown,
 };
@@ -15,7 +15,6 @@ use crate::world::{
 const AGENT: &str = "agents-1";
 /// The name of the agent's Node differs from Castrum's name for it.
 const AGENT_NODE: &str = "agents-1.example.org";
-const NFT: &str = "/opt/castrum/active/netfilter/config/nft";
 /// Twice the promised time, for a busy machine.
 const REPAIR_TIMEOUT: Duration = Duration::from_mins(1);
 

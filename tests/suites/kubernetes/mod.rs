@@ -17,6 +17,9 @@ pub(crate) mod workloads;
 
 use crate::world::{RunOutput, SETTLE_TIMEOUT, TestCluster, poll_until, run_scenarios, scenario};
 
+/// The `nft` program on a node.
+pub(crate) const NFT: &str = "/opt/castrum/active/netfilter/config/nft";
+
 /// The name and the function of a scenario, for a list whose scenarios are all of one kind.
 pub(crate) type Step = (&'static str, fn(&TestCluster));
 

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::http::{admin_certificate, curl, host_address};
 use super::workloads::{self, SYSTEM_IMAGE};
-use super::{apply, await_log_line, await_ready_nodes, printed, second_apply_changes_nothing};
+use super::{NFT, apply, await_log_line, await_ready_nodes, printed, second_apply_changes_nothing};
 use crate::e2e::backup::{backup_for, name_of, take_backup};
 use crate::e2e::recover::{UserSshKey, delete_local_state, recover};
 use crate::outages::runbook::approved_repair;
@@ -30,6 +30,7 @@ const SCENARIOS: &[Scenario] = &[
     setup("webhook for Ingresses", &|world| workloads::add_failing_webhook(world, &["ingresses"])),
     setup("deploy StatefulSet", &workloads::deploy_store),
     setup("write to volume", &workloads::write_to_volume),
+    scenario("unreachable pods", &ingress_does_not_acknowledge_an_undelivered_request),
     scenario("scale up and down", &removed_node_is_gone_but_its_logs_remain),
     scenario("CronJob", &cron_job_runs),
     scenario("label change", &label_change_restarts_nothing),
@@ -62,6 +63,20 @@ fn assert_workloads_work(world: &TestCluster, job: &str) {
     workloads::assert_volume_has_data(world);
     workloads::await_ingress(world);
     workloads::assert_service_answers(world, job);
+}
+
+fn ingress_does_not_acknowledge_an_undelivered_request(world: &TestCluster) {
+    workloads::await_ingress(world);
+    let pods = world.kubectl_line("get pods --selector=app=hello --output=jsonpath={.items[*].status.podIP}");
+    let rule = format!("ip daddr {{ {} }} drop", pods.replace(' ', ", "));
+    let table = format!("table ip outage {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}");
+
+    world.exec("public-1", &format!("{NFT} '{table}'"));
+    let url = format!("http://{}/", world.address("public-1"));
+    let response = curl(world, &["--max-time", "90", "--data", "order=1", &url]);
+    world.exec("public-1", &format!("{NFT} delete table ip outage"));
+
+    assert!([502, 504].contains(&response.status), "{response:?}");
 }
 
 fn removed_node_is_gone_but_its_logs_remain(world: &TestCluster) {

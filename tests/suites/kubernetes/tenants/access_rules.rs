@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use super::{BACKUPS, reported_refusals};
 use crate::kubernetes::commands::run_every_command;
 use crate::kubernetes::http::{curl, curl_from, through_ingress};
-use crate::kubernetes::printed;
 use crate::kubernetes::workloads::{CHANGE_TIMEOUT, await_event, await_page, fetch, start_pod, web_pod};
+use crate::kubernetes::{NFT, printed};
 use crate::world::{SETTLE_TIMEOUT, TestCluster, ok_if, poll_until};
 
 const ALLOW_LIST: &str = "nginx.ingress.kubernetes.io/whitelist-source-range";
@@ -196,7 +196,7 @@ pub fn remote_pod_changes_a_set_without_a_reload(world: &TestCluster) {
     allow_egress(world, "caller", &[pods_without("hidden")]);
 
     // A table that is loaded again gets a new handle.
-    let list = "/opt/castrum/active/netfilter/config/nft --handle list table inet castrum-policy";
+    let list = format!("{NFT} --handle list table inet castrum-policy");
     let handle = || world.exec("agents-1", &format!("{list} | grep '^table.*handle'"));
 
     // The policy itself and the pods of the node's probe do cause a reload, so this may need a second attempt.

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use crate::kubernetes::NFT;
 use crate::kubernetes::http::through_ingress;
 use crate::kubernetes::workloads::{await_page, fetch, start_pod, web_pod};
 use crate::world::{RunningProcess, TestCluster};
@@ -38,10 +39,9 @@ pub fn metadata_service_is_unreachable(world: &TestCluster) {
         "",
         "the node could reach a real metadata service"
     );
-    let nft = "/opt/castrum/active/netfilter/config/nft";
     let hop_limit =
         "table ip imds { chain out { type filter hook output priority 0; tcp sport 80 ip ttl set 1; }; }";
-    world.exec("masters-1", &format!("ip address add 169.254.169.254/32 dev lo && {nft} '{hop_limit}'"));
+    world.exec("masters-1", &format!("ip address add 169.254.169.254/32 dev lo && {NFT} '{hop_limit}'"));
     world.exec("agents-2", &format!("ip route add 169.254.169.254 via {}", world.address("masters-1")));
     std::fs::write(world.dir().join("index.html"), "credentials").expect("the file is written");
     let _servers = [53, 80, 81].map(|port| {
@@ -89,10 +89,9 @@ pub fn policy_applies_on_every_path(world: &TestCluster) {
     from_tenant(None);
 
     // With only the periodic passes, this would take two minutes.
-    let nft = "/opt/castrum/active/netfilter/config/nft";
     let table = "table inet castrum-policy";
     let delete =
-        format!("{nft} delete {table}; until {nft} list {table} >/dev/null 2>&1; do sleep 0.1; done");
+        format!("{NFT} delete {table}; until {NFT} list {table} >/dev/null 2>&1; do sleep 0.1; done");
     world.exec("agents-1", &format!("timeout 60 sh -ec 'for _ in $(seq 12); do {delete}; done'"));
     assert!(fetch(world, "tenant/web", &urls[0]).is_err());
 }
