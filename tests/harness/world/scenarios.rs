@@ -159,12 +159,19 @@ fn run_in_order<'a>(
 /// Returns whether the scenario passed. After a failure, prints the cluster's state before later scenarios change it.
 fn attempt(label: &str, world: &TestCluster, scenario: &Scenario) -> bool {
     let started = Instant::now();
-    let passed = catch_unwind(AssertUnwindSafe(|| (scenario.run)(world))).is_ok();
+    let result = catch_unwind(AssertUnwindSafe(|| (scenario.run)(world)));
+    let passed = result.is_ok();
 
     let outcome = if passed { "passed in" } else { "FAILED after" };
     print_uncaptured(format!("{label}/{}: {outcome} {:.0?}", slug(scenario.name), started.elapsed()));
 
-    if !passed {
+    if let Err(panic) = result {
+        // The captured output appears only when the whole suite has ended, which can take an hour.
+        let message = panic.downcast_ref::<String>().map_or("", String::as_str);
+        for line in message.lines().take(5) {
+            print_uncaptured(format!("    {line:.200}"));
+        }
+
         world.print_logs();
         for kinds in ["nodes,pods,persistentvolumes,endpointslices", "events"] {
             let args = ["get", kinds, "--all-namespaces", "--output=wide", "--request-timeout=20s"];
