@@ -68,6 +68,10 @@ fn assert_example_serves_an_app(cloud: Cloud) {
 /// Deploys the example app, and waits until it answers through the load balancer.
 pub(super) fn deploy_app(cloud: &BootedCloud) {
     workloads::deploy_app(&cloud.world);
+    await_app(cloud);
+}
+
+pub(super) fn await_app(cloud: &BootedCloud) {
     let balancer = cloud.balancer(80);
     poll_until(SETTLE_TIMEOUT, "the app to answer", || call_app(cloud, &balancer));
 }
@@ -104,6 +108,16 @@ fn other_ports_are_closed(cloud: &BootedCloud) {
         assert_eq!(connect(address, port), Err(ErrorKind::TimedOut), "{address}:{port}");
     }
 
+    api_answers_only_administrators(cloud);
+
+    let private = private.to_string();
+    assert!(node_connects(cloud, "agents-1", &private, 6443));
+    assert!(node_connects(cloud, "masters-1", &private, 2380));
+    assert!(!node_connects(cloud, "agents-1", &private, 2380), "agents reach etcd");
+}
+
+pub(super) fn api_answers_only_administrators(cloud: &BootedCloud) {
+    let public = cloud.instance("masters-1").public_address.expect("a public address");
     for server in [cloud.balancer(6443), format!("{public}:6443")] {
         let url = format!("https://{server}/readyz");
         let answers = |source: &str| {
@@ -113,11 +127,6 @@ fn other_ports_are_closed(cloud: &BootedCloud) {
         assert!(answers(ADMIN_ADDRESS), "{server} is closed to administrators");
         assert!(!answers(NON_ADMIN_ADDRESS), "{server} is open to everyone");
     }
-
-    let private = private.to_string();
-    assert!(node_connects(cloud, "agents-1", &private, 6443));
-    assert!(node_connects(cloud, "masters-1", &private, 2380));
-    assert!(!node_connects(cloud, "agents-1", &private, 2380), "agents reach etcd");
 }
 
 fn private_agent_reaches_the_internet(cloud: &BootedCloud) {

@@ -5,4 +5,5 @@ mod controllers;
 mod example;
 mod harness;
 mod live;
+mod one_server;
 mod site_move;
