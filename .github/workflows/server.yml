@@ -65,7 +65,7 @@ jobs:
           curl --fail --retry 10 --retry-all-errors --header 'Host: shop.test' "http://$ADDRESS/cgi-bin/answer" | grep -x 42
           test -x /sbin/mount.nfs
           castrum kubectl -- exec db-0 -- cat /proc/self/attr/current | grep -F '(enforce)'
-          castrum kubectl -- exec db-0 -- pg_ctl reload
+          castrum kubectl -- exec db-0 -- sh -c "trap : HUP; kill -HUP \$\$ && pg_ctl reload"
           castrum backup create
           castrum backup verify
 

@@ -1,5 +1,6 @@
 //! Tests a cluster of one emulated server. Unlike a `local` node, it has cgroup v2 controllers and `AppArmor`.
 
+use castrum_model::manifest::SYSCTL_DIR;
 use castrum_tests::testbed::Testbed;
 
 use crate::kubernetes::http::curl;
@@ -10,6 +11,7 @@ const SERVER: &str = "servers-1";
 /// Changes to the directory of the app's process in `/proc`.
 const ENTER_APP: &str = "cd $(dirname $(grep -lsx httpd /proc/[0-9]*/comm | head -n 1))";
 const PROFILE: &str = "cri-containerd.apparmor.d (enforce)";
+const RESTRICTION: &str = "kernel.apparmor_restrict_unprivileged_unconfined";
 
 #[test]
 fn one_server_runs_a_confined_app_and_its_database() {
@@ -23,9 +25,10 @@ fn one_server_runs_a_confined_app_and_its_database() {
             setup("apply", &assert_becomes_healthy),
             scenario("app", &app_answers_from_the_database_without_iptables),
             scenario("memory limit", &app_has_its_memory_limit),
-            scenario("signals", &confined_command_signals_the_database),
+            scenario("signals", &confined_command_sends_signals),
             scenario("backup", &backup_is_verified),
             scenario("AppArmor", &app_is_confined_and_nothing_was_denied),
+            scenario("restriction", &restriction_denies_the_signal_without_the_workaround),
             teardown("destroy", &TestCluster::destroy_ok),
         ],
     );
@@ -52,16 +55,32 @@ fn app_has_its_memory_limit(world: &TestCluster) {
     assert_eq!(limit.trim().parse(), Ok(96_u32 << 20));
 }
 
-/// The chart's `preStop` hook also signals the server with `pg_ctl`.
-fn confined_command_signals_the_database(world: &TestCluster) {
-    ssh(world, SERVER, "test -e /run/restricted");
-
+/// Returns the label of a command in the database's container, and the outcome of a signal to itself.
+fn signal_own_process(world: &TestCluster) -> String {
     // The image has no `cat`.
-    let print_profile = "read -r profile </proc/self/attr/current; echo $profile";
-    assert_eq!(world.kubectl(&["exec", "db-0", "--", "sh", "-c", print_profile]).trim(), PROFILE);
+    let script = "read -r label </proc/self/attr/current; echo $label; trap 'echo received' HUP; kill -HUP $$ 2>&1; true";
+    world.kubectl(&["exec", "db-0", "--", "sh", "-c", script])
+}
 
+fn confined_command_sends_signals(world: &TestCluster) {
+    ssh(world, SERVER, "test -e /run/restricted");
+    assert_eq!(signal_own_process(world).trim(), format!("{PROFILE}\nreceived"));
+
+    // The chart's `preStop` hook also signals the server with `pg_ctl`.
     world.kubectl_line("exec db-0 -- pg_ctl reload");
     world.await_kubectl(&["logs", "db-0"], |log| log.contains("received SIGHUP"));
+}
+
+/// Shows that the scenario `signals` can fail on this kernel. It leaves the restriction on, so it runs last.
+fn restriction_denies_the_signal_without_the_workaround(world: &TestCluster) {
+    ssh(
+        world,
+        SERVER,
+        &format!("sudo rm {SYSCTL_DIR}/castrum-containerd/{RESTRICTION} && sudo sysctl {RESTRICTION}=1"),
+    );
+
+    let outcome = signal_own_process(world);
+    assert!(outcome.contains("//&unconfined") && outcome.contains("Permission denied"), "{outcome}");
 }
 
 fn backup_is_verified(world: &TestCluster) {
