@@ -120,6 +120,8 @@ pub struct JobStatus {
     pub since: i64,
     /// The work in progress, or the cause of the failure.
     pub message: Option<String>,
+    /// How often a controller has resumed the job, after a restart or the loss of the Lease.
+    pub interruptions: u32,
     /// Only grows.
     pub results: Vec<JobResult>,
     /// The claims that get neither pods nor backups. A failed restore keeps those that it has left empty or incomplete,

@@ -79,7 +79,9 @@ async fn run_controller(args: cluster::Args) -> Result<()> {
 async fn lead_when_elected(cluster: &Rc<Cluster>) -> Result<()> {
     let controller = Controller::default();
     let cache = controller.watch(Api::all(cluster.client.clone()), "", |job: &BackupJob| Some(job.clone()));
-    let candidate = Candidate { client: &cluster.client, lease: LEASE, node: cluster.node.as_str() };
+    let duration = || cluster.lease_duration();
+    let candidate =
+        Candidate { client: &cluster.client, lease: LEASE, node: cluster.node.as_str(), duration: &duration };
 
     loop {
         let term = Box::pin(lease::acquire(&candidate)).await;
@@ -93,7 +95,7 @@ async fn lead_when_elected(cluster: &Rc<Cluster>) -> Result<()> {
         tokio::select! {
             // After a suspension of the process, the term must end before any work continues.
             biased;
-            () = Box::pin(term.keep(&candidate)) => tracing::warn!("lost the Lease, and stopped all work"),
+            cause = Box::pin(term.keep(&candidate)) => tracing::warn!("lost the Lease, and stopped all work: {cause}"),
             result = cluster.attachments.listen() => result?,
             _ = work => {}
         }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Error, Result, anyhow, ensure};
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use kube::api::PostParams;
@@ -15,12 +15,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::api::SYSTEM_NAMESPACE;
 use crate::status::describe;
 
-const DURATION_SECONDS: u16 = 30;
-/// The holder stops all work this long after it began its last successful renewal.
-const RENEW_DEADLINE: Duration = Duration::from_secs(25);
+/// How long the other masters wait for a silent holder.
+pub const DEFAULT_DURATION: Duration = Duration::from_secs(30);
+/// The holder stops all work this long before another master can take the Lease.
+const SAFETY_MARGIN: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(6);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Half of the number that a restore adds to etcd's revision.
 const RESTORE_GAP: u64 = 500_000_000;
 
@@ -29,12 +29,15 @@ pub struct Candidate<'a> {
     /// The name of the Lease in the system namespace.
     pub lease: &'a str,
     pub node: &'a str,
+    /// The duration for the next renewal. The other masters read it from the Lease.
+    pub duration: &'a dyn Fn() -> Duration,
 }
 
 /// The time during which this master has the Lease.
 pub struct Term {
+    /// When the last successful write began.
     renewed_at: Instant,
-    version: Option<String>,
+    stored: Lease,
 }
 
 /// The version of the Lease, and when this master first saw it.
@@ -49,13 +52,23 @@ impl Observation {
             *self = Self { version: lease.resource_version(), since: now };
         }
 
-        let has_expired = now.duration_since(self.since).as_secs() >= u64::from(DURATION_SECONDS);
+        let has_expired = now.duration_since(self.since) >= duration_of(lease);
         has_expired || holder(lease).is_none_or(|holder| holder == node)
     }
 }
 
 fn holder(lease: &Lease) -> Option<&str> {
     lease.spec.as_ref()?.holder_identity.as_deref()
+}
+
+fn duration_of(lease: &Lease) -> Duration {
+    let seconds = lease.spec.as_ref().and_then(|spec| u64::try_from(spec.lease_duration_seconds?).ok());
+    seconds.map_or(DEFAULT_DURATION, Duration::from_secs)
+}
+
+/// The limit for one request under a Lease of this duration. It leaves time to repeat a request that went to a dead master.
+pub fn request_timeout(duration: Duration) -> Duration {
+    duration / 3
 }
 
 /// Whether etcd was restored between two values of `resourceVersion`.
@@ -69,9 +82,8 @@ pub async fn acquire(candidate: &Candidate<'_>) -> Term {
     let mut observed = Observation { version: None, since: Instant::now() };
     let mut last_problem = String::new();
     loop {
-        let attempt =
-            try_to_write(candidate, |lease| observed.is_available(lease, candidate.node, Instant::now()));
-        match attempt.await {
+        let is_available = |lease: &Lease| observed.is_available(lease, candidate.node, Instant::now());
+        match candidate.write_if((candidate.duration)(), is_available).await {
             Ok(Some(term)) => return term,
             Ok(None) => sleep(INTERVAL).await,
             Err(error) => {
@@ -87,25 +99,45 @@ pub async fn acquire(candidate: &Candidate<'_>) -> Term {
 }
 
 impl Term {
-    /// Renews the Lease. Returns before another master can take it, and after a restore of etcd.
-    pub async fn keep(mut self, candidate: &Candidate<'_>) {
+    /// Renews the Lease until the term ends, and returns the cause. A term ends before another master can take the Lease,
+    /// and after a restore of etcd.
+    pub async fn keep(mut self, candidate: &Candidate<'_>) -> Error {
         loop {
-            let renewed = tokio::select! {
-                biased;
-                () = sleep_until(self.renewed_at + RENEW_DEADLINE) => None,
-                renewed = self.renew(candidate) => renewed,
-            };
-            match renewed {
-                Some(next) if !spans_restore(self.version.as_deref(), next.version.as_deref()) => self = next,
-                _ => return,
+            sleep_until(self.renewed_at + INTERVAL).await;
+            match Box::pin(self.renew_in_time(candidate)).await {
+                Ok(next) => self = next,
+                Err(cause) => return cause,
             }
         }
     }
 
-    async fn renew(&self, candidate: &Candidate<'_>) -> Option<Self> {
-        sleep_until(self.renewed_at + INTERVAL).await;
+    async fn renew_in_time(&self, candidate: &Candidate<'_>) -> Result<Self> {
+        // A write can shorten the Lease although its response is lost.
+        let duration = (candidate.duration)();
+        let limit = duration.min(duration_of(&self.stored)).saturating_sub(SAFETY_MARGIN);
+
+        let next = tokio::select! {
+            biased;
+            () = sleep_until(self.renewed_at + limit) => Err(anyhow!("no renewal succeeded for {} s", limit.as_secs())),
+            next = self.renew(candidate, duration) => next.context("it was deleted, or has another holder"),
+        }?;
+
+        let [earlier, later] = [self, &next].map(|term| term.stored.metadata.resource_version.as_deref());
+        ensure!(!spans_restore(earlier, later), "etcd was restored");
+        Ok(next)
+    }
+
+    /// Takes one request, unless that fails. Returns `None` if this master is no longer the holder.
+    async fn renew(&self, candidate: &Candidate<'_>, duration: Duration) -> Option<Self> {
+        match candidate.write(self.stored.clone(), duration).await {
+            Ok(term) => return Some(term),
+            Err(error) => tracing::warn!("cannot renew the Lease: {}", describe(&error)),
+        }
+
         loop {
-            if let Ok(term) = try_to_write(candidate, |lease| holder(lease) == Some(candidate.node)).await {
+            if let Ok(term) =
+                candidate.write_if(duration, |lease| holder(lease) == Some(candidate.node)).await
+            {
                 return term;
             }
             sleep(RETRY_INTERVAL).await;
@@ -113,40 +145,101 @@ impl Term {
     }
 }
 
-/// Makes this master the holder, if `is_available` accepts the Lease. A missing Lease has no holder.
-async fn try_to_write(
-    candidate: &Candidate<'_>,
-    is_available: impl FnOnce(&Lease) -> bool,
-) -> Result<Option<Term>> {
-    let api = Api::<Lease>::namespaced(candidate.client.clone(), SYSTEM_NAMESPACE);
-    let mut lease =
-        timeout(REQUEST_TIMEOUT, Box::pin(api.get_opt(candidate.lease))).await??.unwrap_or_default();
-    if !is_available(&lease) {
-        return Ok(None);
+impl Candidate<'_> {
+    fn api(&self) -> Api<Lease> {
+        Api::namespaced(self.client.clone(), SYSTEM_NAMESPACE)
     }
 
-    lease.metadata.name = Some(candidate.lease.to_owned());
-    lease.spec = Some(LeaseSpec {
-        holder_identity: Some(candidate.node.to_owned()),
-        lease_duration_seconds: Some(DURATION_SECONDS.into()),
-        renew_time: Some(MicroTime(jiff::Timestamp::now())),
-        ..LeaseSpec::default()
-    });
+    /// Makes this master the holder, if `is_available` accepts the current Lease. A missing Lease has no holder.
+    async fn write_if(
+        &self,
+        duration: Duration,
+        is_available: impl FnOnce(&Lease) -> bool,
+    ) -> Result<Option<Term>> {
+        let lease = send(duration, Box::pin(self.api().get_opt(self.lease))).await?.unwrap_or_default();
+        if is_available(&lease) { self.write(lease, duration).await.map(Some) } else { Ok(None) }
+    }
 
-    let params = PostParams::default();
-    let renewed_at = Instant::now();
-    let written = if lease.resource_version().is_some() {
-        timeout(REQUEST_TIMEOUT, Box::pin(api.replace(candidate.lease, &params, &lease))).await??
-    } else {
-        timeout(REQUEST_TIMEOUT, Box::pin(api.create(&params, &lease))).await??
-    };
-    Ok(Some(Term { renewed_at, version: written.resource_version() }))
+    /// Makes this master the holder. Fails if the Lease has changed since it was read.
+    async fn write(&self, mut lease: Lease, duration: Duration) -> Result<Term> {
+        lease.metadata.name = Some(self.lease.to_owned());
+        lease.spec = Some(LeaseSpec {
+            holder_identity: Some(self.node.to_owned()),
+            lease_duration_seconds: Some(duration.as_secs().try_into()?),
+            renew_time: Some(MicroTime(jiff::Timestamp::now())),
+            ..LeaseSpec::default()
+        });
+
+        let api = self.api();
+        let params = PostParams::default();
+        let renewed_at = Instant::now();
+        let stored = if lease.resource_version().is_some() {
+            send(duration, Box::pin(api.replace(self.lease, &params, &lease))).await?
+        } else {
+            send(duration, Box::pin(api.create(&params, &lease))).await?
+        };
+        Ok(Term { renewed_at, stored })
+    }
+}
+
+async fn send<T>(lease_duration: Duration, request: impl Future<Output = kube::Result<T>>) -> Result<T> {
+    let limit = request_timeout(lease_duration);
+    let response = timeout(limit, request).await;
+    Ok(response.map_err(|_| anyhow!("the API did not answer within {} s", limit.as_secs()))??)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::convert::Infallible;
+
+    use kube::client::Body;
+
     use super::*;
     use crate::api::from_yaml;
+
+    fn lease_of(seconds: u64) -> Lease {
+        let spec = format!("{{holderIdentity: a, leaseDurationSeconds: {seconds}}}");
+        from_yaml(&format!("{{metadata: {{resourceVersion: '1'}}, spec: {spec}}}"))
+    }
+
+    /// How long a term lasts if the API echoes each request after `latency`, or `None` after an hour. All in seconds.
+    async fn term_length(stored_duration: u64, next_duration: u64, latency: u64) -> Option<u64> {
+        let api = tower::service_fn(move |request: http::Request<Body>| async move {
+            sleep(Duration::from_secs(latency)).await;
+            Ok::<_, Infallible>(http::Response::new(request.into_body()))
+        });
+        let client = Client::new(api, SYSTEM_NAMESPACE);
+        let duration = || Duration::from_secs(next_duration);
+        let candidate = Candidate { client: &client, lease: "task", node: "a", duration: &duration };
+
+        let start = Instant::now();
+        let term = Term { renewed_at: start, stored: lease_of(stored_duration) };
+        timeout(Duration::from_hours(1), term.keep(&candidate)).await.ok()?;
+        Some(start.elapsed().as_secs())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn term_outlasts_a_slow_api() {
+        assert_eq!(term_length(30, 30, 9).await, None);
+        assert_eq!(term_length(120, 120, 39).await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unanswered_renewal_ends_the_term_within_the_old_and_the_new_duration() {
+        assert_eq!(term_length(120, 120, 999).await, Some(115));
+        assert_eq!(term_length(120, 30, 999).await, Some(25));
+        assert_eq!(term_length(30, 120, 999).await, Some(25));
+    }
+
+    #[test]
+    fn candidate_waits_for_the_duration_that_the_holder_chose() {
+        let start = Instant::now();
+        let mut observed = Observation { version: None, since: start };
+
+        let available = [0, 119, 120]
+            .map(|seconds| observed.is_available(&lease_of(120), "b", start + Duration::from_secs(seconds)));
+        assert_eq!(available, [false, false, true]);
+    }
 
     #[test]
     fn lease_expires_by_the_clock_of_the_observer() {

@@ -2,17 +2,23 @@
 
 use std::fs;
 use std::path::Path;
+use std::thread::sleep;
+use std::time::Duration;
 
 use castrum_model::backup::BackupReason;
 use rustix::process::Pid;
 
 use super::app::{App, IDLE};
 use super::capture::{StoppedProcess, WORKER, find_cgroup};
-use super::{EXT4_NODE, XFS_NODE, start};
+use super::{EXT4_NODE, FAILED, XFS_NODE, start};
+use crate::kubernetes::{assert_printed, printed};
 use crate::volumes::assert_ends;
 use crate::world::{RunningProcess, SETTLE_TIMEOUT, TestCluster, ok_if, poll_fast_until, poll_until};
 
 const WRITE_LARGE_FILE: &str = "busybox dd if=/dev/urandom of=/data/large bs=1M count=64";
+const KILL_CONTROLLER: &str = "systemctl kill --signal=KILL --kill-whom=main castrum-backup.service";
+/// Longer than the Lease of a cluster with several masters.
+const API_STALL: Duration = Duration::from_secs(45);
 
 /// After the kubelet's last unmount, a cloud would detach the disk while restic's mount still has unflushed writes.
 pub fn volume_stays_mounted_after_its_pod_is_deleted(world: &TestCluster) {
@@ -67,7 +73,7 @@ pub fn restore_outlives_the_controller(world: &TestCluster) {
         let _stopped = StoppedProcess::new(await_restic(world, &mut restore, subcommand));
         let stages = world.kubectl_line("get backupjobs --output=jsonpath={..stage}");
         assert!(stages.contains(stage), "{stages}");
-        world.exec("masters-1", "systemctl kill --signal=KILL --kill-whom=main castrum-backup.service");
+        world.exec("masters-1", KILL_CONTROLLER);
     }
     assert_ends(restore, 0, "the previous data was saved");
 
@@ -75,6 +81,44 @@ pub fn restore_outlives_the_controller(world: &TestCluster) {
     assert_eq!(checksums(), expected);
     let reasons: Vec<_> = app.backups().iter().map(|backup| backup.reason).collect();
     assert_eq!(reasons, [BackupReason::Request, BackupReason::BeforeRestore]);
+}
+
+pub fn restart_loop_ends_the_job(world: &TestCluster) {
+    let app = App::start(world, "looping", EXT4_NODE, IDLE);
+    app.exec(WRITE_LARGE_FILE);
+
+    let mut create = start(world, &format!("backup create --to looping --claim {}", app.claim));
+    for _ in 0..6 {
+        let restic = await_restic(world, &mut create, "backup");
+        let _stopped = StoppedProcess::new(restic);
+        world.exec("masters-1", KILL_CONTROLLER);
+        poll_fast_until(SETTLE_TIMEOUT, "restic to end", || ok_if(!is_restic_at_work(restic, "backup")));
+    }
+    let ended = assert_ends(create, FAILED, "interrupted 6 times");
+    assert_printed(&ended, &["repeats its unfinished work"]);
+
+    app.back_up("");
+}
+
+/// A disk that a backup saturates stalls etcd in the same way.
+pub fn only_master_continues_while_its_api_stalls(world: &TestCluster) {
+    let app = App::start(world, "stalled", EXT4_NODE, IDLE);
+    app.exec(WRITE_LARGE_FILE);
+
+    let mut create = start(world, &format!("backup create --to stalled --claim {}", app.claim));
+    let restic = await_restic(world, &mut create, "backup");
+    let stopped = StoppedProcess::new(restic);
+    world.exec("masters-1", "systemctl kill --signal=STOP castrum-etcd.service");
+    sleep(API_STALL);
+    world.exec("masters-1", "systemctl kill --signal=CONT castrum-etcd.service");
+
+    assert!(is_restic_at_work(restic, "backup"), "the controller has abandoned the backup");
+    drop(stopped);
+    let ended = assert_ends(create, 0, "saved as");
+    assert!(!printed(&ended, "interrupted"), "{}", ended.tail());
+
+    let log = world.exec("masters-1", "journalctl --unit=castrum-backup.service --since=-3min");
+    assert!(log.contains("cannot renew the Lease"), "the API did not stall: {log}");
 }
 
 /// Returns the PID on this machine of the restic that works for `command`.

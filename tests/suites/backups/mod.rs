@@ -49,6 +49,8 @@ fn claims_return_from_a_directory() {
         scenario("other volume", &restores::volume_of_another_provisioner_returns),
         scenario("deleted pod", &interruptions::volume_stays_mounted_after_its_pod_is_deleted),
         scenario("killed controller", &interruptions::restore_outlives_the_controller),
+        scenario("restart loop", &interruptions::restart_loop_ends_the_job),
+        scenario("stalled API", &interruptions::only_master_continues_while_its_api_stalls),
         scenario("snapshots", &snapshots::backup_has_the_instant_of_the_snapshots),
         scenario("dead node", &restores::one_command_replaces_the_node_and_restores_its_claim),
         scenario("release", &databases::release_is_restored_under_another_name),

@@ -25,6 +25,7 @@ use crate::cancel::Cancel;
 use crate::error::{Error, ErrorClass, WithClass as _};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 const ATTACH_INTERVAL: Duration = Duration::from_secs(1);
 /// Well below the minute for which a new leader waits for the attachment.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -87,8 +88,13 @@ impl BackupRunner<'_> {
         let mut renewed_at = Instant::now();
 
         loop {
+            // A slow master gets fewer requests.
+            let asked_at = Instant::now();
+            let observed = Box::pin(observe(&cluster.client, name)).await;
+            let pause = (asked_at.elapsed() * 4).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
+
             let mut api_error = None;
-            match Box::pin(observe(&cluster.client, name)).await {
+            match observed {
                 Ok((None, _)) => return Err(Error::other(format!("the job {name} was cancelled"))),
                 Ok((Some(job), holder)) => {
                     self.notifier.note(&progress_text(&reported, &job.status));
@@ -128,7 +134,7 @@ impl BackupRunner<'_> {
             if serves_store && let Some(Leader { node, .. }) = &leader {
                 Box::pin(self.keep_attached(&mut server, node, name)).await;
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(pause).await;
         }
     }
 
@@ -239,6 +245,12 @@ fn progress_text(before: &JobStatus, now: &JobStatus) -> String {
     };
 
     let mut lines: Vec<_> = now.results.iter().skip(before.results.len()).map(describe).collect();
+    if now.interruptions > before.interruptions && !now.stage.has_ended() {
+        lines.push(
+            "warning: the backup controller was interrupted, and repeats its unfinished work".to_owned(),
+        );
+        lines.push("hint: `castrum node logs MASTER backup` shows the cause".to_owned());
+    }
     if now.message != before.message && !now.stage.has_ended() {
         lines.extend(now.message.clone());
     }

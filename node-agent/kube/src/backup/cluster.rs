@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use castrum_backup::storage::{self, Storage};
@@ -25,7 +26,12 @@ use super::locks::Locks;
 use super::temporary::TemporaryNames;
 use crate::api::{self, NODE_LABEL, SYSTEM_NAMESPACE};
 use crate::controller::find;
+use crate::lease;
 use crate::tls::TlsFiles;
+
+/// A backup can overload a small server, and starts again if the Lease is lost. With one master, no successor waits for the
+/// Lease, so it can be long. The CLI gives up after three minutes without a renewal.
+const SINGLE_MASTER_LEASE_DURATION: Duration = Duration::from_mins(2);
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -112,6 +118,11 @@ impl Cluster {
             config.settings = None;
         }
         Ok(config)
+    }
+
+    pub fn lease_duration(&self) -> Duration {
+        let is_only_master = self.config().is_ok_and(|config| config.masters.len() == 1);
+        if is_only_master { SINGLE_MASTER_LEASE_DURATION } else { lease::DEFAULT_DURATION }
     }
 
     fn keys(&self) -> Result<Keys> {

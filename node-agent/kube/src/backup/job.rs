@@ -21,12 +21,10 @@ use tokio::time::{sleep, timeout};
 
 use super::{Cluster, clean, retry, wait_for};
 use crate::api::merge_status;
+use crate::lease;
 
 const ATTACH_TIMEOUT: Duration = Duration::from_mins(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longer than the Lease, so that an outage of the API passes the job to the next leader instead of failing it.
-const RETRY_PERIOD: Duration = Duration::from_secs(40);
 
 /// The store that the CLI serves.
 #[derive(Clone)]
@@ -84,10 +82,13 @@ impl Job {
         let mut status = self.status();
         change(&mut status);
 
+        // The retries outlast the Lease, so that an outage of the API passes the job to the next leader instead of failing it.
+        let lease_duration = self.cluster.lease_duration();
+        let limit = lease::request_timeout(lease_duration);
         let write = async || -> Result<()> {
-            timeout(WRITE_TIMEOUT, Box::pin(self.write(&status))).await.context("the API did not answer")?
+            timeout(limit, Box::pin(self.write(&status))).await.context("the API did not answer")?
         };
-        retry(RETRY_PERIOD, write).await.context("failed to write the status of the BackupJob")?;
+        retry(lease_duration + limit, write).await.context("failed to write the status of the BackupJob")?;
 
         self.status.replace(status);
         Ok(())

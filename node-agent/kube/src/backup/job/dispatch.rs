@@ -30,6 +30,8 @@ const RETENTION_SECONDS: i64 = 3600;
 /// The pause between two visits of one job. It lets the cache catch up.
 const REVISIT_DELAY: Duration = Duration::from_secs(1);
 const HOLDS_INTERVAL: Duration = Duration::from_mins(1);
+/// A rollout can interrupt a job once for each of five masters.
+const MAX_INTERRUPTIONS: u32 = 5;
 
 /// Never returns.
 pub async fn run(cluster: &Rc<Cluster>, controller: &Controller, cache: &Cache<BackupJob>) {
@@ -157,6 +159,14 @@ async fn execute<'a>(
     job: &Job,
     is_cancelled: &Cell<bool>,
 ) -> Result<Option<LockGuard<'a>>> {
+    if job.status().stage != JobStage::Pending {
+        job.update(|status| status.interruptions += 1).await?;
+    }
+    if let Some(cause) = describe_restart_loop(&job.status()) {
+        job.set_stage(JobStage::Failed, Some(cause)).await?;
+        return Ok(None);
+    }
+
     job.enter(JobStage::Running).await?;
     let must_stop = || (is_cancelled.get() && job.status().stage != JobStage::Switching).then_some(());
 
@@ -194,6 +204,18 @@ async fn execute<'a>(
     }
 }
 
+/// A restore that has begun to replace files must finish, however often it is interrupted.
+fn describe_restart_loop(status: &JobStatus) -> Option<String> {
+    let gives_up = status.interruptions > MAX_INTERRUPTIONS && status.stage != JobStage::Switching;
+    gives_up.then(|| {
+        format!(
+            "the backup controller was interrupted {} times; the masters may lack CPU, memory or disk speed: \
+             see `castrum node logs MASTER backup`, and then run the command again",
+            status.interruptions
+        )
+    })
+}
+
 fn describe_failures(status: &JobStatus) -> Option<String> {
     let failed = status.results.iter().filter(|result| matches!(result.outcome, Outcome::Failed { .. }));
     let subjects = failed.map(|result| &result.subject).unique().join(", ");
@@ -215,6 +237,15 @@ fn restore_locks(job: &Job) -> Vec<Lock> {
 mod tests {
     use super::*;
     use crate::api::from_yaml;
+
+    #[test]
+    fn restart_loop_ends_a_job_unless_it_replaces_files() {
+        let ends = |status: &str| describe_restart_loop(&from_yaml(status)).is_some();
+
+        assert!(!ends("{stage: Running, interruptions: 5}"));
+        assert!(ends("{stage: Saving, interruptions: 6}"));
+        assert!(!ends("{stage: Switching, interruptions: 6}"));
+    }
 
     #[test]
     fn ended_job_expires_unless_it_holds_an_incomplete_claim() {

@@ -69,13 +69,14 @@ pub async fn run(client: &Client, args: &Args, mut updates: DesiredUpdates) -> R
     loop {
         updates.wait_for(Option::is_some).await?;
         let node = Config::read(&args.https)?.node;
-        let candidate = Candidate { client, lease: LEASE, node: &node };
+        let candidate =
+            Candidate { client, lease: LEASE, node: &node, duration: &|| lease::DEFAULT_DURATION };
         let term = Box::pin(lease::acquire(&candidate)).await;
         tracing::info!("this master orders the certificates");
 
         tokio::select! {
             biased;
-            () = Box::pin(term.keep(&candidate)) => tracing::warn!("lost the Lease, and stopped ordering"),
+            cause = Box::pin(term.keep(&candidate)) => tracing::warn!("lost the Lease, and stopped ordering: {cause}"),
             () = Box::pin(lead(client, args, &updates)) => {}
         }
     }
