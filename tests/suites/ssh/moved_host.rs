@@ -57,7 +57,8 @@ fn moved_agent_is_reinstalled(world: &TestCluster, hosts: &ExistingHosts) {
     let (old, new) = change_address(hosts, 2);
     let diagnosis = await_diagnosis(world, "agents-1", "ssh-failed");
     assert!(diagnosis.contains("edit its `address`"), "{diagnosis}");
-    assert_watch_only_alerts(world, "component-unhealthy");
+    // The masters' firewall drops the reports from the new address.
+    assert_watch_only_alerts(world);
     world.edit(&format!("address: {old},"), &format!("address: {new},"));
     world.apply_ok();
     assert!(hosts.exec(2, "cat /etc/castrum/owner").contains("here/machine/agents-1\n"));
@@ -90,17 +91,17 @@ fn dead_host_that_is_listed_by_name_keeps_its_address(world: &TestCluster, hosts
     hosts.exec(3, "ip link set eth0 down");
     let diagnosis = await_diagnosis(world, "public-1", "ssh-failed");
     assert!(diagnosis.contains("edit its `address`"), "{diagnosis}");
-    assert_watch_only_alerts(world, "node-down");
+    assert_watch_only_alerts(world);
     let nodes = world.start(&["get", "nodes"]).wait(TIMEOUT);
     assert!(nodes.stdout.contains(&hosts.address(3).to_string()), "{}", nodes.tail());
     hosts.exec(3, "ip link set eth0 up");
 }
 
-/// Asserts that `watch` raises `alert` without starting a run, which could only fail.
-fn assert_watch_only_alerts(world: &TestCluster, alert: &str) {
+/// Asserts that `watch` reports a node as down without starting a run, which could only fail.
+fn assert_watch_only_alerts(world: &TestCluster) {
     let events = world.journal().0.len();
     let watch = world.start(&["watch", "--interval", "1s"]);
-    await_output(&watch, &format!("alert {alert} firing"));
+    await_output(&watch, "alert node-down firing");
     assert_eq!(world.journal().0.len(), events, "{}", watch.output(0).tail());
     watch.kill();
 }
