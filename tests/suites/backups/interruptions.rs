@@ -87,7 +87,7 @@ pub fn restart_loop_ends_the_job(world: &TestCluster) {
     let app = App::start(world, "looping", EXT4_NODE, IDLE);
     app.exec(WRITE_LARGE_FILE);
 
-    let mut create = start(world, &format!("backup create --to looping --claim {}", app.claim));
+    let mut create = start(world, &format!("backup create --to looping --claim default/{}", app.claim));
     for _ in 0..6 {
         let restic = await_restic(world, &mut create, "backup");
         let _stopped = StoppedProcess::new(restic);
@@ -105,7 +105,7 @@ pub fn only_master_continues_while_its_api_stalls(world: &TestCluster) {
     let app = App::start(world, "stalled", EXT4_NODE, IDLE);
     app.exec(WRITE_LARGE_FILE);
 
-    let mut create = start(world, &format!("backup create --to stalled --claim {}", app.claim));
+    let mut create = start(world, &format!("backup create --to stalled --claim default/{}", app.claim));
     let restic = await_restic(world, &mut create, "backup");
     let stopped = StoppedProcess::new(restic);
     world.exec("masters-1", "systemctl kill --signal=STOP castrum-etcd.service");
