@@ -252,7 +252,10 @@ fn old_backups_are_pruned(world: &TestCluster, bucket: &Bucket) {
     for subject in SUBJECTS {
         let data_path =
             if subject == "etcd" { "/snapshots/etcd-".to_owned() } else { format!("/restic/{subject}-") };
-        let is_data = |path: &str| path.contains(&data_path) && path.contains("/snapshots/");
+        // An interrupted snapshot of etcd also leaves its marker for a day.
+        let is_data = |path: &str| {
+            path.contains(&data_path) && path.contains("/snapshots/") && !path.contains(".pending")
+        };
 
         poll_until(SETTLE_TIMEOUT, &format!("the old backups of {subject} to be pruned"), || {
             let prefix = format!("/records/{subject}-");
@@ -269,7 +272,7 @@ fn old_backups_are_pruned(world: &TestCluster, bucket: &Bucket) {
                 && requests.iter().any(|request| request.method == "DELETE" && is_data(&request.path));
             let has_newest = taken.iter().rev().take(2).all(|time| kept.contains(*time));
             ok_if(taken.len() > kept.len() && kept.len() <= 3 && has_newest && is_freed)
-                .map_err(|_| format!("{kept:?} of {taken:?}, with {snapshots} snapshots"))
+                .map_err(|_| format!("{snapshots} snapshots, and the records {kept:?} of {taken:?}"))
         });
     }
     assert_eq!(bucket.keys(FOREIGN_OBJECT).len(), 1);
