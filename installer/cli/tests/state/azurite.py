@@ -38,6 +38,8 @@ server = subprocess.Popen(
     env={**os.environ, "AZURITE_ACCOUNTS": f"{account}:{key}"},
     stdin=subprocess.DEVNULL,
     stdout=subprocess.PIPE,
+    # Node would leave an inherited pipe non-blocking, which cuts off the report of a failed test.
+    stderr=subprocess.STDOUT,
     text=True,
 )
 try:
