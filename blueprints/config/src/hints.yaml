@@ -251,9 +251,6 @@
   terms: compose.yaml compose.yml docker-compose.yaml docker-compose.yml
   hint: "for each service of a Compose file, add a release with `chart: castrum/app`"
 - in: [a manifest file]
-  terms: kustomization.yaml kustomization.yml
-  hint: "save the output of `kubectl kustomize` to a file, and name that file"
-- in: [a manifest file]
   terms: Chart.yaml
   hint: "this is a Helm chart; write `chart` instead of `manifests`"
 - in: [a provider]

@@ -25,7 +25,11 @@ pub struct Release {
     pub site: Option<SiteName>,
     /// YAML files with values, lowest precedence first. Loading a project merges them into `values`.
     pub values_files: Vec<String>,
+    /// A value from an encrypted file is still its ciphertext.
     pub values: Map<String, Value>,
+    /// The text of each values file that SOPS has encrypted.
+    #[serde(skip)]
+    pub encrypted_files: BTreeMap<String, String>,
     /// The values file that last set each dotted path of `values`, for error messages.
     #[serde(skip)]
     pub value_origins: BTreeMap<String, String>,
@@ -53,7 +57,7 @@ pub struct RepositoryCredentials {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 pub enum ReleaseSource {
     Chart(ChartRef),
-    /// A directory of Kubernetes manifests.
+    /// A file or directory of Kubernetes manifests, or a kustomization.
     Manifests(String),
 }
 

@@ -14,7 +14,7 @@ const NEVER_SHOWN: [&str; 3] = ["os error", "hunter2", "'destroy'"];
 const FILES: [(&str, &str); 3] = [
     ("object.yaml", "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n"),
     ("compose.yaml", "services: {web: {image: nginx}}\n"),
-    ("kustomization.yaml", "apiVersion: kustomize.config.k8s.io/v1beta1\nkind: Kustomization\n"),
+    ("pasted.yaml", "password: ENC[AES256_GCM,data:AA==,iv:AA==,tag:AA==,type:str]\n"),
 ];
 
 /// A blueprint that is valid, except for `input` at `place`.

@@ -258,7 +258,7 @@ fn validate_only_warns_if_a_chart_cannot_be_downloaded() {
     let remote =
         "stack: { channel: \"file:///nowhere\" }\nsoftware: { a: { chart: \"oci://127.0.0.1:1/a\" } }\n";
     let dir = TestDir::new(&format!("{SMALL}{remote}"));
-    assert_contains(&dir.run("validate", 0).1, &["the releases of remote charts were not validated"]);
+    assert_contains(&dir.run("validate", 0).1, &["remote charts and kustomizations were not validated"]);
 }
 
 #[test]
@@ -309,6 +309,23 @@ fn search_covers_the_repositories_of_the_blueprint() {
     assert_eq!(found, [json!(["mine/till", "0.1.0"]), json!(["web/shop", "1.2.0"])]);
     assert_contains(&warnings, &["`hub` was not searched"]);
     assert_eq!(server.join().expect("a request")[0], "GET /stable/index.yaml HTTP/1.1");
+}
+
+#[test]
+fn encrypted_values_file_is_validated_without_a_key() {
+    let dir = TestDir::new(&format!(
+        "{SMALL}software: {{ db: {{ chart: castrum/postgresql, valuesFiles: [db.yaml] }} }}"
+    ));
+    let validate = |key: &str, code| {
+        let ciphertext = "ENC[AES256_GCM,data:AA==,iv:AA==,tag:AA==,type:str]";
+        dir.write("db.yaml", &format!("{key}: {ciphertext}\nsops:\n  mac: {ciphertext}\n"));
+        let (stdout, stderr) = dir.run("validate", code);
+        stdout + &stderr
+    };
+
+    validate("storage", 0);
+    assert_contains(&validate("storag", 10), &["did you mean `storage`?"]);
+    assert_contains(&validate("majorVersion", 10), &["cannot be encrypted"]);
 }
 
 #[test]

@@ -18,8 +18,8 @@ use castrum_image::{ImageCache, Recipe, Target};
 use castrum_model::names::{Digest, SiteName};
 use castrum_model::os::Architecture;
 use castrum_planner::lock::{ClusterRecord, LockedComponent, Pins, upgrade_pins};
-use castrum_software::helm;
 use castrum_software::sources::{Location, satisfies};
+use castrum_software::{helm, kustomize};
 use castrum_state::events::Events;
 use castrum_state::text::{chain, clean};
 use itertools::Itertools;
@@ -85,6 +85,9 @@ impl BundleIndex {
         }
         if let Some(helm) = &self.helm {
             add("program", "helm", vec![helm.clone()]);
+        }
+        if let Some(kustomize) = &self.kustomize {
+            add("program", "kustomize", vec![kustomize.clone()]);
         }
         if let Some(image) = &self.node_image {
             add("node-image", "local", vec![image.archive.clone()]);
@@ -248,6 +251,9 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
     if let Some(error) = sites_without_image(&context.blueprint).next() {
         return Err(error);
     }
+    if has_kustomization(context) && index.kustomize != Some(kustomize::package().sha256) {
+        return Err(not_covered("the program that builds kustomizations"));
+    }
 
     let mut bundled = std::mem::take(&mut index.software.charts);
     for (name, release) in &context.blueprint.software {
@@ -265,6 +271,15 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
         index.software.charts.insert(name.clone(), pinned);
     }
     Ok(())
+}
+
+fn has_kustomization(context: &Context) -> bool {
+    context.blueprint.software.values().any(|release| {
+        matches!(
+            Location::of(&release.source, &context.blueprint, &context.base_dir),
+            Location::Kustomization(_)
+        )
+    })
 }
 
 /// Replaces pins with those of the bundle, and keeps the replaced ones for `rollback`. Returns the names of the components,
@@ -406,6 +421,7 @@ mod tests {
             },
             agent_variants: BTreeMap::new(),
             helm: None,
+            kustomize: None,
             node_image: None,
             images: BTreeMap::new(),
             blobs: BTreeMap::new(),

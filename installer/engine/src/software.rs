@@ -22,7 +22,7 @@ use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, valu
 use castrum_software::kubernetes::{refusals, review_without_cluster};
 use castrum_software::secrets::KnownSecrets;
 use castrum_software::sources::{self, Charts};
-use castrum_software::{Deployment, ErrorKind, Review, helm, security};
+use castrum_software::{Deployment, ErrorKind, Review, helm, security, sops};
 use castrum_state::events::Events;
 use castrum_state::keyring::Keyring;
 use futures_util::future::try_join_all;
@@ -37,7 +37,7 @@ use crate::project::add_ons::cloud::{Variables, image_tag, substitute};
 use crate::project::context::Context;
 use crate::project::platform::PlatformSpec;
 use crate::project::problems::refuse_problems;
-use crate::project::software_validation;
+use crate::project::{software_validation, values_files};
 use crate::reconcile::Sites;
 use images::ImageBuilder;
 
@@ -118,17 +118,20 @@ impl Software {
                 };
                 release.values.values_mut().try_for_each(|value| substitute(value, &variables))?;
             }
+
+            // The digest becomes a label, so it covers the ciphertexts instead of the secrets.
+            let mut public_values = release.values.clone();
+            let in_release =
+                |error: Error| Error { message: format!("`software.{name}`: {}", error.message), ..error };
+            let mut secrets = values_files::decrypt(&mut release, Some(chart)).map_err(in_release)?;
             if let Some(https) = &context.blueprint.https {
+                chart.default_to_https(&mut public_values, &https.server);
                 chart.default_to_https(&mut release.values, &https.server);
             }
 
             let mut values = release.values.clone();
-            let mut secrets = Vec::new();
             for (path, source) in secret_sources(name, &release, chart) {
-                let secret = read_secret(&context.base_dir, keyring, &source).map_err(|error| Error {
-                    message: format!("`software.{name}`: {}", error.message),
-                    ..error
-                })?;
+                let secret = read_secret(&context.base_dir, keyring, &source).map_err(in_release)?;
                 set_value(&mut values, &path, secret.as_str().into());
                 secrets.push(secret);
             }
@@ -146,7 +149,7 @@ impl Software {
                 namespace: release.namespace.clone(),
                 chart: chart.metadata.name.clone(),
                 version: chart.metadata.version.clone(),
-                digest: Digest::of_json(&(&self.pins.charts[name].sha256, &release.values)),
+                digest: Digest::of_json(&(&self.pins.charts[name].sha256, &public_values)),
                 values: ValueDigests::of(&values),
                 defaults: ValueDigests::of(&chart.with_defaults(&Map::new())?),
                 immutable: chart.package.immutable.iter().filter(is_known).cloned().collect(),
@@ -399,6 +402,9 @@ fn read_secret(base_dir: &Path, keyring: Option<&Keyring>, source: &SecretSource
     let secret = reference
         .resolve(base_dir)
         .map_err(|failure| Error { class: ErrorClass::Preflight, ..failure.into() })?;
+    if sops::has_ciphertext(secret.expose()) {
+        return Err(values_files::leftover_ciphertext("an entry of `secrets`"));
+    }
     Ok(secret.expose().to_owned())
 }
 

@@ -5,7 +5,6 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Component, Path};
 
-use castrum_config::hints;
 use castrum_config::software::{Release, SecretSource};
 use castrum_config::stack::ServicePort;
 use castrum_config::value_path::{Segment, segments};
@@ -159,52 +158,6 @@ impl Chart {
         Self::new(&origin, files.map_err(unreadable)?)
     }
 
-    /// Wraps a YAML or JSON file, or those of a directory, in a chart that installs them unchanged.
-    pub fn from_manifests(location: &Path) -> Result<Self, Error> {
-        let origin = location.display().to_string();
-        let failed =
-            |cause: String| Error::other(format!("cannot read the manifests in `{origin}`: {cause}"));
-        let is_manifest =
-            |path: &str| path.rsplit_once('.').is_some_and(|(_, end)| matches!(end, "yaml" | "yml" | "json"));
-
-        if origin.contains("://") {
-            return Err(
-                Error::other("`manifests` cannot be a URL").hint("download the file, and name its path")
-            );
-        }
-
-        let mut found = read_file_or_directory(location).map_err(|error| failed(error.to_string()))?;
-        found.retain(|path, _| is_manifest(path));
-        if found.is_empty() {
-            return Err(failed("there is no `.yaml`, `.yml` or `.json` file".to_owned()));
-        }
-
-        let mut files =
-            Files::from([("Chart.yaml".into(), b"{apiVersion: v2, name: manifests, version: 0.0.0}".into())]);
-        for (path, content) in found {
-            let text = String::from_utf8_lossy(&content);
-            if let Some(hint) = hints::lookup("a manifest file", &path)
-                && !has_objects(&text)
-            {
-                return Err(failed(format!("`{path}` has no Kubernetes objects")).hint(hint));
-            }
-
-            // Helm must know a custom resource's definition before it can read the other objects.
-            let (definitions, others): (Vec<_>, Vec<_>) = documents(&text)
-                .partition(|document| kind_of(document).as_deref() == Some("CustomResourceDefinition"));
-            if !definitions.is_empty() {
-                files.insert(format!("crds/{path}"), definitions.join("\n---\n").into());
-            }
-
-            // As a plain file, the text is not treated as a template.
-            let source = format!("objects/{path}");
-            let template = format!("{{{{ .Files.Get {} }}}}", Value::from(source.as_str()));
-            files.insert(format!("templates/{path}/objects.yaml"), template.into());
-            files.insert(source, others.join("\n---\n").into());
-        }
-        Self::new(&origin, files)
-    }
-
     /// The digest of all paths and contents.
     pub fn digest(&self) -> Digest {
         Digest::of_json(
@@ -341,12 +294,6 @@ pub fn kind_of(document: &str) -> Option<String> {
     Some(parse_document::<Value>(document).ok()?["kind"].as_str()?.to_owned())
 }
 
-/// Kustomize's own file has a `kind` too, but no API server knows it.
-fn has_objects(stream: &str) -> bool {
-    documents(stream)
-        .any(|document| kind_of(document).is_some() && !document.contains("kustomize.config.k8s.io/"))
-}
-
 /// `None` if there is no such file.
 fn parse_yaml<T: DeserializeOwned>(chart: &str, files: &Files, path: &str) -> Result<Option<T>, Error> {
     let parse = |bytes: &Vec<u8>| parse_document(str::from_utf8(bytes).map_err(|error| error.to_string())?);
@@ -361,7 +308,7 @@ fn relative(path: &Path, root: &Path) -> String {
     path.strip_prefix(root).unwrap_or(path).to_string_lossy().into_owned()
 }
 
-fn read_file_or_directory(path: &Path) -> io::Result<Files> {
+pub(crate) fn read_file_or_directory(path: &Path) -> io::Result<Files> {
     let metadata = fs::metadata(path)?;
     if !metadata.is_file() {
         return read_directory(path);

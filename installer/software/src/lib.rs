@@ -10,12 +10,15 @@ pub mod chart;
 mod error;
 pub mod helm;
 pub mod kubernetes;
+pub mod kustomize;
+pub mod manifests;
 pub mod post_render;
 pub mod recipe;
 pub mod repository;
 pub mod secrets;
 pub mod security;
 pub mod simulated;
+pub mod sops;
 pub mod sources;
 
 use std::sync::Arc;

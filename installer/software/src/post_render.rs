@@ -1,7 +1,10 @@
 //! The post-renderer that Helm runs on every release. It marks the objects whose deletion would delete data, so that
 //! Helm keeps them when an upgrade or an uninstall removes them from the release.
 
-use crate::chart::{documents, kind_of};
+use serde_json::Value;
+
+use crate::chart::{documents, parse_document};
+use crate::kubernetes::manifest::{annotation, string};
 
 /// The hidden argument with which Helm starts the `castrum` program as its post-renderer.
 pub const COMMAND: &str = "post-render";
@@ -11,40 +14,56 @@ pub(crate) const POLICY: &str = "helm.sh/resource-policy";
 /// Helm 4 adds this annotation to every object before it runs a post-renderer.
 const FILE_ANNOTATION: &str = "postrenderer.helm.sh/postrender-filename:";
 
-/// Edits the text instead of serializing the objects again, so that nothing else can change.
+/// Only the policy `delete` opts out. Many charts write an empty policy by default.
 pub fn keep_data(manifests: &str) -> Result<String, String> {
     let mut output = String::new();
     for document in documents(manifests) {
         output.push_str("---\n");
-        let may_need_policy =
-            KEPT_KINDS.iter().any(|kind| document.contains(kind)) && !document.contains(POLICY);
-        let kind = if may_need_policy { kind_of(document) } else { None };
-        let Some(kind) = kind.filter(|kind| KEPT_KINDS.contains(&kind.as_str())) else {
-            output.push_str(document);
-            continue;
-        };
+        let may_hold_data = KEPT_KINDS.iter().any(|kind| document.contains(kind));
+        let mut object =
+            if may_hold_data { parse_document(document).unwrap_or_default() } else { Value::Null };
 
-        let at = document
-            .find(FILE_ANNOTATION)
-            .ok_or_else(|| format!("cannot annotate a {kind} with `{POLICY}`"))?;
-        let (before, after) = document.split_at(at);
-        let indent = before.rsplit('\n').next().unwrap_or_default();
-        let is_block = indent.trim().is_empty()
-            && before.trim_end().chars().next_back().is_none_or(|last| !",{".contains(last));
-        let separator = if is_block { format!("\n{indent}") } else { ", ".to_owned() };
-        output.extend([before, POLICY, ": keep", &separator, after]);
+        let kind = string(&object, "/kind");
+        if !KEPT_KINDS.contains(&kind) || matches!(annotation(&object, POLICY), "keep" | "delete") {
+            output.push_str(document);
+        } else if object["metadata"]["annotations"].get(POLICY).is_some() {
+            object["metadata"]["annotations"][POLICY] = "keep".into();
+            output.extend([object.to_string().as_str(), "\n"]);
+        } else {
+            output +=
+                &with_policy(document).ok_or_else(|| format!("cannot annotate a {kind} with `{POLICY}`"))?;
+        }
     }
 
     // Helm treats empty output as a failure.
     Ok(if output.is_empty() { "# The release has no objects.\n".to_owned() } else { output })
 }
 
+/// Edits the text instead of serializing the object again, so that nothing else can change.
+fn with_policy(document: &str) -> Option<String> {
+    let (before, after) = document.split_at(document.find(FILE_ANNOTATION)?);
+    let indent = before.rsplit('\n').next().unwrap_or_default();
+    let is_block = indent.trim().is_empty()
+        && before.trim_end().chars().next_back().is_none_or(|last| !",{".contains(last));
+
+    let separator = if is_block { format!("\n{indent}") } else { ", ".to_owned() };
+    Some([before, POLICY, ": keep", &separator, after].concat())
+}
+
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
-
     use super::*;
-    use crate::chart::parse_document;
+
+    #[test]
+    fn only_the_policy_delete_opts_out() {
+        for (written, expected) in [("''", "keep"), ("null", "keep"), ("Keep", "keep"), ("delete", "delete")]
+        {
+            let input =
+                format!("kind: PersistentVolumeClaim\nmetadata:\n  annotations:\n    {POLICY}: {written}\n");
+            let output = parse_document(&keep_data(&input).unwrap()).unwrap();
+            assert_eq!(annotation(&output, POLICY), expected, "{written}");
+        }
+    }
 
     #[test]
     fn only_objects_that_hold_data_are_kept() {

@@ -15,7 +15,7 @@ use semver::{Comparator, Op, Version, VersionReq};
 
 use crate::chart::Chart;
 use crate::repository::{Login, Repository};
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, kustomize, manifests};
 
 pub type Charts = BTreeMap<ReleaseName, Arc<Chart>>;
 
@@ -25,6 +25,8 @@ pub enum Location {
     Catalog(String),
     Path(PathBuf),
     Manifests(PathBuf),
+    /// A directory with a `kustomization.yaml`.
+    Kustomization(PathBuf),
     /// The chart `name` in the Helm repository or OCI registry at `url`.
     Remote {
         url: String,
@@ -47,7 +49,13 @@ impl Location {
         let remote =
             |url: &str, name: &str| Self::Remote { url: url.trim_end_matches('/').into(), name: name.into() };
         match source {
-            ReleaseSource::Manifests(path) => Self::Manifests(base_dir.join(path)),
+            ReleaseSource::Manifests(path) => {
+                let path = base_dir.join(path);
+                match kustomize::directory(&path) {
+                    Some(dir) => Self::Kustomization(dir.to_owned()),
+                    None => Self::Manifests(path),
+                }
+            }
             ReleaseSource::Chart(ChartRef::Path(path)) => Self::Path(base_dir.join(path)),
             ReleaseSource::Chart(ChartRef::Oci(url)) => {
                 let (url, name) = url.rsplit_once('/').unwrap_or((url, ""));
@@ -63,13 +71,13 @@ impl Location {
         }
     }
 
-    /// Reads the chart without the network. Returns `None` for a remote chart.
+    /// Reads the chart without the network. Returns `None` for a remote chart or a kustomization.
     pub fn read(&self) -> Result<Option<Chart>, Error> {
         Ok(Some(match self {
             Self::Catalog(name) => Chart::built_in(name).ok_or_else(|| unknown_package(name))?,
             Self::Path(path) => Chart::read(path)?,
-            Self::Manifests(path) => Chart::from_manifests(path)?,
-            Self::Remote { .. } => return Ok(None),
+            Self::Manifests(path) => manifests::read(path)?,
+            Self::Remote { .. } | Self::Kustomization(_) => return Ok(None),
         }))
     }
 }
@@ -161,9 +169,21 @@ pub async fn resolve(
         let version = chart.metadata.version.clone();
         (chart, LockedChart { source, version, sha256 })
     };
-    let Location::Remote { url, name } = &Location::of(&release.source, blueprint, base_dir) else {
-        let chart = local.expect("validation has read every local chart");
-        return Ok(pin(Arc::clone(chart), release.source.to_string(), chart.digest()));
+    let location = Location::of(&release.source, blueprint, base_dir);
+    let Location::Remote { url, name } = &location else {
+        let chart = match (local, &location) {
+            (Some(chart), _) => Arc::clone(chart),
+            (None, Location::Kustomization(dir)) => {
+                Arc::new(Box::pin(kustomize::build(dir, cache, &blueprint.stack)).await?)
+            }
+            (None, _) => {
+                return Err(Error::other(format!(
+                    "`{}` has just changed; run the command again",
+                    release.source
+                )));
+            }
+        };
+        return Ok(pin(Arc::clone(&chart), release.source.to_string(), chart.digest()));
     };
 
     let source = format!("{url}/{name}");

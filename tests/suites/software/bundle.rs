@@ -69,6 +69,8 @@ fn create_bundle(world: &TestCluster) {
     let values = json!({ "byTag": format!("{registry}/team/web:1"), "byDigest": pinned });
     let web = json!({ "chart": format!("oci://{registry}/charts/web"), "values": values, "timeout": "8m" });
     world.set("software", json!({ "cache": { "chart": "castrum/valkey", "timeout": "8m" }, "web": web }));
+    world.write("overlay/kustomization.yaml", "configMapGenerator: [{name: theme, literals: [colour=red]}]");
+    world.set("software.overlay", json!({ "manifests": "./overlay" }));
 
     assert_refused(world, &CREATE, "is not in the blueprint's `bundle.signers`");
     trust(world, "key.pub");

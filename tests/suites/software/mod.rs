@@ -3,6 +3,7 @@
 mod bundle;
 mod data_loss;
 mod releases;
+mod team_files;
 mod ui;
 
 use serde_json::Value;

@@ -485,11 +485,7 @@ metadata: {name: vault}
     world.set("software.vault.values.mode", json!("ReadWriteMany"));
     assert_printed(
         &world.run_ok(&["plan"]),
-        &[
-            "rejects the change to PersistentVolumeClaim/vault",
-            "immutable",
-            "not the release's: Secret/vault",
-        ],
+        &["rejects PersistentVolumeClaim/vault", "immutable", "not the release's: Secret/vault"],
     );
 
     install(world, json!({}));

@@ -720,7 +720,7 @@ static RELEASE: Record = Record {
             key: "manifests",
             shape: Shape::Text(StringFormat::LocalPath),
             presence: Presence::Optional("`chart` is required"),
-            description: "A file or directory of Kubernetes manifests, which are installed as they are.",
+            description: "A file or directory of Kubernetes manifests, or a Kustomize directory.",
             example: "./manifests",
         },
         Field {
@@ -779,7 +779,7 @@ static RELEASE: Record = Record {
             key: "valuesFiles",
             shape: Shape::List(&Shape::Text(StringFormat::LocalPath)),
             presence: Presence::Default("[]"),
-            description: "YAML files with values. A later file overrides an earlier one, and `values` overrides them all. \
+            description: "YAML files with values, plain or encrypted with SOPS. A later file overrides an earlier one, and `values` overrides them all. \
                  Only with `chart`.",
             example: "[./values/shop.yaml]",
         },

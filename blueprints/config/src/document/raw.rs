@@ -319,6 +319,7 @@ fn read_release(release: View<'_>) -> RawRelease {
         adopt: release.is_true("adopt"),
         values_files: release.texts("valuesFiles"),
         values: release.map("values", value).into_iter().collect(),
+        encrypted_files: BTreeMap::new(),
         value_origins: BTreeMap::new(),
         secrets: release.map("secrets", |source| parse_secret(source.text()?)),
     };

@@ -8,12 +8,16 @@ use std::path::{Path, PathBuf};
 use castrum_artifacts::{atomic, conda_program, digest_of};
 use castrum_image::ImageCache;
 use castrum_model::names::Digest;
-use castrum_software::helm;
+use castrum_software::sources::Location;
+use castrum_software::{helm, kustomize};
 use russh::keys::{Algorithm, PrivateKey, decode_secret_key};
 use zeroize::Zeroizing;
 
 use super::file::{self, BundleIndex, ForeignImage, NodeImage};
-use super::{BundleInfo, CASTRUM_VERSION, check_signer, images, node_image_recipe, sites_without_image};
+use super::{
+    BundleInfo, CASTRUM_VERSION, check_signer, has_kustomization, images, node_image_recipe,
+    sites_without_image,
+};
 use crate::access::environment::{cache, pin_artifacts};
 use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::{cannot_write, check_replaceable};
@@ -70,8 +74,13 @@ pub async fn create_bundle(
     pin_artifacts(context.platform(), &mut record, &BTreeSet::new(), &events).await?;
     software.pin_images(&context.blueprint, &BTreeSet::new(), &events).await?;
     let has_helm = context.stack.kubernetes().is_some();
+    let has_kustomize = has_kustomization(context);
+    let channel = context.blueprint.stack.channel.as_deref();
     if has_helm {
-        conda_program(&cache, context.blueprint.stack.channel.as_deref(), &helm::package(), "bin/helm")
+        conda_program(&cache, channel, &helm::package(), "bin/helm").await.with_class(ErrorClass::Other)?;
+    }
+    if has_kustomize {
+        conda_program(&cache, channel, &kustomize::package(), "bin/kubectl")
             .await
             .with_class(ErrorClass::Other)?;
     }
@@ -84,12 +93,16 @@ pub async fn create_bundle(
         components: record.pins.components,
         software: software.pins,
         helm: has_helm.then(|| helm::package().sha256),
+        kustomize: has_kustomize.then(|| kustomize::package().sha256),
         node_image,
         images: foreign,
         blobs: BTreeMap::new(),
     };
     // A local chart is not a blob, and stays with the blueprint.
-    index.software.charts.retain(|name, _| !context.charts.contains_key(name));
+    index.software.charts.retain(|name, _| {
+        let source = &context.blueprint.software[name].source;
+        matches!(Location::of(source, &context.blueprint, &context.base_dir), Location::Remote { .. })
+    });
     let path_of = |digest: &Digest| files.get(digest).cloned().unwrap_or_else(|| cache.blob_path(digest));
     for digest in index.contents().into_iter().flat_map(|content| content.blobs) {
         let path = path_of(&digest);

@@ -48,6 +48,8 @@ pub struct BundleIndex {
     pub software: SoftwarePins,
     /// The conda package of Helm, for a stack with a Kubernetes API.
     pub helm: Option<Digest>,
+    /// The package of the kubectl that builds kustomizations, if the blueprint has any.
+    pub kustomize: Option<Digest>,
     /// The root file system of `local` nodes.
     pub node_image: Option<NodeImage>,
     /// The container images of other registries, by full reference.
@@ -248,6 +250,7 @@ mod tests {
             software: SoftwarePins::default(),
             agent_variants: BTreeMap::new(),
             helm: None,
+            kustomize: None,
             node_image: None,
             images: BTreeMap::new(),
             blobs: [(digest, size)].into(),

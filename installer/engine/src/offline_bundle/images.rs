@@ -11,6 +11,7 @@ use castrum_config::stack::KubernetesComponent;
 use castrum_model::names::Digest;
 use castrum_software::chart::{documents, parse_document, secret_sources, set_value};
 use castrum_software::helm::{self, StagedChart};
+use castrum_software::secrets::KnownSecrets;
 use castrum_state::text::clean;
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -20,6 +21,7 @@ use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::cannot_write;
 use crate::project::platform::PlatformSpec;
 use crate::project::stack_features::require_kubernetes;
+use crate::project::values_files;
 use crate::software::Software;
 
 const DOCKER_HUB: &str = "docker.io";
@@ -87,7 +89,7 @@ impl Reference {
 }
 
 /// The images of `bundle.images` and of the releases' manifests, except the cluster's own. Fails unless the nodes would
-/// look for all of them on the masters. Reads no secret.
+/// look for all of them on the masters. Decrypts files, but reads no other secret.
 pub(super) async fn required(
     platform: PlatformSpec<'_>,
     software: &Software,
@@ -95,7 +97,8 @@ pub(super) async fn required(
 ) -> Result<BTreeSet<Reference>, Error> {
     let mut names = platform.blueprint.bundle.images.clone();
     for (name, chart) in &software.charts {
-        let release = &platform.blueprint.software[name];
+        let release = &mut platform.blueprint.software[name].clone();
+        let secrets = KnownSecrets::of(values_files::decrypt(release, Some(chart))?.iter());
         let mut values = release.values.clone();
         for path in secret_sources(name, release, chart).keys() {
             set_value(&mut values, path, SECRET_PLACEHOLDER.into());
@@ -108,10 +111,10 @@ pub(super) async fn required(
         command.args(helm::template_args(name.as_str(), stack_version));
         command.args(["--namespace", &release.namespace]);
         let message = format!("failed to render `software.{name}` to find its images");
-        let rendered = StagedChart::new(chart)?
-            .run(command, &values)
-            .await
-            .map_err(|error| Error { message: message.clone(), ..error.into() })?;
+        let rendered = StagedChart::new(chart)?.run(command, &values).await.map_err(|error| {
+            let causes = error.causes.iter().map(|line| secrets.redact(line)).collect();
+            Error { message: message.clone(), causes, ..error.into() }
+        })?;
 
         for document in documents(&rendered) {
             let object =

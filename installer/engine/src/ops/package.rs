@@ -95,6 +95,7 @@ fn chart_ref(text: &str) -> Result<ChartRef, Error> {
 
 fn read_values(path: &Path) -> Result<Map<String, Value>, Error> {
     values_files::read(path)
+        .map(|file| file.values)
         .map_err(|cause| Error::usage(format!("cannot read the values in `{}`: {cause}", path.display())))
 }
 

@@ -13,6 +13,7 @@ use castrum_kube_api::backups::CHECK_ANNOTATION;
 use castrum_model::diagnostic::{did_you_mean, quote};
 use castrum_model::names::ReleaseName;
 use castrum_software::chart::{APP_VERSION_FORMAT, Chart, recipes_of, secret_sources, set_value, value_at};
+use castrum_software::sops;
 use castrum_software::sources::{Charts, Location, is_constraint, satisfies};
 use castrum_state::text::clean;
 use serde_json::{Map, Value};
@@ -56,6 +57,7 @@ pub(crate) fn check(
         for (name, release) in releases {
             problems.extend(check_version(name, release, &chart));
             problems.extend(check_registry(name, release, &chart, stack));
+            problems.extend(check_unencrypted(name, release, &chart));
             problems.extend(plaintext_secrets(name, release, &chart));
             if matches!(location, Location::Catalog(_)) {
                 catalog.insert(name, release);
@@ -73,7 +75,24 @@ pub(crate) fn check(
 
 /// Checks a release against its chart, and its values against the chart's `values.schema.json`.
 pub(crate) fn check_values(name: &ReleaseName, release: &Release, chart: &Chart) -> Vec<Problem> {
-    check_chart(chart, &[(name, release)])
+    let mut problems = check_chart(chart, &[(name, release)]);
+    problems.extend(check_unencrypted(name, release, chart));
+    problems
+}
+
+fn is_encrypted(value: &Value) -> bool {
+    !sops::ciphertexts(value).is_empty()
+}
+
+/// Commands that have no key also read the values that select a package's images and its data format.
+fn check_unencrypted(name: &ReleaseName, release: &Release, chart: &Chart) -> Option<Problem> {
+    let of_images = chart.package.images.iter().flat_map(|recipe| recipe.when.keys());
+    let mut paths = of_images.chain(&chart.package.format_value);
+    let path = paths.find(|path| value_at(&release.values, path).is_some_and(is_encrypted))?;
+
+    let message =
+        format!("the value {} cannot be encrypted, because it selects a version or an image", quote(path));
+    Some(problem(name, &["valuesFiles"], Code::Conflict, message, "set it in the release's `values`"))
 }
 
 /// A problem with the field `keys` of the release `name`.
@@ -204,7 +223,7 @@ pub(crate) fn plaintext_secrets(name: &ReleaseName, release: &Release, chart: &C
                 let schema = schema.and_then(|schema| schema.child(key)).map(|child| child.schema);
                 ([keys.as_slice(), &[key.as_str()]].concat(), value, schema, is_secret)
             }));
-        } else if is_secret && !value.is_null() && value.as_str() != Some("") {
+        } else if is_secret && !value.is_null() && value.as_str() != Some("") && !is_encrypted(value) {
             let message = format!("the secret {} is stored in the blueprint as plain text", quote(&path));
             let reference = quote(&format!("{path}: \"env:NAME\""));
             let hint = format!("remove it from `values`, and add {reference} to the release's `secrets`");
@@ -320,6 +339,16 @@ fn schema_problems(
     if chart.files.keys().any(|path| path.starts_with("charts/")) {
         problems.retain(|problem| problem.code != Code::MissingKey);
     }
+
+    // Helm checks the encrypted values once they are decrypted.
+    let values = Value::Object(release.values.clone());
+    problems.retain(|problem| {
+        let value = problem.keys.iter().fold(&values, |value, key| match key.parse::<usize>() {
+            Ok(index) if value.is_array() => &value[index],
+            _ => &value[key],
+        });
+        matches!(problem.code, Code::UnknownKey | Code::BadName) || !is_encrypted(value)
+    });
 
     for problem in &mut problems {
         let path = problem.keys.join(".");

@@ -20,7 +20,7 @@ use crate::post_render::POLICY;
 use crate::secrets::KnownSecrets;
 use crate::{Deployment, Error};
 
-const CONCURRENT_OBJECTS: usize = 8;
+pub(super) const CONCURRENT_OBJECTS: usize = 8;
 
 /// The beginnings of the paths that servers and tools maintain. `last-applied-configuration` may also repeat a Secret's data.
 const BOOKKEEPING: [&str; 10] = [
@@ -68,15 +68,6 @@ impl<'a> LiveObject<'a> {
             Err(_) => self.dry_run(Patch::Merge(self.declared)).await.ok()?,
         };
         predicted.map(|object| json!(object))
-    }
-
-    /// Why the API finds the change invalid, for example because a field is immutable.
-    async fn rejection(&self, is_server_side: bool) -> Option<String> {
-        let error = self.dry_run(Patch::Apply(self.declared)).await.err()?;
-        if !is_server_side && self.dry_run(Patch::Merge(self.declared)).await.is_ok() {
-            return None;
-        }
-        Some(error.message.split_once(" is invalid: ")?.1.to_owned())
     }
 
     /// An edit that cannot be reverted, such as the growth of a claim, is not among the reverted ones.
@@ -220,37 +211,6 @@ impl Comparison<'_> {
             fields: compare(&before, &after, is_sensitive),
             ..whole_object(declared, ObjectAction::Update)
         }
-    }
-
-    /// A warning for each of the `changed` objects that the API rejects in a dry run. That is no error, because a hook may
-    /// delete the object first.
-    pub async fn rejections(&self, deployment: &Deployment, changed: &[ObjectChange]) -> Vec<String> {
-        let Self { discovery, change, next, .. } = *self;
-        let secrets = KnownSecrets::new(deployment, &Value::Null, next.iter());
-
-        let mut warnings = Vec::new();
-        for declared in next {
-            let name = display_name(declared);
-            let is_updated =
-                changed.iter().any(|other| other.object == name && other.action == ObjectAction::Update);
-            // The run reverts edits and upgrades CRDs first.
-            let is_prepared = change.edited.contains(&name)
-                || next.iter().any(|definition| definition["spec"]["names"]["kind"] == declared["kind"]);
-
-            if is_updated
-                && !is_prepared
-                && let Ok(Some(object)) = LiveObject::find(discovery, &change.namespace, declared).await
-                && let Some(cause) = object.rejection(deployment.release.server_side_apply).await
-            {
-                let cause = secrets.redact(&cause);
-                // The rest quotes or compares whole objects.
-                let cause = cause.split('{').next().unwrap_or_default();
-                warnings.push(format!(
-                    "the API rejects the change to {name}, so the upgrade is likely to fail: {cause}"
-                ));
-            }
-        }
-        warnings
     }
 
     /// A warning for the objects that `next` adds to the release, but that already exist. Helm refuses to take those over.

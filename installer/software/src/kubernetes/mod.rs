@@ -23,6 +23,7 @@ pub mod probe;
 mod pruning;
 mod readiness;
 pub mod refusals;
+mod rejections;
 mod releases;
 pub mod removed_apis;
 mod summary;

@@ -29,6 +29,7 @@ use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::cannot_write;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
+use crate::project::values_files;
 
 const CONCURRENT_NODES: usize = 16;
 const NODE_LIMITS: Limits = Limits { deadline: Duration::from_mins(3), stdout: 16 << 20, stderr: 4096 };
@@ -90,6 +91,7 @@ pub async fn write_support_bundle(
     notifier.note("collecting the status\n");
     collector.add("status.json", status.await);
     collector.project();
+    collector.encrypted_values();
     if let Err(error) = collector.nodes().await {
         collector.add("nodes", Err(error));
     }
@@ -123,6 +125,18 @@ impl Collector<'_> {
         self.add("pins.json", context.existing_record().and_then(|record| to_json(&record.pins)));
         let events = context.project.last_events().map_err(Error::from);
         self.add("last-run.json", events.and_then(|events| to_json(&events)));
+    }
+
+    fn encrypted_values(&mut self) {
+        for (name, release) in &self.context.blueprint.software {
+            let chart = self.context.charts.get(name).map(AsRef::as_ref);
+            match values_files::decrypt(&mut release.clone(), chart) {
+                Ok(secrets) => self.secrets.extend(secrets),
+                Err(Error { message, .. }) => self.notifier.note(&format!(
+                    "warning: {message}, so its values are recognized only if a Secret has them\n"
+                )),
+            }
+        }
     }
 
     async fn nodes(&mut self) -> Result<(), Error> {

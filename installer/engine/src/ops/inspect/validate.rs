@@ -8,7 +8,7 @@ use crate::project::context::Context;
 use crate::project::software_validation::plaintext_secrets;
 use crate::software::Software;
 
-/// Downloads the remote charts at their pinned versions, and validates the releases against them. If a download
+/// Downloads the remote charts at their pinned versions, builds the kustomizations, and validates the releases against them. If a download
 /// fails, only adds a warning to `findings`.
 pub async fn validate_remote_charts(context: &mut Context) -> Result<(), Error> {
     if context.charts.len() == context.blueprint.software.len() {
@@ -19,7 +19,7 @@ pub async fn validate_remote_charts(context: &mut Context) -> Result<(), Error> 
     match Software::load(context, pins).await {
         Err(error) if error.class == ErrorClass::Other => {
             let message = format!(
-                "the releases of remote charts were not validated: {}",
+                "the releases of remote charts and kustomizations were not validated: {}",
                 clean(&error.lines().join(": "))
             );
             let hint = error.hints.first().cloned();

@@ -1,0 +1,138 @@
+//! Decrypts files with the user's [`sops`](https://getsops.io/docs/) program, which finds the keys by itself.
+//!
+//! SOPS encrypts each value of a file, and leaves the keys readable. So blueprints and charts keep the ciphertexts, and only
+//! the commands that render a chart need a key. Plaintext is never written to a disk.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write as _};
+use std::process::{Command, Output, Stdio};
+
+use castrum_planner::diff::scalars;
+use castrum_state::text::clean;
+use serde_json::Value;
+
+use crate::Error;
+use crate::chart::{documents, parse_document};
+
+const CIPHERTEXT_PREFIX: &str = "ENC[AES256_GCM,data:";
+const METADATA_KEY: &str = "sops";
+const MAX_ERROR_LINES: usize = 12;
+
+/// Whether SOPS verifies the message authentication code of the whole file. It authenticates each value in any case.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Mac {
+    Verify,
+    Ignore,
+}
+
+pub fn has_ciphertext(text: &str) -> bool {
+    text.contains(CIPHERTEXT_PREFIX)
+}
+
+/// The encrypted scalars of `value`, at any depth.
+pub fn ciphertexts(value: &Value) -> Vec<String> {
+    scalars(value).into_iter().filter(|text| text.starts_with(CIPHERTEXT_PREFIX)).collect()
+}
+
+pub fn is_encrypted(document: &Value) -> bool {
+    document[METADATA_KEY]["mac"].as_str().is_some_and(has_ciphertext)
+}
+
+/// Gives an encrypted document the structure of its plaintext.
+pub fn remove_metadata(document: &mut Value) {
+    if let Some(map) = document.as_object_mut() {
+        map.remove(METADATA_KEY);
+    }
+    remove_comments(document);
+}
+
+/// SOPS turns a comment in a list into an item.
+fn remove_comments(value: &mut Value) {
+    let is_comment = |text: &str| has_ciphertext(text) && text.ends_with(",type:comment]");
+    match value {
+        Value::Array(items) => {
+            items.retain(|item| !item.as_str().is_some_and(is_comment));
+            items.iter_mut().for_each(remove_comments);
+        }
+        Value::Object(map) => map.values_mut().for_each(remove_comments),
+        _ => {}
+    }
+}
+
+/// The plaintext of each ciphertext in the files that were decrypted so far.
+#[derive(Default)]
+pub struct Plaintexts(BTreeMap<String, Value>);
+
+impl Plaintexts {
+    /// Returns the decrypted documents of a YAML or JSON file. Fails if `sops` is missing, has no key, or finds the file altered.
+    pub fn decrypt(&mut self, name: &str, text: &str, mac: Mac) -> Result<Vec<Value>, Error> {
+        let failed = |causes| Error { causes, ..Error::other(format!("cannot decrypt `{name}`")) };
+        let output = run(text, mac).map_err(|error| {
+            failed(vec![format!("cannot run `sops`: {}", error.kind())])
+                .hint("the file is encrypted with SOPS; install `sops` in a directory of your PATH")
+        })?;
+        if !output.status.success() {
+            let log = String::from_utf8_lossy(&output.stderr);
+            let lines = log.lines().map(|line| clean(line.trim())).filter(|line| !line.is_empty());
+            return Err(failed(lines.take(MAX_ERROR_LINES).collect())
+                .hint("make `sops --decrypt` work for this file, for example by setting SOPS_AGE_KEY_FILE"));
+        }
+
+        // The parser's message could quote a secret.
+        let parse = |text: &str| {
+            let parsed: Result<Vec<Value>, _> = documents(text).map(parse_document).collect();
+            parsed.map_err(|_| failed(vec!["its content is not valid YAML or JSON".to_owned()]))
+        };
+        let decrypted = parse(&String::from_utf8_lossy(&output.stdout))?;
+        for (mut encrypted, plain) in parse(text)?.into_iter().zip(&decrypted) {
+            remove_metadata(&mut encrypted);
+            self.record(encrypted, plain);
+        }
+        Ok(decrypted)
+    }
+
+    fn record(&mut self, encrypted: Value, plain: &Value) {
+        match encrypted {
+            Value::Array(items) => {
+                for (index, item) in items.into_iter().enumerate() {
+                    self.record(item, &plain[index]);
+                }
+            }
+            Value::Object(map) => map.into_iter().for_each(|(key, value)| self.record(value, &plain[key])),
+            Value::String(text) if has_ciphertext(&text) && !plain.is_null() => {
+                self.0.insert(text, plain.clone());
+            }
+            _ => {}
+        }
+    }
+
+    /// Replaces the known ciphertexts in `value`.
+    pub fn substitute(&self, value: &mut Value) {
+        match value {
+            Value::Array(items) => items.iter_mut().for_each(|item| self.substitute(item)),
+            Value::Object(map) => map.values_mut().for_each(|item| self.substitute(item)),
+            Value::String(text) if self.0.contains_key(text) => *value = self.0[text].clone(),
+            _ => {}
+        }
+    }
+
+    /// The texts that must not appear in output. Their order does not change when a file is encrypted again.
+    pub fn secrets(&self) -> Vec<String> {
+        let mut secrets: Vec<_> = self.0.values().flat_map(scalars).collect();
+        secrets.sort();
+        secrets
+    }
+}
+
+fn run(text: &str, mac: Mac) -> io::Result<Output> {
+    let mut encrypted = tempfile::NamedTempFile::new()?;
+    encrypted.write_all(text.as_bytes())?;
+
+    let format = if text.trim_start().starts_with('{') { "json" } else { "yaml" };
+    let mut command = Command::new("sops");
+    command.args(["--decrypt", "--input-type", format, "--output-type", format]);
+    if mac == Mac::Ignore {
+        command.arg("--ignore-mac");
+    }
+    command.arg(encrypted.path()).stdin(Stdio::null()).output()
+}
