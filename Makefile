@@ -32,7 +32,7 @@ BOOTED := $(filter $(CLOUDS),$(or $(PROVIDERS),$(CLOUDS)))
 PROVIDERS ?= local libvirt metal $(EMULATED)
 
 # The suites on real nodes. `make test-NAME` runs the module tests/suites/NAME.
-NODE_SUITES := e2e kubernetes upgrade resilience outages chaos ssh servers distributions software catalog volumes backups sources conformance vm platforms
+NODE_SUITES := e2e kubernetes upgrade resilience outages chaos ssh servers teams distributions software catalog volumes backups sources conformance vm platforms
 # `make test-all` runs these after `make test` and `make test-providers`.
 SLOW_SUITES := $(NODE_SUITES) openstack clouds-boot
 
@@ -197,6 +197,7 @@ STEPS_outages := setup-promtool run-outages
 STEPS_upgrade := setup-old-version run-upgrade
 STEPS_servers := setup-servers run-servers
 STEPS_software := setup-browser run-software
+STEPS_teams := setup-browser run-teams
 STEPS_sources := run-mirror run-sources
 STEPS_conformance := setup-conformance run-conformance
 STEPS_vm := setup-vm agent kube imager run-vm

@@ -28,6 +28,7 @@ mod smoke;
 mod software;
 mod sources;
 mod ssh;
+mod teams;
 mod upgrade;
 mod vm;
 mod volumes;

@@ -1,0 +1,3 @@
+use crate::world::Scenario;
+
+pub const SCENARIOS: &[Scenario] = &[];

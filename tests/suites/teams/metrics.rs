@@ -1,0 +1,94 @@
+//! The resource metrics API, as kubectl and the autoscaler see it.
+
+use serde_json::json;
+
+use super::{TIMEOUT, User};
+use crate::kubernetes::workloads::{SYSTEM_IMAGE, web_pod};
+use crate::world::{Scenario, TestCluster, poll_until, scenario};
+
+pub const SCENARIOS: &[Scenario] = &[
+    scenario("top", &top_shows_what_rbac_allows),
+    scenario("autoscaler", &autoscaler_follows_the_load),
+    scenario("metrics impostor", &only_the_api_server_is_answered),
+    scenario("status without a blueprint", &|world| {
+        let ran = User::new(world, "vera").castrum(&["--version"]);
+        assert_eq!(ran.code, 0, "{}", ran.tail());
+    }),
+];
+
+/// Keeps 20 MiB in memory.
+const HOARD: &str = "busybox dd if=/dev/urandom of=/dev/shm/hoard bs=1M count=20";
+
+fn top_shows_what_rbac_allows(world: &TestCluster) {
+    let alice = User::new(world, "alice");
+    let vera = User::new(world, "vera");
+    let mallory = User::new(world, "mallory");
+    alice.apply(&web_pod("shop", "measured", HOARD));
+    alice.apply(&web_pod("shop", "unselected", ""));
+
+    let table = poll_until(TIMEOUT, "both pods in `kubectl top`", || {
+        let table = vera.try_kubectl("top pods -n shop")?;
+        if table.contains("measured") && table.contains("unselected") { Ok(table) } else { Err(table) }
+    });
+    let selected = vera.kubectl("top pods -n shop --selector=app=measured --containers --no-headers");
+    assert!(selected.starts_with("measured") && selected.lines().count() == 1, "{selected}\n{table}");
+
+    let nodes = world.kubectl_line("top nodes --no-headers");
+    assert!(nodes.lines().count() == world.nodes().len() && !nodes.contains("unknown"), "{nodes}");
+
+    for (user, line) in [(&mallory, "top pods -n shop"), (&mallory, "top pods -A"), (&vera, "top nodes")] {
+        let error = user.try_kubectl(line).expect_err(line);
+        assert!(error.contains("Forbidden"), "{line}: {error}");
+    }
+    alice.kubectl("delete pods -n shop measured unselected");
+}
+
+fn autoscaler_follows_the_load(world: &TestCluster) {
+    let alice = User::new(world, "alice");
+    let script = "trap exit TERM; while :; do [ -e /dev/shm/busy ] || busybox sleep 1; done";
+    let container = json!({
+        "name": "main",
+        "image": SYSTEM_IMAGE,
+        "command": ["/bin/sh", "-c", script],
+        "resources": { "requests": { "cpu": "50m" } },
+    });
+    let labels = json!({ "app": "worker" });
+    alice.apply(&json!({
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": { "namespace": "shop", "name": "worker" },
+        "spec": {
+            "selector": { "matchLabels": labels },
+            "template": { "metadata": { "labels": labels }, "spec": { "containers": [container] } },
+        },
+    }));
+    alice.kubectl("autoscale -n shop deployment worker --max=2 --cpu=80%");
+
+    let await_field = |object: &str, template: &str, expected: &str| {
+        poll_until(TIMEOUT, &format!("{expected} in {template}"), || {
+            let found = alice.try_kubectl(&format!("get -n shop {object} --output=jsonpath={template}"))?;
+            if found == expected { Ok(()) } else { Err(found) }
+        });
+    };
+    await_field("hpa/worker", r#"{.status.conditions[?(@.type=="ScalingActive")].status}"#, "True");
+    await_field("deployment/worker", "{.spec.replicas}", "1");
+
+    alice.kubectl("exec -n shop deployment/worker -- busybox touch /dev/shm/busy");
+    await_field("deployment/worker", "{.status.readyReplicas}", "2");
+    alice.kubectl("delete -n shop hpa/worker deployment/worker");
+}
+
+/// The server trusts the API server's authorization, so no other client may reach it.
+fn only_the_api_server_is_answered(world: &TestCluster) {
+    let request = |component: &str, certificate: &str| {
+        let secrets = format!("/opt/castrum/active/{component}/secrets");
+        let script = format!(
+            "curl -sk --cert {secrets}/{certificate}.crt --key {secrets}/{certificate}.key \
+             https://127.0.0.1:6461/apis/metrics.k8s.io/v1beta1/nodes || echo refused"
+        );
+        world.exec("masters-1", &script)
+    };
+
+    assert!(request("kube-apiserver", "front-proxy-client").contains("NodeMetricsList"));
+    assert_eq!(request("addons", "client").trim(), "refused");
+}
