@@ -4,3 +4,5 @@ addOn:
   namespace: kube-system
   # For its priority class.
   security: {placement: any}
+  settings:
+    observability-api: {resourceMetrics: false}

@@ -11,6 +11,7 @@ pub mod images;
 pub mod ingress;
 pub mod keys;
 pub mod moves;
+pub mod observability;
 pub mod pods;
 pub mod requests;
 pub mod tolerant;

@@ -18,6 +18,7 @@ mod metrics;
 mod network;
 mod nft;
 mod nodes;
+mod observability;
 mod policy;
 mod probe;
 mod public_agents;
@@ -82,6 +83,8 @@ enum Role {
     NetworkPolicy(policy::node::Args),
     /// Maintain the labels and taints of all Nodes
     NodeMetadata(nodes::Args),
+    /// Serve the resource metrics API, and the logs and figures of namespaces, through the API server
+    ObservabilityApi(observability::Args),
     /// Compile the network policies into rules for each node
     PolicyServer(policy::server::Args),
     /// Verify that new pods start and communicate on this node
@@ -126,6 +129,7 @@ async fn run(role: Role) -> Result<()> {
         Role::Network(args) => network::run(args).await,
         Role::NetworkPolicy(args) => policy::node::run(args).await,
         Role::NodeMetadata(args) => nodes::run(args).await,
+        Role::ObservabilityApi(args) => observability::run(args).await,
         Role::PolicyServer(args) => policy::server::run(args).await,
         Role::Probe(args) => probe::run(args).await,
         Role::ProvisionVolumes => volumes::provisioner::run().await,

@@ -75,7 +75,15 @@ pub async fn accept_tls<F: Future<Output = Result<()>> + Send + 'static>(
     port: u16,
     respond: impl FnOnce(TlsStream<TcpStream>) -> F + Clone + Send + 'static,
 ) -> Result<()> {
-    let listener = listen(Ipv4Addr::UNSPECIFIED, port).await?;
+    accept_tls_from(listen(Ipv4Addr::UNSPECIFIED, port).await?, acceptor, respond).await
+}
+
+/// Like [`accept_tls`], for a listener on one address.
+pub async fn accept_tls_from<F: Future<Output = Result<()>> + Send + 'static>(
+    listener: TcpListener,
+    acceptor: &TlsAcceptor,
+    respond: impl FnOnce(TlsStream<TcpStream>) -> F + Clone + Send + 'static,
+) -> Result<()> {
     let mut connections = JoinSet::new();
     loop {
         // The client reports a failed connection.

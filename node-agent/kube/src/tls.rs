@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use reqwest::ClientBuilder;
+use reqwest::redirect::Policy;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -30,8 +31,14 @@ pub struct TlsFiles {
 }
 
 impl TlsFiles {
+    pub fn new(ca: PathBuf, identity: PathBuf) -> Self {
+        Self { ca, identity }
+    }
+
     pub fn client(&self) -> Result<reqwest::Client> {
-        Ok(direct_client().tls_backend_preconfigured(self.client_config()?).build()?)
+        // An agent's answer must not send a master to its own local ports.
+        let builder = direct_client().redirect(Policy::none());
+        Ok(builder.tls_backend_preconfigured(self.client_config()?).build()?)
     }
 
     /// Accepts only clients that have a certificate from one of the CAs.

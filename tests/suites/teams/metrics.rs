@@ -10,10 +10,6 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario("top", &top_shows_what_rbac_allows),
     scenario("autoscaler", &autoscaler_follows_the_load),
     scenario("metrics impostor", &only_the_api_server_is_answered),
-    scenario("status without a blueprint", &|world| {
-        let ran = User::new(world, "vera").castrum(&["--version"]);
-        assert_eq!(ran.code, 0, "{}", ran.tail());
-    }),
 ];
 
 /// Keeps 20 MiB in memory.
@@ -23,6 +19,7 @@ fn top_shows_what_rbac_allows(world: &TestCluster) {
     let alice = User::new(world, "alice");
     let vera = User::new(world, "vera");
     let mallory = User::new(world, "mallory");
+    assert_eq!(vera.castrum(&["--version"]).code, 0);
     alice.apply(&web_pod("shop", "measured", HOARD));
     alice.apply(&web_pod("shop", "unselected", ""));
 

@@ -1,0 +1,91 @@
+//! Registers a group with the API server, unless another server such as metrics-server has it.
+
+use anyhow::{Context as _, Result};
+use k8s_openapi::ByteString;
+use k8s_openapi::api::rbac::v1::ClusterRole;
+use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
+    APIService, APIServiceSpec, ServiceReference,
+};
+use kube::api::{ObjectMeta, Patch, PatchParams};
+use kube::{Api, Client, Resource as _};
+use serde_json::json;
+
+use super::PORT;
+use super::discovery::Group;
+use crate::api::{SYSTEM_NAMESPACE, ignore_race, only};
+
+/// An `ExternalName` Service for the loopback address, so that each API server calls its own master.
+const SERVICE: &str = "observability-api";
+/// The `ClusterRole` that owns the registrations. If the stack drops it, Kubernetes deletes them too.
+const OWNER: &str = "castrum:observability-api";
+
+#[derive(Debug, PartialEq)]
+enum Action {
+    Register,
+    Unregister,
+    /// Another server has taken the registration by `kubectl apply`, which keeps the fields that its file does not name.
+    RemoveOwnFields,
+}
+
+fn own_service() -> ServiceReference {
+    ServiceReference {
+        namespace: Some(SYSTEM_NAMESPACE.to_owned()),
+        name: Some(SERVICE.to_owned()),
+        port: Some(PORT.into()),
+    }
+}
+
+fn plan(live: Option<&APIServiceSpec>, desired: Option<&APIServiceSpec>) -> Option<Action> {
+    let Some(live) = live else { return desired.map(|_| Action::Register) };
+
+    let service = live.service.as_ref()?;
+    if *service != own_service() {
+        return (service.port == own_service().port).then_some(Action::RemoveOwnFields);
+    }
+
+    match desired {
+        Some(desired) => (live != desired).then_some(Action::Register),
+        None => Some(Action::Unregister),
+    }
+}
+
+/// `ca` is the PEM text of the server certificate's CA, or `None` if this server does not serve the group.
+pub async fn reconcile(client: &Client, group: &Group, ca: Option<&[u8]>) -> Result<()> {
+    let name = format!("{}.{}", group.version, group.name);
+    let desired = ca.map(|ca| APIServiceSpec {
+        group: Some(group.name.to_owned()),
+        version: Some(group.version.to_owned()),
+        service: Some(own_service()),
+        ca_bundle: Some(ByteString(ca.to_vec())),
+        group_priority_minimum: 100,
+        version_priority: 100,
+        insecure_skip_tls_verify: None,
+    });
+
+    let api = Api::<APIService>::all(client.clone());
+    let live = api.get_opt(&name).await.with_context(|| format!("failed to read the APIService {name}"))?;
+    let live = live.unwrap_or_default();
+    let Some(action) = plan(live.spec.as_ref(), desired.as_ref()) else { return Ok(()) };
+
+    tracing::info!("{action:?} {name}");
+    let written = match action {
+        Action::Register => {
+            let owner = Api::<ClusterRole>::all(client.clone()).get(OWNER).await?;
+            let metadata = ObjectMeta {
+                name: Some(name.clone()),
+                owner_references: Some(owner.owner_ref(&()).into_iter().collect()),
+                resource_version: live.metadata.resource_version,
+                ..ObjectMeta::default()
+            };
+            let object = APIService { metadata, spec: desired, status: None };
+            ignore_race(api.patch(&name, &PatchParams::apply(OWNER).force(), &Patch::Apply(object)).await)
+        }
+        Action::Unregister => ignore_race(api.delete(&name, &only(&live)).await),
+        Action::RemoveOwnFields => {
+            let patch =
+                json!({ "metadata": { "ownerReferences": null }, "spec": { "service": { "port": null } } });
+            ignore_race(api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await)
+        }
+    };
+    written.with_context(|| format!("failed to write the APIService {name}"))
+}
