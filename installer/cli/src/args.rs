@@ -29,7 +29,7 @@ pub use bundle::{Bundle, BundleCreate};
 pub use conflicts::reject_ignored;
 pub use help::{usage_hint, with_headings};
 pub use keys::{AdminCert, Keys};
-pub use kubernetes::{Kubeconfig, Kubectl};
+pub use kubernetes::{Kubeconfig, KubeconfigFlags, Kubectl};
 pub use logs::Logs;
 pub use machine::{
     BootDevice, Console, Image, ImageBuild, ImageDelete, ImagePush, ImageTarget, Power, PowerStart, PowerStop,
@@ -39,6 +39,8 @@ pub use run::{Events, Run, Timeline};
 pub use state::{Forget, Recover, State, Unlock};
 pub use volume::Volume;
 pub use watch::Watch;
+
+const DEFAULT_BLUEPRINT: &str = "cluster.yaml";
 
 /// Provision and operate a cluster on any infrastructure from one blueprint file.
 #[derive(Debug, Parser)]
@@ -60,7 +62,7 @@ pub struct Global {
         long,
         global = true,
         value_name = "BLUEPRINT",
-        default_value = "cluster.yaml",
+        default_value = DEFAULT_BLUEPRINT,
         env = "CASTRUM_BLUEPRINT"
     )]
     pub file: PathBuf,
@@ -437,8 +439,10 @@ pub struct Rollback {
 #[derive(Debug, Args)]
 pub struct Status {
     /// Show details of one node
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["kubeconfig", "context"])]
     pub node: Option<String>,
+    #[command(flatten)]
+    pub kubeconfig: KubeconfigFlags,
 }
 
 /// Arguments of `castrum preflight`.

@@ -22,6 +22,7 @@ pub(crate) mod sites;
 pub(crate) mod state_copy;
 pub(crate) mod tunnel;
 pub(crate) mod upstream;
+pub(crate) mod user;
 pub(crate) mod volumes;
 
 use std::time::Duration;

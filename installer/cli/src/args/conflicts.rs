@@ -29,6 +29,17 @@ pub fn reject_ignored(cli: &Cli, matches: &ArgMatches) -> Result<(), Error> {
         );
     }
 
+    let innermost = std::iter::successors(Some(matches), |matches| Some(matches.subcommand()?.1)).last();
+    let mut ids = innermost.into_iter().flat_map(ArgMatches::ids);
+    let selects_kubeconfig = ids.any(|id| id == "kubeconfig" || id == "context");
+    if selects_kubeconfig && ["file", "variables", "variable_files"].into_iter().any(|id| given(matches, id))
+    {
+        return reject(
+            "with a kubeconfig, the command reads no blueprint",
+            "remove `--file`, `--var` and `--var-file`, or else `--kubeconfig` and `--context`",
+        );
+    }
+
     match &cli.command {
         Command::Init(_)
         | Command::Fmt(_)

@@ -1,11 +1,35 @@
-//! Arguments of `kubeconfig` and `kubectl`.
+//! Arguments of `kubeconfig` and `kubectl`, and the flags that select a kubeconfig.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
+use castrum_engine::ops::KubeconfigChoice;
 use clap::Args;
 
 use super::keys::{parse_ttl, parse_user};
+use super::{DEFAULT_BLUEPRINT, Global};
+
+/// The flags of a command that also works without the blueprint and the keyring.
+#[derive(Debug, Clone, Default, Args)]
+pub struct KubeconfigFlags {
+    /// Use this kubeconfig instead of the blueprint and the keyring (default without a blueprint: kubectl's)
+    #[arg(id = "kubeconfig", long = "kubeconfig", value_name = "FILE")]
+    pub path: Option<PathBuf>,
+    /// Use this context of the kubeconfig (default: its current one)
+    #[arg(long, value_name = "NAME")]
+    pub context: Option<String>,
+}
+
+impl KubeconfigFlags {
+    /// `None` if the command uses the blueprint and the keyring.
+    pub fn choice(&self, global: &Global) -> Option<KubeconfigChoice> {
+        let is_requested = self.path.is_some() || self.context.is_some();
+        let has_blueprint = global.file != Path::new(DEFAULT_BLUEPRINT) || global.file.exists();
+        let is_implied = !has_blueprint && KubeconfigChoice::default_exists();
+        (is_requested || is_implied)
+            .then(|| KubeconfigChoice { file: self.path.clone(), context: self.context.clone() })
+    }
+}
 
 /// Arguments of `castrum kubeconfig`.
 #[derive(Debug, Args)]

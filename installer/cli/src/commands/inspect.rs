@@ -33,6 +33,13 @@ use crate::view::status::{node_json, node_text, status_json, status_text};
 const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
+    if let Some(choice) = args.kubeconfig.choice(global) {
+        let access = ops::UserAccess::open(&choice).await?;
+        let namespaces = access.scope(None).await?.names(&access.client).await?;
+        print(&format!("{} at {}: {}\n", access.user, access.server, namespaces.join(", ")));
+        return Ok(exit::SUCCESS);
+    }
+
     let context = load_quietly(global)?;
     let mut inspection = inspect_existing(&context, global).await?;
     // A slow API must not make the heartbeats look old.

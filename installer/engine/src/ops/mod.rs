@@ -70,6 +70,7 @@ pub use crate::access::kubernetes::tunneled_kubeconfig;
 pub use crate::access::node::{log_command, node_session};
 pub use crate::access::preview::Preview;
 pub use crate::access::site_preflight::SiteFailure;
+pub use crate::access::user::{KubeconfigChoice, UserAccess};
 pub use crate::change::backups::bucket::check_bucket_access;
 pub use crate::change::backups::health::BackupHealth;
 pub use crate::change::billing::BilledItem;

@@ -26,6 +26,7 @@ pub mod refusals;
 mod rejections;
 mod releases;
 pub mod removed_apis;
+pub mod scope;
 mod summary;
 pub mod volume_moves;
 mod volumes;
