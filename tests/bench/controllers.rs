@@ -1,13 +1,12 @@
 //! Measures the controllers of `castrum-kube` on an agent of a `local` cluster. Needs root.
 
-use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::local_cluster::{Outcome, REPEATS, median, output_of, with_cluster};
+use crate::local_cluster::{Outcome, REPEATS, median, output_of, run_on_node, send_objects, with_cluster};
 
 /// The number of Node objects that are added to the cluster. They have no machines.
 pub const NODES: u32 = 1000;
@@ -41,10 +40,7 @@ pub fn cost(castrum: &Path) -> Outcome<ControllerCost> {
 }
 
 fn measure(castrum: &Path, dir: &Path) -> Outcome<ControllerCost> {
-    let as_root = |node: &str, script: &str| {
-        let command = format!("sudo sh -ec '{}'", script.replace('\'', r"'\''"));
-        output_of(castrum, dir, &["node", "ssh", node, "--", &command])
-    };
+    let as_root = |node: &str, script: &str| run_on_node(castrum, dir, node, script);
     let kubectl = |args: &[&str]| output_of(castrum, dir, &[&["kubectl", "--"], args].concat());
     let idle_memory = || -> Outcome<f64> {
         std::thread::sleep(IDLE_TIME);
@@ -56,11 +52,7 @@ fn measure(castrum: &Path, dir: &Path) -> Outcome<ControllerCost> {
     as_root("masters-1", "systemctl stop castrum-agent castrum-kube-controller-manager castrum-prometheus")?;
     let template: Value = serde_json::from_str(&kubectl(&["get", "node/agents-1", "--output=json"])?)?;
     let nodes = (0..NODES).map(|number| copy_of_node(&template, number)).collect::<Outcome<Vec<_>>>()?;
-    fs::write(
-        dir.join("nodes.json"),
-        json!({ "apiVersion": "v1", "kind": "List", "items": nodes }).to_string(),
-    )?;
-    kubectl(&["create", "--validate=false", "--filename=nodes.json"])?;
+    send_objects(castrum, dir, &["create"], &nodes)?;
 
     let mut times = Vec::new();
     for _ in 0..REPEATS {

@@ -11,6 +11,7 @@ use castrum_config::blueprint::StackConfig;
 use castrum_planner::lock::ClusterRecord;
 use castrum_software::chart::Chart;
 use castrum_software::helm;
+use serde_json::{Value, json};
 
 use crate::process::children_cpu;
 
@@ -151,6 +152,21 @@ pub(crate) fn output_of(program: &Path, dir: &Path, args: &[&str]) -> Outcome<St
         return Err(format!("`{}` failed:\n{}", args[0], String::from_utf8_lossy(&output.stderr)).into());
     }
     Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Passes API objects to a kubectl command, such as `create`.
+pub(crate) fn send_objects(castrum: &Path, dir: &Path, command: &[&str], items: &[Value]) -> Outcome<()> {
+    let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
+    fs::write(dir.join("list.json"), list.to_string())?;
+
+    let args = [&["kubectl", "--"], command, &["--validate=false", "--filename=list.json"]].concat();
+    output_of(castrum, dir, &args).map(drop)
+}
+
+/// Runs a shell script as root on a node, and returns its standard output.
+pub(crate) fn run_on_node(castrum: &Path, dir: &Path, node: &str, script: &str) -> Outcome<String> {
+    let command = format!("sudo sh -ec '{}'", script.replace('\'', r"'\''"));
+    output_of(castrum, dir, &["node", "ssh", node, "--", &command])
 }
 
 /// The cgroup v2 mount point, on unified and on hybrid hosts.

@@ -1,7 +1,7 @@
 //! `make bench`: measures the cost of planning and applying, and compares boot time with its critical path.
 //!
 //! Goals are printed next to the measurements. With `--check`, a missed goal gives exit code 1. Other arguments select
-//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `kubeadm`, `nodes`, `controllers`, `policies`, `software`, `volumes`, `backups` and `fleet` need root. `clouds CLOUD..` counts the API calls
+//! entries of `BENCHMARKS`; `imaging`, `kubernetes`, `kubeadm`, `nodes`, `controllers`, `policies`, `metrics`, `software`, `volumes`, `backups` and `fleet` need root. `clouds CLOUD..` counts the API calls
 //! of these providers instead.
 
 mod backups;
@@ -10,6 +10,7 @@ mod fleet;
 mod footprint;
 mod imaging;
 mod local_cluster;
+mod metrics;
 mod policies;
 mod process;
 mod scale;
@@ -48,6 +49,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("nodes", report_nodes),
     ("controllers", report_controllers),
     ("policies", report_policies),
+    ("metrics", report_metrics),
     ("software", report_software),
     ("volumes", report_volumes),
     ("backups", report_backups),
@@ -204,6 +206,17 @@ fn report_policies(table: &mut Table) -> Result<(), Error> {
         cost.throughput_with, cost.throughput_without
     );
     table.print_row(&label, 100.0 * (1.0 - cost.throughput_with / cost.throughput_without), "%", 10.0);
+    Ok(())
+}
+
+fn report_metrics(table: &mut Table) -> Result<(), Error> {
+    let memory = metrics::memory(&binary_path("castrum"))?;
+    table.print_row(
+        &format!("peak memory of the metrics API with {} pods", metrics::PODS),
+        memory,
+        "MiB",
+        40.0,
+    );
     Ok(())
 }
 

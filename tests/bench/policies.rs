@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::local_cluster::{Outcome, REPEATS, median, output_of, with_cluster};
+use crate::local_cluster::{Outcome, REPEATS, median, output_of, send_objects, with_cluster};
 
 pub const POLICIES: u32 = 1000;
 /// The number of Pod objects that are added to the cluster. Their nodes do not exist.
@@ -31,13 +31,7 @@ pub fn cost(castrum: &Path) -> Outcome<PolicyCost> {
 
 fn measure(castrum: &Path, dir: &Path) -> Outcome<PolicyCost> {
     let kubectl = |args: &[&str]| output_of(castrum, dir, &[&["kubectl", "--"], args].concat());
-    let send = |verb: &[&str], items: &[Value]| {
-        fs::write(
-            dir.join("list.json"),
-            json!({ "apiVersion": "v1", "kind": "List", "items": items }).to_string(),
-        )?;
-        kubectl(&[verb, &["--validate=false", "--filename=list.json"]].concat())
-    };
+    let send = |command: &[&str], items: &[Value]| send_objects(castrum, dir, command, items);
 
     let namespace = |number| json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": format!("team-{number}") } });
     send(&["create"], &(0..NAMESPACES).map(namespace).collect::<Vec<_>>())?;

@@ -9,6 +9,7 @@ use crate::world::{Scenario, TestCluster, poll_until, scenario};
 pub const SCENARIOS: &[Scenario] = &[
     scenario("top", &top_shows_what_rbac_allows),
     scenario("autoscaler", &autoscaler_follows_the_load),
+    scenario("other metrics server", &registration_of_another_server_is_left_alone),
     scenario("metrics impostor", &only_the_api_server_is_answered),
 ];
 
@@ -73,6 +74,29 @@ fn autoscaler_follows_the_load(world: &TestCluster) {
     alice.kubectl("exec -n shop deployment/worker -- busybox touch /dev/shm/busy");
     await_field("deployment/worker", "{.status.readyReplicas}", "2");
     alice.kubectl("delete -n shop hpa/worker deployment/worker");
+}
+
+/// Upstream's manifest has this object, which names no port.
+fn registration_of_another_server_is_left_alone(world: &TestCluster) {
+    let registration = "apiservice/v1beta1.metrics.k8s.io";
+    world.apply_object(&json!({
+        "apiVersion": "apiregistration.k8s.io/v1",
+        "kind": "APIService",
+        "metadata": { "name": "v1beta1.metrics.k8s.io" },
+        "spec": {
+            "group": "metrics.k8s.io",
+            "version": "v1beta1",
+            "groupPriorityMinimum": 100,
+            "versionPriority": 100,
+            "insecureSkipTLSVerify": true,
+            "service": { "namespace": "kube-system", "name": "metrics-server" },
+        },
+    }));
+    let target = "{.spec.service.name}:{.spec.service.port}{.metadata.ownerReferences}";
+    world.await_field(registration, target, "metrics-server:443");
+
+    world.kubectl(&["delete", registration]);
+    world.await_kubectl(&["top", "nodes"], |table| table.contains("agents-1"));
 }
 
 /// The server trusts the API server's authorization, so no other client may reach it.
