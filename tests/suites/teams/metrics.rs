@@ -13,15 +13,12 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario("metrics impostor", &only_the_api_server_is_answered),
 ];
 
-/// Keeps 20 MiB in memory.
-const HOARD: &str = "busybox dd if=/dev/urandom of=/dev/shm/hoard bs=1M count=20";
-
 fn top_shows_what_rbac_allows(world: &TestCluster) {
     let alice = User::new(world, "alice");
     let vera = User::new(world, "vera");
     let mallory = User::new(world, "mallory");
     assert_eq!(vera.castrum(&["--version"]).code, 0);
-    alice.apply(&web_pod("shop", "measured", HOARD));
+    alice.apply(&web_pod("shop", "measured", ""));
     alice.apply(&web_pod("shop", "unselected", ""));
 
     let table = poll_until(TIMEOUT, "both pods in `kubectl top`", || {
@@ -104,12 +101,13 @@ fn only_the_api_server_is_answered(world: &TestCluster) {
     let request = |component: &str, certificate: &str| {
         let secrets = format!("/opt/castrum/active/{component}/secrets");
         let script = format!(
-            "curl -sk --cert {secrets}/{certificate}.crt --key {secrets}/{certificate}.key \
-             https://127.0.0.1:6461/apis/metrics.k8s.io/v1beta1/nodes || echo refused"
+            "printf 'GET /apis/metrics.k8s.io/v1beta1/nodes HTTP/1.0\\r\\n\\r\\n' | openssl s_client -quiet \
+             -connect 127.0.0.1:6461 -cert {secrets}/{certificate}.crt -key {secrets}/{certificate}.key 2>&1 || true"
         );
         world.exec("masters-1", &script)
     };
 
     assert!(request("kube-apiserver", "front-proxy-client").contains("NodeMetricsList"));
-    assert_eq!(request("addons", "client").trim(), "refused");
+    let refusal = request("addons", "client");
+    assert!(refusal.contains("alert unknown ca"), "{refusal}");
 }

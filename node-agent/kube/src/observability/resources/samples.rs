@@ -40,10 +40,18 @@ struct Series {
 impl Series {
     /// Chooses the start of the window.
     fn continue_from(&mut self, earlier: Option<&Self>) {
-        let Some(last) = self.last else { return };
-
+        let Some(last) = &mut self.last else { return };
         let earlier = earlier.filter(|earlier| earlier.started == self.started);
-        self.first = match earlier.and_then(|earlier| earlier.last) {
+        let previous = earlier.and_then(|earlier| earlier.last);
+
+        // On a node without the memory controller, the kubelet takes an idle container for ended, and reports zero.
+        if let Some(previous) = previous
+            && last.cpu.is_zero()
+        {
+            last.cpu = previous.cpu;
+        }
+
+        self.first = match previous {
             Some(previous) if previous.time < last.time => Some(previous),
             // The kubelet has not measured again.
             Some(_) => earlier.and_then(|earlier| earlier.first),
@@ -167,6 +175,10 @@ mod tests {
 
         let repeated = read(&answer(1, 1010, "52.5"), Some(&second));
         assert_eq!(millicores(&repeated), Some(250));
+
+        let idle = read(&answer(1, 1020, "0"), Some(&repeated));
+        assert_eq!(millicores(&idle), Some(0));
+        assert_eq!(millicores(&read(&answer(1, 1030, "53.5"), Some(&idle))), Some(100));
     }
 
     #[test]
