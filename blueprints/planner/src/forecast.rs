@@ -30,6 +30,8 @@ const BASE_ROUNDS: usize = 400;
 const ROUNDS_PER_NODE: usize = 30;
 /// Limits the product of rounds and nodes, because each round visits every node. This many cost about a CPU-minute.
 const MAX_NODE_VISITS: usize = 1_500_000;
+/// The incarnation of a machine that a forecast has created.
+const ASSUMED: &str = "assumed";
 
 /// A forecast and the state that it ends in.
 #[derive(Debug, Clone)]
@@ -39,6 +41,37 @@ pub struct ForecastOutcome {
     pub desired: Desired,
     /// The state that would be observed at the end.
     pub observed: Observed,
+}
+
+impl ForecastOutcome {
+    /// What a later command would observe at `now`, if the forecast had come true and the nodes had stayed healthy.
+    pub fn observe(&self, now: Timestamp) -> Observed {
+        let mut observed =
+            Observed { taken_at: now, resources: self.observed.resources.clone(), ..Observed::default() };
+        // The planner recognizes an SSH host by its ID when the host moves to another group.
+        for (path, resource) in &mut observed.resources {
+            if let Some(ResourceSpec::Machine(spec)) = self.desired.resources.get(path)
+                && let Some(host) = &spec.existing
+            {
+                resource.id = host.id();
+            }
+        }
+
+        for (name, node) in &self.observed.nodes {
+            if let Some(heartbeat) = &node.heartbeat {
+                let mut status = NodeStatus { at: now, ..(*heartbeat.status).clone() };
+                repeat_passing_checks(&mut status);
+                observed.record_status(status, 0, now);
+            }
+            if let Some(published) = &node.published {
+                observed.record_published(name, published.clone(), now);
+            }
+            if let Some(manifest) = &node.manifest {
+                observed.record_master_manifest(manifest);
+            }
+        }
+        observed
+    }
 }
 
 /// Forecasts rounds until no step is left, even after waiting, or until the forecast [is truncated](Forecast::is_truncated).
@@ -104,7 +137,10 @@ fn run(
     now: Timestamp,
 ) -> Result<ForecastOutcome, RenderError> {
     let max_rounds = max_rounds(desired.nodes.len().max(observed.nodes.len()));
-    let indices = desired.nodes.keys().cloned().zip(1..).collect();
+    // The machines of an earlier forecast already have placeholder addresses.
+    let machines = observed.resources.values().filter_map(|resource| resource.machine.as_ref());
+    let taken: u32 = machines.map(|machine| u32::from(machine.incarnation == ASSUMED)).sum();
+    let indices = desired.nodes.keys().cloned().zip(taken + 1..).collect();
     let desired = desired.clone();
     let observed = observed.clone();
     let mut cluster = SimulatedCluster { desired, observed, indices, now, before_first_wait: true };
@@ -225,10 +261,7 @@ impl SimulatedCluster {
             if heartbeat.at.plus(timeout_ms) > now {
                 heartbeat.at = heartbeat.at.max(now);
             }
-            let status = Arc::make_mut(&mut heartbeat.status);
-            let reported_at = status.at;
-            let checks = status.components.values_mut().flat_map(|component| component.checks.values_mut());
-            checks.filter(|result| result.verdict == Verdict::Ok).for_each(|result| result.at = reported_at);
+            repeat_passing_checks(Arc::make_mut(&mut heartbeat.status));
         }
     }
 
@@ -298,7 +331,7 @@ impl SimulatedCluster {
             public_address: None,
             power: PowerState::On,
             created_at: self.now,
-            incarnation: "assumed".to_owned(),
+            incarnation: ASSUMED.to_owned(),
             instance: None,
         });
         let id = format!("assumed:{path}");
@@ -369,6 +402,11 @@ impl SimulatedCluster {
     }
 }
 
+fn repeat_passing_checks(status: &mut NodeStatus) {
+    let checks = status.components.values_mut().flat_map(|component| component.checks.values_mut());
+    checks.filter(|result| result.verdict == Verdict::Ok).for_each(|result| result.at = status.at);
+}
+
 /// The status that a node reports once it is cordoned or drained. `None` for an active node.
 fn reached(want: Availability) -> Option<AvailabilityStatus> {
     let workload = (want == Availability::Drained).then_some(0);
@@ -399,7 +437,7 @@ fn healthy(component: &ComponentManifest, manifest: &Manifest, since: Timestamp)
 
 fn initial_status(desired: &Desired, node: &NodeName, now: Timestamp) -> NodeStatus {
     let cluster = desired.cluster.clone();
-    let incarnation = "assumed".to_owned();
+    let incarnation = ASSUMED.to_owned();
     NodeStatus {
         agent_version: String::new(),
         agent: Some(desired.agent(node).digest.clone()),

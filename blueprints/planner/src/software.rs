@@ -90,6 +90,22 @@ pub struct DesiredRelease {
 }
 
 impl DesiredRelease {
+    /// The release as it is observed once Castrum has deployed it, without its objects.
+    pub fn as_deployed(&self, name: &str) -> ObservedRelease {
+        ObservedRelease {
+            name: name.to_owned(),
+            namespace: self.namespace.clone(),
+            chart: self.chart.clone(),
+            version: self.version.clone(),
+            revision: 1,
+            owner: ReleaseOwner::Castrum { digest: self.digest.short().to_owned() },
+            values: self.values.clone(),
+            defaults: self.defaults.clone(),
+            data_format: self.data_format.clone(),
+            ..ObservedRelease::default()
+        }
+    }
+
     /// Another chart would replace all objects, and someone may still be working on a release that is not deployed.
     fn can_adopt(&self, foreign: &ObservedRelease) -> bool {
         self.adopt && foreign.chart == self.chart && foreign.status == ReleaseStatus::Deployed

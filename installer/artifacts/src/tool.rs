@@ -38,6 +38,14 @@ pub enum Tool {
 }
 
 impl Tool {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Crane => "crane",
+            Self::Helm => "helm",
+            Self::Kubectl => "kubectl",
+        }
+    }
+
     /// Returns the path of the program. On first use, downloads it and verifies it against upstream's checksum file.
     /// `mirrors` is the blueprint's `stack.mirrors`.
     pub async fn install(
@@ -69,9 +77,9 @@ impl Tool {
             OperatorPlatform::Linux(architecture) => ("linux", "Linux", architecture),
             OperatorPlatform::MacOs(architecture) => ("darwin", "Darwin", architecture),
         };
-        let file = |project: &str, name: &str, path| UpstreamFile {
+        let file = |project: &str, path| UpstreamFile {
             project: project.to_owned(),
-            package: name.to_owned(),
+            package: self.name().to_owned(),
             path,
             ..UpstreamFile::default()
         };
@@ -84,16 +92,16 @@ impl Tool {
                 };
                 let url = "https://github.com/google/go-containerregistry/releases/download";
                 let path = format!("v{{version}}/go-containerregistry_{uname}_{cpu}.tar.gz");
-                (url, "v{version}/checksums.txt", file("crane", "crane", path))
+                (url, "v{version}/checksums.txt", file("crane", path))
             }
             Self::Helm => {
-                let file = file("helm", "helm", format!("helm-v{{version}}-{os}-{architecture}.tar.gz"));
+                let file = file("helm", format!("helm-v{{version}}-{os}-{architecture}.tar.gz"));
                 ("https://get.helm.sh", "{path}.sha256sum", UpstreamFile { strip: 1, ..file })
             }
             Self::Kubectl => {
                 let path = format!("v{{version}}/bin/{os}/{architecture}/kubectl");
                 let executable = Some("kubectl".to_owned());
-                let file = UpstreamFile { executable, ..file("kubernetes", "kubectl", path) };
+                let file = UpstreamFile { executable, ..file("kubernetes", path) };
                 ("https://dl.k8s.io/release", "{path}.sha256", file)
             }
         };

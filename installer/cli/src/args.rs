@@ -336,6 +336,9 @@ pub struct Fmt {
 pub struct Plan {
     #[command(flatten)]
     pub blueprint: Blueprint,
+    /// Compare with this Git revision instead of the cluster. Needs no credentials, and cannot be applied
+    #[arg(long, value_name = "REVISION", conflicts_with_all = ["out", "retry", "bundle"])]
+    pub base: Option<String>,
     /// Save the plan to a file that `apply` can run
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,

@@ -23,6 +23,7 @@ pub(crate) mod out_of_service;
 pub(crate) mod prepare;
 pub(crate) mod releases;
 pub(crate) mod report;
+pub(crate) mod revision;
 pub(crate) mod safeguards;
 pub(crate) mod saved_plan;
 pub(crate) mod start_over;

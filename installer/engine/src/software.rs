@@ -1,11 +1,11 @@
 //! Plans and applies the blueprint's `software`. Releases change in the same run as the platform, normally after it.
 
 pub(crate) mod images;
+pub(crate) mod offline;
 pub(crate) mod registry;
 pub(crate) mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 
 use castrum_config::blueprint::Blueprint;
@@ -19,10 +19,11 @@ use castrum_planner::software::{
 };
 use castrum_provider::SecretRef;
 use castrum_software::chart::{Chart, recipes_of, secret_sources, set_value, value_at};
-use castrum_software::kubernetes::{refusals, review_without_cluster};
-use castrum_software::secrets::KnownSecrets;
+use castrum_software::kubernetes::refusals;
+use castrum_software::secrets::{KnownSecrets, PLACEHOLDER, placeholder};
+use castrum_software::sops::Plaintexts;
 use castrum_software::sources::{self, Charts};
-use castrum_software::{Deployment, ErrorKind, Review, helm, security, sops};
+use castrum_software::{Deployment, ErrorKind, Review, security, sops};
 use castrum_state::events::Events;
 use castrum_state::keyring::Keyring;
 use futures_util::future::try_join_all;
@@ -40,6 +41,7 @@ use crate::project::problems::refuse_problems;
 use crate::project::{software_validation, values_files};
 use crate::reconcile::Sites;
 use images::ImageBuilder;
+use offline::{AssumedReleases, plan_without_cluster};
 
 /// The most releases that change at once. Each Helm process takes about 100 MiB.
 pub(crate) const MAX_PARALLEL: usize = 8;
@@ -59,6 +61,12 @@ impl Software {
             let resolved = context.blueprint.software.iter().map(async |(name, release)| {
                 let local = context.charts.get(name);
                 let pinned = pins.charts.get(name);
+                if context.is_checkout
+                    && let Some(chart) =
+                        sources::stand_in(release, pinned, &context.blueprint, &context.base_dir)
+                {
+                    return Ok((name, chart));
+                }
                 let chart =
                     sources::resolve(release, local, pinned, cache, &context.blueprint, &context.base_dir)
                         .await?;
@@ -100,7 +108,7 @@ impl Software {
     }
 
     /// Reads the secrets, and completes the values. Without a keyring, generated passwords are placeholders, and so
-    /// are the references of images that are not built yet.
+    /// are the references of images that are not built yet. In a checkout, every secret is a placeholder.
     pub(crate) fn deployments(
         &self,
         context: &Context,
@@ -123,7 +131,10 @@ impl Software {
             let mut public_values = release.values.clone();
             let in_release =
                 |error: Error| Error { message: format!("`software.{name}`: {}", error.message), ..error };
-            let mut secrets = values_files::decrypt(&mut release, Some(chart)).map_err(in_release)?;
+            let plaintexts =
+                if context.is_checkout { Plaintexts::placeholders() } else { Plaintexts::default() };
+            let mut secrets =
+                values_files::decrypt_with(plaintexts, &mut release, Some(chart)).map_err(in_release)?;
             if let Some(https) = &context.blueprint.https {
                 chart.default_to_https(&mut public_values, &https.server);
                 chart.default_to_https(&mut release.values, &https.server);
@@ -131,7 +142,7 @@ impl Software {
 
             let mut values = release.values.clone();
             for (path, source) in secret_sources(name, &release, chart) {
-                let secret = read_secret(&context.base_dir, keyring, &source).map_err(in_release)?;
+                let secret = read_secret(context, keyring, &source).map_err(in_release)?;
                 set_value(&mut values, &path, secret.as_str().into());
                 secrets.push(secret);
             }
@@ -143,8 +154,11 @@ impl Software {
                 set_value(&mut values, &recipe.value, reference.into());
             }
 
-            let is_known =
-                |path: &&String| value_at(&values, path).and_then(Value::as_str) != Some(PLACEHOLDER);
+            let is_known = |path: &&String| {
+                !value_at(&values, path)
+                    .and_then(Value::as_str)
+                    .is_some_and(|text| text.starts_with(PLACEHOLDER))
+            };
             let desired = DesiredRelease {
                 namespace: release.namespace.clone(),
                 chart: chart.metadata.name.clone(),
@@ -188,8 +202,15 @@ impl Software {
 
         if record.is_none() {
             let pins = context.record_or_new()?.pins;
-            let plan = Box::pin(plan_for_new_cluster(context.platform(), &pins, &deployments)).await?;
-            return Ok(SoftwarePlan { delete_volumes, ..plan });
+            let none = AssumedReleases::default();
+            return Box::pin(plan_without_cluster(
+                context.platform(),
+                &pins,
+                &none,
+                &deployments,
+                delete_volumes,
+            ))
+            .await;
         }
         let plan = if context.has_kubernetes_api() && !preview.may_have_api() {
             Err(Error::other("no master is running yet"))
@@ -201,41 +222,6 @@ impl Software {
             ..SoftwarePlan::default()
         }))
     }
-}
-
-/// Renders every chart, to find template errors before any machine is created.
-async fn plan_for_new_cluster(
-    platform: PlatformSpec<'_>,
-    pins: &Pins,
-    deployments: &BTreeMap<ReleaseName, Deployment>,
-) -> Result<SoftwarePlan, Error> {
-    let mut plan = plan_deployments(deployments, &[]);
-    if plan.changes.is_empty() {
-        return Ok(plan);
-    }
-    let Some(cache) = Environment::of(platform.blueprint).artifact_cache()? else { return Ok(plan) };
-    let program = helm::program(&cache, &platform.blueprint.stack).await?;
-    let version = &platform.stack_version(pins)?;
-
-    let reviews = stream::iter(&plan.changes)
-        .map(|change| review_without_cluster(&program, version, change, &deployments[&change.name]));
-    let reviews: Vec<_> = reviews.buffered(MAX_PARALLEL).collect().await;
-    for (change, review) in plan.changes.clone().iter().zip(reviews) {
-        let Deployment { release, chart, .. } = &deployments[&change.name];
-        let has_placeholder =
-            release.secrets.values().any(|source| matches!(source, SecretSource::Generated(_)));
-        match review {
-            Ok(review) => add_review(&mut plan, platform, change, review),
-            Err(error) if error.kind == ErrorKind::Template => {
-                // The chart may have rejected the placeholder of a password.
-                let may_pass =
-                    (has_placeholder && error.mentions("execution error")) || chart.may_read_cluster();
-                add_render_failure(&mut plan, change, &redact(deployments, error.into()), may_pass);
-            }
-            Err(error) => return Err(error.into()),
-        }
-    }
-    Ok(plan)
 }
 
 /// Also renders the charts that change, to find template errors and deleted claims before anything changes.
@@ -269,15 +255,19 @@ async fn plan_against_cluster(
             }
             Err(error) => return Err(error.into()),
         }
-        if delete_volumes {
-            plan.deleted_claims.extend(change.volumes.iter().map(|claim| DeletedClaim {
-                claim: claim.clone(),
-                release: change.name.clone(),
-                cause: "`--delete-volumes` is set".to_owned(),
-            }));
-        }
+        add_deleted_volumes(&mut plan, change);
     }
     Ok(plan)
+}
+
+fn add_deleted_volumes(plan: &mut SoftwarePlan, change: &ReleaseChange) {
+    if plan.delete_volumes {
+        plan.deleted_claims.extend(change.volumes.iter().map(|claim| DeletedClaim {
+            claim: claim.clone(),
+            release: change.name.clone(),
+            cause: "`--delete-volumes` is set".to_owned(),
+        }));
+    }
 }
 
 fn add_review(
@@ -364,9 +354,6 @@ pub(crate) fn skip_unapproved(plan: &mut SoftwarePlan, approved: &SoftwarePlan) 
     unapproved.collect()
 }
 
-/// Stands for a value that is only known once the cluster's keyring or an image exists.
-const PLACEHOLDER: &str = "known-after-apply";
-
 pub(crate) fn plan_deployments(
     deployments: &BTreeMap<ReleaseName, Deployment>,
     observed: &[ObservedRelease],
@@ -389,7 +376,11 @@ pub(crate) fn plan_deployments(
     plan
 }
 
-fn read_secret(base_dir: &Path, keyring: Option<&Keyring>, source: &SecretSource) -> Result<String, Error> {
+fn read_secret(context: &Context, keyring: Option<&Keyring>, source: &SecretSource) -> Result<String, Error> {
+    if context.is_checkout {
+        return Ok(placeholder(&format!("{source:?}")));
+    }
+
     let reference = match source {
         SecretSource::Generated(name) => {
             return Ok(
@@ -400,7 +391,7 @@ fn read_secret(base_dir: &Path, keyring: Option<&Keyring>, source: &SecretSource
         SecretSource::File(path) => SecretRef::File(path.into()),
     };
     let secret = reference
-        .resolve(base_dir)
+        .resolve(&context.base_dir)
         .map_err(|failure| Error { class: ErrorClass::Preflight, ..failure.into() })?;
     if sops::has_ciphertext(secret.expose()) {
         return Err(values_files::leftover_ciphertext("an entry of `secrets`"));

@@ -33,15 +33,28 @@ pub fn package() -> CondaPackage {
     CondaPackage { file: format!("kubernetes-helm-{VERSION}-h519d9b9_0.conda"), sha256 }
 }
 
-/// The path of the program, which is downloaded on first use, from the blueprint's channel or mirror if it names one.
+/// The path of the program, which is downloaded on first use.
 pub async fn program(cache: &Cache, stack: &StackConfig) -> Result<PathBuf, Error> {
+    install(Tool::Helm, VERSION, &package(), cache, stack).await
+}
+
+/// Takes `tool` from the conda `package` if this machine can run that, and otherwise from upstream's release `version`.
+/// The blueprint may name a channel or a mirror.
+pub(crate) async fn install(
+    tool: Tool,
+    version: &str,
+    package: &CondaPackage,
+    cache: &Cache,
+    stack: &StackConfig,
+) -> Result<PathBuf, Error> {
     let platform = OperatorPlatform::CURRENT;
+    let name = tool.name();
     let found = if platform.runs_conda_packages() {
-        conda_program(cache, stack.channel.as_deref(), &package(), "bin/helm").await
+        conda_program(cache, stack.channel.as_deref(), package, &format!("bin/{name}")).await
     } else {
-        Box::pin(Tool::Helm.install(cache, VERSION, platform, &stack.mirrors)).await
+        Box::pin(tool.install(cache, version, platform, &stack.mirrors)).await
     };
-    found.map_err(|error| Error { message: "failed to download Helm".to_owned(), ..with_cause(&error) })
+    found.map_err(|error| Error { message: format!("failed to download `{name}`"), ..with_cause(&error) })
 }
 
 pub(crate) fn with_cause(error: &dyn std::error::Error) -> Error {

@@ -1,9 +1,9 @@
 //! Builds a Kustomize directory with `kubectl kustomize`.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 
-use castrum_artifacts::{Cache, OperatorPlatform, Tool, conda_program};
+use castrum_artifacts::{Cache, Tool};
 use castrum_config::blueprint::StackConfig;
 use castrum_config::stack::CondaPackage;
 use castrum_state::text::clean;
@@ -22,19 +22,6 @@ pub fn package() -> CondaPackage {
     CondaPackage { file: format!("kubernetes-client-{KUBECTL_VERSION}-h6950dcc_0.conda"), sha256 }
 }
 
-async fn program(cache: &Cache, stack: &StackConfig) -> Result<PathBuf, Error> {
-    let platform = OperatorPlatform::CURRENT;
-    let found = if platform.runs_conda_packages() {
-        conda_program(cache, stack.channel.as_deref(), &package(), "bin/kubectl").await
-    } else {
-        Box::pin(Tool::Kubectl.install(cache, KUBECTL_VERSION, platform, &stack.mirrors)).await
-    };
-    found.map_err(|error| Error {
-        message: "failed to download kubectl".to_owned(),
-        ..helm::with_cause(&error)
-    })
-}
-
 pub(crate) fn is_kustomization_file(path: &Path) -> bool {
     FILE_NAMES.iter().any(|name| path.ends_with(name))
 }
@@ -47,7 +34,8 @@ pub(crate) fn directory(path: &Path) -> Option<&Path> {
 
 /// Returns a chart that installs the built objects. Downloads kubectl on first use.
 pub(crate) async fn build(dir: &Path, cache: &Cache, stack: &StackConfig) -> Result<Chart, Error> {
-    let mut command = helm::command(&program(cache, stack).await?);
+    let program = helm::install(Tool::Kubectl, KUBECTL_VERSION, &package(), cache, stack).await?;
+    let mut command = helm::command(&program);
     command.arg("kustomize").arg(dir).stdin(Stdio::null()).kill_on_drop(true);
     let output =
         command.output().await.map_err(|error| Error::other(format!("cannot run kubectl: {error}")))?;

@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use castrum_artifacts::Cache;
 use castrum_config::blueprint::{Blueprint, StackConfig};
-use castrum_config::software::SecretSource;
+use castrum_config::software::{RepositoryCredentials, SecretSource};
 use castrum_model::names::Digest;
 use castrum_provider::SecretRef;
 use serde_json::{Value, json};
@@ -28,13 +28,7 @@ pub struct Login {
 impl Login {
     /// Reads the credentials of the blueprint's repository that contains `url`, if it has any.
     pub fn for_url(blueprint: &Blueprint, base_dir: &Path, url: &str) -> Result<Option<Self>, Error> {
-        let containing = blueprint.repository_credentials.iter().filter_map(|(name, credentials)| {
-            let rest = url.strip_prefix(blueprint.repositories.get(name)?.trim_end_matches('/'))?;
-            (rest.is_empty() || rest.starts_with('/')).then_some((rest.len(), name, credentials))
-        });
-        let Some((_, name, credentials)) = containing.min_by_key(|(distance, ..)| *distance) else {
-            return Ok(None);
-        };
+        let Some((name, credentials)) = credentials_for(blueprint, url) else { return Ok(None) };
 
         let reference = match &credentials.password {
             SecretSource::Env(variable) => SecretRef::Env(variable.clone()),
@@ -46,6 +40,18 @@ impl Login {
         })?;
         Ok(Some(Self { username: credentials.username.clone(), password: password.expose().to_owned() }))
     }
+}
+
+/// The name and the credentials of the innermost of the blueprint's private repositories that contains `url`.
+pub(crate) fn credentials_for<'a>(
+    blueprint: &'a Blueprint,
+    url: &str,
+) -> Option<(&'a String, &'a RepositoryCredentials)> {
+    let containing = blueprint.repository_credentials.iter().filter_map(|(name, credentials)| {
+        let rest = url.strip_prefix(blueprint.repositories.get(name)?.trim_end_matches('/'))?;
+        (rest.is_empty() || rest.starts_with('/')).then_some((rest.len(), name, credentials))
+    });
+    containing.min_by_key(|(distance, ..)| *distance).map(|(_, name, credentials)| (name, credentials))
 }
 
 pub struct Repository<'a> {

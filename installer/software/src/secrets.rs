@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use castrum_model::names::Digest;
 use castrum_planner::diff::{fields, scalars};
 use castrum_state::text::clean;
 use serde_json::Value;
@@ -17,6 +18,14 @@ const MIN_DECLARED_BYTES: usize = 4;
 /// The keys of values that are never secret, and whose removal a reader must see.
 const PUBLIC_KEYS: [&str; 8] =
     ["type", "image", "repository", "tag", "host", "pullPolicy", "storageClass", "storageClassName"];
+
+/// Stands for a value that is unknown to a plan, for example until the cluster's keyring or an image exists.
+pub const PLACEHOLDER: &str = "known-after-apply";
+
+/// Stands for the secret that `origin` names or encrypts. Another origin gets another text, so that a plan shows the change.
+pub fn placeholder(origin: &str) -> String {
+    format!("{PLACEHOLDER}-{}", Digest::of(origin.as_bytes()).short())
+}
 
 /// The texts that must not appear in output.
 pub struct KnownSecrets {

@@ -11,7 +11,7 @@ use castrum_artifacts::atomic;
 use castrum_model::names::NodeName;
 use castrum_model::volumes::ClaimName;
 use castrum_planner::data_loss::{DataLossPlan, Disk, ObservedVolume};
-use castrum_planner::software::{DesiredRelease, ObservedRelease, ReleaseChange, ReleaseOwner};
+use castrum_planner::software::{DesiredRelease, ObservedRelease, ReleaseChange};
 use serde::{Deserialize, Serialize};
 
 use crate::chart::value_at;
@@ -55,15 +55,9 @@ impl Installer for SimulatedInstaller {
         let State { releases, volumes } = self.read()?;
         let releases = releases.into_iter().map(|(name, release)| ObservedRelease {
             volumes: volumes.get(&name).and_then(|volume| volume.claim.clone()).into_iter().collect(),
-            name,
-            namespace: release.namespace,
-            chart: release.chart,
-            version: release.version,
-            revision: 1,
-            owner: ReleaseOwner::Castrum { digest: release.digest.short().to_owned() },
-            values: release.values,
-            defaults: release.defaults,
-            ..ObservedRelease::default()
+            // A simulation has no data to back up.
+            data_format: None,
+            ..release.as_deployed(&name)
         });
         Ok(releases.collect())
     }

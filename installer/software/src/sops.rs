@@ -1,7 +1,8 @@
 //! Decrypts files with the user's [`sops`](https://getsops.io/docs/) program, which finds the keys by itself.
 //!
 //! SOPS encrypts each value of a file, and leaves the keys readable. So blueprints and charts keep the ciphertexts, and only
-//! the commands that render a chart need a key. Plaintext is never written to a disk.
+//! the commands that render a chart need a key. The plaintext reaches Helm in a file without a name, which Linux keeps in memory.
+//! On macOS, that file is in the temporary directory, and its content can reach the disk.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -13,6 +14,7 @@ use serde_json::Value;
 
 use crate::Error;
 use crate::chart::{documents, parse_document};
+use crate::secrets;
 
 const CIPHERTEXT_PREFIX: &str = "ENC[AES256_GCM,data:";
 const METADATA_KEY: &str = "sops";
@@ -61,31 +63,32 @@ fn remove_comments(value: &mut Value) {
 
 /// The plaintext of each ciphertext in the files that were decrypted so far.
 #[derive(Default)]
-pub struct Plaintexts(BTreeMap<String, Value>);
+pub struct Plaintexts {
+    known: BTreeMap<String, Value>,
+    uses_placeholders: bool,
+}
 
 impl Plaintexts {
+    /// Never runs `sops`, and takes a placeholder for the plaintext of each ciphertext.
+    pub fn placeholders() -> Self {
+        Self { uses_placeholders: true, ..Self::default() }
+    }
+
     /// Returns the decrypted documents of a YAML or JSON file. Fails if `sops` is missing, has no key, or finds the file altered.
     pub fn decrypt(&mut self, name: &str, text: &str, mac: Mac) -> Result<Vec<Value>, Error> {
-        let failed = |causes| Error { causes, ..Error::other(format!("cannot decrypt `{name}`")) };
-        let output = run(text, mac).map_err(|error| {
-            failed(vec![format!("cannot run `sops`: {}", error.kind())])
-                .hint("the file is encrypted with SOPS; install `sops` in a directory of your PATH")
-        })?;
-        if !output.status.success() {
-            let log = String::from_utf8_lossy(&output.stderr);
-            let lines = log.lines().map(|line| clean(line.trim())).filter(|line| !line.is_empty());
-            return Err(failed(lines.take(MAX_ERROR_LINES).collect())
-                .hint("make `sops --decrypt` work for this file, for example by setting SOPS_AGE_KEY_FILE"));
+        let mut encrypted = parse(name, text)?;
+        encrypted.iter_mut().for_each(remove_metadata);
+
+        if self.uses_placeholders {
+            for ciphertext in encrypted.iter().flat_map(ciphertexts) {
+                self.known.insert(ciphertext.clone(), placeholder(&ciphertext));
+            }
+            encrypted.iter_mut().for_each(|document| self.substitute(document));
+            return Ok(encrypted);
         }
 
-        // The parser's message could quote a secret.
-        let parse = |text: &str| {
-            let parsed: Result<Vec<Value>, _> = documents(text).map(parse_document).collect();
-            parsed.map_err(|_| failed(vec!["its content is not valid YAML or JSON".to_owned()]))
-        };
-        let decrypted = parse(&String::from_utf8_lossy(&output.stdout))?;
-        for (mut encrypted, plain) in parse(text)?.into_iter().zip(&decrypted) {
-            remove_metadata(&mut encrypted);
+        let decrypted = parse(name, &decrypted_text(name, text, mac)?)?;
+        for (encrypted, plain) in encrypted.into_iter().zip(&decrypted) {
             self.record(encrypted, plain);
         }
         Ok(decrypted)
@@ -100,7 +103,7 @@ impl Plaintexts {
             }
             Value::Object(map) => map.into_iter().for_each(|(key, value)| self.record(value, &plain[key])),
             Value::String(text) if has_ciphertext(&text) && !plain.is_null() => {
-                self.0.insert(text, plain.clone());
+                self.known.insert(text, plain.clone());
             }
             _ => {}
         }
@@ -111,17 +114,51 @@ impl Plaintexts {
         match value {
             Value::Array(items) => items.iter_mut().for_each(|item| self.substitute(item)),
             Value::Object(map) => map.values_mut().for_each(|item| self.substitute(item)),
-            Value::String(text) if self.0.contains_key(text) => *value = self.0[text].clone(),
+            Value::String(text) if self.known.contains_key(text) => *value = self.known[text].clone(),
             _ => {}
         }
     }
 
     /// The texts that must not appear in output. Their order does not change when a file is encrypted again.
     pub fn secrets(&self) -> Vec<String> {
-        let mut secrets: Vec<_> = self.0.values().flat_map(scalars).collect();
+        let mut secrets: Vec<_> = self.known.values().flat_map(scalars).collect();
         secrets.sort();
         secrets
     }
+}
+
+/// Has the type of the plaintext, which the ciphertext states.
+fn placeholder(ciphertext: &str) -> Value {
+    match ciphertext.rsplit_once(",type:").map(|(_, end)| end) {
+        Some("int]" | "float]") => 1.into(),
+        Some("bool]") => true.into(),
+        _ => secrets::placeholder(ciphertext).into(),
+    }
+}
+
+fn cannot_decrypt(name: &str, causes: Vec<String>) -> Error {
+    Error { causes, ..Error::other(format!("cannot decrypt `{name}`")) }
+}
+
+/// Drops the parser's message, which could quote a secret.
+fn parse(name: &str, text: &str) -> Result<Vec<Value>, Error> {
+    let parsed: Result<Vec<Value>, _> = documents(text).map(parse_document).collect();
+    parsed.map_err(|_| cannot_decrypt(name, vec!["its content is not valid YAML or JSON".to_owned()]))
+}
+
+fn decrypted_text(name: &str, text: &str, mac: Mac) -> Result<String, Error> {
+    let output = run(text, mac).map_err(|error| {
+        cannot_decrypt(name, vec![format!("cannot run `sops`: {}", error.kind())])
+            .hint("the file is encrypted with SOPS; install `sops` in a directory of your PATH")
+    })?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+
+    let log = String::from_utf8_lossy(&output.stderr);
+    let lines = log.lines().map(|line| clean(line.trim())).filter(|line| !line.is_empty());
+    Err(cannot_decrypt(name, lines.take(MAX_ERROR_LINES).collect())
+        .hint("make `sops --decrypt` work for this file, for example by setting SOPS_AGE_KEY_FILE"))
 }
 
 fn run(text: &str, mac: Mac) -> io::Result<Output> {

@@ -9,12 +9,12 @@ use castrum_config::blueprint::Blueprint;
 use castrum_config::hints;
 use castrum_config::software::{CATALOG, ChartRef, Release, ReleaseSource};
 use castrum_model::diagnostic::did_you_mean;
-use castrum_model::names::ReleaseName;
+use castrum_model::names::{Digest, ReleaseName};
 use castrum_planner::lock::LockedChart;
 use semver::{Comparator, Op, Version, VersionReq};
 
-use crate::chart::Chart;
-use crate::repository::{Login, Repository};
+use crate::chart::{Chart, Files, Metadata, Package};
+use crate::repository::{Login, Repository, credentials_for};
 use crate::{Error, ErrorKind, kustomize, manifests};
 
 pub type Charts = BTreeMap<ReleaseName, Arc<Chart>>;
@@ -153,6 +153,31 @@ fn parse_term(operator: &str, version: &str) -> Option<Term> {
         _ => format!("{operator}{version}"),
     };
     Some(Term { comparator: text.parse().ok()?, is_negated: operator == "!=" })
+}
+
+/// If the release's chart needs a login, returns a chart without files that stands for it, and a pin.
+pub fn stand_in(
+    release: &Release,
+    pinned: Option<&LockedChart>,
+    blueprint: &Blueprint,
+    base_dir: &Path,
+) -> Option<(Arc<Chart>, LockedChart)> {
+    let Location::Remote { url, name } = Location::of(&release.source, blueprint, base_dir) else {
+        return None;
+    };
+    credentials_for(blueprint, &url)?;
+
+    let source = format!("{url}/{name}");
+    let wanted = release.version.as_deref();
+    let pin = match pinned {
+        Some(pinned) if pinned.source == source && satisfies(&pinned.version, wanted) => pinned.clone(),
+        _ => {
+            let sha256 = Digest::of_json(&(&source, wanted));
+            LockedChart { source, version: wanted.unwrap_or_default().to_owned(), sha256 }
+        }
+    };
+    let metadata = Metadata { name, version: pin.version.clone(), ..Metadata::default() };
+    Some((Arc::new(Chart { files: Files::new(), metadata, package: Package::default() }), pin))
 }
 
 /// Returns the chart of a release and its pin. A remote chart stays at `pinned` while that satisfies the blueprint;

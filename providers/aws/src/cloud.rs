@@ -95,6 +95,9 @@ impl Cloud for Aws {
         let mut loader = session::loader()?;
         if let Some(region) = &site.settings.region {
             loader = loader.region(Region::new(region.clone()));
+        } else if site.is_offline {
+            // The SDK would ask the instance metadata service.
+            loader = loader.region(Region::new("unknown"));
         }
         if let Some(endpoint) = &site.settings.endpoint {
             loader = loader.endpoint_url(endpoint);

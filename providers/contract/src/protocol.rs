@@ -44,6 +44,9 @@ pub struct Hello {
     /// The address ranges of containers, by the blueprint setting that holds each. No machine's subnet may overlap them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub container_ranges: BTreeMap<String, String>,
+    /// Whether the client only wants the capabilities. The provider must then use neither credentials nor the network.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub offline: bool,
 }
 
 impl Hello {
@@ -57,6 +60,7 @@ impl Hello {
             hosts: BTreeMap::new(),
             base_dir: None,
             container_ranges: BTreeMap::new(),
+            offline: false,
         }
     }
 }

@@ -37,19 +37,23 @@ pub fn run<C: Cloud>() -> ExitCode {
         version: env!("CARGO_PKG_VERSION"),
         validate: settings::validate::<C>,
     };
-    castrum_provider::run(metadata, async |Hello { cluster, site, settings, container_ranges, .. }| {
-        if settings.is_empty() {
-            let hint = format!("run `castrum explain sites.settings --provider {}`", C::NAME);
-            return Err(Failure::invalid(
-                "this cloud's capabilities depend on the site's settings, and none were given",
-            )
-            .with_hint(hint));
-        }
-        let mut site = Site::new(cluster, site, parse("the site", &settings)?);
-        site.container_ranges = container_ranges;
-        let cloud = C::open(site, parse("the site", &settings)?).await?;
-        Ok(CloudProvider { cloud, identity: OnceCell::new(), locks: Mutex::default() })
-    })
+    castrum_provider::run(
+        metadata,
+        async |Hello { cluster, site, settings, container_ranges, offline, .. }| {
+            if settings.is_empty() {
+                let hint = format!("run `castrum explain sites.settings --provider {}`", C::NAME);
+                return Err(Failure::invalid(
+                    "this cloud's capabilities depend on the site's settings, and none were given",
+                )
+                .with_hint(hint));
+            }
+            let mut site = Site::new(cluster, site, parse("the site", &settings)?);
+            site.container_ranges = container_ranges;
+            site.is_offline = offline;
+            let cloud = C::open(site, parse("the site", &settings)?).await?;
+            Ok(CloudProvider { cloud, identity: OnceCell::new(), locks: Mutex::default() })
+        },
+    )
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -26,6 +26,8 @@ pub struct Site {
     pub settings: CloudSettings,
     /// See [`Hello::container_ranges`](castrum_provider::Hello::container_ranges).
     pub(crate) container_ranges: BTreeMap<String, String>,
+    /// See [`Hello::offline`](castrum_provider::Hello::offline).
+    pub is_offline: bool,
     /// The machine types by zone, listed on first use.
     machine_types: Mutex<BTreeMap<Option<String>, Vec<MachineType>>>,
 }
@@ -45,7 +47,14 @@ pub struct MachineOptions<'a> {
 
 impl Site {
     pub fn new(cluster: ClusterId, name: SiteName, settings: CloudSettings) -> Self {
-        Self { cluster, name, settings, container_ranges: BTreeMap::new(), machine_types: Mutex::default() }
+        Self {
+            cluster,
+            name,
+            settings,
+            container_ranges: BTreeMap::new(),
+            is_offline: false,
+            machine_types: Mutex::default(),
+        }
     }
 
     pub fn path(&self, kind: ResourceKind, name: &str) -> ResourcePath {

@@ -196,10 +196,11 @@ impl Cloud for OpenStack {
         let session = Session::new(settings.cloud.clone(), site.settings.region.clone());
         // Without the catalog, assume Octavia: the opposite guess could plan the removal of existing load balancers.
         let has_load_balancers = site.settings.load_balancers != Some(false)
-            && match tokio::time::timeout(CATALOG_TIMEOUT, session.login()).await {
-                Ok(Ok(login)) => login.offers(Service::Octavia),
-                _ => true,
-            };
+            && (site.is_offline
+                || match tokio::time::timeout(CATALOG_TIMEOUT, session.login()).await {
+                    Ok(Ok(login)) => login.offers(Service::Octavia),
+                    _ => true,
+                });
         Ok(Self {
             site,
             settings,

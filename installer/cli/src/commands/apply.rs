@@ -1,10 +1,10 @@
 //! Commands that preview or change the whole cluster: `plan`, `apply`, `scale`, `upgrade`, `rollback` and `destroy`.
 
 use castrum_engine::ops::{
-    self, ApplyOptions, ApplyResult, BlueprintEdit, Error, PlatformSpec, SavedPlan, UpgradeTarget,
+    self, ApplyOptions, ApplyResult, BlueprintEdit, Error, PlanReport, PlatformSpec, SavedPlan, UpgradeTarget,
 };
 
-use super::{block_on, load, load_quietly};
+use super::{block_on, load, load_quietly, run_on};
 use crate::args::{self, Format, Global};
 use crate::exit;
 use crate::output::{note, note_opts, note_summary, print_lines, print_view};
@@ -16,23 +16,36 @@ use crate::view::run_summary::{RunSummary, destroyed_text, finish_text};
 use crate::view::software::failures_text;
 use crate::view::style::json_line;
 
-pub async fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
-    let context = load(global)?.observer();
-    let options = ApplyOptions {
-        retry: args.retry,
-        delete_volumes: args.delete_volumes,
-        bundle: args.bundle.clone(),
-        saved: None,
-    };
+pub fn plan(args: &args::Plan, global: &Global) -> Result<u8, Error> {
     let terminal = Terminal { skip_backup: args.skip_backup.is_set, ..Terminal::new(global) };
-    let plan = ops::plan(&context, &terminal, options).await?;
-    print_plan(&plan, global);
-    plan.check()?;
-    if let Some(path) = &args.out {
-        SavedPlan::write(&context.document, &context.project, &plan, args.retry, path)?;
-        note(&format!("saved the plan to `{0}`; run `castrum apply {0}` to apply it\n", path.display()));
+    let exit_code = |plan: &PlanReport| {
+        print_plan(plan, global);
+        plan.check()?;
+        Ok(if args.detailed_exitcode && plan.has_differences() { exit::DIFFERENCES } else { exit::SUCCESS })
+    };
+
+    if let Some(base) = &args.base {
+        let plan =
+            ops::plan_against_revision(&global.file, &global.inputs, base, &terminal, args.delete_volumes);
+        return exit_code(&run_on(ops::runtime_for_provider(None)?, Box::pin(plan))?);
     }
-    Ok(if args.detailed_exitcode && plan.has_differences() { exit::DIFFERENCES } else { exit::SUCCESS })
+
+    block_on(global, async {
+        let context = load(global)?.observer();
+        let options = ApplyOptions {
+            retry: args.retry,
+            delete_volumes: args.delete_volumes,
+            bundle: args.bundle.clone(),
+            saved: None,
+        };
+        let plan = ops::plan(&context, &terminal, options).await?;
+        let code = exit_code(&plan)?;
+        if let Some(path) = &args.out {
+            SavedPlan::write(&context.document, &context.project, &plan, args.retry, path)?;
+            note(&format!("saved the plan to `{0}`; run `castrum apply {0}` to apply it\n", path.display()));
+        }
+        Ok(code)
+    })
 }
 
 /// Runs `castrum apply`. The file argument is either a blueprint or a plan saved by `plan --out`.

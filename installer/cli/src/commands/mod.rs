@@ -45,7 +45,7 @@ pub fn run(cli: &mut Cli) -> Result<u8, Error> {
         Command::Explain(args) => explain::run(args, global),
         Command::Graph(args) => block_on(global, inspect::graph(args, global)),
         Command::Preflight(args) => block_on(global, inspect::preflight(args, global)),
-        Command::Plan(args) => block_on(global, apply::plan(args, global)),
+        Command::Plan(args) => apply::plan(args, global),
         Command::Apply(args) => apply::apply(args, global),
         Command::Scale(args) => block_on(global, apply::scale(args, global)),
         Command::Upgrade(args) => block_on(global, apply::upgrade(args, global)),

@@ -2,7 +2,7 @@
 //! changes of an upgrade.
 
 use castrum_config::stack::{ChangeClass, Reversibility};
-use castrum_engine::ops::{BilledItem, PinChanges, PlanReport};
+use castrum_engine::ops::{BaseRevision, BilledItem, PinChanges, PlanReport};
 use castrum_engine::text::{change_class, difference_sentence, violation_sentence};
 use castrum_model::names::NodeName;
 use castrum_planner::change::{Change, Difference, MachineChange};
@@ -41,6 +41,7 @@ pub struct Changes<'a> {
     pub data_loss: &'a DataLossPlan,
     /// Whether a safety check keeps the plan from running.
     pub is_refused: bool,
+    pub base: Option<&'a BaseRevision>,
 }
 
 impl<'a> Changes<'a> {
@@ -57,6 +58,7 @@ impl<'a> Changes<'a> {
             volume_moves: &plan.volume_moves,
             data_loss: &plan.data_loss,
             is_refused: plan.check().is_err(),
+            base: plan.base.as_ref(),
         }
     }
 

@@ -8,7 +8,7 @@ use castrum_state::text::clean;
 use super::style::{Text, Tone, duration};
 
 /// These lists come last, next to the prompt, and are never shortened.
-pub(super) fn data_loss_lines(text: &mut Text, plan: &DataLossPlan) {
+pub(super) fn data_loss_lines(text: &mut Text, plan: &DataLossPlan, heading: &str) {
     let now = text.opts.now;
     let data = |planned: &ClaimPlan| Data::Claim(planned.claim.clone());
 
@@ -25,7 +25,7 @@ pub(super) fn data_loss_lines(text: &mut Text, plan: &DataLossPlan) {
     }
 
     if !plan.losses.is_empty() {
-        text.heading("DATA LOSS (`--allow-data-loss` approves it)");
+        text.heading(&format!("{heading} (`--allow-data-loss` approves it)"));
     }
     for loss in &plan.losses {
         text.styled(Tone::Bad, 4, &format!("  - {}", clean(&loss.to_string())));

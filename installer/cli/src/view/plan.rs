@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use castrum_engine::ops::BaseRevision;
 use castrum_model::availability::{Availability, DecommissionStep};
 use castrum_model::keys::RotationStage;
 use castrum_model::manifest::Manifest;
@@ -51,6 +52,10 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
         }
     }
 
+    if let Some(base) = changes.base {
+        base_lines(&mut text, base);
+    }
+
     text.separate();
     let software = super::software::plan_summary(changes.software);
     let is_converged = forecast.progress == Progress::Converged
@@ -61,7 +66,8 @@ pub fn plan_text(forecast: &Forecast, changes: Changes<'_>, observed: &Observed,
     if let Some(summary) = software {
         text.wrapped(0, &format!("Software: {summary}."));
     }
-    data_loss_lines(&mut text, changes.data_loss);
+    let heading = if changes.base.is_some() { "POSSIBLE DATA LOSS" } else { "DATA LOSS" };
+    data_loss_lines(&mut text, changes.data_loss, heading);
     text.out
 }
 
@@ -128,6 +134,24 @@ fn layer_sections(text: &mut Text, forecast: &Forecast, tracker: &mut Tracker<'_
             2,
             "  These steps run in several rounds; `-v` shows which nodes change together.",
         );
+    }
+}
+
+fn base_lines(text: &mut Text, base: &BaseRevision) {
+    let revision = format!("`{}` ({:.12})", clean(&base.revision), base.commit);
+    text.separate();
+    if base.has_blueprint {
+        text.wrapped(
+            0,
+            &format!("This preview assumes that {revision} is applied and healthy. It cannot be applied."),
+        );
+    } else {
+        text.wrapped(0, &format!("This preview assumes a new cluster, because {revision} lacks the blueprint. It cannot be applied."));
+    }
+
+    text.heading("Not checked");
+    for subject in &base.unchecked {
+        text.wrapped(4, &format!("  ? {}", clean(subject)));
     }
 }
 
@@ -428,6 +452,9 @@ impl Totals {
         let rounds = forecast.rounds.iter().filter(|round| !round.steps.is_empty()).count();
         let end = match forecast.progress {
             Progress::Converged if !changes.software.skipped.is_empty() => "some releases remain skipped",
+            Progress::Converged if rounds == 0 && changes.base.is_some() => {
+                "the edits change nothing in the cluster"
+            }
             Progress::Converged => "the cluster matches the blueprint",
             Progress::Partial if rounds == 0 => "some work is marked as failed",
             Progress::Partial => "some failures remain",
@@ -507,6 +534,7 @@ pub fn plan_json(forecast: &Forecast, changes: Changes<'_>, observed: &Observed)
         },
         changes: changes.json(),
         blueprint_diff: changes.blueprint_diff.map(|diff| diff.lines().collect()),
+        base: changes.base,
     };
     Document::Plan(fields).to_value()
 }

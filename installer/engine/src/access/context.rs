@@ -17,9 +17,9 @@ impl Context {
         Environment::of(&self.blueprint)
     }
 
-    /// Whether the stack is Kubernetes, and the nodes are not simulated.
+    /// Whether the stack is Kubernetes, and the nodes are neither simulated nor assumed.
     pub(crate) fn has_kubernetes_api(&self) -> bool {
-        self.stack.kubernetes().is_some() && self.environment().has_machines()
+        self.stack.kubernetes().is_some() && self.environment().has_machines() && !self.is_checkout
     }
 
     /// Fails if the nodes have no machines. `limitation` completes the sentence "simulated nodes ...".
@@ -45,6 +45,7 @@ impl Context {
             base_dir: &self.base_dir,
             bastions: self.bastions(record),
             is_observer: self.is_observer,
+            is_offline: self.is_checkout,
         };
         opener.open_all(record).await
     }

@@ -73,7 +73,7 @@ impl Environment {
 pub fn runtime_for_blueprint(path: &Path, inputs: &VariableInputs) -> Result<Runtime, Error> {
     // Ignore errors here, because the operation reports them later.
     let bytes = if is_stream(path) { None } else { read_blueprint(path).ok() };
-    let checked = bytes.and_then(|bytes| check(&composed_document(path, &bytes, inputs)).ok());
+    let checked = bytes.and_then(|bytes| check(&composed_document(path, &bytes, inputs, None)).ok());
     checked.map_or(Environment::Real, |checked| Environment::of(&checked.blueprint)).runtime()
 }
 

@@ -34,6 +34,8 @@ pub(super) struct SiteOpener<'a> {
     pub(super) bastions: &'a Bastions,
     /// Whether simulated sites must not save their state.
     pub(super) is_observer: bool,
+    /// Whether the providers are only asked for their capabilities.
+    pub(super) is_offline: bool,
 }
 
 impl SiteOpener<'_> {
@@ -56,15 +58,24 @@ impl SiteOpener<'_> {
             let provider = opened.map_err(|error| self.open_error(name, error))?;
             refuse_changed_network(name, site, &provider.capabilities(), record)?;
             sites.0.insert(name.clone(), Arc::clone(&provider));
-            verify_identity(&mut sites, name, record).await?;
+            self.verify_identity(&mut sites, name, record).await?;
             self.refuse_moved_site(name, site, &provider, record).await?;
         }
 
         for (name, pinned) in record.pins.former_sites(self.blueprint) {
             sites.0.insert(name.clone(), self.open_former(name, pinned, record, &world).await?);
-            verify_identity(&mut sites, name, record).await?;
+            self.verify_identity(&mut sites, name, record).await?;
         }
         Ok(sites)
+    }
+
+    async fn verify_identity(
+        &self,
+        sites: &mut Sites,
+        name: &SiteName,
+        record: &ClusterRecord,
+    ) -> Result<(), Error> {
+        if self.is_offline { Ok(()) } else { verify_identity(sites, name, record).await }
     }
 
     /// Opens the provider of a site that is no longer declared.
@@ -99,7 +110,9 @@ impl SiteOpener<'_> {
         world: &Arc<World>,
     ) -> Result<Arc<dyn Provider>, OpenError> {
         let mut settings = site.settings.clone();
-        if site.provider == SIM {
+        if site.provider == SIM && self.is_offline {
+            settings.remove("state");
+        } else if site.provider == SIM {
             // Each command is a separate process, so the simulated world is saved to a file.
             let state_file = self.project.work_dir().join("world.json").display().to_string();
             settings.entry("state".to_owned()).or_insert_with(|| state_file.into());
@@ -132,6 +145,7 @@ impl SiteOpener<'_> {
                 .iter()
                 .map(|range| (range.keys().join("."), range.range.trunc().to_string()))
                 .collect(),
+            offline: self.is_offline,
             ..Hello::new(record.pins.cluster_id.clone(), name.clone(), settings)
         };
 
@@ -179,7 +193,7 @@ impl SiteOpener<'_> {
         }
 
         // Accept the new settings if they may still reach the cluster's resources.
-        if may_have_resources(name, Arc::clone(provider)).await {
+        if self.is_offline || may_have_resources(name, Arc::clone(provider)).await {
             return Ok(());
         }
 

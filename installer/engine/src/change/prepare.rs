@@ -113,7 +113,7 @@ pub(crate) async fn prepare<'a>(
 }
 
 /// Names the CA's terms until an `apply` has accepted them.
-fn new_terms(context: &Context, preview: &Preview) -> Option<String> {
+pub(super) fn new_terms(context: &Context, preview: &Preview) -> Option<String> {
     let https = context.blueprint.https.as_ref()?;
     let applied = preview.desired.state.applied_components();
     let mut servers = applied.values().flatten().filter_map(|config| config.inputs.get("https.server"));
@@ -123,7 +123,11 @@ fn new_terms(context: &Context, preview: &Preview) -> Option<String> {
 }
 
 /// Names the closed ports until an `apply` has added the firewall, and after that the sources that lose their access.
-fn newly_closed_ports(context: &Context, desired: &Desired, record: Option<&ClusterRecord>) -> Vec<String> {
+pub(super) fn newly_closed_ports(
+    context: &Context,
+    desired: &Desired,
+    record: Option<&ClusterRecord>,
+) -> Vec<String> {
     let is_enabled = context.stack.kubernetes && context.stack.components.contains_key(firewall::COMPONENT);
     if !is_enabled {
         return Vec::new();

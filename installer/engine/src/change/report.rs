@@ -16,6 +16,7 @@ use castrum_planner::volume_moves::PlannedMove;
 
 use super::billing::BilledItem;
 use super::infrastructure::{changed_addresses, changed_values};
+use super::revision::BaseRevision;
 use super::safeguards::{refuse_conflicts, refuse_forbidden, refuse_violations};
 use crate::access::preview::Preview;
 use crate::access::site_preflight::{SiteFailure, refuse_failures};
@@ -44,6 +45,8 @@ pub struct PlanReport {
     pub blocked_removals: BTreeSet<ResourcePath>,
     /// The reasons why a provider cannot create or update machines.
     pub(crate) preflight: Vec<SiteFailure>,
+    /// Set if the plan compares the blueprint with a Git revision instead of the cluster.
+    pub base: Option<BaseRevision>,
     pub observed: Observed,
     pub now: Timestamp,
     pub(crate) deployed_versions: DeployedVersions,
@@ -133,6 +136,7 @@ impl Preview {
             software: SoftwarePlan::default(),
             blocked_removals: BTreeSet::new(),
             preflight: Vec::new(),
+            base: None,
             observed: self.observed.clone(),
             now: self.clock.now(),
             deployed_versions: DeployedVersions::default(),

@@ -81,6 +81,7 @@ pub use crate::change::frontend::{
 pub use crate::change::intent::ApplyOptions;
 pub use crate::change::operation::RunResult;
 pub use crate::change::report::PlanReport;
+pub use crate::change::revision::{BaseRevision, plan_against_revision};
 pub use crate::change::safeguards::warn_about_state;
 pub use crate::change::saved_plan::SavedPlan;
 pub use crate::error::{Error, ErrorClass};

@@ -19,6 +19,7 @@ use castrum_state::keyring::trust::Trust;
 use castrum_state::keyring::{keyring_owner, storage_of};
 use castrum_state::store::{Project, is_stream, random_bytes};
 
+use super::checkout::Checkout;
 use super::host_files::{file_inside, read_host_files};
 use super::platform::PlatformSpec;
 use super::problems::{invalid_reference, refuse_problems, unknown_reference};
@@ -60,6 +61,8 @@ pub struct Context {
     pub(crate) inputs: VariableInputs,
     pub(crate) bastions: OnceLock<Bastions>,
     pub(crate) is_observer: bool,
+    /// Whether the files are a [`Checkout`]. Their author is not trusted, so no secret is read and no site is contacted.
+    pub(crate) is_checkout: bool,
 }
 
 impl Context {
@@ -79,7 +82,7 @@ impl Context {
 
     /// Like [`Self::load`], but uses `bytes` as the content of the file at `path`.
     pub(crate) fn from_bytes(path: &Path, bytes: &[u8], inputs: &VariableInputs) -> Result<Self, Error> {
-        let mut context = Self::validated(path, bytes, inputs)?;
+        let mut context = Self::validated(path, bytes, inputs, None)?;
         let project = Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
         let project = project.with_state(context.blueprint.state.as_ref())?;
         // Commands that need the lock file or the state report its errors when they read it.
@@ -93,7 +96,7 @@ impl Context {
     /// Validates a blueprint, which may be a pipe, checks that its local lock file belongs to it, and renders the
     /// stack's templates for sample nodes. Needs no credentials.
     pub fn validate(path: &Path, inputs: &VariableInputs) -> Result<Self, Error> {
-        let context = Self::validated(path, &read_blueprint(path)?, inputs)?;
+        let context = Self::validated(path, &read_blueprint(path)?, inputs, None)?;
         if !is_stream(path) {
             Project::for_blueprint(path).for_cluster(&context.blueprint.name)?;
         }
@@ -104,19 +107,42 @@ impl Context {
         Ok(context)
     }
 
+    /// Loads the blueprint of `checkout`, without its state backend and its bastions. It may name only files of `checkout`.
+    pub(crate) fn in_checkout(checkout: &Checkout, inputs: &VariableInputs) -> Result<Self, Error> {
+        let path = checkout.blueprint();
+        let mut context = Self::validated(&path, &read_blueprint(&path)?, inputs, Some(checkout))?;
+        let project = Project::for_blueprint(&path).for_cluster(&context.blueprint.name)?;
+        if let Some(pins) = project.locked_pins()? {
+            context.blueprint.default_os = pins.default_os;
+        }
+        Ok(Self { project: Arc::new(project), bastions: Bastions::new().into(), ..context.observer() })
+    }
+
     /// Validates a blueprint without opening its remote state, so no credentials are needed.
-    fn validated(path: &Path, bytes: &[u8], inputs: &VariableInputs) -> Result<Self, Error> {
+    fn validated(
+        path: &Path,
+        bytes: &[u8],
+        inputs: &VariableInputs,
+        checkout: Option<&Checkout>,
+    ) -> Result<Self, Error> {
         // Relative paths in a piped blueprint start at the working directory.
         let project = Project::for_blueprint(if is_stream(path) { Path::new("-") } else { path });
-        let document = composed_document(path, bytes, inputs);
+        let document = composed_document(path, bytes, inputs, checkout);
         let checked = check::check(&document).map_err(Error::invalid)?;
         let mut blueprint = checked.blueprint;
 
         let base_dir = std::path::absolute(project.dir().join(".")).with_class(ErrorClass::Other)?;
-        resolve_image_paths(&mut blueprint, &base_dir);
+        match checkout {
+            Some(checkout) => checkout.refuse_other_files(&document, &blueprint, &base_dir)?,
+            None => resolve_image_paths(&mut blueprint, &base_dir),
+        }
         read_host_files(&document, &mut blueprint, &base_dir)?;
         merge_values_files(&document, &mut blueprint, &base_dir)?;
         let add_ons = add_ons::expand(&document, &mut blueprint, &base_dir)?;
+        // An add-on names another chart.
+        if let Some(checkout) = checkout {
+            checkout.refuse_other_files(&document, &blueprint, &base_dir)?;
+        }
 
         let mut files = stack_files(&document, &blueprint, &project)?;
         let stack = Stack::read(&files).map(|stack| stack.without_disabled(&blueprint.stack));
@@ -166,6 +192,7 @@ impl Context {
             inputs: inputs.clone(),
             bastions: OnceLock::new(),
             is_observer: false,
+            is_checkout: checkout.is_some(),
         };
         context.refuse_missing_builds()?;
         // Parse every template now, so that a syntax error is found before anything is created.

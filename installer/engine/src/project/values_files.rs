@@ -88,8 +88,16 @@ pub(crate) fn read(path: &Path) -> Result<ValuesFile, String> {
 
 /// Replaces the ciphertexts in the release's values, and adds the objects of encrypted manifests. Returns the secrets.
 pub(crate) fn decrypt(release: &mut Release, chart: Option<&Chart>) -> Result<Vec<String>, Error> {
+    decrypt_with(Plaintexts::default(), release, chart)
+}
+
+/// Like [`decrypt`], but `plaintexts` may be [placeholders](Plaintexts::placeholders).
+pub(crate) fn decrypt_with(
+    mut plaintexts: Plaintexts,
+    release: &mut Release,
+    chart: Option<&Chart>,
+) -> Result<Vec<String>, Error> {
     let failed = |error: castrum_software::Error| Error { class: ErrorClass::Preflight, ..error.into() };
-    let mut plaintexts = Plaintexts::default();
     for (file, text) in &release.encrypted_files {
         plaintexts.decrypt(file, text, Mac::Verify).map_err(failed)?;
     }

@@ -10,6 +10,7 @@ use castrum_planner::lock::Pins;
 use castrum_state::store::{is_stream, read_blueprint};
 use serde_json::Value;
 
+use super::checkout::{Checkout, NOT_IN_CHECKOUT};
 use crate::error::Error;
 
 /// Collects the values of variables from the environment, `files` and `arguments`.
@@ -34,15 +35,24 @@ pub fn reread_variables(earlier: &VariableInputs) -> Result<VariableInputs, Erro
     Ok(inputs)
 }
 
-fn read_variable_file(path: &Path) -> Result<Vec<u8>, Error> {
+pub(super) fn read_variable_file(path: &Path) -> Result<Vec<u8>, Error> {
     read_blueprint(path).map_err(|error| {
         Error::usage(format!("cannot read the variable file `{}`: {}", path.display(), error.source))
     })
 }
 
 /// Parses `bytes` as the blueprint at `path`, merges it into its bases and expands its variables.
-pub(crate) fn composed_document(path: &Path, bytes: &[u8], inputs: &VariableInputs) -> Document {
+/// With a `checkout`, the bases must be inside it.
+pub(crate) fn composed_document(
+    path: &Path,
+    bytes: &[u8],
+    inputs: &VariableInputs,
+    checkout: Option<&Checkout>,
+) -> Document {
     let read_base = |base: &Path| {
+        if checkout.is_some_and(|checkout| !checkout.has(base)) {
+            return Err(io::Error::other(NOT_IN_CHECKOUT));
+        }
         if is_stream(base) {
             return Err(io::Error::other("it is not a regular file"));
         }

@@ -2,7 +2,7 @@
 //!
 //! A hook or an operator can delete claims in ways that no manifest shows. `volumes::protect` covers those.
 
-use castrum_planner::software::{DeletedClaim, ReleaseAction};
+use castrum_planner::software::{DeletedClaim, ReleaseAction, ReleaseChange};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::ResourceExt;
 use kube::api::ListParams;
@@ -24,13 +24,20 @@ pub(super) async fn deleted_by(comparison: &Comparison<'_>) -> Result<Vec<Delete
         return Ok(Vec::new());
     }
 
-    let diff = ManifestDiff {
-        namespace: &change.namespace,
-        hook_event: if change.action == ReleaseAction::Install { "install" } else { "upgrade" },
-        current: comparison.installed(),
-        next,
-        live_sets: &list_json(client, &resource::<StatefulSet>(), ListParams::default()).await?,
-    };
+    let live_sets = list_json(client, &resource::<StatefulSet>(), ListParams::default()).await?;
+    Ok(deleted_among(&claims, &live_sets, change, comparison.installed(), next))
+}
+
+/// Those of `claims` that `change` deletes as it replaces the objects `current` by `next`.
+pub(super) fn deleted_among(
+    claims: &[ClaimMeta],
+    live_sets: &[Value],
+    change: &ReleaseChange,
+    current: &[Value],
+    next: &[Value],
+) -> Vec<DeletedClaim> {
+    let hook_event = if change.action == ReleaseAction::Install { "install" } else { "upgrade" };
+    let diff = ManifestDiff { namespace: &change.namespace, hook_event, current, next, live_sets };
 
     let deleted = claims.iter().filter_map(|claim| {
         Some(DeletedClaim {
@@ -39,7 +46,7 @@ pub(super) async fn deleted_by(comparison: &Comparison<'_>) -> Result<Vec<Delete
             release: change.name.clone(),
         })
     });
-    Ok(deleted.collect())
+    deleted.collect()
 }
 
 struct ManifestDiff<'a> {

@@ -176,11 +176,8 @@ impl Comparison<'_> {
         let Some(revision) = self.revision else { return Ok(Vec::new()) };
         let handed_over = revision.handed_over(self.client).await?;
 
-        let deleted = revision.objects.iter().filter(|object| {
-            let is_kept = handed_over.contains(object) || annotation(object, POLICY) == "keep";
-            !is_kept && find(self.next, object, &self.change.namespace).is_none()
-        });
-        Ok(deleted.map(|object| whole_object(object, ObjectAction::Delete)).collect())
+        let owned = revision.objects.iter().filter(|object| !handed_over.contains(object));
+        Ok(deletions_between(owned, self.next, &self.change.namespace))
     }
 
     async fn object_change(&self, declared: &Value, secrets: &KnownSecrets) -> ObjectChange {
@@ -204,13 +201,7 @@ impl Comparison<'_> {
             after = predicted;
         }
 
-        let is_sensitive = |path: &str, value: &Value| {
-            (declared["kind"] == "Secret" && !path.starts_with("metadata.")) || secrets.occur_in(value)
-        };
-        ObjectChange {
-            fields: compare(&before, &after, is_sensitive),
-            ..whole_object(declared, ObjectAction::Update)
-        }
+        update(declared, &before, &after, secrets)
     }
 
     /// A warning for the objects that `next` adds to the release, but that already exist. Helm refuses to take those over.
@@ -231,9 +222,42 @@ impl Comparison<'_> {
     }
 }
 
-/// The changes that install `objects` in an empty cluster.
-pub(super) fn creations(objects: &[Value]) -> Vec<ObjectChange> {
-    without_hooks(objects).map(|object| whole_object(object, ObjectAction::Create)).collect()
+/// The changes from one manifest to the next. Unlike a [`Comparison`], this knows nothing of the API's defaults.
+pub(super) fn writes_between(
+    installed: &[Value],
+    next: &[Value],
+    namespace: &str,
+    secrets: &KnownSecrets,
+) -> Vec<ObjectChange> {
+    let changes = without_hooks(next).filter_map(|declared| {
+        let Some(before) = find(installed, declared, namespace) else {
+            return Some(whole_object(declared, ObjectAction::Create));
+        };
+        let change = update(declared, &visible_fields(before), &visible_fields(declared), secrets);
+        (!change.fields.is_empty()).then_some(change)
+    });
+    changes.collect()
+}
+
+/// The `installed` objects that Helm deletes, because `next` lacks them.
+pub(super) fn deletions_between<'a>(
+    installed: impl Iterator<Item = &'a Value>,
+    next: &[Value],
+    namespace: &str,
+) -> Vec<ObjectChange> {
+    let deleted = installed
+        .filter(|object| annotation(object, POLICY) != "keep" && find(next, object, namespace).is_none());
+    deleted.map(|object| whole_object(object, ObjectAction::Delete)).collect()
+}
+
+fn update(declared: &Value, before: &Fields, after: &Fields, secrets: &KnownSecrets) -> ObjectChange {
+    let is_sensitive = |path: &str, value: &Value| {
+        (declared["kind"] == "Secret" && !path.starts_with("metadata.")) || secrets.occur_in(value)
+    };
+    ObjectChange {
+        fields: compare(before, after, is_sensitive),
+        ..whole_object(declared, ObjectAction::Update)
+    }
 }
 
 fn whole_object(object: &Value, action: ObjectAction) -> ObjectChange {
@@ -250,7 +274,7 @@ fn visible_fields(object: &Value) -> Fields {
     all
 }
 
-fn without_hooks(objects: &[Value]) -> impl Iterator<Item = &Value> {
+pub(super) fn without_hooks(objects: &[Value]) -> impl Iterator<Item = &Value> {
     objects.iter().filter(|object| object["metadata"]["annotations"].get("helm.sh/hook").is_none())
 }
 

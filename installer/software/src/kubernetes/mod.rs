@@ -16,6 +16,7 @@ pub mod health;
 mod history;
 pub mod inventory;
 pub(crate) mod manifest;
+pub mod offline;
 pub mod out_of_service;
 mod ownership;
 mod pending;
@@ -34,7 +35,7 @@ mod workloads;
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -469,28 +470,6 @@ impl Kubernetes {
         let or_wait = if timed_out { ", or raise its `timeout`," } else { "" };
         format!("correct `software.{name}` in the blueprint{or_wait} and run `castrum apply` again")
     }
-}
-
-/// Like [`Installer::review`], for a cluster of this Kubernetes `version` that does not exist yet. `program` is Helm.
-pub async fn review_without_cluster(
-    program: &Path,
-    version: &str,
-    change: &ReleaseChange,
-    deployment: &Deployment,
-) -> Result<Review, Error> {
-    let mut command = helm::command(program);
-    command.args(helm::template_args(change.name.as_str(), version));
-    command.args(["--include-crds", "--namespace", &change.namespace]);
-    let text = StagedChart::new(&deployment.chart)?.render(command, &deployment.values).await?;
-
-    let objects = releases::parse_objects(&text);
-    Ok(Review {
-        objects: diff::creations(&objects),
-        summary: summary::summarize(None, &change.namespace, &objects).await,
-        refusals: refusals::in_manifest(&objects, &change.namespace),
-        exceptions: needed_exceptions(&objects, &change.namespace, &[]),
-        ..Review::default()
-    })
 }
 
 fn untrusted(id: &ReleaseId) -> Error {

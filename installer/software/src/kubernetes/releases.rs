@@ -157,20 +157,10 @@ impl Revision {
     /// The Secrets without which the release's volumes may be useless, because the chart may have generated their
     /// passwords. The passwords of a package come from the keyring instead, and those of `manifests` from their files.
     pub fn secrets_for_volumes(&self) -> Vec<Value> {
-        let has_claim = |object: &Value| {
-            object["kind"] == "PersistentVolumeClaim"
-                || !list(object, "/spec/volumeClaimTemplates").is_empty()
-                || list(object, "/spec/template/spec/volumes")
-                    .iter()
-                    .any(|volume| volume.get("persistentVolumeClaim").is_some())
-        };
         let is_package = list(&self.record, "/chart/files").iter().any(|file| file["name"] == "castrum.yaml");
         let is_manifests = string(&self.record, "/chart/metadata/name") == "manifests";
         let is_reproducible = self.history.is_trusted() && (is_package || is_manifests);
-        if is_reproducible || !self.objects.iter().any(has_claim) {
-            return Vec::new();
-        }
-        self.objects.iter().filter(|object| object["kind"] == "Secret").cloned().collect()
+        if is_reproducible { Vec::new() } else { secrets_beside_claims(&self.objects) }
     }
 
     /// The objects that someone has given to another release, by changing Helm's annotation.
@@ -329,6 +319,21 @@ impl LiveObjects {
         }
         Ok(live)
     }
+}
+
+/// The Secrets among `objects`, if one of them has or uses a claim.
+pub(super) fn secrets_beside_claims(objects: &[Value]) -> Vec<Value> {
+    let has_claim = |object: &Value| {
+        object["kind"] == "PersistentVolumeClaim"
+            || !list(object, "/spec/volumeClaimTemplates").is_empty()
+            || list(object, "/spec/template/spec/volumes")
+                .iter()
+                .any(|volume| volume.get("persistentVolumeClaim").is_some())
+    };
+    if !objects.iter().any(has_claim) {
+        return Vec::new();
+    }
+    objects.iter().filter(|object| object["kind"] == "Secret").cloned().collect()
 }
 
 /// The objects in a manifest, including the items of a `List`.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use castrum_engine::ops::BilledItem;
+use castrum_engine::ops::{BaseRevision, BilledItem};
 use castrum_model::availability::DecommissionStep;
 use castrum_model::keys::RotationStage;
 use castrum_model::manifest::Blob;
@@ -121,6 +121,9 @@ pub struct Plan<'a> {
     /// The lines of the edit, if the command edits the blueprint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub blueprint_diff: Option<Vec<&'a str>>,
+    /// The Git revision that `--base` has compared the blueprint with. Such a plan cannot be applied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub base: Option<&'a BaseRevision>,
 }
 
 /// The fields that depend on the kind of a step.

@@ -28,6 +28,7 @@ pub(super) fn no_changes() -> Changes<'static> {
         components: &[],
         machines: &[],
         blueprint_diff: None,
+        base: None,
         is_refused: false,
         infrastructure: &[],
         billed: &[],
