@@ -83,7 +83,9 @@ impl Plaintexts {
             for ciphertext in encrypted.iter().flat_map(ciphertexts) {
                 self.known.insert(ciphertext.clone(), placeholder(&ciphertext));
             }
-            encrypted.iter_mut().for_each(|document| self.substitute(document));
+            for document in &mut encrypted {
+                self.substitute(document);
+            }
             return Ok(encrypted);
         }
 
