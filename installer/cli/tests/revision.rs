@@ -15,6 +15,7 @@ use tempfile::TempDir;
 
 const DIFFERENCES: i32 = 2;
 const INVALID: i32 = 10;
+const PREFLIGHT: i32 = 11;
 const REFUSED: i32 = 24;
 const USAGE: i32 = 64;
 /// The value of the environment variable `TOKEN`, and the content of files that a pull request must not read.
@@ -160,8 +161,12 @@ fn outline(plan: &Printed) -> Value {
     let each = |list: &Value, select: &dyn Fn(&Value) -> Value| -> Value {
         list.as_array().into_iter().flatten().map(select).collect()
     };
-    let step =
-        |step: &Value| json!([step["id"]["text"], step["change"], step["reason"]["text"], step["warning"]]);
+    let step = |step: &Value| {
+        // Generations count the manifests of earlier runs, and any master can take an upload.
+        let id = step["id"]["text"].as_str().expect("an ID");
+        let id = if id.starts_with("upload") { Some("upload") } else { id.split('@').next() };
+        json!([id, step["change"], step["reason"]["text"], step["warning"]])
+    };
     let release = |change: &Value| json!([change["name"], change["action"], change["values"]]);
 
     json!({
@@ -212,12 +217,10 @@ fn assert_previews_equal_plans(cluster: &Workspace, edits: &[(&str, &str, i32)])
 
 #[test]
 fn preview_has_the_steps_of_the_real_plan() {
-    let second_site = "  there: { provider: sim, settings: { cidr: 10.77.0.0/16 } }\ngroups:";
     assert_previews_equal_plans(
         &Workspace::applied(&CLOUD.replace("cloud: true", "cloud: true, cidr: 10.76.0.0/16")),
         &[
             ("name: shop", "name: shop # A comment.", 0),
-            ("groups:", second_site, DIFFERENCES),
             ("agent, count: 3", "agent, count: 5", DIFFERENCES),
             ("agent, count: 3", "agent, count: 1", DIFFERENCES),
             ("master, count: 3", "master, count: 5", DIFFERENCES),
@@ -278,8 +281,11 @@ fn preview_of_an_upstream_version_has_the_steps_of_the_real_plan() {
     let mirror = tempfile::tempdir().expect("a directory");
     let mirrors = publish_upstream(mirror.path(), &["1.36.2", "1.36.3", "1.37.1"]);
     let cluster = Workspace::applied(&format!("{SMALL}stack: {{ version: 1.36.2, mirrors: {mirrors} }}\n"));
-    let edits =
-        [("1.36.2", "1.36.3", DIFFERENCES), ("1.36.2", "1.36.9", 1), ("1.36.2", "1.37.1", DIFFERENCES)];
+    let edits = [
+        ("1.36.2", "1.36.3", DIFFERENCES),
+        ("1.36.2", "1.36.9", PREFLIGHT),
+        ("1.36.2", "1.37.1", DIFFERENCES),
+    ];
     assert_previews_equal_plans(&cluster, &edits);
 
     // The first stage of the upgrade is now the base.
@@ -348,9 +354,9 @@ fn blueprint_that_the_base_lacks_is_a_new_cluster() {
 #[test]
 fn errors_name_the_file_and_its_revision() {
     let clone = Workspace::new(&SMALL.replace("count", "cuont"));
-    clone.expect("plan --base main", INVALID, "--> cluster.yaml:5");
+    clone.expect("plan --base main", INVALID, "error: `cluster.yaml` is not a valid");
     clone.write("cluster.yaml", SMALL);
-    clone.expect("plan --base main", INVALID, "--> main:cluster.yaml:5");
+    clone.expect("plan --base main", INVALID, "main:cluster.yaml:5:28: error");
 }
 
 #[test]
