@@ -26,6 +26,8 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::ingress::MIDDLEWARES_ANNOTATION;
+
 /// Parts of the prefixes of ingress controllers. `ingress` also covers Traefik, Citrix, Pomerium and the clouds.
 const CONTROLLERS: [&str; 10] =
     ["apisix", "bunkerweb", "f5.com", "haproxy", "higress", "ingress", "konghq", "nginx", "ngrok", "zalando"];
@@ -100,6 +102,14 @@ const REFERENCES: &[&str] =
 const LOOKALIKES: &[&str] =
     &["framedeny", "limitallowlist", "limitwhitelist", "managebackend", "unauthenticatedaccess"];
 
+/// Parts of names, and the kind of Middleware that can replace such a rule.
+const REPLACEMENTS: [(&[&str], &str); 4] = [
+    (&["allowlist", "inboundcidrs", "whitelist"], "ipAllowList"),
+    (&["authresponseheaders", "authsignin", "authurl", "jwt", "oauth", "oidc"], "forwardAuth"),
+    (&["authrealm", "authsecret", "authtype", "basicauth"], "basicAuth"),
+    (&["configurationsnippet"], "headers"),
+];
+
 /// Parts of the keys for load balancers, in lower case and without dashes.
 const LOAD_BALANCERS: &[&str] = &["/azure", "/elb.", "loadbalancer", "oraclecloud.com/"];
 /// Parts of the names in those keys.
@@ -135,11 +145,27 @@ impl AccessRule {
         annotations.filter_map(|(key, value)| Self::parse(key, value)).max_by_key(|rule| rule.covers_host)
     }
 
+    /// Why an object with this rule is not served, and what to do about it. `service` names the backend that has the rule.
+    pub fn refusal(&self, service: Option<&str>) -> String {
+        let name = self.key.to_lowercase().replace(['-', '_'], "");
+        let advice = match REPLACEMENTS.iter().find(|(parts, _)| contains_any(&name, parts)) {
+            Some((_, kind)) => &format!("replace it with a Middleware that has `{kind}`"),
+            None => "move the rule into a Middleware or the application and remove the annotation",
+        };
+
+        let place = service.map(|name| format!(" of the Service {name}")).unwrap_or_default();
+        format!(
+            "the annotation {}{place} may restrict access, and the built-in ingress cannot enforce it: \
+             {advice}, or use another ingress class",
+            self.key
+        )
+    }
+
     fn parse(key: &str, value: &str) -> Option<Self> {
         let lowercase = key.to_lowercase();
         let (prefix, name) = lowercase.split_once('/')?;
         let name = name.replace(['-', '_', '.'], "");
-        if is_harmless(&name, value) {
+        if key == MIDDLEWARES_ANNOTATION || is_harmless(&name, value) {
             return None;
         }
 
@@ -260,6 +286,18 @@ mod tests {
                 assert!(find_rule(&format!("{key}: {name}")).is_some(), "{key}: {name}");
             }
             assert_eq!(find_rule(&format!("{key}: ")), None, "{key}");
+        }
+    }
+
+    #[test]
+    fn refusal_names_the_middleware_to_use() {
+        for (name, kind) in [
+            ("whitelist-source-range", "ipAllowList"),
+            ("auth-url", "forwardAuth"),
+            ("auth-type", "basicAuth"),
+        ] {
+            let rule = find_rule(&format!("nginx.ingress.kubernetes.io/{name}: a")).unwrap();
+            assert!(rule.refusal(None).contains(kind), "{name}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! The record of the namespace that owns each Ingress host. The gateway writes it, and the CLI reads it.
+//! The record of the namespace that owns each host of an Ingress or an `HTTPRoute`. The gateway writes it.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,11 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
 
 use crate::ingress::rules;
 
-/// Selects the namespaces that may use every host.
-pub const SHARED_HOSTS_SELECTOR: &str = "castrum.internal/allow-shared-hosts=true";
 /// The `ConfigMap` that records which namespace owns each host, and each name in a certificate.
 pub const RECORD_NAME: &str = "ingress-hosts";
 pub const HOSTS_KEY: &str = "owners.json";
 pub const CERTIFICATES_KEY: &str = "certificates.json";
-/// Stands for the host of a default backend, and of a rule without one.
+/// Stands for the host of a rule without one, and of an Ingress that has only a default backend.
 pub const ANY_HOST: &str = "*";
 
 /// The namespace that owns each host.
@@ -25,19 +23,11 @@ pub fn host(rule: &IngressRule) -> &str {
 
 pub fn hosts(ingress: &Ingress) -> impl Iterator<Item = &str> {
     let has_default = ingress.spec.as_ref().is_some_and(|spec| spec.default_backend.is_some());
-    rules(ingress).map(host).chain(has_default.then_some(ANY_HOST))
+    let is_catch_all = has_default && rules(ingress).next().is_none();
+    rules(ingress).map(host).chain(is_catch_all.then_some(ANY_HOST))
 }
 
 /// Empty if the record or its `key` is missing or malformed.
 pub fn recorded_owners(record: Option<&ConfigMap>, key: &str) -> Owners {
     record.and_then(|record| serde_json::from_str(record.data.as_ref()?.get(key)?).ok()).unwrap_or_default()
-}
-
-/// The owner of `host`, or else of the wildcard that covers it.
-pub fn owner<'a>(owners: &'a Owners, host: &str) -> Option<&'a String> {
-    owners.get(host).or_else(|| wildcard_owner(owners, host))
-}
-
-pub fn wildcard_owner<'a>(owners: &'a Owners, host: &str) -> Option<&'a String> {
-    owners.get(&format!("*.{}", host.split_once('.')?.1))
 }

@@ -3,15 +3,28 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::core::v1::ConfigMap;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressRule};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::access_rules::{AccessRule, ServiceRules};
+use crate::hosts::{ANY_HOST, hosts};
 use crate::keys::SYSTEM_NAMESPACE;
 
 const CLASS: &str = "traefik";
 pub const MATCHER_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.pathmatcher";
 pub const ENTRY_POINTS_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.entrypoints";
-/// Each path gets a copy of the annotations.
+pub const MIDDLEWARES_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.middlewares";
+pub const PRIORITY_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.priority";
+/// Ends each name in [`MIDDLEWARES_ANNOTATION`].
+pub const MIDDLEWARE_SUFFIX: &str = "@kubernetescrd";
+/// Traefik serves it on the loopback address.
+pub const PROBE_ENTRY_POINT: &str = "probe";
+/// Each path gets a route for each.
+pub const MAX_ENTRY_POINTS: usize = 4;
+/// The `ConfigMap` in the system namespace in which the gateway records the routes that cannot work. Each key is a
+/// namespace, and its value a JSON object from a [`problem_key`] to a message.
+pub const PROBLEMS_NAME: &str = "ingress-problems";
 const MAX_OPTION_BYTES: usize = 2048;
 /// For one namespace. Traefik rebuilds the routes of all namespaces after each change.
 const MAX_PATHS: usize = 5000;
@@ -20,7 +33,7 @@ const PATH_BYTES: usize = 256;
 /// The room for one namespace's hosts in the record of owners, and again for the names in its certificates. All
 /// namespaces share that `ConfigMap` of 1 MiB.
 pub const MAX_RECORDED_BYTES: usize = 100_000;
-pub const OVERSIZED: &str = "the namespace has too many hosts or paths, so none of its Ingresses is served: \
+pub const OVERSIZED: &str = "the namespace has too many hosts or paths, so none of its routes is served: \
                              use wildcards, or spread them over several namespaces";
 
 /// Whether the Ingress has the built-in class, or none.
@@ -50,49 +63,87 @@ pub fn options(ingress: &Ingress) -> BTreeMap<String, String> {
     own.map(|(key, value)| (key.to_lowercase(), value.clone())).collect()
 }
 
+/// The items of an option that is a list.
+pub fn listed<'a>(options: &'a BTreeMap<String, String>, key: &str) -> Vec<&'a str> {
+    let items = options.get(key).into_iter().flat_map(|list| list.split(','));
+    items.map(str::trim).filter(|item| !item.is_empty()).collect()
+}
+
+pub fn problem_key(kind: &str, name: &str) -> String {
+    format!("{kind}/{name}")
+}
+
+/// The reason why the gateway cannot serve an object, or a part of it. `record` is [`PROBLEMS_NAME`].
+pub fn recorded_problem(record: &ConfigMap, namespace: &str, key: &str) -> Option<String> {
+    serde_json::from_str::<BTreeMap<String, String>>(record.data.as_ref()?.get(namespace)?).ok()?.remove(key)
+}
+
 /// The size of one entry in the record of owners, which is JSON.
 pub fn recorded_bytes(name: &str, namespace: &str) -> usize {
     name.len() + namespace.len() + r#""":"","#.len()
 }
 
+/// An object's use of a host.
+pub struct HostClaim<'a> {
+    pub namespace: &'a str,
+    pub created: Option<&'a Time>,
+    pub host: &'a str,
+    /// The sum of [`path_weight`].
+    paths: usize,
+}
+
+impl<'a> HostClaim<'a> {
+    pub fn new(object: &'a ObjectMeta, host: &'a str, paths: usize) -> Self {
+        let namespace = object.namespace.as_deref().unwrap_or_default();
+        Self { namespace, created: object.creation_timestamp.as_ref(), host, paths: paths.max(1) }
+    }
+}
+
+/// How often a path of this length counts against the limit.
+pub fn path_weight(bytes: usize) -> usize {
+    1 + bytes / PATH_BYTES
+}
+
+pub fn host_claims(ingress: &Ingress) -> impl Iterator<Item = HostClaim<'_>> {
+    let weight = |path: &HTTPIngressPath| path_weight(path.path.as_ref().map_or(0, String::len));
+    let weights = rules(ingress).map(move |rule| paths(rule).map(weight).sum());
+    // The default backend has no rule.
+    hosts(ingress).zip(weights.chain([1])).map(|(host, paths)| HostClaim::new(&ingress.metadata, host, paths))
+}
+
 /// The namespaces to which [`OVERSIZED`] applies.
-pub fn oversized_namespaces<'a>(ingresses: impl IntoIterator<Item = &'a Ingress>) -> BTreeSet<String> {
-    let mut by_namespace: BTreeMap<&str, Vec<&IngressRule>> = BTreeMap::new();
-    for ingress in ingresses {
-        let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
-        by_namespace.entry(namespace).or_default().extend(rules(ingress));
+pub fn oversized_namespaces(claims: &[HostClaim<'_>]) -> BTreeSet<String> {
+    let mut by_namespace: BTreeMap<&str, Vec<&HostClaim<'_>>> = BTreeMap::new();
+    for claim in claims {
+        by_namespace.entry(claim.namespace).or_default().push(claim);
     }
 
-    by_namespace.retain(|namespace, rules| {
-        let hosts: BTreeSet<_> = rules.iter().filter_map(|rule| rule.host.as_ref()).collect();
+    by_namespace.retain(|namespace, claims| {
+        let hosts: BTreeSet<_> =
+            claims.iter().map(|claim| claim.host).filter(|host| *host != ANY_HOST).collect();
         let host_bytes: usize = hosts.iter().map(|host| recorded_bytes(host, namespace)).sum();
-        let weight = |path: &HTTPIngressPath| 1 + path.path.as_ref().map_or(0, String::len) / PATH_BYTES;
-        let path_count: usize = rules.iter().map(|rule| paths(rule).map(weight).sum::<usize>().max(1)).sum();
-        host_bytes > MAX_RECORDED_BYTES || path_count > MAX_PATHS
+        host_bytes > MAX_RECORDED_BYTES || claims.iter().map(|claim| claim.paths).sum::<usize>() > MAX_PATHS
     });
     by_namespace.into_keys().map(str::to_owned).collect()
 }
 
 /// Why no rule of this Ingress is served, and what to do about it.
 pub fn refusal(ingress: &Ingress, services: &ServiceRules) -> Option<String> {
-    let own = AccessRule::find(&ingress.metadata).map(|rule| rule.key);
+    let own = AccessRule::find(&ingress.metadata).map(|rule| rule.refusal(None));
     let of_backend = backends(ingress).find_map(|backend| {
         let name = &backend.service.as_ref()?.name;
         let rule = services.get(&(ingress.metadata.namespace.clone(), name.clone()))?;
-        Some(format!("{} of the Service {name}", rule.key))
+        Some(rule.refusal(Some(name)))
     });
 
-    let Some(annotation) = own.or(of_backend) else { return unsafe_option(ingress) };
-    Some(format!(
-        "the annotation {annotation} may restrict access, and the built-in ingress cannot enforce it: \
-         move the rule into the application and remove the annotation, or use another ingress class"
-    ))
+    own.or(of_backend).or_else(|| unsafe_option(ingress))
 }
 
-/// Traefik builds an expression from the path and the matcher, in which they could name another host.
+/// The Traefik of 0.1.0 builds an expression from the path and the matcher, in which they could name another host.
 fn unsafe_option(ingress: &Ingress) -> Option<String> {
     let options = options(ingress);
     let annotation = |key: &str| options.get(key).map(String::as_str);
+    let entry_points = listed(&options, ENTRY_POINTS_ANNOTATION);
     let is_system = ingress.metadata.namespace.as_deref() == Some(SYSTEM_NAMESPACE);
 
     if rules(ingress)
@@ -106,9 +157,13 @@ fn unsafe_option(ingress: &Ingress) -> Option<String> {
         Some(format!("the annotations for Traefik must not exceed {MAX_OPTION_BYTES} bytes"))
     } else if backends(ingress).any(|backend| backend.resource.is_some()) {
         Some("a backend must be a Service".to_owned())
-    } else if options.values().any(|value| value.contains("@kubernetescrd")) {
-        Some("Traefik's custom resources are not available: remove the annotation that names one".to_owned())
-    } else if !is_system && annotation(ENTRY_POINTS_ANNOTATION).is_some_and(|names| names.contains("probe")) {
+    } else if listed(&options, MIDDLEWARES_ANNOTATION).iter().any(|name| !name.ends_with(MIDDLEWARE_SUFFIX)) {
+        Some(format!(
+            "{MIDDLEWARES_ANNOTATION} must name each Middleware as NAMESPACE-NAME{MIDDLEWARE_SUFFIX}"
+        ))
+    } else if entry_points.len() > MAX_ENTRY_POINTS {
+        Some(format!("{ENTRY_POINTS_ANNOTATION} must not have more than {MAX_ENTRY_POINTS} names"))
+    } else if !is_system && entry_points.iter().any(|name| name.contains(PROBE_ENTRY_POINT)) {
         Some("the entry point `probe` is reserved for health checks: use `web` or `websecure`".to_owned())
     } else {
         None

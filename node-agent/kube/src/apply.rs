@@ -31,6 +31,8 @@ const MAX_FAILURES: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_mins(2);
 const RECORD_KEY: &str = "applied.json";
+/// Marks an object that is only created if it is missing. It is never changed or deleted, so a user can replace it.
+const REPLACEABLE_ANNOTATION: &str = "castrum.internal/replaceable";
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -79,6 +81,8 @@ enum Action {
     Apply,
     /// Someone has edited the object. This may have been a mutating webhook, so a failure is only a warning.
     Revert,
+    /// The object has no label of the owner, so the list of live objects lacks it.
+    CreateIfMissing,
     Delete,
     /// Removes only the owner's labels from a namespace, which may hold the objects of others.
     Release,
@@ -92,8 +96,10 @@ fn parse(text: &str, owner_key: &str) -> Result<Vec<Object>> {
     let documents: Vec<Value> = serde_saphyr::from_str_multiple(text)?;
     let objects = documents.iter().filter(|document| !document.is_null()).map(|document| {
         let mut body = DynamicObject::deserialize(document)?;
-        body.labels_mut().insert(owner_key.to_owned(), "true".to_owned());
-        body.annotations_mut().insert(owner_key.to_owned(), sha256(&document.to_string()));
+        if !body.annotations().contains_key(REPLACEABLE_ANNOTATION) {
+            body.labels_mut().insert(owner_key.to_owned(), "true".to_owned());
+            body.annotations_mut().insert(owner_key.to_owned(), sha256(&document.to_string()));
+        }
         Ok(Object { kind: Kind::deserialize(document)?, body })
     });
     objects.collect()
@@ -106,6 +112,7 @@ fn plan<'a>(desired: &'a [Object], live: &'a [Object], owner_key: &str) -> Vec<(
 
     for object in desired {
         match live.iter().find(|live| live.is_same(object)) {
+            _ if digest(object).is_none() => actions.push((Action::CreateIfMissing, object)),
             Some(live) if digest(live) == digest(object) => {
                 let has_labels = object
                     .body
@@ -193,7 +200,9 @@ impl Applier {
         // One refused object must not keep the other components from getting theirs.
         let mut outcome = Ok(());
         for (action, object) in plan(desired, &live, &owner_key) {
-            tracing::info!("{action:?} {object}");
+            if action != Action::CreateIfMissing {
+                tracing::info!("{action:?} {object}");
+            }
             let resource = self
                 .resources
                 .get(&object.kind)
@@ -256,6 +265,9 @@ impl Applier {
         };
         if *action == Action::Delete {
             return ignore_race(api.delete(&name, &only(&object.body)).await);
+        }
+        if *action == Action::CreateIfMissing && api.get_metadata_opt(&name).await?.is_some() {
+            return Ok(());
         }
 
         // The UID keeps the request from creating a namespace that was just deleted.

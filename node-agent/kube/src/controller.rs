@@ -69,6 +69,9 @@ impl Controller {
                         }
                     }
                     Err(error) => {
+                        if is_unknown_kind(&error) && sender.send_if_modified(Store::forget) {
+                            changed.notify_one();
+                        }
                         let problem =
                             format!("failed to watch {}: {}", K::plural(&()), describe_watch_error(error));
                         sender.send_modify(|store| store.fail(problem));
@@ -149,6 +152,11 @@ where
     Ok(Lenient::api(api).get_opt(name).await?.and_then(|read| read.object))
 }
 
+/// Whether the API has no CRD for the watched kind.
+fn is_unknown_kind(error: &watcher::Error) -> bool {
+    matches!(error, watcher::Error::InitialListFailed(kube::Error::Api(status)) if status.code == 404)
+}
+
 fn describe_watch_error(error: watcher::Error) -> String {
     match error {
         watcher::Error::InitialListFailed(cause)
@@ -170,6 +178,12 @@ impl<T: Clone> Cache<T> {
         let current = store.current.as_ref().ok_or_else(|| anyhow!("{}", store.last_problem))?;
         Ok(current.values().cloned().collect())
     }
+
+    /// Like [`Self::list`], but empty while the kind's CRD is not installed.
+    pub fn list_custom(&self) -> Result<Vec<T>> {
+        let is_unknown_kind = self.0.borrow().is_unknown_kind;
+        if is_unknown_kind { Ok(Vec::new()) } else { self.list() }
+    }
 }
 
 /// Summaries by namespace and name.
@@ -180,11 +194,12 @@ struct Store<T> {
     /// The pages of a list that is not complete yet.
     listed: Summaries<T>,
     last_problem: String,
+    is_unknown_kind: bool,
 }
 
 impl<T: Clone + PartialEq> Store<T> {
     fn new(last_problem: String) -> Self {
-        Self { current: None, listed: BTreeMap::new(), last_problem }
+        Self { current: None, listed: BTreeMap::new(), last_problem, is_unknown_kind: false }
     }
 
     /// Returns whether the current summaries changed.
@@ -201,6 +216,7 @@ impl<T: Clone + PartialEq> Store<T> {
             }
             Event::InitDone => {
                 self.current = Some(std::mem::take(&mut self.listed));
+                self.is_unknown_kind = false;
                 return true;
             }
             Event::Apply(object) => (object, summarize(object)),
@@ -213,6 +229,12 @@ impl<T: Clone + PartialEq> Store<T> {
             None => current.remove(&key(object)),
         };
         previous != summary
+    }
+
+    /// Returns whether the kind was known until now.
+    fn forget(&mut self) -> bool {
+        self.current = None;
+        !std::mem::replace(&mut self.is_unknown_kind, true)
     }
 
     fn fail(&mut self, problem: String) {

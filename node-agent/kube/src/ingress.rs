@@ -1,48 +1,60 @@
 //! The gateway between Traefik on the ingress nodes and the API.
 //!
-//! Traefik lists all Secrets that it may read, and trusts every Ingress. The gateway answers from its own caches, and shows
-//! only admitted rules and the certificates that those name. No request of an ingress node reaches the API.
+//! Traefik lists all Secrets that it may read, and trusts every object. So the gateway reviews the tenants' Ingresses,
+//! `HTTPRoutes` and Middlewares, and serves Traefik objects of its own making, with only the Secrets that those need.
+//! No request of an ingress node reaches the API. See `docs/decisions/0041-routes.md`.
 
 mod admission;
 mod backends;
 mod certificates;
 mod closed_paths;
 mod collections;
+mod custom;
+mod gateway_api;
 mod https;
+mod ingresses;
+mod middlewares;
+mod outcome;
+mod review;
+mod route;
+mod traefik;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::Result;
-use castrum_kube_api::hosts::{
-    CERTIFICATES_KEY, HOSTS_KEY, Owners, RECORD_NAME, SHARED_HOSTS_SELECTOR, recorded_owners,
-};
-use castrum_kube_api::ingress::{backends, is_built_in, recorded_bytes};
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, NodeStatus, Secret, Service};
+use anyhow::{Context as _, Result};
+use castrum_kube_api::hosts::{CERTIFICATES_KEY, HOSTS_KEY, RECORD_NAME, recorded_owners};
+use castrum_kube_api::ingress::{PROBLEMS_NAME, host_claims, is_built_in};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::networking::v1::{
-    Ingress, IngressClass, IngressLoadBalancerIngress, IngressLoadBalancerStatus, IngressStatus,
-};
-use kube::api::{ObjectMeta, PostParams};
+use k8s_openapi::api::networking::v1::Ingress;
+use kube::api::ObjectMeta;
 use kube::{Api, Client, ResourceExt};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 
-use crate::api::{self, SYSTEM_NAMESPACE, ignore_race};
-use crate::controller::{Controller, RESYNC};
-use crate::events::{MAX_WARNINGS, Warnings};
-use crate::public_agents::{Address, PublicAgents, Settings};
+use crate::api::{self, SYSTEM_NAMESPACE};
+use crate::controller::{Cache, Controller, RESYNC};
+use crate::events::Warnings;
+use crate::public_agents::{PublicAgents, Settings};
 use crate::server;
-use crate::status::describe;
 use crate::tls::TlsFiles;
-use admission::{Hosts, Review};
-use backends::Backend;
+use admission::{Hosts, Reserved};
+use backends::{Backend, Backends};
 use certificates::{Certificate, Selection};
-use collections::{Collections, Item, Key};
-use https::routes::Admitted;
+use collections::{Collections, Item};
+use gateway_api::{Gateway, GatewayClass, Gateways, HttpRoute, Namespaces};
+use https::Challenge;
+use https::routes::{Admitted, ChallengeRoutes};
+use middlewares::{Declared, Middlewares, Passwords};
+use outcome::Outcome;
+use review::{Problem, Reason, References, Review};
 
 const PORT: u16 = 6445;
-/// The API refuses a `ConfigMap` of more than 1 MiB.
-const MAX_RECORD_BYTES: usize = 1_000_000;
+/// With the value `true`, a namespace may use every host.
+const SHARED_HOSTS_LABEL: &str = "castrum.internal/allow-shared-hosts";
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -51,131 +63,221 @@ pub struct Args {
     /// A JSON file with the blueprint's `https` section
     #[arg(long)]
     https: PathBuf,
+    /// A JSON file with the hosts and addresses that the blueprint grants to namespaces
+    #[arg(long)]
+    grants: PathBuf,
     #[command(flatten)]
     tls: TlsFiles,
 }
 
-fn own_ingress(ingress: &Ingress) -> Option<Arc<Ingress>> {
-    is_built_in(ingress).then(|| Arc::new(ingress.clone()))
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Grants {
+    reserved_hosts: Reserved,
+    auth_addresses: Vec<String>,
+}
+
+fn read_json<T: DeserializeOwned>(path: &Path) -> Result<T> {
+    let parse = || anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?);
+    parse().with_context(|| format!("failed to read {}", path.display()))
 }
 
 fn identity(object: &impl ResourceExt) -> ObjectMeta {
     ObjectMeta { name: Some(object.name_any()), namespace: object.namespace(), ..ObjectMeta::default() }
 }
 
-fn node_addresses(node: &Node) -> Option<Item> {
-    let status = NodeStatus { addresses: node.status.as_ref()?.addresses.clone(), ..NodeStatus::default() };
-    Item::new(&Node { metadata: identity(node), spec: None, status: Some(status) })
+/// The uses that routes have for a Secret.
+#[derive(Clone, PartialEq)]
+enum UsableSecret {
+    Certificate(Arc<Certificate>),
+    Passwords(Passwords),
 }
 
-/// The namespace and name of each TLS Secret of an Ingress.
-fn named_secrets(ingress: &Ingress) -> impl Iterator<Item = Key> {
-    let entries = ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten());
-    entries.filter_map(|tls| Some((ingress.namespace(), tls.secret_name.clone()?)))
-}
-
-/// Traefik skips such a backend, through which a tenant could publish any address that an ingress node reaches.
-fn external_name_refusal(ingress: &Ingress, external: &BTreeSet<&Key>) -> Option<String> {
-    let mut names = backends(ingress).filter_map(|backend| Some(backend.service.as_ref()?.name.clone()));
-    let name = names.find(|name| external.contains(&(ingress.namespace(), name.clone())))?;
-    Some(format!(
-        "the backend {name} is an ExternalName Service, which Traefik skips by default: use a Service with an EndpointSlice"
-    ))
-}
-
-/// Removes the largest namespaces until the record fits, and returns them. If the write failed instead, an older Ingress
-/// could take the new hosts of every namespace.
-fn fit_record(parts: &mut [Owners; 2]) -> Vec<String> {
-    let mut sizes: BTreeMap<String, usize> = BTreeMap::new();
-    for (name, namespace) in parts.iter().flatten() {
-        *sizes.entry(namespace.clone()).or_default() += recorded_bytes(name, namespace);
+impl UsableSecret {
+    fn new(secret: &Secret) -> Option<Self> {
+        let certificate = Certificate::from_secret(secret).map(Arc::new).map(Self::Certificate);
+        certificate.or_else(|| Passwords::from_secret(secret).map(Self::Passwords))
     }
+}
 
-    let mut total = 0;
-    let mut omitted = Vec::new();
-    let smallest_first: BTreeSet<_> = sizes.into_iter().map(|(namespace, size)| (size, namespace)).collect();
-    for (size, namespace) in smallest_first {
-        total += size;
-        if total > MAX_RECORD_BYTES {
-            omitted.push(namespace);
+struct Caches {
+    challenges: Cache<Challenge>,
+    records: Cache<ConfigMap>,
+    namespaces: Cache<(String, BTreeMap<String, String>)>,
+    secrets: Cache<UsableSecret>,
+    services: Cache<Arc<Backend>>,
+    endpoints: Cache<Item>,
+    ingresses: Cache<Arc<Ingress>>,
+    middlewares: Cache<Arc<Declared>>,
+    classes: Cache<Arc<GatewayClass>>,
+    gateways: Cache<Arc<Gateway>>,
+    http_routes: Cache<Arc<HttpRoute>>,
+}
+
+impl Caches {
+    fn watch(controller: &Controller, client: &Client) -> Self {
+        let config_maps = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE);
+        Self {
+            challenges: controller.watch(config_maps.clone(), "", Challenge::from_record),
+            records: controller.watch(config_maps, "", |map| {
+                [RECORD_NAME, PROBLEMS_NAME].contains(&map.name_any().as_str()).then(|| map.clone())
+            }),
+            namespaces: controller.watch(Api::all(client.clone()), "", |namespace: &Namespace| {
+                Some((namespace.name_any(), namespace.labels().clone()))
+            }),
+            // Helm stores each revision of a release in a large Secret.
+            secrets: controller.watch(Api::all(client.clone()), "owner!=helm", UsableSecret::new),
+            services: controller.watch(Api::all(client.clone()), "", Backend::from_service),
+            endpoints: controller.watch(Api::all(client.clone()), "", backends::endpoints),
+            ingresses: controller.watch(Api::all(client.clone()), "", |ingress: &Ingress| {
+                is_built_in(ingress).then(|| Arc::new(ingress.clone()))
+            }),
+            middlewares: controller
+                .watch(Api::all(client.clone()), "", |each| Some(Arc::new(Declared::new(each)))),
+            classes: controller
+                .watch(Api::all(client.clone()), "", |each: &GatewayClass| Some(Arc::new(each.clone()))),
+            gateways: controller
+                .watch(Api::all(client.clone()), "", |each: &Gateway| Some(Arc::new(each.clone()))),
+            http_routes: controller
+                .watch(Api::all(client.clone()), "", |each: &HttpRoute| Some(Arc::new(each.clone()))),
         }
     }
 
-    for owners in parts {
-        owners.retain(|_, namespace| !omitted.contains(namespace));
+    fn record(&self, name: &str) -> Result<Option<ConfigMap>> {
+        Ok(self.records.list()?.into_iter().find(|record| record.name_any() == name))
     }
-    omitted
 }
 
-async fn publish_addresses(client: &Client, ingress: &Ingress, addresses: &[Address]) -> Result<()> {
-    let entry = |Address { ip, hostname }: &Address| IngressLoadBalancerIngress {
-        ip: ip.clone(),
-        hostname: hostname.clone(),
-        ports: None,
-    };
-    let desired: Vec<_> = addresses.iter().map(entry).collect();
-    let current =
-        ingress.status.as_ref().and_then(|status| status.load_balancer.as_ref()?.ingress.as_deref());
-    if desired == current.unwrap_or_default() {
-        return Ok(());
-    }
-
-    let status = IngressStatus { load_balancer: Some(IngressLoadBalancerStatus { ingress: Some(desired) }) };
-    api::replace_status(client, &Ingress { status: Some(status), ..ingress.clone() }).await
-}
-
-/// The decisions of one pass.
-struct Outcome {
+/// The tenants' objects after their review.
+struct Admission {
+    /// The record from which the owners were derived.
     record: Option<ConfigMap>,
-    /// Of the hosts, and of the names in certificates.
-    owners: [Owners; 2],
+    hosts: Hosts,
+    backends: Backends,
+    gateways: Gateways,
+    /// The oldest first.
     reviews: Vec<Review>,
+    /// Of all namespaces, even if no route names them.
+    certificates: Vec<Arc<Certificate>>,
 }
 
-impl Outcome {
-    /// The write loses against that of another master, whose result the next pass then starts from.
-    async fn record_owners(&self, client: &Client, events: &Warnings, record: &ConfigMap) -> Result<()> {
-        let mut parts = self.owners.clone();
-        for namespace in fit_record(&mut parts) {
-            let note = format!(
-                "the record is full, so an older Ingress can take the hosts of the namespace {namespace}: use wildcards there"
-            );
-            events.send(record, "RecordFull", note).await;
+impl Admission {
+    fn new(caches: &Caches, grants: Grants) -> Result<Self> {
+        let namespaces: Namespaces = caches.namespaces.list()?.into_iter().collect();
+        let ingresses = caches.ingresses.list()?;
+        let gateways = Gateways::new(caches.classes.list_custom()?, caches.gateways.list_custom()?);
+        let http_routes: Vec<_> = caches
+            .http_routes
+            .list_custom()?
+            .into_iter()
+            .map(|route| Arc::new(gateways.attach(route, &namespaces)))
+            .collect();
+
+        let mut claims: Vec<_> = ingresses.iter().flat_map(|ingress| host_claims(ingress)).collect();
+        claims.extend(http_routes.iter().flat_map(|route| route.host_claims()));
+        let sharing = namespaces
+            .iter()
+            .filter(|(_, labels)| labels.get(SHARED_HOSTS_LABEL).is_some_and(|value| value == "true"));
+        let sharing = sharing.map(|(name, _)| name.clone()).collect();
+        let record = caches.record(RECORD_NAME)?;
+        let hosts = Hosts::assign(
+            recorded_owners(record.as_ref(), HOSTS_KEY),
+            &claims,
+            sharing,
+            grants.reserved_hosts,
+        );
+
+        let (mut certificates, mut passwords) = (Vec::new(), Vec::new());
+        for secret in caches.secrets.list()? {
+            match secret {
+                UsableSecret::Certificate(certificate) => certificates.push(certificate),
+                UsableSecret::Passwords(hashes) => passwords.push(hashes),
+            }
         }
 
-        let mut updated = record.clone();
-        for (key, owners) in [HOSTS_KEY, CERTIFICATES_KEY].into_iter().zip(&parts) {
-            updated.data.get_or_insert_default().insert(key.to_owned(), serde_json::to_string(owners)?);
-        }
-        if updated == *record {
-            return Ok(());
-        }
-        let api = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE);
-        Ok(ignore_race(api.replace(RECORD_NAME, &PostParams::default(), &updated).await)?)
+        let backends = Backends::new(caches.services.list()?);
+        let references = References {
+            hosts: &hosts,
+            backends: &backends,
+            service_rules: backends.access_rules(),
+            middlewares: Middlewares::new(
+                caches.middlewares.list_custom()?,
+                passwords,
+                &backends,
+                &grants.auth_addresses,
+            ),
+        };
+        let mut reviews: Vec<_> = gateways.reviews().collect();
+        reviews.extend(ingresses.iter().map(|ingress| ingresses::review(ingress, &references)));
+        reviews.extend(http_routes.iter().map(|route| gateway_api::routes::review(route, &references)));
+        reviews.sort_by_key(|review| review.source.metadata().creation_timestamp.clone());
+
+        Ok(Self { record, hosts, backends, gateways, reviews, certificates })
     }
 
-    /// Writes the owners, the status of each Ingress and its events.
-    async fn write(&self, client: &Client, events: &Warnings, addresses: &[Address]) {
-        if let Some(record) = &self.record
-            && let Err(error) = self.record_owners(client, events, record).await
-        {
-            events.send(record, "UpdateFailed", describe(&error)).await;
+    fn select_certificates(&self) -> Selection {
+        let named: BTreeSet<_> = self.reviews.iter().flat_map(|review| &review.secrets).collect();
+        let candidates =
+            self.certificates.iter().filter(|certificate| named.contains(&certificate.secret.key));
+        Selection::new(
+            recorded_owners(self.record.as_ref(), CERTIFICATES_KEY),
+            candidates.cloned().collect(),
+            &self.hosts,
+        )
+    }
+
+    /// Gives Traefik its objects. Returns the work for the gateway that orders certificates.
+    fn publish(
+        &self,
+        caches: &Caches,
+        selection: &Selection,
+        config: &https::Config,
+        collections: &Collections,
+    ) -> Result<Option<Arc<https::Desired>>> {
+        let endpoints = caches.endpoints.list()?;
+        let challenge = match caches.challenges.list()?.pop() {
+            Some(challenge) => ChallengeRoutes::new(&challenge, config)?,
+            None => ChallengeRoutes::default(),
+        };
+        let admitted = Admitted { hosts: &self.hosts, reviews: &self.reviews, served: &selection.served };
+        let added = admitted.additions(config, &self.certificates, Timestamp::now());
+
+        let mut configuration = traefik::Configuration::default();
+        configuration.add_routes(SYSTEM_NAMESPACE, "challenge", &challenge.routes);
+        configuration.add_routes(SYSTEM_NAMESPACE, "fallbacks", &self.hosts.fallbacks());
+        for review in &self.reviews {
+            let routes = [added.redirects(review), review.routes.clone()].concat();
+            configuration.add_routes(&review.namespace, &review.router_name(), &routes);
+        }
+        for certificate in selection.served.iter().chain(&added.certificates) {
+            configuration.add_certificate(certificate);
         }
 
-        // Without public agents, another controller may serve the Ingresses.
-        if addresses.is_empty() {
-            return;
-        }
-        for Review { ingress, admitted, refusals, .. } in &self.reviews {
-            // external-dns must not publish a host that is not served.
-            let addresses = if admitted.is_empty() { &[] } else { addresses };
-            if let Err(error) = publish_addresses(client, ingress, addresses).await {
-                events.send(&**ingress, "UpdateFailed", describe(&error)).await;
+        collections.publish::<Service>(self.backends.services().chain(challenge.service));
+        collections.publish::<EndpointSlice>(endpoints.into_iter().chain(challenge.endpoints));
+        configuration.publish(collections);
+        Ok(added.desired)
+    }
+
+    fn into_outcome(mut self, caches: &Caches, selection: Selection) -> Result<Outcome> {
+        let mut certificate_problems = BTreeMap::new();
+        for Review { secrets, problems, .. } in &mut self.reviews {
+            for secret in &*secrets {
+                let Some(note) = selection.problem(secret, Timestamp::now()) else { continue };
+                problems.insert(Problem::new(Reason::CertificateUnusable, &note));
+                certificate_problems.insert(secret.clone(), note);
             }
-            for note in refusals.iter().take(MAX_WARNINGS) {
-                events.send(&**ingress, "RuleRefused", note.clone()).await;
-            }
         }
+
+        let has_gateway_api = caches.classes.list().is_ok() && caches.gateways.list().is_ok();
+        Ok(Outcome {
+            owners_record: self.record,
+            problems_record: caches.record(PROBLEMS_NAME)?,
+            owners: [self.hosts.owners, selection.owners],
+            reviews: self.reviews,
+            certificate_problems,
+            gateways: has_gateway_api.then_some(self.gateways),
+        })
     }
 }
 
@@ -188,77 +290,20 @@ pub async fn run(args: Args) -> Result<()> {
     // Routes must follow the endpoints even while a webhook delays every write, so another controller does the writes.
     let reader = Controller::default();
     let writer = Controller::default();
-
-    let records = Api::<ConfigMap>::namespaced(client.clone(), SYSTEM_NAMESPACE);
-    let challenges = reader.watch(records.clone(), "", https::Challenge::from_record);
-    let record = reader.watch(records, "", |map| (map.name_any() == RECORD_NAME).then(|| map.clone()));
-    let ingresses = reader.watch(Api::all(client.clone()), "", own_ingress);
-    let sharing = reader.watch(Api::all(client.clone()), SHARED_HOSTS_SELECTOR, |namespace: &Namespace| {
-        Some(namespace.name_any())
-    });
-    // Helm stores each revision of a release in a large Secret.
-    let secrets = reader.watch(Api::all(client.clone()), "owner!=helm", |secret| {
-        Certificate::from_secret(secret).map(Arc::new)
-    });
-    let nodes = reader.watch(Api::all(client.clone()), "", node_addresses);
-    let services = reader.watch(Api::all(client.clone()), "", Backend::from_service);
-    let endpoints = reader.watch(Api::all(client.clone()), "", backends::endpoints);
-    let classes = reader.watch(Api::<IngressClass>::all(client.clone()), "", Item::new);
+    let caches = Caches::watch(&reader, &client);
     let public_agents = PublicAgents::watch(&writer, &client);
 
     let publish = async || {
-        let record = record.list()?.pop();
-        let ingresses = ingresses.list()?;
-        let services = services.list()?;
-        let service_rules = services
-            .iter()
-            .filter_map(|backend| Some((backend.service.key.clone(), backend.access_rule.clone()?)))
-            .collect();
+        let admission = Admission::new(&caches, read_json(&args.grants)?)?;
+        let selection = admission.select_certificates();
+        send_desired.send_replace(admission.publish(
+            &caches,
+            &selection,
+            &read_json(&args.https)?,
+            &collections,
+        )?);
 
-        let hosts = Hosts::assign(recorded_owners(record.as_ref(), HOSTS_KEY), &ingresses, sharing.list()?);
-        let mut reviews: Vec<_> =
-            ingresses.into_iter().map(|ingress| hosts.review(ingress, &service_rules)).collect();
-
-        let admitted = || reviews.iter().flat_map(|review| &review.admitted);
-        let named: BTreeSet<_> = admitted().flat_map(named_secrets).collect();
-        let mut certificates = secrets.list()?;
-        certificates.retain(|certificate| named.contains(&certificate.secret.key));
-        let selection =
-            Selection::new(recorded_owners(record.as_ref(), CERTIFICATES_KEY), certificates, &hosts);
-
-        let config = https::Config::read(&args.https)?;
-        let mut added = Admitted { hosts: &hosts, reviews: &reviews, served: &selection.served }.additions(
-            &config,
-            &secrets.list()?,
-            jiff::Timestamp::now(),
-        )?;
-        if let Some(challenge) = challenges.list()?.pop() {
-            added.route_challenge(&challenge, &config)?;
-        }
-        added.ingresses.extend(hosts.closed_routes(&reviews));
-        send_desired.send_replace(added.desired);
-
-        let served = selection.served.iter().map(|certificate| certificate.secret.clone());
-        collections.publish::<Secret>(served.chain(added.secrets));
-        collections.publish::<Node>(nodes.list()?);
-        collections
-            .publish::<Service>(services.iter().map(|backend| backend.service.clone()).chain(added.service));
-        collections.publish::<EndpointSlice>(endpoints.list()?.into_iter().chain(added.endpoints));
-        collections.publish::<IngressClass>(classes.list()?);
-        collections.publish::<Ingress>(admitted().chain(&added.ingresses).filter_map(Item::new));
-
-        let external = services
-            .iter()
-            .filter(|backend| backend.is_external_name)
-            .map(|backend| &backend.service.key)
-            .collect();
-        for Review { ingress, refusals, .. } in &mut reviews {
-            refusals.extend(external_name_refusal(ingress, &external));
-            refusals.extend(named_secrets(ingress).filter_map(|key| selection.refusals.get(&key).cloned()));
-        }
-
-        let outcome = Outcome { record, owners: [hosts.owners, selection.owners], reviews };
-        send_outcome.send_replace(Some(Arc::new(outcome)));
+        send_outcome.send_replace(Some(Arc::new(admission.into_outcome(&caches, selection)?)));
         writer.trigger().notify_one();
         Ok(())
     };
@@ -270,7 +315,7 @@ pub async fn run(args: Args) -> Result<()> {
             let outcome = last_outcome.borrow().clone();
             let addresses = public_agents.addresses(&Settings::read(&args.settings)?);
             if let (Some(outcome), Ok(addresses)) = (outcome, addresses) {
-                outcome.write(&client, &events, &addresses).await;
+                Box::pin(outcome.write(&client, &events, &addresses)).await;
             }
         }
     };
@@ -279,27 +324,7 @@ pub async fn run(args: Args) -> Result<()> {
         result = reader.run(publish) => result,
         result = write => result,
         result = Box::pin(https::orders::run(&client, &args, updates)) => result,
-        result = Box::pin(https::answer_challenges(challenges.clone())) => result,
+        result = Box::pin(https::answer_challenges(caches.challenges.clone())) => result,
         result = server::serve(&client, &args.tls, PORT, collections.router()) => result,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn full_record_omits_only_the_largest_namespace() {
-        let stored_bytes = |parts: &[Owners; 2]| serde_json::to_string(parts).unwrap().len();
-        // Each of six namespaces is just below its limits, and `big-0` has one more host.
-        let mut owners: Owners =
-            (0..=6 * 460).map(|index| (format!("{index:0200}"), format!("big-{}", index % 6))).collect();
-        owners.insert("shop.test".to_owned(), "shop".to_owned());
-        let mut parts = [owners.clone(), owners];
-        assert!(stored_bytes(&parts) > 1 << 20);
-
-        assert_eq!(fit_record(&mut parts), ["big-0"]);
-        assert!(stored_bytes(&parts) < 1 << 20);
-        assert!(parts.iter().all(|owners| owners.contains_key("shop.test")));
     }
 }

@@ -76,7 +76,11 @@ pub fn taken_host_is_reported(world: &TestCluster, internet: &Internet) {
 
     answer.expect_err("the app does not get the requests");
     assert_eq!(applied.code, 25, "{}", applied.tail());
-    assert!(applied.tail().contains("tenant owns the host blog.example.org"), "{}", applied.tail());
+    assert!(
+        applied.tail().contains("the host blog.example.org belongs to the namespace tenant"),
+        "{}",
+        applied.tail()
+    );
 }
 
 /// The serial number of the app's certificate, which must be valid.

@@ -1,5 +1,5 @@
 category: iam-and-security
-description: Shows the ingress only the admitted Ingress rules and the TLS Secrets that they name, and orders HTTPS certificates.
+description: Shows the ingress only the admitted routes and the Secrets that they name, and orders HTTPS certificates.
 roles: [master]
 enabledBy: ingress.enabled
 requires: [api-proxy, castrum-kube, kube-apiserver]
@@ -18,6 +18,7 @@ credentials:
 config:
   kubeconfig: common/kubeconfig.hbs
 liveConfig:
+  grants.json: ingress-gateway/grants.json.hbs
   https.json: ingress-gateway/https.json.hbs
   public-agents.yaml: load-balancer/public-agents.yaml.hbs
 unit: ingress-gateway/unit.service.hbs

@@ -1,5 +1,5 @@
 category: networking
-description: Traefik, which serves Ingress objects on ports 80 and 443.
+description: Traefik, which serves Ingresses and HTTPRoutes on ports 80 and 443.
 ingress: true
 enabledBy: enabled
 requires: [ingress-gateway, ingress-proxy]
@@ -27,6 +27,21 @@ requirements: {cpus: 0.1, memoryMiB: 128}
 settings:
   enabled: {description: Whether ingress nodes serve Ingress objects., type: boolean, default: true}
   requestTimeoutSeconds: {description: "How long a client may take to send one request, or 0 for no limit.", type: integer, min: 0, default: 3600}
+  reservedHosts:
+    description: The namespace that owns a host, whoever uses it first. A wildcard such as `*.example.org` covers all names below it.
+    default: {}
+    schema:
+      type: object
+      propertyNames:
+        pattern: '^(\*|(\*\.)?[a-z0-9-]+(\.[a-z0-9-]+)*)$'
+        description: A host or a wildcard in lowercase letters, or `*` for the rules without a host.
+      additionalProperties: {type: string, pattern: "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$", description: The name of a namespace.}
+  authAddresses:
+    description: The URLs that `forwardAuth` Middlewares of all namespaces may call, besides their own Services.
+    default: []
+    schema:
+      type: array
+      items: {type: string, pattern: '^https?://[^/?#@\s]+(/\S*)?$', description: An HTTP or HTTPS URL.}
   extraArgs: {description: Additional flags., type: flags, default: {}}
 # Traefik reads all Secrets that it may list, so it has no credential for the API. See `ingress-gateway`.
 credentials:

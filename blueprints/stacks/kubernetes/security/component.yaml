@@ -22,7 +22,7 @@ settings:
             description: With `any`, pods may also run on masters and public agents that are not `schedulable`, and use the system priority classes.
           metadata: {type: boolean, description: Whether pods may reach the cloud's metadata service.}
           externalIPs: {type: boolean, description: "Whether Services may have `externalIPs`."}
-          sharedHosts: {type: boolean, description: Whether Ingresses may use the hosts of other namespaces.}
+          sharedHosts: {type: boolean, description: Whether Ingresses and HTTPRoutes may use the hosts of other namespaces.}
 credentials:
   trust: [api]
   onRenewal: reload

@@ -6,14 +6,13 @@
 use std::collections::BTreeSet;
 
 use castrum_kube_api::faults::{ServiceId, ready_service};
-use castrum_kube_api::hosts::{HOSTS_KEY, RECORD_NAME, SHARED_HOSTS_SELECTOR, hosts, owner, recorded_owners};
-use castrum_kube_api::ingress::is_built_in;
+use castrum_kube_api::ingress::{PROBLEMS_NAME, is_built_in, problem_key, recorded_problem};
 use castrum_kube_api::keys::SYSTEM_NAMESPACE;
 use castrum_model::trust::Validity;
 use castrum_planner::software::{ObservedRelease, WorkloadFault, WorkloadId};
 use castrum_state::text::{clean, utc};
 use itertools::Itertools as _;
-use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::api::networking::v1::Ingress;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ObjectMeta};
 use kube::{Api, Client};
@@ -24,7 +23,7 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::diagnosis::awaits_first_pod;
-use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _, decode};
+use super::ext::{ApiExt as _, ClientExt as _, decode};
 use super::manifest::{list, name_of, string};
 use super::releases::{HELM_SELECTOR, LiveObject, LiveObjects, Revision};
 use super::workloads::timestamp;
@@ -62,10 +61,13 @@ pub async fn inspect(
         let specific = match kind.as_str() {
             "persistentvolumeclaim" => claim_fault(client, metadata, body).await?,
             // Each Secret costs a request, and a tenant could add thousands to the live Ingress.
-            "ingress.networking.k8s.io" => match host_fault(client, &namespace, declared).await {
+            "ingress.networking.k8s.io" => match route_fault(client, &namespace, declared).await {
                 None => certificate_fault(client, &namespace, declared).await,
                 fault => fault,
             },
+            "httproute.gateway.networking.k8s.io" | "gateway.gateway.networking.k8s.io" => {
+                route_fault(client, &namespace, declared).await
+            }
             "service" if has_all_pods && needs_endpoints(declared, &revision.objects) => {
                 let id = ServiceId { namespace: namespace.clone(), name: name.clone() };
                 (!ready.contains(&id)).then(|| "its selector matches no ready pod".to_owned())
@@ -159,18 +161,10 @@ fn needs_endpoints(service: &Value, objects: &[Value]) -> bool {
     })
 }
 
-/// The built-in ingress sends the requests for a host to the namespace that used it first.
-async fn host_fault(client: &Client, namespace: &str, ingress: &Value) -> Option<String> {
-    let ingress = Ingress::deserialize(ingress).ok().filter(is_built_in)?;
-    let record = client.within::<ConfigMap>(SYSTEM_NAMESPACE).find(RECORD_NAME).await.ok()?;
-    let owners = recorded_owners(record.as_ref(), HOSTS_KEY);
-    let (host, rival) = hosts(&ingress)
-        .filter_map(|host| Some((host, owner(&owners, host)?)))
-        .find(|(_, owner)| *owner != namespace)?;
-
-    let sharing = client.all::<Namespace>().list_labeled(SHARED_HOSTS_SELECTOR).await.ok()?;
-    let is_refused = sharing.iter().all(|sharing| sharing.name() != namespace);
-    is_refused.then(|| format!("the namespace {rival} owns the host {host}: delete its Ingress"))
+/// The built-in ingress's reason not to serve a route, such as a host of another namespace or a missing Middleware.
+async fn route_fault(client: &Client, namespace: &str, route: &Value) -> Option<String> {
+    let record = client.within::<ConfigMap>(SYSTEM_NAMESPACE).find(PROBLEMS_NAME).await.ok()??;
+    recorded_problem(&record, namespace, &problem_key(string(route, "/kind"), name_of(route)))
 }
 
 /// Other controllers may look for their Secrets elsewhere, so only the built-in ingress can miss one.

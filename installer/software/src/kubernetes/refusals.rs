@@ -124,7 +124,8 @@ fn evaluate(mut ingresses: Vec<Ingress>, services: &[Service]) -> Vec<Refusal> {
         .collect();
 
     let mut refusals: Vec<_> = services.iter().filter_map(wildcard_alias).collect();
-    for namespace in ingress::oversized_namespaces(&ingresses) {
+    let claims: Vec<_> = ingresses.iter().flat_map(ingress::host_claims).collect();
+    for namespace in ingress::oversized_namespaces(&claims) {
         refusals.push(Refusal { component: INGRESS, namespace, text: ingress::OVERSIZED.to_owned() });
     }
     for object in &ingresses {

@@ -16,8 +16,9 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt as _;
-use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
@@ -38,6 +39,7 @@ pub struct Certificate {
     pub validity: Range<Timestamp>,
     /// The CA from which the gateway ordered it.
     pub acme_server: Option<String>,
+    has_foreign_key: bool,
 }
 
 impl Certificate {
@@ -54,6 +56,12 @@ impl Certificate {
         let [start, end] = [leaf.validity().not_before, leaf.validity().not_after]
             .map(|time| Timestamp::from_second(time.timestamp()).unwrap_or(Timestamp::MAX));
 
+        // Traefik supports more kinds of keys than rustls, so other errors prove nothing.
+        let provider = rustls::crypto::ring::default_provider();
+        let pair = PrivateKeyDer::from_pem_slice(&key.0)
+            .map(|key| CertifiedKey::from_der(chain.clone(), key, &provider));
+        let has_foreign_key = matches!(pair, Ok(Err(rustls::Error::InconsistentKeys(_))));
+
         // In the original text, Traefik's parser could find another leaf.
         let chain = ByteString(chain.iter().flat_map(to_pem).collect());
         let data = BTreeMap::from([("tls.crt".to_owned(), chain), ("tls.key".to_owned(), key.clone())]);
@@ -69,6 +77,7 @@ impl Certificate {
             names,
             validity: start..end,
             acme_server: secret.annotations().get(SERVER_ANNOTATION).cloned(),
+            has_foreign_key,
         })
     }
 }
@@ -126,7 +135,7 @@ pub struct Selection {
     pub owners: Owners,
     pub served: Vec<Arc<Certificate>>,
     /// The reason for each Secret that is not served.
-    pub refusals: BTreeMap<Key, String>,
+    refusals: BTreeMap<Key, String>,
 }
 
 impl Selection {
@@ -169,12 +178,36 @@ impl Selection {
         selection
     }
 
+    /// Why clients get no valid certificate from a Secret that a route names.
+    pub fn problem(&self, secret: &Key, now: Timestamp) -> Option<String> {
+        let name = &secret.1;
+        let Some(certificate) = self.served.iter().find(|each| each.secret.key == *secret) else {
+            let missing =
+                || format!("the TLS Secret {name} is missing, or has no certificate and key: create it");
+            return Some(self.refusals.get(secret).cloned().unwrap_or_else(missing));
+        };
+
+        let end = certificate.validity.end;
+        if certificate.has_foreign_key {
+            Some(format!("the key in the Secret {name} does not match its certificate: replace the Secret"))
+        } else {
+            (end < now).then(|| format!("the certificate in the Secret {name} expired at {end}: replace it"))
+        }
+    }
+
     /// The namespace that a certificate of `namespace` would harm with this name.
     fn rival<'a>(&'a self, name: &str, namespace: &str, hosts: &'a Hosts) -> Option<&'a String> {
+        if hosts.is_sharing(namespace) {
+            return None;
+        }
+        if let Some(holder) = hosts.reserved.rival_of_certificate(name, namespace) {
+            return Some(holder);
+        }
+
         // The owner of a wildcard host need not own all hosts below it.
         let host_owner = if name.starts_with('*') { None } else { hosts.owner(name) };
         let owners = [host_owner, self.owners.get(name)];
-        if hosts.is_sharing(namespace) || owners.iter().flatten().any(|owner| *owner == namespace) {
+        if owners.iter().flatten().any(|owner| *owner == namespace) {
             return None;
         }
         owners.into_iter().flatten().next().or_else(|| self.shadowed_by(name, namespace))
@@ -212,7 +245,8 @@ mod tests {
     /// The namespaces whose Secret is served. `a` owns the host `a.test`, `b` owns `b.test` and `*.test`, and `shared`
     /// may use every host. `secrets` has the oldest first.
     fn served(record: &mut Owners, secrets: &[(&str, &str)]) -> Vec<String> {
-        let mut hosts = Hosts::assign(Owners::new(), &[], vec!["shared".to_owned()]);
+        let reserved = from_yaml("{www.shop.example: a, '*.bank.example': a}");
+        let mut hosts = Hosts::assign(Owners::new(), &[], vec!["shared".to_owned()], reserved);
         hosts.owners = from_yaml("{a.test: a, b.test: b, '*.test': b}");
         let certificates = secrets.iter().map(|(namespace, data)| {
             let secret =
@@ -234,6 +268,15 @@ mod tests {
                 ["shared"],
                 "{name}"
             );
+        }
+    }
+
+    #[test]
+    fn certificate_cannot_cover_a_reserved_host_even_if_it_was_served_before() {
+        for name in ["www.shop.example", "*.shop.example", "*.bank.example", "*.eu.bank.example"] {
+            let record = &mut Owners::from([(name.to_owned(), "b".to_owned())]);
+            assert!(served(record, &[("b", &issue(&[name]))]).is_empty(), "{name}");
+            assert_eq!(served(record, &[("a", &issue(&[name]))]), ["a"], "{name}");
         }
     }
 

@@ -1,13 +1,33 @@
-//! Finds the requests that a refused Ingress was meant to receive. Another Ingress with a shorter path would otherwise
+//! Finds the requests that a refused or guarded route was meant to receive. A route with a shorter path would otherwise
 //! pass them to the same backend, without the access rule.
 
 use castrum_kube_api::ingress::{MATCHER_ANNOTATION, options};
-use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress};
+use k8s_openapi::api::networking::v1::Ingress;
+
+use super::route::PathMatch;
 
 pub const ALL_PATHS: &str = "^/";
 /// Traefik does not decode a slash, but many backends take `/a/..%2Fadmin` for `/admin`.
 /// Tomcat also drops the parameters of each segment, as in `/admin;a` and `/a/..;/admin`.
 pub const AMBIGUOUS_PATHS: &str = "(?i)%2f|%3b|;";
+/// Those ambiguous paths that may lead to any other, because they have a dot segment.
+pub const TRAVERSALS: &str = r"(?i)(/|%2f)\.\.?(%2f|%3b|;)|%2f\.\.?(/|$)";
+/// The text that some backend takes for one slash.
+const SEPARATOR: &str = "(/|%2f|(%3b|;)[^/]*)";
+
+/// A regular expression for `path` in all spellings that are common in attacks, such as `/ADMIN`, `/admin;a` and `/%2Fadmin`.
+pub fn lookalike_pattern(path: &PathMatch) -> String {
+    let end = match path {
+        PathMatch::Exact(_) => format!("{SEPARATOR}*$"),
+        PathMatch::Prefix(_) => format!("({SEPARATOR}|$)"),
+        PathMatch::Regex(pattern) => return format!("(?i){pattern}"),
+    };
+
+    let segments = path.text().split('/').filter(|segment| !segment.is_empty());
+    let parts: Vec<_> =
+        segments.map(|segment| format!("{SEPARATOR}+{}", regex_syntax::escape(segment))).collect();
+    format!("(?i)^{}{end}", parts.concat())
+}
 
 /// How the Ingress's own controller would read its paths.
 #[derive(Clone, Copy, PartialEq)]
@@ -31,10 +51,9 @@ impl PathSyntax {
         }
     }
 
-    /// A regular expression that matches at least the requests for `path`. It has only the path's plain beginning,
+    /// A regular expression that matches at least the requests for a path. It has only the path's plain beginning,
     /// because Traefik drops a route whose expression it cannot compile.
-    pub fn pattern(self, path: &HTTPIngressPath) -> String {
-        let text = path.path.as_deref().unwrap_or_default();
+    pub fn pattern(self, text: &str, path_type: &str) -> String {
         // Kong marks a regular expression with `/~`.
         if has_outer_alternative(text) || text.starts_with("/~") {
             return ALL_PATHS.to_owned();
@@ -47,7 +66,7 @@ impl PathSyntax {
         }
 
         let is_literal = self == Self::Standard && rest.is_empty();
-        match path.path_type.as_str() {
+        match path_type {
             "Exact" if is_literal => format!("(?i)^{plain}$"),
             "Prefix" if is_literal => format!("(?i)^{}(/|$)", plain.trim_end_matches('/')),
             _ if self == Self::UnanchoredRegex => format!("(?i){plain}"),

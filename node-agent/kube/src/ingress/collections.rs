@@ -11,7 +11,7 @@ use axum::response::{IntoResponse as _, Response};
 use axum::{Json, Router};
 use http::{StatusCode, Uri};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
-use kube::core::TypeMeta;
+use kube::core::{ApiResource, DynamicObject, TypeMeta};
 use kube::{Resource, ResourceExt as _};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
@@ -27,6 +27,16 @@ pub type Key = (Option<String>, String);
 
 pub fn hash(content: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(content)
+}
+
+/// The name under which Traefik sees a namespace. Traefik joins namespaces and names with dashes, and merges dashes
+/// in a row. So `shop/prod-web` would replace `shop-prod/web`.
+pub fn shown_namespace(namespace: &str) -> String {
+    if namespace.contains("--") {
+        format!("{:016x}-{namespace}", hash(namespace))
+    } else {
+        format!("{}-{namespace}", namespace.len())
+    }
 }
 
 #[derive(Clone)]
@@ -46,9 +56,7 @@ impl Item {
     pub fn new<K: Resource + Clone + Serialize>(object: &K) -> Option<Self> {
         let key = (object.namespace(), object.name_any());
         let mut object = object.clone();
-        // Traefik joins namespaces and names with dashes, so `shop/prod-web` would replace `shop-prod/web`.
-        object.meta_mut().namespace =
-            object.namespace().map(|namespace| format!("{}-{namespace}", namespace.len()));
+        object.meta_mut().namespace = object.namespace().as_deref().map(shown_namespace);
         object.meta_mut().resource_version = None;
         let version = hash(serde_json::to_vec(&object).ok()?);
         object.meta_mut().resource_version = Some(version.to_string());
@@ -133,12 +141,17 @@ pub struct Collections(Mutex<BTreeMap<String, Collection>>);
 impl Collections {
     /// Replaces all objects of the kind `K`.
     pub fn publish<K: Resource<DynamicType = ()>>(&self, items: impl IntoIterator<Item = Item>) {
+        self.publish_as(&ApiResource::erase::<K>(&()), items);
+    }
+
+    pub fn publish_as(&self, resource: &ApiResource, items: impl IntoIterator<Item = Item>) {
         let items: BTreeMap<_, _> = items.into_iter().map(|item| (item.key.clone(), item)).collect();
         let version = hash(items.values().map(|item| item.version).collect::<Vec<_>>()).to_string();
 
         let mut collections = self.0.lock().expect("no thread panics");
-        let collection = collections.entry(K::url_path(&(), None)).or_default();
-        collection.kind = TypeMeta::list::<K>();
+        let collection = collections.entry(DynamicObject::url_path(resource, None)).or_default();
+        collection.kind =
+            TypeMeta { api_version: resource.api_version.clone(), kind: format!("{}List", resource.kind) };
         if collection.current.borrow().version != version {
             collection.current.send_replace(Arc::new(Snapshot { version, items }));
         }

@@ -11,10 +11,9 @@ mod schedule;
 use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::ops::Range;
-use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use axum::Router;
 use castrum_kube_api::https::CONFIG_MAP;
 use http::{StatusCode, Uri};
@@ -57,13 +56,6 @@ struct Settings {
     server: String,
     /// PEM. Trusted in addition to the system's CAs.
     ca_certificates: Vec<String>,
-}
-
-impl Config {
-    pub fn read(path: &Path) -> Result<Self> {
-        let parse = || anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?);
-        parse().with_context(|| format!("failed to read {}", path.display()))
-    }
 }
 
 /// An admitted host that has no valid certificate of its own, and does not opt out.

@@ -19,8 +19,8 @@ use super::acme::Session;
 use super::schedule::Ledger;
 use super::{CHALLENGE_KEY, Challenge, Config, Desired, Host, NAMESPACE, recorded};
 use crate::api::{SYSTEM_NAMESPACE, ignore_race};
-use crate::ingress::Args;
 use crate::ingress::collections::hash;
+use crate::ingress::{Args, read_json};
 use crate::lease::{self, Candidate};
 use crate::public_agents;
 use crate::status::describe;
@@ -68,7 +68,7 @@ impl Record {
 pub async fn run(client: &Client, args: &Args, mut updates: DesiredUpdates) -> Result<()> {
     loop {
         updates.wait_for(Option::is_some).await?;
-        let node = Config::read(&args.https)?.node;
+        let node = read_json::<Config>(&args.https)?.node;
         let candidate =
             Candidate { client, lease: LEASE, node: &node, duration: &|| lease::DEFAULT_DURATION };
         let term = Box::pin(lease::acquire(&candidate)).await;
