@@ -78,15 +78,22 @@ spec:
     {{- end }}
 {{- end }}
 
-{{- /* Routes the value `host`, if it is set, to the Service's port `http`. Uses the values `extraHosts`, `ingressAnnotations` and `tlsSecret`. */ -}}
+{{- /* Routes the value `host`, if it is set, to the Service's port `http`. Uses the values `extraHosts`, `ingressAnnotations` and `tlsSecret`.
+Options: `middlewares`, a list of names. */ -}}
 {{- define "castrum.ingress" -}}
 {{- with .Values.host -}}
 {{- $hosts := prepend ($.Values.extraHosts | default list) . | uniq -}}
+{{- $annotations := deepCopy ($.Values.ingressAnnotations | default dict) -}}
+{{- $key := "traefik.ingress.kubernetes.io/router.middlewares" -}}
+{{- range $.middlewares -}}
+{{- $reference := printf "%s-%s@kubernetescrd" $.Release.Namespace . -}}
+{{- $_ := set $annotations $key (list (get $annotations $key) $reference | compact | join ",") -}}
+{{- end -}}
 ---
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 {{ include "castrum.metadata" $ }}
-  {{- with $.Values.ingressAnnotations }}
+  {{- with $annotations }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:

@@ -242,6 +242,9 @@
   terms: minio s3
   hint: "`castrum/seaweedfs` is an S3 server"
 - in: [the catalog]
+  terms: gateway-api
+  hint: "use `manifests: https://github.com/kubernetes-sigs/gateway-api/releases/download/v1.5.1/standard-install.yaml`"
+- in: [the catalog]
   terms: traefik ingress ingress-nginx
   hint: "an ingress is built in; set `ingress: true` in a group"
 - in: [a kubernetes component]

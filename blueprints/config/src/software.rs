@@ -57,7 +57,7 @@ pub struct RepositoryCredentials {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 pub enum ReleaseSource {
     Chart(ChartRef),
-    /// A file or directory of Kubernetes manifests, or a kustomization.
+    /// A file or directory of Kubernetes manifests, a kustomization, or the URL of a file.
     Manifests(String),
 }
 

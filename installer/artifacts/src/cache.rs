@@ -21,6 +21,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::{NamedTempFile, TempDir, TempPath};
 
+use super::download::Downloader;
 use super::{ArtifactError, Result, atomic};
 
 /// A content-addressed cache directory on the local machine.
@@ -73,6 +74,14 @@ impl Cache {
             self.verify_and_store(&name, &copy, &digest)?;
         }
         Ok(Blob { digest, size })
+    }
+
+    /// Downloads a file whose digest is not known yet.
+    pub async fn import_url(&self, url: &str) -> Result<Blob> {
+        let staging = self.staging()?;
+        let path = staging.path().join("download");
+        Box::pin(Downloader::default().download(url, &path)).await?;
+        self.import_file(&path)
     }
 
     /// Copies the rest of `source` into the cache.

@@ -257,15 +257,11 @@ fn select_pins(context: &Context, index: &mut BundleIndex) -> Result<(), Error> 
 
     let mut bundled = std::mem::take(&mut index.software.charts);
     for (name, release) in &context.blueprint.software {
-        let Location::Remote { url, name: chart } =
-            Location::of(&release.source, &context.blueprint, &context.base_dir)
-        else {
-            continue;
-        };
+        let location = Location::of(&release.source, &context.blueprint, &context.base_dir);
+        let Some(source) = location.cached_source() else { continue };
         let pinned = bundled.remove(name);
         let pinned = pinned.filter(|pinned| {
-            pinned.source == format!("{url}/{chart}")
-                && satisfies(&pinned.version, release.version.as_deref())
+            pinned.source == source && satisfies(&pinned.version, release.version.as_deref())
         });
         let pinned = pinned.ok_or_else(|| not_covered(&format!("the chart of `software.{name}`")))?;
         index.software.charts.insert(name.clone(), pinned);

@@ -28,10 +28,6 @@ pub(crate) fn read(location: &Path) -> Result<Chart, Error> {
     let is_manifest =
         |path: &str| path.rsplit_once('.').is_some_and(|(_, end)| matches!(end, "yaml" | "yml" | "json"));
 
-    if origin.contains("://") {
-        return Err(Error::other("`manifests` cannot be a URL").hint("download the file, and name its path"));
-    }
-
     let mut found = read_file_or_directory(location).map_err(|error| failed(error.to_string()))?;
     if let Some(path) = found.keys().find(|path| kustomize::is_kustomization_file(Path::new(path))) {
         return Err(failed(format!("it has `{path}`, but no kustomization of its own")).hint(
@@ -59,6 +55,33 @@ pub(crate) fn read(location: &Path) -> Result<Chart, Error> {
             add_plain(&mut files, &path, documents(&text));
         }
     }
+    into_chart(files)
+}
+
+/// Refuses a URL that others could answer, or that would put a secret in the lock file.
+pub(crate) fn check_url(url: &str) -> Result<(), Error> {
+    let is_loopback = ["http://localhost:", "http://127.0.0.1:"].iter().any(|start| url.starts_with(start));
+    if (url.starts_with("https://") || is_loopback) && !url.contains(['@', '?']) {
+        return Ok(());
+    }
+    Err(Error::other("a URL in `manifests` must use HTTPS, and have neither a login nor a query")
+        .hint("put a login in `~/.netrc`; or download the file, and name its path"))
+}
+
+/// Wraps the file that `url` has returned.
+pub(crate) fn from_download(url: &str, file: &Path) -> Result<Chart, Error> {
+    let failed = |cause: &str| Error::other(format!("cannot read the manifests at {url}: {cause}"));
+    let text = std::fs::read_to_string(file).map_err(|error| failed(&error.to_string()))?;
+    if documents(&text).all(|document| kind_of(document).is_none()) {
+        return Err(failed("there are no Kubernetes objects").hint("name the raw file, not a page about it"));
+    }
+    if documents(&text).any(|document| parse_document(document).is_ok_and(|object| needs_decryption(&object)))
+    {
+        return Err(failed("the file is encrypted").hint("download it, and name its path"));
+    }
+
+    let mut files = Files::new();
+    add_plain(&mut files, "downloaded.yaml", documents(&text));
     into_chart(files)
 }
 

@@ -14,6 +14,7 @@ use castrum_planner::lock::LockedChart;
 use semver::{Comparator, Op, Version, VersionReq};
 
 use crate::chart::{Chart, Files, Metadata, Package};
+use crate::helm::with_cause;
 use crate::repository::{Login, Repository, credentials_for};
 use crate::{Error, ErrorKind, kustomize, manifests};
 
@@ -25,6 +26,8 @@ pub enum Location {
     Catalog(String),
     Path(PathBuf),
     Manifests(PathBuf),
+    /// The URL of a file with manifests.
+    Download(String),
     /// A directory with a `kustomization.yaml`.
     Kustomization(PathBuf),
     /// The chart `name` in the Helm repository or OCI registry at `url`.
@@ -49,6 +52,7 @@ impl Location {
         let remote =
             |url: &str, name: &str| Self::Remote { url: url.trim_end_matches('/').into(), name: name.into() };
         match source {
+            ReleaseSource::Manifests(url) if url.contains("://") => Self::Download(url.clone()),
             ReleaseSource::Manifests(path) => {
                 let path = base_dir.join(path);
                 match kustomize::directory(&path) {
@@ -71,12 +75,22 @@ impl Location {
         }
     }
 
-    /// Reads the chart without the network. Returns `None` for a remote chart or a kustomization.
+    /// The source in the lock file, if the pin's digest names a file in the cache.
+    pub fn cached_source(&self) -> Option<String> {
+        match self {
+            Self::Remote { url, name } => Some(format!("{url}/{name}")),
+            Self::Download(url) => Some(url.clone()),
+            Self::Catalog(_) | Self::Path(_) | Self::Manifests(_) | Self::Kustomization(_) => None,
+        }
+    }
+
+    /// Reads the chart without the network. Returns `None` for a download or a kustomization.
     pub fn read(&self) -> Result<Option<Chart>, Error> {
         Ok(Some(match self {
             Self::Catalog(name) => Chart::built_in(name).ok_or_else(|| unknown_package(name))?,
             Self::Path(path) => Chart::read(path)?,
             Self::Manifests(path) => manifests::read(path)?,
+            Self::Download(url) => return manifests::check_url(url).map(|()| None),
             Self::Remote { .. } | Self::Kustomization(_) => return Ok(None),
         }))
     }
@@ -195,6 +209,14 @@ pub async fn resolve(
         (chart, LockedChart { source, version, sha256 })
     };
     let location = Location::of(&release.source, blueprint, base_dir);
+    if let Location::Download(url) = &location {
+        let sha256 = download(url, pinned.filter(|pinned| pinned.source == *url), cache).await?;
+        return Ok(pin(
+            Arc::new(manifests::from_download(url, &cache.blob_path(&sha256))?),
+            url.clone(),
+            sha256,
+        ));
+    }
     let Location::Remote { url, name } = &location else {
         let chart = match (local, &location) {
             (Some(chart), _) => Arc::clone(chart),
@@ -234,6 +256,25 @@ pub async fn resolve(
         ));
     }
     Ok(pin(Arc::new(Chart::read(&cache.blob_path(&sha256))?), source, sha256))
+}
+
+/// Puts the file at `url` in the cache, and returns its digest.
+async fn download(url: &str, pinned: Option<&LockedChart>, cache: &Cache) -> Result<Digest, Error> {
+    let expected = pinned.map(|pinned| &pinned.sha256);
+    if let Some(cached) = expected.and_then(|digest| cache.blob(digest)) {
+        return Ok(cached.digest);
+    }
+
+    let found = cache.import_url(url).await.map_err(|error| with_cause(&error))?.digest;
+    match expected {
+        Some(expected) if *expected != found => {
+            let text = format!("{url} has the digest {found}, but the lock file pins {expected}");
+            Err(Error::new(ErrorKind::Refused, text).hint(
+                "the publisher replaced this file; if you trust the new content, run `castrum upgrade`",
+            ))
+        }
+        _ => Ok(found),
+    }
 }
 
 #[cfg(test)]

@@ -4,4 +4,3 @@
     - {name: http-default, port: 80, targetPort: http}
     {{- end }}
 {{- end }}
-{{ include "castrum.ingress" . }}

@@ -720,7 +720,7 @@ static RELEASE: Record = Record {
             key: "manifests",
             shape: Shape::Text(StringFormat::LocalPath),
             presence: Presence::Optional("`chart` is required"),
-            description: "A file or directory of Kubernetes manifests, or a Kustomize directory.",
+            description: "A file or directory of Kubernetes manifests, a Kustomize directory, or the HTTPS URL of a file.",
             example: "./manifests",
         },
         Field {

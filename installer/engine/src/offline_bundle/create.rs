@@ -101,7 +101,7 @@ pub async fn create_bundle(
     // A local chart is not a blob, and stays with the blueprint.
     index.software.charts.retain(|name, _| {
         let source = &context.blueprint.software[name].source;
-        matches!(Location::of(source, &context.blueprint, &context.base_dir), Location::Remote { .. })
+        Location::of(source, &context.blueprint, &context.base_dir).cached_source().is_some()
     });
     let path_of = |digest: &Digest| files.get(digest).cloned().unwrap_or_else(|| cache.blob_path(digest));
     for digest in index.contents().into_iter().flat_map(|content| content.blobs) {

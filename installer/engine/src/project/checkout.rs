@@ -274,7 +274,7 @@ impl Checkout {
                 Location::Path(path) | Location::Manifests(path) | Location::Kustomization(path) => {
                     check(&["software", name.as_str()], &release.source.to_string(), &path);
                 }
-                Location::Catalog(_) | Location::Remote { .. } => {}
+                Location::Catalog(_) | Location::Remote { .. } | Location::Download(_) => {}
             }
         }
         refuse_problems(document, &problems)
