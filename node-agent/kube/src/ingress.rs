@@ -211,6 +211,7 @@ impl Admission {
         reviews.extend(ingresses.iter().map(|ingress| ingresses::review(ingress, &references)));
         reviews.extend(http_routes.iter().map(|route| gateway_api::routes::review(route, &references)));
         reviews.sort_by_key(|review| review.source.metadata().creation_timestamp.clone());
+        review::report_duplicates(&mut reviews);
 
         Ok(Self { record, hosts, backends, gateways, reviews, certificates })
     }

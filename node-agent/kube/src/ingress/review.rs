@@ -1,6 +1,6 @@
 //! The gateway's decision about one object of a tenant.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use castrum_kube_api::access_rules::ServiceRules;
@@ -137,5 +137,23 @@ impl Review {
     pub fn router_name(&self) -> String {
         let ObjectMeta { uid, name, .. } = self.source.metadata();
         format!("{}-{}", uid.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default())
+    }
+}
+
+/// Reports each route that gets no requests, because an older object has the same one.
+pub fn report_duplicates(oldest_first: &mut [Review]) {
+    let mut first_users = HashMap::new();
+    for Review { source, namespace, routes, problems, .. } in oldest_first {
+        let name = source.metadata().name.as_deref().unwrap_or_default();
+        let object = format!("{} {namespace}/{name}", source.kind());
+
+        for route in routes.iter().filter(|route| route.forward().is_some()) {
+            let first = first_users.entry(route.key()).or_insert_with(|| object.clone());
+            if *first != object {
+                let url = format!("{}{}", route.host, route.path.text());
+                let note = format!("the older {first} gets the requests for {url}: remove one of the rules");
+                problems.insert(Problem::new(Reason::SettingIgnored, &note));
+            }
+        }
     }
 }

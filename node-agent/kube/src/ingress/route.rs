@@ -111,6 +111,13 @@ pub enum Action {
     },
 }
 
+#[derive(PartialEq, Eq, Hash)]
+pub struct RouteKey {
+    entry_point: String,
+    rule: String,
+    priority: i64,
+}
+
 #[derive(Clone)]
 pub struct Route {
     pub entry_point: String,
@@ -167,6 +174,11 @@ impl Route {
 
         backstop.path = PathMatch::Regex(lookalike_pattern(&self.path));
         vec![backstop, Self::closed(&self.entry_point, &self.host, TRAVERSALS, Rank::TOP)]
+    }
+
+    /// Equal for routes between which Traefik would choose at random.
+    pub fn key(&self) -> RouteKey {
+        RouteKey { entry_point: self.entry_point.clone(), rule: self.rule(), priority: self.priority() }
     }
 
     /// Traefik names a router after its rule, so that of a backstop has parentheses.

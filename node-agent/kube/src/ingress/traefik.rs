@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use super::backends::ServiceRef;
 use super::certificates::Certificate;
 use super::collections::{Collections, Item};
-use super::route::{PathMatch, Route};
+use super::route::{PathMatch, Route, RouteKey};
 
 pub const GROUP: &str = "traefik.io";
 pub const VERSION: &str = "v1alpha1";
@@ -60,8 +60,8 @@ pub struct Configuration {
     secrets: Vec<Item>,
     /// For the Traefik of 0.1.0, until the rollout reaches its node.
     ingresses: Vec<Item>,
-    /// The entry point, rule and priority of each route that forwards.
-    taken: HashSet<(String, String, i64)>,
+    /// The routes that forward.
+    taken: HashSet<RouteKey>,
 }
 
 impl Configuration {
@@ -71,8 +71,7 @@ impl Configuration {
     pub fn add_routes(&mut self, namespace: &str, name: &str, declared: &[Route]) {
         let mut routes = Vec::new();
         for route in declared {
-            let key = (route.entry_point.clone(), route.rule(), route.priority());
-            if route.forward().is_none() || self.taken.insert(key) {
+            if route.forward().is_none() || self.taken.insert(route.key()) {
                 routes.push(route.clone());
                 routes.extend(route.backstops());
             }

@@ -114,6 +114,7 @@ pub fn problems_reach_the_owner(world: &TestCluster) {
     let mut nginx = site.ingress("broken-nginx", "broken.test/nginx", "broken");
     nginx["metadata"]["annotations"][format!("{NGINX}/auth-url")] = json!("http://login");
     site.apply(&nginx);
+    site.apply(&site.ingress("broken-twin", "broken.test/", "broken"));
     rival.apply(&rival.ingress("squatter-used", "broken.test/", "squatter"));
     rival.apply(&rival.ingress("squatter-reserved", "www.reserved.test/", "squatter"));
     rival.apply(&rival.ingress("squatter-free", "free.test/", "squatter"));
@@ -122,6 +123,7 @@ pub fn problems_reach_the_owner(world: &TestCluster) {
     site.await_event("ingress/broken-port", "BackendUnusable", "has no TCP port 81");
     site.await_event("ingress/broken-port", "CertificateUnusable", "the TLS Secret absent is missing");
     site.await_event("ingress/broken-port", "SettingIgnored", "replacePathRegex");
+    site.await_event("ingress/broken-twin", "SettingIgnored", "the older Ingress shop/broken gets");
     site.await_event("ingress/broken-nginx", "RuleRefused", "forwardAuth");
     await_response(world, "broken.test/admin", &[], 503, "");
 
