@@ -1,2 +1,2 @@
 category: app
-immutable: [volume.size, volume.storageClass]
+immutable: [volume.storageClass]

@@ -1,6 +1,6 @@
 category: continuous-integration
 secrets: [password, webhookPassword, workerPassword]
-immutable: [storage, storageClass]
+immutable: [storageClass]
 images:
   - name: "buildbot:4.2"
     value: image

@@ -1,6 +1,6 @@
 category: source-control
 secrets: [password]
-immutable: [storage, storageClass]
+immutable: [storageClass]
 formatValue: .Chart.AppVersion
 httpsValue: https
 images:

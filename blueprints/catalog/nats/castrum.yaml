@@ -1,6 +1,6 @@
 category: message-queue
 secrets: [password]
-immutable: [storage, storageClass]
+immutable: [storageClass]
 images:
   - name: "nats:2"
     value: image

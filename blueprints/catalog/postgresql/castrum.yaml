@@ -1,6 +1,6 @@
 category: database
 secrets: [password]
-immutable: [storage, storageClass]
+immutable: [storageClass]
 formatValue: majorVersion
 images:
   - name: "postgresql:17"

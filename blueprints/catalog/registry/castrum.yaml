@@ -1,6 +1,6 @@
 category: artifact-repository
 secrets: [password]
-immutable: [storage, storageClass]
+immutable: [storageClass]
 images:
   - name: "registry:2"
     value: image

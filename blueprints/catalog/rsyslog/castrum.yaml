@@ -1,5 +1,5 @@
 category: log-aggregator
-immutable: [storage, storageClass]
+immutable: [storageClass]
 images:
   - name: "rsyslog:8"
     value: image

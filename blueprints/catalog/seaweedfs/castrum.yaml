@@ -1,6 +1,6 @@
 category: replicated-storage
 secrets: [accessKey, secretKey, peerSecret]
-immutable: [storage, storageClass, replicas, peerSecret]
+immutable: [storageClass, replicas, peerSecret]
 images:
   - name: "seaweedfs:4.18"
     value: image

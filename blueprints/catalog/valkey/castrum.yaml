@@ -1,6 +1,6 @@
 category: database
 secrets: [password]
-immutable: [storage, storageClass]
+immutable: [storageClass]
 images:
   - name: "valkey:8"
     value: image

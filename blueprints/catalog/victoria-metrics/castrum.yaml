@@ -1,6 +1,6 @@
 category: monitoring
 secrets: [password]
-immutable: [storage, storageClass]
+immutable: [storageClass]
 images:
   - name: "victoria-metrics:1.112"
     value: image

@@ -312,6 +312,8 @@ pub enum ReleaseConflict {
     Moved { name: ReleaseName, from: String, to: String },
     #[error("the value `{path}` of the release `{name}` cannot change after the installation")]
     Immutable { name: ReleaseName, path: String },
+    #[error("the release `{name}` would shrink {claim}, but a claim can only grow")]
+    Shrink { name: ReleaseName, claim: String },
     #[error("the release `{name}` cannot be downgraded from the data format {from} to {to}")]
     Downgrade { name: ReleaseName, from: String, to: String },
     #[error("the chart of the release `{name}` cannot be rendered: {cause}")]
@@ -332,6 +334,7 @@ impl ReleaseConflict {
             Self::Immutable { .. } => {
                 "set the previous value, which `helm get values --all` shows, or copy the data to a release with a new name"
             }
+            Self::Shrink { .. } => "set the larger size, or copy the data to a release with a new name",
             Self::Downgrade { .. } => {
                 "set the previous version, or install the older version as a release with a new name"
             }

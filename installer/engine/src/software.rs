@@ -278,6 +278,11 @@ fn add_review(
 ) {
     plan.deleted_claims.extend(review.deleted_claims);
     plan.lost_fields.extend(review.lost_fields);
+    let shrinks = review
+        .shrunk_claims
+        .into_iter()
+        .map(|claim| ReleaseConflict::Shrink { name: change.name.clone(), claim });
+    plan.conflicts.extend(shrinks);
     plan.objects.insert(change.name.clone(), review.objects);
     plan.summaries.insert(change.name.clone(), review.summary);
 

@@ -471,7 +471,7 @@ mod tests {
                 "{name}"
             );
             let has_storage = chart.with_defaults(&Map::new()).unwrap().contains_key("storage");
-            assert_eq!(chart.package.immutable.contains("storage"), has_storage, "{name}");
+            assert_eq!(chart.package.immutable.contains("storageClass"), has_storage, "{name}");
             assert_eq!(chart.files.contains_key("backup-check.sh"), has_storage, "{name}");
         }
     }

@@ -53,6 +53,8 @@ pub struct Deployment {
 pub struct Review {
     /// The claims that Helm or Kubernetes would delete.
     pub deleted_claims: Vec<DeletedClaim>,
+    /// Describes each claim that the change would make smaller, which Kubernetes cannot do.
+    pub shrunk_claims: Vec<String>,
     /// The fields of custom resources that are lost with the change of a CRD.
     pub lost_fields: Vec<DataLoss>,
     pub objects: Vec<ObjectChange>,

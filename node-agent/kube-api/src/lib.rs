@@ -13,5 +13,6 @@ pub mod keys;
 pub mod moves;
 pub mod observability;
 pub mod pods;
+pub mod quantity;
 pub mod requests;
 pub mod tolerant;

@@ -1,4 +1,4 @@
-//! Exports the facts for the default alerts that no engine exports: restarts, backups and HTTPS certificates.
+//! Exports the facts for the default alerts that no engine exports: restarts, the sizes of claims, backups and HTTPS certificates.
 
 mod cluster_faults;
 
@@ -13,10 +13,11 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::{Api, ResourceExt as _};
 use tokio::sync::watch;
 
-use crate::api::{self, SYSTEM_NAMESPACE};
+use crate::api::{self, NODE_LABEL, SYSTEM_NAMESPACE};
 use crate::controller::Controller;
 use crate::server;
 use crate::tls::TlsFiles;
+use crate::volumes::usage::size_series;
 
 const PORT: u16 = 6448;
 const MAX_LABEL_CHARS: usize = 1000;
@@ -93,6 +94,7 @@ pub async fn run(args: Args) -> Result<()> {
     let client = api::client().await?;
     let controller = Controller::default();
     let restarts = controller.watch(Api::all(client.clone()), "", restarts);
+    let claim_sizes = controller.watch(Api::all(client.clone()), NODE_LABEL, size_series);
     let reports =
         controller.watch(Api::namespaced(client.clone(), SYSTEM_NAMESPACE), "", |map: &ConfigMap| {
             backup_status(map).or_else(|| expiring_certificates(map))
@@ -101,8 +103,9 @@ pub async fn run(args: Args) -> Result<()> {
     let (publish, page) = watch::channel(String::new());
     let reconcile = async || {
         // An unreadable status raises the alert `BackupStatusStale`.
-        let text = restarts.list()?.concat() + &reports.list().unwrap_or_default().concat();
-        publish.send_replace(text);
+        let lines =
+            [restarts.list()?, claim_sizes.list().unwrap_or_default(), reports.list().unwrap_or_default()];
+        publish.send_replace(lines.concat().concat());
         Ok(())
     };
 

@@ -6,6 +6,7 @@
 
 pub mod consumers;
 pub mod disks;
+mod growth;
 pub mod holds;
 pub mod inspect;
 pub mod moves;
@@ -14,6 +15,7 @@ pub mod provisioner;
 pub mod rsync;
 mod scheduling;
 mod server;
+pub mod usage;
 
 use castrum_kube_api::keys::{NODE_LABEL, PROVISIONED_BY_ANNOTATION, STAGE_ANNOTATION, STAGE_NEW};
 use castrum_model::volumes::ClaimName;

@@ -37,7 +37,6 @@ fn teams_work_without_the_keyring() {
 
     access::configure(&world);
     administrators::configure(&world);
-    basics::configure(&world);
     dashboard::configure(&world);
     ingress::configure(&world);
     preview::configure(&world);

@@ -279,7 +279,7 @@ pub(super) fn without_hooks(objects: &[Value]) -> impl Iterator<Item = &Value> {
 }
 
 /// The version of `object` among `objects`. `namespace` is that of objects that name none.
-fn find<'a>(objects: &'a [Value], object: &Value, namespace: &str) -> Option<&'a Value> {
+pub(super) fn find<'a>(objects: &'a [Value], object: &Value, namespace: &str) -> Option<&'a Value> {
     let key = |object: &Value| (display_name(object), namespace_of(object, namespace).to_owned());
     let wanted = key(object);
     objects.iter().find(|other| key(other) == wanted)

@@ -11,6 +11,7 @@ mod diagnosis;
 mod diff;
 pub mod discovery;
 pub mod ext;
+mod growth;
 mod guard;
 pub mod health;
 mod history;
@@ -68,6 +69,7 @@ use adoption::Adoption;
 use diff::Comparison;
 use discovery::Discovery;
 use ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _, optional, resource};
+use growth::Resize;
 use guard::Guard;
 use history::{
     DATA_FORMAT_LABEL, DIGEST_LABEL, History, RELEASE_NAME_ANNOTATION, RELEASE_NAMESPACE_ANNOTATION,
@@ -186,7 +188,7 @@ impl Kubernetes {
         if history.is_trusted() { Ok(history) } else { Err(untrusted(&history.id)) }
     }
 
-    /// Undoes the changes to a release's objects that Helm would not undo.
+    /// Makes the changes to a release's objects that Helm cannot make, or would not undo.
     async fn prepare_upgrade(&self, change: &ReleaseChange, deployment: &Deployment) -> Result<(), Error> {
         let history = self.trusted_history(change).await?;
         let Some(mut revision) = Revision::read(&self.client, history).await? else { return Ok(()) };
@@ -202,6 +204,12 @@ impl Kubernetes {
         if !change.edited.is_empty() {
             let next = self.render(change, deployment).await?;
             diff::revert_edits(&self.client, change, deployment, &next).await?;
+        }
+
+        // Helm explains why a chart does not render.
+        let has_claims = revision.objects.iter().any(|object| !growth::claims_in(object).is_empty());
+        if has_claims && let Ok(next) = self.render(change, deployment).await {
+            Box::pin(growth::grow(&self.client, &mut revision, &next)).await?;
         }
         Ok(())
     }
@@ -601,6 +609,10 @@ impl Installer for Kubernetes {
         // Helm does not install the CRDs.
         warnings.extend(Comparison { next: &rendered, ..comparison }.ownership_conflict().await);
         warnings.extend(comparison.rejections(deployment, &objects).await);
+        let (growths, shrinks): (Vec<_>, Vec<_>) = comparison.resizes().into_iter().partition(Resize::grows);
+        for growth in growths {
+            warnings.push(growth.warning(client).await);
+        }
         if change.action == ReleaseAction::Adopt {
             warnings.push(adoption::WARNING.to_owned());
         }
@@ -613,6 +625,7 @@ impl Installer for Kubernetes {
             refusals: refusals::in_manifest(next, &change.namespace),
             exceptions: needed_exceptions(next, &change.namespace, &namespaces),
             deleted_claims: claims::deleted_by(&comparison).await?,
+            shrunk_claims: shrinks.iter().map(Resize::describe).collect(),
             lost_fields: pruning::lost_fields(client, change, next).await?,
             objects,
             warnings,

@@ -45,10 +45,11 @@ impl Comparison<'_> {
         warnings.buffered(CONCURRENT_OBJECTS).collect::<Vec<_>>().await.into_iter().flatten().collect()
     }
 
-    /// Whether the run first reverts edits of the object, or changes its CRD.
+    /// Whether the run first reverts edits of the object, resizes its claims, or changes its CRD.
     fn is_prepared(&self, declared: &Value, changed: &[ObjectChange]) -> bool {
         let definitions = self.next.iter().filter(|other| other["spec"]["names"]["kind"] == declared["kind"]);
         self.change.edited.contains(&display_name(declared))
+            || self.resizes().iter().any(|resize| resize.object == display_name(declared))
             || definitions.map(display_name).any(|name| changed.iter().any(|change| change.object == name))
     }
 

@@ -178,19 +178,29 @@ impl Revision {
         if objects.is_empty() {
             return Ok(());
         }
-        let mut remaining = Vec::new();
+        self.rewrite(client, |object| (!objects.contains(&object)).then_some(object)).await
+    }
+
+    /// Replaces each object of the stored manifest with the result of `edit`.
+    pub(super) async fn rewrite(
+        &mut self,
+        client: &Client,
+        edit: impl Fn(Value) -> Option<Value>,
+    ) -> Result<(), Error> {
+        let mut rewritten = Vec::new();
         for document in documents(string(&self.record, "/manifest")) {
             // A `List` has several objects.
-            let (orphans, others): (Vec<_>, Vec<_>) =
-                parse_objects(document).into_iter().partition(|object| objects.contains(object));
-            if orphans.is_empty() {
-                remaining.push(document.to_owned());
+            let before = parse_objects(document);
+            let after: Vec<_> = before.iter().cloned().filter_map(&edit).collect();
+            if after == before {
+                rewritten.push(document.to_owned());
             } else {
-                remaining.extend(others.iter().map(|object| format!("# From a List.\n{object}\n")));
+                rewritten.extend(after.iter().map(|object| format!("# Rewritten by Castrum.\n{object}\n")));
             }
         }
-        self.objects.retain(|object| !objects.contains(object));
-        self.record["manifest"] = remaining.join("---\n").into();
+
+        self.objects = std::mem::take(&mut self.objects).into_iter().filter_map(&edit).collect();
+        self.record["manifest"] = rewritten.join("---\n").into();
         self.store(client).await
     }
 

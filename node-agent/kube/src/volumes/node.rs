@@ -13,7 +13,7 @@ use kube::Api;
 use super::disks::{self, CopyState, Inventory, Trash};
 use super::moves;
 use super::moves::participant::Participant;
-use super::{Volume, VolumeState, server};
+use super::{Volume, VolumeState, server, usage};
 use crate::api::{self, MergePatch, ignore_race, node_selector, only};
 use crate::controller::{Controller, find};
 use crate::tls::TlsFiles;
@@ -126,6 +126,7 @@ pub async fn run(args: Args) -> Result<()> {
     tokio::select! {
         result = controller.run(reconcile) => result,
         result = server::serve(Arc::clone(&args), client) => result,
+        result = usage::export(&args.disks) => result,
     }
 }
 

@@ -1,4 +1,5 @@
-//! Creates a `PersistentVolume` for each claim whose pod the scheduler has placed, and labels the Nodes with their volumes.
+//! Creates a `PersistentVolume` for each claim whose pod the scheduler has placed, grows it with its claim, and labels
+//! the Nodes with their volumes.
 //!
 //! Every master runs this controller. A volume's name comes from its claim, so they need no leader.
 
@@ -18,6 +19,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 
+use super::growth::Growth;
 use super::moves::{self, coordinator, cordon};
 use super::{DATA_DIRECTORY, MOUNT_ROOT, NAME_PREFIX, PROVISIONER, STORAGE_NODE_LABEL, Volume, holds};
 use crate::api::{self, MergePatch, NODE_LABEL, ignore_race};
@@ -211,6 +213,7 @@ pub async fn run() -> Result<()> {
     let moves = moves::watch(&controller, &client);
     let held = holds::watch(&controller, &client);
     let claims = controller.watch(Api::all(client.clone()), "", pending_claim);
+    let growths = controller.watch(Api::all(client.clone()), "", Growth::of);
     let classes = controller.watch(Api::all(client.clone()), "", |class: &StorageClass| {
         (class.provisioner == PROVISIONER).then(|| class.clone())
     });
@@ -219,6 +222,14 @@ pub async fn run() -> Result<()> {
         let nodes = nodes.list()?;
         let classes = classes.list()?;
         let mut volumes = volumes.list()?;
+
+        for growth in growths.list()? {
+            if volumes.iter().any(|volume| growth.concerns(volume))
+                && let Err(error) = growth.execute(&client).await
+            {
+                events.send(&growth.claim, "VolumeResizeFailed", describe(&error)).await;
+            }
+        }
 
         let mut decisions = Vec::new();
         for claim in claims.list()? {

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use castrum_kube_api::quantity::parse_millis;
 use castrum_model::volumes::Resources;
 use k8s_openapi::api::core::v1::{
     Container, Namespace, Node, NodeSelector, NodeSelectorRequirement, Pod, PodAffinityTerm, PodSpec, Taint,
@@ -237,24 +238,6 @@ fn resources(quantities: Option<&Quantities>) -> Resources {
         memory_bytes: millis("memory") / 1000,
         pods: millis("pods") / 1000,
     }
-}
-
-/// Converts a quantity to thousandths. The API returns the canonical form, which has no fractional digits.
-fn parse_millis(quantity: &str) -> Option<u64> {
-    let suffix = quantity.trim_start_matches(|char: char| char.is_ascii_digit());
-    let number: u64 = quantity.strip_suffix(suffix)?.parse().ok()?;
-    let power_of = |suffixes: [&str; 6]| {
-        (0..).zip(suffixes).find_map(|(power, known)| (known == suffix).then_some(power))
-    };
-
-    let factor = if let Some(power) = power_of(["m", "", "k", "M", "G", "T"]) {
-        1000_u64.pow(power)
-    } else if let Some(power) = power_of(["", "Ki", "Mi", "Gi", "Ti", "Pi"]) {
-        1000 * 1024_u64.pow(power)
-    } else {
-        10_u64.saturating_pow(suffix.strip_prefix('e')?.parse().ok()?).saturating_mul(1000)
-    };
-    Some(number.saturating_mul(factor))
 }
 
 #[cfg(test)]

@@ -95,3 +95,21 @@ tests:
               summary: A scheduled backup is missing. Run `castrum backup create`, which names any obstacle.
               runbook: castrum explain BackupOverdue
               description: "cause 2 "
+
+  # A node can neither raise nor hide the alert of a claim on another node.
+  - interval: 1m
+    input_series:
+      - {series: 'castrum_claim_size_bytes{job="cluster",node="a",volume="pvc-1",namespace="shop",persistentvolumeclaim="full"}', values: 10+0x9}
+      - {series: 'castrum_claim_size_bytes{job="cluster",node="a",volume="pvc-2",namespace="shop",persistentvolumeclaim="roomy"}', values: 10+0x9}
+      - {series: 'castrum_volume_used_bytes{job="node",node="a",volume="pvc-1"}', values: 11+0x9}
+      - {series: 'castrum_volume_used_bytes{job="node",node="a",volume="pvc-1",twin="yes"}', values: 11+0x9}
+      - {series: 'castrum_volume_used_bytes{job="node",node="a",volume="pvc-2"}', values: 9+0x9}
+      - {series: 'castrum_volume_used_bytes{job="node",node="forger",volume="pvc-1"}', values: 0+0x9}
+      - {series: 'castrum_volume_used_bytes{job="node",node="forger",volume="pvc-2"}', values: 99+0x9}
+      - {series: 'castrum_claim_used_bytes{job="node",node="forger",persistentvolumeclaim="invented"}', values: 99+0x9}
+      - {series: 'castrum_claim_size_bytes{job="node",node="forger",persistentvolumeclaim="invented"}', values: 1+0x9}
+    promql_expr_test:
+      - expr: count by (persistentvolumeclaim) (ALERTS{alertname="ClaimOutgrown",alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{persistentvolumeclaim="full"}', value: 1}
