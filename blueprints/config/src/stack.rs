@@ -9,7 +9,6 @@ mod add_ons;
 mod alerts;
 mod backup;
 mod changes;
-mod commands;
 mod credentials;
 mod custom_checks;
 mod host;
@@ -44,7 +43,6 @@ use crate::blueprint::{Alerts, Blueprint, Https, NodeKind};
 
 pub use backup::{BackupScripts, ScriptKind};
 pub use changes::{ChangeClass, Reversibility};
-pub use commands::{CommandKind, CommandScripts};
 pub use credentials::{Authority, CertificateTemplate, ComponentCredentials, SharedSecret};
 pub use custom_checks::{custom_check_file, custom_check_name};
 pub use kubernetes::{KubernetesComponent, KubernetesStack};
@@ -238,9 +236,6 @@ pub struct Component {
     /// The backup scripts. Without them, the component is not backed up.
     #[serde(default)]
     pub backup: Option<BackupScripts>,
-    /// The scripts that CLI commands run on the masters.
-    #[serde(default)]
-    pub commands: CommandScripts,
     /// Rules that classify changes whose impact cannot be inferred from the templates.
     #[serde(default)]
     pub changes: ChangeRules,
@@ -437,7 +432,7 @@ impl Component {
 
     /// The paths of the script templates that are rendered only when they are needed.
     pub(crate) fn script_paths(&self) -> impl Iterator<Item = &String> {
-        let backup = self.backup.iter().flat_map(BackupScripts::templates).chain(self.commands.templates());
+        let backup = self.backup.iter().flat_map(BackupScripts::templates);
         backup.chain(self.members.iter().flat_map(MemberScripts::templates))
     }
 }
@@ -610,9 +605,6 @@ fn check_component(
     }
     if component.backup.is_some() && component.unit.is_none() {
         report("has a `backup`, but no unit to stop for a restore");
-    }
-    if component.commands.templates().next().is_some() && !component.roles.contains(&Role::Master) {
-        report("has `commands`, but does not run on masters");
     }
     if let Some(availability) = &component.availability {
         if !component.roles.contains(&Role::Master) {

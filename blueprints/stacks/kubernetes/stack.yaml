@@ -139,7 +139,7 @@ authorities:
   etcd: {description: "etcd and its clients, which can read all Secrets."}
   ingress: {description: "The ingress and its gateway to the API."}
   front-proxy: {description: "The API server, when it forwards a request to an aggregated API."}
-  logs: {description: "The log servers and the nodes that send logs to them."}
+  logs: {description: "The log servers, the nodes that send logs to them, and the API that searches them."}
   metrics: {description: "The node exporters and Prometheus."}
   alerts: {description: "The Alertmanagers and their clients, which can silence alerts."}
   policy: {description: "The policy servers and the nodes that get their network rules from them."}

@@ -10,6 +10,7 @@ pub mod https;
 pub mod images;
 pub mod ingress;
 pub mod keys;
+pub mod logs;
 pub mod moves;
 pub mod observability;
 pub mod pods;

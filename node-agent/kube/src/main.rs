@@ -14,6 +14,7 @@ mod firewall;
 mod ingress;
 mod lease;
 mod load_balancer;
+mod logs;
 mod metrics;
 mod network;
 mod nft;
@@ -75,6 +76,9 @@ enum Role {
     LoadBalancerPorts(load_balancer::forwarding::Args),
     /// Create, mount, copy and delete the local volumes of this node
     LocalVolumes(volumes::node::Args),
+    /// Store and search the logs of all nodes
+    #[command(subcommand)]
+    Logs(logs::Command),
     /// Export the metrics that the default alerts need
     Metrics(metrics::Args),
     /// Maintain the routes and rules of the pod network on this node
@@ -125,6 +129,7 @@ async fn run(role: Role) -> Result<()> {
         Role::LoadBalancer(args) => load_balancer::allocation::run(args).await,
         Role::LoadBalancerPorts(args) => load_balancer::forwarding::run(args).await,
         Role::LocalVolumes(args) => volumes::node::run(args).await,
+        Role::Logs(command) => logs::run(command).await,
         Role::Metrics(args) => metrics::run(args).await,
         Role::Network(args) => network::run(args).await,
         Role::NetworkPolicy(args) => policy::node::run(args).await,

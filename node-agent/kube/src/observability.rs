@@ -7,6 +7,7 @@
 //! [aggregated API server]: https://kubernetes.io/docs/concepts/extend-kubernetes/api-extension/apiserver-aggregation/
 
 mod discovery;
+mod logs;
 mod registration;
 mod resources;
 
@@ -16,6 +17,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
+use castrum_kube_api::logs::{CLUSTER_RESOURCE, NAMESPACE_RESOURCE};
 use castrum_kube_api::observability::{GROUP, VERSION};
 use http::StatusCode;
 use hyper::server::conn::http1;
@@ -35,7 +37,10 @@ const PORT: u16 = 6461;
 const OBSERVABILITY: Group = Group {
     name: GROUP,
     version: VERSION,
-    resources: &[Resource { name: "logs", kind: "LogLine", is_namespaced: true, verbs: &["list"] }],
+    resources: &[
+        Resource { name: NAMESPACE_RESOURCE, kind: "LogLine", is_namespaced: true, verbs: &["list"] },
+        Resource { name: CLUSTER_RESOURCE, kind: "ClusterLogLine", is_namespaced: false, verbs: &["list"] },
+    ],
 };
 
 #[derive(clap::Args)]
@@ -52,6 +57,8 @@ pub struct Args {
     /// Leave the resource metrics API to another server
     #[arg(long)]
     no_resource_metrics: bool,
+    #[command(flatten)]
+    logs: logs::LogArgs,
 }
 
 /// A failed request. Clients print its message.
@@ -96,6 +103,7 @@ pub async fn run(args: Args) -> Result<()> {
     let collector = (!args.no_resource_metrics).then(|| Collector::start(&client, kubelets));
 
     let mut router = discovery::routes(&[&OBSERVABILITY, &resources::GROUP]);
+    router = router.merge(logs::routes(&client, args.logs)?);
     if let Some(collector) = collector {
         router = router.merge(resources::routes(collector));
     }

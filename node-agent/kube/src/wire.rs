@@ -34,10 +34,14 @@ pub async fn connect(connector: &TlsConnector, address: IpAddr, port: u16) -> Re
 
 /// Returns the common name in the caller's certificate, and the first line.
 pub async fn read_request<T: DeserializeOwned>(stream: &mut ServerStream) -> Result<(String, T)> {
+    Ok((identify(stream)?, timeout(CONNECT_TIMEOUT, read_line(stream)).await??))
+}
+
+/// Returns the common name in the caller's certificate, and turns on keepalives.
+pub fn identify(stream: &ServerStream) -> Result<String> {
     let (socket, session) = stream.get_ref().get_ref();
     configure(socket)?;
-    let caller = common_name(session).context("the caller's certificate has no name")?;
-    Ok((caller, timeout(CONNECT_TIMEOUT, read_line(stream)).await??))
+    common_name(session).context("the caller's certificate has no name")
 }
 
 fn common_name(session: &rustls::ServerConnection) -> Option<String> {

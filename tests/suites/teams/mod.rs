@@ -39,6 +39,7 @@ fn teams_work_without_the_keyring() {
     administrators::configure(&world);
     dashboard::configure(&world);
     ingress::configure(&world);
+    logs::configure(&world);
     preview::configure(&world);
 
     let scenarios = [

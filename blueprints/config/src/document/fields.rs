@@ -966,7 +966,7 @@ static CERTIFICATES: Record = Record {
         key: "lifetime",
         shape: Shape::Text(StringFormat::Lifetime),
         presence: Presence::Optional("`365d`"),
-        description: "How long a certificate is valid. Nodes renew theirs four times in this period. The certificates that the node agent, the kubelet and the log server serve last as long as their CA.",
+        description: "How long a certificate is valid. Nodes renew theirs four times in this period. The certificates that the node agent and the kubelet serve last as long as their CA.",
         example: "90d",
     }],
 };

@@ -1,4 +1,4 @@
-//! Renders a component's backup, membership, availability and command scripts for one node.
+//! Renders a component's backup, membership and availability scripts for one node.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use castrum_model::names::ComponentName;
 use itertools::Itertools;
 
 use super::{ClusterContext, NodeContext, RenderError, Rendered, Renderer, Session, TemplateExpander};
-use crate::stack::{BackupScripts, CommandKind, Component, ScriptKind};
+use crate::stack::{BackupScripts, Component, ScriptKind};
 
 impl Renderer {
     /// Whether `name` declares scripts that change its members, so that the state file tracks its members.
@@ -36,21 +36,6 @@ impl Renderer {
 
     pub fn backup(&self, name: &ComponentName) -> Option<&BackupScripts> {
         self.component(name)?.backup.as_ref()
-    }
-
-    /// Renders a command script of the component `name` for one master.
-    ///
-    /// # Panics
-    /// If the component does not declare that script.
-    pub fn command_script(
-        &self,
-        name: &ComponentName,
-        kind: CommandKind,
-        node: &NodeContext<'_>,
-        cluster: &ClusterContext<'_>,
-    ) -> Result<String, RenderError> {
-        let template = self.component(name).and_then(|component| component.commands.template(kind));
-        self.expander(name, node, cluster).file(template.expect("the component declares the script"))
     }
 
     /// Renders a backup script of the component `name` for one node; `None` if the component has no such script.

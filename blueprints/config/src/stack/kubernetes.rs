@@ -27,6 +27,7 @@ pub enum KubernetesComponent {
     KubeApiserver,
     Kubectl,
     LoadBalancerPorts,
+    LogServer,
     NodeExporter,
     PodProbe,
     PolicyServer,

@@ -10,10 +10,10 @@ source:
 account: castrum-log-forwarder
 directories:
   - {path: /var/lib/castrum/log-forwarder, mode: "0700"}
-requirements: {programs: [find, ss], cpus: 0.05, memoryMiB: 32, diskMiB: 192}
+requirements: {programs: [find, ss], cpus: 0.05, memoryMiB: 32, diskMiB: 384}
 settings:
   bufferMiB:
-    description: The disk space on each node for the logs of one unreachable master. Beyond it, that master misses lines.
+    description: The disk space on each node for the pod logs of one unreachable master, and again for its other logs. Beyond it, that master misses lines.
     type: integer
     min: 8
     default: 64

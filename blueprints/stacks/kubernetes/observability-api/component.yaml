@@ -13,10 +13,11 @@ settings:
     default: true
 credentials:
   # Only the API servers have certificates from the authority `front-proxy`.
-  trust: [api, front-proxy]
+  trust: [api, front-proxy, logs]
   onRenewal: none
   certificates:
     client: {authority: api, commonName: "castrum:observability-api", usages: [client]}
+    logs: {authority: logs, commonName: "castrum:log-reader", usages: [client]}
     server:
       authority: api
       commonName: "castrum:observability-api"
@@ -24,6 +25,8 @@ credentials:
       names: [observability-api.castrum-system.svc]
 config:
   kubeconfig: common/kubeconfig.hbs
+liveConfig:
+  log-servers.json: observability-api/log-servers.json.hbs
 unit: observability-api/unit.service.hbs
 checks:
   - name: registered

@@ -1,7 +1,6 @@
 //! `castrum logs`.
 
-use castrum_engine::ops::{self, Error, LogQuery};
-use castrum_model::names::NodeName;
+use castrum_engine::ops::{self, Error, LogQuery, UserAccess};
 
 use super::load_quietly;
 use crate::args::{Format, Global, Logs};
@@ -11,19 +10,29 @@ use crate::terminal::Terminal;
 use crate::view::logs::{collected_json, collected_text};
 
 pub async fn search(args: &Logs, global: &Global) -> Result<u8, Error> {
-    let context = load_quietly(global)?;
-    let node: Option<NodeName> = args.node.as_deref().map(|node| context.node_named(node)).transpose()?;
-    let query = LogQuery {
-        node: node.as_ref(),
-        component: args.component.as_deref(),
-        namespace: args.namespace.as_deref(),
-        pod: args.pod.as_deref(),
-        since: args.since.as_deref(),
-        grep: args.grep.as_deref(),
+    let mut query = LogQuery {
+        node: args.node.clone(),
+        component: args.component.clone(),
+        namespace: args.namespace.clone(),
+        pod: args.pod.clone(),
+        container: args.container.clone(),
+        since: args.since.clone(),
+        grep: args.grep.clone(),
         hide_own_access: false,
-        limit: args.lines,
+        lines: args.lines,
     };
-    let lines = ops::search_logs(&context, &Terminal::new(global), query).await?;
+
+    let terminal = Terminal::new(global);
+    let lines = if let Some(choice) = args.kubeconfig.choice(global) {
+        ops::search_logs_in_api(&UserAccess::open(&choice).await?, &terminal, &query).await?
+    } else {
+        let context = load_quietly(global)?;
+        if let Some(node) = &args.node {
+            query.node = Some(context.node_named(node)?.to_string());
+        }
+        ops::search_logs(&context, &terminal, &query).await?
+    };
+
     match global.output {
         Format::Table if lines.is_empty() => note("No collected log line matches.\n"),
         Format::Table => print(&collected_text(&lines)),

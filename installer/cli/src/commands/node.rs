@@ -76,8 +76,13 @@ async fn logs(
         Err(error) if follow => Err(error),
         Err(error) => {
             // The masters may have collected the logs of a node that cannot be reached.
-            let query = LogQuery { node: Some(&node), component, limit: lines.max(1), ..LogQuery::default() };
-            let lines = ops::search_logs(&context, &Terminal::new(global), query).await.unwrap_or_default();
+            let query = LogQuery {
+                node: Some(node.to_string()),
+                component: component.map(str::to_owned),
+                lines: lines.max(1),
+                ..LogQuery::default()
+            };
+            let lines = ops::search_logs(&context, &Terminal::new(global), &query).await.unwrap_or_default();
             if lines.is_empty() {
                 return Err(error);
             }

@@ -95,16 +95,17 @@ async fn logs(State(worker): State<Worker>, Query(filter): Query<LogFilter>) -> 
             );
         }
         let query = LogQuery {
-            node: node.as_ref(),
-            component: filter.component.as_deref(),
-            namespace: filter.namespace.as_deref(),
-            pod: filter.pod.as_deref(),
-            since: filter.since.as_deref(),
-            grep: filter.grep.as_deref(),
+            node: node.map(|node| node.to_string()),
             hide_own_access: filter.component.is_none(),
-            limit: LOG_LINES,
+            component: filter.component,
+            namespace: filter.namespace,
+            pod: filter.pod,
+            container: None,
+            since: filter.since,
+            grep: filter.grep,
+            lines: LOG_LINES,
         };
-        Ok(collected_json(&ops::search_logs(context, viewer, query).await?))
+        Ok(collected_json(&ops::search_logs(context, viewer, &query).await?))
     });
     Json(found.await)
 }

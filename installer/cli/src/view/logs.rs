@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use castrum_engine::ops::LogLine;
 use castrum_model::names::{ComponentName, NodeName};
 use castrum_planner::plan::{Blocked, Condition};
-use castrum_state::text::clean;
+use castrum_state::text::{clean, clean_lines};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -61,12 +61,13 @@ pub(crate) fn log_sections<'a>(
     }
 }
 
+/// Keeps whole messages with their tabs. Further lines of a message are indented, so that none can pose as another entry.
 pub(crate) fn collected_text(lines: &[LogLine]) -> String {
     let text = |line: &LogLine| format!("{} {} {}: {}", line.time, line.node, line.source, line.message);
-    lines.iter().map(|line| clean(&text(line)) + "\n").collect()
+    lines.iter().map(|line| clean_lines(&text(line)).replace('\n', "\n  ") + "\n").collect()
 }
 
-/// Unlike the text, the JSON has whole messages. Printing it escapes their control characters.
+/// Unlike the text, the JSON keeps control characters. Printing it escapes them.
 pub(crate) fn collected_json(lines: &[LogLine]) -> Value {
     Document::Logs(json::List { items: lines.iter().collect() }).to_raw_value()
 }

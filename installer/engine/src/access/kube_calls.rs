@@ -8,6 +8,7 @@ use std::path::Path;
 use castrum_backup::remote::WINDOW_BYTES;
 use castrum_config::stack::KubernetesComponent;
 use castrum_kube_api::images::StoredImage;
+use castrum_kube_api::logs::{LogList, LogQuery};
 use castrum_kube_api::requests::StorageQuery;
 use castrum_model::manifest::ACTIVE_DIR;
 use castrum_model::names::NodeName;
@@ -49,6 +50,26 @@ impl KubeCall for StorageQuery {
 
         let query = serde_json::to_string(self).with_class(ErrorClass::Other)?;
         parse(&master.run("inspect", &command, &[("KUBECONFIG", &kubeconfig)], query.as_str().into()).await?)
+    }
+}
+
+/// Reads the files, so it needs neither the API nor a running log server.
+impl KubeCall for LogQuery {
+    type Response = LogList;
+    const COMPONENT: KubernetesComponent = KubernetesComponent::LogServer;
+
+    async fn send(&self, master: &ScriptRunner<'_>) -> Result<LogList, Error> {
+        let command = format!("exec nice {} logs search", castrum_kube());
+        let query = serde_json::to_string(self).with_class(ErrorClass::Other)?;
+        let response = master.run("search", &command, &[], query.as_str().into()).await.map_err(|error| {
+            let is_too_old = error.to_string().contains("--help");
+            if is_too_old {
+                outdated(format!("{} cannot search logs yet", master.node))
+            } else {
+                error.into()
+            }
+        });
+        parse(&response?)
     }
 }
 
@@ -187,8 +208,11 @@ fn program(component: KubernetesComponent, path: &str) -> String {
 }
 
 fn parse<T: DeserializeOwned>(response: &str) -> Result<T, Error> {
-    serde_json::from_str(response).map_err(|error| {
-        Error::new(ErrorClass::Platform, format!("cannot read the response of castrum-kube: {error}"))
-            .hint("run `castrum apply`, so that the masters run this version of Castrum")
-    })
+    serde_json::from_str(response)
+        .map_err(|error| outdated(format!("cannot read the response of castrum-kube: {error}")))
+}
+
+fn outdated(message: String) -> Error {
+    Error::new(ErrorClass::Platform, message)
+        .hint("run `castrum apply`, so that the masters run this version of Castrum")
 }

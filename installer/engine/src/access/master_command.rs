@@ -1,10 +1,8 @@
-//! Sends calls to the masters, and runs the stack's `commands` on them.
+//! Sends calls to the masters.
 
 use std::collections::BTreeMap;
 
-use castrum_config::stack::{CommandKind, Stack};
 use castrum_model::names::NodeName;
-use castrum_planner::backup::with_contexts;
 use castrum_state::text::clean;
 use castrum_transport::Session;
 use futures_util::StreamExt as _;
@@ -14,17 +12,15 @@ use itertools::Itertools;
 
 use super::kube_calls::KubeCall;
 use super::node::NodeAccess;
-use crate::error::{Error, ErrorClass, WithClass as _};
+use crate::error::Error;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
-use crate::project::stack_features::{implementing_component, require_component};
+use crate::project::stack_features::require_component;
 use crate::script::ScriptRunner;
 
 /// One SSH session to each reachable master, for any number of commands.
 pub(crate) struct Masters<'a> {
-    stack: &'a Stack,
     notifier: &'a dyn Notifier,
-    access: NodeAccess<'a>,
     sessions: BTreeMap<NodeName, Session>,
 }
 
@@ -34,7 +30,7 @@ impl<'a> Masters<'a> {
         let access = NodeAccess::observe(context).await?;
         let attempts = access.desired.masters().map(async |(node, _)| (node, access.session(node).await));
         let sessions = successes(notifier, join_all(attempts).await)?;
-        Ok(Self { stack: &context.stack, notifier, access, sessions })
+        Ok(Self { notifier, sessions })
     }
 
     /// Sends `call` to the masters that `is_chosen` selects. Warns about those on which it fails, and fails if none answers.
@@ -49,24 +45,6 @@ impl<'a> Masters<'a> {
             (node, call.send(&ScriptRunner { session: session.clone(), node, component }).await)
         });
         successes(self.notifier, join_all(calls).await)
-    }
-
-    /// Runs a script of the stack on all masters, with the environment `variables`. Fails like [`Self::call`].
-    pub(crate) async fn run(
-        &self,
-        kind: CommandKind,
-        variables: &[(&str, &str)],
-    ) -> Result<BTreeMap<NodeName, String>, Error> {
-        let component = implementing_component(self.stack, kind)?;
-        let runs = self.sessions.iter().map(|(node, session)| async move {
-            let run = async {
-                let runner = ScriptRunner { session: session.clone(), node, component };
-                let script = render(&self.access, &runner, kind)?;
-                Ok::<_, Error>(runner.run(kind.as_str(), &script, variables, ().into()).await?)
-            };
-            (node, run.await)
-        });
-        successes(self.notifier, join_all(runs).await)
     }
 }
 
@@ -89,13 +67,6 @@ pub(crate) async fn call_any_master<C: KubeCall>(context: &Context, call: &C) ->
         }
     }
     Err(failure.expect("a cluster has a master"))
-}
-
-fn render(access: &NodeAccess<'_>, runner: &ScriptRunner<'_>, kind: CommandKind) -> Result<String, Error> {
-    let script = with_contexts(&access.desired, &access.observed, runner.node, |own, cluster| {
-        access.desired.renderer.command_script(runner.component, kind, own, cluster)
-    });
-    script.expect("a connected node has an address").with_class(ErrorClass::Other)
 }
 
 /// Returns the successful results, and warns about the others. Fails if all are errors.

@@ -34,7 +34,7 @@ pub use image::{
 pub use init::{blueprint_for_hosts, check_new_blueprint};
 pub use inspect::explain::{explain_settings, explain_stack_setting};
 pub use inspect::journal::{JournalWatch, find_run, journal_project, read_events};
-pub use inspect::logs::{LogLine, LogQuery, search_logs};
+pub use inspect::logs::{LogLine, LogQuery, search_logs, search_logs_in_api};
 pub use inspect::monitoring::{
     Alert, AlertStatus, ClusterUsage, NodeUsage, Usage, cluster_usage, list_alerts, receiver_warning,
 };

@@ -1,7 +1,6 @@
 //! Refuses a command if the stack lacks a part that the command needs.
 
-use castrum_config::stack::{CommandKind, KubernetesComponent, KubernetesStack, Stack};
-use castrum_model::names::ComponentName;
+use castrum_config::stack::{KubernetesComponent, KubernetesStack, Stack};
 
 use crate::error::Error;
 
@@ -18,15 +17,6 @@ pub(crate) fn require_component(
 ) -> Result<KubernetesStack<'_>, Error> {
     let kubernetes = require_kubernetes(stack)?;
     if stack.runs(component) { Ok(kubernetes) } else { Err(disabled(component.as_str())) }
-}
-
-pub(crate) fn implementing_component(stack: &Stack, kind: CommandKind) -> Result<&ComponentName, Error> {
-    match stack.declared_components().find(|(_, component)| component.commands.template(kind).is_some()) {
-        Some((name, _)) if stack.components.contains_key(name) => Ok(name),
-        Some((name, _)) => Err(disabled(name.as_str())),
-        None => Err(Error::usage(format!("the stack `{}` does not support this command", stack.name))
-            .hint(format!("use a stack that has a component with `commands.{}`", kind.as_str()))),
-    }
 }
 
 fn disabled(component: &str) -> Error {

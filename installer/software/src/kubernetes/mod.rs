@@ -16,6 +16,7 @@ mod guard;
 pub mod health;
 mod history;
 pub mod inventory;
+pub mod logs;
 pub(crate) mod manifest;
 pub mod offline;
 pub mod out_of_service;

@@ -7,7 +7,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use castrum_config::stack::{CommandKind, Stack};
+use castrum_config::stack::{KubernetesComponent, Stack};
+use castrum_kube_api::logs::{LogLine, LogList, LogQuery};
 use castrum_model::names::NodeName;
 use castrum_software::kubernetes::ext::resource;
 use castrum_software::kubernetes::inventory::{rows, secret_values};
@@ -29,12 +30,13 @@ use crate::error::{Error, ErrorClass, WithClass as _};
 use crate::files::cannot_write;
 use crate::notifier::Notifier;
 use crate::project::context::Context;
+use crate::project::stack_features::require_component;
 use crate::project::values_files;
 
 const CONCURRENT_NODES: usize = 16;
 const NODE_LIMITS: Limits = Limits { deadline: Duration::from_mins(3), stdout: 16 << 20, stderr: 4096 };
 /// The number of lines that the masters are asked for about a node that is down.
-const COLLECTED_LINES: &str = "10000";
+const COLLECTED_LINES: u32 = 10_000;
 const KINDS: &[fn() -> ApiResource] = &[
     resource::<core::v1::Node>,
     resource::<core::v1::Namespace>,
@@ -201,17 +203,16 @@ async fn node_report(access: &NodeAccess<'_>, node: &NodeName) -> Result<String,
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The last lines of the platform on `node`, from the master that has the most. Workloads may log anything.
+/// The last lines of the platform on `node`. Workloads may log anything.
 async fn collected_logs(stack: &Stack, masters: &Masters<'_>, node: &NodeName) -> Result<String, Error> {
-    let mut variables = vec![("NODE", node.as_str()), ("LIMIT", COLLECTED_LINES)];
-    variables
-        .extend(["COMPONENT", "NAMESPACE", "POD", "SINCE", "GREP", "HIDE_OWN_ACCESS"].map(|name| (name, "")));
-    let outputs = masters.run(CommandKind::SearchLogs, &variables).await?;
+    require_component(stack, KubernetesComponent::LogServer)?;
+    let query = LogQuery { node: Some(node.to_string()), lines: COLLECTED_LINES, ..LogQuery::default() };
+    let found = LogList::merge(masters.call(|_| true, &query).await?.into_values(), query.lines);
 
     let is_platform =
         |source: &str| matches!(source, "agent" | "kernel") || stack.components.contains_key(source);
-    let longest = outputs.into_values().max_by_key(String::len).unwrap_or_default();
-    Ok(longest.split_inclusive('\n').filter(|line| line.split(' ').nth(2).is_some_and(is_platform)).collect())
+    let text = |line: &LogLine| format!("{} {node} {} {}\n", line.time, line.source, line.message);
+    Ok(found.items.iter().filter(|line| is_platform(&line.source)).map(text).collect())
 }
 
 fn to_json(value: &impl Serialize) -> Result<String, Error> {
