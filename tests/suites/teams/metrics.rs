@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{TIMEOUT, User};
 use crate::kubernetes::workloads::{SYSTEM_IMAGE, web_pod};
-use crate::world::{Scenario, TestCluster, poll_until, scenario};
+use crate::world::{Scenario, TestCluster, ok_if, poll_until, scenario};
 
 pub const SCENARIOS: &[Scenario] = &[
     scenario("top", &top_shows_what_rbac_allows),
@@ -73,10 +73,10 @@ fn autoscaler_follows_the_load(world: &TestCluster) {
     alice.kubectl("delete -n shop hpa/worker deployment/worker");
 }
 
-/// Upstream's manifest has this object, which names no port.
+/// A cluster of version 0.1.0 may have this object from upstream's manifest.
 fn registration_of_another_server_is_left_alone(world: &TestCluster) {
     let registration = "apiservice/v1beta1.metrics.k8s.io";
-    world.apply_object(&json!({
+    let upstream = json!({
         "apiVersion": "apiregistration.k8s.io/v1",
         "kind": "APIService",
         "metadata": { "name": "v1beta1.metrics.k8s.io" },
@@ -88,9 +88,16 @@ fn registration_of_another_server_is_left_alone(world: &TestCluster) {
             "insecureSkipTLSVerify": true,
             "service": { "namespace": "kube-system", "name": "metrics-server" },
         },
-    }));
-    let target = "{.spec.service.name}:{.spec.service.port}{.metadata.ownerReferences}";
-    world.await_field(registration, target, "metrics-server:443");
+    });
+    world.write("registration.json", &upstream.to_string());
+    world.kubectl_line("replace --filename=registration.json");
+
+    // A new process reports its status after its first pass.
+    world.exec("masters-1", "systemctl restart castrum-observability-api");
+    poll_until(TIMEOUT, "a pass of the controller", || {
+        ok_if(world.exec("masters-1", "cat /run/castrum-observability-api/status || true").trim() == "ok")
+    });
+    world.await_field(registration, "{.spec.service.name}", "metrics-server");
 
     world.kubectl(&["delete", registration]);
     world.await_kubectl(&["top", "nodes"], |table| table.contains("agents-1"));

@@ -8,7 +8,6 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::{
 };
 use kube::api::{ObjectMeta, Patch, PatchParams};
 use kube::{Api, Client, Resource as _};
-use serde_json::json;
 
 use super::PORT;
 use super::discovery::Group;
@@ -23,8 +22,6 @@ const OWNER: &str = "castrum:observability-api";
 enum Action {
     Register,
     Unregister,
-    /// Another server has taken the registration by `kubectl apply`, which keeps the fields that its file does not name.
-    RemoveOwnFields,
 }
 
 fn own_service() -> ServiceReference {
@@ -38,9 +35,8 @@ fn own_service() -> ServiceReference {
 fn plan(live: Option<&APIServiceSpec>, desired: Option<&APIServiceSpec>) -> Option<Action> {
     let Some(live) = live else { return desired.map(|_| Action::Register) };
 
-    let service = live.service.as_ref()?;
-    if *service != own_service() {
-        return (service.port == own_service().port).then_some(Action::RemoveOwnFields);
+    if live.service != Some(own_service()) {
+        return None;
     }
 
     match desired {
@@ -81,11 +77,6 @@ pub async fn reconcile(client: &Client, group: &Group, ca: Option<&[u8]>) -> Res
             ignore_race(api.patch(&name, &PatchParams::apply(OWNER).force(), &Patch::Apply(object)).await)
         }
         Action::Unregister => ignore_race(api.delete(&name, &only(&live)).await),
-        Action::RemoveOwnFields => {
-            let patch =
-                json!({ "metadata": { "ownerReferences": null }, "spec": { "service": { "port": null } } });
-            ignore_race(api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await)
-        }
     };
     written.with_context(|| format!("failed to write the APIService {name}"))
 }

@@ -24,8 +24,8 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The figures of a node that has been silent for longer are not served.
 const MAX_AGE: Duration = Duration::from_mins(1);
 const CONCURRENT_SCRAPES: usize = 64;
-/// A pod with one container takes under 1 KiB.
-const MAX_ANSWER_BYTES: usize = 1 << 20;
+/// cAdvisor's answer has about 30 KiB for each pod.
+const MAX_ANSWER_BYTES: usize = 8 << 20;
 const KUBELET_PORT: u16 = 10250;
 
 /// The fields by which a request selects an object.
@@ -173,8 +173,18 @@ impl Collector {
 }
 
 async fn scrape(kubelets: &reqwest::Client, address: Ipv4Addr) -> Result<String> {
-    let request = kubelets.get(format!("https://{address}:{KUBELET_PORT}/metrics/resource"));
-    let mut response = request.timeout(SCRAPE_TIMEOUT).send().await?.error_for_status()?;
+    let url = format!("https://{address}:{KUBELET_PORT}/metrics");
+    let mut text = download(kubelets, &format!("{url}/resource")).await?;
+
+    if samples::lacks_controllers(&text) {
+        let cadvisor = download(kubelets, &format!("{url}/cadvisor")).await?;
+        text.extend(samples::cpu_lines(&cadvisor));
+    }
+    Ok(text)
+}
+
+async fn download(kubelets: &reqwest::Client, url: &str) -> Result<String> {
+    let mut response = kubelets.get(url).timeout(SCRAPE_TIMEOUT).send().await?.error_for_status()?;
 
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await? {

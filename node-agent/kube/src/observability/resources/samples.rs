@@ -40,18 +40,10 @@ struct Series {
 impl Series {
     /// Chooses the start of the window.
     fn continue_from(&mut self, earlier: Option<&Self>) {
-        let Some(last) = &mut self.last else { return };
+        let Some(last) = self.last else { return };
+
         let earlier = earlier.filter(|earlier| earlier.started == self.started);
-        let previous = earlier.and_then(|earlier| earlier.last);
-
-        // On a node without the memory controller, the kubelet takes an idle container for ended, and reports zero.
-        if let Some(previous) = previous
-            && last.cpu.is_zero()
-        {
-            last.cpu = previous.cpu;
-        }
-
-        self.first = match previous {
+        self.first = match earlier.and_then(|earlier| earlier.last) {
             Some(previous) if previous.time < last.time => Some(previous),
             // The kubelet has not measured again.
             Some(_) => earlier.and_then(|earlier| earlier.first),
@@ -118,6 +110,21 @@ impl<'a> Sample<'a> {
     }
 }
 
+/// Whether the node has no cgroup controllers, like a `local` node on a host with cgroup v1. Its kubelet then reports
+/// zero for all containers, although its cAdvisor has their CPU time.
+pub fn lacks_controllers(text: &str) -> bool {
+    text.contains("\nnode_memory_working_set_bytes 0 ")
+}
+
+/// The lines of `/metrics/cadvisor` with the CPU time of pods' containers, which [`read`] also understands.
+pub fn cpu_lines(cadvisor: &str) -> impl Iterator<Item = &str> {
+    cadvisor.split_inclusive('\n').filter(|line| {
+        Sample::parse(line.trim_end()).is_some_and(|sample| {
+            sample.name == "container_cpu_usage_seconds_total" && !sample.label("container").is_empty()
+        })
+    })
+}
+
 /// Reads a kubelet's answer, and skips the lines that it cannot use. `earlier` is the result for its previous answer.
 pub fn read(text: &str, earlier: Option<&NodeSeries>) -> NodeSeries {
     let mut all = BTreeMap::<String, Series>::new();
@@ -175,10 +182,6 @@ mod tests {
 
         let repeated = read(&answer(1, 1010, "52.5"), Some(&second));
         assert_eq!(millicores(&repeated), Some(250));
-
-        let idle = read(&answer(1, 1020, "0"), Some(&repeated));
-        assert_eq!(millicores(&idle), Some(0));
-        assert_eq!(millicores(&read(&answer(1, 1030, "53.5"), Some(&idle))), Some(100));
     }
 
     #[test]
