@@ -231,7 +231,7 @@ fn settings_of_dns_and_containerd_take_effect(world: &TestCluster) {
     let containerd = json!({
         "registryCredentials": { mirror.to_string(): "file:login" },
         "runtimes": { "wrapped": { "binary": "/opt/wrapper" } },
-        "config": { "plugins": { "io.containerd.grpc.v1.cri": { "enable_unprivileged_ports": true } } },
+        "config": { "plugins": { "io.containerd.grpc.v1.cri": { "enable_unprivileged_ports": false } } },
     });
     world.set("stack.settings.containerd", containerd);
     let rewrites = json!({ "shop.example.org": "web.default.svc.cluster.local" });
@@ -249,7 +249,7 @@ fn settings_of_dns_and_containerd_take_effect(world: &TestCluster) {
     let mut job = workloads::job("mirrored", "images.test/team/test:1", script);
     job["spec"]["template"]["spec"]["runtimeClassName"] = json!("wrapped");
     let log = workloads::run_job(world, &job);
-    assert!(["port_start = 0", "default/web", "192.0.2.7"].iter().all(|text| log.contains(text)), "{log}");
+    assert!(["port_start = 1024", "default/web", "192.0.2.7"].iter().all(|text| log.contains(text)), "{log}");
     world.exec("agents-1", "test -e /run/wrapped");
     assert!(world.ssh("agents-1", "sudo ctr images list --quiet").contains("images.test/team/test:1"));
 }

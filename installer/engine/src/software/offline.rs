@@ -127,7 +127,7 @@ impl Reviewer<'_> {
         Ok(match (installed, next) {
             (installed, Some(next)) => next.review(change, installed.as_ref()).await,
             (Some(installed), None) => {
-                change.volumes = installed.claims().into_keys().collect();
+                change.volumes = installed.claims().into_iter().collect();
                 installed.review_uninstall(change, self.delete_volumes).await
             }
             (None, None) => Review::default(),

@@ -16,7 +16,7 @@ use kube::{Api, Client};
 use serde_json::{Value, json};
 
 use super::diff::{Comparison, find};
-use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _, resource};
+use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _, decode, resource};
 use super::manifest::{display_name, list, name_of, namespace_of};
 use super::releases::Revision;
 use crate::{Error, ErrorKind};
@@ -65,7 +65,7 @@ pub(super) fn claims_in(object: &Value) -> &[Value] {
 }
 
 /// `namespace` is that of objects that name none.
-fn resizes(installed: &[Value], next: &[Value], namespace: &str) -> Vec<Resize> {
+pub(super) fn resizes(installed: &[Value], next: &[Value], namespace: &str) -> Vec<Resize> {
     let resize = |object: &Value, claim: &Value| {
         let old_claims = claims_in(find(installed, object, namespace)?);
         let from = Size::of(old_claims.iter().find(|old| name_of(old) == name_of(claim))?)?;
@@ -137,10 +137,14 @@ impl Resize {
         clean(&format!("the claim `{}`{owner} from {} to {}", self.claim, self.from.text, self.to.text))
     }
 
-    /// What the plan says about a growth.
+    pub fn announcement(&self) -> String {
+        format!("this grows {}, which cannot be undone", self.describe())
+    }
+
+    /// The announcement of a growth, or else why the API rejects it.
     pub async fn warning(&self, client: &Client) -> String {
         match self.patch_claims(client, &PatchParams::default().dry_run()).await {
-            Ok(()) => format!("this grows {}, which cannot be undone", self.describe()),
+            Ok(()) => self.announcement(),
             Err(error) => clean(&format!("the change is likely to fail: {}", error.lines().join(": "))),
         }
     }
@@ -202,7 +206,7 @@ impl Resize {
         for field in ["name", "labels", "annotations", "ownerReferences"] {
             set["metadata"][field] = metadata[field].clone();
         }
-        let replacement: DynamicObject = super::ext::decode(set)?;
+        let replacement: DynamicObject = decode(set)?;
 
         api.delete(name, &DeleteParams::orphan()).await?;
         let poller = Poller::new(POLL_INTERVAL, DELETION_TIMEOUT);

@@ -1,6 +1,6 @@
 //! Reviews the change of a release without a cluster, by comparing two of Helm's renderings.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use castrum_model::names::ReleaseName;
@@ -9,7 +9,8 @@ use castrum_planner::software::{DeletedClaim, ReleaseChange};
 use kube::api::ObjectMeta;
 use serde_json::{Value, json};
 
-use super::manifest::{annotation, list, name_of, namespace_of, string};
+use super::growth::{Resize, resizes};
+use super::manifest::{annotation, list, name_of, namespace_of};
 use super::releases::{parse_objects, secrets_beside_claims};
 use super::volumes::ClaimMeta;
 use super::{claims, diff, refusals, summary};
@@ -43,8 +44,8 @@ impl<'a> Rendering<'a> {
         Ok(Self { deployment, objects: parse_objects(&text) })
     }
 
-    /// The claims that the release and its `StatefulSet`s create, each with its requested size.
-    pub fn claims(&self) -> BTreeMap<ClaimName, &str> {
+    /// The claims that the release and its `StatefulSet`s create.
+    pub fn claims(&self) -> BTreeSet<ClaimName> {
         declared_claims(&self.objects, &self.deployment.release.namespace)
     }
 
@@ -83,6 +84,11 @@ impl<'a> Rendering<'a> {
             review.objects.extend(diff::deletions_between(owned.iter(), &self.objects, namespace));
             review.deleted_claims = deleted_claims(change, &owned, &self.objects);
             review.warnings = claim_warnings(&installed.claims(), &self.claims(), &review.deleted_claims);
+
+            let (growths, shrinks): (Vec<_>, Vec<_>) =
+                resizes(&owned, &self.objects, namespace).into_iter().partition(Resize::grows);
+            review.warnings.extend(growths.iter().map(Resize::announcement));
+            review.shrunk_claims = shrinks.iter().map(Resize::describe).collect();
         }
         review
     }
@@ -101,22 +107,22 @@ impl<'a> Rendering<'a> {
 }
 
 /// `namespace` is that of objects that name none.
-fn declared_claims<'a>(objects: &'a [Value], namespace: &str) -> BTreeMap<ClaimName, &'a str> {
-    let mut claims = BTreeMap::new();
+fn declared_claims(objects: &[Value], namespace: &str) -> BTreeSet<ClaimName> {
+    let mut claims = BTreeSet::new();
     for object in objects {
-        let mut add = |name: String, claim: &'a Value| {
+        let mut add = |name: String| {
             let namespace = namespace_of(object, namespace).to_owned();
-            claims.insert(ClaimName { namespace, name }, string(claim, "/spec/resources/requests/storage"));
+            claims.insert(ClaimName { namespace, name });
         };
 
         if object["kind"] == "PersistentVolumeClaim" {
-            add(name_of(object).to_owned(), object);
+            add(name_of(object).to_owned());
         } else if object["kind"] == "StatefulSet" {
             let first = object["spec"]["ordinals"]["start"].as_u64().unwrap_or(0);
             let replicas = object["spec"]["replicas"].as_u64().unwrap_or(1).min(MAX_REPLICAS);
             for template in list(object, "/spec/volumeClaimTemplates") {
                 for ordinal in first..first.saturating_add(replicas) {
-                    add(format!("{}-{}-{ordinal}", name_of(template), name_of(object)), template);
+                    add(format!("{}-{}-{ordinal}", name_of(template), name_of(object)));
                 }
             }
         }
@@ -135,37 +141,26 @@ fn deleted_claims(change: &ReleaseChange, installed: &[Value], next: &[Value]) -
         json!({ "metadata": metadata, "spec": set["spec"] })
     };
 
-    let claims: Vec<_> = declared_claims(installed, &change.namespace).into_keys().map(as_claim).collect();
+    let claims: Vec<_> = declared_claims(installed, &change.namespace).into_iter().map(as_claim).collect();
     let sets: Vec<_> =
         installed.iter().filter(|object| object["kind"] == "StatefulSet").map(as_live_set).collect();
     claims::deleted_among(&claims, &sets, change, installed, next)
 }
 
-/// Finds the claims that would shrink, and those that stay behind unused, as after a change of their name.
+/// Finds the claims that stay behind unused, as after a change of their name.
 fn claim_warnings(
-    installed: &BTreeMap<ClaimName, &str>,
-    next: &BTreeMap<ClaimName, &str>,
+    installed: &BTreeSet<ClaimName>,
+    next: &BTreeSet<ClaimName>,
     deleted: &[DeletedClaim],
 ) -> Vec<String> {
-    let warnings = installed.iter().filter_map(|(claim, from)| match next.get(claim) {
-        Some(to) if bytes(to)? < bytes(from)? => {
-            Some(format!("the API will reject the change, because the claim {claim} cannot shrink from {from} to {to}"))
-        }
-        None if deleted.iter().all(|deleted| deleted.claim != *claim) => Some(format!(
+    let is_left =
+        |claim: &&ClaimName| !next.contains(*claim) && deleted.iter().all(|other| other.claim != **claim);
+    let warning = |claim: &ClaimName| {
+        format!(
             "the release no longer declares the claim {claim}; it keeps its data, but a claim with another name starts empty"
-        )),
-        _ => None,
-    });
-    warnings.collect()
-}
-
-/// Parses a [quantity](https://kubernetes.io/docs/reference/kubernetes-api/common-definitions/quantity/) such as `1.5Gi`.
-fn bytes(quantity: &str) -> Option<f64> {
-    let (base, decimal) = quantity.strip_suffix('i').map_or((1000_f64, quantity), |rest| (1024.0, rest));
-    let mut prefixes = [['k', 'K'], ['M'; 2], ['G'; 2], ['T'; 2], ['P'; 2], ['E'; 2]].into_iter().zip(1..);
-    let scaled = prefixes.find_map(|(prefix, power)| Some((decimal.strip_suffix(prefix)?, power)));
-    let (number, power) = scaled.unwrap_or((quantity, 0));
-    Some(number.parse::<f64>().ok()? * base.powi(power))
+        )
+    };
+    installed.iter().filter(is_left).map(warning).collect()
 }
 
 #[cfg(test)]
@@ -186,15 +181,6 @@ mod tests {
         format!(
             "{{kind: StatefulSet, metadata: {{name: db}}, spec: {{replicas: 2, volumeClaimTemplates: [{template}]}}}}"
         )
-    }
-
-    #[test]
-    fn claim_may_grow_but_not_shrink() {
-        for (from, to) in [("1Gi", "1G"), ("1.5Gi", "1500Mi"), ("1T", "999G"), ("1Ki", "1000")] {
-            let warning = warnings(&claim("data", from), &claim("data", to));
-            assert!(warning.contains("shop/data cannot shrink"), "{from} {to}");
-            assert_eq!(warnings(&claim("data", to), &claim("data", from)), "");
-        }
     }
 
     #[test]
