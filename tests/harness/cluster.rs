@@ -69,6 +69,7 @@ impl Cluster {
             limits: Limits::default(),
             certificate_lifetime: None,
             access: Access::default(),
+            administrators: BTreeMap::new(),
             state: None,
             backup: None,
             alerts: Alerts::default(),

@@ -49,6 +49,9 @@ pub struct Blueprint {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate_lifetime: Option<u64>,
     pub access: Access,
+    /// The public keys to which the keyring is encrypted, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub administrators: BTreeMap<String, String>,
     /// The remote state backend. `None` means the local `.castrum/` directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state: Option<StateBackendConfig>,

@@ -321,6 +321,7 @@ impl<'a> Validator<'a> {
             limits: raw.limits,
             certificate_lifetime: raw.certificate_lifetime,
             access: raw.access.clone(),
+            administrators: raw.administrators.clone(),
             state: raw.state.clone(),
             backup: raw.backup.clone(),
             alerts: raw.alerts.clone(),

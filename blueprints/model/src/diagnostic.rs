@@ -18,13 +18,18 @@ pub enum Severity {
 /// Formats user input for a message: in backticks, truncated, and without terminal control characters. A
 /// private key or a URL with credentials is replaced by a description. Other secrets are not detected.
 pub fn quote(text: &str) -> String {
-    if text.contains("PRIVATE KEY") {
+    if is_private_key(text) {
         return "a private key".to_owned();
     }
     if has_url_credentials(text) {
         return "a URL with credentials".to_owned();
     }
     format!("`{}`", clip(text))
+}
+
+/// Whether `text` has a part of a private key in the PEM format or in that of age.
+pub fn is_private_key(text: &str) -> bool {
+    text.contains("PRIVATE KEY") || text.contains("AGE-SECRET-KEY-")
 }
 
 /// Whether `text` contains a URL with a user name, and therefore possibly a password.

@@ -73,6 +73,8 @@ pub struct ProvidedSecret {
 pub enum SecretType {
     /// An ECDSA P-256 key. `NAME.key` is the active private key, and `NAME.pub` has all trusted public keys.
     SigningKey,
+    /// Like `signingKey`, but an RSA key of 2048 bits.
+    RsaSigningKey,
     /// A key of 32 bytes. `NAME.keys` has one key per line in base64: the active one, then all others ever used.
     EncryptionKey,
 }

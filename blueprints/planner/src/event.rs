@@ -30,7 +30,13 @@ pub struct Event {
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum EventKind {
     /// A run has begun.
-    RunStarted { command: String, cluster: ClusterId },
+    RunStarted {
+        command: String,
+        cluster: ClusterId,
+        /// The administrator's name, or else `LOGIN@HOST`. Null for a run of Castrum 0.1.0.
+        #[serde(default)]
+        user: Option<String>,
+    },
     /// The cluster was observed. Counts the existing resources, reachable nodes and failed observations.
     Refreshed { resources: usize, reachable: usize, unobserved: usize },
     /// A step has started. The event is written before the step takes effect.

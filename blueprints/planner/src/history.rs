@@ -100,7 +100,7 @@ mod tests {
             )
         };
         let cluster: castrum_model::names::ClusterId = "0123456789ab".parse().expect("an id");
-        let started = event(2, EventKind::RunStarted { command: "apply".to_owned(), cluster });
+        let started = event(2, EventKind::RunStarted { command: "apply".to_owned(), cluster, user: None });
         let done = event(6, EventKind::StepDone { id: step("b"), outcome: String::new() });
         let events = [failed(1, "earlier"), started, failed(3, "a"), failed(4, "b"), failed(5, "a"), done];
         let recovered = failures_from_journal(&events, true);
@@ -152,8 +152,12 @@ mod tests {
     #[test]
     fn waits_of_the_last_run_continue_unless_it_converged() {
         let cluster: castrum_model::names::ClusterId = "0123456789ab".parse().expect("an id");
-        let started =
-            || event(1, EventKind::RunStarted { command: "apply".to_owned(), cluster: cluster.clone() });
+        let started = || {
+            event(
+                1,
+                EventKind::RunStarted { command: "apply".to_owned(), cluster: cluster.clone(), user: None },
+            )
+        };
         let waiting = || event(5, EventKind::Waiting { blocked: plan(&[("a", 5)]).blocked });
         let ended = |progress| event(8, EventKind::RunFinished { progress, failures: Vec::new(), code: 0 });
         let since = |events: &[Event]| tracked_starts(&mut WaitTracker::from_journal(events), &[("a", 9)]);

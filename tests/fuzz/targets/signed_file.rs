@@ -41,13 +41,17 @@ mod store {
 
 #[path = "../../../installer/state/src/keyring"]
 mod keyring {
+    mod administrators;
     pub mod backup_keys;
     pub mod encryption;
     mod encryption_key;
     mod error;
+    mod personal_keys;
+    mod ssh_recipient;
     mod unlock;
 
     pub use error::KeyringError;
+    pub use personal_keys::PersonalKeys;
     pub use unlock::Unlock;
 
     pub fn encrypt(unlock: &Unlock, key_id: &str, keys: &str) -> Vec<u8> {
@@ -65,8 +69,8 @@ use std::sync::LazyLock;
 
 use castrum_fuzz::{digest_of, mutate_json_lines, tagged_lines, write_seeds};
 use castrum_model::names::Digest;
-use keyring::Unlock;
 use keyring::backup_keys::BackupKeysFile;
+use keyring::{PersonalKeys, Unlock};
 use offline_bundle::BundleIndex;
 use serde_json::json;
 
@@ -127,7 +131,7 @@ fn write_backup(key_id: &str) -> Vec<u8> {
 
 fn read_backup(file: &[u8]) -> Option<Vec<u8>> {
     let file = BackupKeysFile::open(Path::new("keys.age"), file).ok()?;
-    Some(file.decrypt(slice::from_ref(&*UNLOCK)).ok()?.as_bytes().to_vec())
+    Some(file.decrypt(slice::from_ref(&*UNLOCK), &PersonalKeys::default(), None).ok()?.as_bytes().to_vec())
 }
 
 /// `None` if the index lists a blob other than [`CONTENT`].

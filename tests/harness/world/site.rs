@@ -17,7 +17,7 @@ use castrum_provider::{PowerState, Provider};
 use castrum_provider_local::{LocalOptions, LocalProvider};
 use castrum_state::keyring::tls::ClientTls;
 use castrum_state::keyring::trust::Trust;
-use castrum_state::keyring::{KeyringFile, Unlock};
+use castrum_state::keyring::{KeyringFile, PersonalKeys, Unlock};
 
 use super::{TestCluster, castrum_binary, poll_until};
 
@@ -109,6 +109,7 @@ impl TestCluster {
         let env = move |name: &str| (name == "XDG_CONFIG_HOME").then(|| OsString::from(&config));
         let unlock = Unlock::from_env(&self.id(), &env).expect("a key beside the keyring");
         KeyringFile::new(dir.join(".castrum/keyring"), self.id(), unlock)
+            .with_personal_keys(PersonalKeys::from_env(&self.id(), &env))
     }
 
     /// Opens the cluster's keyring.

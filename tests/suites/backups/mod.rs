@@ -1,6 +1,6 @@
 //! Backs up and restores on real nodes: on request into directories, and on a schedule into a real S3 server.
 
-mod app;
+pub(crate) mod app;
 mod attacks;
 mod capture;
 mod checks;

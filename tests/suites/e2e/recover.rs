@@ -15,7 +15,7 @@ use castrum_model::network::AGENT_PORT;
 use castrum_provider::PowerState;
 use castrum_state::keyring::tls::ClientTls;
 use castrum_state::keyring::trust::Trust;
-use castrum_state::keyring::{KeyringFile, Unlock};
+use castrum_state::keyring::{KeyringFile, PersonalKeys, Unlock};
 
 use super::{APPLY, DESTROY, PAIR};
 use crate::world::{
@@ -265,20 +265,27 @@ fn ssh(world: &TestCluster, node: &str, key: &Path, line: &str) -> bool {
 }
 
 /// A copy of the cluster's keyring, as an attacker could have obtained it.
-pub(super) struct KeyringCopy {
+pub(crate) struct KeyringCopy {
     trust: Trust,
     dir: tempfile::TempDir,
 }
 
 impl KeyringCopy {
     pub(super) fn capture(world: &TestCluster) -> Self {
+        Self::capture_with(world, &world.dir().join("config/castrum/keys").join(world.id().as_str()))
+    }
+
+    /// `key` is the cluster's key file, or an administrator's private key.
+    pub(crate) fn capture_with(world: &TestCluster, key: &Path) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let key_file = world.dir().join("config/castrum/keys").join(world.id().as_str());
-        for (from, to) in [(world.dir().join(".castrum/keyring"), "keyring"), (key_file, "keyring.key")] {
+        for (from, to) in [(&*world.dir().join(".castrum/keyring"), "keyring"), (key, "keyring.key")] {
             fs::copy(from, dir.path().join(to)).expect("a copy");
         }
-        let unlock = Unlock::KeyFile(dir.path().join("keyring.key"));
-        let file = KeyringFile::new(dir.path().join("keyring"), world.id(), unlock);
+
+        let key = dir.path().join("keyring.key");
+        let env = |name: &str| (name == "CASTRUM_ADMIN_KEY_FILE").then(|| key.clone().into_os_string());
+        let file = KeyringFile::new(dir.path().join("keyring"), world.id(), Unlock::KeyFile(key.clone()))
+            .with_personal_keys(PersonalKeys::from_env(&world.id(), &env));
         let copy = Self { trust: Trust::open(file, Vec::new()).expect("the keyring opens"), dir };
         assert!(
             copy.can_call_agent(world, "masters-1") && copy.logs_in(world, "agents-1"),
@@ -287,7 +294,7 @@ impl KeyringCopy {
         copy
     }
 
-    pub(super) fn assert_rejected(&self, world: &TestCluster) {
+    pub(crate) fn assert_rejected(&self, world: &TestCluster) {
         for node in world.nodes() {
             assert!(!self.can_call_agent(world, node), "the agent API of {node} accepts the old keyring");
             assert!(!self.logs_in(world, node), "SSH on {node} accepts the old keyring");

@@ -188,6 +188,14 @@ pub(crate) static BLUEPRINT: Record = Record {
             example: "{ authorizedKeys: [] }",
         },
         Field {
+            key: "administrators",
+            shape: Shape::map("NAME", StringFormat::Name, &Shape::Text(StringFormat::Recipient)),
+            presence: Presence::Default("{}"),
+            description: "The people and CI jobs that can open the keyring, each with an age or SSH public key. Removing \
+                 one rotates the cluster's keys. Without any, a key file or a passphrase protects the keyring.",
+            example: "{ alice: ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIHBlOzfp2k9DkdtYB0UiZs6rGjJ4tCZs1Tt5FCBqeXfz }",
+        },
+        Field {
             key: "state",
             shape: Shape::Record(&STATE),
             presence: Presence::Optional("the `.castrum/` directory next to the blueprint"),

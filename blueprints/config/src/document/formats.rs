@@ -47,6 +47,8 @@ pub(crate) enum StringFormat {
     /// A single line of human-readable text.
     Sentence,
     PublicKey,
+    /// A public key to which age can encrypt. The engine checks the key itself.
+    Recipient,
     Address,
     /// An IPv4 range in CIDR notation, without host bits.
     Range,
@@ -187,6 +189,11 @@ impl StringFormat {
                 "an SSH public key",
                 "^(ssh-ed25519|ssh-rsa|ecdsa-sha2-nistp(256|384|521)|sk-ssh-ed25519@openssh\\.com|sk-ecdsa-sha2-nistp256@openssh\\.com) [A-Za-z0-9+/]+={0,2}( [^\\u0000-\\u001f\\u007f]*)?$",
                 "write the line of a `.pub` file, as in `ssh-ed25519 AAAA... name`",
+            ),
+            Self::Recipient => (
+                "an age, Ed25519 or RSA public key",
+                "^(age1[a-z0-9]+|ssh-(ed25519|rsa) [A-Za-z0-9+/]+={0,2}( [^\\u0000-\\u001f\\u007f]*)?)$",
+                "write the line of `id_ed25519.pub` or `id_rsa.pub`, or the `age1...` that `age-keygen` prints",
             ),
             Self::Address => {
                 ("an IP address", "^[0-9A-Fa-f.:]{2,45}$", "write an IPv4 or IPv6 address, as in `10.0.0.5`")
@@ -400,6 +407,12 @@ impl StringFormat {
                 printable(text) && (1..=200).contains(&text.chars().count())
             }
             Self::PublicKey => public_key(text),
+            Self::Recipient => match text.strip_prefix("age1") {
+                Some(key) => {
+                    !key.is_empty() && key.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit())
+                }
+                None => text.starts_with("ssh-") && public_key(text),
+            },
             Self::Address => text.parse::<IpAddr>().is_ok(),
             Self::Range => {
                 parse_cidr(text).is_some_and(|range| range == range.trunc() && reserved(range).is_none())

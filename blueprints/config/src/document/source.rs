@@ -1,6 +1,6 @@
 //! The source text of a blueprint: maps offsets to lines and columns, and cuts redacted excerpts for diagnostics.
 
-use castrum_model::diagnostic::{has_url_credentials, sanitize_char};
+use castrum_model::diagnostic::{has_url_credentials, is_private_key, sanitize_char};
 
 const EXCERPT_CHARS: usize = 110;
 /// The excerpt of a line that may contain a secret.
@@ -107,7 +107,7 @@ impl Source {
         let before = self.indent(span.start);
         let covered = self.slice(span).split(['\n', '\r']).next().unwrap_or("").trim_end().chars().count();
         // Never echo a line that may contain a private key or a password.
-        if line_text.contains("PRIVATE KEY") || has_url_credentials(line_text) {
+        if is_private_key(line_text) || has_url_credentials(line_text) {
             let text = HIDDEN_LINE.to_owned();
             return Excerpt { line, column: before + 1, text, caret: 0, width: 1 };
         }

@@ -12,14 +12,14 @@ use super::types::{Field, Presence, Record, Shape};
 use super::*;
 use crate::check::check;
 
-const STRING_FORMATS: [StringFormat; 20] = {
+const STRING_FORMATS: [StringFormat; 21] = {
     use StringFormat::{
         Address, BucketUrl, Directory, Disk, Duration, Endpoint, File, Host, LabelKey, LabelValue, Memory,
-        Name, Port, PublicKey, Script, Sentence, Setting, Stack, User, Zone,
+        Name, Port, PublicKey, Recipient, Script, Sentence, Setting, Stack, User, Zone,
     };
     [
         Name, Duration, Memory, Disk, Port, Zone, LabelKey, LabelValue, Host, User, File, Directory, Script,
-        Sentence, PublicKey, Address, Stack, Setting, BucketUrl, Endpoint,
+        Sentence, PublicKey, Recipient, Address, Stack, Setting, BucketUrl, Endpoint,
     ]
 };
 
@@ -399,6 +399,7 @@ backup: { to: s3://safe, keep: { last: 9 } }
         ("timeouts.drain", "groups:", "timeouts: { drain: 1s }\ngroups:"),
         ("certificates.lifetime", "groups:", "certificates: { lifetime: 9d }\ngroups:"),
         ("access.authorizedKeys", "groups:", "access: { authorizedKeys: [ssh-rsa AAAA] }\ngroups:"),
+        ("administrators", "groups:", "administrators: { a: age1a }\ngroups:"),
         ("state.url", "s3://b/p", "s3://b/q"),
         ("state.endpoint", "b/p\"", "b/p\", endpoint: \"https://h\""),
         ("state.region", "b/p\"", "b/p\", region: north"),

@@ -9,7 +9,7 @@ use super::{Approval, PlanApproval};
 /// Subcommands of `castrum keys`.
 #[derive(Debug, Subcommand)]
 pub enum Keys {
-    /// List the cluster's keys and the nodes' certificates
+    /// List the cluster's keys, the nodes' certificates and the administrators
     List,
     /// Replace all keys with new ones while the cluster keeps running
     Rotate(PlanApproval),

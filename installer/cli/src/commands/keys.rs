@@ -31,11 +31,18 @@ pub async fn keys(args: &args::Keys, global: &Global) -> Result<u8, Error> {
 }
 
 async fn list(context: &Context, global: &Global) -> Result<u8, Error> {
-    let KeyList { preview, keyring, authorities } = ops::list_keys(context, &Terminal::new(global)).await?;
+    let KeyList { preview, keyring, authorities, administrators } =
+        ops::list_keys(context, &Terminal::new(global)).await?;
     let keys = &preview.desired.keys;
     let observed = &preview.observed;
     let now = preview.clock.now();
-    let view = KeysView { keys, authorities: &authorities, keyring: &keyring, observed };
+    let view = KeysView {
+        keys,
+        authorities: &authorities,
+        keyring: &keyring,
+        administrators: &administrators,
+        observed,
+    };
     print_view(global, now, |opts| keys_text(&view, opts), || keys_json(&view, now));
     Ok(exit::SUCCESS)
 }

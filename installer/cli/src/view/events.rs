@@ -95,8 +95,8 @@ pub(crate) fn sentence(kind: &EventKind, at: Timestamp) -> Option<(Tone, String)
         EventKind::BootFailed { node, boot } => {
             (Tone::Bad, format!("the boot of {node} stopped at stage `{}`", boot.stopped_at?))
         }
-        EventKind::RunStarted { command, cluster } => {
-            (Tone::Bold, format!("{command} of cluster {cluster} started"))
+        EventKind::RunStarted { command, cluster, user } => {
+            (Tone::Bold, format!("{command} of cluster {cluster} started{}", by_user(user.as_deref())))
         }
         EventKind::Refreshed { resources, reachable, unobserved } => {
             let resources = counted(*resources, "resource");
@@ -182,11 +182,18 @@ pub fn events_ndjson(events: &[Event], filter: &EventFilter) -> String {
     events.iter().filter(|event| filter.matches(event)).map(json_line).collect()
 }
 
+/// ` by USER`, or nothing for a run that names no user.
+pub(super) fn by_user(user: Option<&str>) -> String {
+    user.map(|user| format!(" by {user}")).unwrap_or_default()
+}
+
 /// One run in the journal.
 #[derive(Serialize, JsonSchema)]
 pub struct RunInfo<'a> {
     run: &'a str,
     command: &'a str,
+    /// The administrator's name, or else `LOGIN@HOST`.
+    user: Option<&'a str>,
     started: Timestamp,
     total_ms: u64,
     /// The exit code; null if the run has not finished.
@@ -198,11 +205,15 @@ impl<'a> RunInfo<'a> {
     /// `events` must not be empty.
     pub fn new(events: &'a [Event], running: bool) -> Self {
         let Event { run, at: started, .. } = &events[0];
-        let mut info = Self { run, command: "run", started: *started, total_ms: 0, code: None, running };
+        let mut info =
+            Self { run, command: "run", user: None, started: *started, total_ms: 0, code: None, running };
         for event in events {
             info.total_ms = event.at.since(info.started);
             match &event.kind {
-                EventKind::RunStarted { command, .. } => info.command = command,
+                EventKind::RunStarted { command, user, .. } => {
+                    info.command = command;
+                    info.user = user.as_deref();
+                }
                 EventKind::RunFinished { code, .. } => info.code = Some(*code),
                 _ => {}
             }
@@ -212,7 +223,7 @@ impl<'a> RunInfo<'a> {
 }
 
 pub fn runs_table(runs: &[RunInfo<'_>], opts: &Opts) -> String {
-    let mut table = Table::new(&["RUN", "COMMAND", "STARTED", "TOOK", "RESULT"]);
+    let mut table = Table::new(&["RUN", "COMMAND", "USER", "STARTED", "TOOK", "RESULT"]);
     for run in runs {
         let result = match run.code {
             Some(0) => toned(Tone::Good, "succeeded"),
@@ -222,6 +233,7 @@ pub fn runs_table(runs: &[RunInfo<'_>], opts: &Opts) -> String {
         table.row([
             cell(run.run),
             cell(run.command),
+            cell(run.user.unwrap_or_default()),
             cell(utc(run.started)),
             cell(duration(run.total_ms)),
             result,

@@ -4,7 +4,7 @@ use castrum_model::keys::{NodeCertificate, PublicKeys, RotationStage};
 use castrum_model::names::{Digest, NodeName, Timestamp};
 use castrum_model::trust::Validity;
 use castrum_planner::observed::Observed;
-use castrum_state::keyring::{KeyInfo, KeyUse, Keyring};
+use castrum_state::keyring::{Administrators, KeyInfo, KeyUse, Keyring};
 use castrum_state::text::utc;
 use serde_json::Value;
 
@@ -22,6 +22,7 @@ pub struct KeysView<'a> {
     pub authorities: &'a [KeyInfo],
     /// The keyring, which records the issued certificates.
     pub keyring: &'a Keyring,
+    pub administrators: &'a Administrators,
     /// The state that nodes report.
     pub observed: &'a Observed,
 }
@@ -67,7 +68,19 @@ pub fn keys_text(view: &KeysView<'_>, opts: &Opts) -> String {
     });
 
     let nodes = if view.keys.nodes.is_empty() { String::new() } else { format!("\n{}", nodes.render(opts)) };
-    format!("{}{nodes}{stage}", table.render(opts))
+    format!("{}{nodes}{}{stage}", table.render(opts), administrators_text(view.administrators, opts))
+}
+
+fn administrators_text(administrators: &Administrators, opts: &Opts) -> String {
+    if administrators.is_empty() {
+        return String::new();
+    }
+
+    let mut table = Table::new(&["ADMINISTRATOR", "KEY"]);
+    for (name, key) in administrators.iter() {
+        table.row([cell(name), cell(key.fingerprint())]);
+    }
+    format!("\n{}", table.render(opts))
 }
 
 fn usage_name(usage: KeyUse) -> &'static str {
@@ -129,6 +142,7 @@ pub fn keys_json(view: &KeysView<'_>, now: Timestamp) -> Value {
         rotation_started_at: view.keyring.rotation_started_at().map(|seconds| Timestamp(seconds * 1000)),
         authorities: authorities.collect(),
         nodes: nodes.collect(),
+        administrators: view.administrators.iter().map(|(name, key)| (name, key.as_str())).collect(),
     };
     Document::Keys(fields).to_value()
 }

@@ -462,6 +462,9 @@ impl Totals {
             Progress::Pending => "some work is still waiting",
         };
 
+        if rounds == 0 && changes.changes_administrators {
+            return format!("Plan: encrypt the keyring to other administrators. Afterwards {end}.");
+        }
         if rounds == 0 {
             let converged = forecast.progress == Progress::Converged;
             let verdict = if converged { "Nothing to do" } else { "No step is possible now" };

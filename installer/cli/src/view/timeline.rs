@@ -32,6 +32,7 @@ const MAX_NODE_ROWS: usize = 60;
 pub struct Timeline {
     pub(super) run: String,
     pub(super) verb: String,
+    pub(super) user: Option<String>,
     pub(super) started: Timestamp,
     /// The end of the run, or the time of the last event if it was killed.
     pub(super) ended: Timestamp,
@@ -225,6 +226,7 @@ pub fn timeline_json<'a>(timeline: &'a Timeline) -> Value {
     let fields = json::Timeline {
         run: &timeline.run,
         command: &timeline.verb,
+        user: timeline.user.as_deref(),
         started: timeline.started,
         total_ms: timeline.total(),
         finished: timeline.code.is_some(),

@@ -1,6 +1,7 @@
 //! Tests a team that shares one cluster's state in S3 (emulated by moto), with one process per user. Only one
 //! run holds the lease, and a run that lost the lease writes nothing more.
 
+mod administrators;
 mod azure;
 mod azurite;
 mod s3;

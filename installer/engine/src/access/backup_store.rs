@@ -11,7 +11,7 @@ use castrum_model::backup::BackupSettings;
 use castrum_model::names::{ClusterId, NodeName};
 use castrum_planner::lock::ClusterRecord;
 use castrum_provider::SecretRef;
-use castrum_state::keyring::{BackupKeysFile, Unlock};
+use castrum_state::keyring::{BackupKeysFile, PersonalKeys, Unlock};
 use castrum_state::store::{Bucket, StateError};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
@@ -69,7 +69,7 @@ impl OpenStore {
         let bucket = settings.map(|settings| settings.to.clone());
 
         if let Some(cluster) = &source.cluster {
-            let keys = stored_keys(&*storage, cluster).await?;
+            let keys = stored_keys(&*storage, cluster, None).await?;
             let store = Store::new(storage, cluster.clone(), Keys::parse(&keys)?);
             return Ok(Self { store, bucket, foreign_keys: Some(keys) });
         }
@@ -78,7 +78,9 @@ impl OpenStore {
         let store = if context.project.has_keyring()? {
             own_store(context, &record, storage)?
         } else {
-            let keys = Keys::parse(&stored_keys(&*storage, &record.pins.cluster_id).await?)?;
+            let pinned = context.project.keyring_pin().read()?;
+            let keys =
+                Keys::parse(&stored_keys(&*storage, &record.pins.cluster_id, pinned.as_deref()).await?)?;
             Store::new(storage, record.pins.cluster_id, keys).fenced(record.state.backup_epoch())
         };
         Ok(Self { store, bucket, foreign_keys: None })
@@ -160,7 +162,12 @@ async fn master_storage(context: &Context, master: &NodeName) -> Result<Arc<dyn 
     connected
 }
 
-async fn stored_keys(storage: &dyn Storage, cluster: &ClusterId) -> Result<Zeroizing<String>, Error> {
+/// `pinned` is the `keyring_key` of the cluster's lock file.
+async fn stored_keys(
+    storage: &dyn Storage,
+    cluster: &ClusterId,
+    pinned: Option<&str>,
+) -> Result<Zeroizing<String>, Error> {
     let path = path_in(storage, cluster, RecoveryFile::Keys);
     let Some(bytes) = recovery::read(storage, cluster, RecoveryFile::Keys).await? else {
         let text =
@@ -168,8 +175,10 @@ async fn stored_keys(storage: &dyn Storage, cluster: &ClusterId) -> Result<Zeroi
         return Err(Error::refused(text).hint("check the cluster's ID, and `backup.to` or `--from`"));
     };
 
-    let unlocks = Unlock::for_backups(cluster, &|name| std::env::var_os(name))?;
-    let decrypt = |bytes: &[u8]| BackupKeysFile::open(&path, bytes)?.decrypt(&unlocks);
+    let env = |name: &str| std::env::var_os(name);
+    let unlocks = Unlock::for_backups(cluster, &env)?;
+    let personal = PersonalKeys::from_env(cluster, &env);
+    let decrypt = |bytes: &[u8]| BackupKeysFile::open(&path, bytes)?.decrypt(&unlocks, &personal, pinned);
     match decrypt(&bytes) {
         Ok(keys) => Ok(keys),
         Err(error) => {

@@ -87,7 +87,7 @@ pub async fn issue_kubeconfig(
             (user.to_owned(), groups.ok_or_else(|| unknown_user(user))?)
         }
         None => (
-            format!("castrum:admin:{}", local_user()),
+            format!("castrum:admin:{}", admin_name(context, &record)),
             BTreeSet::from([KubernetesStack::ADMIN_GROUP.to_owned()]),
         ),
     };
@@ -224,9 +224,10 @@ fn header(record: &ClusterRecord) -> String {
     format!("# Written by `castrum kubeconfig` for cluster {}.", record.pins.cluster_id)
 }
 
-/// The login name, shortened so that the common name has at most 64 characters (RFC 5280, appendix A.1).
-fn local_user() -> String {
-    let name = ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(|name| std::env::var(name).ok());
+/// The administrator's name or else the login name, shortened so that the common name has at most 64 characters (RFC 5280, appendix A.1).
+fn admin_name(context: &Context, record: &ClusterRecord) -> String {
+    let login = || ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(|name| std::env::var(name).ok());
+    let name = context.current_administrator(&record.pins.cluster_id).or_else(login);
     let name = name.unwrap_or_else(|| format!("uid-{}", rustix::process::getuid().as_raw()));
     name.chars().take(50).collect()
 }

@@ -91,7 +91,11 @@ async fn write_keyring(
     }
     refuse_unknown_keys(storage, cluster, Some(store.keys())).await?;
 
+    // A removal changes the keyring's key, but not the keys of those who can open it.
+    let has_administrators = !keyring.administrators()?.is_empty();
+    let is_resealed = is_resealed || has_administrators;
     let key = match keyring.unlock() {
+        _ if has_administrators => "the private key of any administrator".to_owned(),
         Unlock::Passphrase(_) => "the keyring's passphrase".to_owned(),
         Unlock::KeyFile(path) => format!("the file `{}`", path.display()),
     };

@@ -17,6 +17,7 @@ use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::Project;
 use ring::rand::SystemRandom;
 
+use super::administrators;
 use super::applied::record_applied;
 use super::approve::{Approval, ApprovedPlan};
 use super::backups::restore::restore_claims;
@@ -350,7 +351,7 @@ async fn start(
     if record.state.applied_components().is_empty() || !context.project.has_keyring()? {
         project.write_record(&record)?;
     }
-    context.project.keyring(&record.pins.cluster_id)?.open_or_create(unix_seconds(), &SystemRandom::new())?;
+    update_keyring_file(context, &record, intent.goal)?;
     pin_secrets(context.platform(), &context.project, &context.base_dir, &mut record.pins)?;
     if intent.goal != Goal::Restore {
         Box::pin(adopt_epoch(context, preview, &mut record)).await?;
@@ -406,6 +407,18 @@ async fn start(
     let fleet =
         run_fleet(context, &record, &sites, &trust, ManifestSyncScope::All, preview.has_unverified_state())?;
     Ok((operation.engine(approval, sites, fleet, Some(trust), events), desired, record))
+}
+
+/// Creates the keyring if it is missing, and encrypts it to the blueprint's administrators.
+fn update_keyring_file(context: &Context, record: &ClusterRecord, goal: Goal) -> Result<(), Error> {
+    let file = administrators::writable_keyring(context, record)?;
+    let rng = SystemRandom::new();
+    file.open_or_create(unix_seconds(), &rng)?;
+
+    if goal.changes_administrators() {
+        file.set_administrators(&administrators::declared(&context.blueprint)?, unix_seconds(), &rng)?;
+    }
+    Ok(())
 }
 
 fn steps_that_create_images(forecast: &Forecast) -> Vec<Step> {

@@ -50,6 +50,10 @@ impl Goal {
         matches!(self, Self::Apply | Self::CommitUpgrade)
     }
 
+    pub(super) fn changes_administrators(self) -> bool {
+        matches!(self, Self::Apply | Self::CommitUpgrade)
+    }
+
     pub(super) fn is_unattended(self) -> bool {
         matches!(self, Self::RepairPlatform | Self::RepairSoftware)
     }

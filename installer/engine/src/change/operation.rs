@@ -12,7 +12,7 @@ use castrum_provider::{Clock, Fleet};
 use castrum_state::events::{Events, Listener, Recorder};
 use castrum_state::keyring::trust::{Trust, unix_seconds};
 use castrum_state::store::{
-    AcquireLeaseError, CommandLock, Journal, Lease, LockHolder, Project, describe_lease,
+    AcquireLeaseError, CommandLock, Journal, Lease, LockHolder, Project, describe_lease, user_at_host,
 };
 
 use super::approve::Approval;
@@ -135,7 +135,9 @@ impl<'a> Operation<'a> {
             listeners.push(Box::new(remote));
         }
         let events = Events::new(&self.run_id, Arc::clone(clock), listeners);
-        events.emit(EventKind::RunStarted { command: self.verb.to_owned(), cluster: cluster.clone() });
+
+        let user = Some(self.context.current_administrator(cluster).unwrap_or_else(user_at_host));
+        events.emit(EventKind::RunStarted { command: self.verb.to_owned(), cluster: cluster.clone(), user });
         Ok(events)
     }
 

@@ -12,6 +12,7 @@ use castrum_software::kubernetes::inventory::exceptions_in_use;
 use castrum_software::kubernetes::refusals;
 use castrum_software::security;
 
+use super::administrators::{self, AdministratorChange};
 use super::backups::plan::plan_claims;
 use super::backups::{bucket, upgrade};
 use super::billing::billed_items;
@@ -72,8 +73,12 @@ pub(crate) async fn prepare<'a>(
         software = Some(Software::load(context, pins).await?);
     }
 
-    let preview = Box::pin(observe(context, notifier, record.as_ref(), &intent)).await?;
+    let mut preview = Box::pin(observe(context, notifier, record.as_ref(), &intent)).await?;
+    let administrator_change = plan_keys(context, &mut preview, intent.goal)?;
     let mut report = preview.plan(context.platform(), &context.document, record.as_ref())?;
+    if let Some(change) = administrator_change {
+        change.add_to(&mut report);
+    }
     if let Some(software) = &software {
         report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;
         if intent.goal.is_unattended() {
@@ -110,6 +115,33 @@ pub(crate) async fn prepare<'a>(
         Box::pin(review_minor_upgrade(context, notifier, &record.pins)).await?;
     }
     Ok(Plan { context, intent, record, preview, software, report })
+}
+
+/// Plans the change of the administrators, and gives `preview` the keys of a rotation that the run would begin.
+fn plan_keys(
+    context: &Context,
+    preview: &mut Preview,
+    goal: Goal,
+) -> Result<Option<AdministratorChange>, Error> {
+    let is_rotation = goal == Goal::RotateKeys;
+    if !goal.changes_administrators() && !is_rotation {
+        return Ok(None);
+    }
+
+    let change = administrators::plan_change(context, preview)?;
+    if is_rotation && change.is_some() {
+        let text = "the blueprint has other administrators than the keyring, who would get the new keys";
+        return Err(Error::refused(text)
+            .hint("run `castrum apply` first; if it removes a person, it also rotates the keys"));
+    }
+
+    // The plan uses throwaway keys, because a rotation that has begun cannot be undone.
+    let rotates = is_rotation || change.as_ref().is_some_and(AdministratorChange::rotates_keys);
+    if rotates && context.project.has_keyring()? {
+        let keys = context.trust(&preview.desired.cluster)?.preview_rotation()?;
+        preview.desired = preview.desired.clone().with_keys(keys);
+    }
+    Ok(change)
 }
 
 /// Names the CA's terms until an `apply` has accepted them.
@@ -288,11 +320,6 @@ async fn observe(
     }
     if intent.options.retry {
         preview.desired = preview.desired.with_retries(&preview.observed);
-    }
-    // The plan uses throwaway keys, because a rotation that has begun cannot be undone.
-    if intent.goal == Goal::RotateKeys && context.project.has_keyring()? {
-        let keys = context.trust(&preview.desired.cluster)?.preview_rotation()?;
-        preview.desired = preview.desired.with_keys(keys);
     }
 
     refuse_renamed(&context.blueprint, record)?;

@@ -32,6 +32,8 @@ pub struct PlanReport {
     pub machines: Vec<MachineChange>,
     /// The old and new values of sites, shared resources, disks and host files.
     pub infrastructure: Vec<ObjectChange>,
+    /// Whether the run encrypts the keyring to other administrators, which `infrastructure` lists.
+    pub changes_administrators: bool,
     /// What the clouds will bill for the new resources.
     pub billed: Vec<BilledItem>,
     /// Consequences that no step shows: the terms that a run accepts, and the ports that it closes.
@@ -60,6 +62,7 @@ impl PlanReport {
     /// Whether a run could change anything. Unlisted steps may follow a wait at the end of the forecast.
     pub(super) fn may_change(&self) -> bool {
         self.has_steps()
+            || self.changes_administrators
             || self.forecast.progress == Progress::Pending
             || !self.blocked_removals.is_empty()
             || self.data_loss.restores_claims()
@@ -70,6 +73,7 @@ impl PlanReport {
     pub fn has_differences(&self) -> bool {
         let has_failures = self.forecast.rounds.iter().any(|round| !round.failures.is_empty());
         self.has_steps()
+            || self.changes_administrators
             || has_failures
             || self.data_loss.restores_claims()
             || !self.software.is_empty()
@@ -128,6 +132,7 @@ impl Preview {
             changes: Vec::new(),
             machines: Vec::new(),
             infrastructure: Vec::new(),
+            changes_administrators: false,
             billed: Vec::new(),
             notes: Vec::new(),
             disruption: DisruptionReport::default(),

@@ -334,6 +334,14 @@ impl Context {
         Ok(Arc::new(trust.with_base_dir(&self.base_dir)))
     }
 
+    /// The name under which the keyring lists the person who runs this command. `None` without `administrators`.
+    pub(crate) fn current_administrator(&self, cluster: &ClusterId) -> Option<String> {
+        if self.blueprint.administrators.is_empty() {
+            return None;
+        }
+        self.project.keyring(cluster).ok()?.current_administrator()
+    }
+
     /// Adds a warning to `findings`.
     pub(crate) fn warn(&mut self, problem: Problem) {
         self.findings.list.extend(self.document.findings_with(&[problem]).list);

@@ -15,6 +15,7 @@ use castrum_model::network::parse_cidr;
 use castrum_model::resource::ListedHost;
 use castrum_model::settings::{SettingProblem, Settings};
 use castrum_provider::{EXECUTABLE_PREFIX, Executable, Validation, ValidationRequest, search_dirs};
+use castrum_state::keyring::Administrators;
 use serde_json::{Value, json};
 
 use super::problems::{below, problem_at};
@@ -34,6 +35,7 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     problems.extend(check_backup(blueprint, stack));
     problems.extend(stack.check_alerts(&blueprint.stack));
     problems.extend(stack.check_https());
+    problems.extend(check_administrators(blueprint));
 
     let mut default_pools = BTreeMap::new();
     let mut answers = BTreeMap::new();
@@ -76,6 +78,15 @@ pub(crate) fn check(blueprint: &Blueprint, stack: &Stack) -> (Vec<Problem>, BTre
     problems.extend(check_ingress_address(blueprint, stack, &answers));
     problems.extend(blueprint.groups.iter().filter_map(|(name, group)| check_open_ports(stack, name, group)));
     (problems, answers)
+}
+
+fn check_administrators(blueprint: &Blueprint) -> Vec<Problem> {
+    let hint = "give each administrator a key of their own, and copy the whole public key";
+    let invalid = Administrators::parse(&blueprint.administrators).err().unwrap_or_default();
+    invalid
+        .iter()
+        .map(|entry| problem_at(&["administrators", &entry.name], Code::BadValue, entry.to_string(), hint))
+        .collect()
 }
 
 /// Other installers ask their users to open the ports of etcd and the kubelet.

@@ -7,6 +7,7 @@ use zeroize::Zeroizing;
 
 use super::encryption::{EncryptedFile, FileKind};
 use super::encryption_key::EncryptionKey;
+use super::personal_keys::PersonalKeys;
 use super::{KeyringError, Unlock};
 
 pub(super) fn encrypt(key: &EncryptionKey, key_id: &str, keys: &str) -> io::Result<Vec<u8>> {
@@ -32,9 +33,18 @@ impl<'a> BackupKeysFile<'a> {
         &self.file.metadata
     }
 
-    pub fn decrypt(self, unlocks: &[Unlock]) -> Result<Zeroizing<String>, KeyringError> {
+    /// `pinned` is the `keyring_key` of the cluster's lock file.
+    pub fn decrypt(
+        self,
+        unlocks: &[Unlock],
+        personal: &PersonalKeys,
+        pinned: Option<&str>,
+    ) -> Result<Zeroizing<String>, KeyringError> {
         let Self { path, file } = self;
-        let (_, mut plaintext) = file.decrypt(unlocks)?;
+        let (key, mut plaintext) = file.decrypt(unlocks, personal)?;
+        if let Some(pinned) = pinned {
+            key.verify_pin(pinned, path)?;
+        }
 
         let mut keys = Zeroizing::new(String::new());
         plaintext.read_to_string(&mut keys).map_err(|_| KeyringError::Altered { path: path.to_owned() })?;

@@ -14,15 +14,23 @@
 //! age -d -i identity.age FILE > plaintext    # asks for the passphrase
 //! ```
 //!
+//! With administrators, that copy is encrypted to their public keys instead:
+//!
+//! ```sh
+//! grep -a -m1 '^-> castrum-identity ' FILE | cut -d' ' -f3 | base64 -d | age -d -i ~/.ssh/id_ed25519 | age -d -i - FILE > plaintext
+//! ```
+//!
 //! Castrum adds these stanzas to the age header. `age` ignores them, but its header MAC binds them to the content.
 //!
 //! ```text
 //! -> castrum-keyring VERSION BASE64    clear-text metadata in JSON; `castrum-backup-keys` for the backup keys
-//! -> castrum-identity BASE64           the identity as an age file encrypted to the passphrase, if there is one
+//! -> castrum-identity BASE64           the identity as an age file encrypted to the passphrase or to the administrators
+//! -> castrum-administrators BASE64     their names and public keys in JSON
 //! -> castrum-mac                       HMAC-SHA256 of the age file key, keyed with the secret identity
 //! ```
 //!
 //! Anyone who knows the public key can write a valid age file. `castrum-mac` proves that the writer had the secret key.
+//! Anyone can also encrypt an identity of their own to the administrators, so the lock file pins its public key.
 
 use std::cell::Cell;
 use std::collections::HashSet;
@@ -40,7 +48,9 @@ use ring::hmac;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::administrators::Administrators;
 use super::encryption_key::EncryptionKey;
+use super::personal_keys::PersonalKeys;
 use super::{KeyringError, Unlock};
 
 const AGE_MAGIC: &[u8] = b"age-encryption.org/v1\n";
@@ -48,6 +58,7 @@ const AGE_MAGIC: &[u8] = b"age-encryption.org/v1\n";
 const OLD_MAGIC: &[u8] = br#"{"format":"castrum-"#;
 const FORMAT_VERSION: u64 = 2;
 const IDENTITY_TAG: &str = "castrum-identity";
+const ADMINISTRATORS_TAG: &str = "castrum-administrators";
 const MAC_TAG: &str = "castrum-mac";
 
 /// Limits on the header of a hostile file.
@@ -104,6 +115,11 @@ impl age::Recipient for Signer<'_> {
         stanzas.push(stanza(self.kind.tag(), metadata, Vec::new()));
         stanzas
             .extend(self.key.wrapped.clone().map(|wrapped| stanza(IDENTITY_TAG, vec![wrapped], Vec::new())));
+        if !self.key.administrators.is_empty() {
+            let json = serde_json::to_vec(&self.key.administrators).map_err(io::Error::from)?;
+            stanzas.push(stanza(ADMINISTRATORS_TAG, vec![STANDARD.encode(json)], Vec::new()));
+        }
+
         let mac = hmac::sign(&self.key.mac_key(), file_key.expose_secret());
         stanzas.push(stanza(MAC_TAG, Vec::new(), mac.as_ref().to_vec()));
         Ok((stanzas, labels))
@@ -156,8 +172,7 @@ impl<R: BufRead, M: DeserializeOwned> EncryptedFile<R, M> {
             return Err(KeyringError::NotAKeyring { path });
         };
         let (version, metadata) = args.split_once(' ').unwrap_or((args, ""));
-        let metadata = STANDARD.decode(metadata).ok().and_then(|json| serde_json::from_slice(&json).ok());
-        match (version.parse(), metadata) {
+        match (version.parse(), decode_json(metadata)) {
             (Ok(FORMAT_VERSION), Some(metadata)) => Ok(Self { metadata, path, header, payload: input }),
             (Ok(found), _) if found > FORMAT_VERSION => {
                 Err(KeyringError::NewerFormat { path, found, supported: FORMAT_VERSION })
@@ -172,15 +187,27 @@ impl<R: BufRead, M: DeserializeOwned> EncryptedFile<R, M> {
 
     /// Authenticates the header, and returns the key that the file is encrypted to and a plaintext reader.
     ///
-    /// Uses only the first of `unlocks` (passphrases or key files) that provides any key for this file. If
-    /// none does, for example because every passphrase is wrong, returns the error of `unlocks[0]`.
-    pub(crate) fn decrypt(self, unlocks: &[Unlock]) -> Result<(EncryptionKey, Plaintext<R>), KeyringError> {
+    /// A file for administrators needs one of the `personal` keys. Any other uses only the first of `unlocks` (passphrases or
+    /// key files) that provides any key for it. If none does, returns the error of `unlocks[0]`.
+    pub(crate) fn decrypt(
+        self,
+        unlocks: &[Unlock],
+        personal: &PersonalKeys,
+    ) -> Result<(EncryptionKey, Plaintext<R>), KeyringError> {
         let Self { path, header, payload, .. } = self;
+        let altered = || KeyringError::Altered { path: path.clone() };
         let wrapped = stanza_args(&header, IDENTITY_TAG);
-        let mut attempts =
-            unlocks.iter().map(|unlock| unlock.keys(wrapped, &path).map(|keys| (unlock, keys)));
-        let first = attempts.next().expect("there is at least one unlock");
-        let (unlock, mut keys) = first.or_else(|error| attempts.find_map(Result::ok).ok_or(error))?;
+
+        let (mut keys, mismatch) = if let Some(listed) = stanza_args(&header, ADMINISTRATORS_TAG) {
+            let administrators: Administrators = decode_json(listed).ok_or_else(altered)?;
+            (vec![personal.unwrap_key(&administrators, wrapped.ok_or_else(altered)?, &path)?], altered())
+        } else {
+            let mut attempts = unlocks
+                .iter()
+                .map(|unlock| unlock.keys(wrapped, &path).map(|keys| (keys, unlock.mismatch(path.clone()))));
+            let first = attempts.next().expect("there is at least one unlock");
+            first.or_else(|error| attempts.find_map(Result::ok).ok_or(error))?
+        };
 
         let verifier = Verifier { keys: &keys, matched: Cell::new(0) };
         let decryptor = Decryptor::new_buffered(Cursor::new(header).chain(payload));
@@ -188,7 +215,7 @@ impl<R: BufRead, M: DeserializeOwned> EncryptedFile<R, M> {
         let matched = verifier.matched.get();
         match decrypted {
             Ok(plaintext) => Ok((keys.swap_remove(matched), plaintext)),
-            Err(DecryptError::NoMatchingKeys) => Err(unlock.mismatch(path)),
+            Err(DecryptError::NoMatchingKeys) => Err(mismatch),
             Err(DecryptError::Io(source)) => Err(read_error(&path, source)),
             Err(_) => Err(KeyringError::Altered { path }),
         }
@@ -225,6 +252,10 @@ fn read_header(path: &Path, input: &mut impl BufRead) -> Result<String, KeyringE
         }
     }
     Err(KeyringError::Altered { path: path.to_owned() })
+}
+
+fn decode_json<T: DeserializeOwned>(base64: &str) -> Option<T> {
+    serde_json::from_slice(&STANDARD.decode(base64).ok()?).ok()
 }
 
 fn stanza_args<'a>(header: &'a str, tag: &str) -> Option<&'a str> {

@@ -133,6 +133,17 @@ pub enum KeyringError {
     KeyFileMissing { key: PathBuf },
     #[error("{key} is not a valid key file")]
     KeyFileInvalid { key: PathBuf },
+    #[error("this machine has the key of none of the administrators ({names}): {cause}")]
+    NotAnAdministrator { names: String, cause: String },
+    #[error("{key} is neither an age identity file nor a private key in the format of OpenSSH")]
+    NotAPersonalKey { key: PathBuf },
+    #[error("{key} has a passphrase, and there is no terminal to ask for it")]
+    NeedsKeyPassphrase { key: PathBuf },
+    #[error("wrong passphrase for {key}")]
+    WrongKeyPassphrase { key: PathBuf },
+    /// `found` is the public key that the file is encrypted to.
+    #[error("the lock file does not pin the key of {path}, so that file may be forged or outdated")]
+    NotPinned { path: PathBuf, found: String },
     #[error("{path} is accessible to other users (mode {mode:04o})")]
     Exposed { path: PathBuf, mode: u32 },
     #[error("the passphrase for the keyring is empty")]
@@ -191,6 +202,17 @@ impl KeyringError {
                  if the key is permanently lost and the cluster still runs, \
                  remove the keyring and run `castrum state recover` to create a new one",
                 key.display()
+            ),
+            Self::NotAnAdministrator { .. } | Self::NotAPersonalKey { .. } => {
+                "set CASTRUM_ADMIN_KEY_FILE to the path of your private key, or ask an administrator to add your \
+                 public key to `administrators` and to run `castrum apply`"
+            }
+            Self::NeedsKeyPassphrase { .. } | Self::WrongKeyPassphrase { .. } => {
+                "type the key's passphrase in a terminal, or set CASTRUM_ADMIN_KEY_PASSPHRASE; ssh-agent cannot decrypt"
+            }
+            Self::NotPinned { found, .. } => &format!(
+                "pull the newest lock file; only if you know that an administrator wrote this file, put the line \
+                 `keyring_key: {found}` into the lock file"
             ),
             Self::Exposed { path, .. } => &format!(
                 "run `chmod 600 {}`, and check whether other users have read the file",

@@ -16,7 +16,8 @@ use super::contents::Contents;
 use super::encryption::{EncryptedFile, FileKind};
 use super::encryption_key::EncryptionKey;
 use super::storage::Storage;
-use super::{Keyring, KeyringError, Seeds, Unlock, backup_keys};
+use super::{Administrators, Keyring, KeyringError, PersonalKeys, Seeds, Unlock, backup_keys};
+use crate::store::KeyringPin;
 
 /// How long to wait for another writer. An update takes about a second at most.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,6 +44,11 @@ pub struct KeyringFile {
     storage: Storage,
     cluster: ClusterId,
     unlock: Unlock,
+    personal: PersonalKeys,
+    /// `None` for a keyring outside a project.
+    pin: Option<KeyringPin>,
+    /// The people to whom a new keyring is encrypted. Without any, `unlock` protects it.
+    initial_administrators: Administrators,
     pub(super) lock_timeout: Duration,
 }
 
@@ -54,7 +60,32 @@ impl KeyringFile {
 
     /// The keyring of `cluster` in `storage`. Nothing is read yet.
     pub fn at(storage: Storage, cluster: ClusterId, unlock: Unlock) -> Self {
-        Self { storage, cluster, unlock, lock_timeout: LOCK_TIMEOUT }
+        Self {
+            storage,
+            cluster,
+            unlock,
+            personal: PersonalKeys::default(),
+            pin: None,
+            initial_administrators: Administrators::default(),
+            lock_timeout: LOCK_TIMEOUT,
+        }
+    }
+
+    /// Sets the keys that open a keyring which is encrypted to administrators.
+    #[must_use]
+    pub fn with_personal_keys(self, personal: PersonalKeys) -> Self {
+        Self { personal, ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn with_pin(self, pin: KeyringPin) -> Self {
+        Self { pin: Some(pin), ..self }
+    }
+
+    /// Sets the people to whom the keyring is encrypted if it has to be created.
+    #[must_use]
+    pub fn with_initial_administrators(self, initial_administrators: Administrators) -> Self {
+        Self { initial_administrators, ..self }
     }
 
     pub fn path(&self) -> &Path {
@@ -89,7 +120,14 @@ impl KeyringFile {
         if let Some(seeds) = seeds {
             keyring.contents.seeds = seeds;
         }
-        self.save(&keyring, &self.unlock.initial_key()?)?;
+
+        let key = if self.initial_administrators.is_empty() {
+            self.unlock.initial_key()?
+        } else {
+            self.wrap(EncryptionKey::generate(), &self.initial_administrators)?
+        };
+        self.write_pin(&key)?;
+        self.save(&keyring, &key)?;
         Ok(keyring)
     }
 
@@ -128,9 +166,87 @@ impl KeyringFile {
     pub fn reseal(&mut self, to: Unlock) -> Result<(), KeyringError> {
         let _lock = self.storage.lock(self.lock_timeout)?;
         // Write the key, then the keyring. A crash in between is safe, because a key file keeps old keys.
-        self.save(&self.open()?, &to.new_key()?)?;
+        let keyring = self.open()?;
+        let key = to.new_key()?;
+        self.save(&keyring, &key)?;
         self.unlock = to;
-        Ok(())
+        self.write_pin(&key)
+    }
+
+    /// The people to whom the keyring is encrypted.
+    pub fn administrators(&self) -> Result<Administrators, KeyringError> {
+        Ok(self.load()?.1.administrators)
+    }
+
+    /// The name of the administrator who runs this command. `None` if the keyring has none, or cannot be opened.
+    pub fn current_administrator(&self) -> Option<String> {
+        self.personal.name_in(&self.administrators().ok()?).ok().map(str::to_owned)
+    }
+
+    /// Encrypts the keyring to `administrators`, and pins its key in the lock file.
+    ///
+    /// If that removes a key, the keyring gets a new key and a rotation begins. Both are one write, so that no
+    /// interruption can leave the new secrets readable with the old key, or the old secrets in use permanently.
+    pub fn set_administrators(
+        &self,
+        administrators: &Administrators,
+        now: u64,
+        rng: &dyn SecureRandom,
+    ) -> Result<(), KeyringError> {
+        let _lock = self.storage.lock(self.lock_timeout)?;
+        let (mut keyring, mut key) = self.load()?;
+        if key.administrators == *administrators {
+            return self.write_pin(&key);
+        }
+
+        let is_removal = !key.administrators.removed_in(administrators).is_empty();
+        if is_removal {
+            keyring.begin_rotation(now, rng)?;
+        }
+        if is_removal || key.administrators.is_empty() {
+            key = key.successor();
+        }
+
+        let key = self.wrap(key, administrators)?;
+        self.save(&keyring, &key)?;
+        self.write_pin(&key)
+    }
+
+    /// The keyring's public key, if an administrator was removed since the lock file was written.
+    pub fn key_missing_in_lock_file(&self) -> Result<Option<String>, KeyringError> {
+        let current = self.load()?.1.public_key();
+        Ok(self.read_pin()?.is_some_and(|pinned| pinned != current).then_some(current))
+    }
+
+    /// Encrypts `key` to `administrators`, and proves that this machine can decrypt it again.
+    fn wrap(
+        &self,
+        key: EncryptionKey,
+        administrators: &Administrators,
+    ) -> Result<EncryptionKey, KeyringError> {
+        let failed = |source| KeyringError::Write { path: self.path().to_owned(), source };
+        let wrapped = key.wrap_for(administrators).map_err(failed)?.wrapped.unwrap_or_default();
+        self.personal.unwrap_key(administrators, &wrapped, self.path())
+    }
+
+    fn read_pin(&self) -> Result<Option<String>, KeyringError> {
+        self.pin.as_ref().map_or(Ok(None), KeyringPin::read)
+    }
+
+    /// A key file or a passphrase needs no pin, because only its holders can write a keyring for it.
+    fn write_pin(&self, key: &EncryptionKey) -> Result<(), KeyringError> {
+        let pinned = (!key.administrators.is_empty()).then(|| key.public_key());
+        self.pin.as_ref().map_or(Ok(()), |pin| pin.write(pinned))
+    }
+
+    /// Only the project's own keyring file can do without a pin. Any other may come from a writer of a bucket.
+    fn verify_pin(&self, key: &EncryptionKey, origin: &Path) -> Result<(), KeyringError> {
+        let is_local = matches!(&self.storage, Storage::File(path) if path == origin);
+        match self.read_pin()? {
+            Some(pinned) => key.verify_pin(&pinned, origin),
+            None if is_local || key.administrators.is_empty() => Ok(()),
+            None => Err(KeyringError::NotPinned { path: origin.to_owned(), found: key.public_key() }),
+        }
     }
 
     /// The passphrase or key file that unlocks the keyring.
@@ -178,7 +294,9 @@ impl KeyringFile {
         if bytes.len() < file.header_len() + file.metadata.payload_len() {
             return Err(KeyringError::Truncated { path: path() });
         }
-        let (key, mut plaintext) = file.decrypt(slice::from_ref(&self.unlock))?;
+        let (key, mut plaintext) = file.decrypt(slice::from_ref(&self.unlock), &self.personal)?;
+        self.verify_pin(&key, origin)?;
+
         let mut json = Zeroizing::new(Vec::with_capacity(bytes.len()));
         plaintext.read_to_end(&mut json).map_err(|_| KeyringError::Altered { path: path() })?;
         // The serde error is dropped because it could quote a secret.

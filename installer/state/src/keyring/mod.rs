@@ -4,6 +4,7 @@
 //! key for nodes, the seeds of the stack's CAs and secrets, and the record of which key pair joined as which node. [`Keyring`] is the decrypted form in
 //! memory, and [`KeyringFile`] is the encrypted file.
 
+mod administrators;
 mod backup_keys;
 mod certificate;
 mod contents;
@@ -12,8 +13,11 @@ mod encryption_key;
 mod enrollment;
 mod error;
 mod file;
+mod personal_keys;
 mod rotation;
+mod rsa_key;
 mod secret_files;
+mod ssh_recipient;
 mod storage;
 pub mod tls;
 pub mod trust;
@@ -38,6 +42,7 @@ use zeroize::Zeroizing;
 
 use contents::{Contents, NextKeys, Rotation};
 
+pub use administrators::{AdministratorKey, Administrators, InvalidAdministrator};
 pub use backup_keys::BackupKeysFile;
 pub use castrum_pki::Seeds;
 pub use castrum_pki::x509::{ClientIdentity, IssuedCertificate};
@@ -45,6 +50,7 @@ pub use certificate::NodeIdentity;
 pub use contents::{EnrolledKey, EnrollmentRecord};
 pub use error::{EnrollError, IssueError, KeyringError};
 pub use file::{KeyringFile, keyring_owner};
+pub use personal_keys::PersonalKeys;
 pub use rotation::{KeyInfo, KeyUse};
 pub use storage::{Storage, storage_of};
 pub use unlock::{Passphrase, Unlock};

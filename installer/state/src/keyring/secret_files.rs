@@ -16,11 +16,12 @@ use hpke::aead::ChaCha20Poly1305;
 use hpke::kdf::HkdfSha256;
 use hpke::kem::DhP256HkdfSha256;
 use hpke::{Deserializable as _, Kem, OpModeS, Serializable as _};
-use p256::pkcs8::{EncodePrivateKey as _, EncodePublicKey as _};
+use p256::pkcs8::{Document, EncodePrivateKey, EncodePublicKey, SecretDocument};
 use rcgen::{PublicKeyData as _, SubjectPublicKeyInfo};
 use ring::rand::SecureRandom;
 use zeroize::Zeroizing;
 
+use super::rsa_key::derive_rsa_key;
 use super::{IssueError, Keyring};
 
 /// File contents by path in the config tree.
@@ -98,16 +99,13 @@ impl<'a> Sealer<'a> {
 
         for (name, kind) in &wanted.secrets {
             match kind {
-                SecretType::SigningKey => {
-                    let key =
-                        |seed: &Seed| p256::SecretKey::from(seed.derive_key(&format!("signing key {name}")));
-                    let private = key(seeds.active()).to_pkcs8_der().map_err(encode_error)?;
-                    add(format!("{name}.key"), pem("PRIVATE KEY", private.as_bytes()));
-                    let public = seeds.trusted().map(|seed| {
-                        let der = key(seed).public_key().to_public_key_der().map_err(encode_error)?;
-                        Ok(pem("PUBLIC KEY", der.as_bytes()))
-                    });
-                    add(format!("{name}.pub"), public.collect::<Result<_, IssueError>>()?);
+                SecretType::SigningKey | SecretType::RsaSigningKey => {
+                    let pairs = seeds.trusted().map(|seed| SigningKeyPair::derive(seed, name, *kind));
+                    let pairs: Vec<_> = pairs.collect::<Result<_, _>>()?;
+                    // The active seed comes first.
+                    add(format!("{name}.key"), pem("PRIVATE KEY", pairs[0].private.as_bytes()));
+                    let public = pairs.iter().map(|pair| pem("PUBLIC KEY", pair.public.as_bytes()));
+                    add(format!("{name}.pub"), public.collect());
                 }
                 SecretType::EncryptionKey => {
                     add(format!("{name}.keys"), seeds.encryption_keys(name));
@@ -128,6 +126,30 @@ impl<'a> Sealer<'a> {
             files.insert(SEEDS_FILE.to_owned(), serde_json::to_string(seeds).map_err(encode_error)?.into());
         }
         Ok(files)
+    }
+}
+
+/// A shared signing key, in the formats PKCS #8 and SPKI.
+struct SigningKeyPair {
+    private: SecretDocument,
+    public: Document,
+}
+
+impl SigningKeyPair {
+    fn derive(seed: &Seed, name: &str, kind: SecretType) -> Result<Self, IssueError> {
+        if kind == SecretType::RsaSigningKey {
+            let key = derive_rsa_key(seed, &format!("RSA signing key {name}"));
+            return Self::encode(&key, key.as_public_key());
+        }
+        let key = p256::SecretKey::from(seed.derive_key(&format!("signing key {name}")));
+        Self::encode(&key, &key.public_key())
+    }
+
+    fn encode(private: &impl EncodePrivateKey, public: &impl EncodePublicKey) -> Result<Self, IssueError> {
+        Ok(Self {
+            private: private.to_pkcs8_der().map_err(encode_error)?,
+            public: public.to_public_key_der().map_err(encode_error)?,
+        })
     }
 }
 

@@ -13,7 +13,7 @@ use castrum_artifacts::atomic;
 use castrum_model::names::ClusterId;
 use castrum_provider::poll::retry_delays;
 
-use super::{KeyringError, KeyringFile, Unlock};
+use super::{KeyringError, KeyringFile, PersonalKeys, Unlock};
 use crate::store::{Project, RemoteState, StateError, StateFile};
 
 /// The location of an encrypted keyring.
@@ -110,9 +110,10 @@ impl Project {
         storage_of(self)?.exists()
     }
 
-    /// The keyring file, with the passphrase or key file from the environment. The file need not exist.
+    /// The keyring file, with the secrets and keys that the environment selects. The file need not exist.
     pub fn keyring(&self, cluster: &ClusterId) -> Result<KeyringFile, KeyringError> {
-        let unlock = Unlock::from_env(cluster, &|name| std::env::var_os(name))?;
-        Ok(KeyringFile::at(storage_of(self)?, cluster.clone(), unlock))
+        let env = |name: &str| std::env::var_os(name);
+        let file = KeyringFile::at(storage_of(self)?, cluster.clone(), Unlock::from_env(cluster, &env)?);
+        Ok(file.with_personal_keys(PersonalKeys::from_env(cluster, &env)).with_pin(self.keyring_pin()))
     }
 }

@@ -38,7 +38,7 @@ const BACKUP_PASSPHRASE_VARS: [(&str, &str); 2] =
 const MAX_SECRET_FILE: usize = 64 * 1024;
 
 /// Reads an environment variable.
-type Env<'a> = &'a dyn Fn(&str) -> Option<OsString>;
+pub(super) type Env<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 /// A passphrase with a redacted `Debug` output.
 pub struct Passphrase {
@@ -102,11 +102,8 @@ impl Unlock {
         if let Some(path) = env(PASSPHRASE_FILE_ENV).map(PathBuf::from) {
             return Passphrase::new(read_private(&path)?.to_vec()).map(Self::Passphrase);
         }
-        let absolute = |name| env(name).map(PathBuf::from).filter(|path| path.is_absolute());
-        let config =
-            absolute("XDG_CONFIG_HOME").or_else(|| absolute("HOME").map(|home| home.join(".config")));
-        let config = config.ok_or(KeyringError::NoConfigDir)?;
-        Ok(Self::KeyFile(config.join("castrum/keys").join(cluster.as_str())))
+        let config = config_dir(env).ok_or(KeyringError::NoConfigDir)?;
+        Ok(Self::KeyFile(config.join("keys").join(cluster.as_str())))
     }
 
     /// Selects the new secret for re-encryption: `CASTRUM_KEYRING_NEW_PASSPHRASE`, the file in
@@ -195,6 +192,16 @@ impl Unlock {
     }
 }
 
+/// The directory `castrum` in the user's configuration.
+pub(super) fn config_dir(env: Env<'_>) -> Option<PathBuf> {
+    let in_home = || absolute_path(env, "HOME").map(|home| home.join(".config"));
+    Some(absolute_path(env, "XDG_CONFIG_HOME").or_else(in_home)?.join("castrum"))
+}
+
+pub(super) fn absolute_path(env: Env<'_>, variable: &str) -> Option<PathBuf> {
+    env(variable).map(PathBuf::from).filter(|path| path.is_absolute())
+}
+
 fn read_key_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringError> {
     read_private(path).map_err(|error| match error {
         KeyringError::Read { path, source } if source.kind() == io::ErrorKind::NotFound => {
@@ -223,7 +230,7 @@ fn write_key_file(
 }
 
 /// Reads the first [`MAX_SECRET_FILE`] bytes of a secret file. Fails if group or others have any access.
-fn read_private(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringError> {
+pub(super) fn read_private(path: &Path) -> Result<Zeroizing<Vec<u8>>, KeyringError> {
     let failed = |source| KeyringError::Read { path: path.to_owned(), source };
     let file = File::open(path).map_err(failed)?;
     let metadata = file.metadata().map_err(failed)?;

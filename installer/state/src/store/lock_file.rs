@@ -25,6 +25,9 @@ struct LockFile {
     format_version: u32,
     cluster_id: ClusterId,
     cluster_name: ClusterName,
+    /// See [`super::KeyringPin`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keyring_key: Option<String>,
     #[serde(default = "unrecorded_release")]
     default_os: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -85,7 +88,7 @@ struct ContainerImagePin {
 
 /// Leaves out what only the state has: the pins before the last upgrade, observed addresses, and the fingerprints of
 /// variables and secrets.
-pub(super) fn to_text(pins: &Pins) -> String {
+pub(super) fn to_text(pins: &Pins, keyring_key: Option<String>) -> String {
     let keys = package_keys(pins);
     let bundle = |locked: &LockedComponent| BundlePin::new(locked, &keys);
     let binaries = ArchitecturePins {
@@ -105,6 +108,7 @@ pub(super) fn to_text(pins: &Pins) -> String {
         format_version: FORMAT_VERSION,
         cluster_id: pins.cluster_id.clone(),
         cluster_name: pins.cluster_name.clone(),
+        keyring_key,
         default_os: pins.default_os.clone(),
         defaults_version: pins.defaults_version,
         stack: pins.stack.clone(),
@@ -148,6 +152,12 @@ pub(super) fn from_text(text: &str) -> Result<Pins, LockError> {
         software: SoftwarePins { charts: map_values(&file.charts, |chart| chart.0.clone()), images },
         ..Pins::new(file.cluster_id, file.cluster_name)
     })
+}
+
+/// Parses only this entry's line, because every read of the keyring needs it.
+pub(super) fn keyring_key(text: &str) -> Option<String> {
+    let value = text.lines().find_map(|line| line.strip_prefix("keyring_key:"))?;
+    Some(serde_saphyr::from_str(value).unwrap_or_default())
 }
 
 impl BundlePin {
@@ -231,7 +241,7 @@ mod tests {
 
     #[test]
     fn upgrade_of_a_shared_package_changes_one_line() {
-        let [old, new] = ["1.9", "1.10"].map(|version| to_text(&pins("0123456789ab", &[version; 3])));
+        let [old, new] = ["1.9", "1.10"].map(|version| to_text(&pins("0123456789ab", &[version; 3]), None));
         assert_eq!(old.lines().zip(new.lines()).filter(|(old, new)| old != new).count(), 1, "{new}");
     }
 
@@ -241,7 +251,7 @@ mod tests {
             let variants = Pins { architecture: Architecture::Arm64, ..pins(&id, &["1.11"]) };
             let mut pins = pins(&id, &[&version, "1.10"]);
             pins.set_variants(variants);
-            prop_assert_eq!(from_text(&to_text(&pins)), Ok(pins));
+            prop_assert_eq!(from_text(&to_text(&pins, None)), Ok(pins));
         }
     }
 }

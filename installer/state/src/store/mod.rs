@@ -9,6 +9,7 @@ mod bucket;
 mod credentials;
 mod file_lock;
 mod journal;
+mod keyring_pin;
 mod lease;
 mod lease_guard;
 mod lease_renewal;
@@ -38,11 +39,12 @@ pub use blueprint_file::{ReadBlueprintError, is_stream, read_blueprint};
 pub use bucket::Bucket;
 pub use file_lock::{CommandLock, LockHolder};
 pub use journal::{Journal, read_journal, runs};
+pub use keyring_pin::KeyringPin;
 pub use lease::Lease;
 pub(crate) use lease::StateFile;
 pub use lease_guard::{LeaseGuard, LeaseLost};
 pub use lease_renewal::{AcquireLeaseError, describe_lease};
-pub use remote::RemoteState;
+pub use remote::{RemoteState, user_at_host};
 
 /// An error from reading or writing a project's state.
 #[derive(Debug, thiserror::Error)]

@@ -57,8 +57,9 @@ impl Project {
     /// Writes the lock file if it has changed, and leaves the state alone.
     pub fn write_lock_file(&self, pins: &Pins) -> Result<(), ProjectError> {
         let path = self.lock_path();
-        let text = lock_file::to_text(pins);
-        if read_if_present(&path)?.as_ref() == Some(&text) {
+        let current = read_if_present(&path)?;
+        let text = lock_file::to_text(pins, current.as_deref().and_then(lock_file::keyring_key));
+        if current.as_ref() == Some(&text) {
             return Ok(());
         }
         write(path, &text, 0o644)

@@ -57,7 +57,7 @@ impl<'a> SecretsDir<'a> {
                 .all(|name| has_certificate(name, ".crt") && has_key(name, ".key") && has_key(name, ".pem"))
             && provided.keys().all(|name| self.path.join(format!("{name}.secret")).exists())
             && secrets.iter().all(|(name, kind)| match kind {
-                SecretType::SigningKey => {
+                SecretType::SigningKey | SecretType::RsaSigningKey => {
                     has_key(name, ".key") && ends_with(name, ".pub", "END PUBLIC KEY-----")
                 }
                 // Base64 pads a key of 32 bytes.

@@ -148,4 +148,6 @@ pub struct Keys<'a> {
     pub rotation_started_at: Option<Timestamp>,
     pub authorities: Vec<Authority<'a>>,
     pub nodes: Vec<IssuedCertificate<'a>>,
+    /// The public keys to which the keyring is encrypted, by name.
+    pub administrators: BTreeMap<&'a str, &'a str>,
 }

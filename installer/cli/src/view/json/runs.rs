@@ -75,6 +75,8 @@ pub struct CriticalSpan<'a> {
 pub struct Timeline<'a> {
     pub run: &'a str,
     pub command: &'a str,
+    /// The administrator's name, or else `LOGIN@HOST`.
+    pub user: Option<&'a str>,
     pub started: Timestamp,
     pub total_ms: u64,
     pub finished: bool,

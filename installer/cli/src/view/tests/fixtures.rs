@@ -31,6 +31,7 @@ pub(super) fn no_changes() -> Changes<'static> {
         base: None,
         is_refused: false,
         infrastructure: &[],
+        changes_administrators: false,
         billed: &[],
         notes: &[],
         disruption: Box::leak(Box::default()),

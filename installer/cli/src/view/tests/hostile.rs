@@ -93,7 +93,14 @@ fn events() -> Vec<castrum_planner::event::Event> {
     let transfer = || StepId::Transfer { label: format!("upload {EVIL}-1") };
     let reason = || StepReason::NotReady { note: Some(evil()) };
     vec![
-        at(0, EventKind::RunStarted { command: evil(), cluster: "0123456789ab".parse().unwrap() }),
+        at(
+            0,
+            EventKind::RunStarted {
+                command: evil(),
+                user: Some(evil()),
+                cluster: "0123456789ab".parse().unwrap(),
+            },
+        ),
         at(1, EventKind::StepStarted { id: step(), reason: reason() }),
         at(1, EventKind::StepStarted { id: transfer(), reason: reason() }),
         at(2, EventKind::StepProgress { id: transfer(), done: 1 << 30, total: 1 << 20 }),

@@ -49,7 +49,7 @@ fn component_run(from: u64, node_name: &str, name: &str) -> Vec<Event> {
 pub(super) fn apply_events() -> Vec<Event> {
     let cluster = "0123456789ab".parse().unwrap();
     let mut events = vec![
-        at(0, EventKind::RunStarted { command: "apply".to_owned(), cluster }),
+        at(0, EventKind::RunStarted { command: "apply".to_owned(), cluster, user: None }),
         at(100, EventKind::Refreshed { resources: 0, reachable: 0, unobserved: 0 }),
         begin(150, ensure("here/image/debian-13")),
         begin(150, ensure("here/network/nodes")),

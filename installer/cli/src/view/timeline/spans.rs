@@ -28,17 +28,21 @@ pub(super) fn read(events: &[Event]) -> Option<Timeline> {
     let last = events.iter().map(|event| event.at).max().unwrap_or(first.at);
     let mut reader = Reader::default();
     let mut verb = String::from("run");
+    let mut user = None;
     let mut code = None;
     for event in events {
         match &event.kind {
-            EventKind::RunStarted { command: name, .. } => verb = clean(name),
+            EventKind::RunStarted { command, user: name, .. } => {
+                verb = clean(command);
+                user = name.as_deref().map(clean);
+            }
             EventKind::RunFinished { code: ended, .. } => code = Some(*ended),
             kind => reader.record(kind, event.at),
         }
     }
     let run = clean(&first.run);
     let lanes = reader.close(last);
-    Some(Timeline { run, verb, started: first.at, ended: last, code, lanes, critical: Vec::new() })
+    Some(Timeline { run, verb, user, started: first.at, ended: last, code, lanes, critical: Vec::new() })
 }
 
 impl Reader {

@@ -8,6 +8,7 @@ use unicode_width::UnicodeWidthStr as _;
 
 use super::{Kind, Lane, MAX_NODE_ROWS, Span, SpanOutcome, Timeline};
 use crate::view::Opts;
+use crate::view::events::by_user;
 use crate::view::names::ranges;
 use crate::view::style::{Text, Tone, counted, duration, paint, wrap};
 
@@ -51,7 +52,8 @@ pub(crate) fn headline(timeline: &Timeline, opts: &Opts) -> String {
     };
     let verb = &timeline.verb;
     let run = &timeline.run;
-    format!("{verb} {run} at {}: {}, {end}", utc(timeline.started), duration(timeline.total()))
+    let by = by_user(timeline.user.as_deref());
+    format!("{verb} {run}{by} at {}: {}, {end}", utc(timeline.started), duration(timeline.total()))
 }
 
 /// One chart line: a name, a bar and a duration.

@@ -36,12 +36,15 @@ fn is_applied(blueprint: &Blueprint, state: &ClusterState) -> bool {
     state.applied_infrastructure().get(SECTION) == Some(&section_values(blueprint))
 }
 
-/// Whether the plan must not run without the bucket: it changes the section, its credential or the keys.
+/// Whether the plan must not run without the bucket: it changes the section, its credential, the keys or the administrators.
 fn is_required(plan: &Plan<'_>) -> Result<bool, Error> {
-    let Plan { context, intent, record, .. } = plan;
+    let Plan { context, intent, record, report, .. } = plan;
     let Some(settings) = &context.blueprint.backup else { return Ok(false) };
     if !intent.goal.requires_health() {
         return Ok(intent.goal == Goal::RotateKeys);
+    }
+    if report.changes_administrators {
+        return Ok(true);
     }
     let Some(record) = record else { return Ok(true) };
     if !record.state.restores().is_empty() {

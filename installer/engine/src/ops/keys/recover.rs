@@ -28,6 +28,7 @@ use ring::rand::SystemRandom;
 use crate::access::environment::real_fleet;
 use crate::access::preview::{Preview, preview};
 use crate::access::state_copy::newer_copy;
+use crate::change::administrators::writable_keyring;
 use crate::change::approve::approve;
 use crate::change::backups::bucket::update_keyring;
 use crate::change::frontend::{Confirmation, Frontend, Report};
@@ -278,7 +279,7 @@ impl<'a> Discovery<'a> {
         if self.trust.is_none() {
             let agreed: BTreeSet<Digest> = self.responses.accepted_cas(&self.record.pins.cluster_id);
             let former = agreed.iter().filter_map(|known| self.identified.authorities.get(known).cloned());
-            let file = self.context.project.keyring(&self.record.pins.cluster_id)?;
+            let file = writable_keyring(self.context, &self.record)?;
             file.create_replacement(former.collect(), seeds, unix_seconds(), &SystemRandom::new())?;
         }
         self.context.trust(&self.record.pins.cluster_id)

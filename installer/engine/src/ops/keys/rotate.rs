@@ -1,7 +1,7 @@
 //! Lists and rotates the cluster's keys, and re-encrypts the keyring.
 
 use castrum_model::keys::RotationStage;
-use castrum_state::keyring::{KeyInfo, Keyring, KeyringError, Unlock};
+use castrum_state::keyring::{Administrators, KeyInfo, Keyring, KeyringError, Unlock};
 use castrum_state::store::Project;
 
 use crate::access::preview::{Preview, preview};
@@ -22,14 +22,17 @@ pub struct KeyList {
     pub keyring: Keyring,
     /// The certificate authorities that are still trusted.
     pub authorities: Vec<KeyInfo>,
+    /// The people to whom the keyring is encrypted.
+    pub administrators: Administrators,
 }
 
 pub async fn list_keys(context: &Context, frontend: &dyn Frontend) -> Result<KeyList, Error> {
     let record = context.existing_record()?;
     let preview = preview(context, frontend, Some(record.clone())).await?;
-    let keyring = context.trust(&record.pins.cluster_id)?.keyring()?;
+    let file = context.project.keyring(&record.pins.cluster_id)?;
+    let keyring = file.open()?;
     let authorities = keyring.key_infos().map_err(KeyringError::from)?;
-    Ok(KeyList { preview, keyring, authorities })
+    Ok(KeyList { preview, keyring, authorities, administrators: file.administrators()? })
 }
 
 /// Rotates the CA and the signing, SSH and join keys on a running cluster. Refuses if machines would change.
@@ -63,6 +66,11 @@ pub async fn rotate_keys(context: &Context, frontend: &dyn Frontend) -> Result<A
 
 /// Encrypts the keyring, and its copy in the backup store, with a new passphrase or key file. No node is contacted.
 pub async fn reseal_keyring(context: &Context, frontend: &dyn Frontend) -> Result<(), Error> {
+    if !context.blueprint.administrators.is_empty() {
+        return Err(Error::refused("with `administrators`, the keyring has no passphrase or key file")
+            .hint("to replace a person's key, change their entry and run `castrum apply`"));
+    }
+
     let _operation = Operation::begin(context, frontend, "keys reseal")?;
     let record = context.existing_record()?;
     refuse_without_keys(&context.project)?;

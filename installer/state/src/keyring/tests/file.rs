@@ -397,6 +397,8 @@ fn only_an_authentic_copy_is_imported_and_never_over_a_keyring() {
     file.import(&origin, &copy).expect("imported");
     let stored = crate::keyring::BackupKeysFile::open(&origin, &backup_keys).expect("a header");
     assert_eq!(stored.key_id(), "id");
-    let keys = stored.decrypt(std::slice::from_ref(file.unlock())).expect("the keys");
+    let keys = stored
+        .decrypt(std::slice::from_ref(file.unlock()), &PersonalKeys::default(), None)
+        .expect("the keys");
     assert_eq!(*keys, *file.open().expect("the keyring").seeds().backup_keys());
 }

@@ -1,5 +1,6 @@
 //! Keyring tests and their shared fixtures.
 
+mod administrators;
 mod canary;
 mod certificates;
 mod enrollment;

@@ -102,3 +102,26 @@ fn only_masters_get_the_seeds_which_reproduce_the_same_bytes_in_a_new_keyring() 
         assert_eq!(again[path], current[path], "{path}");
     }
 }
+
+/// Another key for the same seed would invalidate the service account tokens of every cluster.
+#[test]
+fn rsa_key_of_a_seed_is_valid_for_openssl_and_never_changes() {
+    let mut keyring = keyring();
+    let seeds =
+        format!(r#"{{"all":[{{"secret":"{}=","created":0}}],"active":0,"retired":0}}"#, "A".repeat(43));
+    keyring.contents.seeds = Seeds::parse(&seeds).expect("seeds");
+    let secrets = [("token".to_owned(), SecretType::RsaSigningKey)].into();
+    let wanted = SecretFiles { secrets, ..SecretFiles::default() };
+    let files =
+        Sealer::new(&keyring, ".".as_ref(), NOW, &rng()).files(&wanted, Role::Agent, NOW).expect("files");
+
+    let key = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&key, &files["secrets/token.key"]).expect("written");
+    let mut openssl = std::process::Command::new("openssl");
+    let checked = openssl.args(["rsa", "-check", "-text", "-pubout", "-in"]).arg(key.path()).output();
+    let report = String::from_utf8(checked.expect("openssl runs").stdout).expect("UTF-8");
+
+    let public = files["secrets/token.pub"].as_str();
+    assert!(["2048 bit", "RSA key ok", public].iter().all(|text| report.contains(text)));
+    assert_eq!(castrum_model::names::Digest::of(public.as_bytes()).short(), "c4102e4ea8fb");
+}

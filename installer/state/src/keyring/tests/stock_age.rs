@@ -12,7 +12,7 @@ use super::*;
 const PASSPHRASE: &str = "correct horse";
 
 /// The shell code blocks in the module documentation of `source`.
-fn documented_commands(source: &str) -> Vec<String> {
+pub(super) fn documented_commands(source: &str) -> Vec<String> {
     let blocks = source.split("//! ```sh\n").skip(1);
     blocks.map(|block| block.split_once("//! ```").expect("an end").0.replace("//! ", "")).collect()
 }

@@ -1,0 +1,163 @@
+//! Plans and applies changes of the blueprint's `administrators`, the people to whom the keyring is encrypted.
+
+use castrum_config::blueprint::Blueprint;
+use castrum_model::keys::RotationStage;
+use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare};
+use castrum_planner::lock::ClusterRecord;
+use castrum_state::keyring::{AdministratorKey, Administrators, KeyringFile, PersonalKeys};
+
+use super::report::PlanReport;
+use crate::access::preview::Preview;
+use crate::error::{Error, ErrorClass};
+use crate::project::context::Context;
+
+/// The things that a removed administrator keeps after a rotation, each with the next step.
+const NOT_ROTATED: [&str; 6] = [
+    "the backups taken so far, which stay readable with their keys until `backup.keep` or `castrum backup delete` removes them",
+    "`generated:` passwords, also those of future releases; set new ones with `env:` or `file:`",
+    "the credentials of providers, buckets and registries, and logins on `ssh` hosts; revoke them where they were issued",
+    "the content of Secrets, including the keys of HTTPS certificates; replace the values that matter",
+    "anything that they created in the cluster or on a node, such as a role binding or a privileged pod; review the audit log",
+    "their access until the rotation has ended, in which they could read the new keys on a master; block their addresses first",
+];
+
+/// A difference between two lists of administrators.
+pub(crate) struct AdministratorChange {
+    before: Administrators,
+    after: Administrators,
+}
+
+impl AdministratorChange {
+    /// `None` if the lists are equal.
+    pub(crate) fn between(before: Administrators, after: Administrators) -> Option<Self> {
+        (before != after).then_some(Self { before, after })
+    }
+
+    fn removed(&self) -> Administrators {
+        self.before.removed_in(&self.after)
+    }
+
+    pub(crate) fn rotates_keys(&self) -> bool {
+        !self.removed().is_empty()
+    }
+
+    /// Adds the change and its consequences to a plan.
+    pub(crate) fn add_to(&self, report: &mut PlanReport) {
+        let values = |administrators: &Administrators| -> Fields {
+            administrators.iter().map(|(name, key)| (name.to_owned(), key.fingerprint().into())).collect()
+        };
+        report.changes_administrators = true;
+        report.infrastructure.push(ObjectChange {
+            object: "administrators".to_owned(),
+            action: ObjectAction::Update,
+            fields: compare(&values(&self.before), &values(&self.after), |_, _| false),
+        });
+
+        if self.before.is_empty() {
+            report.notes.push(
+                "the key file or passphrase will no longer open the keyring, and you must commit the lock file; if \
+                 a person who is not listed had one, run `castrum keys rotate` afterwards"
+                    .to_owned(),
+            );
+        }
+        if self.rotates_keys() {
+            report.notes.push(format!(
+                "removing the key of {} rotates the keyring's key, the CAs, and the keys for SSH, manifests, joining, \
+                 tokens, Secrets and new backups; afterwards, commit the lock file and issue all kubeconfigs again",
+                self.removed().names()
+            ));
+            report.notes.extend(NOT_ROTATED.map(|kept| format!("not rotated: {kept}")));
+        }
+    }
+
+    /// Refuses a removal that would leave the person with access.
+    fn refuse_incomplete_removal(&self, blueprint: &Blueprint, stage: RotationStage) -> Result<(), Error> {
+        let removed = self.removed();
+        if removed.is_empty() {
+            return Ok(());
+        }
+        if stage != RotationStage::Steady {
+            let text = format!("a key rotation is in progress, whose new keys {} can read", removed.names());
+            return Err(Error::refused(text)
+                .hint("finish it with `castrum apply` and the previous `administrators`, then remove them"));
+        }
+
+        for line in &blueprint.access.authorized_keys {
+            if let Some(name) = AdministratorKey::parse(line).ok().and_then(|key| removed.name_of(&key)) {
+                let text =
+                    format!("the key of {name} could still log in to the masters, and read the new keys");
+                return Err(Error::refused(text).hint("remove it from `access.authorizedKeys` too"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The blueprint's administrators.
+pub(crate) fn declared(blueprint: &Blueprint) -> Result<Administrators, Error> {
+    Administrators::parse(&blueprint.administrators)
+        .map_err(|invalid| Error::from_error(ErrorClass::InvalidBlueprint, &invalid[0]))
+}
+
+/// Compares the blueprint's administrators with the keyring's, and refuses a change that could lock all of them out.
+pub(crate) fn plan_change(
+    context: &Context,
+    preview: &Preview,
+) -> Result<Option<AdministratorChange>, Error> {
+    let declared = declared(&context.blueprint)?;
+    if !context.project.has_keyring()? {
+        refuse_lockout(preview, &declared)?;
+        return Ok(None);
+    }
+
+    let keyring = context.project.keyring(&preview.desired.cluster)?;
+    let Some(change) = AdministratorChange::between(keyring.administrators()?, declared) else {
+        return Ok(None);
+    };
+
+    // The blueprint is then probably outdated too, and would add the removed person again.
+    if let Some(key) = keyring.key_missing_in_lock_file()? {
+        let text = "the blueprint has other administrators than the keyring, and the lock file is from before a removal";
+        return Err(Error::new(ErrorClass::Stale, text)
+            .hint("pull the newest blueprint and lock file")
+            .hint(format!(
+                "if the blueprint is current, put the line `keyring_key: {key}` into the lock file"
+            )));
+    }
+    if change.after.is_empty() {
+        let text = format!(
+            "the keyring is encrypted to {}, but the blueprint has no `administrators`",
+            change.before.names()
+        );
+        return Err(Error::refused(text).hint(
+            "list at least yourself, or run `castrum keys reseal` to return to a key file or a passphrase",
+        ));
+    }
+    refuse_lockout(preview, &change.after)?;
+    change.refuse_incomplete_removal(&context.blueprint, preview.desired.keys.stage)?;
+    Ok(Some(change))
+}
+
+/// One listed key must be proven to work. Besides, the person who runs a removal learns the new keys.
+fn refuse_lockout(preview: &Preview, administrators: &Administrators) -> Result<(), Error> {
+    if administrators.is_empty() {
+        return Ok(());
+    }
+
+    let personal = PersonalKeys::from_env(&preview.desired.cluster, &|name| std::env::var_os(name));
+    personal.name_in(administrators).map(drop).map_err(|error| {
+        Error::refused(format!("with these `administrators`, you could not open the keyring: {error}"))
+            .hint("list your own public key, and set CASTRUM_ADMIN_KEY_FILE unless its private key has a default path")
+            .hint("to remove yourself, ask another administrator to run `castrum apply`")
+    })
+}
+
+/// The keyring file, for a run that may create it or change its administrators.
+pub(crate) fn writable_keyring(context: &Context, record: &ClusterRecord) -> Result<KeyringFile, Error> {
+    let declared = declared(&context.blueprint)?;
+    // The lock file must be there to pin the keyring's key.
+    if !declared.is_empty() && !context.project.lock_path().exists() {
+        context.project.write_lock_file(&context.existing_record()?.pins)?;
+    }
+    Ok(context.project.keyring(&record.pins.cluster_id)?.with_initial_administrators(declared))
+}
