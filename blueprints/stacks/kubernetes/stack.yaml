@@ -147,6 +147,7 @@ authorities:
   volumes: {description: "The nodes that copy volumes from each other, and the masters that measure them and back them up."}
 
 secrets:
-  service-account: {type: signingKey, description: Signs service account tokens.}
+  service-account: {type: signingKey, description: Verifies the service account tokens of Castrum 0.1.0.}
+  service-account-rsa: {type: rsaSigningKey, description: "Signs service account tokens with RS256, which every OpenID Connect client supports."}
   encryption: {type: encryptionKey, description: Encrypts Secrets in etcd.}
   backup: {type: encryptionKey, description: Encrypts and authenticates backups.}

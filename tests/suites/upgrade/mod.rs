@@ -27,12 +27,16 @@ const INTERNAL_PORTS: [u16; 4] = [2379, 2380, 7443, 10250];
 const SCENARIOS: &[Scenario] = &[
     setup("old version", &create_with_old_version),
     setup("old backups", &back_up_with_old_version),
+    setup("old token", &|world| {
+        world.write("token", &world.kubectl_line("create token default --duration=24h"))
+    }),
     setup("attack", &forge_releases),
     scenario("plan", &plan_names_what_is_no_longer_trusted),
     scenario("open ports", &plan_names_the_open_ports_that_it_closes),
     scenario("changed namespace", &plan_warns_of_a_release_that_would_stay_behind),
     setup("upgrade", &|world| assert_keeps_acknowledged_rows(world, || apply(world))),
     scenario("workloads", &workloads_answer),
+    scenario("tokens", &old_token_stays_valid),
     scenario("new Ingress", &ingress_follows_new_rules),
     scenario("closed ports", &only_the_api_stays_open),
     scenario("kube-proxy", &kube_proxy_stays_on_iptables),
@@ -175,6 +179,15 @@ fn plan_warns_of_a_release_that_would_stay_behind(world: &TestCluster) {
     world.set("software.site.namespace", json!("tenant"));
 
     assert_printed(&plan, &["may have installed `site` in the namespace `tenant`"]);
+}
+
+fn old_token_stays_valid(world: &TestCluster) {
+    let token = std::fs::read_to_string(world.dir().join("token")).expect("a token");
+    let review = json!({ "apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": { "token": token.trim() } });
+    world.write("review.json", &review.to_string());
+
+    let user = world.kubectl_line("create --filename=review.json --output=jsonpath={.status.user.username}");
+    assert_eq!(user, "system:serviceaccount:default:default");
 }
 
 fn workloads_answer(world: &TestCluster) {

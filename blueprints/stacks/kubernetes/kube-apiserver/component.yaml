@@ -44,6 +44,18 @@ settings:
           usernameClaim: {type: string, minLength: 1, description: "The claim with the user name; by default `sub`."}
           groupsClaim: {type: string, minLength: 1, description: The claim with the groups.}
     default: []
+  serviceAccountIssuers:
+    description: >-
+      URLs that identify the cluster in service account tokens. The first one issues new tokens, and the others are still
+      accepted. So is `https://kubernetes.default.svc.cluster.local`, which issues them if the list is empty.
+    schema:
+      type: array
+      uniqueItems: true
+      items:
+        type: string
+        pattern: "^https://[A-Za-z0-9.-]+(:[0-9]+)?(/[A-Za-z0-9._~-]+)*$"
+        not: {const: "https://kubernetes.default.svc.cluster.local"}
+    default: []
   auditRules:
     description: Audit policy rules that take precedence over the built-in ones.
     schema: {type: array, items: {type: object, required: [level]}}
@@ -51,7 +63,7 @@ settings:
   extraArgs: {description: Additional flags., type: flags, default: {}}
 credentials:
   trust: [api, etcd, front-proxy]
-  secrets: [encryption, service-account]
+  secrets: [encryption, service-account, service-account-rsa]
   # The server reads all four certificates again, that for the kubelets within five minutes.
   onRenewal: none
   certificates:

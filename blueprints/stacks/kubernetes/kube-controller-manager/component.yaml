@@ -19,7 +19,7 @@ settings:
 credentials:
   trust: [api]
   signers: [api]
-  secrets: [service-account]
+  secrets: [service-account-rsa]
   # The server watches its certificate, and client-go reads the client certificate again within five minutes.
   onRenewal: none
   certificates:
