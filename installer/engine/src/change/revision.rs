@@ -16,10 +16,12 @@ use castrum_planner::forecast::{ForecastOutcome, forecast_outcome};
 use castrum_planner::lock::{ClusterRecord, StateChange, machine_configs};
 use castrum_planner::observed::Observed;
 use castrum_planner::plan::Progress;
+use castrum_state::keyring::Administrators;
 use castrum_state::store::Project;
 use schemars::JsonSchema;
 use serde::Serialize;
 
+use super::administrators::{self, AdministratorChange};
 use super::emulation::{review_minor_upgrade, select_emulation};
 use super::frontend::Frontend;
 use super::infrastructure::declared_values;
@@ -116,6 +118,7 @@ struct AssumedCluster {
     outcome: ForecastOutcome,
     releases: AssumedReleases,
     mirrors: BTreeMap<String, String>,
+    administrators: Administrators,
 }
 
 impl AssumedCluster {
@@ -150,7 +153,8 @@ impl AssumedCluster {
 
         let deployments = software.deployments(context, &sites, None)?;
         let releases = AssumedReleases { deployments, version: platform.stack_version(&record.pins)? };
-        Ok(Self { record, outcome, releases, mirrors: blueprint.stack.mirrors.clone() })
+        let administrators = administrators::declared(blueprint)?;
+        Ok(Self { record, outcome, releases, mirrors: blueprint.stack.mirrors.clone(), administrators })
     }
 }
 
@@ -195,6 +199,12 @@ async fn plan(
     let mut report = preview.plan(platform, &context.document, existing)?;
     report.notes.extend(new_terms(context, &preview));
     report.notes.extend(newly_closed_ports(context, &preview.desired, existing));
+
+    let declared = administrators::declared(&context.blueprint)?;
+    let before = applied.map(|applied| applied.administrators.clone());
+    if let Some(change) = before.and_then(|before| AdministratorChange::between(before, declared)) {
+        change.add_to(&mut report);
+    }
 
     let none = AssumedReleases::default();
     let assumed = applied.map_or(&none, |applied| &applied.releases);
@@ -288,6 +298,10 @@ fn unchecked(context: &Context, applied: Option<&AssumedCluster>, report: &PlanR
         (
             changes_releases,
             "the Kubernetes API's defaults and rejections, what charts look up in it, and the fields that a changed CRD drops",
+        ),
+        (
+            report.changes_administrators,
+            "whether `apply` runs with a listed administrator's key, and the restarts of a key rotation",
         ),
         (
             removes_machines,
