@@ -158,20 +158,21 @@ impl Workspace {
 /// A plan without the digests, addresses and volumes that only the cluster knows.
 fn outline(plan: &Printed) -> Value {
     let Ok(plan) = serde_json::from_str::<Value>(&plan.stdout) else { return Value::Null };
-    let each = |list: &Value, select: &dyn Fn(&Value) -> Value| -> Value {
-        list.as_array().into_iter().flatten().map(select).collect()
-    };
-    let step = |step: &Value| {
-        // Generations count the manifests of earlier runs, and any master can take an upload.
-        let id = step["id"]["text"].as_str().expect("an ID");
-        let id = if id.starts_with("upload") { Some("upload") } else { id.split('@').next() };
-        json!([id, step["change"], step["reason"]["text"], step["warning"]])
-    };
-    let release = |change: &Value| json!([change["name"], change["action"], change["values"]]);
+    let items = |list: &Value| list.as_array().cloned().unwrap_or_default();
+
+    let mut rounds = Vec::new();
+    for round in items(&plan["rounds"]) {
+        let steps: Vec<_> = items(&round["steps"]).iter().filter_map(step_outline).collect();
+        if !steps.is_empty() {
+            rounds.push(steps);
+        }
+    }
+    let releases = items(&plan["software"]["changes"]).into_iter();
+    let releases = releases.map(|change| json!([change["name"], change["action"], change["values"]]));
 
     json!({
-        "rounds": each(&plan["rounds"], &|round| each(&round["steps"], &step)),
-        "releases": each(&plan["software"]["changes"], &release),
+        "rounds": rounds,
+        "releases": releases.collect::<Value>(),
         "components": plan["changes"],
         "machines": plan["machines"],
         "infrastructure": plan["infrastructure"],
@@ -179,6 +180,12 @@ fn outline(plan: &Printed) -> Value {
         "progress": plan["progress"],
         "summary": plan["summary"],
     })
+}
+
+/// Earlier runs decide the generation of a manifest, and which master has which bundles.
+fn step_outline(step: &Value) -> Option<Value> {
+    let id = step["id"]["text"].as_str().and_then(|id| id.split('@').next()).expect("an ID");
+    (!id.starts_with("upload")).then(|| json!([id, step["change"], step["reason"]["text"], step["warning"]]))
 }
 
 /// Makes each edit in `cluster` and in a clone, and compares the plan of the one with the preview of the other.
@@ -303,7 +310,7 @@ fn changed_lock_file_is_previewed() {
 
     let [plan, preview] = ["plan -o json", "plan --base main -o json"].map(|line| cluster.run(line));
     assert_eq!((plan.code, outline(&plan)), (preview.code, outline(&preview)));
-    assert_ne!(outline(&preview)["rounds"], json!([[]]), "{}", preview.text);
+    assert_ne!(outline(&preview)["rounds"], json!([]), "{}", preview.text);
 }
 
 #[test]
