@@ -51,6 +51,9 @@ pub(crate) fn read(location: &Path) -> Result<Chart, Error> {
         let is_encrypted = |document| parse_document(document).is_ok_and(|object| needs_decryption(&object));
         if sops::has_ciphertext(&text) && documents(&text).any(is_encrypted) {
             add_encrypted(&mut files, ENCRYPTED_FILES, &path, &text);
+        } else if let Some(name) = documents(&text).find_map(with_stray_ciphertext) {
+            return Err(failed(format!("{name} in `{path}` has SOPS ciphertext, but lacks the key `sops`"))
+                .hint("use the whole file as `sops --encrypt` has written it"));
         } else {
             add_plain(&mut files, &path, documents(&text));
         }
@@ -101,9 +104,9 @@ pub(crate) fn from_kustomize(output: &str) -> Result<Chart, Error> {
                 &path.trim_start_matches('/').replace('/', "."),
                 document,
             );
-        } else if is_generated_from_ciphertext(&object) {
+        } else if is_generated_from_ciphertext(&object) || with_stray_ciphertext(document).is_some() {
             return Err(Error::other(format!("{name} would contain SOPS ciphertext")).hint(
-                "`secretGenerator` cannot decrypt; list an encrypted Secret under `resources` instead",
+                "Kustomize cannot decrypt for a generator, a patch or a `List`; name each encrypted object under `resources`",
             ));
         } else {
             plain.push(document);
@@ -131,6 +134,16 @@ pub fn decrypt(chart: &Chart, plaintexts: &mut Plaintexts) -> Result<Map<String,
 /// An operator in the cluster decrypts a `SopsSecret`.
 fn needs_decryption(object: &Value) -> bool {
     sops::is_encrypted(object) && object["kind"] != "SopsSecret"
+}
+
+/// The name of the object in `document`, if it has encrypted values but not the key to them.
+fn with_stray_ciphertext(document: &str) -> Option<String> {
+    if !sops::has_ciphertext(document) {
+        return None;
+    }
+    let object: Value = parse_document(document).ok()?;
+    let is_stray = !sops::is_encrypted(&object) && !sops::ciphertexts(&object).is_empty();
+    is_stray.then(|| display_name(&object))
 }
 
 fn is_generated_from_ciphertext(object: &Value) -> bool {
@@ -166,4 +179,29 @@ fn add_encrypted(files: &mut Files, directory: &str, path: &str, text: &str) {
 fn into_chart(mut files: Files) -> Result<Chart, Error> {
     files.insert("Chart.yaml".into(), b"{apiVersion: v2, name: manifests, version: 0.0.0}".into());
     Chart::new("manifests", files)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn ciphertext_is_installed_only_for_a_program_that_decrypts_it() {
+        let ciphertext = "ENC[AES256_GCM,data:aa,iv:bb,tag:cc,type:str]";
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("object.json");
+
+        for (object, is_accepted) in [
+            (json!({ "kind": "Secret", "stringData": { "token": ciphertext } }), false),
+            (json!({ "kind": "ConfigMap", "data": { "TOKEN": ciphertext, "sops_mac": ciphertext } }), false),
+            (json!({ "kind": "ConfigMap", "data": { "app.yaml": format!("token: {ciphertext}") } }), true),
+            (json!({ "kind": "SopsSecret", "spec": ciphertext, "sops": { "mac": ciphertext } }), true),
+        ] {
+            std::fs::write(&file, object.to_string()).unwrap();
+            assert_eq!(read(&file).is_ok(), is_accepted, "{object}");
+            assert_eq!(from_kustomize(&object.to_string()).is_ok(), is_accepted, "{object}");
+        }
+    }
 }

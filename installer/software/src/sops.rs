@@ -132,7 +132,11 @@ impl Plaintexts {
 /// Has the type of the plaintext, which the ciphertext states.
 fn placeholder(ciphertext: &str) -> Value {
     match ciphertext.rsplit_once(",type:").map(|(_, end)| end) {
-        Some("int]" | "float]") => 1.into(),
+        Some("int]" | "float]") => {
+            // The number differs between ciphertexts, and is a valid port.
+            let hash = ciphertext.bytes().fold(0_u32, |hash, byte| (hash * 31 + u32::from(byte)) % 8191);
+            (1024 + hash).into()
+        }
         Some("bool]") => true.into(),
         _ => secrets::placeholder(ciphertext).into(),
     }
@@ -157,10 +161,19 @@ fn decrypted_text(name: &str, text: &str, mac: Mac) -> Result<String, Error> {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
 
+    // SOPS quotes a value that should be encrypted but is not. It may have several lines.
     let log = String::from_utf8_lossy(&output.stderr);
+    let log = match log.split_once("Input string ") {
+        Some((before, _secret)) => format!("{before}a value is not encrypted"),
+        None => log.into_owned(),
+    };
     let lines = log.lines().map(|line| clean(line.trim())).filter(|line| !line.is_empty());
-    Err(cannot_decrypt(name, lines.take(MAX_ERROR_LINES).collect())
-        .hint("make `sops --decrypt` work for this file, for example by setting SOPS_AGE_KEY_FILE"))
+    let hint = if mac == Mac::Ignore && log.contains("Could not decrypt value") {
+        "a patch cannot change the encrypted fields of an object; give the overlay its own encrypted object"
+    } else {
+        "make `sops --decrypt` work for this file, for example by setting SOPS_AGE_KEY_FILE"
+    };
+    Err(cannot_decrypt(name, lines.take(MAX_ERROR_LINES).collect()).hint(hint))
 }
 
 fn run(text: &str, mac: Mac) -> io::Result<Output> {

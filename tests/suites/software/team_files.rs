@@ -186,6 +186,7 @@ fn broken_overlay_is_refused(world: &TestCluster) {
         ("resources: [missing.yaml]", "missing.yaml"),
         ("helmCharts: [{name: a}]", "its own entry"),
         ("secretGenerator: [{name: a, envs: [login.env]}]", "SOPS ciphertext"),
+        ("configMapGenerator: [{name: a, envs: [login.env]}]", "SOPS ciphertext"),
         (&format!("secretGenerator: [{{name: a, literals: [{CANARY}]}}]"), "literal sources"),
     ] {
         world.write("k8s/live/kustomization.yaml", overlay);

@@ -58,6 +58,7 @@ pub(crate) fn check(
             problems.extend(check_version(name, release, &chart));
             problems.extend(check_registry(name, release, &chart, stack));
             problems.extend(check_unencrypted(name, release, &chart));
+            problems.extend(check_encrypted_defaults(name, release, &chart));
             problems.extend(plaintext_secrets(name, release, &chart));
             if matches!(location, Location::Catalog(_)) {
                 catalog.insert(name, release);
@@ -77,6 +78,7 @@ pub(crate) fn check(
 pub(crate) fn check_values(name: &ReleaseName, release: &Release, chart: &Chart) -> Vec<Problem> {
     let mut problems = check_chart(chart, &[(name, release)]);
     problems.extend(check_unencrypted(name, release, chart));
+    problems.extend(check_encrypted_defaults(name, release, chart));
     problems
 }
 
@@ -93,6 +95,24 @@ fn check_unencrypted(name: &ReleaseName, release: &Release, chart: &Chart) -> Op
     let message =
         format!("the value {} cannot be encrypted, because it selects a version or an image", quote(path));
     Some(problem(name, &["valuesFiles"], Code::Conflict, message, "set it in the release's `values`"))
+}
+
+/// Helm would take the ciphertexts in a chart's own `values.yaml` for the values, unless a decrypted file overrides them.
+fn check_encrypted_defaults(name: &ReleaseName, release: &Release, chart: &Chart) -> Option<Problem> {
+    let defaults = String::from_utf8_lossy(chart.files.get("values.yaml")?);
+    if !sops::has_ciphertext(&defaults) || release.encrypted_files.values().any(|text| *text == defaults) {
+        return None;
+    }
+
+    let mut values = Value::Object(chart.with_defaults(&release.values).ok()?);
+    sops::remove_metadata(&mut values);
+    if sops::ciphertexts(&values).iter().all(|ciphertext| !defaults.contains(ciphertext.as_str())) {
+        return None;
+    }
+
+    let message =
+        "the chart's own `values.yaml` is encrypted with SOPS, so Helm would use its ciphertext".to_owned();
+    Some(problem(name, &["chart"], Code::BadValue, message, "name that file in the release's `valuesFiles`"))
 }
 
 /// A problem with the field `keys` of the release `name`.

@@ -7,7 +7,7 @@ use castrum_config::document::{Code, Document};
 use castrum_config::software::{Release, ReleaseSource};
 use castrum_config::value_path::merge;
 use castrum_model::diagnostic::quote;
-use castrum_software::chart::{Chart, parse_document};
+use castrum_software::chart::{Chart, documents, parse_document};
 use castrum_software::manifests;
 use castrum_software::sops::{self, Mac, Plaintexts};
 use serde_json::{Map, Value};
@@ -76,13 +76,18 @@ pub(crate) struct ValuesFile {
 
 pub(crate) fn read(path: &Path) -> Result<ValuesFile, String> {
     let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
-    let mut document = Value::Object(parse_document::<Option<_>>(&text)?.unwrap_or_default());
 
-    let is_encrypted = sops::is_encrypted(&document);
-    if is_encrypted {
-        sops::remove_metadata(&mut document);
+    // As in Helm, a later document overrides an earlier one.
+    let mut values = Map::new();
+    let mut is_encrypted = false;
+    for document in documents(&text) {
+        let mut document = Value::Object(parse_document::<Option<_>>(document)?.unwrap_or_default());
+        if sops::is_encrypted(&document) {
+            is_encrypted = true;
+            sops::remove_metadata(&mut document);
+        }
+        merge(&mut values, document.as_object_mut().map(std::mem::take).unwrap_or_default());
     }
-    let values = document.as_object_mut().map(std::mem::take).unwrap_or_default();
     Ok(ValuesFile { values, encrypted_text: is_encrypted.then_some(text) })
 }
 
