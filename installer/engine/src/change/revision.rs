@@ -78,9 +78,7 @@ pub async fn plan_against_revision(
             AssumedCluster::of(&Context::in_checkout(&base, &inputs)?).await
         };
         applied = Some(Box::pin(assume).await.map_err(|error| {
-            let hint = format!(
-                "this error is in the base revision `{revision}`, so no change to it can be previewed"
-            );
+            let hint = format!("this happened while Castrum read the base revision `{revision}`");
             base.relabel_error(error).hint(hint)
         })?);
     }

@@ -89,6 +89,27 @@ pub async fn example_is_valid_and_can_be_planned(account: &Account) {
     account.inventory().await.assert_eq(&before, "after `plan` and a refused `apply`");
 }
 
+pub async fn preview_of_the_example_calls_no_api(account: &Account) {
+    let before = account.inventory().await;
+    let (head, tail) = example_without_sites(account.cloud);
+    let sites = json!({ "cloud": { "provider": account.cloud.name(), "settings": account.settings } });
+    let base =
+        format!("{head}\nsites: {sites}\n{tail}").replace(castrum_tests::stack::EXAMPLE_DIR, "kubernetes");
+    let dir = tempfile::tempdir().unwrap();
+    let blueprint = dir.path().join("cluster.yaml");
+    fs::write(&blueprint, &base).unwrap();
+    let commit =
+        "git init -q; git add .; git -c user.name=Tester -c user.email=tester@example.org commit -qm Base";
+    assert!(Command::new("sh").args(["-ec", commit]).current_dir(dir.path()).status().unwrap().success());
+    account.proxy.take_calls();
+
+    fs::write(&blueprint, base.replace("count: 2", "count: 3")).unwrap();
+    let preview = run(account, dir.path(), &["plan", "--base", "HEAD"], 0);
+    assert!(preview.contains("+ machine agents-3"), "{preview}");
+    assert_eq!(account.proxy.take_calls(), [], "the preview should work offline");
+    account.inventory().await.assert_eq(&before, "after the preview");
+}
+
 pub async fn subnet_in_the_pod_range_is_refused_before_anything_is_created(account: &Account) {
     let settings = account.private_site_in_existing_network("10.77.1.0/24").await;
     let blueprint = json!({

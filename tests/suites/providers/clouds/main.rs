@@ -41,6 +41,7 @@ cloud_tests!(
     access::state_backend_gets_the_credentials_of_the_provider,
     add_ons::add_ons_get_their_configuration_from_the_site,
     commands::example_is_valid_and_can_be_planned,
+    commands::preview_of_the_example_calls_no_api,
     commands::subnet_in_the_pod_range_is_refused_before_anything_is_created,
     conformance::conformance_suite_passes,
     controllers::controllers_find_nodes_and_keep_their_additions,
