@@ -283,6 +283,11 @@ pub struct Ui {
     /// Port to listen on at 127.0.0.1; by default, a free one
     #[arg(long)]
     pub port: Option<u16>,
+    /// List the workloads, pods, routes, claims and events of this namespace only
+    #[arg(short, long)]
+    pub namespace: Option<String>,
+    #[command(flatten)]
+    pub kubeconfig: KubeconfigFlags,
 }
 
 /// Arguments of `castrum init`.

@@ -153,8 +153,17 @@ fn token_opens_one_session_and_nothing_else() {
     assert!(!opened.headers.contains("cookie"), "{}", opened.headers);
     let session = opened.json()["session"].as_str().expect("a session").to_owned();
     assert_eq!(dashboard.send("POST /api/session", "").status, 401, "the token worked twice");
-    let paths =
-        ["watch?topics=backups", "nodes/agents-1", "runs/1", "logs", "packages", "package?chart=castrum/app"];
+    let paths = [
+        "watch?topics=backups",
+        "nodes/agents-1",
+        "runs/1",
+        "account",
+        "objects?kinds=pods",
+        "container-log?namespace=a&pod=b&container=c",
+        "logs",
+        "packages",
+        "package?chart=castrum/app",
+    ];
     for request in paths.map(|path| format!("GET /api/{path}")) {
         let status = |key: &str| dashboard.send_as(&dashboard.host, key, &request, "").status;
         assert_eq!([status(""), status(&dashboard.key), status(&session)], [401, 401, 200], "{request}");
@@ -197,9 +206,11 @@ fn endpoints_show_the_cluster_and_change_nothing() {
     assert_eq!(dashboard.get(&format!("runs/{}", run["run"].as_str().expect("an id")))["data"]["shown"], run);
     assert_eq!(dashboard.get("watch?topics=software")["data"], json!([]));
     assert_eq!(dashboard.get("watch?topics=backups")["data"]["items"], json!([]));
-    for path in ["watch?topics=usage", "watch?topics=alerts", "logs?grep=error"] {
+    for path in ["watch?topics=usage", "watch?topics=alerts", "logs?grep=error", "objects?kinds=pods"] {
         assert_contains(&dashboard.get(path)["error"], "simulated nodes");
     }
+    assert_contains(&dashboard.get("objects?kinds=pods,secrets")["error"], "shows no `secrets`");
+    assert_eq!(dashboard.get("account"), json!({ "data": null }));
     assert_contains(&dashboard.get("packages")["data"], "castrum/postgresql");
     assert_eq!(dashboard.get("package?chart=castrum/app")["data"]["schema"]["required"], json!(["image"]));
 

@@ -9,6 +9,7 @@
 mod discovery;
 mod logs;
 mod registration;
+mod reports;
 mod resources;
 
 use std::net::Ipv4Addr;
@@ -38,6 +39,8 @@ const OBSERVABILITY: Group = Group {
     name: GROUP,
     version: VERSION,
     resources: &[
+        reports::ROUTES,
+        reports::VOLUMES,
         Resource { name: NAMESPACE_RESOURCE, kind: "LogLine", is_namespaced: true, verbs: &["list"] },
         Resource { name: CLUSTER_RESOURCE, kind: "ClusterLogLine", is_namespaced: false, verbs: &["list"] },
     ],
@@ -57,6 +60,8 @@ pub struct Args {
     /// Leave the resource metrics API to another server
     #[arg(long)]
     no_resource_metrics: bool,
+    #[command(flatten)]
+    reports: reports::Options,
     #[command(flatten)]
     logs: logs::LogArgs,
 }
@@ -103,6 +108,7 @@ pub async fn run(args: Args) -> Result<()> {
     let collector = (!args.no_resource_metrics).then(|| Collector::start(&client, kubelets));
 
     let mut router = discovery::routes(&[&OBSERVABILITY, &resources::GROUP]);
+    router = router.merge(reports::routes(&client, args.reports)?);
     router = router.merge(logs::routes(&client, args.logs)?);
     if let Some(collector) = collector {
         router = router.merge(resources::routes(collector));

@@ -4,7 +4,7 @@ mod bundle;
 mod data_loss;
 mod releases;
 mod team_files;
-mod ui;
+pub(crate) mod ui;
 
 use serde_json::Value;
 

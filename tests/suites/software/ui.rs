@@ -1,11 +1,11 @@
 //! The dashboard in headless Chromium. The tests use only the keyboard.
 
-mod browser;
+pub(crate) mod browser;
 
 use std::fs;
 
 use castrum_tests::print_uncaptured;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::install;
 use crate::world::{
@@ -31,12 +31,7 @@ stack: { name: ./stack }
 /// Starts the dashboard and opens its link.
 fn open(world: &TestCluster) -> (RunningProcess, Browser) {
     let server = world.start(&["ui", "-o", "json"]);
-    let printed: Value = poll_until(SETTLE_TIMEOUT, "the link", || {
-        let output = server.output(0);
-        serde_json::from_str(&output.stdout).map_err(|_| output.tail())
-    });
-    let browser = Browser::start(world.dir());
-    browser.open(printed["url"].as_str().expect("a link"));
+    let browser = Browser::open_dashboard(&server, world.dir());
     (server, browser)
 }
 
@@ -77,7 +72,7 @@ fn dashboard_shows_a_real_cluster() {
 }
 
 fn every_page_shows_data(browser: &Browser) {
-    let pages: [(&str, &str, &[&str]); 12] = [
+    let pages: [(&str, &str, &[&str]); 14] = [
         ("gn", "nodes", &["3 of 3 nodes", "public-1 healthy public-agent", "Memory"]),
         ("gc", "components", &["Wave 1", "kube-apiserver", "3/3"]),
         ("gr", "runs", &["castrum apply", "succeeded", "critical path", "agents-1"]),
@@ -87,10 +82,12 @@ fn every_page_shows_data(browser: &Browser) {
             &["db healthy", "data-db-0", "shop.example.org", "CronJob report scheduled 0 3 * * *"],
         ),
         ("gp", "catalog", &["postgresql", "1 release"]),
+        ("gw", "workloads", &["default db StatefulSet Ready 1/1", "default report CronJob Scheduled"]),
+        ("gt", "routes", &["shop Ingress in default Served shop.example.org/", "0 requests"]),
         ("gd", "pods", &["default db-0 Running 1/1"]),
-        ("gv", "volumes", &["default data-db-0 Bound", "agents-1", "GiB"]),
+        ("gv", "volumes", &["default data-db-0 Bound agents-1", "Disk use", "GiB"]),
         ("ge", "events", &["Scheduled default pod/db-0"]),
-        ("gl", "logs", &["300 lines"]),
+        ("gl", "logs", &["300 lines, oldest first"]),
         ("ga", "alerts", &["Heartbeat info", "Always fires."]),
         ("gb", "backups", &["default--data-db-0-20", "frozen", "etcd-20", "restored in"]),
         (

@@ -1,5 +1,5 @@
 category: networking
-description: Connects the ingress to the gateway of a healthy master.
+description: Connects the ingress to the gateway of a healthy master, and Prometheus to the ingress.
 ingress: true
 enabledBy: ingress.enabled
 source:
@@ -10,12 +10,14 @@ source:
 account: castrum-ingress-proxy
 ports:
   - {number: 6442, protocol: tcp, from: node, purpose: the ingress's view of the Kubernetes API}
+  - {number: 19101, protocol: tcp, from: masters, purpose: the request counts of the ingress}
 requirements: {memoryMiB: 16}
 credentials:
-  trust: [ingress]
+  trust: [ingress, metrics]
   onRenewal: reload
   certificates:
     client: {authority: ingress, commonName: "castrum:ingress-proxy:{{node.name}}", usages: [client]}
+    metrics: {authority: metrics, commonName: "castrum:ingress-proxy:{{node.name}}", usages: [server], names: ["{{node.address}}"]}
 liveConfig:
   haproxy.cfg: ingress-proxy/haproxy.cfg.hbs
 unit: ingress-proxy/unit.service.hbs

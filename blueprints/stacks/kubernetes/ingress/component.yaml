@@ -22,7 +22,7 @@ ports:
     from: outside
     purpose: public HTTPS traffic
     healthCheck: {port: 80, http: {path: /.castrum/ingress}}
-  - {number: 6446, protocol: tcp, from: node, purpose: the health check of the ingress}
+  - {number: 6446, protocol: tcp, from: node, purpose: the health check and the metrics of the ingress}
 requirements: {cpus: 0.1, memoryMiB: 128}
 settings:
   enabled: {description: Whether ingress nodes serve Ingress objects., type: boolean, default: true}

@@ -26,6 +26,7 @@ credentials:
 config:
   kubeconfig: common/kubeconfig.hbs
 liveConfig:
+  public-agents.yaml: load-balancer/public-agents.yaml.hbs
   log-servers.json: observability-api/log-servers.json.hbs
 unit: observability-api/unit.service.hbs
 checks:

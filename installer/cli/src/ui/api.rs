@@ -10,38 +10,45 @@ use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use castrum_engine::ops::{self, Error, ErrorClass, LogQuery};
-use castrum_model::names::NodeName;
+use castrum_engine::ops::Error;
 use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::access::{self, Access};
+use super::apps::{Apps, Credentials};
 use super::feeds::{Feeds, Topic};
 use super::worker::{Worker, outcome};
 use super::{assets, catalog, documents};
-use crate::view::logs::collected_json;
 
-const LOG_LINES: u32 = 300;
+pub fn router(access: Access, apps: Apps) -> Router {
+    let platform = match &apps.credentials {
+        Credentials::Keyring(worker) => platform_routes(worker.clone()),
+        Credentials::Kubeconfig(_) => Router::new(),
+    };
 
-pub fn router(access: Access, worker: Worker) -> Router {
     let access = Arc::new(access);
+    platform
+        .merge(apps.routes())
+        .route_layer(from_fn_with_state(Arc::clone(&access), access::require_session))
+        .route("/api/session", post(access::open_session).with_state(access))
+        .fallback(get(assets::get))
+        .layer(from_fn(access::protect))
+}
+
+/// The endpoints that need the blueprint and the keyring.
+fn platform_routes(worker: Worker) -> Router {
     let feeds = Router::new()
         .route("/api/watch", get(watch))
         .route("/api/nodes/{name}", get(node))
         .with_state(Feeds::start(worker.clone()));
     Router::new()
         .route("/api/runs/{id}", get(run))
-        .route("/api/logs", get(logs))
         .route("/api/packages", get(catalog::packages))
         .route("/api/package", get(catalog::package))
         .route("/api/preview", post(catalog::preview))
         .with_state(worker)
         .merge(feeds)
-        .route_layer(from_fn_with_state(Arc::clone(&access), access::require_session))
-        .route("/api/session", post(access::open_session).with_state(access))
-        .fallback(get(assets::get))
-        .layer(from_fn(access::protect))
 }
 
 #[derive(Deserialize)]
@@ -72,40 +79,4 @@ async fn run(State(worker): State<Worker>, Path(id): Path<String>) -> Json<Value
         documents::run(&context.project, &context.stack, viewer, Some(&id))
     });
     Json(details.await)
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct LogFilter {
-    node: Option<String>,
-    component: Option<String>,
-    namespace: Option<String>,
-    pod: Option<String>,
-    since: Option<String>,
-    grep: Option<String>,
-}
-
-async fn logs(State(worker): State<Worker>, Query(filter): Query<LogFilter>) -> Json<Value> {
-    let found = worker.run(async move |context, viewer| {
-        let node = filter.node.as_deref().map(str::parse::<NodeName>).transpose();
-        let node = node.map_err(|error| Error::from_error(ErrorClass::Usage, &error))?;
-        if filter.component.is_some() && (filter.namespace.is_some() || filter.pod.is_some()) {
-            return Err(
-                Error::usage("a component has no namespace and no pod").hint("clear one of these fields")
-            );
-        }
-        let query = LogQuery {
-            node: node.map(|node| node.to_string()),
-            hide_own_access: filter.component.is_none(),
-            component: filter.component,
-            namespace: filter.namespace,
-            pod: filter.pod,
-            container: None,
-            since: filter.since,
-            grep: filter.grep,
-            lines: LOG_LINES,
-        };
-        Ok(collected_json(&ops::search_logs(context, viewer, &query).await?))
-    });
-    Json(found.await)
 }

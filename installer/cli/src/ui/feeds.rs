@@ -6,10 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use axum::body::Bytes;
 use castrum_engine::ops::{self, Context, Diagnosis, Error};
-use castrum_software::kubernetes::ext::resource;
 use castrum_state::store::Project;
 use futures_util::{Stream, stream};
-use k8s_openapi::api::core::v1::{Event, PersistentVolume, PersistentVolumeClaim, Pod};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use strum::VariantArray;
@@ -35,10 +33,6 @@ pub enum Topic {
     Software,
     Alerts,
     Backups,
-    Pods,
-    Events,
-    Claims,
-    Volumes,
 }
 
 impl Topic {
@@ -49,7 +43,6 @@ impl Topic {
             Self::Status | Self::Software => [2, 5],
             // Clouds charge for listing a bucket.
             Self::Backups => [5, 30],
-            Self::Pods | Self::Events | Self::Claims | Self::Volumes => [5, 5],
             Self::Usage | Self::Alerts => [15, 15],
             // A diagnosis logs in to the failing nodes.
             Self::Diagnoses => [30, 30],
@@ -167,10 +160,6 @@ impl Feeds {
             Topic::Run => documents::run(&context.project, &context.stack, viewer, None)?,
             Topic::Software => documents::releases(&ops::list_releases(context, viewer).await?),
             Topic::Alerts => json!(ops::list_alerts(context).await?),
-            Topic::Pods => json!(ops::list_objects(context, &resource::<Pod>()).await?),
-            Topic::Events => json!(ops::list_objects(context, &resource::<Event>()).await?),
-            Topic::Claims => json!(ops::list_objects(context, &resource::<PersistentVolumeClaim>()).await?),
-            Topic::Volumes => json!(ops::list_objects(context, &resource::<PersistentVolume>()).await?),
             Topic::Backups => {
                 backups_json(&Box::pin(ops::list_backups(context, &ops::BackupSource::default())).await?)
             }

@@ -2,13 +2,15 @@
 //!
 //! ```text
 //! browser ──▶ api ─┬─▶ feeds (repeated, shared by all pages) ─┬─▶ worker ──▶ ops ──▶ documents
-//!                  └─▶ single requests (logs, catalog) ───────┘
+//!                  ├─▶ catalog ───────────────────────────────┤
+//!                  └─▶ apps (also with only a kubeconfig) ────┘
 //! ```
 //!
 //! The pages in `assets/` are plain JavaScript modules, without a build step.
 
 mod access;
 mod api;
+mod apps;
 mod assets;
 mod catalog;
 mod documents;
@@ -18,7 +20,7 @@ mod worker;
 use std::io;
 use std::net::Ipv4Addr;
 
-use castrum_engine::ops::{Context, Error, ErrorClass};
+use castrum_engine::ops::{Context, Error, ErrorClass, UserAccess};
 use tokio::net::TcpListener;
 
 use crate::args::{self, Global};
@@ -26,13 +28,15 @@ use crate::exit;
 use crate::output::{note, note_summary, print_document};
 use crate::view::json::{self, Document};
 use access::Access;
+use apps::{Apps, Credentials};
 use worker::Worker;
 
 /// Serves the dashboard until a signal ends the process.
 pub fn serve(args: &args::Ui, global: &Global) -> Result<u8, Error> {
-    note(&Context::load(&global.file, &global.inputs)?.warnings);
     let failed = |error: io::Error| Error::from_error(ErrorClass::Other, &error);
     worker::server_runtime().map_err(failed)?.block_on(async {
+        let apps = Apps { credentials: credentials(args, global).await?, namespace: args.namespace.clone() };
+
         let port = args.port.unwrap_or(0);
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
             Error::other(format!("cannot listen on port {port}: {error}"))
@@ -43,7 +47,18 @@ pub fn serve(args: &args::Ui, global: &Global) -> Result<u8, Error> {
         let url = format!("http://{}/#token={}", listener.local_addr().map_err(failed)?, access.token);
         print_document(&Document::Ui(json::Dashboard { url: &url }), global, |_| format!("{url}\n"));
         note_summary("Open this link in a browser. It works once; restart `castrum ui` for a new one. Press Ctrl-C to stop.\n", global);
-        axum::serve(listener, api::router(access, Worker::new(&global.file, &global.inputs))).await.map_err(failed)?;
+        axum::serve(listener, api::router(access, apps)).await.map_err(failed)?;
         Ok(exit::SUCCESS)
     })
+}
+
+/// Fails for a blueprint or a kubeconfig with which no page would work.
+async fn credentials(args: &args::Ui, global: &Global) -> Result<Credentials, Error> {
+    if let Some(choice) = args.kubeconfig.choice(global) {
+        UserAccess::open(&choice).await?.scope(args.namespace.as_deref()).await?;
+        return Ok(Credentials::Kubeconfig(choice));
+    }
+
+    note(&Context::load(&global.file, &global.inputs)?.warnings);
+    Ok(Credentials::Keyring(Worker::new(&global.file, &global.inputs)))
 }

@@ -10,7 +10,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use castrum_config::blueprint::Blueprint;
 use castrum_config::document::VariableInputs;
 use castrum_engine::cancel::Cancel;
-use castrum_engine::ops::{self, Confirmation, Context, Error, ErrorClass, Frontend, Notifier, Report};
+use castrum_engine::ops::{
+    self, Confirmation, Context, Error, ErrorClass, Frontend, KubeconfigChoice, Notifier, Report, UserAccess,
+};
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
 
@@ -61,17 +63,34 @@ impl Worker {
         F: AsyncFnOnce(&Context, &Viewer) -> Result<Value, Error> + Send + 'static,
     {
         let Self { blueprint, inputs } = self.clone();
-        let thread = tokio::task::spawn_blocking(move || {
-            let viewer = Viewer::default();
-            let context =
-                ops::reread_variables(&inputs).and_then(|inputs| Context::load(&blueprint, &inputs));
-            let run = |context: Context| run_on(runtime(&context.blueprint)?, operation(&context, &viewer));
-            let mut outcome = outcome(context.map(Context::observer).and_then(run));
-            outcome["notes"] = viewer.notes.into_inner().unwrap_or_else(PoisonError::into_inner).into();
-            outcome
-        });
-        thread.await.unwrap_or_else(|panic| outcome(Err(Error::from_error(ErrorClass::Other, &panic))))
+        on_thread(move |viewer| {
+            let context = Context::load(&blueprint, &ops::reread_variables(&inputs)?)?.observer();
+            run_on(runtime(&context.blueprint)?, operation(&context, viewer))
+        })
+        .await
     }
+}
+
+/// Like [`Worker::run`], with a kubeconfig. Reads it each time, so that a renewed one takes effect.
+pub async fn run_as_user<F>(choice: KubeconfigChoice, operation: F) -> Value
+where
+    F: AsyncFnOnce(UserAccess, &Viewer) -> Result<Value, Error> + Send + 'static,
+{
+    on_thread(move |viewer| {
+        let run = async { operation(UserAccess::open(&choice).await?, viewer).await };
+        run_on(ops::runtime_for_provider(None)?, run)
+    })
+    .await
+}
+
+async fn on_thread(operation: impl FnOnce(&Viewer) -> Result<Value, Error> + Send + 'static) -> Value {
+    let thread = tokio::task::spawn_blocking(move || {
+        let viewer = Viewer::default();
+        let mut outcome = outcome(operation(&viewer));
+        outcome["notes"] = viewer.notes.into_inner().unwrap_or_else(PoisonError::into_inner).into();
+        outcome
+    });
+    thread.await.unwrap_or_else(|panic| outcome(Err(Error::from_error(ErrorClass::Other, &panic))))
 }
 
 /// An object with either `data` or `error`.

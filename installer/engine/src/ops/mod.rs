@@ -38,7 +38,7 @@ pub use inspect::logs::{LogLine, LogQuery, search_logs, search_logs_in_api};
 pub use inspect::monitoring::{
     Alert, AlertStatus, ClusterUsage, NodeUsage, Usage, cluster_usage, list_alerts, receiver_warning,
 };
-pub use inspect::objects::list_objects;
+pub use inspect::objects::ApiAccess;
 pub use inspect::sbom::{Sbom, sbom};
 pub use inspect::status::{Inspection, Watcher, diagnose_boot, inspect};
 pub use inspect::support_bundle::{SupportBundle, write_support_bundle};

@@ -2,6 +2,7 @@
 
 mod adoption;
 pub mod backups;
+pub mod browse;
 pub mod claim_access;
 mod claims;
 pub mod cloud;

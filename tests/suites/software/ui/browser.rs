@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -19,12 +20,31 @@ const MAX_TAB_STOPS: usize = 80;
 
 pub struct Browser {
     session: String,
+    /// For a page to show a text.
+    timeout: Duration,
     _driver: RunningProcess,
 }
 
 impl Browser {
-    /// Keeps its profile in `dir`.
-    pub fn start(dir: &Path) -> Self {
+    /// Opens the link that `castrum ui -o json` prints. Keeps its profile in `dir`.
+    pub fn open_dashboard(server: &RunningProcess, dir: &Path) -> Self {
+        let printed: Value = poll_until(SETTLE_TIMEOUT, "the link", || {
+            let output = server.output(0);
+            serde_json::from_str(&output.stdout).map_err(|_| output.tail())
+        });
+        let url = printed["url"].as_str().unwrap_or_else(|| panic!("no link in {printed}"));
+
+        let browser = Self::start(dir);
+        browser.post("url", &json!({ "url": url }));
+        browser
+    }
+
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    fn start(dir: &Path) -> Self {
         let mut command = Command::new("chromedriver");
         command.arg("--port=0");
         let driver = RunningProcess::start(command, dir);
@@ -49,16 +69,13 @@ impl Browser {
         let base = format!("http://127.0.0.1:{port}/session");
         let created = send("POST", &base, &json!({ "capabilities": { "alwaysMatch": wanted } }))
             .expect("Chromium starts");
-        Self { session: format!("{base}/{}", created["sessionId"].as_str().expect("an id")), _driver: driver }
+        let session = format!("{base}/{}", created["sessionId"].as_str().expect("an id"));
+        Self { session, timeout: SETTLE_TIMEOUT, _driver: driver }
     }
 
     #[track_caller]
     fn post(&self, path: &str, body: &Value) -> Value {
         send("POST", &format!("{}/{path}", self.session), body).expect(path)
-    }
-
-    pub fn open(&self, url: &str) {
-        self.post("url", &json!({ "url": url }));
     }
 
     /// The value of a JavaScript expression, or of the promise that it returns.
@@ -95,8 +112,14 @@ impl Browser {
     /// Waits until the visible text of the page's content has all of `texts`, with any spaces between words.
     #[track_caller]
     pub fn await_text(&self, texts: &[&str]) {
-        poll_until(SETTLE_TIMEOUT, &format!("the page to show {texts:?}"), || {
-            let shown = self.eval("document.querySelector('main')?.innerText");
+        self.await_text_in("main", texts);
+    }
+
+    /// Like `await_text`, for the first element that matches `selector`.
+    #[track_caller]
+    pub fn await_text_in(&self, selector: &str, texts: &[&str]) {
+        poll_until(self.timeout, &format!("`{selector}` to show {texts:?}"), || {
+            let shown = self.eval(&format!("document.querySelector({})?.innerText", json!(selector)));
             let shown = shown.as_str().unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ");
             if texts.iter().all(|text| shown.contains(text)) { Ok(()) } else { Err(shown) }
         });

@@ -2,6 +2,9 @@
 
 const SESSION = "castrum-session";
 const RECONNECT_MS = 2000;
+const POLL_MS = 5000;
+
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 const authorized = (key = localStorage.getItem(SESSION)) => ({ Authorization: `Bearer ${key}` });
 
@@ -18,10 +21,51 @@ export async function request(path, body) {
   const headers = { ...authorized(), "Content-Type": "application/json" };
   try {
     const response = await fetch(`/api/${path}`, body ? { method: "POST", headers, body: JSON.stringify(body) } : { headers });
+    if (response.status === 401) return { connection: "denied" };
     if (!response.ok) throw new Error(`${response.status} ${await response.text()}`);
     return await response.json();
   } catch (error) {
-    return { error: { message: "the request to `castrum ui` failed", causes: [error.message], hints: [] } };
+    return { connection: "lost", error: { message: "the request to `castrum ui` failed", causes: [error.message], hints: [] } };
+  }
+}
+
+/** Repeats the requests whose results are on the screen. */
+export class Polls {
+  #byPath = new Map();
+  #used = new Set();
+
+  constructor(onResult) {
+    this.onResult = onResult;
+  }
+
+  /** The latest result, if there is one yet. Empty parameters are left out. */
+  latest(endpoint, parameters = {}, { repeats = true } = {}) {
+    const path = `${endpoint}?${new URLSearchParams(Object.entries(parameters).filter(([, value]) => value))}`;
+    this.#used.add(path);
+    if (!this.#byPath.has(path)) this.#repeat(path);
+    return Object.assign(this.#byPath.get(path), { repeats }).result;
+  }
+
+  /** Ends the requests that were not used since the previous call. */
+  endUnused() {
+    for (const path of this.#byPath.keys()) {
+      if (!this.#used.has(path)) this.#byPath.delete(path);
+    }
+    this.#used.clear();
+  }
+
+  /** After an error, the last data stays visible. A slow request is repeated less often. */
+  async #repeat(path) {
+    const poll = {};
+    this.#byPath.set(path, poll);
+    while (this.#byPath.get(path) === poll) {
+      const started = performance.now();
+      if (!poll.result || (poll.repeats && !document.hidden)) {
+        poll.result = { data: poll.result?.data, ...(await request(path)) };
+        this.onResult();
+      }
+      await sleep(Math.max(POLL_MS, 2 * (performance.now() - started)));
+    }
   }
 }
 
@@ -37,7 +81,7 @@ export async function watch(topics, signal, onResult, onConnection) {
       if (signal.aborted) return;
     }
     onConnection("lost");
-    await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));
+    await sleep(RECONNECT_MS);
   }
 }
 

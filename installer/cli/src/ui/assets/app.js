@@ -1,55 +1,76 @@
 // The frame of the dashboard: navigation, keyboard shortcuts, and the connection that keeps the open page current.
 //
-// A page is a function of `{ id, query, redraw }` that returns `{ topics, render, close }`. `render` receives the latest
-// result of each topic. Every page gets `status`.
+// A page is a function of `{ id, query, account, polls, redraw }` that returns `{ topics, render }`. `render` receives
+// the latest result of each topic. Topics need the blueprint and the keyring, and every page then gets `status`.
+// With only a kubeconfig, there is an `account` instead.
 
-import { signIn, watch } from "./api.js";
+import { Polls, request, signIn, watch } from "./api.js";
 import { h, render } from "./dom.js";
 import { badge, errorNotice, link, notes } from "./widgets.js";
 import alerts from "./pages/alerts.js";
 import backups from "./pages/backups.js";
 import catalog from "./pages/catalog.js";
 import components from "./pages/components.js";
+import events from "./pages/events.js";
 import logs from "./pages/logs.js";
 import node from "./pages/node.js";
 import nodes from "./pages/nodes.js";
-import { events, pods, volumes } from "./pages/objects.js";
 import overview, { clusterState } from "./pages/overview.js";
 import install from "./pages/package.js";
+import { pod, pods } from "./pages/pods.js";
+import routes from "./pages/routes.js";
 import runs from "./pages/runs.js";
 import software from "./pages/software.js";
+import volumes from "./pages/volumes.js";
+import { workload, workloads } from "./pages/workloads.js";
 
-const SECTIONS = [
+const PLATFORM_SECTIONS = [
   { path: "", title: "Overview", key: "o", page: overview, icon: "M2 2h5v6H2zM9 2h5v3H9zM9 7h5v7H9zM2 10h5v4H2z" },
   { path: "nodes", title: "Nodes", key: "n", page: nodes, detail: node, icon: "M2 2.5h12V7H2zM2 9h12v4.5H2zM4.5 4.75h1M4.5 11.25h1" },
   { path: "components", title: "Components", key: "c", page: components, icon: "M8 2l6 3-6 3-6-3zM2 8l6 3 6-3M2 11l6 3 6-3" },
   { path: "runs", title: "Runs", key: "r", page: runs, detail: runs, icon: "M2 3.5h6M5 8h7M9 12.5h5" },
   { path: "software", title: "Software", key: "s", page: software, icon: "M8 1.5l6 3v7l-6 3-6-3v-7zM2 4.5l6 3 6-3M8 7.5v7" },
   { path: "catalog", title: "Catalog", key: "p", page: catalog, detail: install, icon: "M2 2h5v5H2zM9 2h5v5H9zM2 9h5v5H2zM11.5 9v5M9 11.5h5" },
-  { path: "pods", title: "Pods", key: "d", page: pods, icon: "M5.5 2h5v5h-5zM2 9h5v5H2zM9 9h5v5H9z" },
-  { path: "volumes", title: "Volumes", key: "v", page: volumes, icon: "M3 4a5 2 0 0 0 10 0A5 2 0 0 0 3 4v8a5 2 0 0 0 10 0V4" },
-  { path: "events", title: "Events", key: "e", page: events, icon: "M1.5 8h3l2-5 3 10 2-5h3" },
-  { path: "logs", title: "Logs", key: "l", page: logs, icon: "M2.5 4l4 4-4 4M8.5 12h5" },
   { path: "alerts", title: "Alerts", key: "a", page: alerts, icon: "M2.5 11.5L4 9V6a4 4 0 0 1 8 0v3l1.5 2.5zM6.5 14h3" },
   { path: "backups", title: "Backups", key: "b", page: backups, icon: "M2 3h12v3H2zM3 6v7.5h10V6M6.5 9h3" },
 ];
 
+/** The pages that need only the Kubernetes API. */
+const APP_SECTIONS = [
+  { path: "workloads", title: "Workloads", key: "w", page: workloads, detail: workload, icon: "M2 5.5h8.5V14H2zM5.5 5.5V2H14v8.5h-3.5" },
+  { path: "pods", title: "Pods", key: "d", page: pods, detail: pod, icon: "M5.5 2h5v5h-5zM2 9h5v5H2zM9 9h5v5H9z" },
+  { path: "routes", title: "Routes", key: "t", page: routes, icon: "M1.5 8H6l3-4h5M6 8l3 4h5M12 2l2 2-2 2M12 10l2 2-2 2" },
+  { path: "volumes", title: "Volumes", key: "v", page: volumes, icon: "M3 4a5 2 0 0 0 10 0A5 2 0 0 0 3 4v8a5 2 0 0 0 10 0V4" },
+  { path: "events", title: "Events", key: "e", page: events, icon: "M1.5 8h3l2-5 3 10 2-5h3" },
+  { path: "logs", title: "Logs", key: "l", page: logs, icon: "M2.5 4l4 4-4 4M8.5 12h5" },
+];
+
+await signIn();
+const firstAccount = await request("account");
+const hasKeyring = firstAccount.data === null;
+const SECTIONS = hasKeyring ? [...PLATFORM_SECTIONS, ...APP_SECTIONS] : APP_SECTIONS;
+
 const results = {};
+const polls = new Polls(redraw);
 let current;
 let connection = "connecting";
 let subscription;
 let isRedrawPending = false;
 let previousKey;
 
-async function navigate() {
-  await signIn();
+const account = () => (hasKeyring ? undefined : (polls.latest("account") ?? firstAccount));
+
+function navigate() {
+  // A restarted `castrum ui` may have other credentials.
+  if (location.hash.startsWith("#token=")) return location.reload();
+
   const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
-  const [name, id] = path.split("/").map(decodeURIComponent);
+  const [name, ...parts] = path.split("/").map(decodeURIComponent);
   const section = SECTIONS.find((section) => section.path === name) ?? SECTIONS[0];
   const previous = current;
-  previous?.page.close?.();
+  const id = section.detail && parts.length > 0 ? parts.join("/") : undefined;
   const open = (id && section.detail) || section.page;
-  current = { section, id, address: location.hash, page: open({ id, query: new URLSearchParams(query), redraw }) };
+  current = { section, id, address: location.hash, page: open({ id, query: new URLSearchParams(query), account, polls, redraw }) };
   subscribe();
   draw();
   if (previous) {
@@ -61,7 +82,7 @@ async function navigate() {
 /** A hidden page watches nothing, so that the server leaves the cluster alone. */
 function subscribe() {
   subscription?.abort();
-  if (document.hidden) return;
+  if (document.hidden || !hasKeyring) return;
   subscription = new AbortController();
   watch(["status", ...(current.page.topics ?? [])], subscription.signal, receive, (state) => {
     connection = state;
@@ -84,12 +105,18 @@ function redraw() {
 function draw() {
   isRedrawPending = false;
   const status = results.status?.data;
-  document.title = [current.id ?? current.section.title, status?.cluster.name, "Castrum"].filter(Boolean).join(" · ");
-  const frame = () => [h("button.skip", { onclick: focusContent }, "Skip to content"), sidebar(status), content(status), help()];
+  const brand = hasKeyring
+    ? { name: status?.cluster.name, detail: [status?.stack.name, status?.stack.version].filter(Boolean).join(" ") }
+    : { name: account().data?.context, detail: account().data?.user.replace(/^system:serviceaccount:/, "") };
+  if (!hasKeyring) connection = account().connection ?? "live";
+
+  document.title = [current.id ?? current.section.title, brand.name, "Castrum"].filter(Boolean).join(" · ");
+  const frame = () => [h("button.skip", { onclick: focusContent }, "Skip to content"), sidebar(brand), content(status), help()];
   render(document.getElementById("app"), connection === "denied" ? signedOut() : frame());
+  polls.endUnused();
 }
 
-function sidebar(status) {
+function sidebar({ name, detail }) {
   const item = (section) =>
     h(
       "a",
@@ -97,10 +124,9 @@ function sidebar(status) {
       h("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("path", { d: section.icon })),
       section.title,
     );
-  const stack = status && [status.stack.name, status.stack.version].filter(Boolean).join(" ");
   return h(
     "aside",
-    h("div.brand", h("img", { src: "/logo.svg", alt: "Castrum" }), h("div", h("strong", status?.cluster.name ?? "Castrum"), h("small", stack))),
+    h("div.brand", h("img", { src: "/logo.svg", alt: "Castrum" }), h("div", h("strong", { title: name }, name ?? "Castrum"), h("small", { title: detail }, detail))),
     h("nav", { "aria-label": "Pages" }, SECTIONS.map(item)),
     h(
       "footer",
@@ -127,6 +153,7 @@ function content(status) {
       id && [h("a", { href: link([section.path]) }, section.title), h("span.muted", { "aria-hidden": "true" }, "/")],
       h("h1", id ?? section.title),
       status && h("a.state", { href: link([status.running ? "runs" : ""]) }, clusterState(status)),
+      account()?.data && h("span.state", account().data.namespaces?.join(", ") ?? "All namespaces"),
     ),
     connection === "lost" && errorNotice(lost),
     error && errorNotice(error),
@@ -179,7 +206,7 @@ function onKey(event) {
   event.preventDefault();
 }
 
-await navigate();
+navigate();
 window.addEventListener("hashchange", navigate);
 document.addEventListener("visibilitychange", subscribe);
 document.addEventListener("keydown", onKey);

@@ -20,6 +20,13 @@ export function bytes(count) {
   return `${(count / 1024 ** power).toFixed(power === 0 ? 0 : 1)} ${units[power]}`;
 }
 
+export const millicores = (cores) => `${Math.round(cores * 1000).toLocaleString()}m`;
+
+const SUFFIXES = { n: 1e-9, u: 1e-6, m: 1e-3, k: 1e3, M: 1e6, G: 1e9, T: 1e12, P: 1e15, Ki: 2 ** 10, Mi: 2 ** 20, Gi: 2 ** 30, Ti: 2 ** 40, Pi: 2 ** 50 };
+
+/** The value of a quantity of Kubernetes, such as `250m` or `1Gi`. */
+export const quantity = (text) => parseFloat(text) * (SUFFIXES[text.match(/[a-z]*$/i)[0]] ?? 1);
+
 export const percent = (fraction) => `${Math.round(fraction * 100)}%`;
 
 export const counted = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;

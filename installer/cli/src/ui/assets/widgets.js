@@ -1,7 +1,7 @@
 // The building blocks that the pages share. A tone is `good`, `warn`, `bad`, `change` or `dim`.
 
 import { h } from "./dom.js";
-import { capitalized, percent } from "./format.js";
+import { capitalized, counted, percent } from "./format.js";
 
 /** Text in which `backticks` mark code, as in the messages of the CLI. */
 export const prose = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", part) : part));
@@ -67,4 +67,29 @@ export const notes = (result) => result?.notes?.map((note) => h("p.notice.dim", 
 export function loaded(result, content) {
   if (!result) return h("p.empty.loading", { role: "status" }, "Loading…");
   return [result.error && errorNotice(result.error, "warn"), notes(result), result.data && content(result.data)];
+}
+
+const MAX_ROWS = 500;
+
+/** A table with a search field, which keeps its filter between renderings. `text` gives the searchable text of an item. */
+export function searchableTable(redraw, { noun, key, columns, text, isProblem }) {
+  const filter = { query: "", onlyProblems: false };
+  const update = (change) => {
+    Object.assign(filter, change);
+    redraw();
+  };
+  const isShown = (item) => (!filter.onlyProblems || isProblem(item)) && matches(filter.query, text(item).join(" "));
+
+  return (items) => {
+    const shown = items.filter(isShown).slice(0, MAX_ROWS);
+    return [
+      h(
+        "div.toolbar",
+        searchField(`Filter the ${noun}s`, (query) => update({ query })),
+        h("label.check", h("input", { type: "checkbox", onchange: (event) => update({ onlyProblems: event.target.checked }) }), "Only problems"),
+        h("span.count", { role: "status" }, `${shown.length} of ${counted(items.length, noun)}`),
+      ),
+      h("div.card", table(shown, key, columns, items.length > 0 ? `No ${noun} matches.` : `There is no ${noun}.`)),
+    ];
+  };
 }

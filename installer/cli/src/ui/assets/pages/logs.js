@@ -1,92 +1,78 @@
-import { request } from "../api.js";
 import { h } from "../dom.js";
 import { counted } from "../format.js";
 import { card, empty, loaded } from "../widgets.js";
 
-const FOLLOW_MS = 5000;
 const SINCE = { "": "Any time", "5m": "5 minutes", "1h": "1 hour", "24h": "24 hours", "7d": "7 days" };
+/** The sequences with which programs color their output. */
+const COLORS = /\x1b\[[\d;]*m/g;
 
-export default function logs({ query, redraw }) {
-  let filter = query;
-  let result;
-  let timer;
+export default function logs({ query, account, polls, redraw }) {
+  // A team searches one namespace at a time, and has no logs of nodes or components.
+  const namespaces = account()?.data?.namespaces;
+  const initial = { namespace: namespaces?.[0], ...Object.fromEntries(query) };
+  let filter = initial;
   let follows = true;
-  let isClosed = false;
-
-  async function search() {
-    clearTimeout(timer);
-    const asked = filter;
-    const found = document.hidden && result ? result : await request(`logs?${asked}`);
-    if (isClosed || asked !== filter) return;
-    result = found;
-    redraw();
-    clearTimeout(timer);
-    timer = setTimeout(() => follows && search(), FOLLOW_MS);
-  }
 
   function submit(event) {
     event.preventDefault();
-    filter = new URLSearchParams([...new FormData(event.target)].filter(([, value]) => value !== ""));
-    history.replaceState(null, "", `#/logs?${filter}`);
-    result = undefined;
+    filter = Object.fromEntries([...new FormData(event.target)].filter(([, value]) => value !== ""));
+    history.replaceState(null, "", `#/logs?${new URLSearchParams(filter)}`);
     redraw();
-    search();
   }
 
   function follow(event) {
     follows = event.target.checked;
-    if (follows) search();
+    redraw();
   }
 
   function form(cluster) {
-    const input = (name, label, props) => h("label.field", h("span.name", label), h("input", { name, value: query.get(name), ...props }));
-    const suggestions = (id, items = []) => h("datalist", { id }, items.map(({ name }) => h("option", { value: name })));
-    const since = Object.entries(SINCE).map(([value, label]) => h("option", { value, selected: value === query.get("since") }, label));
+    const input = (name, label, props) => h("label.field", h("span.name", label), h("input", { name, value: initial[name], ...props }));
+    const suggestions = (id, names = []) => h("datalist", { id }, names.map((name) => h("option", { value: name })));
+    const since = Object.entries(SINCE).map(([value, label]) => h("option", { value, selected: value === initial.since }, label));
     return h(
       "form.toolbar.filters",
       { onsubmit: submit, role: "search" },
       input("grep", "Message", { type: "search", placeholder: "Regular expression" }),
-      input("node", "Node", { list: "node-names" }),
-      input("component", "Component", { list: "component-names" }),
-      input("namespace", "Namespace"),
+      !namespaces && [input("node", "Node", { list: "node-names" }), input("component", "Component", { list: "component-names" })],
+      input("namespace", "Namespace", { list: "namespace-names" }),
       input("pod", "Pod"),
       h("label.field", h("span.name", "Since"), h("select", { name: "since" }, since)),
       h("button.primary", { type: "submit" }, "Search"),
-      suggestions("node-names", cluster?.nodes),
-      suggestions("component-names", cluster?.components),
+      suggestions("node-names", cluster?.nodes.map(({ name }) => name)),
+      suggestions("component-names", cluster?.components.map(({ name }) => name)),
+      suggestions("namespace-names", namespaces ?? []),
     );
   }
 
-  search();
-  return {
-    render: ({ status }) => [
-      form(status?.data),
-      card(
-        result?.data ? `${counted(result.data.items.length, "line")}, newest first, in UTC` : "Lines",
-        loaded(result, lines),
-        [
-          h("label.check", h("input.wrap-lines", { type: "checkbox" }), "Wrap lines"),
-          h("label.check", h("input", { type: "checkbox", checked: true, onchange: follow }), "Follow"),
-        ],
-      ),
-    ],
-    close() {
-      isClosed = true;
-      clearTimeout(timer);
-    },
-  };
+  function render({ status }) {
+    const result = polls.latest("logs", filter, { repeats: follows });
+    const title = result?.data ? `${counted(result.data.items.length, "line")}, oldest first, in UTC` : "Lines";
+    const options = [
+      h("label.check", h("input.wrap-lines", { type: "checkbox", checked: true }), "Wrap lines"),
+      h("label.check", h("input", { type: "checkbox", checked: true, onchange: follow }), "Follow"),
+    ];
+    return [form(status?.data), card(title, collectedLines(result), options)];
+  }
+  return { render };
 }
 
-function lines({ items }) {
-  if (items.length === 0) return empty("No collected log line matches.");
-  const line = ({ time, node, source, message }) =>
+const collectedLines = (result) => loaded(result, ({ items }) => logLines(items, "No collected log line matches."));
+
+/** The masters keep the logs of pods that no longer exist. */
+export const collectedLogCard = (polls, filter) => card("Collected log, oldest first, in UTC", collectedLines(polls.latest("logs", filter)));
+
+export const plainText = (message) => message.replace(COLORS, "");
+
+/** Opens at the last line. The lines of one container have no `source`. */
+export function logLines(lines, whenEmpty) {
+  if (lines.length === 0) return empty(whenEmpty);
+  const line = ({ time, node, source, message }, index) =>
     h(
       "li",
-      { key: `${time} ${node} ${source} ${message}` },
+      { key: `${time} ${node} ${source} ${time === lines[index - 1]?.time && index}` },
       h("time", { datetime: time, title: time }, time.slice(5, 19).replace("T", " ")),
-      h("span.muted", node),
-      h("span.source", { title: source }, source),
-      h("span.message", message),
+      source && [h("span.muted", node), h("span.source", { title: source }, source.replace(/^pod\//, ""))],
+      h("span.message", plainText(message)),
     );
-  return h("ul.lines.log", items.toReversed().map(line));
+  return h("div.tail", { tabindex: 0, role: "region", "aria-label": "Log lines" }, h("ul.lines.log", { class: lines[0].source ? "" : "one-source" }, lines.map(line)));
 }

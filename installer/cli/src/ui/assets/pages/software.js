@@ -49,7 +49,7 @@ function releaseTable(releases, ingress) {
 const workloadKey = ({ release, kind, name }) => `${release}/${kind}/${name}`;
 
 const WORKLOAD_COLUMNS = [
-  ["Name", ({ name }) => h("strong", name)],
+  ["Name", ({ namespace, kind, name }) => h("a", { href: link(["workloads", namespace, kind, name]) }, name)],
   ["Kind", ({ kind }) => kind],
   ["Release", ({ release }) => release],
 ];
