@@ -59,7 +59,7 @@ function containerCause(pod, container, podEvents) {
 
   const keepsRunning = (container.restartPolicy ?? (container.isInit ? "Never" : pod.spec.restartPolicy)) === "Always";
   const exit = terminated ?? status.lastState?.terminated;
-  const hasRecovered = status.ready && !(Date.now() - Date.parse(exit?.finishedAt) < RECENT_MS);
+  const hasRecovered = running && !(Date.now() - Date.parse(exit?.finishedAt) < RECENT_MS);
   if (exit && !hasRecovered && (exit.exitCode !== 0 || keepsRunning)) {
     // Until the kubelet tries a restart, the container that has ended is still the current one.
     const log = { container: name, previous: !terminated };
@@ -72,7 +72,7 @@ function containerCause(pod, container, podEvents) {
 }
 
 /** The kubelet names the probe only in the message, such as `Readiness probe failed: ...`. */
-const probeKind = (event) => event.message.match(/(\w+) probe/)?.[1].toLowerCase();
+const probeKind = (event) => event.message?.match(/(\w+) probe/)?.[1].toLowerCase();
 
 function exitCause({ name, resources }, exit, events) {
   if (exit.reason === "OOMKilled") {
@@ -81,6 +81,7 @@ function exitCause({ name, resources }, exit, events) {
     return { title: `The container ${name} ran out of memory`, hint };
   }
   if (exit.reason === "StartError") return { title: `The container ${name} cannot start`, detail: exit.message, log: undefined };
+  if (exit.reason?.endsWith("Unknown")) return { title: `The container ${name} was lost, for example in a restart of its node`, detail: exit.message };
 
   const killing = events.find((event) => event.reason === "Killing" && probeKind(event));
   if (killing) {

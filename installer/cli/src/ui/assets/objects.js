@@ -43,10 +43,10 @@ export const latestFirst = (events) => events.toSorted((a, b) => lastSeen(b) - l
 
 export const isWarning = (event) => event.type === "Warning";
 
-/** Returns a function that finds the events of an object, latest first. */
+/** Returns a function that finds the events of an object, latest first. A tenant can write events with any UID. */
 export function eventIndex(events) {
-  const find = indexBy(latestFirst(events), (event) => event.involvedObject.uid);
-  return (object) => find(uid(object));
+  const find = indexBy(latestFirst(events), (event) => `${event.metadata.namespace}/${event.involvedObject.uid}`);
+  return (object) => find(`${object.metadata.namespace}/${uid(object)}`);
 }
 
 export const WORKLOAD_KINDS = ["Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob"];
