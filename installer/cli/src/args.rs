@@ -447,8 +447,11 @@ pub struct Rollback {
 #[derive(Debug, Args)]
 pub struct Status {
     /// Show details of one node
-    #[arg(long, conflicts_with_all = ["kubeconfig", "context"])]
+    #[arg(long, conflicts_with_all = ["kubeconfig", "context", "namespace"])]
     pub node: Option<String>,
+    /// With a kubeconfig, show only this namespace (default: all that you may see)
+    #[arg(short, long)]
+    pub namespace: Option<String>,
     #[command(flatten)]
     pub kubeconfig: KubeconfigFlags,
 }

@@ -25,7 +25,7 @@ stack:
 ";
 
 #[test]
-fn kubeconfig_has_the_users_groups_and_never_replaces_a_foreign_file() {
+fn kubeconfig_is_an_administrators_and_never_replaces_a_foreign_file() {
     let temp_dir = tempfile::tempdir().expect("a directory");
     let dir = temp_dir.path();
     fs::write(dir.join("cluster.yaml"), BLUEPRINT).expect("written");
@@ -40,14 +40,27 @@ fn kubeconfig_has_the_users_groups_and_never_replaces_a_foreign_file() {
     fs::write(dir.join("foreign"), "kind: Config\n").expect("written");
     assert_eq!(issue(&["--out", "foreign"]).status.code(), Some(24));
     assert!(issue(&["--out", "own"]).status.success());
-    assert!(issue(&["--out", "own", "--user", "alice"]).status.success());
+    assert!(issue(&["--out", "own", "--ttl", "1d"]).status.success());
+
+    // Only a real API issues tokens.
+    for (args, cause) in [
+        (["--user", "alice"].as_slice(), "no Kubernetes API"),
+        (&["--user", "alice", "--ttl", "366d"], "10m to 365d"),
+        (&["--ttl", "25h"], "at most 24h"),
+    ] {
+        let refused = issue(args);
+        assert!(
+            !refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains(cause),
+            "{refused:?}"
+        );
+    }
 
     let config: Value =
         serde_saphyr::from_str(&fs::read_to_string(dir.join("own")).expect("read")).expect("YAML");
     let cluster = &config["clusters"][0]["cluster"];
     assert_eq!(cluster["tls-server-name"], "kubernetes");
     let certificate = &config["users"][0]["user"]["client-certificate-data"];
-    for (name, data) in [("ca.crt", &cluster["certificate-authority-data"]), ("alice.crt", certificate)] {
+    for (name, data) in [("ca.crt", &cluster["certificate-authority-data"]), ("admin.crt", certificate)] {
         fs::write(dir.join(name), STANDARD.decode(data.as_str().expect("text")).expect("base64"))
             .expect("written");
     }
@@ -55,9 +68,10 @@ fn kubeconfig_has_the_users_groups_and_never_replaces_a_foreign_file() {
         let ran = Command::new("openssl").args(args.split(' ')).current_dir(dir).output();
         String::from_utf8(ran.expect("`openssl` starts").stdout).expect("text")
     };
-    assert_eq!(openssl("verify -x509_strict -purpose sslclient -CAfile ca.crt alice.crt"), "alice.crt: OK\n");
-    assert_eq!(
-        openssl("x509 -in alice.crt -noout -subject -nameopt RFC2253"),
-        "subject=CN=alice,O=qa,O=ops,O=dev\n"
+    assert_eq!(openssl("verify -x509_strict -purpose sslclient -CAfile ca.crt admin.crt"), "admin.crt: OK\n");
+    let subject = openssl("x509 -in admin.crt -noout -subject -nameopt RFC2253");
+    assert!(
+        subject.starts_with("subject=CN=castrum:admin:") && subject.ends_with(",O=castrum:admins\n"),
+        "{subject}"
     );
 }

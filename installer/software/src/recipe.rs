@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use castrum_artifacts::Layer;
 use castrum_config::blueprint::Blueprint;
+use castrum_kube_api::images::{is_repository, is_tag};
 use castrum_model::names::Digest;
 use castrum_model::os::Architecture;
 use castrum_planner::lock::LockedContainerImage;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 /// The name under which nodes reach the cluster's registry.
-pub const REGISTRY: &str = "registry.castrum.internal";
+pub const REGISTRY: &str = castrum_kube_api::images::REGISTRY_NAME;
 
 /// Pins by the `name` of their recipe.
 pub type ImagePins = BTreeMap<String, LockedContainerImage>;
@@ -92,21 +93,10 @@ pub fn repository_and_tag(name: &str) -> String {
     format!("castrum/{name}")
 }
 
-/// The OCI distribution specification allows 128 characters. The rest is left for the stack's own bookkeeping.
-const MAX_TAG_CHARS: usize = 100;
-
 /// Splits `NAME[:TAG]`. Returns `None` if a part has characters that the OCI distribution specification forbids.
 pub fn split_image(image: &str) -> Option<(&str, &str)> {
     let (name, tag) = image.split_once(':').unwrap_or((image, "latest"));
-    let is_word = |text: &str| {
-        text.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
-    };
-    // As in Docker, a first part with a dot is a registry's host name.
-    let has_registry = name.split_once('/').is_some_and(|(first, _)| first.contains('.'));
-    let is_name =
-        !has_registry && name.split('/').all(is_word) && !name.contains(|c: char| c.is_ascii_uppercase());
-    (is_name && is_word(tag) && tag.len() <= MAX_TAG_CHARS).then_some((name, tag))
+    (is_repository(name) && is_tag(tag)).then_some((name, tag))
 }
 
 #[cfg(test)]

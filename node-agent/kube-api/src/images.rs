@@ -1,7 +1,57 @@
-//! The images in a master's registry.
+//! The images in a master's registry, their names, and the port on which users push them.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+
+/// The name under which nodes pull, and which the certificate of the push port has.
+pub const REGISTRY_NAME: &str = "registry.castrum.internal";
+pub const PUSH_PORT: u16 = 5443;
+/// How RBAC rules name repositories. The API serves no such resource.
+pub const RBAC_GROUP: &str = "registry.castrum.internal";
+pub const RBAC_RESOURCE: &str = "repositories";
+
+/// Registries allow 255 characters in a repository, and 128 in a tag. The rest is left for the records of pushes.
+const MAX_REPOSITORY_CHARS: usize = 200;
+const MAX_TAG_CHARS: usize = 100;
+
+/// A use of a repository.
+#[derive(Debug, Clone, Copy)]
+pub enum Verb {
+    Pull,
+    Push,
+}
+
+impl Verb {
+    /// The verb in RBAC rules.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Pull => "get",
+            Self::Push => "update",
+        }
+    }
+}
+
+pub fn is_repository(name: &str) -> bool {
+    // As in Docker, a first part with a dot is a registry's host name.
+    let has_registry = name.split_once('/').is_some_and(|(first, _)| first.contains('.'));
+    let has_uppercase = name.contains(|c: char| c.is_ascii_uppercase());
+    !has_registry && !has_uppercase && name.len() <= MAX_REPOSITORY_CHARS && name.split('/').all(is_word)
+}
+
+/// No valid tag begins with `_`, as the immutable tags of pushes do.
+pub fn is_tag(tag: &str) -> bool {
+    is_word(tag) && tag.len() <= MAX_TAG_CHARS
+}
+
+fn is_word(text: &str) -> bool {
+    text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+}
+
+/// Whether `apply` stores packages or copies of other registries' images in the repository.
+pub fn is_reserved(repository: &str) -> bool {
+    repository.starts_with("castrum/") || repository.starts_with("bundled/")
+}
 
 /// One push of a container image. The pushes of a tag sort by time.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]

@@ -6,6 +6,7 @@
 mod client;
 mod deletion;
 mod gateway;
+mod push;
 mod replication;
 mod writer;
 
@@ -15,14 +16,17 @@ use std::io::Read as _;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use castrum_kube_api::images::StoredImage;
+use serde::{Deserialize, Serialize};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command as Process;
 use tokio_rustls::server::TlsStream;
 
+use self::push::Masters;
 use self::writer::Storage;
 use crate::server::accept_tls;
 use crate::status::runtime_directory;
@@ -41,7 +45,7 @@ pub struct Args {
 
 #[derive(clap::Subcommand)]
 enum Command {
-    /// Run the read-only registry, and copy missing images from the other masters
+    /// Run the read-only registry, accept users' pushes, and copy missing images from the other masters
     Serve {
         /// The registry's configuration file
         #[arg(long)]
@@ -54,6 +58,8 @@ enum Command {
         peers: PathBuf,
         #[command(flatten)]
         tls: TlsFiles,
+        #[command(flatten)]
+        push: push::Args,
     },
     /// Write an archive from standard input to a file, unless the registry has no room for it
     Receive {
@@ -79,7 +85,7 @@ enum Command {
 }
 
 /// One push of a tag. The pushes of a tag sort by time.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, clap::Args)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::Args)]
 #[group(skip)]
 struct Push {
     repository: String,
@@ -138,8 +144,7 @@ async fn store(storage: &Storage, crane: &Path, image: &Path, push: &Push) -> Re
     let Push { repository, tag, .. } = push;
     let writer = storage.open(&std::env::current_dir()?).await?;
     let registry = &writer.registry;
-    let stored =
-        &registry.pushes_of(repository).await? | &registry.pushes_of(&push.tombstone().repository).await?;
+    let stored = registry.history(push).await?;
     ensure!(
         !push.is_superseded_by(&stored) && !push.is_deleted_by(&stored),
         "{repository}:{tag} has a push with a later time; check your clock"
@@ -169,8 +174,8 @@ async fn list(storage: &Storage) -> Result<Vec<StoredImage>> {
         images.push(StoredImage {
             name: push.repository.clone(),
             tag: push.tag.clone(),
+            bytes: image.bytes(),
             digest: image.manifests.swap_remove(0),
-            bytes: image.bytes,
             pushed: push.time,
             superseded: false,
         });
@@ -195,12 +200,14 @@ async fn forward_connections(tls: &TlsFiles) -> Result<()> {
 
 pub async fn run(args: Args) -> Result<()> {
     match args.command {
-        Command::Serve { config, address, peers, tls } => {
+        Command::Serve { config, address, peers, tls, push } => {
+            let masters = Arc::new(Masters { address, peers, http: tls.client()? });
             let mut server = args.storage.serve(&config).spawn().context("failed to start the registry")?;
             tokio::select! {
                 status = server.wait() => bail!("the registry ended with {}", status?),
                 result = forward_connections(&tls) => result,
-                result = replication::run(&args.storage, tls.client()?, address, &peers) => result,
+                result = replication::run(&args.storage, &masters) => result,
+                result = push::run(push, &args.storage, Arc::clone(&masters)) => result,
             }
         }
         Command::Receive { file, max_size_mib } => receive(&args.storage, &file, max_size_mib),

@@ -11,6 +11,7 @@ use reqwest::ClientBuilder;
 use reqwest::redirect::Policy;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -43,7 +44,16 @@ impl TlsFiles {
 
     /// Accepts only clients that have a certificate from one of the CAs.
     pub fn acceptor(&self) -> Result<TlsAcceptor> {
-        let verifier = WebPkiClientVerifier::builder(self.authorities()?.into()).build()?;
+        self.acceptor_with(WebPkiClientVerifier::builder(self.authorities()?.into()).build()?)
+    }
+
+    /// Also accepts clients without a certificate, which the server must authenticate in another way.
+    pub fn acceptor_with_optional_certificate(&self) -> Result<TlsAcceptor> {
+        let verifier = WebPkiClientVerifier::builder(self.authorities()?.into()).allow_unauthenticated();
+        self.acceptor_with(verifier.build()?)
+    }
+
+    fn acceptor_with(&self, verifier: Arc<dyn ClientCertVerifier>) -> Result<TlsAcceptor> {
         let mut config =
             ServerConfig::builder().with_client_cert_verifier(verifier).with_cert_resolver(self.identity()?);
         // A resumed session skips the verification, so a client could outlast its certificate.

@@ -91,7 +91,7 @@ fn encode_with_attacks(mut record: Value) -> String {
         "kind": "ClusterRoleBinding",
         "metadata": { "name": "takeover" },
         "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin" },
-        "subjects": [{ "kind": "User", "name": "mallory" }],
+        "subjects": [{ "kind": "ServiceAccount", "namespace": "castrum-users", "name": "mallory" }],
     });
     record["hooks"] = json!([{
         "name": "takeover",

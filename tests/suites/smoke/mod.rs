@@ -175,7 +175,7 @@ fn user_has_only_the_declared_rights(world: &TestCluster) {
         ["create configmap cart --namespace=default", "get secrets --namespace=default", "get nodes"]
     {
         let error = as_alice(forbidden).expect_err(forbidden);
-        assert!(error.contains("User \"alice\" cannot"), "{forbidden}: {error}");
+        assert!(error.contains("castrum-users:alice\" cannot"), "{forbidden}: {error}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The template helpers `json`, `quote`, `cidrhost`, `flags`, `replace`, `lower`, `contains` and `toml`.
+//! The template helpers `json`, `quote`, `cidrhost`, `flags`, `replace`, `lower`, `objectName`, `contains` and `toml`.
 
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
@@ -20,6 +20,7 @@ pub(super) fn register(templates: &mut Handlebars<'_>) {
         ("flags", TextHelper { function: flags, usage: "one map of scalars or lists of scalars" }),
         ("replace", TextHelper { function: replace, usage: "three strings" }),
         ("lower", TextHelper { function: lower, usage: "one string" }),
+        ("objectName", TextHelper { function: object_name, usage: "one string" }),
         ("contains", TextHelper { function: contains, usage: "a list and a value" }),
     ];
     for (name, helper) in helpers {
@@ -129,6 +130,11 @@ fn replace(arguments: &[&Value]) -> Option<String> {
 fn lower(arguments: &[&Value]) -> Option<String> {
     let [text] = arguments else { return None };
     Some(text.as_str()?.to_lowercase())
+}
+
+fn object_name(arguments: &[&Value]) -> Option<String> {
+    let [text] = arguments else { return None };
+    Some(crate::stack::object_name(text.as_str()?))
 }
 
 /// Handlebars treats the empty string as false.

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use castrum_model::names::ComponentName;
+use castrum_model::names::{ComponentName, Digest};
+use itertools::Itertools as _;
 use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -54,6 +55,27 @@ impl KubernetesComponent {
 #[derive(Debug, Clone, Copy)]
 pub struct KubernetesStack<'a>(&'a Stack);
 
+/// A user in `stack.settings.rbac.users`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeclaredUser {
+    /// The name of the user's `ServiceAccount`.
+    pub account: String,
+    pub groups: BTreeSet<String>,
+    /// The namespaces in which the user has a role, followed by those of the user's groups.
+    pub namespaces: Vec<String>,
+}
+
+/// A valid name for a Kubernetes object. A DNS label is kept. Any other text gets a dot and a digest, so that `Alice`
+/// and `alice` stay apart.
+pub(crate) fn object_name(text: &str) -> String {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    let label: String = words.map(str::to_ascii_lowercase).join("-").chars().take(63).collect();
+    if label == text {
+        return label;
+    }
+    format!("{}.{}", label.trim_end_matches('-'), &Digest::of(text.as_bytes()).as_str()[..16])
+}
+
 impl Stack {
     /// `None` for a custom stack, which has no Kubernetes API, releases, images or volumes.
     pub fn kubernetes(&self) -> Option<KubernetesStack<'_>> {
@@ -74,6 +96,8 @@ impl KubernetesStack<'_> {
     /// A DNS name in the API's certificate. Clients verify this name instead of the address.
     pub const API_SERVER_NAME: &'static str = "kubernetes";
     pub const ADMIN_GROUP: &'static str = "castrum:admins";
+    /// The namespace with a `ServiceAccount` for each user of the blueprint.
+    pub const USERS_NAMESPACE: &'static str = "castrum-users";
 
     /// The address of the API that moves between the masters, if the blueprint sets one.
     pub fn virtual_address(self, config: &StackConfig) -> Option<String> {
@@ -87,9 +111,17 @@ impl KubernetesStack<'_> {
     }
 
     /// `None` if the blueprint does not declare `user`.
-    pub fn groups_of(self, config: &StackConfig, user: &str) -> Option<BTreeSet<String>> {
+    pub fn user(self, config: &StackConfig, user: &str) -> Option<DeclaredUser> {
         let users: Value = self.setting(config, KubernetesComponent::Rbac, "users")?;
-        Some(BTreeSet::deserialize(&users.get(user)?["groups"]).unwrap_or_default())
+        let all_groups: Value = self.setting(config, KubernetesComponent::Rbac, "groups")?;
+        let declared = users.get(user)?;
+        let groups = BTreeSet::<String>::deserialize(&declared["groups"]).unwrap_or_default();
+
+        let subjects = std::iter::once(declared).chain(groups.iter().map(|group| &all_groups[group]));
+        let roles = subjects.filter_map(|subject| subject["roles"].as_array()).flatten();
+        let namespaces =
+            roles.filter_map(|role| role["namespace"].as_str()).unique().map(str::to_owned).collect();
+        Some(DeclaredUser { account: object_name(user), groups, namespaces })
     }
 
     /// The disk space for images on each master.
@@ -133,6 +165,13 @@ impl KubernetesStack<'_> {
 mod tests {
     use super::*;
     use crate::stacks;
+
+    #[test]
+    fn similar_user_names_get_different_accounts() {
+        let names = ["ci-shop", "ci_shop", "CI-shop", "ci--shop", "ci@shop"].map(object_name);
+        assert_eq!(names[0], "ci-shop");
+        assert!(names.iter().all_unique() && names[1..].iter().all(|name| name.starts_with("ci-shop.")));
+    }
 
     #[test]
     fn component_of_a_custom_stack_is_not_mistaken_for_one_of_kubernetes() {

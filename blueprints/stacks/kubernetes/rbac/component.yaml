@@ -1,5 +1,5 @@
 category: iam-and-security
-description: Grants the blueprint's users and groups their roles.
+description: Gives the blueprint's users their accounts, and grants users and groups their roles.
 roles: [master]
 requires: [api-proxy, castrum-kube, kube-apiserver]
 settings:
@@ -36,7 +36,9 @@ settings:
                 namespace:
                   type: string
                   pattern: "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$"
-                  description: The namespace in which the role applies, in lowercase letters, digits and `-`. By default, all.
+                  # A role there could request the token of any user.
+                  not: {const: castrum-users}
+                  description: The namespace in which the role applies, in lowercase letters, digits and `-`, but not `castrum-users`. By default, all.
     default: {}
   groups:
     description: The groups by name, each with `roles`.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use castrum_model::os::Architecture;
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{Approval, DryRun};
+use super::{Approval, DryRun, KubeconfigFlags};
 
 /// Subcommands of `castrum image`.
 #[derive(Debug, Subcommand)]
@@ -41,9 +41,11 @@ pub struct ImageDelete {
 pub struct ImagePush {
     /// Uncompressed output of `docker save`, or an OCI archive, with one image
     pub archive: PathBuf,
-    /// Name in the cluster's registry; the default tag is `latest`
+    /// Name in the cluster's registry, which for a team begins with `NAMESPACE/`; the default tag is `latest`
     #[arg(value_name = "NAME[:TAG]")]
     pub image: String,
+    #[command(flatten)]
+    pub kubeconfig: KubeconfigFlags,
     #[command(flatten)]
     pub dry_run: DryRun,
 }

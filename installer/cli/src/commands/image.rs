@@ -30,9 +30,16 @@ pub fn build(args: &ImageBuild, global: &Global) -> Result<u8, Error> {
 }
 
 pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
-    let context = load_quietly(global)?;
     let terminal = Terminal::approving(global, args.dry_run.into());
-    let pushed = ops::push_image(&context, &terminal, &args.archive, &args.image).await?;
+    let pushed = match args.kubeconfig.choice(global) {
+        Some(choice) => {
+            let access = Box::pin(ops::UserAccess::open(&choice)).await?;
+            Box::pin(ops::push_image_as_user(&access, &terminal, &args.archive, &args.image)).await?
+        }
+        None => {
+            Box::pin(ops::push_image(&load_quietly(global)?, &terminal, &args.archive, &args.image)).await?
+        }
+    };
     print_document(&Document::PushedImage(&pushed), global, |_| format!("{}\n", pushed.reference));
     Ok(exit::SUCCESS)
 }

@@ -10,12 +10,13 @@ use castrum_model::names::NodeName;
 use castrum_planner::health::ClusterHealth;
 use castrum_planner::lock::ClusterRecord;
 use castrum_planner::plan::Plan;
+use castrum_software::kubernetes::overview::overview;
 use castrum_state::text::clean;
 
 use super::{load_quietly, parse};
 use crate::args::{self, Format, Global};
 use crate::exit;
-use crate::output::{note, note_opts, opts, print, print_data, print_json, print_view};
+use crate::output::{note, note_opts, opts, print, print_data, print_document, print_json, print_view};
 use crate::terminal::Terminal;
 use crate::view::ClusterView;
 use crate::view::boot::boot_text;
@@ -26,18 +27,48 @@ use crate::view::explain_wait::{WaitQuery, is_about, waits_json, waits_text};
 use crate::view::get::{Filter, ListKind, get_json, get_text};
 use crate::view::graph::{GraphFormat, graph_text};
 use crate::view::json::{self, Document};
+use crate::view::overview::overview_text;
 use crate::view::preflight::{Preflight, preflight_json, preflight_text};
 use crate::view::status::{node_json, node_text, status_json, status_text};
 
 /// How long `wait-for` may look for root causes after its own timeout.
 const EXPLANATION_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Unlike the status of the whole cluster, it fails if anything is unhealthy, so that a CI job can check its deployment.
+async fn user_status(
+    args: &args::Status,
+    choice: &ops::KubeconfigChoice,
+    global: &Global,
+) -> Result<u8, Error> {
+    if args.node.is_some() {
+        return Err(Error::usage("`--node` needs the blueprint and the keyring")
+            .hint("run the command in the cluster's directory, or use `kubectl describe node`"));
+    }
+
+    let access = ops::UserAccess::open(choice).await?;
+    let scope = access.scope(args.namespace.as_deref()).await?;
+    let overview = Box::pin(overview(&access.client, &scope)).await?;
+
+    let status = json::UserStatus { user: &access.user, server: &access.server, overview: &overview };
+    print_document(&Document::UserStatus(&status), global, |opts| overview_text(&status, opts));
+    Ok(if overview.has_broken_node() {
+        ErrorClass::Platform.code()
+    } else if overview.has_broken_software() {
+        ErrorClass::Software.code()
+    } else {
+        exit::SUCCESS
+    })
+}
+
 pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     if let Some(choice) = args.kubeconfig.choice(global) {
-        let access = ops::UserAccess::open(&choice).await?;
-        let namespaces = access.scope(None).await?.names(&access.client).await?;
-        print(&format!("{} at {}: {}\n", access.user, access.server, namespaces.join(", ")));
-        return Ok(exit::SUCCESS);
+        return Box::pin(user_status(args, &choice, global)).await;
+    }
+    if args.namespace.is_some() {
+        return Err(Error::usage(
+            "`--namespace` needs a kubeconfig, but this command would use the blueprint",
+        )
+        .hint("add `--kubeconfig FILE`; `castrum kubeconfig` writes one"));
     }
 
     let context = load_quietly(global)?;

@@ -24,8 +24,11 @@ pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, 
     let context = load_quietly(global)?;
     let user = args.user.as_deref();
     let server = args.server.as_deref();
-    let options = KubeconfigOptions { user, ttl: args.ttl, server, reuse_server: false };
-    let issued = ops::issue_kubeconfig(&context, options).await?;
+    let options = KubeconfigOptions { ttl: args.lifetime()?, server, reuse_server: false };
+    let issued = match user {
+        Some(user) => Box::pin(ops::issue_user_kubeconfig(&context, user, options)).await?,
+        None => ops::issue_kubeconfig(&context, options).await?,
+    };
     if let Some(error) = &issued.unreachable {
         note(&format!("warning: {error}\nhint: {}\n", error.hints.join("; ")));
     }
@@ -51,7 +54,7 @@ pub async fn kubeconfig(args: &args::Kubeconfig, global: &Global) -> Result<u8, 
 pub fn kubectl(args: &args::Kubectl, global: &Global) -> Result<u8, Error> {
     let context = load_quietly(global)?;
     let server = args.server.as_deref();
-    let options = KubeconfigOptions { user: None, ttl: KUBECTL_TTL, server, reuse_server: true };
+    let options = KubeconfigOptions { ttl: KUBECTL_TTL, server, reuse_server: true };
     let runtime = ops::runtime_for_provider(None)?;
     let program = runtime.block_on(ops::kubectl_program(&context, &Terminal::new(global)))?;
     let cannot_run = |error: io::Error| Error::other(format!("cannot run `{}`: {error}", program.display()));

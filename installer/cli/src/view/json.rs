@@ -35,6 +35,8 @@ const FORMAT_VERSION: u32 = 1;
 pub enum Document<'a> {
     /// `status`.
     Status(Status<'a>),
+    /// `status` with a kubeconfig.
+    UserStatus(&'a UserStatus<'a>),
     /// `status --node`.
     Node(NodeDetails<'a>),
     /// `preflight`.

@@ -25,6 +25,7 @@ pub(crate) mod json;
 pub mod keys;
 pub(crate) mod logs;
 mod names;
+pub(crate) mod overview;
 pub mod package;
 pub mod plan;
 pub mod preflight;

@@ -1,4 +1,4 @@
-//! Issues kubeconfig files with short-lived certificates.
+//! Writes kubeconfig files, and issues the short-lived certificates in those of administrators.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,6 +20,7 @@ use castrum_state::keyring::trust::unix_seconds;
 use castrum_state::store::Project;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use itertools::Itertools as _;
 use ring::rand::SystemRandom;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -44,9 +45,7 @@ const LAST_SERVER_FILE: &str = "api-server";
 
 #[derive(Debug, Clone, Copy)]
 pub struct KubeconfigOptions<'a> {
-    /// A user from the blueprint; `None` for an administrator who is named after the local user.
-    pub user: Option<&'a str>,
-    /// The certificate's lifetime in seconds.
+    /// The credential's lifetime in seconds.
     pub ttl: u32,
     /// The URL of the API; `None` looks for it.
     pub server: Option<&'a str>,
@@ -54,7 +53,7 @@ pub struct KubeconfigOptions<'a> {
     pub reuse_server: bool,
 }
 
-/// A kubeconfig with a new certificate. Serializing it leaves out the text, which contains the private key.
+/// A kubeconfig with a new credential. Serializing it leaves out the text, which contains the key or the token.
 #[derive(Serialize, JsonSchema)]
 pub struct Kubeconfig {
     pub user: String,
@@ -64,7 +63,7 @@ pub struct Kubeconfig {
     pub server: String,
     #[serde(skip)]
     pub text: Zeroizing<String>,
-    /// The CA certificates, and the user's certificate followed by its key, in PEM.
+    /// The CA certificates, and the user's certificate followed by its key, in PEM. The latter is empty for a token.
     #[serde(skip)]
     pub(crate) ca: String,
     #[serde(skip)]
@@ -74,23 +73,16 @@ pub struct Kubeconfig {
     pub unreachable: Option<Error>,
 }
 
-/// Issues a certificate and builds a kubeconfig around it.
+/// Issues a certificate for an administrator who is named after the local user, and builds a kubeconfig around it.
 pub async fn issue_kubeconfig(
     context: &Context,
     options: KubeconfigOptions<'_>,
 ) -> Result<Kubeconfig, Error> {
-    let kubernetes = require_kubernetes(&context.stack)?;
+    require_kubernetes(&context.stack)?;
     let record = context.existing_record()?;
-    let (user, groups) = match options.user {
-        Some(user) => {
-            let groups = kubernetes.groups_of(&context.blueprint.stack, user);
-            (user.to_owned(), groups.ok_or_else(|| unknown_user(user))?)
-        }
-        None => (
-            format!("castrum:admin:{}", admin_name(context, &record)),
-            BTreeSet::from([KubernetesStack::ADMIN_GROUP.to_owned()]),
-        ),
-    };
+    let user = format!("castrum:admin:{}", admin_name(context, &record));
+    let groups = BTreeSet::from([KubernetesStack::ADMIN_GROUP.to_owned()]);
+
     let keyring = issuing_keyring(&context.project, &record)?;
     let request = CertificateRequest {
         authority: KubernetesStack::API_AUTHORITY.to_owned(),
@@ -102,7 +94,6 @@ pub async fn issue_kubeconfig(
     };
     let issued = keyring.issue_user(&request, options.ttl, unix_seconds(), &SystemRandom::new());
     let issued = issued.with_class(ErrorClass::Other)?;
-    let cluster = &record.pins.cluster_name;
     let ca = keyring.trust_bundle(KubernetesStack::API_AUTHORITY).with_class(ErrorClass::Other)?;
     let identity = Zeroizing::new(format!("{}{}", issued.certificate.pem, issued.private_key_pem().as_str()));
     let (server, unreachable) = if let Some(server) = options.server {
@@ -115,15 +106,57 @@ pub async fn issue_kubeconfig(
         (format!("https://{address}"), unreachable)
     };
 
-    // The values are JSON strings, which are valid YAML whatever they contain.
-    let text = Zeroizing::new(format!(
-        "{header}
+    let credential = Zeroizing::new(format!(
+        "client-certificate-data: {}\n      client-key-data: {}",
+        STANDARD.encode(&issued.certificate.pem),
+        Zeroizing::new(STANDARD.encode(issued.private_key_pem().as_bytes())).as_str(),
+    ));
+    let text = KubeconfigText {
+        record: &record,
+        server: &server,
+        ca: &ca,
+        user: "admin",
+        credential: &credential,
+        namespaces: &[],
+    }
+    .render();
+    let expires = expiry(&issued.certificate)?;
+    Ok(Kubeconfig { user, groups, expires, server, text, ca, identity, unreachable })
+}
+
+/// The parts of a kubeconfig file.
+pub(super) struct KubeconfigText<'a> {
+    pub(super) record: &'a ClusterRecord,
+    pub(super) server: &'a str,
+    /// In PEM.
+    pub(super) ca: &'a str,
+    pub(super) user: &'a str,
+    /// The user's fields, in YAML.
+    pub(super) credential: &'a str,
+    /// Each gets a context, from which commands learn the namespaces of a user who may not list them.
+    pub(super) namespaces: &'a [String],
+}
+
+impl KubeconfigText<'_> {
+    pub(super) fn render(&self) -> Zeroizing<String> {
+        let cluster = &self.record.pins.cluster_name;
+        let user = format!("{}@{cluster}", self.user);
+        let context = |name: &str, namespace: &str| json!({ "name": name, "context": { "cluster": cluster, "user": user, "namespace": namespace } });
+        let current = context(&user, self.namespaces.first().map_or("default", String::as_str));
+        let others = self
+            .namespaces
+            .iter()
+            .skip(1)
+            .map(|namespace| context(&format!("{user}/{namespace}"), namespace));
+
+        // The values are JSON, which is valid YAML whatever it contains.
+        Zeroizing::new(format!(
+            "{header}
 apiVersion: v1
 kind: Config
-current-context: {name}
+current-context: {user}
 contexts:
-  - name: {name}
-    context: {{cluster: {cluster}, user: {name}}}
+  - {contexts}
 clusters:
   - name: {cluster}
     cluster:
@@ -131,22 +164,20 @@ clusters:
       tls-server-name: {server_name}
       certificate-authority-data: {ca}
 users:
-  - name: {name}
+  - name: {user}
     user:
-      client-certificate-data: {certificate}
-      client-key-data: {key}
+      {credential}
 ",
-        header = header(&record),
-        name = json!(format!("{}@{cluster}", options.user.unwrap_or("admin"))),
-        cluster = json!(cluster),
-        server = json!(server),
-        server_name = json!(KubernetesStack::API_SERVER_NAME),
-        ca = STANDARD.encode(&ca),
-        certificate = STANDARD.encode(&issued.certificate.pem),
-        key = Zeroizing::new(STANDARD.encode(issued.private_key_pem().as_bytes())).as_str(),
-    ));
-    let expires = expiry(&issued.certificate)?;
-    Ok(Kubeconfig { user, groups, expires, server, text, ca, identity, unreachable })
+            header = header(self.record),
+            contexts = std::iter::once(current).chain(others).join("\n  - "),
+            user = json!(user),
+            cluster = json!(cluster),
+            server = json!(self.server),
+            server_name = json!(KubernetesStack::API_SERVER_NAME),
+            ca = STANDARD.encode(self.ca),
+            credential = self.credential,
+        ))
+    }
 }
 
 /// Saves a kubeconfig at `out`, or else in `.castrum/`, and returns the absolute path. Outside `.castrum/`, it replaces
@@ -230,12 +261,6 @@ fn admin_name(context: &Context, record: &ClusterRecord) -> String {
     let name = context.current_administrator(&record.pins.cluster_id).or_else(login);
     let name = name.unwrap_or_else(|| format!("uid-{}", rustix::process::getuid().as_raw()));
     name.chars().take(50).collect()
-}
-
-fn unknown_user(user: &str) -> Error {
-    Error::usage(format!("the blueprint declares no user `{user}`")).hint(
-        "add the user to `stack.settings.rbac.users` and run `castrum apply`, or omit `--user` to be an administrator",
-    )
 }
 
 /// Returns the `HOST:PORT` of the API, and whether it accepts connections from this machine.

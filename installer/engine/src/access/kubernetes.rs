@@ -74,7 +74,7 @@ pub(crate) async fn every_api_server(
 
 /// With `master`, always connects through that session.
 async fn connect(context: &Context, mut master: Option<Session>) -> Result<Kubernetes, Error> {
-    let options = KubeconfigOptions { user: None, ttl: CERTIFICATE_TTL, server: None, reuse_server: true };
+    let options = KubeconfigOptions { ttl: CERTIFICATE_TTL, server: None, reuse_server: true };
     let mut issued = issue_kubeconfig(context, options).await?;
 
     let mut tunnel = JoinSet::new();

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use castrum_software::kubernetes::connection;
 use castrum_software::kubernetes::ext::ClientExt as _;
-use castrum_software::kubernetes::scope::{Permission, Scope, may};
+use castrum_software::kubernetes::scope::Scope;
 use castrum_state::text::clean;
 use itertools::Itertools as _;
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
@@ -44,6 +44,7 @@ pub struct UserAccess {
     pub context: String,
     /// The URL of the API.
     pub server: String,
+    pub(super) config: Config,
     /// The namespaces of all contexts that have the same user and cluster.
     namespaces: BTreeSet<String>,
 }
@@ -58,31 +59,24 @@ impl UserAccess {
         let config = client_config(kubeconfig, &context).await?;
 
         let server = config.cluster_url.to_string().trim_end_matches('/').to_owned();
-        let client = connection::with_config(config)?;
+        let client = connection::with_config(config.clone())?;
         let review = client.all().create(&PostParams::default(), &SelfSubjectReview::default()).await;
         let status = review.map_err(|error| login_error(error, &server))?.status;
         let user = status.and_then(|status| status.user_info?.username).unwrap_or_default();
-        Ok(Self { client, user: clean(&user), context: context.name, server, namespaces })
+        Ok(Self { client, user: clean(&user), context: context.name, server, config, namespaces })
     }
 
     /// Returns `namespace` if it is given. Otherwise returns all namespaces, or else those of the kubeconfig's contexts.
     /// Fails if the user may list pods in none of them.
     pub async fn scope(&self, namespace: Option<&str>) -> Result<Scope, Error> {
-        let list_pods = |namespace| Permission { verb: "list", group: "", resource: "pods", namespace };
-        if namespace.is_none() && may(&self.client, list_pods(None)).await? {
+        if namespace.is_none() && Scope::All.permitted(&self.client, "", "pods").await? == Scope::All {
             return Ok(Scope::All);
         }
 
-        let candidates: Vec<&str> =
-            namespace.map_or_else(|| self.namespaces.iter().map(String::as_str).collect(), |name| vec![name]);
-        let mut permitted = Vec::new();
-        for &name in &candidates {
-            if may(&self.client, list_pods(Some(name))).await? {
-                permitted.push(name.to_owned());
-            }
-        }
-
-        if permitted.is_empty() {
+        let candidates =
+            namespace.map_or_else(|| self.namespaces.iter().cloned().collect(), |name| vec![name.to_owned()]);
+        let permitted = Scope::Namespaces(candidates.clone()).permitted(&self.client, "", "pods").await?;
+        if permitted == Scope::Namespaces(Vec::new()) {
             let names = candidates.iter().join("` or `");
             return Err(Error::new(
                 ErrorClass::Preflight,
@@ -92,7 +86,7 @@ impl UserAccess {
                 "name your namespace with `--namespace`, or ask an administrator for the role `view` in it",
             ));
         }
-        Ok(Scope::Namespaces(permitted))
+        Ok(permitted)
     }
 }
 

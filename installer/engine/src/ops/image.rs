@@ -3,17 +3,23 @@
 use std::path::Path;
 
 use castrum_image::{ExportedImage, ImageCache, Recipe, Target};
+use castrum_kube_api::images::REGISTRY_NAME;
 pub use castrum_kube_api::images::StoredImage;
 use castrum_model::os::Architecture;
 use castrum_software::kubernetes::inventory::image_users;
 use castrum_software::recipe::split_image;
 
+use crate::access::image_archive::read_image;
 use crate::access::kubernetes::kubernetes;
+use crate::access::push_port::Repository;
+use crate::access::user::UserAccess;
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::error::Error;
 use crate::project::context::Context;
 use crate::software::registry::{PushedImage, Registry};
+
+const ARCHIVE_HINT: &str = "create an archive with `docker save --output FILE IMAGE`";
 
 /// Options of [`build_image`].
 pub struct ImageOptions<'a> {
@@ -58,20 +64,51 @@ pub async fn push_image(
     image: &str,
 ) -> Result<PushedImage, Error> {
     let (name, tag) = parse_image(image)?;
+    check_archive(archive)?;
+
+    let registry = Registry::connect(context, frontend).await?;
+    approve_push(frontend, name, tag)?;
+    registry.push(|_| true, name, tag, archive).await
+}
+
+/// Uploads `archive` to the push port with a user's credential. That master passes the image on to the others.
+pub async fn push_image_as_user(
+    access: &UserAccess,
+    frontend: &dyn Frontend,
+    archive: &Path,
+    image: &str,
+) -> Result<PushedImage, Error> {
+    let (name, tag) = parse_image(image)?;
+    check_archive(archive)?;
+    let repository = Repository::open(access, name).await?;
+
+    let parts = read_image(archive).map_err(|error| {
+        Error::usage(format!("cannot read the image in `{}`: {error}", archive.display())).hint(ARCHIVE_HINT)
+    })?;
+    approve_push(frontend, name, tag)?;
+
+    let digest = repository.push(parts, tag).await?;
+    Ok(PushedImage {
+        reference: format!("{REGISTRY_NAME}/{name}:{tag}@sha256:{digest}"),
+        masters: Vec::new(),
+    })
+}
+
+fn check_archive(archive: &Path) -> Result<(), Error> {
     if !archive.is_file() {
         let problem = match archive.try_exists() {
             Ok(true) => "is not a regular file".to_owned(),
             Ok(false) => "does not exist".to_owned(),
             Err(error) => format!("cannot be read: {error}"),
         };
-        return Err(Error::usage(format!("`{}` {problem}", archive.display()))
-            .hint("create an archive with `docker save --output FILE IMAGE`"));
+        return Err(Error::usage(format!("`{}` {problem}", archive.display())).hint(ARCHIVE_HINT));
     }
+    Ok(())
+}
 
-    let registry = Registry::connect(context, frontend).await?;
+fn approve_push(frontend: &dyn Frontend, name: &str, tag: &str) -> Result<(), Error> {
     let effect = format!("This stores the image as `{name}:{tag}`, in place of any other with that tag.");
-    approve(frontend, Confirmation::Implied(&effect))?;
-    registry.push(|_| true, name, tag, archive).await
+    approve(frontend, Confirmation::Implied(&effect)).map(drop)
 }
 
 fn parse_image(image: &str) -> Result<(&str, &str), Error> {

@@ -30,6 +30,7 @@ pub use cluster::upgrade::{
 pub use cluster::watch::{MaxUnhealthy, Watch, WatchAlert, WatchOptions, WatchPass};
 pub use image::{
     ImageDeletion, ImageOptions, StoredImage, build_image, delete_image, list_images, push_image,
+    push_image_as_user,
 };
 pub use init::{blueprint_for_hosts, check_new_blueprint};
 pub use inspect::explain::{explain_settings, explain_stack_setting};
@@ -71,6 +72,7 @@ pub use crate::access::node::{log_command, node_session};
 pub use crate::access::preview::Preview;
 pub use crate::access::site_preflight::SiteFailure;
 pub use crate::access::user::{KubeconfigChoice, UserAccess};
+pub use crate::access::user_token::issue_user_kubeconfig;
 pub use crate::change::backups::bucket::check_bucket_access;
 pub use crate::change::backups::health::BackupHealth;
 pub use crate::change::billing::BilledItem;

@@ -97,8 +97,8 @@ fn check_open_ports(stack: &Stack, name: &GroupName, group: &Group) -> Option<Pr
     }
 
     let message = format!("this opens the platform's own {} to everyone", ports.join(", "));
-    let hint =
-        "remove it: the nodes reach each other without it, and a site's `settings.admin` opens the API";
+    let hint = "remove it: the nodes reach each other without it, and a site's `settings.admin` opens the API; \
+         for a team, name its addresses, as in `6443/tcp from 198.51.100.0/24`";
     Some(problem_at(&["groups", name.as_str(), "openPorts"], Code::Advice, message, hint))
 }
 

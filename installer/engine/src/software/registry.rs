@@ -162,6 +162,6 @@ impl<'a> Registry<'a> {
 pub struct PushedImage {
     /// The reference for workloads, with its digest.
     pub reference: String,
-    /// The masters that stored the image.
+    /// The masters that stored the image. Empty for a push with a kubeconfig.
     pub masters: Vec<NodeName>,
 }

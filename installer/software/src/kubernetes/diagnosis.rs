@@ -106,7 +106,7 @@ impl Unready {
     }
 }
 
-async fn last_log_lines(client: &Client, pod: &Pod) -> Vec<String> {
+pub(super) async fn last_log_lines(client: &Client, pod: &Pod) -> Vec<String> {
     let mut lines = Vec::new();
     for container in unready_containers(pod) {
         let has_exited = container.last_state.as_ref().is_some_and(|state| state.terminated.is_some());

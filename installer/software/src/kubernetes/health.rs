@@ -97,7 +97,7 @@ impl ReleaseWorkload {
     }
 
     /// Describes the workload's fault, and returns the object whose events explain it.
-    fn fault<'a>(&'a self, pods: &'a [Pod], now: Timestamp) -> Option<(String, &'a ObjectMeta)> {
+    pub(super) fn fault<'a>(&'a self, pods: &'a [Pod], now: Timestamp) -> Option<(String, &'a ObjectMeta)> {
         let LiveWorkload { metadata, counts, conditions, .. } = &self.live;
         let is_ready = counts.is_ready() && !conditions.iter().any(Condition::is_stalled);
 
@@ -123,7 +123,7 @@ impl ReleaseWorkload {
     }
 }
 
-fn crash_state(pod: &Pod, now: Timestamp) -> Option<String> {
+pub(super) fn crash_state(pod: &Pod, now: Timestamp) -> Option<String> {
     pod.status.as_ref()?.container_statuses.iter().flatten().find_map(|container| {
         let exit = container
             .state
@@ -144,7 +144,7 @@ fn crash_state(pod: &Pod, now: Timestamp) -> Option<String> {
     })
 }
 
-fn unready_state(pod: &Pod) -> Option<String> {
+pub(super) fn unready_state(pod: &Pod) -> Option<String> {
     let state = pods::container_statuses(pod).find_map(pods::waiting_reason).unwrap_or(pods::phase(pod));
     (!pods::is_ready(pod)).then(|| format!("has the status {state}"))
 }

@@ -21,6 +21,7 @@ pub mod logs;
 pub(crate) mod manifest;
 pub mod offline;
 pub mod out_of_service;
+pub mod overview;
 mod ownership;
 mod pending;
 pub mod probe;

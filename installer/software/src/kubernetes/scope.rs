@@ -40,6 +40,18 @@ impl Scope {
         Ok(lists.into_iter().flatten().collect())
     }
 
+    /// The part of the scope in which the user may list `resource`.
+    pub async fn permitted(&self, client: &Client, group: &str, resource: &str) -> Result<Self, Error> {
+        let list = |namespace| Permission { verb: "list", group, resource, namespace };
+        let Self::Namespaces(names) = self else {
+            return Ok(if may(client, list(None)).await? { Self::All } else { Self::Namespaces(Vec::new()) });
+        };
+
+        let answers = try_join_all(names.iter().map(|name| may(client, list(Some(name.as_str()))))).await?;
+        let permitted = names.iter().zip(answers).filter(|(_, is_allowed)| *is_allowed);
+        Ok(Self::Namespaces(permitted.map(|(name, _)| name.clone()).collect()))
+    }
+
     pub async fn names(&self, client: &Client) -> Result<Vec<String>, Error> {
         match self {
             Self::Namespaces(names) => Ok(names.clone()),

@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use kube::Client;
 
 use super::ext::{ApiExt as _, ClientExt as _, ObjectExt as _};
+use super::scope::Scope;
 use crate::Error;
 
 pub const KINDS: [&str; 5] = ["Deployment", "StatefulSet", "DaemonSet", "Job", "CronJob"];
@@ -55,12 +56,22 @@ impl Condition {
 
 /// The workloads in all namespaces that match the label `selector`. Empty unless `kind` is one of [`KINDS`].
 pub async fn list(client: &Client, kind: &str, selector: &str) -> Result<Vec<LiveWorkload>, Error> {
+    list_within(client, &Scope::All, kind, selector).await
+}
+
+/// Like [`list`], for the namespaces of `scope`.
+pub async fn list_within(
+    client: &Client,
+    scope: &Scope,
+    kind: &str,
+    selector: &str,
+) -> Result<Vec<LiveWorkload>, Error> {
     Ok(match kind {
-        "Deployment" => client.all().list_labeled(selector).await?.into_iter().map(deployment).collect(),
-        "StatefulSet" => client.all().list_labeled(selector).await?.into_iter().map(stateful_set).collect(),
-        "DaemonSet" => client.all().list_labeled(selector).await?.into_iter().map(daemon_set).collect(),
-        "Job" => client.all().list_labeled(selector).await?.into_iter().map(job).collect(),
-        "CronJob" => client.all().list_labeled(selector).await?.into_iter().map(cron_job).collect(),
+        "Deployment" => scope.list_labeled(client, selector).await?.into_iter().map(deployment).collect(),
+        "StatefulSet" => scope.list_labeled(client, selector).await?.into_iter().map(stateful_set).collect(),
+        "DaemonSet" => scope.list_labeled(client, selector).await?.into_iter().map(daemon_set).collect(),
+        "Job" => scope.list_labeled(client, selector).await?.into_iter().map(job).collect(),
+        "CronJob" => scope.list_labeled(client, selector).await?.into_iter().map(cron_job).collect(),
         _ => Vec::new(),
     })
 }

@@ -1,6 +1,6 @@
 //! Lists and copies images through the OCI distribution API.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
@@ -16,7 +16,7 @@ use oci_client::{Client, Reference};
 use super::Push;
 use super::gateway::Gateway;
 
-const MEDIA_TYPES: [&str; 4] = [
+pub const MEDIA_TYPES: [&str; 4] = [
     IMAGE_MANIFEST_MEDIA_TYPE,
     IMAGE_MANIFEST_LIST_MEDIA_TYPE,
     OCI_IMAGE_MEDIA_TYPE,
@@ -29,8 +29,14 @@ const READ_TIMEOUT: Duration = Duration::from_mins(30);
 pub struct Image {
     /// The digest of the image's own manifest, followed by those of an index's entries.
     pub manifests: Vec<String>,
-    /// The compressed size of all layers.
-    pub bytes: u64,
+    /// The compressed size of each layer, by digest. A manifest may repeat a layer, but it is stored once.
+    layers: BTreeMap<String, u64>,
+}
+
+impl Image {
+    pub fn bytes(&self) -> u64 {
+        self.layers.values().sum()
+    }
 }
 
 pub struct Registry {
@@ -98,21 +104,38 @@ impl Registry {
         }
     }
 
+    /// The pushes and the deletions in the repository of `push`.
+    pub async fn history(&self, push: &Push) -> Result<BTreeSet<Push>> {
+        Ok(&self.pushes_of(&push.repository).await? | &self.pushes_of(&push.tombstone().repository).await?)
+    }
+
+    /// A push at the time `now`, or later if it must follow one from a clock that was ahead.
+    pub async fn next_push(&self, repository: &str, tag: &str, now: jiff::Timestamp) -> Result<Push> {
+        let time = now.as_millisecond().try_into()?;
+        let push = Push { repository: repository.to_owned(), tag: tag.to_owned(), time };
+
+        let history = self.history(&push).await?;
+        let successors = history.iter().filter(|earlier| earlier.tag == tag).map(|earlier| earlier.time + 1);
+        Ok(Push { time: successors.fold(time, u64::max), ..push })
+    }
+
     pub async fn inspect(&self, repository: &str, version: &str) -> Result<Image> {
         let reference = self.reference(repository, version);
         let (manifest, digest) =
             self.client.pull_manifest_raw(&reference, &self.gateway.credentials(), &MEDIA_TYPES).await?;
 
-        let mut image = Image { manifests: vec![digest], bytes: 0 };
+        let mut image = Image { manifests: vec![digest], layers: BTreeMap::new() };
         match serde_json::from_slice(&manifest).context("the manifest is not valid")? {
             OciManifest::Image(manifest) => {
-                image.bytes = manifest.layers.iter().map(|layer| layer.size.unsigned_abs()).sum();
+                image.layers.extend(
+                    manifest.layers.into_iter().map(|layer| (layer.digest, layer.size.unsigned_abs())),
+                );
             }
             OciManifest::ImageIndex(index) => {
                 for entry in index.manifests {
                     let entry = Box::pin(self.inspect(repository, &entry.digest)).await?;
                     image.manifests.extend(entry.manifests);
-                    image.bytes += entry.bytes;
+                    image.layers.extend(entry.layers);
                 }
             }
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use oci_client::client::Config;
@@ -13,7 +13,7 @@ use oci_client::client::Config;
 use super::Push;
 use super::writer::{Storage, Writer};
 
-/// The CLI accepts no image name whose first part has a dot.
+/// Nobody can push an image name whose first part has a dot.
 const TOMBSTONE_PREFIX: &str = "castrum.deleted/";
 
 impl Push {
@@ -51,27 +51,18 @@ pub async fn prune(storage: &Storage, writer: &Writer) -> Result<()> {
         pushes.iter().cloned().partition(|push| push.is_deleted_by(&pushes));
 
     for repository in deleted.iter().map(|push| &push.repository).collect::<BTreeSet<_>>() {
-        let directory = storage.root.join("docker/registry/v2/repositories").join(repository);
+        let directory = repository_directory(storage, repository);
         let tags = directory.join("_manifests/tags");
         let is_here = |push: &&Push| push.repository == *repository;
 
-        let mut used = BTreeSet::new();
-        for push in kept.iter().filter(is_here) {
-            used.extend(writer.registry.inspect(repository, &push.immutable_tag()).await?.manifests);
-        }
         for push in deleted.iter().filter(is_here).filter(|push| !push.is_superseded_by(&kept)) {
             remove(&tags.join(&push.tag))?;
         }
-        for revision in directory.join("_manifests/revisions/sha256").read_dir()? {
-            let revision = revision?;
-            if !used.contains(&format!("sha256:{}", revision.file_name().display())) {
-                remove(&revision.path())?;
-            }
-        }
-        storage.collect_garbage(writer).await?;
+        let remaining: Vec<_> = kept.iter().filter(is_here).collect();
+        keep_only(storage, writer, repository, &remaining).await?;
 
         // The immutable tags go last, so that an interrupted deletion is repeated.
-        if used.is_empty() {
+        if remaining.is_empty() {
             remove(&directory.join("_layers"))?;
             remove(&directory.join("_manifests"))?;
         }
@@ -80,6 +71,35 @@ pub async fn prune(storage: &Storage, writer: &Writer) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Frees the space of a push that has failed.
+pub async fn remove_unused(storage: &Storage, writer: &Writer, repository: &str) -> Result<()> {
+    let pushes = writer.registry.pushes_of(repository).await?;
+    keep_only(storage, writer, repository, &Vec::from_iter(&pushes)).await
+}
+
+/// Deletes the repository's manifests that none of `pushes` needs, and then the unused layers.
+async fn keep_only(storage: &Storage, writer: &Writer, repository: &str, pushes: &[&Push]) -> Result<()> {
+    let mut used = BTreeSet::new();
+    for push in pushes {
+        used.extend(writer.registry.inspect(repository, &push.immutable_tag()).await?.manifests);
+    }
+
+    let revisions = repository_directory(storage, repository).join("_manifests/revisions/sha256");
+    if revisions.exists() {
+        for revision in revisions.read_dir()? {
+            let revision = revision?;
+            if !used.contains(&format!("sha256:{}", revision.file_name().display())) {
+                remove(&revision.path())?;
+            }
+        }
+    }
+    storage.collect_garbage(writer).await
+}
+
+fn repository_directory(storage: &Storage, repository: &str) -> PathBuf {
+    storage.root.join("docker/registry/v2/repositories").join(repository)
 }
 
 fn remove(directory: &Path) -> Result<()> {

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
@@ -11,6 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::client::Registry;
+use super::push::Masters;
 use super::writer::{Storage, Writer};
 use super::{DISK_FULL, PORT, Push, deletion};
 use crate::status::{StatusFile, runtime_directory};
@@ -101,7 +101,7 @@ async fn copy_pushes(
         let tags = push.tags(&target.pushes_of(repository).await?);
         let copy = async {
             let image = source.inspect(repository, &push.immutable_tag()).await?;
-            ensure!(image.bytes <= storage.spare_bytes()?, DISK_FULL);
+            ensure!(image.bytes() <= storage.spare_bytes()?, DISK_FULL);
             target.copy_from(source, repository, &push.immutable_tag(), &tags).await
         };
         outcome =
@@ -110,7 +110,16 @@ async fn copy_pushes(
     outcome
 }
 
-pub async fn run(storage: &Storage, http: reqwest::Client, address: IpAddr, peers: &Path) -> Result<()> {
+/// Copies a push that the master `source` has just accepted.
+pub async fn copy_one(storage: &Storage, masters: &Masters, source: IpAddr, push: Push) -> Result<()> {
+    let peer = Registry::open(masters.http.clone(), url(source)).await?;
+    let writer = storage.open(&runtime_directory()?).await?;
+    copy_pushes(&peer, storage, &writer.registry, &BTreeSet::from([push])).await
+}
+
+pub async fn run(storage: &Storage, masters: &Masters) -> Result<()> {
+    let address = masters.address;
+    let http = masters.http.clone();
     while !is_listening(address).await {
         sleep(Duration::from_millis(100)).await;
     }
@@ -119,11 +128,9 @@ pub async fn run(storage: &Storage, http: reqwest::Client, address: IpAddr, peer
         Replicator { storage, http, own, status: StatusFile::new()?, synced: BTreeMap::new() };
 
     loop {
-        let peers =
-            std::fs::read_to_string(peers).with_context(|| format!("failed to read {}", peers.display()))?;
         let mut outcome = Ok(());
-        for peer in peers.split_whitespace() {
-            let synced = replicator.sync(peer.parse()?).await;
+        for peer in masters.peers()? {
+            let synced = replicator.sync(peer).await;
             outcome = outcome
                 .and(synced.with_context(|| format!("failed to copy the images of the master {peer}")));
         }

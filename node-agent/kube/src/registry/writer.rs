@@ -20,7 +20,7 @@ const RESERVED_PERCENT: u64 = 15;
 /// Room for a database of the default quota, and for its copy during a defragmentation.
 const MAX_RESERVED_BYTES: u64 = 4 << 30;
 
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 pub struct Storage {
     /// The registry program of the CNCF Distribution project
     #[arg(long)]
@@ -46,6 +46,7 @@ impl Storage {
         command
     }
 
+    /// Leaves out users' unfinished uploads, which must not keep `apply` from storing its images.
     pub fn used_bytes(&self) -> u64 {
         fn size(path: &Path) -> u64 {
             match path.read_dir() {
@@ -53,7 +54,7 @@ impl Storage {
                 Err(_) => path.metadata().map_or(0, |metadata| metadata.len()),
             }
         }
-        size(&self.root)
+        size(&self.root.join("docker"))
     }
 
     /// The free space in bytes beyond the part that stays free for etcd, which shares the disk.

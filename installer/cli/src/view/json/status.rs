@@ -15,6 +15,7 @@ use castrum_model::status::NodeStatus;
 use castrum_planner::health::{HealthReport, RootCause};
 use castrum_planner::plan::{Blocked, PlanFailure, Progress};
 use castrum_planner::software::ReleaseInfo;
+use castrum_software::kubernetes::overview::Overview;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -215,4 +216,13 @@ pub struct NetworkPath<'a> {
     pub state: &'a str,
     #[serde(flatten)]
     pub measurement: Option<PathMeasurement<'a>>,
+}
+
+/// The objects that the user of a kubeconfig may see.
+#[derive(Serialize, JsonSchema)]
+pub struct UserStatus<'a> {
+    pub user: &'a str,
+    pub server: &'a str,
+    #[serde(flatten)]
+    pub overview: &'a Overview,
 }

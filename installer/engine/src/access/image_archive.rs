@@ -1,0 +1,243 @@
+//! Reads the image in an archive, as the parts that a registry stores. Nothing is extracted.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Seek as _, SeekFrom};
+use std::ops::Range;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+
+use castrum_model::names::Digest;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use ring::digest::{Context, SHA256};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+const MAX_DOCUMENT_BYTES: u64 = 4 << 20;
+const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
+const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
+const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+const ZSTD_MAGIC: [u8; 2] = [0x28, 0xb5];
+
+/// The parts of an image, in the order in which a registry needs them.
+pub(crate) struct ImageParts {
+    pub(crate) blobs: Vec<Blob>,
+    /// The entries of `root`, if that is an index.
+    pub(crate) entries: Vec<Manifest>,
+    pub(crate) root: Manifest,
+}
+
+pub(crate) struct Manifest {
+    pub(crate) media_type: String,
+    pub(crate) bytes: Vec<u8>,
+}
+
+pub(crate) struct Blob {
+    pub(crate) digest: Digest,
+    pub(crate) content: Section,
+}
+
+/// A range of an open file.
+pub(crate) struct Section {
+    file: Arc<File>,
+    offset: u64,
+    pub(crate) size: u64,
+}
+
+impl Section {
+    /// Only one section of a file can be read at a time.
+    pub(crate) fn reader(&self) -> io::Result<impl Read> {
+        let mut file = &*self.file;
+        file.seek(SeekFrom::Start(self.offset))?;
+        Ok(file.take(self.size))
+    }
+
+    fn document(&self) -> io::Result<Vec<u8>> {
+        if self.size > MAX_DOCUMENT_BYTES {
+            return Err(io::Error::other("one of its manifests is too large"));
+        }
+        let mut bytes = Vec::new();
+        self.reader()?.read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn parse<T: DeserializeOwned>(&self) -> io::Result<T> {
+        Ok(serde_json::from_slice(&self.document()?)?)
+    }
+
+    fn into_blob(self) -> io::Result<Blob> {
+        let mut context = Context::new(&SHA256);
+        let mut buffer = vec![0; 1 << 16];
+        let mut reader = self.reader()?;
+        while let count @ 1.. = reader.read(&mut buffer)? {
+            context.update(&buffer[..count]);
+        }
+        drop(reader);
+
+        let digest = Digest::from_bytes(context.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"));
+        Ok(Blob { digest, content: self })
+    }
+
+    fn compress(&self) -> io::Result<Self> {
+        let mut encoder = GzEncoder::new(tempfile::tempfile()?, Compression::fast());
+        io::copy(&mut self.reader()?, &mut encoder)?;
+        let file = encoder.finish()?;
+        Ok(Self { size: file.metadata()?.len(), file: file.into(), offset: 0 })
+    }
+}
+
+impl Blob {
+    fn descriptor(&self, media_type: &str) -> Value {
+        json!({ "mediaType": media_type, "digest": format!("sha256:{}", self.digest), "size": self.content.size })
+    }
+}
+
+/// An entry of the `manifest.json` that `docker save` writes.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct SavedImage {
+    config: PathBuf,
+    layers: Vec<PathBuf>,
+}
+
+/// An OCI manifest or index, or one of Docker's.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Document {
+    media_type: Option<String>,
+    config: Option<Descriptor>,
+    #[serde(default)]
+    layers: Vec<Descriptor>,
+    #[serde(default)]
+    manifests: Vec<Descriptor>,
+}
+
+#[derive(Deserialize)]
+struct Descriptor {
+    digest: String,
+}
+
+impl Descriptor {
+    fn path(&self) -> PathBuf {
+        Path::new("blobs").join(self.digest.replace(':', "/"))
+    }
+}
+
+struct Archive {
+    file: Arc<File>,
+    /// Where the content of each regular file is.
+    ranges: BTreeMap<PathBuf, Range<u64>>,
+    /// Older versions of Docker store a repeated layer as a symbolic link.
+    links: BTreeMap<PathBuf, PathBuf>,
+}
+
+/// Reads the output of `docker save`, or an OCI archive. Blocks while it compresses layers.
+pub(crate) fn read_image(path: &Path) -> io::Result<ImageParts> {
+    let unknown =
+        || io::Error::other("it is neither the uncompressed output of `docker save` nor an OCI archive");
+    let archive = Archive::index(File::open(path)?).map_err(|_| unknown())?;
+
+    // Docker also writes an index, which may name platforms whose layers it does not have.
+    if let Ok(saved) = archive.section(Path::new("manifest.json")) {
+        return archive.saved_image(&only(saved.parse()?)?);
+    }
+    let index: Document = archive.section(Path::new("index.json")).map_err(|_| unknown())?.parse()?;
+    archive.oci_image(&only(index.manifests)?)
+}
+
+fn only<T>(mut images: Vec<T>) -> io::Result<T> {
+    match images.len() {
+        1 => Ok(images.remove(0)),
+        count => Err(io::Error::other(format!("it has {count} images instead of one"))),
+    }
+}
+
+impl Archive {
+    fn index(file: File) -> io::Result<Self> {
+        let mut ranges = BTreeMap::new();
+        let mut links = BTreeMap::new();
+        for entry in tar::Archive::new(&file).entries_with_seek()? {
+            let entry = entry?;
+            let path = normalize(&entry.path()?);
+            if let Some(target) = entry.link_name()? {
+                let is_relative = entry.header().entry_type().is_symlink();
+                let target = if is_relative { path.with_file_name(&*target) } else { target.into_owned() };
+                links.insert(path, normalize(&target));
+            } else {
+                ranges.insert(path, entry.raw_file_position()..entry.raw_file_position() + entry.size());
+            }
+        }
+        Ok(Self { file: file.into(), ranges, links })
+    }
+
+    fn section(&self, path: &Path) -> io::Result<Section> {
+        let path = normalize(path);
+        let range = self.ranges.get(self.links.get(&path).unwrap_or(&path));
+        let range = range.ok_or_else(|| io::Error::other(format!("it lacks the file {}", path.display())))?;
+        Ok(Section { file: self.file.clone(), offset: range.start, size: range.end - range.start })
+    }
+
+    fn saved_image(&self, image: &SavedImage) -> io::Result<ImageParts> {
+        let mut blobs = Vec::new();
+        let mut layers = Vec::new();
+        for path in &image.layers {
+            let section = self.section(path)?;
+            let mut magic = [0; 2];
+            section.reader()?.read_exact(&mut magic)?;
+            let (compressed, format) = match magic {
+                GZIP_MAGIC => (section, "gzip"),
+                ZSTD_MAGIC => (section, "zstd"),
+                _ => (section.compress()?, "gzip"),
+            };
+
+            let blob = compressed.into_blob()?;
+            layers.push(blob.descriptor(&format!("{OCI_LAYER}+{format}")));
+            blobs.push(blob);
+        }
+
+        let config = self.section(&image.config)?.into_blob()?;
+        let manifest = json!({ "schemaVersion": 2, "mediaType": OCI_MANIFEST, "config": config.descriptor(OCI_CONFIG), "layers": layers });
+        blobs.push(config);
+        let root = Manifest { media_type: OCI_MANIFEST.to_owned(), bytes: manifest.to_string().into_bytes() };
+        Ok(ImageParts { blobs, entries: Vec::new(), root })
+    }
+
+    /// The manifests keep their bytes, and so their digests.
+    fn oci_image(&self, root: &Descriptor) -> io::Result<ImageParts> {
+        let mut blobs = Vec::new();
+        let mut read = |descriptor: &Descriptor| {
+            let bytes = self.section(&descriptor.path())?.document()?;
+            let document: Document = serde_json::from_slice(&bytes)?;
+            for blob in document.layers.iter().chain(&document.config) {
+                blobs.push(self.section(&blob.path())?.into_blob()?);
+            }
+
+            let implied = if document.config.is_some() { OCI_MANIFEST } else { OCI_INDEX };
+            let media_type = document.media_type.unwrap_or_else(|| implied.to_owned());
+            io::Result::Ok((Manifest { media_type, bytes }, document.manifests))
+        };
+
+        let (root, children) = read(root)?;
+        let entries = children.iter().map(|child| Ok(read(child)?.0)).collect::<io::Result<_>>()?;
+        Ok(ImageParts { blobs, entries, root })
+    }
+}
+
+/// Resolves `.` and `..` within the archive.
+fn normalize(path: &Path) -> PathBuf {
+    let mut normal = PathBuf::new();
+    for component in path.components() {
+        match component {
+            Component::Normal(name) => normal.push(name),
+            Component::ParentDir => {
+                normal.pop();
+            }
+            _ => {}
+        }
+    }
+    normal
+}

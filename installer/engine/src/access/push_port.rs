@@ -1,0 +1,127 @@
+//! Pushes an image to the masters' push port, with the credential of a kubeconfig.
+
+use std::io::Read as _;
+
+use castrum_kube_api::images::{PUSH_PORT, REGISTRY_NAME};
+use castrum_model::names::Digest;
+use castrum_state::text::clean;
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
+use hyper::http::request::Builder;
+use hyper::{Request, Response, StatusCode};
+use kube::Client;
+use kube::client::Body;
+use serde_json::Value;
+
+use super::image_archive::{Blob, ImageParts, Manifest};
+use super::user::UserAccess;
+use crate::error::{Error, ErrorClass, WithClass as _};
+
+/// The client holds one chunk in memory, because `kube` cannot stream a request.
+const CHUNK_BYTES: u64 = 16 << 20;
+
+/// One repository at the push port.
+pub(crate) struct Repository<'a> {
+    client: Client,
+    address: String,
+    name: &'a str,
+}
+
+impl<'a> Repository<'a> {
+    /// Fails unless the user may use the repository.
+    pub(crate) async fn open(access: &UserAccess, name: &'a str) -> Result<Self, Error> {
+        let address = format!("{}:{PUSH_PORT}", access.config.cluster_url.host().unwrap_or_default());
+        let mut config = access.config.clone();
+        config.cluster_url =
+            format!("https://{address}").parse::<hyper::Uri>().with_class(ErrorClass::Usage)?;
+        config.tls_server_name = Some(REGISTRY_NAME.to_owned());
+        config.default_retry = false;
+        let repository =
+            Self { client: Client::try_from(config).with_class(ErrorClass::Other)?, address, name };
+
+        let tags = repository.exchange(Request::get(format!("/v2/{name}/tags/list")), Vec::new()).await?;
+        if tags.status() != StatusCode::NOT_FOUND {
+            accepted(tags).await?;
+        }
+        Ok(repository)
+    }
+
+    /// Returns the digest of the image.
+    pub(crate) async fn push(&self, image: ImageParts, tag: &str) -> Result<Digest, Error> {
+        for blob in &image.blobs {
+            self.push_blob(blob).await?;
+        }
+        for entry in image.entries {
+            let digest = format!("sha256:{}", Digest::of(&entry.bytes));
+            self.push_manifest(entry, &digest).await?;
+        }
+
+        let digest = Digest::of(&image.root.bytes);
+        self.push_manifest(image.root, tag).await?;
+        Ok(digest)
+    }
+
+    async fn push_blob(&self, Blob { digest, content }: &Blob) -> Result<(), Error> {
+        let blobs = format!("/v2/{}/blobs", self.name);
+        let stored = self.exchange(Request::head(format!("{blobs}/sha256:{digest}")), Vec::new()).await?;
+        if stored.status().is_success() {
+            return Ok(());
+        }
+
+        let begun = self.send(Request::post(format!("{blobs}/uploads/")), Vec::new()).await?;
+        let upload = begun.headers().get(LOCATION).and_then(|location| location.to_str().ok());
+        let upload = upload.ok_or_else(|| Error::other("the registry did not begin the upload"))?;
+
+        let mut reader = content.reader().with_class(ErrorClass::Other)?;
+        loop {
+            let mut chunk = Vec::new();
+            reader.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).with_class(ErrorClass::Other)?;
+            if (chunk.len() as u64) < CHUNK_BYTES {
+                return self
+                    .send(Request::put(format!("{upload}?digest=sha256:{digest}")), chunk)
+                    .await
+                    .map(drop);
+            }
+            self.send(Request::patch(upload), chunk).await?;
+        }
+    }
+
+    async fn push_manifest(&self, manifest: Manifest, version: &str) -> Result<(), Error> {
+        let request = Request::put(format!("/v2/{}/manifests/{version}", self.name));
+        self.send(request.header(CONTENT_TYPE, manifest.media_type), manifest.bytes).await.map(drop)
+    }
+
+    async fn send(&self, request: Builder, body: Vec<u8>) -> Result<Response<Body>, Error> {
+        accepted(self.exchange(request, body).await?).await
+    }
+
+    async fn exchange(&self, request: Builder, body: Vec<u8>) -> Result<Response<Body>, Error> {
+        let request =
+            request.header(CONTENT_LENGTH, body.len()).body(body.into()).with_class(ErrorClass::Other)?;
+        self.client.send(request).await.map_err(|error| {
+            let cause = std::error::Error::source(&error).unwrap_or(&error);
+            Error::from_error(ErrorClass::Platform, cause)
+                .context(format!("cannot reach the registry at {}", self.address))
+                .hint(format!(
+                    "ask an administrator whether the firewall admits your address to port {PUSH_PORT}"
+                ))
+        })
+    }
+}
+
+/// Turns a refusal into an error with the registry's message.
+async fn accepted(response: Response<Body>) -> Result<Response<Body>, Error> {
+    let status = response.status();
+    let class = match status {
+        _ if status.is_success() => return Ok(response),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::PAYLOAD_TOO_LARGE => {
+            ErrorClass::Preflight
+        }
+        _ if status.is_server_error() => ErrorClass::Platform,
+        _ => ErrorClass::Other,
+    };
+
+    let body = response.into_body().collect_bytes().await.unwrap_or_default();
+    let body: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let message = body["errors"][0]["message"].as_str().map(clean);
+    Err(Error::new(class, message.unwrap_or_else(|| format!("the registry answered {status}"))))
+}

@@ -1,0 +1,221 @@
+//! The port on which users push images, with the protocol of the OCI distribution specification.
+//!
+//! The Kubernetes API authenticates and authorizes each request. No write is passed on to the registry: uploads wait in
+//! a directory of their own until a tag is pushed, and only a verified, complete image then enters the registry. So a
+//! slow or abandoned upload holds no lock, and leaves nothing behind.
+
+mod access;
+mod commit;
+mod listener;
+mod manifest;
+mod protocol;
+mod uploads;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use axum::body::Body;
+use axum::extract::{Query, Request};
+use axum::response::{IntoResponse as _, Response};
+use castrum_kube_api::images::Verb;
+use castrum_model::names::Digest;
+use http::header::{ACCEPT, CONTENT_LENGTH, LOCATION, RANGE};
+use http::request::Parts;
+use http::{Method, StatusCode};
+use k8s_openapi::api::authentication::v1::UserInfo;
+use serde::Deserialize;
+use tokio::time::timeout;
+
+use self::protocol::{DIGEST_HEADER, Failure, Resource, Route, parse_digest};
+use self::uploads::{IDLE_TIMEOUT, Uploads};
+use super::writer::Storage;
+use crate::status::runtime_directory;
+use crate::tls::{TlsFiles, direct_client};
+
+/// The limit on a manifest, and on the message of another master.
+const MAX_DOCUMENT_BYTES: usize = 1 << 20;
+/// The URL of the read-only registry, whose client uses a Unix socket.
+const READER_URL: &str = "http://registry";
+
+#[derive(clap::Args)]
+#[group(skip)]
+pub struct Args {
+    /// The PEM file with the CAs of the Kubernetes API
+    #[arg(long)]
+    api_ca: PathBuf,
+    /// The PEM file with this role's certificate from such a CA, and its key
+    #[arg(long)]
+    api_identity: PathBuf,
+    /// The limit on the size of all images and uploads
+    #[arg(long)]
+    max_size_mib: u64,
+    /// A load balancer spreads the connections of a client over the masters
+    #[arg(long)]
+    load_balanced: bool,
+}
+
+/// This master and the others.
+pub struct Masters {
+    pub address: IpAddr,
+    /// A file with the address of each other master.
+    pub peers: PathBuf,
+    /// A client for their read-only registries.
+    pub http: reqwest::Client,
+}
+
+impl Masters {
+    pub fn peers(&self) -> Result<Vec<IpAddr>> {
+        let text = std::fs::read_to_string(&self.peers)
+            .with_context(|| format!("failed to read {}", self.peers.display()))?;
+        text.split_whitespace().map(|peer| Ok(peer.parse()?)).collect()
+    }
+}
+
+struct Server {
+    api: kube::Client,
+    storage: Storage,
+    uploads: Uploads,
+    reader: reqwest::Client,
+    masters: Arc<Masters>,
+    /// A client for this port of the other masters.
+    notifier: reqwest::Client,
+}
+
+pub async fn run(args: Args, storage: &Storage, masters: Arc<Masters>) -> Result<()> {
+    let tls = TlsFiles::new(args.api_ca, args.api_identity);
+    let server = Arc::new(Server {
+        api: crate::api::client().await?,
+        storage: storage.clone(),
+        uploads: Uploads::open(storage.clone(), args.max_size_mib << 20)?,
+        reader: direct_client().unix_socket(runtime_directory()?.join("socket")).build()?,
+        masters,
+        notifier: tls.client()?,
+    });
+
+    tokio::select! {
+        result = listener::run(&server, tls.acceptor_with_optional_certificate()?, args.load_balanced) => result,
+        () = server.uploads.expire_periodically() => Ok(()),
+    }
+}
+
+#[derive(Deserialize)]
+struct UploadQuery {
+    digest: Option<String>,
+}
+
+impl Server {
+    /// `certified` is the user in the connection's client certificate.
+    async fn respond(
+        self: Arc<Self>,
+        certified: Option<UserInfo>,
+        request: Request,
+    ) -> Result<Response, Failure> {
+        let (head, body) = request.into_parts();
+        let user = match certified {
+            Some(user) => user,
+            None => access::authenticate(&self.api, &head.headers).await?,
+        };
+
+        let (repository, resource) = match Route::parse(head.uri.path())? {
+            Route::Version => return Ok(StatusCode::OK.into_response()),
+            Route::Copy => return self.copy_from_peer(&user, &read_document(body).await?).await,
+            Route::Repository { name, resource } => (name, resource),
+        };
+        let is_read = matches!(head.method, Method::GET | Method::HEAD);
+        access::authorize(&self.api, &user, repository, if is_read { Verb::Pull } else { Verb::Push })
+            .await?;
+
+        match (&head.method, resource) {
+            (&Method::HEAD, Resource::Blob(digest)) => match self.uploads.size(repository, &digest) {
+                Some(size) => {
+                    Ok([(CONTENT_LENGTH, size.to_string()), (DIGEST_HEADER, format!("sha256:{digest}"))]
+                        .into_response())
+                }
+                None => self.read(&head).await,
+            },
+            (_, Resource::Blob(_) | Resource::Manifest(_) | Resource::Tag(_) | Resource::Tags) if is_read => {
+                self.read(&head).await
+            }
+            // A request to mount another repository's blob starts an ordinary upload, as the specification allows.
+            (&Method::POST, Resource::Uploads) => {
+                let id = self.uploads.begin(repository).await?;
+                self.continue_upload(repository, &id, &head, body).await
+            }
+            (&Method::PATCH | &Method::PUT, Resource::Upload(id)) => {
+                self.continue_upload(repository, &id, &head, body).await
+            }
+            (&Method::DELETE, Resource::Upload(id)) => {
+                self.uploads.cancel(repository, &id);
+                Ok(StatusCode::NO_CONTENT.into_response())
+            }
+            // It becomes part of the registry with the index that names it.
+            (&Method::PUT, Resource::Manifest(digest)) => {
+                let manifest = read_document(body).await?;
+                let id = self.uploads.begin(repository).await?;
+                self.uploads.append(repository, &id, manifest.into()).await?;
+                self.uploads.finish(repository, &id, &digest).await?;
+                Ok(created(repository, "manifests", &digest))
+            }
+            (&Method::PUT, Resource::Tag(tag)) => {
+                let digest = self.push_tag(repository, tag, read_document(body).await?).await?;
+                tracing::info!(
+                    "{:?} pushed {repository}:{tag}@sha256:{digest}",
+                    user.username.unwrap_or_default()
+                );
+                Ok(created(repository, "manifests", &digest))
+            }
+            _ => Err(Failure::Unsupported),
+        }
+    }
+
+    /// Adds the body to an upload. A request with a digest is the last one.
+    async fn continue_upload(
+        &self,
+        repository: &str,
+        id: &Digest,
+        head: &Parts,
+        body: Body,
+    ) -> Result<Response, Failure> {
+        let query = Query::<UploadQuery>::try_from_uri(&head.uri).map_err(|_| Failure::InvalidDigest)?;
+        let digest = query.digest.as_deref().map(parse_digest).transpose()?;
+        let size = self.uploads.append(repository, id, body).await?;
+
+        if let Some(digest) = digest {
+            self.uploads.finish(repository, id, &digest).await?;
+            return Ok(created(repository, "blobs", &digest));
+        }
+        let headers = [
+            (LOCATION, format!("/v2/{repository}/blobs/uploads/{id}")),
+            (RANGE, format!("0-{}", size.saturating_sub(1))),
+        ];
+        Ok((StatusCode::ACCEPTED, headers).into_response())
+    }
+
+    /// Asks the read-only registry, which shows a blob only in the repositories to which it was pushed.
+    async fn read(&self, head: &Parts) -> Result<Response, Failure> {
+        let mut request =
+            self.reader.request(head.method.clone(), format!("{READER_URL}{}", head.uri.path()));
+        for (name, value) in head.headers.iter().filter(|(name, _)| [ACCEPT, RANGE].contains(name)) {
+            request = request.header(name, value);
+        }
+        let response = request.send().await.context("failed to read the registry")?;
+        Ok(Response::<reqwest::Body>::from(response).into_response())
+    }
+}
+
+async fn read_document(body: Body) -> Result<bytes::Bytes, Failure> {
+    let read = timeout(IDLE_TIMEOUT, axum::body::to_bytes(body, MAX_DOCUMENT_BYTES)).await;
+    read.ok()
+        .and_then(Result::ok)
+        .ok_or_else(|| Failure::InvalidManifest("it is incomplete, or larger than 1 MiB".to_owned()))
+}
+
+fn created(repository: &str, collection: &str, digest: &Digest) -> Response {
+    let headers = [
+        (LOCATION, format!("/v2/{repository}/{collection}/sha256:{digest}")),
+        (DIGEST_HEADER, format!("sha256:{digest}")),
+    ];
+    (StatusCode::CREATED, headers).into_response()
+}

@@ -1,0 +1,94 @@
+//! Asks the Kubernetes API who sent a request, and whether RBAC allows it. Nothing is cached, so a revocation applies at once.
+
+use anyhow::Context as _;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use castrum_kube_api::images::{RBAC_GROUP, RBAC_RESOURCE, Verb, is_reserved};
+use http::HeaderMap;
+use http::header::AUTHORIZATION;
+use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInfo};
+use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
+use kube::api::PostParams;
+use kube::{Api, Client};
+
+use super::protocol::Failure;
+
+/// The user of a verified client certificate, as the API server would read it.
+pub fn certified_user(session: &rustls::ServerConnection) -> Option<UserInfo> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(session.peer_certificates()?.first()?).ok()?;
+    let subject = certificate.subject();
+
+    let name = subject.iter_common_name().last()?.as_str().ok()?;
+    let organizations = subject.iter_organization().filter_map(|group| group.as_str().ok());
+    let groups = organizations.chain(["system:authenticated"]).map(str::to_owned).collect();
+    Some(UserInfo { username: Some(name.to_owned()), groups: Some(groups), ..UserInfo::default() })
+}
+
+pub async fn authenticate(api: &Client, headers: &HeaderMap) -> Result<UserInfo, Failure> {
+    let token = token(headers).filter(|token| !token.is_empty()).ok_or(Failure::Unauthenticated)?;
+    let review =
+        TokenReview { spec: TokenReviewSpec { token: Some(token), audiences: None }, ..Default::default() };
+
+    let answer = Api::all(api.clone()).create(&PostParams::default(), &review).await;
+    let status = answer.context("the Kubernetes API cannot verify the token")?.status.unwrap_or_default();
+    if status.authenticated == Some(true) {
+        status.user.ok_or(Failure::Unauthenticated)
+    } else {
+        Err(Failure::Unauthenticated)
+    }
+}
+
+/// A bearer token, or the password of basic authentication.
+fn token(headers: &HeaderMap) -> Option<String> {
+    match headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')? {
+        ("Bearer", token) => Some(token.to_owned()),
+        ("Basic", encoded) => {
+            let login = String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?;
+            Some(login.split_once(':')?.1.to_owned())
+        }
+        _ => None,
+    }
+}
+
+/// The repository `NAMESPACE/NAME` is the object `NAME` in that namespace. One without a slash is cluster-scoped.
+pub async fn authorize(api: &Client, user: &UserInfo, repository: &str, verb: Verb) -> Result<(), Failure> {
+    if is_reserved(repository) {
+        return Err(Failure::Denied(format!("{repository} belongs to `castrum apply`; choose another name")));
+    }
+
+    let (namespace, name) = repository.split_once('/').unwrap_or(("", repository));
+    let attributes = ResourceAttributes {
+        verb: Some(verb.as_str().to_owned()),
+        group: Some(RBAC_GROUP.to_owned()),
+        resource: Some(RBAC_RESOURCE.to_owned()),
+        namespace: Some(namespace.to_owned()),
+        name: Some(name.to_owned()),
+        ..ResourceAttributes::default()
+    };
+    let UserInfo { username, groups, uid, extra } = user.clone();
+    let spec = SubjectAccessReviewSpec {
+        user: username,
+        groups,
+        uid,
+        extra,
+        resource_attributes: Some(attributes),
+        non_resource_attributes: None,
+    };
+
+    let review = SubjectAccessReview { spec, ..Default::default() };
+    let answer = Api::all(api.clone()).create(&PostParams::default(), &review).await;
+    if answer
+        .context("the Kubernetes API cannot verify the permission")?
+        .status
+        .is_some_and(|status| status.allowed)
+    {
+        return Ok(());
+    }
+
+    let needed = match namespace {
+        "" => "the role `edit` in all namespaces; name your image `NAMESPACE/NAME`".to_owned(),
+        _ => format!("the role `edit` in the namespace {namespace}"),
+    };
+    let user = user.username.as_deref().unwrap_or_default();
+    Err(Failure::Denied(format!("{user} may not use the repository {repository}, which needs {needed}")))
+}
