@@ -36,7 +36,7 @@ pub(crate) fn overview_text(status: &UserStatus<'_>, opts: &Opts) -> String {
         match &object.problem {
             Some(problem) => text.styled(Tone::Bad, 2, &format!("{}: {problem}", title(object))),
             None => {
-                text.styled(Tone::Warn, 2, &format!("{} had warnings, which may be over:", title(object)))
+                text.styled(Tone::Warn, 2, &format!("{} had warnings, which may be over:", title(object)));
             }
         }
         for line in &object.details {
