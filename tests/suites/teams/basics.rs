@@ -168,12 +168,12 @@ fn claims_of_a_release_grow_without_a_restart(world: &TestCluster) {
 
     // The API rejects the port, so Helm rolls back after the claims have grown.
     write_release(world, "3Gi", 100_000);
-    assert_printed(&world.run(&["apply", "--yes"]), &["was rolled back to revision 2"]);
+    assert_printed(&world.apply(), &["was rolled back to revision 2"]);
     await_size("3Gi");
     assert_eq!(pod_uid(), first_pod);
 
     write_release(world, "1Gi", 80);
-    let refused = world.run(&["apply", "--yes"]);
+    let refused = world.apply();
     assert_ne!(refused.code, 0);
     assert_printed(&refused, &["from 3Gi to 1Gi, but a claim can only grow"]);
 
