@@ -202,11 +202,15 @@ fn routes_show_their_own_requests_and_certificates(world: &TestCluster) {
     delete_objects(world);
     let [alice, mallory] = ["alice", "mallory"].map(|name| User::new(world, name));
     publish(&alice, "counted", "counted.shop.test");
-    route("shop", "podless", "podless.shop.test").iter().for_each(|object| alice.apply(object));
+    for object in &route("shop", "podless", "podless.shop.test") {
+        alice.apply(object);
+    }
 
     // The name of this route contains the UID of another, and its host makes a route of `shop` fail.
     let uid = alice.kubectl("get ingress podless --namespace=shop --output=jsonpath={.metadata.uid}");
-    route("rival", &format!("x-{uid}"), "taken.rival.test").iter().for_each(|object| mallory.apply(object));
+    for object in &route("rival", &format!("x-{uid}"), "taken.rival.test") {
+        mallory.apply(object);
+    }
 
     // Requests count once Prometheus has known the node for a minute.
     let scraped = "up{job=%22ingress%22}+offset+1m==1";
@@ -219,7 +223,9 @@ fn routes_show_their_own_requests_and_certificates(world: &TestCluster) {
     cause_responses(world, "counted.shop.test", "/bin/busybox", 200, 9);
     cause_responses(world, "counted.shop.test", "/missing", 404, 4);
     cause_responses(world, "podless.shop.test", "/", 503, 7);
-    route("shop", "refused", "taken.rival.test").iter().for_each(|object| alice.apply(object));
+    for object in &route("shop", "refused", "taken.rival.test") {
+        alice.apply(object);
+    }
 
     let dashboard = Dashboard::open(world);
     dashboard.visit("routes", &["4 × 404", "7 requests", "7 × 503", "expires in 23h", "Issued by CN=test"]);

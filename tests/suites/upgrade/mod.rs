@@ -28,7 +28,7 @@ const SCENARIOS: &[Scenario] = &[
     setup("old version", &create_with_old_version),
     setup("old backups", &back_up_with_old_version),
     setup("old token", &|world| {
-        world.write("token", &world.kubectl_line("create token default --duration=24h"))
+        world.write("token", &world.kubectl_line("create token default --duration=24h"));
     }),
     setup("attack", &forge_releases),
     scenario("plan", &plan_names_what_is_no_longer_trusted),
