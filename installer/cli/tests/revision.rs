@@ -176,7 +176,7 @@ fn outline(plan: &Printed) -> Value {
         "components": plan["changes"],
         "machines": plan["machines"],
         "infrastructure": plan["infrastructure"],
-        "disruption": plan["disruption"],
+        "disruption": [plan["disruption"]["warnings"], plan["disruption"]["violations"]],
         "progress": plan["progress"],
         "summary": plan["summary"],
     })
