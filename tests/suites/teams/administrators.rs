@@ -10,7 +10,7 @@ use castrum_model::backup::Backup;
 use castrum_tests::backups::restic;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::TIMEOUT;
 use crate::backups::app::{App, IDLE, repositories};
@@ -20,6 +20,7 @@ use crate::world::{RunOutput, RunningProcess, Scenario, TestCluster, poll_until,
 pub const SCENARIOS: &[Scenario] = &[
     scenario("issuer discovery", &outsider_verifies_a_token_after_the_standard_binding),
     scenario("tokens of the former key", &token_from_the_ecdsa_key_stays_valid),
+    scenario("own issuer", &own_issuer_signs_new_tokens_and_old_ones_stay_valid),
     scenario("removed administrator", &removed_administrator_loses_all_access),
 ];
 
@@ -109,6 +110,27 @@ fn token_from_the_ecdsa_key_stays_valid(world: &TestCluster) {
 
     let stranger = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &rng).expect("a key");
     assert_eq!(api_status(world, "/api", &sign(stranger.as_ref())), "401");
+}
+
+fn own_issuer_signs_new_tokens_and_old_ones_stay_valid(world: &TestCluster) {
+    const SETTING: &str = "stack.settings.kube-apiserver.serviceAccountIssuers";
+    const ISSUER: &str = "https://id.example.org/teams";
+
+    let old_token = new_token(world);
+    world.set(SETTING, json!([ISSUER]));
+    world.apply_ok();
+    world.remove(SETTING);
+
+    let token = new_token(world);
+    let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1).expect("a JWT")).expect("base64");
+    assert_eq!(serde_json::from_slice::<Value>(&claims).expect("JSON")["iss"], ISSUER);
+    assert_eq!([&token, &old_token].map(|token| api_status(world, "/api", token)), ["200", "200"]);
+
+    let discovery = world.kubectl(&["get", "--raw", DISCOVERY]);
+    let discovery: Value = serde_json::from_str(&discovery).expect("JSON");
+    assert_eq!(discovery["issuer"], ISSUER);
+    assert_eq!(discovery["jwks_uri"], format!("{ISSUER}/openid/v1/jwks"));
+    world.apply_ok();
 }
 
 /// An administrator with an SSH key and a copy of the project directory.
