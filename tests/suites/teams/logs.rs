@@ -57,12 +57,13 @@ fn await_match(world: &TestCluster, filters: &str) {
 }
 
 fn logs_are_what_the_app_wrote(world: &TestCluster) {
+    // The kubelet prints no time for a line that falls between the pieces of another, so the long one waits.
     let script = r#"
+        echo failure >&2; busybox sleep 2
         printf ' a\tb  \033[31m "c" \\n \000 d \n\n'
         printf 'same\nsame\nsame\n'
         busybox yes € | busybox head -n 40000 | busybox tr -d '\n'; echo
         busybox seq 2000
-        echo failure >&2
         printf 'last words'"#;
     let pod = start_pod(world, "shop", script);
     let mut expected =
