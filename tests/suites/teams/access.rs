@@ -4,15 +4,12 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use castrum_artifacts::{Cache, conda_program};
-use castrum_config::stack::Stack;
-use castrum_config::stacks;
 use serde_json::{Value, json};
 
 use super::{TIMEOUT, User};
 use crate::kubernetes::http::{Response, curl, curl_from, kubeconfig_pem};
 use crate::kubernetes::workloads::{SYSTEM_IMAGE, job};
-use crate::world::{RunOutput, RunningProcess, Scenario, TestCluster, block_on, poll_until, scenario, shell};
+use crate::world::{RunOutput, RunningProcess, Scenario, TestCluster, poll_until, scenario, shell};
 
 /// The exit codes of `castrum` for a missing permission, and for unhealthy software.
 const NOT_PERMITTED: i32 = 11;
@@ -74,7 +71,7 @@ impl<'a> Builder<'a> {
 
         let mut command = Command::new("sh");
         command.args(["-euc", &format!("{login} >&2; {script}")]).current_dir(home);
-        command.env("CRANE", crane()).env("REGISTRY", &self.registry).env("NO_PROXY", "*");
+        command.env("CRANE", crane(self.user.world)).env("REGISTRY", &self.registry).env("NO_PROXY", "*");
         command.env("DOCKER_CONFIG", home).env("REGISTRY_AUTH_FILE", home.join("config.json"));
         command.env("SSL_CERT_FILE", home.join("certs/ca.crt"));
         RunningProcess::start(command, home).wait(TIMEOUT)
@@ -116,11 +113,10 @@ impl<'a> Builder<'a> {
     }
 }
 
-fn crane() -> PathBuf {
-    let cache = Cache::open(Cache::default_root()).expect("the cache");
-    let stack = Stack::read(&stacks::files("kubernetes").expect("a built-in stack")).expect("a valid stack");
-    let package = stack.conda_package(&stack.version, "crane").expect("the stack has crane");
-    block_on(conda_program(&cache, None, package, "bin/crane")).expect("crane")
+/// The program that the master has.
+fn crane(world: &TestCluster) -> PathBuf {
+    let path = world.exec("masters-1", "realpath --relative-to=/ /opt/castrum/active/crane/store/bin/crane");
+    world.root("masters-1").join(path.trim())
 }
 
 fn pushed_image_runs(world: &TestCluster) {
