@@ -186,7 +186,7 @@ fn registry_confines_tenants(world: &TestCluster) {
         let ran = builder.user.castrum(&["image", "push", "image.tar", image]);
         assert_eq!(ran.code, NOT_PERMITTED, "{image}\n{}", ran.tail());
         let ran = builder.run(&format!("crane push image.tar $REGISTRY/{image}"));
-        assert!(ran.code != 0 && ran.stderr.contains("403"), "{image}\n{}", ran.tail());
+        assert!(ran.code != 0 && ran.stderr.contains("DENIED"), "{image}\n{}", ran.tail());
     }
 
     for path in [format!("blobs/{layer}").as_str(), "manifests/1", "tags/list"] {
@@ -229,12 +229,17 @@ fn status_explains_a_crash(world: &TestCluster) {
         "metadata": { "name": "broken" },
         "spec": { "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": pod } },
     }));
-    ci.kubectl("delete ingress/broken --ignore-not-found");
+    ci.kubectl("delete service/broken ingress/broken ingress/refused --ignore-not-found");
+    ci.kubectl("create service clusterip broken --tcp=80");
     ci.kubectl("create ingress broken --rule=broken.builds.test/*=broken:80");
+    ci.kubectl(
+        "create ingress refused --rule=refused.builds.test/*=broken:80
+         --annotation=traefik.ingress.kubernetes.io/router.middlewares=builds-absent@kubernetescrd",
+    );
 
     poll_until(TIMEOUT, "the cause of the crash", || {
         let ran = viewer.castrum(&["status"]);
-        let causes = ["exited with code 3", "no database", "its Service broken is missing"];
+        let causes = ["exited with code 3", "no database", "has no ready pod", "Middleware"];
         let is_explained = ran.code == UNHEALTHY && causes.iter().all(|cause| ran.stdout.contains(cause));
         if is_explained { Ok(()) } else { Err(ran.tail()) }
     });
@@ -248,7 +253,13 @@ fn status_explains_a_crash(world: &TestCluster) {
     assert!(own.stdout.contains("namespace rival") && !own.stdout.contains("builds"), "{}", own.tail());
     assert_eq!(mallory.castrum(&["status", "--namespace", "builds"]).code, NOT_PERMITTED);
 
-    ci.kubectl("delete deployment/broken ingress/broken --cascade=foreground");
+    // The platform's own objects must not make the whole cluster look broken.
+    let admin = ci.home.path().join("admin.yaml").display().to_string();
+    world.run_ok(&["kubeconfig", "--out", &admin]);
+    let platform = world.run_ok(&["status", "--kubeconfig", &admin, "--namespace", "castrum-system"]);
+    assert!(platform.stdout.contains("agents-1"), "{}", platform.tail());
+
+    ci.kubectl("delete deployment/broken service/broken ingress/broken ingress/refused --cascade=foreground");
     let healthy = viewer.castrum(&["status"]);
     assert_eq!(healthy.code, 0, "{}", healthy.tail());
 }

@@ -31,14 +31,10 @@ pub(crate) fn overview_text(status: &UserStatus<'_>, opts: &Opts) -> String {
     }
 
     let objects = || sections.iter().flat_map(|(_, _, objects)| *objects);
-    for object in objects().filter(|object| object.problem.is_some() || !object.details.is_empty()) {
+    for object in objects() {
+        let Some(problem) = &object.problem else { continue };
         text.separate();
-        match &object.problem {
-            Some(problem) => text.styled(Tone::Bad, 2, &format!("{}: {problem}", title(object))),
-            None => {
-                text.styled(Tone::Warn, 2, &format!("{} had warnings, which may be over:", title(object)));
-            }
-        }
+        text.styled(Tone::Bad, 2, &clean(&format!("{} {}: {problem}", object.kind, qualified_name(object))));
         for line in &object.details {
             text.wrapped(6, &format!("  {line}"));
         }
@@ -50,10 +46,10 @@ pub(crate) fn overview_text(status: &UserStatus<'_>, opts: &Opts) -> String {
     } else if objects().all(|object| object.problem.is_none()) {
         text.styled(Tone::Good, 0, "No problems found.");
     }
-    if !overview.forbidden.is_empty() {
+    if !overview.unchecked.is_empty() {
         text.wrapped(
             0,
-            &format!("Not checked, because you may not list them: {}.", comma_list(&overview.forbidden)),
+            &format!("Not checked, because you cannot list them: {}.", comma_list(&overview.unchecked)),
         );
     }
     text.out
@@ -78,8 +74,4 @@ fn qualified_name(object: &ObjectHealth) -> String {
     } else {
         format!("{}/{}", object.namespace, object.name)
     }
-}
-
-fn title(object: &ObjectHealth) -> String {
-    clean(&format!("{} {}", object.kind, qualified_name(object)))
 }

@@ -1,6 +1,6 @@
 //! Issues kubeconfig files with tokens, for the users of the blueprint.
 //!
-//! Each user has a `ServiceAccount`. A token names its UID, so deleting the account revokes the token for good.
+//! Each user has a `ServiceAccount`. A token names its UID, so deleting the account revokes the token permanently.
 
 use castrum_config::stack::KubernetesStack;
 use castrum_software::kubernetes::ext::{ClientExt as _, optional};

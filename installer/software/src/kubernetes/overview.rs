@@ -1,7 +1,7 @@
 //! The health of the workloads, routes and claims in some namespaces. It needs only the role `view`, so it reads neither
 //! Secrets nor Helm's records.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use castrum_kube_api::faults::{ServiceId, ready_service};
 use castrum_kube_api::pods;
@@ -9,7 +9,7 @@ use castrum_state::text::clean;
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::Ingress;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ObjectMeta};
@@ -18,6 +18,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::browse;
 use super::diagnosis::last_log_lines;
 use super::ext::{ApiExt as _, ObjectExt as _};
 use super::health::{self, ReleaseWorkload};
@@ -39,8 +40,8 @@ pub struct Overview {
     pub claims: Vec<ObjectHealth>,
     /// `None` if the user may not list nodes.
     pub nodes: Option<Vec<ObjectHealth>>,
-    /// The resources that the user may not list in at least one of the namespaces.
-    pub forbidden: BTreeSet<String>,
+    /// The resources that the user cannot list in at least one of the namespaces.
+    pub unchecked: BTreeSet<String>,
 }
 
 #[derive(Debug, Default, Serialize, JsonSchema)]
@@ -80,7 +81,7 @@ impl Overview {
 }
 
 pub async fn overview(client: &Client, scope: &Scope) -> Result<Overview, Error> {
-    let mut reader = Reader { client, scope, forbidden: BTreeSet::new(), explained: 0 };
+    let mut reader = Reader { client, scope, unchecked: BTreeSet::new(), explained: 0 };
     let pods = reader.list::<Pod>().await?;
 
     let mut workloads = reader.workloads(&pods).await?;
@@ -97,14 +98,14 @@ pub async fn overview(client: &Client, scope: &Scope) -> Result<Overview, Error>
         routes,
         claims: reader.claims(&pods).await?,
         nodes: nodes(client).await?,
-        forbidden: reader.forbidden,
+        unchecked: reader.unchecked,
     })
 }
 
 struct Reader<'a> {
     client: &'a Client,
     scope: &'a Scope,
-    forbidden: BTreeSet<String>,
+    unchecked: BTreeSet<String>,
     explained: usize,
 }
 
@@ -113,7 +114,7 @@ impl Reader<'_> {
     async fn permitted(&mut self, group: &str, resource: &str) -> Result<Scope, Error> {
         let permitted = self.scope.permitted(self.client, group, resource).await?;
         if permitted != *self.scope {
-            self.forbidden.insert(resource.to_owned());
+            self.unchecked.insert(resource.to_owned());
         }
         Ok(permitted)
     }
@@ -133,15 +134,12 @@ impl Reader<'_> {
             return;
         }
 
-        object.details = self.warnings(subject).await;
+        // A custom role may not allow events.
+        let warnings = health::events(self.client, subject, ",type=Warning", MAX_EVENTS).await;
+        object.details = warnings.unwrap_or_default();
         if let Some(pod) = pods.iter().find(|pod| pod.metadata.uid == subject.uid) {
             object.details.extend(last_log_lines(self.client, pod).await.iter().map(|line| clean(line)));
         }
-    }
-
-    /// Empty if the user may not read events.
-    async fn warnings(&self, subject: &ObjectMeta) -> Vec<String> {
-        health::events(self.client, subject, ",type=Warning", MAX_EVENTS).await.unwrap_or_default()
     }
 
     async fn workloads(&mut self, pods: &[Pod]) -> Result<Vec<ObjectHealth>, Error> {
@@ -182,11 +180,40 @@ impl Reader<'_> {
         Ok(found)
     }
 
+    /// Why the built-in ingress does not serve a route, by the route's UID.
+    async fn refusals(&mut self) -> BTreeMap<String, String> {
+        let kind = browse::KINDS.iter().find(|kind| kind.id == "routes").expect("a known kind");
+        let Ok(reports) = kind.list(self.client, self.scope).await else {
+            self.unchecked.insert("the ingress's reports".to_owned());
+            return BTreeMap::new();
+        };
+
+        let refused = reports.iter().filter(|report| report["problem"].is_string());
+        refused
+            .map(|report| (string(report, "/routeUid").to_owned(), string(report, "/problem").to_owned()))
+            .collect()
+    }
+
+    /// The Services that have a ready endpoint, or that select no pods. `None` if the user may not know.
+    async fn usable_services(&mut self) -> Result<Option<BTreeSet<ServiceId>>, Error> {
+        let slices = self.list::<EndpointSlice>().await?;
+        let mut usable: BTreeSet<_> = slices.iter().filter_map(ready_service).collect();
+
+        for service in self.list::<Service>().await? {
+            if service.spec.as_ref().is_some_and(|spec| spec.selector.is_none()) {
+                let namespace = service.namespace_name().to_owned();
+                usable.insert(ServiceId { namespace, name: service.name().to_owned() });
+            }
+        }
+
+        let is_partial = self.unchecked.contains("endpointslices") || self.unchecked.contains("services");
+        Ok(if is_partial { None } else { Some(usable) })
+    }
+
     async fn ingresses(&mut self) -> Result<Vec<ObjectHealth>, Error> {
         let ingresses = self.list::<Ingress>().await?;
-        let ready: BTreeSet<_> =
-            self.list::<EndpointSlice>().await?.iter().filter_map(ready_service).collect();
-        let knows_endpoints = !self.forbidden.contains("endpointslices");
+        let usable = self.usable_services().await?;
+        let mut refusals = self.refusals().await;
 
         let mut found = Vec::new();
         for ingress in &ingresses {
@@ -194,19 +221,15 @@ impl Reader<'_> {
             let hosts: Vec<_> = rules.map(|rule| rule.host.as_deref().unwrap_or("*")).collect();
             let mut object = ObjectHealth::new("Ingress", &ingress.metadata, &hosts.join(", "));
 
-            let is_ready = |name: &&str| {
-                ready.contains(&ServiceId { namespace: object.namespace.clone(), name: (*name).to_owned() })
-            };
-            match backends(ingress).find(|name| knows_endpoints && !is_ready(name)) {
-                Some(name) => {
-                    let problem = format!("its Service {name} is missing, or has no ready pod");
-                    self.report(&mut object, &problem, &ingress.metadata, &[]).await;
-                }
-                // The ingress reports a refusal only as an event, which outlasts its cause.
-                None if found.len() < MAX_EXPLAINED => {
-                    object.details = self.warnings(&ingress.metadata).await;
-                }
-                None => {}
+            let unusable = backends(ingress).find(|name| {
+                let id =
+                    ServiceId { namespace: ingress.namespace_name().to_owned(), name: (*name).to_owned() };
+                usable.as_ref().is_some_and(|usable| !usable.contains(&id))
+            });
+            if let Some(refusal) = ingress.metadata.uid.as_ref().and_then(|uid| refusals.remove(uid)) {
+                object.problem = Some(clean(&refusal));
+            } else if let Some(name) = unusable {
+                object.problem = Some(clean(&format!("its Service {name} is missing, or has no ready pod")));
             }
             found.push(object);
         }

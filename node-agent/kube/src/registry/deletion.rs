@@ -13,7 +13,7 @@ use oci_client::client::Config;
 use super::Push;
 use super::writer::{Storage, Writer};
 
-/// Nobody can push an image name whose first part has a dot.
+/// The CLI and the push port refuse an image name whose first part has a dot.
 const TOMBSTONE_PREFIX: &str = "castrum.deleted/";
 
 impl Push {

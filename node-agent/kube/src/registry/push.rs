@@ -124,8 +124,14 @@ impl Server {
             Route::Repository { name, resource } => (name, resource),
         };
         let is_read = matches!(head.method, Method::GET | Method::HEAD);
-        access::authorize(&self.api, &user, repository, if is_read { Verb::Pull } else { Verb::Push })
-            .await?;
+        let verb = if is_read { Verb::Pull } else { Verb::Push };
+        match access::authorize(&self.api, &user, repository, verb).await {
+            // This answer has no body. The client goes on to upload, and then shows why it is refused.
+            Err(Failure::Denied(_)) if head.method == Method::HEAD => {
+                return Ok(StatusCode::NOT_FOUND.into_response());
+            }
+            decision => decision?,
+        }
 
         match (&head.method, resource) {
             (&Method::HEAD, Resource::Blob(digest)) => match self.uploads.size(repository, &digest) {
