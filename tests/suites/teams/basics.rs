@@ -89,7 +89,9 @@ fn unprivileged_pod_has_what_apps_expect(world: &TestCluster) {
 /// The results of a query to the Prometheus of `masters-1`.
 fn series(world: &TestCluster, query: &str) -> Vec<Value> {
     let url = "http://127.0.0.1:9090/prometheus/api/v1/query";
-    let body = world.exec("masters-1", &format!("curl -s --data-urlencode 'query={query}' {url}"));
+    let post = "no_proxy=127.0.0.1 python3 -c 'import sys, urllib.request as r; \
+        print(r.urlopen(sys.argv[1], sys.argv[2].encode()).read().decode())'";
+    let body = world.exec("masters-1", &format!("{post} {url} 'query={query}'"));
     let response: Value = serde_json::from_str(&body).expect("JSON");
     response["data"]["result"].as_array().expect("a result").clone()
 }
