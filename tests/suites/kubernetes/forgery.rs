@@ -91,7 +91,11 @@ fn encode_with_attacks(mut record: Value) -> String {
         "kind": "ClusterRoleBinding",
         "metadata": { "name": "takeover" },
         "roleRef": { "apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "cluster-admin" },
-        "subjects": [{ "kind": "ServiceAccount", "namespace": "castrum-users", "name": "mallory" }],
+        // A kubeconfig from version 0.1.0 has a certificate instead of a token.
+        "subjects": [
+            { "kind": "User", "name": "mallory" },
+            { "kind": "ServiceAccount", "namespace": "castrum-users", "name": "mallory" },
+        ],
     });
     record["hooks"] = json!([{
         "name": "takeover",
