@@ -229,7 +229,7 @@ fn routes_show_their_own_requests_and_certificates(world: &TestCluster) {
 
     let dashboard = Dashboard::open(world);
     dashboard.visit("routes", &["4 × 404", "7 requests", "7 × 503", "expires in 23h", "Issued by CN=test"]);
-    dashboard.browser.await_text(&["Browsers will warn", "the Service podless has no ready pod"]);
+    dashboard.browser.await_text(&["Browsers will warn", "The Service podless has no ready pod"]);
     dashboard
         .browser
         .await_text_in("main .card", &["Ingress shop/refused", "belongs to the namespace rival"]);
@@ -321,6 +321,7 @@ fn everything_readable(dashboard: &Dashboard<'_>, pod: &str) -> String {
         "objects?kinds=pods&namespace=shop%2Fsecrets%3F".to_owned(),
         format!("container-log?namespace=shop&pod={pod}&container=app"),
         "logs?namespace=shop".to_owned(),
+        format!("logs?namespace=shop&pod={pod}"),
         "logs?component=audit".to_owned(),
     ];
     let mut answers = Vec::from(paths.map(|path| dashboard.request(&path)));

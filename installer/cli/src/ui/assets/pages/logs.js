@@ -7,9 +7,9 @@ const SINCE = { "": "Any time", "5m": "5 minutes", "1h": "1 hour", "24h": "24 ho
 const COLORS = /\x1b\[[\d;]*m/g;
 
 export default function logs({ query, account, polls, redraw }) {
-  // A team searches one namespace at a time, and has no logs of nodes or components.
+  // A team has no logs of nodes or components.
   const namespaces = account()?.data?.namespaces;
-  const initial = { namespace: namespaces?.[0], ...Object.fromEntries(query) };
+  const initial = { namespace: namespaces?.length === 1 && namespaces[0], ...Object.fromEntries(query) };
   let filter = initial;
   let follows = true;
 

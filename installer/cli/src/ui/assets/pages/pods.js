@@ -66,7 +66,7 @@ export function pod({ id, polls, redraw }) {
     const found = explainedPods(objects).find((pod) => pod.metadata.name === name);
     if (!found) {
       const events = objects.events.filter(({ involvedObject }) => involvedObject.kind === "Pod" && involvedObject.name === name);
-      return [h("p.notice.dim", "This pod does not exist, or no longer."), collectedLogCard(polls, { namespace, pod: name }), eventsCard(events)];
+      return [h("p.notice.dim", "This pod does not exist. It may have been deleted."), collectedLogCard(polls, { namespace, pod: name }), eventsCard(events)];
     }
     return [
       causesCard(polls, found.cause ? [found.cause] : []),

@@ -1,7 +1,7 @@
 // Ingresses and HTTPRoutes. The observability API adds their `report`, with certificates and requests.
 
 import { h } from "../dom.js";
-import { ago, counted, duration, sum } from "../format.js";
+import { ago, capitalized, counted, duration, sum } from "../format.js";
 import { eventIndex, fullName, indexBy, isWarning, lastSeen, uid, withObjects } from "../objects.js";
 import { badge, muted, prose, searchableTable, tags } from "../widgets.js";
 
@@ -76,7 +76,7 @@ function explainedRoutes({ ingresses, httproutes, routes: reports, events, endpo
     const problems = [
       report?.problem && { message: report.problem },
       ...down.map((name) => ({ message: `the Service ${name} has no ready pod` })),
-      ...warnings.map((event) => ({ message: event.message, at: lastSeen(event) })),
+      ...warnings.map((event) => ({ message: event.message ?? "", at: lastSeen(event) })),
     ];
     return { ...route, rules, report, problems: problems.filter(Boolean) };
   });
@@ -84,7 +84,7 @@ function explainedRoutes({ ingresses, httproutes, routes: reports, events, endpo
 
 function problemsCard(routes) {
   const item = ({ kind, problems, ...route }) =>
-    h("div.cause", h("strong", `${kind} ${fullName(route)}`), problems.map(({ message, at }) => h("p", message, at && muted(` (${ago(at)})`))));
+    h("div.cause", h("strong", `${kind} ${fullName(route)}`), problems.map(({ message, at }) => h("p", prose(capitalized(message)), at && muted(` (${ago(at)})`))));
   const broken = routes.filter(({ problems }) => problems.length > 0);
   return broken.length > 0 && h("section.card.bad", h("header", h("h2", "What is wrong")), broken.map(item));
 }
@@ -117,7 +117,9 @@ function certificate({ host, served }, _, all) {
 function requests({ report }) {
   if (!report?.requests) return muted("–");
   const { perMinute, serverErrorsPerMinute } = report.requests;
-  const highest = Math.max(...perMinute, 1);
+  const highest = Math.max(...perMinute);
+  if (highest === 0) return muted("0 requests");
+
   const bars = (counts) => counts.map((count, minute) => `M${minute} 1h0.8v${-count / highest}h-0.8z`).join("");
   return [
     counted(sum(perMinute, Number), "request"),

@@ -91,7 +91,7 @@ export function workload({ id, polls, redraw }) {
 
   function content(objects) {
     const found = explainedWorkloads(objects).find((each) => each.kind === kind && each.metadata.name === name);
-    if (!found) return [h("p.notice.dim", `This ${kind} does not exist, or no longer.`), collectedLogCard(polls, logs)];
+    if (!found) return [h("p.notice.dim", `This ${kind} does not exist. It may have been deleted.`), collectedLogCard(polls, logs)];
 
     const pods = found.pods.slice(0, MAX_PODS);
     const hasStarted = (pod) => pod.status.phase !== "Pending" || pod.cause?.log;
