@@ -164,6 +164,9 @@ fn hosts_keep_their_owner(world: &TestCluster, owner: &Site, rival: &Site) {
         assert!(response.body.contains(&owner.page()), "{response:?}");
     }
 
+    // It would get the host as soon as the owner drops it.
+    rival.kubectl("delete ingress thief");
+
     let foreign = json!([{ "backendRefs": [{ "namespace": "shop", "name": owner.name, "port": 80 }] }]);
     rival.apply(&route(rival, "unclaimed", "unclaimed.test", foreign));
     await_response(world, "unclaimed.test/", &[], 503, "");
