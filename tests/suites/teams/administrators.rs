@@ -108,8 +108,8 @@ fn token_from_the_ecdsa_key_stays_valid(world: &TestCluster) {
     let key = STANDARD.decode(world.ssh("masters-1", read_key)).expect("base64");
     assert_eq!(api_status(world, "/api", &sign(&key)), "200");
 
-    let stranger = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &rng).expect("a key");
-    assert_eq!(api_status(world, "/api", &sign(stranger.as_ref())), "401");
+    let unknown_key = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &rng).expect("a key");
+    assert_eq!(api_status(world, "/api", &sign(unknown_key.as_ref())), "401");
 }
 
 fn own_issuer_signs_new_tokens_and_old_ones_stay_valid(world: &TestCluster) {

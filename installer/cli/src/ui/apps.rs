@@ -52,7 +52,7 @@ impl Credentials {
                     .await
             }
             Self::Kubeconfig(choice) => {
-                run_as_user(choice, async move |user, _| operation(ApiAccess::User(user)).await).await
+                run_as_user(choice, async move |user, _| operation(ApiAccess::User(user.into())).await).await
             }
         })
     }

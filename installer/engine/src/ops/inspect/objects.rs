@@ -12,7 +12,7 @@ use crate::project::context::Context;
 /// A connection to the Kubernetes API.
 pub enum ApiAccess {
     Administrator(Box<Kubernetes>),
-    User(UserAccess),
+    User(Box<UserAccess>),
 }
 
 impl ApiAccess {
