@@ -67,10 +67,12 @@ fn administrators_replace_the_passphrase_and_one_is_removed_by_an_interrupted_ap
         checkout.run(&["plan", "--detailed-exitcode"]).assert(0, &[]);
     }
     ben.run(&APPLY).assert(0, &[]);
-    for view in [["run", "list"], ["run", "events"], ["run", "timeline"]] {
+    for view in [["run", "list"], ["run", "events"]] {
         let shown = ada.run(&view).assert(0, &[]).out;
         assert!(shown.contains(" ben") && !shown.contains("ben@"), "{shown}");
     }
+    // The last run with steps is from before the switch, so it has the login name.
+    assert!(ada.run(&["run", "timeline"]).assert(0, &[]).out.contains(" by ada@"));
 
     declare(&ada, "", "");
     ada.run(&APPLY).assert(REFUSED, &["the blueprint has no `administrators`"]);
