@@ -12,6 +12,8 @@ const REPORTED_REASONS = ["NotAttached", "HostRefused", "MiddlewareRefused", "Ba
 const EXPIRING_MS = 14 * 86_400_000;
 const MIDDLEWARES = "traefik.ingress.kubernetes.io/router.middlewares";
 const MAX_RULES = 5;
+/** The health check of the ingress, which expects the status 503. */
+const PROBE = "castrum-system/ingress-probe";
 
 const KINDS = { kinds: ["ingresses", "events", "routes"], optional: ["httproutes", "endpointslices"] };
 
@@ -65,7 +67,7 @@ function explainedRoutes({ ingresses, httproutes, routes: reports, events, endpo
   const slicesOf = indexBy(endpointslices, ({ metadata }) => `${metadata.namespace}/${metadata.labels?.["kubernetes.io/service-name"]}`);
   const isDown = (slices) => slices.length > 0 && !slices.some(({ endpoints }) => endpoints?.some(({ conditions }) => conditions?.ready !== false));
 
-  return [...ingresses, ...httproutes].map((route) => {
+  return [...ingresses.filter((ingress) => fullName(ingress) !== PROBE), ...httproutes].map((route) => {
     const rules = route.kind === "Ingress" ? ingressRules(route) : httpRouteRules(route);
     const services = [...new Set(rules.flatMap((rule) => rule.services))];
     const down = services.filter((name) => isDown(slicesOf(`${route.metadata.namespace}/${name}`)));
