@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::internet::{self, Internet, NEIGHBOUR};
 use super::visit;
+use crate::kubernetes::printed;
 use crate::world::{SETTLE_TIMEOUT, TestCluster, poll_until};
 
 const ORDER_TIMEOUT: Duration = Duration::from_mins(2);
@@ -77,7 +78,7 @@ pub fn taken_host_is_reported(world: &TestCluster, internet: &Internet) {
     answer.expect_err("the app does not get the requests");
     assert_eq!(applied.code, 25, "{}", applied.tail());
     assert!(
-        applied.tail().contains("the host blog.example.org belongs to the namespace tenant"),
+        printed(&applied, "the host blog.example.org belongs to the namespace tenant"),
         "{}",
         applied.tail()
     );
