@@ -149,7 +149,7 @@ fn login_error(error: kube::Error, server: &str) -> Error {
 
     let failure = Error { hints: Vec::new(), ..castrum_software::Error::from(error).into() };
     failure.context(format!("cannot reach the Kubernetes API at {server}")).hint(
-        "ask an administrator whether the firewall admits your address; with the blueprint and the keyring, \
-         `castrum status` works without the API",
+        "ask an administrator whether the firewall admits your address, and after a key rotation for a new \
+         kubeconfig; with the blueprint and the keyring, `castrum status` works without the API",
     )
 }
