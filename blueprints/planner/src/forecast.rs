@@ -57,6 +57,11 @@ impl ForecastOutcome {
             }
         }
 
+        // A replacement waits only for machines that are newer than those that it replaces.
+        for machine in observed.resources.values_mut().filter_map(|resource| resource.machine.as_mut()) {
+            machine.created_at = Timestamp(now.0.saturating_sub(1));
+        }
+
         for (name, node) in &self.observed.nodes {
             if let Some(heartbeat) = &node.heartbeat {
                 let mut status = NodeStatus { at: now, ..(*heartbeat.status).clone() };
