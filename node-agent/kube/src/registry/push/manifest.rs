@@ -69,6 +69,9 @@ impl Manifest {
                 layers.push(config);
                 ([OCI_IMAGE_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE], layers)
             }
+            // A repository without a blob is missing from the registry's catalog. No command could list or delete it,
+            // and the garbage collector would delete its manifests, but not their tags.
+            (None, None, Some(entries)) if entries.is_empty() => return Err(invalid("the index is empty")),
             (None, None, Some(entries)) => {
                 ([OCI_IMAGE_INDEX_MEDIA_TYPE, IMAGE_MANIFEST_LIST_MEDIA_TYPE], entries)
             }
@@ -117,5 +120,16 @@ mod tests {
         ] {
             assert!(parse(rest).is_err(), "{rest}");
         }
+    }
+
+    #[test]
+    fn index_needs_an_entry() {
+        let entry = format!(r#"{{"mediaType": "a", "size": 0, "digest": "sha256:{}"}}"#, Digest::of(b""));
+        let parse = |entries: &str| {
+            Manifest::parse(format!(r#"{{"schemaVersion": 2, "manifests": [{entries}]}}"#).into())
+        };
+
+        assert!(parse(&entry).unwrap().is_index());
+        assert!(parse("").is_err());
     }
 }
