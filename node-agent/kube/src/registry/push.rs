@@ -26,6 +26,7 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use serde::Deserialize;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use self::protocol::{DIGEST_HEADER, Failure, Resource, Route, parse_digest};
@@ -77,6 +78,9 @@ struct Server {
     api: kube::Client,
     storage: Storage,
     uploads: Uploads,
+    /// Writes queue here, where a request ends with its connection. Each waiter for the registry's file lock takes a
+    /// thread, so many waiters would leave none for the holder of that lock.
+    write_turn: Arc<Mutex<()>>,
     reader: reqwest::Client,
     masters: Arc<Masters>,
     /// A client for this port of the other masters.
@@ -89,6 +93,7 @@ pub async fn run(args: Args, storage: &Storage, masters: Arc<Masters>) -> Result
         api: crate::api::client().await?,
         storage: storage.clone(),
         uploads: Uploads::open(storage.clone(), args.max_size_mib << 20)?,
+        write_turn: Arc::default(),
         reader: direct_client().unix_socket(runtime_directory()?.join("socket")).build()?,
         masters,
         notifier: tls.client()?,

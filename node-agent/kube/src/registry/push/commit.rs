@@ -27,7 +27,7 @@ use crate::status::{describe, runtime_directory};
 
 /// The common name in the certificate of each master's push port.
 const PEER_USER: &str = "castrum:registry";
-/// How long a push waits for the other masters. Their copies continue afterwards.
+/// How long a push waits for the other masters. They finish their copies afterwards.
 const COPY_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Asks a master to copy a push now, and not only with its next comparison.
@@ -62,15 +62,19 @@ impl Server {
         tag: &str,
         manifest: Bytes,
     ) -> Result<Digest, Failure> {
+        let turn = Arc::clone(&self.write_turn).lock_owned().await;
         let image = self.verify(repository, Manifest::parse(manifest)?).await?;
         self.uploads.reserve(image.root.bytes.len() as u64).await?;
         let digest = image.root.digest();
 
         // A client that hangs up must not interrupt the write.
         let server = Arc::clone(self);
-        let (repository, tag) = (repository.to_owned(), tag.to_owned());
+        let repository = repository.to_owned();
+        let tag = tag.to_owned();
         let task = tokio::spawn(async move {
             let push = server.store(&repository, &tag, &image).await?;
+            drop(image);
+            drop(turn);
             server.announce(push).await
         });
         task.await.context("the push ended unexpectedly")??;
@@ -214,7 +218,11 @@ impl Server {
             return Err(denied());
         }
 
-        let copy = async move { replication::copy_one(&self.storage, &self.masters, source, push).await };
+        let turn = Arc::clone(&self.write_turn).lock_owned().await;
+        let copy = async move {
+            let _turn = turn;
+            replication::copy_one(&self.storage, &self.masters, source, push).await
+        };
         tokio::spawn(copy).await.context("the copy ended unexpectedly")??;
         Ok(StatusCode::NO_CONTENT.into_response())
     }
