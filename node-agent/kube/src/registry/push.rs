@@ -6,6 +6,7 @@
 
 mod access;
 mod commit;
+mod connections;
 mod listener;
 mod manifest;
 mod protocol;
@@ -29,6 +30,7 @@ use serde::Deserialize;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
+use self::connections::{Connection, Connections};
 use self::protocol::{DIGEST_HEADER, Failure, Resource, Route, parse_digest};
 use self::uploads::{IDLE_TIMEOUT, Uploads};
 use super::writer::Storage;
@@ -37,6 +39,8 @@ use crate::tls::{TlsFiles, direct_client};
 
 /// The limit on a manifest, and on the message of another master.
 const MAX_DOCUMENT_BYTES: usize = 1 << 20;
+/// The common name in the certificate of each master's push port.
+const PEER_USER: &str = "castrum:registry";
 /// The URL of the read-only registry, whose client uses a Unix socket.
 const READER_URL: &str = "http://registry";
 
@@ -76,6 +80,7 @@ impl Masters {
 
 struct Server {
     api: kube::Client,
+    connections: Connections,
     storage: Storage,
     uploads: Uploads,
     /// Writes queue here, where a request ends with its connection. Each waiter for the registry's file lock takes a
@@ -91,6 +96,7 @@ pub async fn run(args: Args, storage: &Storage, masters: Arc<Masters>) -> Result
     let tls = TlsFiles::new(args.api_ca, args.api_identity);
     let server = Arc::new(Server {
         api: crate::api::client().await?,
+        connections: Connections::default(),
         storage: storage.clone(),
         uploads: Uploads::open(storage.clone(), args.max_size_mib << 20)?,
         write_turn: Arc::default(),
@@ -114,6 +120,7 @@ impl Server {
     /// `certified` is the user in the connection's client certificate.
     async fn respond(
         self: Arc<Self>,
+        connection: Arc<Connection>,
         certified: Option<UserInfo>,
         request: Request,
     ) -> Result<Response, Failure> {
@@ -125,7 +132,11 @@ impl Server {
 
         let (repository, resource) = match Route::parse(head.uri.path())? {
             Route::Version => return Ok(StatusCode::OK.into_response()),
-            Route::Copy => return self.copy_from_peer(&user, &read_document(body).await?).await,
+            Route::Copy if user.username.as_deref() == Some(PEER_USER) => {
+                connection.assign_to(PEER_USER);
+                return self.copy_from_peer(&read_document(body).await?).await;
+            }
+            Route::Copy => return Err(Failure::Denied("only a master may ask for a copy".to_owned())),
             Route::Repository { name, resource } => (name, resource),
         };
         let is_read = matches!(head.method, Method::GET | Method::HEAD);
@@ -137,6 +148,7 @@ impl Server {
             }
             decision => decision?,
         }
+        connection.assign_to(repository.split_once('/').map_or("", |(namespace, _)| namespace));
 
         match (&head.method, resource) {
             (&Method::HEAD, Resource::Blob(digest)) => match self.uploads.size(repository, &digest) {

@@ -13,7 +13,6 @@ use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
 use http::StatusCode;
 use http::header::{ACCEPT, CONTENT_LENGTH};
-use k8s_openapi::api::authentication::v1::UserInfo;
 use serde::{Deserialize, Serialize};
 use tokio::fs::File;
 
@@ -25,8 +24,6 @@ use crate::registry::client::{MEDIA_TYPES, Registry};
 use crate::registry::{Push, deletion, replication};
 use crate::status::{describe, runtime_directory};
 
-/// The common name in the certificate of each master's push port.
-const PEER_USER: &str = "castrum:registry";
 /// How long a push waits for the other masters. They finish their copies afterwards.
 const COPY_TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -203,19 +200,11 @@ impl Server {
         Ok(())
     }
 
-    pub(super) async fn copy_from_peer(
-        self: Arc<Self>,
-        user: &UserInfo,
-        body: &[u8],
-    ) -> Result<Response, Failure> {
-        let denied = || Failure::Denied("only a master may ask for a copy".to_owned());
-        if user.username.as_deref() != Some(PEER_USER) {
-            return Err(denied());
-        }
+    pub(super) async fn copy_from_peer(self: Arc<Self>, body: &[u8]) -> Result<Response, Failure> {
         let CopyRequest { source, push } =
             serde_json::from_slice(body).context("the request is not valid")?;
         if !self.masters.peers()?.contains(&source) {
-            return Err(denied());
+            return Err(Failure::Denied(format!("{source} is not a master")));
         }
 
         let turn = Arc::clone(&self.write_turn).lock_owned().await;
