@@ -8,6 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use rustix::fs::StatVfs;
 use tempfile::TempDir;
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -59,9 +60,7 @@ impl Storage {
 
     /// The free space in bytes beyond the part that stays free for etcd, which shares the disk.
     pub fn spare_bytes(&self) -> Result<u64> {
-        let disk = rustix::fs::statvfs(&self.root)?;
-        let reserved = (disk.f_blocks * disk.f_frsize / 100 * RESERVED_PERCENT).min(MAX_RESERVED_BYTES);
-        Ok((disk.f_bavail * disk.f_frsize).saturating_sub(reserved))
+        Ok(spare_bytes(&rustix::fs::statvfs(&self.root)?))
     }
 
     /// Deletes the layers that no manifest refers to. Holding the writer keeps uploads out meanwhile.
@@ -114,5 +113,34 @@ impl Storage {
             Registry::open(direct_client().unix_socket(socket).build()?, "http://registry".to_owned())
                 .await?;
         Ok(Writer { registry, _server: server, directory, _lock: lock })
+    }
+}
+
+fn spare_bytes(disk: &StatVfs) -> u64 {
+    // Many small images use up the inodes first. A file system without a limit reports zero for both numbers.
+    if disk.f_ffree < disk.f_files / 100 * RESERVED_PERCENT {
+        return 0;
+    }
+
+    let reserved = (disk.f_blocks * disk.f_frsize / 100 * RESERVED_PERCENT).min(MAX_RESERVED_BYTES);
+    (disk.f_bavail * disk.f_frsize).saturating_sub(reserved)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_with_few_inodes_has_no_room() {
+        let mut disk = rustix::fs::statvfs("/").unwrap();
+        disk.f_frsize = 1;
+        disk.f_blocks = 1000;
+        disk.f_bavail = 500;
+        disk.f_files = 1000;
+
+        disk.f_ffree = 150;
+        assert_eq!(spare_bytes(&disk), 350);
+        disk.f_ffree = 149;
+        assert_eq!(spare_bytes(&disk), 0);
     }
 }

@@ -18,7 +18,7 @@ use tokio::fs::File;
 
 use super::manifest::{Manifest, Reference};
 use super::protocol::{COPY_PATH, Failure};
-use super::uploads::chunks;
+use super::uploads::{MIN_FILE_BYTES, chunks};
 use super::{MAX_DOCUMENT_BYTES, READER_URL, Server};
 use crate::registry::client::{MEDIA_TYPES, Registry};
 use crate::registry::{Push, deletion, replication};
@@ -61,7 +61,7 @@ impl Server {
     ) -> Result<Digest, Failure> {
         let turn = Arc::clone(&self.write_turn).lock_owned().await;
         let image = self.verify(repository, Manifest::parse(manifest)?).await?;
-        self.uploads.reserve(image.root.bytes.len() as u64).await?;
+        self.uploads.reserve(MIN_FILE_BYTES.max(image.root.bytes.len() as u64)).await?;
         let digest = image.root.digest();
 
         // A client that hangs up must not interrupt the write.

@@ -24,8 +24,12 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 /// A file is deleted this long after its last write.
 const LIFETIME: Duration = Duration::from_hours(2);
 const EXPIRY_INTERVAL: Duration = Duration::from_mins(5);
-/// Each file counts as at least this large, which limits the number of files.
-const MIN_FILE_BYTES: u64 = 256 << 10;
+/// Each file or tag counts as at least this large, which limits their number.
+pub const MIN_FILE_BYTES: u64 = 256 << 10;
+/// The most that is written between two measurements of the disk, which may be days apart.
+const MAX_ALLOWANCE_BYTES: u64 = 256 << 20;
+/// Users leave a tenth of the limit, but at most this much, for the images that `apply` stores.
+const MAX_HEADROOM_BYTES: u64 = 1 << 30;
 const READ_BYTES: usize = 256 << 10;
 
 pub struct Uploads {
@@ -113,7 +117,7 @@ impl Uploads {
         if *allowance < bytes {
             // Other writers share the space, so only a part of it is used between two measurements.
             let room = self.measure_room().await?;
-            *allowance = room.min(bytes.max(room / 8));
+            *allowance = room.min(bytes.max(MAX_ALLOWANCE_BYTES.min(room / 8)));
         }
         *allowance = allowance.checked_sub(bytes).ok_or(Failure::Full)?;
         Ok(())
@@ -123,13 +127,14 @@ impl Uploads {
         let storage = self.storage.clone();
         let directory = self.directory.clone();
         let max_bytes = self.max_bytes;
+        let headroom = MAX_HEADROOM_BYTES.min(max_bytes / 10);
 
         tokio::task::spawn_blocking(move || {
             let files = directory.read_dir()?.flatten().flat_map(|entry| entry.metadata());
             let uploaded: u64 = files.map(|file| file.len().max(MIN_FILE_BYTES)).sum();
-            let within_limit = max_bytes.saturating_sub(storage.used_bytes() + uploaded);
+            let within_limit = max_bytes.saturating_sub(storage.used_bytes() + uploaded + headroom);
             // An upload and its copy in the registry exist at the same time.
-            let on_disk = storage.spare_bytes()?.saturating_sub(uploaded) / 2;
+            let on_disk = storage.spare_bytes()?.saturating_sub(uploaded + headroom) / 2;
             Ok(within_limit.min(on_disk))
         })
         .await?
@@ -209,5 +214,15 @@ mod tests {
         let id = uploads.begin("rival/web").await.unwrap();
         assert!(matches!(uploads.append("shop/web", &id, Body::empty()).await, Err(Failure::UnknownUpload)));
         assert!(matches!(uploads.finish("rival/web", &id, &first).await, Err(Failure::InvalidDigest)));
+    }
+
+    #[tokio::test]
+    async fn users_leave_a_tenth_of_the_limit() {
+        let root = tempfile::tempdir().unwrap();
+        let storage = Storage { program: PathBuf::new(), root: root.path().to_owned() };
+        let uploads = Uploads::open(storage, 10 << 20).unwrap();
+
+        assert!(matches!(uploads.reserve((9 << 20) + 1).await, Err(Failure::Full)));
+        uploads.reserve(9 << 20).await.unwrap();
     }
 }
