@@ -125,6 +125,8 @@ impl<'a> Registry<'a> {
         let distinct: BTreeSet<_> = lists.into_values().flatten().collect();
 
         let mut images = Vec::from_iter(distinct);
+        // During an upgrade, masters can report different sizes for one push.
+        images.dedup_by(|a, b| a.name == b.name && a.tag == b.tag && a.pushed == b.pushed);
         for pushes in images.chunk_by_mut(|a, b| a.name == b.name && a.tag == b.tag) {
             pushes.iter_mut().rev().skip(1).for_each(|earlier| earlier.superseded = true);
         }

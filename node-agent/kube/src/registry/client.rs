@@ -29,13 +29,13 @@ const READ_TIMEOUT: Duration = Duration::from_mins(30);
 pub struct Image {
     /// The digest of the image's own manifest, followed by those of an index's entries.
     pub manifests: Vec<String>,
-    /// The compressed size of each layer, by digest. A manifest may repeat a layer, but it is stored once.
-    layers: BTreeMap<String, u64>,
+    /// The stored size of each manifest, configuration and layer, by digest. A repeated layer is stored once.
+    sizes: BTreeMap<String, u64>,
 }
 
 impl Image {
     pub fn bytes(&self) -> u64 {
-        self.layers.values().sum()
+        self.sizes.values().sum()
     }
 }
 
@@ -124,18 +124,18 @@ impl Registry {
         let (manifest, digest) =
             self.client.pull_manifest_raw(&reference, &self.gateway.credentials(), &MEDIA_TYPES).await?;
 
-        let mut image = Image { manifests: vec![digest], layers: BTreeMap::new() };
+        let sizes = BTreeMap::from([(digest.clone(), manifest.len() as u64)]);
+        let mut image = Image { manifests: vec![digest], sizes };
         match serde_json::from_slice(&manifest).context("the manifest is not valid")? {
             OciManifest::Image(manifest) => {
-                image.layers.extend(
-                    manifest.layers.into_iter().map(|layer| (layer.digest, layer.size.unsigned_abs())),
-                );
+                let blobs = manifest.layers.into_iter().chain([manifest.config]);
+                image.sizes.extend(blobs.map(|blob| (blob.digest, blob.size.unsigned_abs())));
             }
             OciManifest::ImageIndex(index) => {
                 for entry in index.manifests {
                     let entry = Box::pin(self.inspect(repository, &entry.digest)).await?;
                     image.manifests.extend(entry.manifests);
-                    image.layers.extend(entry.layers);
+                    image.sizes.extend(entry.sizes);
                 }
             }
         }

@@ -252,6 +252,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn size_of_an_image_covers_all_its_parts() {
+        let (root, writer) = start().await;
+        push(&writer.registry, 1).await;
+
+        let image = writer.registry.inspect("shop", "v1").await.unwrap();
+        let blobs = root.path().join("docker/registry/v2/blobs/sha256");
+        let prefixes = blobs.read_dir().unwrap().flatten();
+        let digests = prefixes.flat_map(|prefix| prefix.path().read_dir().unwrap().flatten());
+        let stored: u64 = digests.map(|digest| digest.path().join("data").metadata().unwrap().len()).sum();
+        assert_eq!(image.bytes(), stored);
+    }
+
+    #[tokio::test]
     async fn gateway_refuses_a_wrong_password() {
         let (_root, writer) = start().await;
         let request =
