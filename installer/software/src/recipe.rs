@@ -107,10 +107,13 @@ mod tests {
     fn image_is_a_path_with_an_optional_tag() {
         assert_eq!(split_image("shop"), Some(("shop", "latest")));
         assert_eq!(split_image("team/shop:V1.4"), Some(("team/shop", "V1.4")));
+        assert_eq!(split_image("a--b/c.d__e"), Some(("a--b/c.d__e", "latest")));
         for invalid in [
             "",
             "Shop",
             "../shop",
+            "shop-",
+            "shop/a..b",
             "shop:",
             "shop:_1",
             "host:5000/shop",

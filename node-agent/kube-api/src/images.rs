@@ -34,18 +34,23 @@ impl Verb {
 pub fn is_repository(name: &str) -> bool {
     // As in Docker, a first part with a dot is a registry's host name.
     let has_registry = name.split_once('/').is_some_and(|(first, _)| first.contains('.'));
-    let has_uppercase = name.contains(|c: char| c.is_ascii_uppercase());
-    !has_registry && !has_uppercase && name.len() <= MAX_REPOSITORY_CHARS && name.split('/').all(is_word)
+    !has_registry && name.len() <= MAX_REPOSITORY_CHARS && name.split('/').all(is_repository_part)
+}
+
+/// The OCI distribution specification allows `[a-z0-9]+((\.|_|__|-+)[a-z0-9]+)*`.
+fn is_repository_part(part: &str) -> bool {
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_separator = |text: &str| matches!(text, "." | "_" | "__") || text.chars().all(|c| c == '-');
+    part.starts_with(is_alphanumeric)
+        && part.ends_with(is_alphanumeric)
+        && part.split(is_alphanumeric).all(is_separator)
 }
 
 /// No valid tag begins with `_`, as the immutable tags of pushes do.
 pub fn is_tag(tag: &str) -> bool {
-    is_word(tag) && tag.len() <= MAX_TAG_CHARS
-}
-
-fn is_word(text: &str) -> bool {
-    text.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+    tag.len() <= MAX_TAG_CHARS
+        && tag.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && tag.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
 /// Whether `apply` stores packages or copies of other registries' images in the repository.

@@ -78,7 +78,7 @@ pub enum Failure {
     #[error("{0}")]
     Denied(String),
     #[error(
-        "a repository has at most 200 lowercase letters, digits and `._-/`, and no dot in its first part"
+        "a repository has at most 200 characters: lowercase letters and digits, joined by one of `._-/`, and no dot in its first part"
     )]
     InvalidName,
     #[error("a tag has at most 100 letters, digits and `._-`, and begins with a letter or digit")]
