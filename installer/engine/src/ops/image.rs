@@ -63,8 +63,7 @@ pub async fn push_image(
     archive: &Path,
     image: &str,
 ) -> Result<PushedImage, Error> {
-    let (name, tag) = parse_image(image)?;
-    check_archive(archive)?;
+    let (name, tag) = parse_push(archive, image)?;
 
     let registry = Registry::connect(context, frontend).await?;
     approve_push(frontend, name, tag)?;
@@ -78,8 +77,7 @@ pub async fn push_image_as_user(
     archive: &Path,
     image: &str,
 ) -> Result<PushedImage, Error> {
-    let (name, tag) = parse_image(image)?;
-    check_archive(archive)?;
+    let (name, tag) = parse_push(archive, image)?;
     let repository = Repository::open(access, name).await?;
 
     let parts = read_image(archive).map_err(|error| {
@@ -94,7 +92,9 @@ pub async fn push_image_as_user(
     })
 }
 
-fn check_archive(archive: &Path) -> Result<(), Error> {
+/// Returns the name and the tag of `image`. Fails unless `archive` is a file.
+fn parse_push<'a>(archive: &Path, image: &'a str) -> Result<(&'a str, &'a str), Error> {
+    let name_and_tag = parse_image(image)?;
     if !archive.is_file() {
         let problem = match archive.try_exists() {
             Ok(true) => "is not a regular file".to_owned(),
@@ -103,7 +103,7 @@ fn check_archive(archive: &Path) -> Result<(), Error> {
         };
         return Err(Error::usage(format!("`{}` {problem}", archive.display())).hint(ARCHIVE_HINT));
     }
-    Ok(())
+    Ok(name_and_tag)
 }
 
 fn approve_push(frontend: &dyn Frontend, name: &str, tag: &str) -> Result<(), Error> {
