@@ -16,7 +16,7 @@ const NOT_PERMITTED: i32 = 11;
 const UNHEALTHY: i32 = 25;
 /// Addresses outside the cluster. The blueprint admits only the first.
 const OFFICE: &str = "198.51.100.7";
-const STRANGER: &str = "203.0.113.7";
+const OUTSIDER: &str = "203.0.113.7";
 
 pub const SCENARIOS: &[Scenario] = &[
     scenario("pushed image runs", &pushed_image_runs),
@@ -216,6 +216,7 @@ fn registry_confines_tenants(world: &TestCluster) {
         [put("2", &manifest), put("_9999999999999_1", &manifest), put("3", &inflated.to_string())],
         [201, 400, 400]
     );
+    assert_eq!(put("4", r#"{"schemaVersion": 2, "manifests": []}"#), 400);
 }
 
 fn status_explains_a_crash(world: &TestCluster) {
@@ -267,7 +268,7 @@ fn status_explains_a_crash(world: &TestCluster) {
 /// The agent stands in for a router behind which both addresses lie.
 fn only_admitted_ranges_connect(world: &TestCluster) {
     let [master, agent] = ["masters-1", "agents-1"].map(|node| world.address(node));
-    let connected = [OFFICE, STRANGER].map(|source| {
+    let connected = [OFFICE, OUTSIDER].map(|source| {
         world.exec("agents-1", &format!("ip address replace {source}/32 dev lo"));
         world.exec("masters-1", &format!("ip route replace {source} via {agent}"));
         let connects = [6443, 5443, 7443, 8443].map(|port| {
