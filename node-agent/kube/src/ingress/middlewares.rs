@@ -22,13 +22,15 @@ use super::backends::{Backends, local_service, qualified_service};
 use super::collections::{Item, Key, hash};
 use super::custom::{Custom, Spec};
 use super::{identity, traefik};
-use schema::{Definition, MAX_DISK_BYTES, MAX_MEMORY_BYTES};
+use schema::{Definition, MAX_DISK_BYTES};
 
 /// For one route, including the chains and their members.
 const MAX_MIDDLEWARES: usize = 16;
 const MAX_PASSWORD_BYTES: usize = 64 * 1024;
 /// Each further step doubles the CPU time that any client can make Traefik spend on a request.
 const MAX_BCRYPT_COST: u8 = 12;
+/// The default limit for the bodies of `forwardAuth`. Traefik allocates a buffer of this size for every request.
+const AUTH_BODY_BYTES: u64 = 64 * 1024;
 
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct MiddlewareSpec(Value);
@@ -214,7 +216,7 @@ impl<'a> Middlewares<'a> {
             }
             "forwardAuth" => {
                 fields["address"] = json!(self.auth_address(namespace, text("address"))?.as_str());
-                limit(&mut fields, ["maxBodySize", "maxResponseBodySize"], MAX_MEMORY_BYTES);
+                limit(&mut fields, ["maxBodySize", "maxResponseBodySize"], AUTH_BODY_BYTES);
             }
             _ => {}
         }

@@ -14,7 +14,7 @@ use Type::{AtMost, Duration, Flag, List, Object, Port, Range, Regex, Table, Text
 const MAX_BYTES: usize = 16 * 1024;
 const MAX_REGEX_BYTES: usize = 1024;
 /// For one request or response, in the memory of an ingress node.
-pub const MAX_MEMORY_BYTES: u64 = 4 << 20;
+const MAX_MEMORY_BYTES: u64 = 4 << 20;
 /// For one request or response, on the disk of an ingress node.
 pub const MAX_DISK_BYTES: u64 = 1 << 30;
 
