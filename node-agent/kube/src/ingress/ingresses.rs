@@ -18,7 +18,7 @@ use super::admission::wildcard;
 use super::backends::{Cookie, MAX_OPTION_BYTES, Scheme, ServiceRef};
 use super::closed_paths::{ALL_PATHS, PathSyntax};
 use super::middlewares::Middleware;
-use super::middlewares::schema::is_regex;
+use super::middlewares::schema::{REGEX_RULE, is_regex};
 use super::review::{Problem, Reason, References, Review, Source};
 use super::route::{Action, Forward, HTTP, PUBLIC_ENTRY_POINTS, PathMatch, Rank, Route};
 
@@ -135,7 +135,7 @@ impl<'a> Reader<'a> {
         }
         for path in self.entries().iter().map(|entry| self.path(entry)) {
             if matches!(&path, PathMatch::Regex(pattern) if !is_regex(pattern)) {
-                let note = format!("the path {} is no regular expression in RE2's syntax", path.text());
+                let note = format!("the path {} must be {REGEX_RULE}", path.text());
                 return Err(Problem::new(Reason::RuleRefused, &note));
             }
         }

@@ -12,7 +12,7 @@ use super::{AttachedRoute, Binding, HttpRoute, filters};
 use crate::ingress::backends::ServiceRef;
 use crate::ingress::closed_paths::PathSyntax;
 use crate::ingress::middlewares::Middleware;
-use crate::ingress::middlewares::schema::is_regex;
+use crate::ingress::middlewares::schema::{REGEX_RULE, is_regex};
 use crate::ingress::review::{Problem, Reason, References, Review, Source};
 use crate::ingress::route::{Action, Forward, PathMatch, Rank, Route, matcher};
 
@@ -118,7 +118,7 @@ impl Reader<'_> {
         }
         let mut comparisons = matched.path.iter().chain(&matched.headers).chain(&matched.query_params);
         if let Some(invalid) = comparisons.find(|each| is_pattern(each) && !is_regex(&each.value)) {
-            return refuse(&format!("{} is no regular expression in RE2's syntax", invalid.value));
+            return refuse(&format!("{} must be {REGEX_RULE}", invalid.value));
         }
 
         filters::translate(&rule.filters, &path(matched), namespace, &self.references.middlewares)

@@ -7,12 +7,15 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use itertools::Itertools as _;
+use regex_syntax::ast::parse::Parser;
+use regex_syntax::ast::{Ast, RepetitionKind, RepetitionRange};
 use serde_json::{Map, Value};
 
 use Type::{AtMost, Duration, Flag, List, Object, Port, Range, Regex, Table, Text};
 
 const MAX_BYTES: usize = 16 * 1024;
-const MAX_REGEX_BYTES: usize = 1024;
+/// Go refuses a higher count in a repetition.
+const MAX_REGEX_SIZE: usize = 1000;
 /// For one request or response, in the memory of an ingress node.
 const MAX_MEMORY_BYTES: u64 = 4 << 20;
 /// For one request or response, on the disk of an ingress node.
@@ -145,9 +148,37 @@ const SPEC: Type = Object(&[
     ("stripPrefixRegex", Object(&[("regex!", List(&Regex))])),
 ]);
 
-/// Go's syntax differs in rare cases. The route's backstop covers those.
+/// Completes a message about a text that fails [`is_regex`].
+pub const REGEX_RULE: &str =
+    "a regular expression in RE2's syntax, of at most 1000 characters with its repetitions written out";
+
+/// Go's syntax differs in rare cases, and Traefik then drops the route.
 pub fn is_regex(text: &str) -> bool {
-    text.len() <= MAX_REGEX_BYTES && regex_syntax::ast::parse::Parser::new().parse(text).is_ok()
+    let is_small = |tree: Ast| compiled_size(&tree).is_some_and(|size| size <= MAX_REGEX_SIZE);
+    text.len() <= MAX_REGEX_SIZE && Parser::new().parse(text).is_ok_and(is_small)
+}
+
+/// Go compiles `a{1000}` to 1000 instructions, for each route. `None` for PCRE's `a++`, which Go refuses.
+fn compiled_size(tree: &Ast) -> Option<usize> {
+    let size = match tree {
+        Ast::Repetition(outer) if matches!(*outer.ast, Ast::Repetition(_)) => return None,
+        Ast::Repetition(repetition) => {
+            let count = match repetition.op.kind {
+                RepetitionKind::Range(
+                    RepetitionRange::Exactly(count)
+                    | RepetitionRange::AtLeast(count)
+                    | RepetitionRange::Bounded(_, count),
+                ) => count.max(1),
+                _ => 1,
+            };
+            compiled_size(&repetition.ast)?.checked_mul(usize::try_from(count).ok()?)?
+        }
+        Ast::Group(group) => compiled_size(&group.ast)?,
+        Ast::Alternation(choice) => choice.asts.iter().map(compiled_size).sum::<Option<usize>>()?,
+        Ast::Concat(sequence) => sequence.asts.iter().map(compiled_size).sum::<Option<usize>>()?,
+        _ => 1,
+    };
+    Some(size.min(MAX_REGEX_SIZE + 1))
 }
 
 fn is_duration(text: &str) -> bool {
@@ -179,9 +210,7 @@ impl Type {
             (Flag, _) => "true or false",
             (AtMost(limit), _) => &format!("a whole number from 0 to {limit}"),
             (Text, _) => "a string",
-            (Regex, _) => {
-                &format!("a regular expression in RE2's syntax, of at most {MAX_REGEX_BYTES} bytes")
-            }
+            (Regex, _) => REGEX_RULE,
             (Range, _) => "an IP address or a CIDR range",
             (Duration, _) => "a duration such as 10s or 1m",
             (Port, _) => "a port's name or number",
@@ -235,5 +264,20 @@ impl Definition {
             return Err("spec must have exactly one kind: combine several with `chain`".to_owned());
         };
         Ok(Self { kind: kind.clone(), fields: fields.clone() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expression_that_go_refuses_or_that_expands_is_refused() {
+        for text in ["^/api(/|$)(.*?)", "^/v[0-9]{1,3}/([a-f0-9]{2}){32}$"] {
+            assert!(is_regex(text), "{text}");
+        }
+        for text in ["^/admin/.*+", "a{1001}", ".{600}.{600}", "((a{99}){99}){4000000000}"] {
+            assert!(!is_regex(text), "{text}");
+        }
     }
 }
