@@ -5,6 +5,7 @@
 
 pub mod schema;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ use super::{identity, traefik};
 use schema::{Definition, MAX_DISK_BYTES};
 
 /// For one route, including the chains and their members.
-const MAX_MIDDLEWARES: usize = 16;
+pub const MAX_MIDDLEWARES: usize = 16;
 const MAX_PASSWORD_BYTES: usize = 64 * 1024;
 /// Each further step doubles the CPU time that any client can make Traefik spend on a request.
 const MAX_BCRYPT_COST: u8 = 12;
@@ -129,6 +130,8 @@ pub struct Middlewares<'a> {
     backends: &'a Backends,
     /// The addresses that the blueprint allows every namespace for `forwardAuth`.
     auth_addresses: &'a [String],
+    /// Thousands of routes may name one Middleware, so they share its translation.
+    translated: RefCell<BTreeMap<Key, Result<Middleware, String>>>,
 }
 
 impl<'a> Middlewares<'a> {
@@ -143,6 +146,7 @@ impl<'a> Middlewares<'a> {
             passwords: passwords.into_iter().map(|each| (each.key, each.hashed)).collect(),
             backends,
             auth_addresses,
+            translated: RefCell::default(),
         }
     }
 
@@ -154,7 +158,8 @@ impl<'a> Middlewares<'a> {
 
         for _ in 0..=MAX_MIDDLEWARES {
             let Some(reference) = pending.pop() else { return Ok(resolved) };
-            let Declared { key: (_, name), definition } = self.find(namespace, reference)?;
+            let Declared { key, definition } = self.find(namespace, reference)?;
+            let name = &key.1;
             let refuse = |cause: &str| format!("the Middleware {name} is refused: {cause}");
             let definition = definition.as_ref().map_err(|cause| refuse(cause))?;
 
@@ -163,7 +168,11 @@ impl<'a> Middlewares<'a> {
                     pending.push(local_name(member, namespace).map_err(|cause| refuse(&cause))?);
                 }
             } else {
-                resolved.push(self.translate(namespace, name, definition).map_err(|cause| refuse(&cause))?);
+                let mut translated = self.translated.borrow_mut();
+                let shared = translated
+                    .entry(key.clone())
+                    .or_insert_with(|| self.translate(namespace, name, definition));
+                resolved.push(shared.clone().map_err(|cause| refuse(&cause))?);
             }
         }
         Err(format!(

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::types::{Filter, HeaderModifier, NewPath, NewUrl};
-use crate::ingress::middlewares::{Middleware, Middlewares};
+use crate::ingress::middlewares::{MAX_MIDDLEWARES, Middleware, Middlewares};
 use crate::ingress::review::{Problem, Reason};
 use crate::ingress::route::PathMatch;
 use crate::ingress::traefik;
@@ -43,6 +43,11 @@ pub fn translate(
         translated.extend(
             specs.iter().filter(|spec| !spec.is_null()).map(|spec| Middleware::unnamed(namespace, spec)),
         );
+    }
+
+    if translated.len() > MAX_MIDDLEWARES {
+        let note = format!("a rule may have at most {MAX_MIDDLEWARES} filters and Middlewares: remove some");
+        return Err(Problem::new(Reason::MiddlewareRefused, &note));
     }
     Ok(translated)
 }

@@ -266,9 +266,12 @@ mod tests {
                 "{{type: ExtensionRef, extensionRef: {{group: traefik.io, kind: Middleware, name: {name}}}}}"
             )
         };
-        for (filter, is_served) in
-            [(extension("office"), true), (extension("typo"), false), ("{type: ExternalAuth}".into(), false)]
-        {
+        for (filter, is_served) in [
+            (extension("office"), true),
+            (extension("typo"), false),
+            ("{type: ExternalAuth}".into(), false),
+            (vec![extension("office"); 17].join(", "), false),
+        ] {
             let review = reviewed(OPEN, &format!("rules: [{{filters: [{filter}]}}]"));
             assert!(!review.routes.is_empty());
             assert_eq!(review.is_served(), is_served, "{filter}");
