@@ -36,6 +36,11 @@ pub fn wildcard(host: &str) -> Option<String> {
     Some(format!("*.{}", host.split_once('.')?.1))
 }
 
+/// Whether `host` matches an IPv4 address, as `*.0.2.1` does. Clients reach the rules without a host that way.
+fn is_address(host: &str) -> bool {
+    host.rsplit_once('.').is_some_and(|(_, last)| last.parse::<u8>().is_ok())
+}
+
 pub struct Hosts {
     pub owners: Owners,
     pub reserved: Reserved,
@@ -56,7 +61,8 @@ impl Hosts {
     ) -> Self {
         let oversized = oversized_namespaces(claims);
         let is_free = |claim: &HostClaim<'_>| {
-            reserved.holder(claim.host).is_none_or(|holder| holder == claim.namespace)
+            !is_address(claim.host)
+                && reserved.holder(claim.host).is_none_or(|holder| holder == claim.namespace)
         };
         let exclusive = claims
             .iter()
@@ -99,6 +105,12 @@ impl Hosts {
 
     /// Why `namespace` may not use `host`.
     pub fn refusal(&self, host: &str, namespace: &str) -> Option<String> {
+        if is_address(host) {
+            return Some(format!(
+                "the host {host} matches an IP address: use a name, or a rule without a host"
+            ));
+        }
+
         let owner = self.owner(host).filter(|owner| *owner != namespace && !self.is_sharing(namespace))?;
         Some(format!(
             "the host {host} belongs to the namespace {owner}: choose another host, \

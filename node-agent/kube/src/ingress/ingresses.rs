@@ -349,6 +349,15 @@ pub mod tests {
     }
 
     #[test]
+    fn address_cannot_take_the_requests_of_a_rule_without_a_host() {
+        for host in ["192.0.2.1", "*.0.2.1"] {
+            let all = [ingress("shop", 2020, "", "/"), ingress("rival", 2021, host, "/")];
+            assert_eq!(served("{}", &all), ["shop"], "{host}");
+            assert!(assign("{}", &all).fallbacks().is_empty(), "{host}");
+        }
+    }
+
+    #[test]
     fn path_cannot_name_another_host() {
         assert!(served("{}", &[ingress("shop", 2020, "a.test", "/`) || Host(`b.test")]).is_empty());
     }
