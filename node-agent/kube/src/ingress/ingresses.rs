@@ -20,10 +20,12 @@ use super::closed_paths::{ALL_PATHS, PathSyntax};
 use super::middlewares::Middleware;
 use super::middlewares::schema::{REGEX_RULE, is_regex};
 use super::review::{Problem, Reason, References, Review, Source};
-use super::route::{Action, Forward, HTTP, PUBLIC_ENTRY_POINTS, PathMatch, Rank, Route};
+use super::route::{Action, Forward, HTTP, NGINX_ANCHOR, PUBLIC_ENTRY_POINTS, PathMatch, Rank, Route};
 
 const TLS_ANNOTATION: &str = "traefik.ingress.kubernetes.io/router.tls";
 const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
+/// A path with one of these is meant as a pattern.
+const PATTERN_LETTERS: [char; 4] = ['*', '(', '[', '|'];
 /// Annotations without which an application misbehaves, and the kind of Middleware that replaces each.
 const NGINX_REPLACEMENTS: [(&str, &str); 9] = [
     ("app-root", "redirectRegex"),
@@ -56,6 +58,18 @@ pub fn review(ingress: &Arc<Ingress>, references: &References<'_>) -> Review {
         }
     }
     review
+}
+
+/// Reads `/api/*` as the clouds' load balancers do, and other patterns as ingress-nginx does.
+fn path_of_other_controllers(text: &str) -> PathMatch {
+    let parent = text.strip_suffix("/*").unwrap_or(text);
+    if parent.contains(PATTERN_LETTERS) {
+        PathMatch::Regex(format!("{NGINX_ANCHOR}{text}"))
+    } else if parent == text {
+        PathMatch::Prefix(text.to_owned())
+    } else {
+        PathMatch::Prefix(format!("{parent}/"))
+    }
 }
 
 /// A path of a rule, or the default backend.
@@ -102,10 +116,16 @@ impl<'a> Reader<'a> {
         let Some(HTTPIngressPath { path: Some(text), path_type, .. }) = entry.declared else {
             return PathMatch::all();
         };
+        let is_nginx_regex = || {
+            self.nginx_option("use-regex") == Some("true") || self.nginx_option("rewrite-target").is_some()
+        };
+
         match (path_type.as_str(), self.option(MATCHER_ANNOTATION)) {
             _ if text.is_empty() => PathMatch::all(),
             ("Exact", _) | ("ImplementationSpecific", Some("Path")) => PathMatch::Exact(text.clone()),
             ("ImplementationSpecific", Some("PathRegexp")) => PathMatch::Regex(text.clone()),
+            ("ImplementationSpecific", None) => path_of_other_controllers(text),
+            ("Prefix", None) if is_nginx_regex() => path_of_other_controllers(text),
             _ => PathMatch::Prefix(text.clone()),
         }
     }
@@ -267,6 +287,16 @@ impl<'a> Reader<'a> {
                 Reason::SettingIgnored,
                 &format!("the annotation {key} has no effect on an Ingress: remove it"),
             );
+        }
+
+        for path in self.entries().iter().map(|entry| self.path(entry)) {
+            if !matches!(path, PathMatch::Regex(_)) && path.text().contains(PATTERN_LETTERS) {
+                let note = format!(
+                    "the path {} is taken literally: for a pattern, use the pathType ImplementationSpecific",
+                    path.text()
+                );
+                review.report(Reason::SettingIgnored, &note);
+            }
         }
 
         let is_built_in = |name: &&str| PUBLIC_ENTRY_POINTS.contains(name) || *name == PROBE_ENTRY_POINT;
@@ -457,6 +487,21 @@ pub mod tests {
 
         assert_eq!([&ordered[0], &ordered[1], &ordered[3]], [TRAVERSALS, "/admin", "/admin/"]);
         assert!(ordered[2].starts_with("(?i)^") && is_regex(&ordered[2]), "{ordered:?}");
+    }
+
+    #[test]
+    fn patterns_of_other_controllers_are_understood() {
+        for (text, expected) in [
+            ("/*", PathMatch::all()),
+            ("/api/*", PathMatch::Prefix("/api/".to_owned())),
+            ("/v1.0", PathMatch::Prefix("/v1.0".to_owned())),
+            ("/api(/|$)(.*)", PathMatch::Regex("(?i)^/api(/|$)(.*)".to_owned())),
+        ] {
+            assert_eq!(path_of_other_controllers(text), expected);
+        }
+
+        let regex = annotated("shop", "/(.*)", "nginx.ingress.kubernetes.io/use-regex: 'true'");
+        assert_eq!(routes("/admin", regex), ["/admin", "(?i)^/(.*)"]);
     }
 
     #[test]

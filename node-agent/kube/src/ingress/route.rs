@@ -12,6 +12,8 @@ use super::middlewares::Middleware;
 pub const HTTP: &str = "web";
 pub const HTTPS: &str = "websecure";
 pub const PUBLIC_ENTRY_POINTS: [&str; 2] = [HTTP, HTTPS];
+/// ingress-nginx puts this before the regular expression of a path. It does not count for the path's length.
+pub const NGINX_ANCHOR: &str = "(?i)^";
 
 /// The order among the routes of one host. The highest wins.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -26,7 +28,8 @@ impl Rank {
 
     /// As Kubernetes specifies, the longest path wins, and then the exact one.
     pub fn of(path: &PathMatch) -> Self {
-        let length = i64::try_from(path.text().trim_end_matches('/').len()).unwrap_or(i32::MAX.into());
+        let text = path.text().trim_start_matches(NGINX_ANCHOR).trim_end_matches('/');
+        let length = i64::try_from(text.len()).unwrap_or(i32::MAX.into());
         Self::requested(2 * (length + 1) + i64::from(matches!(path, PathMatch::Exact(_))))
     }
 

@@ -24,6 +24,11 @@ pub fn of_popular_charts_are_served(world: &TestCluster) {
     site.apply(&with_default);
     await_response(world, "default.test/admin", &[], 200, &site.page());
 
+    let mut pattern = site.ingress("kinds-pattern", "pattern.test/ad(min|vice)", "kinds");
+    pattern["spec"]["rules"][0]["http"]["paths"][0]["pathType"] = json!("ImplementationSpecific");
+    site.apply(&pattern);
+    await_response(world, "pattern.test/admin", &[], 200, &site.page());
+
     sessions_stick(world, &site);
     protocols_follow_their_declarations(world, &site);
     site.remove();
