@@ -27,9 +27,11 @@ const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// A path with one of these is meant as a pattern.
 const PATTERN_LETTERS: [char; 4] = ['*', '(', '[', '|'];
 /// Annotations without which an application misbehaves, and the kind of Middleware that replaces each.
-const NGINX_REPLACEMENTS: [(&str, &str); 9] = [
+const NGINX_REPLACEMENTS: [(&str, &str); 12] = [
     ("app-root", "redirectRegex"),
+    ("custom-http-errors", "errors"),
     ("enable-cors", "headers"),
+    ("from-to-www-redirect", "redirectRegex"),
     ("limit-connections", "inFlightReq"),
     ("limit-rpm", "rateLimit"),
     ("limit-rps", "rateLimit"),
@@ -37,6 +39,15 @@ const NGINX_REPLACEMENTS: [(&str, &str); 9] = [
     ("rewrite-target", "replacePathRegex"),
     ("temporal-redirect", "redirectRegex"),
     ("upstream-vhost", "headers"),
+    ("x-forwarded-prefix", "headers"),
+];
+/// Those that no Middleware replaces, and the next step for each.
+const NGINX_ALTERNATIVES: [(&str, &str); 5] = [
+    ("canary", "use an HTTPRoute with weighted backends"),
+    ("mirror-target", "copy the requests in a proxy of your own"),
+    ("server-alias", "add a rule for each host"),
+    ("ssl-passthrough", "use a LoadBalancer Service if the pod must see the client's TLS connection"),
+    ("upstream-hash-by", "use `affinity: cookie`"),
 ];
 
 pub fn review(ingress: &Arc<Ingress>, references: &References<'_>) -> Review {
@@ -266,11 +277,12 @@ impl<'a> Reader<'a> {
     }
 
     fn report_ignored_annotations(&self, review: &mut Review) {
-        for (name, kind) in NGINX_REPLACEMENTS {
+        let replacements =
+            NGINX_REPLACEMENTS.map(|(name, kind)| (name, format!("use a Middleware with `{kind}`")));
+        let alternatives = NGINX_ALTERNATIVES.map(|(name, advice)| (name, advice.to_owned()));
+        for (name, advice) in replacements.into_iter().chain(alternatives) {
             if self.nginx_option(name).is_some_and(|value| value != "false") {
-                let note = format!(
-                    "the annotation {NGINX_PREFIX}{name} has no effect: use a Middleware with `{kind}`"
-                );
+                let note = format!("the annotation {NGINX_PREFIX}{name} has no effect: {advice}");
                 review.report(Reason::SettingIgnored, &note);
             }
         }
@@ -502,6 +514,17 @@ pub mod tests {
 
         let regex = annotated("shop", "/(.*)", "nginx.ingress.kubernetes.io/use-regex: 'true'");
         assert_eq!(routes("/admin", regex), ["/admin", "(?i)^/(.*)"]);
+    }
+
+    #[test]
+    fn setting_without_an_effect_is_reported() {
+        for (path, annotation, advice) in [
+            ("/", "nginx.ingress.kubernetes.io/canary: 'true'", "weighted backends"),
+            ("/api/*", "a: b", "is taken literally"),
+        ] {
+            let reviews = review_all("{}", &[annotated("shop", path, annotation)]);
+            assert!(reviews[0].problems.iter().any(|problem| problem.note.contains(advice)), "{advice}");
+        }
     }
 
     #[test]
