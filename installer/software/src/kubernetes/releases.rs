@@ -299,8 +299,10 @@ impl Revision {
 
             let nearby = claims.iter().filter(|claim| claim.namespace_name() == self.namespace_of(object));
             release.volumes.extend(nearby.filter(|claim| owns_claim(object, claim.name())).map(claim_name));
-            if kind == "Ingress" {
-                release.urls.extend(urls(object, acme_server));
+            match kind {
+                "Ingress" => release.urls.extend(ingress_urls(object, acme_server)),
+                "HTTPRoute" => release.urls.extend(route_urls(object, acme_server)),
+                _ => {}
             }
         }
         release
@@ -418,7 +420,7 @@ pub fn claim_ordinal(set: &Value, claim: &str) -> Option<u64> {
         .find_map(|template| claim.strip_prefix(&format!("{}-{name}-", name_of(template)))?.parse().ok())
 }
 
-fn urls(ingress: &Value, acme_server: Option<&str>) -> impl Iterator<Item = String> {
+fn ingress_urls(ingress: &Value, acme_server: Option<&str>) -> impl Iterator<Item = String> {
     let has_tls = !list(ingress, "/spec/tls").is_empty();
     let wants_certificates = Ingress::deserialize(ingress)
         .is_ok_and(|typed| is_built_in(&typed) && typed.annotation(CERTIFICATE_ANNOTATION) != Some("false"));
@@ -428,6 +430,29 @@ fn urls(ingress: &Value, acme_server: Option<&str>) -> impl Iterator<Item = Stri
         let is_issuable = acme_server.is_some_and(|server| unsupported_name(host, server).is_none());
         let scheme = if has_tls || (wants_certificates && is_issuable) { "https" } else { "http" };
         format!("{scheme}://{host}/{}", string(rule, "/http/paths/0/path").trim_start_matches('/'))
+    })
+}
+
+/// The listeners are in another object, so the scheme is inferred from the reference to them. Omits a route without
+/// hostnames, which has those of the listeners.
+fn route_urls(route: &Value, acme_server: Option<&str>) -> impl Iterator<Item = String> {
+    let parents = list(route, "/spec/parentRefs");
+    let names_https = parents
+        .iter()
+        .any(|parent| parent["port"] == 443 || string(parent, "/sectionName").contains("https"));
+    let uses_all_listeners =
+        parents.iter().any(|parent| parent["port"].is_null() && parent["sectionName"].is_null());
+    let wants_certificates =
+        uses_all_listeners && route["metadata"]["annotations"][CERTIFICATE_ANNOTATION] != "false";
+
+    let matched =
+        route.pointer("/spec/rules/0/matches/0/path").filter(|path| path["type"] != "RegularExpression");
+    let path = matched.map_or("", |path| string(path, "/value")).trim_start_matches('/');
+
+    list(route, "/spec/hostnames").iter().filter_map(Value::as_str).map(move |host| {
+        let is_issuable = acme_server.is_some_and(|server| unsupported_name(host, server).is_none());
+        let scheme = if names_https || (wants_certificates && is_issuable) { "https" } else { "http" };
+        format!("{scheme}://{host}/{path}")
     })
 }
 
@@ -455,6 +480,21 @@ mod tests {
         let owned = ["data-db-0", "data-db-12", "data-db-2-0", "data-db-old-0", "db"]
             .map(|claim| owns_claim(&set, claim));
         assert_eq!(owned, [true, true, false, false, false]);
+    }
+
+    #[test]
+    fn http_route_has_a_url_for_each_hostname() {
+        let rules = json!([{ "matches": [{ "path": { "value": "/shop" } }] }]);
+        for (parent, acme_server, expected) in [
+            (json!({ "name": "public" }), None, "http://example.org/shop"),
+            (json!({ "name": "public" }), Some("ca"), "https://example.org/shop"),
+            (json!({ "sectionName": "http" }), Some("ca"), "http://example.org/shop"),
+            (json!({ "sectionName": "https" }), None, "https://example.org/shop"),
+        ] {
+            let route =
+                json!({ "spec": { "parentRefs": [parent], "hostnames": ["example.org"], "rules": rules } });
+            assert_eq!(route_urls(&route, acme_server).collect::<Vec<_>>(), [expected]);
+        }
     }
 
     #[test]
