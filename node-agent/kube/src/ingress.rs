@@ -187,7 +187,8 @@ impl Admission {
             grants.reserved_hosts,
         );
 
-        let (mut certificates, mut passwords) = (Vec::new(), Vec::new());
+        let mut certificates = Vec::new();
+        let mut passwords = Vec::new();
         for secret in caches.secrets.list()? {
             match secret {
                 UsableSecret::Certificate(certificate) => certificates.push(certificate),

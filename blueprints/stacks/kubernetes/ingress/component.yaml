@@ -28,7 +28,7 @@ settings:
   enabled: {description: Whether ingress nodes serve Ingress objects., type: boolean, default: true}
   requestTimeoutSeconds: {description: "How long a client may take to send one request, or 0 for no limit.", type: integer, min: 0, default: 3600}
   reservedHosts:
-    description: The namespace that owns a host, whoever uses it first. A wildcard such as `*.example.org` covers all names below it.
+    description: The namespace that owns a host, even if another uses it first. A wildcard such as `*.example.org` covers all names below it.
     default: {}
     schema:
       type: object

@@ -320,7 +320,8 @@ pub mod tests {
             declare("shop", "zip.v1", "{compress: {}}"),
             declare("shop-eu", "zip", "{compress: {}}"),
         ];
-        let (backends, listed) = (backends(), ["http://web.bank.svc/verify".to_owned()]);
+        let backends = backends();
+        let listed = ["http://web.bank.svc/verify".to_owned()];
         let middlewares = Middlewares::new(declared, Vec::new(), &backends, &listed);
         middlewares.resolve("shop", &["shop-tested@kubernetescrd"]).map(|resolved| resolved.len())
     }
@@ -367,8 +368,8 @@ pub mod tests {
 
     #[test]
     fn authentication_goes_only_to_an_own_service_or_a_listed_address() {
-        let (backends, listed) =
-            (backends(), ["http://web.bank.svc/verify", "https://sso.test/"].map(String::from));
+        let backends = backends();
+        let listed = ["http://web.bank.svc/verify", "https://sso.test/"].map(String::from);
         let middlewares = Middlewares::new(Vec::new(), Vec::new(), &backends, &listed);
 
         for (address, expected) in [

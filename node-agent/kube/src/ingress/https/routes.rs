@@ -218,7 +218,8 @@ mod tests {
              {{path: {CHALLENGE_PATH}/a, pathType: Exact, backend: {{}}}}]}}}}]}}"
         )));
         let all = [ingress];
-        let (hosts, reviews) = (assign("{}", &all), review_all("{}", &all));
+        let hosts = assign("{}", &all);
+        let reviews = review_all("{}", &all);
         let served: Vec<_> = stored.iter().filter(|each| each.namespace != NAMESPACE).cloned().collect();
 
         let admitted = Admitted { hosts: &hosts, reviews: &reviews, served: &served };
