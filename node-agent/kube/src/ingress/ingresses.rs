@@ -476,11 +476,13 @@ pub mod tests {
     /// tries them.
     fn routes(open: &str, other: Arc<Ingress>) -> Vec<String> {
         let reviews = review_all("{}", &[ingress("shop", 2020, "a.test", open), other]);
-        let declared =
-            reviews.iter().flat_map(|review| &review.routes).filter(|route| route.entry_point == HTTP);
+        let declared = reviews.iter().flat_map(|review| &review.routes);
 
         let all = declared.flat_map(|route| [vec![route.clone()], route.backstops()].concat());
-        all.sorted_by_key(|route| -route.priority()).map(|route| route.path.text().to_owned()).collect()
+        all.filter(|route| route.entry_point == HTTP)
+            .sorted_by_key(|route| -route.priority())
+            .map(|route| route.path.text().to_owned())
+            .collect()
     }
 
     #[test]
@@ -499,6 +501,16 @@ pub mod tests {
 
         assert_eq!([&ordered[0], &ordered[1], &ordered[3]], [TRAVERSALS, "/admin", "/admin/"]);
         assert!(ordered[2].starts_with("(?i)^") && is_regex(&ordered[2]), "{ordered:?}");
+    }
+
+    #[test]
+    fn path_that_is_guarded_on_port_443_is_closed_on_port_80() {
+        let annotations =
+            format!("{{{MIDDLEWARES_ANNOTATION}: shop-office@kubernetescrd, {TLS_ANNOTATION}: 'true'}}");
+        let ordered = routes("/", annotated("shop", "/admin", &annotations));
+        assert!(ordered.len() == 2 && ordered[0].contains("admin"), "{ordered:?}");
+
+        assert_eq!(routes("/admin", annotated("shop", "/admin", &annotations))[0], "/admin");
     }
 
     #[test]

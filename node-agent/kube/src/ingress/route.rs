@@ -176,7 +176,25 @@ impl Route {
         }
 
         backstop.path = PathMatch::Regex(lookalike_pattern(&self.path));
-        vec![backstop, Self::closed(&self.entry_point, &self.host, TRAVERSALS, Rank::TOP)]
+        let traversals = Self::closed(&self.entry_point, &self.host, TRAVERSALS, Rank::TOP);
+
+        // A route for the same path, such as a redirect to HTTPS, wins over this backstop.
+        let on_other_port = self.other_entry_point().map(|name| Self {
+            entry_point: name.to_owned(),
+            action: Action::Backstop { is_guarded: false },
+            ..backstop.clone()
+        });
+        [backstop, traversals].into_iter().chain(on_other_port).collect()
+    }
+
+    /// The other public entry point, if a route with a shorter path could serve this path there.
+    fn other_entry_point(&self) -> Option<&'static str> {
+        match self.entry_point.as_str() {
+            _ if self.path == PathMatch::all() => None,
+            HTTP => Some(HTTPS),
+            HTTPS => Some(HTTP),
+            _ => None,
+        }
     }
 
     /// Equal for routes between which Traefik would choose at random.

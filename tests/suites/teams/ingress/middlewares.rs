@@ -61,6 +61,14 @@ fn password_guards_a_path(world: &TestCluster, site: &Site) {
     site.apply(&site.middleware("guarded-admin", json!({ "basicAuth": { "secret": "guarded-htpasswd" } })));
     await_response(world, "guarded.test/admin", &["--user", "carol:second"], 200, &site.page());
     assert_eq!(request(world, "guarded.test/admin", &["--user", "carol:first"]).status, 401);
+
+    // The open route still has port 80.
+    let annotate = "annotate ingress guarded-admin traefik.ingress.kubernetes.io/router.entrypoints";
+    site.kubectl(&format!("{annotate}=websecure"));
+    await_response(world, "guarded.test/admin", &[], 404, "");
+    assert_eq!(request(world, "https://guarded.test/admin", &["--insecure"]).status, 401);
+    site.kubectl(&format!("{annotate}-"));
+    await_response(world, "guarded.test/admin", &[], 401, "Basic realm");
 }
 
 fn allow_list_admits_only_its_addresses(world: &TestCluster, site: &Site) {
