@@ -136,7 +136,10 @@ impl AttachedRoute {
             path_weight(comparisons.map(|comparison| comparison.name.len() + comparison.value.len()).sum())
         };
         let rule_weight = |rule: &types::Rule| {
-            rule.matches.iter().map(match_weight).sum::<usize>().max(1) * rule.backend_refs.len().max(1)
+            // Each match gets its own copy of the filters and the backends.
+            let copies = path_weight(rule.filters.iter().map(types::Filter::header_bytes).sum())
+                * rule.backend_refs.len().max(1);
+            rule.matches.iter().map(match_weight).sum::<usize>().max(1) * copies
         };
         let paths = self.route.spec.rules.iter().map(rule_weight).sum();
 

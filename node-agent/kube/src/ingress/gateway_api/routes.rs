@@ -184,6 +184,7 @@ fn rank(matched: &Match) -> Rank {
 #[cfg(test)]
 mod tests {
     use castrum_kube_api::hosts::Owners;
+    use castrum_kube_api::ingress::oversized_namespaces;
 
     use super::*;
     use crate::api::from_yaml;
@@ -245,6 +246,20 @@ mod tests {
         let review = reviewed(OPEN, &format!("rules: [{{matches: [{matches}]}}]"));
         assert_eq!(review.routes.len(), 6);
         assert!(review.routes.iter().map(Route::priority).is_sorted_by(|a, b| a < b));
+    }
+
+    #[test]
+    fn large_filter_counts_against_the_limit_for_each_match() {
+        let is_oversized = |bytes: usize| {
+            let filter =
+                format!("{{requestHeaderModifier: {{set: [{{name: a, value: {}}}]}}}}", "b".repeat(bytes));
+            let matches = ["{}"; 64].join(", ");
+            let review = reviewed(OPEN, &format!("rules: [{{matches: [{matches}], filters: [{filter}]}}]"));
+
+            let Source::HttpRoute(attached) = &review.source else { panic!("not a route") };
+            !oversized_namespaces(&attached.host_claims().collect::<Vec<_>>()).is_empty()
+        };
+        assert_eq!([1000, 100_000].map(is_oversized), [false, true]);
     }
 
     #[test]

@@ -170,6 +170,18 @@ pub struct Filter {
     pub extension_ref: Reference,
 }
 
+impl Filter {
+    /// The size of the names and values of the headers that it changes.
+    pub fn header_bytes(&self) -> usize {
+        let bytes = |modifier: &HeaderModifier| {
+            let written =
+                modifier.set.iter().chain(&modifier.add).map(|header| header.name.len() + header.value.len());
+            written.chain(modifier.remove.iter().map(String::len)).sum::<usize>()
+        };
+        bytes(&self.request_header_modifier) + bytes(&self.response_header_modifier)
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct HeaderModifier {
