@@ -124,6 +124,20 @@ impl Workspace {
         self.git("commit --allow-empty --message=Edit");
     }
 
+    /// Writes a private key to `name` in the home directory, and returns its public key.
+    fn age_key(&self, name: &str) -> String {
+        let file = format!("../home/{name}");
+        fs::create_dir_all(self.path(&file).parent().expect("a parent")).expect("a directory");
+        let run = |flag: &str| {
+            let output =
+                self.command("age-keygen", &format!("{flag} {file}")).output().expect("age-keygen runs");
+            assert!(output.status.success(), "{output:?}");
+            String::from_utf8_lossy(&output.stdout).trim().to_owned()
+        };
+        run("-o");
+        run("-y")
+    }
+
     /// Only commands without `--base` get the secret.
     fn run(&self, line: &str) -> Printed {
         let mut command = self.command(env!("CARGO_BIN_EXE_castrum"), line);
@@ -331,6 +345,30 @@ fn preview_names_possible_data_loss_and_what_it_did_not_check() {
     let base = &clone.json("plan --base main")["base"];
     assert_eq!(base["commit"], clone.git("rev-parse main").trim());
     assert!(base["unchecked"].to_string().contains("which volumes"), "{base}");
+}
+
+#[test]
+fn removal_of_an_administrator_keeps_only_the_passwords_of_existing_releases() {
+    let cluster = Workspace::new(SMALL);
+    let ada = format!("ada: {}", cluster.age_key(".config/castrum/admin.key"));
+    let ben = format!("ben: {}", cluster.age_key("ben.key"));
+    let existing = format!("{SMALL}software:\n  db: {{ chart: castrum/postgresql }}\n");
+    cluster.write("cluster.yaml", &format!("{existing}administrators: {{ {ada}, {ben} }}\n"));
+    cluster.expect("apply --yes", 0, "");
+    cluster.commit();
+
+    let added = "  reports: { chart: castrum/postgresql }\n";
+    cluster.write("cluster.yaml", &format!("{existing}{added}administrators: {{ {ada} }}\n"));
+    let password =
+        |release: &str| cluster.expect(&format!("package password {release}.password"), 0, "").stdout;
+    let known_to_ben = ["db", "reports"].map(password);
+    for line in ["plan --base main", "apply --yes"] {
+        cluster.expect(line, 0, "not rotated: the generated passwords db.password;");
+    }
+
+    assert_eq!(password("db"), known_to_ben[0]);
+    assert_ne!(password("reports"), known_to_ben[1]);
+    cluster.expect("plan --detailed-exitcode", 0, "");
 }
 
 #[test]

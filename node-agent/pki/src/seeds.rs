@@ -6,6 +6,8 @@
 //! add ──▶ trusted ──activate_newest──▶ active ──the next rotation──▶ trusted ──retire_older──▶ retired
 //! ```
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use castrum_model::names::Digest;
@@ -27,6 +29,19 @@ pub struct Seeds {
     active: usize,
     /// The number of leading seeds whose CAs and signing keys are no longer trusted.
     retired: usize,
+    /// `None` while all generated passwords come from the first seed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    passwords: Option<PasswordSeeds>,
+}
+
+/// The indexes of the seeds from which the generated passwords come.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PasswordSeeds {
+    /// For the passwords that were in use when `current` was chosen, by name.
+    kept: BTreeMap<String, usize>,
+    /// For all other passwords.
+    current: usize,
 }
 
 /// The random bytes behind one generation of keys.
@@ -40,7 +55,7 @@ pub struct Seed {
 
 impl Seeds {
     pub fn generate(now: u64, rng: &dyn SecureRandom) -> Result<Self, PkiError> {
-        let mut seeds = Self { all: Vec::new(), active: 0, retired: 0 };
+        let mut seeds = Self { all: Vec::new(), active: 0, retired: 0, passwords: None };
         seeds.add(now, rng)?;
         Ok(seeds)
     }
@@ -48,7 +63,14 @@ impl Seeds {
     /// Parses a master's copy of the seeds. `None` if it is not valid.
     pub fn parse(json: &str) -> Option<Self> {
         let seeds: Self = serde_json::from_str(json).ok()?;
-        (seeds.retired <= seeds.active && seeds.active < seeds.all.len()).then_some(seeds)
+        let mut indexes = vec![seeds.active];
+        if let Some(passwords) = &seeds.passwords {
+            indexes.push(passwords.current);
+            indexes.extend(passwords.kept.values());
+        }
+
+        let is_valid = seeds.retired <= seeds.active && indexes.iter().all(|index| *index < seeds.all.len());
+        is_valid.then_some(seeds)
     }
 
     /// The copy from the latest rotation stage. That stage began only after every node had reached the one before.
@@ -88,9 +110,25 @@ impl Seeds {
         std::iter::once(self.active).chain(others).map(|index| &self.all[index])
     }
 
-    /// The generated password `name`: 128 bits in hexadecimal. It comes from the first seed, so no rotation changes it.
+    /// The generated password `name`: 128 bits in hexadecimal. Only [`Self::renew_passwords`] changes it.
     pub fn password(&self, name: &str) -> String {
-        Digest::from_bytes(*self.all[0].derive(&format!("password {name}"))).as_str()[..32].to_owned()
+        self.all[self.password_seed(name)].password(name)
+    }
+
+    /// Derives all generated passwords from the newest seed, except those in `kept`, which do not change.
+    pub fn renew_passwords(&mut self, kept: &BTreeSet<String>) {
+        let kept = kept.iter().map(|name| (name.clone(), self.password_seed(name))).collect();
+        self.passwords = Some(PasswordSeeds { kept, current: self.all.len() - 1 });
+    }
+
+    fn password_seed(&self, name: &str) -> usize {
+        let Some(passwords) = &self.passwords else { return 0 };
+        passwords.kept.get(name).copied().unwrap_or(passwords.current)
+    }
+
+    /// A keyed digest of `secret`. It comes from the first seed, so that a rotation does not look like a changed secret.
+    pub fn fingerprint(&self, secret: &str) -> Digest {
+        Digest::of(self.all[0].password(&format!("fingerprint of {secret}")).as_bytes())
     }
 
     /// The encryption keys `name`: one line of base64 for each seed, the active one first.
@@ -108,6 +146,10 @@ impl Seeds {
 impl Seed {
     pub fn id(&self) -> Digest {
         Digest::from_bytes(*self.derive("id"))
+    }
+
+    fn password(&self, name: &str) -> String {
+        Digest::from_bytes(*self.derive(&format!("password {name}"))).as_str()[..32].to_owned()
     }
 
     /// Derives the 32 bytes for `label`. Changing a label replaces that key in every existing cluster.

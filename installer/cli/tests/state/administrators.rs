@@ -81,7 +81,7 @@ fn administrators_replace_the_passphrase_and_one_is_removed_by_an_interrupted_ap
 
     declare(&ada, &remaining, "");
     let plan = ada.run(&["plan"]).assert(0, &[]).out;
-    assert!(plan.contains("- ben: SHA256:") && plan.contains("not rotated: `generated:`"), "{plan}");
+    assert!(plan.contains("- ben: SHA256:") && plan.contains("not rotated: the backups"), "{plan}");
     let authority = |checkout: &Checkout| {
         let keys = checkout.run(&["keys", "list", "-o", "json"]).assert(0, &[]).out;
         let keys: serde_json::Value = serde_json::from_str(&keys).expect("JSON");

@@ -1,20 +1,26 @@
 //! Plans and applies changes of the blueprint's `administrators`, the people to whom the keyring is encrypted.
 
+use std::collections::BTreeSet;
+
 use castrum_config::blueprint::Blueprint;
 use castrum_model::keys::RotationStage;
+use castrum_model::names::ReleaseName;
 use castrum_planner::diff::{Fields, ObjectAction, ObjectChange, compare};
 use castrum_planner::lock::ClusterRecord;
+use castrum_planner::software::{ReleaseAction, SoftwarePlan};
 use castrum_state::keyring::{AdministratorKey, Administrators, KeyringFile, PersonalKeys};
+use itertools::Itertools as _;
 
 use super::report::PlanReport;
 use crate::access::preview::Preview;
 use crate::error::{Error, ErrorClass};
 use crate::project::context::Context;
+use crate::project::software_validation::generated_names;
+use crate::software::Software;
 
 /// The things that a removed administrator keeps after a rotation, each with the next step.
-const NOT_ROTATED: [&str; 6] = [
+const NOT_ROTATED: [&str; 5] = [
     "the backups taken so far, which stay readable with their keys until `backup.keep` or `castrum backup delete` removes them",
-    "`generated:` passwords, also those of future releases; set new ones with `env:` or `file:`",
     "the credentials of providers, buckets and registries, and logins on `ssh` hosts; revoke them where they were issued",
     "the content of Secrets, including the keys of HTTPS certificates; replace the values that matter",
     "anything that they created in the cluster or on a node, such as a role binding or a privileged pod; review the audit log",
@@ -41,8 +47,8 @@ impl AdministratorChange {
         !self.removed().is_empty()
     }
 
-    /// Adds the change and its consequences to a plan.
-    pub(crate) fn add_to(&self, report: &mut PlanReport) {
+    /// Adds the change and its consequences to a plan. `kept_passwords` are the [`passwords_in_use`].
+    pub(crate) fn add_to(&self, report: &mut PlanReport, kept_passwords: &BTreeSet<String>) {
         let values = |administrators: &Administrators| -> Fields {
             administrators.iter().map(|(name, key)| (name.to_owned(), key.fingerprint().into())).collect()
         };
@@ -63,9 +69,16 @@ impl AdministratorChange {
         if self.rotates_keys() {
             report.notes.push(format!(
                 "removing the key of {} rotates the keyring's key, the CAs, and the keys for SSH, manifests, joining, \
-                 tokens, Secrets and new backups; afterwards, commit the lock file and issue all kubeconfigs again",
+                 tokens, Secrets, new backups and new generated passwords; afterwards, commit the lock file and \
+                 issue all kubeconfigs again",
                 self.removed().names()
             ));
+            if !kept_passwords.is_empty() {
+                report.notes.push(format!(
+                    "not rotated: the generated passwords {}; after this run, give each another name with `generated:NAME`",
+                    kept_passwords.iter().join(", ")
+                ));
+            }
             report.notes.extend(NOT_ROTATED.map(|kept| format!("not rotated: {kept}")));
         }
     }
@@ -97,6 +110,27 @@ impl AdministratorChange {
 pub(crate) fn declared(blueprint: &Blueprint) -> Result<Administrators, Error> {
     Administrators::parse(&blueprint.administrators)
         .map_err(|invalid| Error::from_error(ErrorClass::InvalidBlueprint, &invalid[0]))
+}
+
+/// The names of the generated passwords that a removal must not change, because a release may have stored them with its data.
+///
+/// A release that `record` pins counts even if `plan` installs it, because a backup may bring its data back.
+pub(crate) fn passwords_in_use(
+    blueprint: &Blueprint,
+    software: &Software,
+    record: Option<&ClusterRecord>,
+    plan: &SoftwarePlan,
+) -> BTreeSet<String> {
+    let is_new = |name: &ReleaseName| {
+        let is_pinned = record.is_some_and(|record| record.pins.software.charts.contains_key(name));
+        !is_pinned
+            && plan
+                .changes
+                .iter()
+                .any(|change| change.name == *name && change.action == ReleaseAction::Install)
+    };
+    let existing = software.charts.iter().filter(|(name, _)| !is_new(name));
+    existing.flat_map(|(name, chart)| generated_names(name, &blueprint.software[name], chart)).collect()
 }
 
 /// Compares the blueprint's administrators with the keyring's, and refuses a change that could lock all of them out.

@@ -1,6 +1,7 @@
 //! The last stage of a change: backups, pinning, the reconcile loop, restores, the software steps and the final health check.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -338,7 +339,7 @@ async fn start(
     plan: &mut Plan<'_>,
     images: NewImages,
 ) -> Result<(Engine, Desired, ClusterRecord), Error> {
-    let Plan { context, intent, preview, software, report, .. } = plan;
+    let Plan { context, intent, preview, software, kept_passwords, report, .. } = plan;
     let project = &context.project;
     let deployed = &report.deployed_versions;
     let mut record = intent.next.take().map_or_else(|| context.record_or_new(), Ok)?;
@@ -351,7 +352,7 @@ async fn start(
     if record.state.applied_components().is_empty() || !context.project.has_keyring()? {
         project.write_record(&record)?;
     }
-    update_keyring_file(context, &record, intent.goal)?;
+    update_keyring_file(context, &record, intent.goal, kept_passwords)?;
     pin_secrets(context.platform(), &context.project, &context.base_dir, &mut record.pins)?;
     if intent.goal != Goal::Restore {
         Box::pin(adopt_epoch(context, preview, &mut record)).await?;
@@ -410,13 +411,19 @@ async fn start(
 }
 
 /// Creates the keyring if it is missing, and encrypts it to the blueprint's administrators.
-fn update_keyring_file(context: &Context, record: &ClusterRecord, goal: Goal) -> Result<(), Error> {
+fn update_keyring_file(
+    context: &Context,
+    record: &ClusterRecord,
+    goal: Goal,
+    kept_passwords: &BTreeSet<String>,
+) -> Result<(), Error> {
     let file = administrators::writable_keyring(context, record)?;
     let rng = SystemRandom::new();
     file.open_or_create(unix_seconds(), &rng)?;
 
     if goal.changes_administrators() {
-        file.set_administrators(&administrators::declared(&context.blueprint)?, unix_seconds(), &rng)?;
+        let declared = administrators::declared(&context.blueprint)?;
+        file.set_administrators(&declared, kept_passwords, unix_seconds(), &rng)?;
     }
     Ok(())
 }

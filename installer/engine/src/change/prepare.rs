@@ -47,6 +47,8 @@ pub(crate) struct Plan<'a> {
     pub(crate) record: Option<ClusterRecord>,
     pub(crate) preview: Preview,
     pub(super) software: Option<Software>,
+    /// The generated passwords that stay the same if the run removes an administrator.
+    pub(super) kept_passwords: BTreeSet<String>,
     pub(crate) report: PlanReport,
 }
 
@@ -76,14 +78,17 @@ pub(crate) async fn prepare<'a>(
     let mut preview = Box::pin(observe(context, notifier, record.as_ref(), &intent)).await?;
     let administrator_change = plan_keys(context, &mut preview, intent.goal)?;
     let mut report = preview.plan(context.platform(), &context.document, record.as_ref())?;
-    if let Some(change) = administrator_change {
-        change.add_to(&mut report);
-    }
+    let mut kept_passwords = BTreeSet::new();
     if let Some(software) = &software {
         report.software = Box::pin(software.plan(context, &preview, intent.options.delete_volumes)).await?;
         if intent.goal.is_unattended() {
             report.software.postpone_changes_that_need_approval();
         }
+        kept_passwords =
+            administrators::passwords_in_use(&context.blueprint, software, record.as_ref(), &report.software);
+    }
+    if let Some(change) = administrator_change {
+        change.add_to(&mut report, &kept_passwords);
     }
     report.billed = billed_items(&preview.sites, &report.forecast, notifier).await;
 
@@ -114,7 +119,7 @@ pub(crate) async fn prepare<'a>(
     if let Some(record) = &record {
         Box::pin(review_minor_upgrade(context, notifier, &record.pins)).await?;
     }
-    Ok(Plan { context, intent, record, preview, software, report })
+    Ok(Plan { context, intent, record, preview, software, kept_passwords, report })
 }
 
 /// Plans the change of the administrators, and gives `preview` the keys of a rotation that the run would begin.

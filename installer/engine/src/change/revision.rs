@@ -198,17 +198,14 @@ async fn plan(
     report.notes.extend(new_terms(context, &preview));
     report.notes.extend(newly_closed_ports(context, &preview.desired, existing));
 
-    let declared = administrators::declared(&context.blueprint)?;
-    let before = applied.map(|applied| applied.administrators.clone());
-    if let Some(change) = before.and_then(|before| AdministratorChange::between(before, declared)) {
-        change.add_to(&mut report);
-    }
-
     let none = AssumedReleases::default();
     let assumed = applied.map_or(&none, |applied| &applied.releases);
     let deployments = software.deployments(context, &preview.sites, None)?;
     report.software =
         plan_without_cluster(platform, &record.pins, assumed, &deployments, delete_volumes).await?;
+    if let Some(applied) = applied {
+        plan_administrators(context, applied, &software, &mut report)?;
+    }
 
     let losses = &mut report.data_loss.losses;
     losses.extend(lost_with_claims(&report.software.deleted_claims, None));
@@ -217,6 +214,22 @@ async fn plan(
     losses.dedup_by(|a, b| a.data == b.data);
     report.data_loss.skips_backup = frontend.skips_backup();
     Ok(report)
+}
+
+fn plan_administrators(
+    context: &Context,
+    applied: &AssumedCluster,
+    software: &Software,
+    report: &mut PlanReport,
+) -> Result<(), Error> {
+    let blueprint = &context.blueprint;
+    let declared = administrators::declared(blueprint)?;
+    if let Some(change) = AdministratorChange::between(applied.administrators.clone(), declared) {
+        let kept =
+            administrators::passwords_in_use(blueprint, software, Some(&applied.record), &report.software);
+        change.add_to(report, &kept);
+    }
+    Ok(())
 }
 
 /// Makes the assumed record the state of the checkout, and returns it with the versions and the moves that are now declared.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use castrum_model::names::Digest;
 use castrum_planner::lock::Pins;
 use castrum_provider::SecretRef;
 use castrum_state::store::Project;
@@ -37,8 +36,7 @@ pub(crate) fn pin_secrets(
             keyring = Some(project.keyring(&pins.cluster_id)?.open()?);
         }
         if let Some(keyring) = &keyring {
-            let keyed = keyring.seeds().password(&format!("fingerprint of {}", secret.expose()));
-            pins.secrets.insert(reference, Digest::of(keyed.as_bytes()));
+            pins.secrets.insert(reference, keyring.seeds().fingerprint(secret.expose()));
         }
     }
     Ok(())

@@ -2,6 +2,7 @@
 //!
 //! An update holds an exclusive lock from reading to writing, and replaces the file atomically.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -187,9 +188,11 @@ impl KeyringFile {
     ///
     /// If that removes a key, the keyring gets a new key and a rotation begins. Both are one write, so that no
     /// interruption can leave the new secrets readable with the old key, or the old secrets in use permanently.
+    /// A removal also changes all generated passwords that are not in `kept_passwords`.
     pub fn set_administrators(
         &self,
         administrators: &Administrators,
+        kept_passwords: &BTreeSet<String>,
         now: u64,
         rng: &dyn SecureRandom,
     ) -> Result<(), KeyringError> {
@@ -202,6 +205,7 @@ impl KeyringFile {
         let is_removal = !key.administrators.removed_in(administrators).is_empty();
         if is_removal {
             keyring.begin_rotation(now, rng)?;
+            keyring.contents.seeds.renew_passwords(kept_passwords);
         }
         if is_removal || key.administrators.is_empty() {
             key = key.successor();

@@ -72,7 +72,7 @@ impl Team {
     }
 
     fn set(&self, by: &str, names: &[&str]) -> Result<(), KeyringError> {
-        self.file(by).set_administrators(&self.list(names), NOW, &rng())
+        self.file(by).set_administrators(&self.list(names), &BTreeSet::new(), NOW, &rng())
     }
 
     /// Runs the documented command with the private key `name`.
@@ -124,6 +124,37 @@ fn adding_rotates_nothing_and_removing_replaces_the_key_and_begins_a_rotation() 
 
     let again = team.set("ada", &["ada"]);
     assert!(matches!(again, Err(KeyringError::Keys(IssueError::RotationInProgress))), "{again:?}");
+}
+
+#[test]
+fn removal_changes_the_generated_passwords_that_are_not_in_use() {
+    let team = Team::new();
+    let file = team.file("ada");
+    let remove = |remaining: &[&str], kept: &[&str]| {
+        let kept: BTreeSet<String> = kept.iter().map(|name| (*name).to_owned()).collect();
+        file.set_administrators(&team.list(remaining), &kept, NOW, &rng()).expect("removed");
+        for stage in [RotationStage::Overlap, RotationStage::Reissue] {
+            file.update(|keyring| keyring.advance_rotation(stage, []).map_err(KeyringError::from))
+                .expect("the next stage");
+        }
+        file.open().expect("the keyring")
+    };
+    let known_to_ben = team.create(&["ada", "ben", "cy"]);
+    let known_to_cy = remove(&["ada", "cy"], &["first"]);
+    let current = remove(&["ada"], &["first", "second"]);
+
+    // `state recover` reads a master's copy of the seeds.
+    let json = serde_json::to_string(current.seeds()).expect("JSON");
+    let recovered = Seeds::parse(&json).expect("seeds");
+    let knows = |keyring: &Keyring| {
+        ["first", "second", "third"].map(|name| keyring.seeds().password(name) == recovered.password(name))
+    };
+    assert_eq!(knows(&known_to_ben), [true, false, false]);
+    assert_eq!(knows(&known_to_cy), [true, true, false]);
+    assert_eq!(knows(&current), [true, true, true]);
+
+    assert_eq!(recovered.fingerprint("secret"), known_to_ben.seeds().fingerprint("secret"));
+    assert!(Seeds::parse(&json.replace(r#""current":2"#, r#""current":3"#)).is_none());
 }
 
 #[test]
