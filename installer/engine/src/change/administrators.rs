@@ -19,9 +19,11 @@ use crate::project::software_validation::generated_names;
 use crate::software::Software;
 
 /// The things that a removed administrator keeps after a rotation, each with the next step.
-const NOT_ROTATED: [&str; 5] = [
+const NOT_ROTATED: [&str; 7] = [
     "the backups taken so far, which stay readable with their keys until `backup.keep` or `castrum backup delete` removes them",
     "the credentials of providers, buckets and registries, and logins on `ssh` hosts; revoke them where they were issued",
+    "the secrets that the blueprint reads with `env:` or `file:`, and the keys of SOPS files; replace them",
+    "the nodes' own keys and SSH host keys, which they could copy as root, and join tokens for up to four hours; if in doubt, run `castrum node replace`",
     "the content of Secrets, including the keys of HTTPS certificates; replace the values that matter",
     "anything that they created in the cluster or on a node, such as a role binding or a privileged pod; review the audit log",
     "their access until the rotation has ended, in which they could read the new keys on a master; block their addresses first",
