@@ -357,6 +357,9 @@ fn removal_of_an_administrator_keeps_only_the_passwords_of_existing_releases() {
     cluster.expect("apply --yes", 0, "");
     cluster.commit();
 
+    cluster.write("cluster.yaml", &existing);
+    cluster.expect("plan --base main", REFUSED, "the blueprint has no `administrators`");
+
     let added = "  reports: { chart: castrum/postgresql }\n";
     cluster.write("cluster.yaml", &format!("{existing}{added}administrators: {{ {ada} }}\n"));
     let password =
@@ -369,6 +372,7 @@ fn removal_of_an_administrator_keeps_only_the_passwords_of_existing_releases() {
     assert_eq!(password("db"), known_to_ben[0]);
     assert_ne!(password("reports"), known_to_ben[1]);
     cluster.expect("plan --detailed-exitcode", 0, "");
+    cluster.expect("plan --base main", 0, "the lock file has another `keyring_key`");
 }
 
 #[test]

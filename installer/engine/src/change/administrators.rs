@@ -85,8 +85,22 @@ impl AdministratorChange {
         }
     }
 
-    /// Refuses a removal that would leave the person with access.
-    fn refuse_incomplete_removal(&self, blueprint: &Blueprint, stage: RotationStage) -> Result<(), Error> {
+    /// Refuses a removal of all administrators, and one that would leave the person with access.
+    pub(crate) fn refuse_unsafe_removal(
+        &self,
+        blueprint: &Blueprint,
+        stage: RotationStage,
+    ) -> Result<(), Error> {
+        if self.after.is_empty() {
+            let text = format!(
+                "the keyring is encrypted to {}, but the blueprint has no `administrators`",
+                self.before.names()
+            );
+            return Err(Error::refused(text).hint(
+                "list at least yourself, or run `castrum keys reseal` to return to a key file or a passphrase",
+            ));
+        }
+
         let removed = self.removed();
         if removed.is_empty() {
             return Ok(());
@@ -160,17 +174,8 @@ pub(crate) fn plan_change(
                 "if the blueprint is current, put the line `keyring_key: {key}` into the lock file"
             )));
     }
-    if change.after.is_empty() {
-        let text = format!(
-            "the keyring is encrypted to {}, but the blueprint has no `administrators`",
-            change.before.names()
-        );
-        return Err(Error::refused(text).hint(
-            "list at least yourself, or run `castrum keys reseal` to return to a key file or a passphrase",
-        ));
-    }
     refuse_lockout(preview, &change.after)?;
-    change.refuse_incomplete_removal(&context.blueprint, preview.desired.keys.stage)?;
+    change.refuse_unsafe_removal(&context.blueprint, preview.desired.keys.stage)?;
     Ok(Some(change))
 }
 

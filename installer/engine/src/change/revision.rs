@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use castrum_config::document::VariableInputs;
+use castrum_model::keys::RotationStage;
 use castrum_model::names::{ResourceKind, ResourcePath, Timestamp};
 use castrum_planner::change::{DeployedVersions, begin_rollout, update_replacement_marks};
 use castrum_planner::data_loss::{lost_with_claims, lost_with_resources};
@@ -83,6 +84,15 @@ pub async fn plan_against_revision(
         })?);
     }
 
+    if let Some(applied) = &applied
+        && applied.keyring_key != context.project.keyring_pin().read()?
+    {
+        frontend.note(
+            "warning: the lock file has another `keyring_key`, so Castrum would trust another keyring\n\
+             hint: merge this only if an administrator's `apply` or `keys reseal` wrote that line\n",
+        );
+    }
+
     // On some platforms, a mirror supplies Helm and kubectl together with their checksums.
     let mirrors = applied.as_ref().map(|applied| applied.mirrors.clone()).unwrap_or_default();
     let has_new_mirrors = context.blueprint.stack.mirrors != mirrors;
@@ -117,6 +127,8 @@ struct AssumedCluster {
     releases: AssumedReleases,
     mirrors: BTreeMap<String, String>,
     administrators: Administrators,
+    /// The lock file's `keyring_key`.
+    keyring_key: Option<String>,
 }
 
 impl AssumedCluster {
@@ -151,8 +163,14 @@ impl AssumedCluster {
 
         let deployments = software.deployments(context, &sites, None)?;
         let releases = AssumedReleases { deployments, version: platform.stack_version(&record.pins)? };
-        let administrators = administrators::declared(blueprint)?;
-        Ok(Self { record, outcome, releases, mirrors: blueprint.stack.mirrors.clone(), administrators })
+        Ok(Self {
+            record,
+            outcome,
+            releases,
+            mirrors: blueprint.stack.mirrors.clone(),
+            administrators: administrators::declared(blueprint)?,
+            keyring_key: context.project.keyring_pin().read()?,
+        })
     }
 }
 
@@ -225,6 +243,7 @@ fn plan_administrators(
     let blueprint = &context.blueprint;
     let declared = administrators::declared(blueprint)?;
     if let Some(change) = AdministratorChange::between(applied.administrators.clone(), declared) {
+        change.refuse_unsafe_removal(blueprint, RotationStage::Steady)?;
         let kept =
             administrators::passwords_in_use(blueprint, software, Some(&applied.record), &report.software);
         change.add_to(report, &kept);
