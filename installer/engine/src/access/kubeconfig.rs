@@ -17,7 +17,7 @@ use castrum_model::secrets::{CertificateRequest, CertificateUsage};
 use castrum_planner::lock::ClusterRecord;
 use castrum_software::kubernetes::connection;
 use castrum_state::keyring::trust::unix_seconds;
-use castrum_state::store::Project;
+use castrum_state::store::{Project, login_name};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use itertools::Itertools as _;
@@ -257,9 +257,7 @@ fn header(record: &ClusterRecord) -> String {
 
 /// The administrator's name or else the login name, shortened so that the common name has at most 64 characters (RFC 5280, appendix A.1).
 fn admin_name(context: &Context, record: &ClusterRecord) -> String {
-    let login = || ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(|name| std::env::var(name).ok());
-    let name = context.current_administrator(&record.pins.cluster_id).or_else(login);
-    let name = name.unwrap_or_else(|| format!("uid-{}", rustix::process::getuid().as_raw()));
+    let name = context.current_administrator(&record.pins.cluster_id).unwrap_or_else(login_name);
     name.chars().take(50).collect()
 }
 

@@ -44,7 +44,7 @@ pub use lease::Lease;
 pub(crate) use lease::StateFile;
 pub use lease_guard::{LeaseGuard, LeaseLost};
 pub use lease_renewal::{AcquireLeaseError, describe_lease};
-pub use remote::{RemoteState, user_at_host};
+pub use remote::{RemoteState, login_name, user_at_host};
 
 /// An error from reading or writing a project's state.
 #[derive(Debug, thiserror::Error)]

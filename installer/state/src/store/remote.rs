@@ -307,12 +307,19 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// The login name of the person who runs this process, also under `sudo`. Containers often set none of the variables.
+pub fn login_name() -> String {
+    let mut names = ["SUDO_USER", "USER", "LOGNAME"].into_iter().filter_map(|name| std::env::var(name).ok());
+    names.find(|name| !name.is_empty()).unwrap_or_else(|| match rustix::process::getuid().as_raw() {
+        0 => "root".to_owned(),
+        uid => format!("uid-{uid}"),
+    })
+}
+
 /// Returns `user@host` for this process.
 pub fn user_at_host() -> String {
-    let user = ["USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
-    let user = user.unwrap_or_else(|| format!("user {}", rustix::process::getuid().as_raw()));
     let host = rustix::system::uname();
-    format!("{user}@{}", host.nodename().to_string_lossy())
+    format!("{}@{}", login_name(), host.nodename().to_string_lossy())
 }
 
 /// Returns six random hex digits, which distinguish leases with the same fencing token.
