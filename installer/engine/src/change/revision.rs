@@ -263,12 +263,12 @@ async fn planned_record(
         record.pins.sites.retain(|name, _| context.blueprint.sites.contains_key(name));
         return Ok(record);
     };
-    let (was, is) = (&applied.record.pins, &context.blueprint.name);
-    let has_other_id = context.project.locked_pins()?.is_some_and(|pins| pins.cluster_id != was.cluster_id);
-    if was.cluster_name != *is || has_other_id {
+    let base = &applied.record.pins;
+    let has_other_id = context.project.locked_pins()?.is_some_and(|pins| pins.cluster_id != base.cluster_id);
+    if base.cluster_name != context.blueprint.name || has_other_id {
         let text = format!(
             "the base revision describes another cluster: `{}` with the ID {}",
-            was.cluster_name, was.cluster_id
+            base.cluster_name, base.cluster_id
         );
         return Err(
             Error::refused(text).hint("restore the blueprint's `name` and the lock file's `cluster_id`")
