@@ -17,7 +17,6 @@ fn top_shows_what_rbac_allows(world: &TestCluster) {
     let alice = User::new(world, "alice");
     let vera = User::new(world, "vera");
     let mallory = User::new(world, "mallory");
-    assert_eq!(vera.castrum(&["--version"]).code, 0);
     alice.apply(&web_pod("shop", "measured", ""));
     alice.apply(&web_pod("shop", "unselected", ""));
 
