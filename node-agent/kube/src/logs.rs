@@ -145,17 +145,17 @@ impl Receiver {
 }
 
 /// Limits the concurrent work of each client, so that one cannot starve the others.
-struct Slots {
+pub struct Slots {
     per_client: usize,
     clients: Mutex<BTreeMap<String, Weak<Semaphore>>>,
 }
 
 impl Slots {
-    fn new(per_client: usize) -> Self {
+    pub fn new(per_client: usize) -> Self {
         Self { per_client, clients: Mutex::default() }
     }
 
-    async fn acquire(&self, client: &str) -> Result<OwnedSemaphorePermit> {
+    pub async fn acquire(&self, client: &str) -> Result<OwnedSemaphorePermit> {
         Ok(self.semaphore(client).acquire_owned().await?)
     }
 

@@ -7,6 +7,7 @@
 //! [aggregated API server]: https://kubernetes.io/docs/concepts/extend-kubernetes/api-extension/apiserver-aggregation/
 
 mod discovery;
+mod limits;
 mod logs;
 mod registration;
 mod reports;
@@ -107,9 +108,8 @@ pub async fn run(args: Args) -> Result<()> {
     let kubelets = TlsFiles::new(args.api_ca.clone(), args.kubelet_identity).client()?;
     let collector = (!args.no_resource_metrics).then(|| Collector::start(&client, kubelets));
 
-    let mut router = discovery::routes(&[&OBSERVABILITY, &resources::GROUP]);
-    router = router.merge(reports::routes(&client, args.reports)?);
-    router = router.merge(logs::routes(&client, args.logs)?);
+    let costly = reports::routes(&client, args.reports)?.merge(logs::routes(&client, args.logs)?);
+    let mut router = discovery::routes(&[&OBSERVABILITY, &resources::GROUP]).merge(limits::apply(costly));
     if let Some(collector) = collector {
         router = router.merge(resources::routes(collector));
     }
