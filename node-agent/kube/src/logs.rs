@@ -5,7 +5,7 @@
 
 mod decode;
 pub mod remote;
-pub mod search;
+mod search;
 mod store;
 
 use std::collections::BTreeMap;

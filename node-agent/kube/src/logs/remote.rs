@@ -7,8 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use castrum_kube_api::logs::{LogList, LogQuery};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -34,6 +35,17 @@ const QUEUE_TIMEOUT: Duration = Duration::from_secs(12);
 /// Below the CLI's limit for a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(25);
 
+/// A log server's reason for returning no lines.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+pub enum Refusal {
+    /// Only the log server validates a query, within its limits: a short expression can take long to compile.
+    #[error("{0}")]
+    InvalidQuery(String),
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// The error is a [`Refusal`] if the log server has answered.
 pub async fn search(connector: &TlsConnector, master: IpAddr, query: &LogQuery) -> Result<LogList> {
     let mut stream =
         timeout(CONNECT_TIMEOUT, wire::connect(connector, master, PORT)).await.context("no connection")??;
@@ -43,8 +55,8 @@ pub async fn search(connector: &TlsConnector, master: IpAddr, query: &LogQuery) 
     timeout(RESPONSE_TIMEOUT, stream.take(MAX_RESPONSE_BYTES).read_line(&mut line))
         .await
         .context("no answer")??;
-    let response: Result<LogList, String> = serde_json::from_str(&line)?;
-    response.map_err(|refusal| anyhow!(refusal))
+    let response: Result<LogList, Refusal> = serde_json::from_str(&line)?;
+    Ok(response?)
 }
 
 struct Queue {
@@ -61,20 +73,24 @@ async fn respond(queue: &Queue, mut stream: ServerStream) -> Result<()> {
     ensure!(wire::identify(&stream)? == READER, "only the API may search");
     let (_, query): (_, LogQuery) = wire::read_request(&mut stream).await?;
 
-    let found = queue.search(query).await;
-    let response = found.as_ref().map_err(describe);
+    let response = queue.search(query).await;
     timeout(RESPONSE_TIMEOUT, write_line(&mut stream, &response)).await?
 }
 
 impl Queue {
     /// Namespaces take turns, so that the searches of one cannot keep those of another waiting.
-    async fn search(&self, query: LogQuery) -> Result<LogList> {
+    async fn search(&self, query: LogQuery) -> Result<LogList, Refusal> {
         let namespace = query.namespace.clone().unwrap_or_default();
         let turn =
             async { anyhow::Ok((self.namespaces.acquire(&namespace).await?, self.running.acquire().await?)) };
-        let _permits =
-            timeout(QUEUE_TIMEOUT, turn).await.map_err(|_| anyhow!("too many searches are running"))??;
+        let Ok(Ok(_permits)) = timeout(QUEUE_TIMEOUT, turn).await else {
+            return Err(Refusal::Failed("too many searches are running".to_owned()));
+        };
 
-        spawn_blocking(move || Search::new(query)?.run(Path::new(DIRECTORY), LIMITS)).await?
+        let found = spawn_blocking(move || {
+            let search = Search::new(query).map_err(|error| Refusal::InvalidQuery(describe(&error)))?;
+            search.run(Path::new(DIRECTORY), LIMITS).map_err(|error| Refusal::Failed(describe(&error)))
+        });
+        found.await.map_err(|error| Refusal::Failed(error.to_string()))?
     }
 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use anyhow::Context as _;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Path, Query, State};
 use axum::routing::get;
@@ -19,8 +20,7 @@ use tokio_rustls::TlsConnector;
 
 use super::{Failure, OBSERVABILITY};
 use crate::controller::find;
-use crate::logs::remote;
-use crate::logs::search::Search;
+use crate::logs::remote::{self, Refusal};
 use crate::status::describe;
 use crate::tls::TlsFiles;
 
@@ -104,7 +104,6 @@ impl Logs {
     }
 
     async fn search(&self, query: &LogQuery) -> Result<LogList, Failure> {
-        Search::new(query.clone()).map_err(|error| Failure::bad_request(describe(&error)))?;
         let servers = self.servers().map_err(|error| Failure::unavailable(describe(&error)))?;
         if servers.is_empty() {
             return Err(Failure::not_found(
@@ -114,15 +113,46 @@ impl Logs {
 
         let searches = servers.iter().map(|(master, address)| async move {
             let found = remote::search(&self.connector, *address, query).await;
-            found.map_err(|error| format!("the logs on {master} were not searched: {}", describe(&error)))
+            found.with_context(|| format!("the logs on {master} were not searched"))
         });
-        let (lists, failures): (Vec<_>, Vec<_>) = join_all(searches).await.into_iter().partition_result();
-        if lists.is_empty() {
-            return Err(Failure::unavailable(failures.join("; ")));
-        }
+        combine(join_all(searches).await, query.lines)
+    }
+}
 
-        let mut merged = LogList::merge(lists, query.lines);
-        merged.warnings.extend(failures);
-        Ok(merged)
+/// One master's answer is enough. The failures of the others become warnings.
+fn combine(answers: Vec<anyhow::Result<LogList>>, lines: u32) -> Result<LogList, Failure> {
+    let (lists, errors): (Vec<LogList>, Vec<anyhow::Error>) = answers.into_iter().partition_result();
+    for error in &errors {
+        if let Some(Refusal::InvalidQuery(message)) = error.downcast_ref::<Refusal>() {
+            return Err(Failure::bad_request(message.clone()));
+        }
+    }
+
+    let failures: Vec<String> = errors.iter().map(describe).collect();
+    if lists.is_empty() {
+        return Err(Failure::unavailable(failures.join("; ")));
+    }
+
+    let mut merged = LogList::merge(lists, lines);
+    merged.warnings.extend(failures);
+    Ok(merged)
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+    use http::StatusCode;
+
+    use super::*;
+
+    #[test]
+    fn search_fails_only_for_an_invalid_query_or_without_any_master() {
+        let down = || Err(anyhow!("no connection"));
+        let invalid = anyhow!(Refusal::InvalidQuery("unclosed group".to_owned())).context("masters-2");
+
+        let partial = combine(vec![down(), Ok(LogList::default())], 1).unwrap();
+        assert!(partial.warnings.contains("no connection"));
+        assert_eq!(combine(vec![down(), down()], 1).unwrap_err().code, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(combine(vec![down(), Err(invalid)], 1).unwrap_err().code, StatusCode::BAD_REQUEST);
     }
 }
