@@ -7,6 +7,7 @@ use castrum_kube_api::observability::GROUP;
 use castrum_software::kubernetes::logs;
 use castrum_software::kubernetes::scope::{Permission, may};
 use castrum_state::text::clean;
+use futures_util::future::try_join_all;
 use jiff::Timestamp;
 
 use crate::access::master_command::Masters;
@@ -15,6 +16,9 @@ use crate::error::{Error, ErrorClass};
 use crate::notifier::Notifier;
 use crate::project::context::Context;
 use crate::project::stack_features::require_component;
+
+/// A master that is down delays each request by seconds, so namespaces are not searched one by one.
+const CONCURRENT_NAMESPACES: usize = 8;
 
 /// Returns the newest matching lines of all masters that answer over SSH, oldest first.
 pub async fn search_logs(
@@ -49,9 +53,11 @@ pub async fn search_logs_in_api(
         )));
     }
 
+    let namespaces = access.scope(query.namespace.as_deref()).await?.names(client).await?;
     let mut lists = Vec::new();
-    for namespace in access.scope(query.namespace.as_deref()).await?.names(client).await? {
-        lists.push(logs::search(client, Some(&namespace), query).await?);
+    for batch in namespaces.chunks(CONCURRENT_NAMESPACES) {
+        let searches = batch.iter().map(|namespace| logs::search(client, Some(namespace.as_str()), query));
+        lists.extend(try_join_all(searches).await?);
     }
     Ok(merge(notifier, lists, query))
 }
