@@ -27,8 +27,6 @@ const CRASH_LINE: &str = "fatal: <b>DATABASE_URL</b> is not set";
 const WEB_SERVER: &str = "trap exit TERM; busybox httpd -f -p 8080 -h /usr & wait";
 const CANARY: &str = "canary-7f3a9c51";
 
-pub fn configure(_: &TestCluster) {}
-
 /// The dashboard of `vera`.
 struct Dashboard<'a> {
     browser: Browser,
@@ -58,7 +56,7 @@ impl<'a> Dashboard<'a> {
 }
 
 fn delete_objects(world: &TestCluster) {
-    let kinds = "deployments,ingresses,services,secrets,persistentvolumeclaims";
+    let kinds = "cronjobs,deployments,ingresses,services,secrets,persistentvolumeclaims";
     world.kubectl_line(&format!("delete {kinds} --all-namespaces --selector={LABEL} --cascade=foreground"));
 }
 
@@ -110,6 +108,7 @@ fn pages_name_the_cause_of_each_failure(world: &TestCluster) {
         alice.apply(&deployment(&format!("why-{name}"), script, container.clone()));
     }
     alice.apply(&deployment("why-fine", WEB_SERVER, json!({})));
+    create_cron_job_with_a_false_child(&alice);
 
     let dashboard = Dashboard::open(world);
     let browser = &dashboard.browser;
@@ -130,6 +129,19 @@ fn pages_name_the_cause_of_each_failure(world: &TestCluster) {
 
     crashed_pod_keeps_its_log(&dashboard, &alice);
     delete_objects(world);
+}
+
+/// A tenant can give an object any owner. The list of workloads must still appear.
+fn create_cron_job_with_a_false_child(alice: &User<'_>) {
+    alice.kubectl(&format!("create cronjob owner --namespace=shop --image={IMAGE} --schedule=@yearly"));
+    alice.kubectl(&format!("label cronjob owner --namespace=shop {LABEL}=owner"));
+    let uid = alice.kubectl("get cronjob owner --namespace=shop --output=jsonpath={.metadata.uid}");
+
+    let mut child = deployment("false-child", "", json!({}));
+    child["kind"] = "ReplicaSet".into();
+    child["spec"]["replicas"] = 0.into();
+    child["metadata"]["ownerReferences"] = json!([{ "apiVersion": "batch/v1", "kind": "CronJob", "name": "owner", "uid": uid.trim(), "controller": true }]);
+    alice.apply(&child);
 }
 
 fn crashed_pod_keeps_its_log(dashboard: &Dashboard<'_>, alice: &User<'_>) {

@@ -36,7 +36,6 @@ fn teams_work_without_the_keyring() {
     }
 
     access::configure(&world);
-    dashboard::configure(&world);
     ingress::configure(&world);
     logs::configure(&world);
     preview::configure(&world);

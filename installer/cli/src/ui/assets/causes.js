@@ -68,11 +68,11 @@ function containerCause(pod, container, podEvents) {
 
   const probe = events.find((event) => event.reason === "Unhealthy");
   if (!running || status.ready || !probe) return undefined;
-  return { title: `The container ${name} fails its ${probeKind(probe)} probe`, detail: probe.message, log: { container: name } };
+  return { title: `The container ${name} fails its ${probeKind(probe) ?? "health"} probe`, detail: probe.message, log: { container: name } };
 }
 
 /** The kubelet names the probe only in the message, such as `Readiness probe failed: ...`. */
-const probeKind = (event) => event.message?.match(/(\w+) probe/)?.[1].toLowerCase();
+const probeKind = (event) => event.message?.match(/(liveness|readiness|startup) probe/i)?.[1].toLowerCase();
 
 function exitCause({ name, resources }, exit, events) {
   if (exit.reason === "OOMKilled") {

@@ -21,24 +21,31 @@ function counts({ kind, spec, status }) {
   return { ready: status.readyReplicas ?? 0, desired: spec.replicas ?? 1 };
 }
 
+/** Returns a function that finds the objects that an owner controls. A tenant can name any owner, of any kind. */
+function ownerIndex(objects) {
+  const find = indexBy(objects, (object) => `${object.metadata.namespace}/${controllerOf(object)?.uid}`);
+  return (owner) => find(`${owner.metadata.namespace}/${uid(owner)}`);
+}
+
 /** Gives each workload its `pods` (failing ones first), `events`, `autoscaler` and `causes`. */
 function explainedWorkloads(objects) {
   const eventsOf = eventIndex(objects.events);
-  const childrenOf = indexBy([...objects.replicasets, ...objects.jobs], (child) => controllerOf(child)?.uid);
-  const podsOf = indexBy(explainedPods(objects), (pod) => controllerOf(pod)?.uid);
+  const replicaSetsOf = ownerIndex(objects.replicasets);
+  const jobsOf = ownerIndex(objects.jobs);
+  const podsOf = ownerIndex(explainedPods(objects));
   const autoscalersOf = indexBy(objects[AUTOSCALERS], ({ metadata, spec: { scaleTargetRef: target } }) => `${target.kind} ${metadata.namespace}/${target.name}`);
 
   function explain(workload) {
-    const children = newestFirst(childrenOf(uid(workload)));
+    const children = newestFirst(workload.kind === "CronJob" ? jobsOf(workload) : replicaSetsOf(workload));
     const family = [workload, ...children];
-    const pods = newestFirst(family.flatMap((owner) => podsOf(uid(owner)))).sort((a, b) => !a.cause - !b.cause);
+    const pods = newestFirst(family.flatMap(podsOf)).sort((a, b) => !a.cause - !b.cause);
     const [autoscaler] = autoscalersOf(`${workload.kind} ${fullName(workload)}`);
     const events = latestFirst([...family, autoscaler].filter(Boolean).flatMap(eventsOf));
 
     // A CronJob is as healthy as its latest Job. Failed pods stay after their workload has recovered.
     const current = workload.kind === "CronJob" ? children[0] : workload;
     const isComplete = !current || counts(current).ready >= counts(current).desired;
-    const isCurrent = (pod) => workload.kind !== "CronJob" || controllerOf(pod).uid === uid(current);
+    const isCurrent = (pod) => workload.kind !== "CronJob" || controllerOf(pod).uid === current?.metadata.uid;
     const failing = pods.filter((pod) => pod.cause && isCurrent(pod) && !(isComplete && pod.status.phase === "Failed"));
     const causes = [...failing.map((pod) => pod.cause), ...workloadCauses(current ?? workload, { isComplete, events, autoscaler })];
     return { ...workload, pods, events, autoscaler, isComplete, causes };
