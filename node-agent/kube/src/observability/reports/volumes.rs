@@ -40,27 +40,30 @@ pub async fn reports(sources: &Sources, namespace: Option<&str>) -> Result<Vec<V
     let backups: BackupStatus =
         record.get(DATA_KEY).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
 
-    let report = |volume: &PersistentVolume| {
-        let (claim, uid) = bound_claim(volume)?;
-        if namespace.is_some_and(|namespace| namespace != claim.namespace) {
-            return None;
-        }
+    let reports = volumes.iter().filter_map(|volume| report(volume, &used, &backups));
+    Ok(reports.filter(|report| namespace.is_none_or(|name| name == report.metadata.namespace)).collect())
+}
 
-        let name = claim.to_string();
-        let problems = backups.problems.iter().filter(|problem| problem.subject == name);
-        let subject = BackupSubject::Claim { claim: claim.clone(), uid };
-        let backup = backups.subjects.iter().find(|status| status.subject == subject);
-        Some(VolumeReport {
-            metadata: Metadata { namespace: claim.namespace, name: claim.name },
-            node: volume.labels().get(NODE_LABEL).cloned(),
-            used_bytes: used.as_ref().ok().and_then(|all| all.get(&volume.name_any()).copied()),
-            missing_use: used.as_ref().err().map(ToString::to_string),
-            last_backup: backup.and_then(|backup| backup.last_backup),
-            last_test_restore: backup.and_then(|backup| backup.last_verified),
-            backup_problems: problems.map(|problem| problem.kind).collect(),
-        })
-    };
-    Ok(volumes.iter().filter_map(report).collect())
+/// `None` unless the volume is bound.
+fn report(
+    volume: &PersistentVolume,
+    used: &Result<BTreeMap<String, u64>, Unavailable>,
+    backups: &BackupStatus,
+) -> Option<VolumeReport> {
+    let (claim, uid) = bound_claim(volume)?;
+    let name = claim.to_string();
+    let problems = backups.problems.iter().filter(|problem| problem.subject == name);
+    let subject = BackupSubject::Claim { claim: claim.clone(), uid };
+    let backup = backups.subjects.iter().find(|status| status.subject == subject);
+    Some(VolumeReport {
+        metadata: Metadata { namespace: claim.namespace, name: claim.name },
+        node: volume.labels().get(NODE_LABEL).cloned(),
+        used_bytes: used.as_ref().ok().and_then(|all| all.get(&volume.name_any()).copied()),
+        missing_use: used.as_ref().err().map(ToString::to_string),
+        last_backup: backup.and_then(|backup| backup.last_backup),
+        last_test_restore: backup.and_then(|backup| backup.last_verified),
+        backup_problems: problems.map(|problem| problem.kind).collect(),
+    })
 }
 
 /// The name and the UID of the volume's claim.
@@ -78,4 +81,37 @@ async fn used_bytes(prometheus: &Prometheus) -> Result<BTreeMap<String, u64>, Un
     let query = r#"max by (volume) (castrum_claim_used_bytes{job="cluster"})"#;
     let entry = |mut series: Series| Some((series.metric.remove("volume")?, series.value?.1.parse().ok()?));
     Ok(prometheus.get("query", &[("query", query.to_owned())]).await?.into_iter().filter_map(entry).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::api::from_yaml;
+
+    #[test]
+    fn claim_shows_its_own_backups_and_no_message() {
+        let volume = from_yaml(
+            "{metadata: {name: a}, spec: {claimRef: {namespace: shop, name: db, uid: new}}, status: {phase: Bound}}",
+        );
+        let backups = from_yaml(
+            "
+subjects:
+  - {subject: {kind: claim, claim: {namespace: shop, name: db}, uid: old}, last_backup: 1, last_verified: 2}
+  - {subject: {kind: claim, claim: {namespace: shop, name: db}, uid: new}, last_backup: 3, last_verified: 4}
+problems:
+  - {kind: backup-failed, subject: rival/db, message: secret}
+  - {kind: backup-overdue, subject: shop/db, message: secret}
+",
+        );
+
+        let expected = json!({
+            "metadata": { "namespace": "shop", "name": "db" },
+            "lastBackup": 3,
+            "lastTestRestore": 4,
+            "backupProblems": ["backup-overdue"],
+        });
+        assert_eq!(json!(report(&volume, &Ok(BTreeMap::new()), &backups)), expected);
+    }
 }
