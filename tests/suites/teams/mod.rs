@@ -6,6 +6,7 @@ mod access;
 mod administrators;
 mod basics;
 mod dashboard;
+mod first_app;
 mod ingress;
 mod logs;
 mod metrics;
@@ -48,6 +49,7 @@ fn teams_work_without_the_keyring() {
         logs::SCENARIOS,
         basics::SCENARIOS,
         dashboard::SCENARIOS,
+        first_app::SCENARIOS,
         preview::SCENARIOS,
         administrators::SCENARIOS,
         &[teardown("destroy", &TestCluster::destroy_ok)],
