@@ -21,8 +21,7 @@ fn team_publishes_scales_and_debugs_an_app(world: &TestCluster) {
     scale_under_load(&alice);
     find_the_cause_of_a_crash(&alice);
 
-    alice.kubectl("delete hpa,ingress,middleware,secret,service,deployment first");
-    alice.kubectl("delete pods --selector=app=first --now --ignore-not-found");
+    alice.kubectl("delete hpa,ingress,middleware,secret,service,deployment first --cascade=foreground");
     world.run_ok(&["image", "delete", "shop/first:1", "--yes"]);
 }
 
@@ -42,6 +41,8 @@ fn push(alice: &User<'_>) -> String {
 
 fn publish_behind_a_password(alice: &User<'_>, image: &str) {
     alice.kubectl(&format!("create deployment first --image={image} -- busybox httpd -f -p 8080 -h /"));
+    let quick_stop = json!({ "spec": { "template": { "spec": { "terminationGracePeriodSeconds": 1 } } } });
+    alice.kubectl(&format!("patch deployment first --patch={quick_stop}"));
     alice.kubectl("expose deployment first --port=8080");
 
     let password = alice.home.path().join("password.txt");
@@ -69,7 +70,7 @@ fn scale_under_load(alice: &User<'_>) {
     let field =
         |object: &str, template: &str| alice.kubectl(&format!("get {object} --output=jsonpath={template}"));
     alice.kubectl("set resources deployment first --requests=cpu=20m");
-    alice.kubectl("rollout status deployment first");
+    alice.kubectl("rollout status deployment first --timeout=3m");
     alice.kubectl("autoscale deployment first --max=2 --cpu=70%");
 
     let is_active = r#"{.status.conditions[?(@.type=="ScalingActive")].status}"#;
