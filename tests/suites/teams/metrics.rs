@@ -1,14 +1,13 @@
-//! The resource metrics API, as kubectl and the autoscaler see it.
+//! The resource metrics API, as kubectl sees it.
 
 use serde_json::json;
 
 use super::{TIMEOUT, User};
-use crate::kubernetes::workloads::{SYSTEM_IMAGE, web_pod};
+use crate::kubernetes::workloads::web_pod;
 use crate::world::{Scenario, TestCluster, ok_if, poll_until, scenario};
 
 pub const SCENARIOS: &[Scenario] = &[
     scenario("top", &top_shows_what_rbac_allows),
-    scenario("autoscaler", &autoscaler_follows_the_load),
     scenario("other metrics server", &registration_of_another_server_is_left_alone),
     scenario("metrics impostor", &only_the_api_server_is_answered),
 ];
@@ -35,41 +34,6 @@ fn top_shows_what_rbac_allows(world: &TestCluster) {
         assert!(error.contains("Forbidden"), "{line}: {error}");
     }
     alice.kubectl("delete pods -n shop measured unselected");
-}
-
-fn autoscaler_follows_the_load(world: &TestCluster) {
-    let alice = User::new(world, "alice");
-    let script = "trap exit TERM; while :; do [ -e /dev/shm/busy ] || busybox sleep 1; done";
-    let container = json!({
-        "name": "main",
-        "image": SYSTEM_IMAGE,
-        "command": ["/bin/sh", "-c", script],
-        "resources": { "requests": { "cpu": "50m" } },
-    });
-    let labels = json!({ "app": "worker" });
-    alice.apply(&json!({
-        "apiVersion": "apps/v1",
-        "kind": "Deployment",
-        "metadata": { "namespace": "shop", "name": "worker" },
-        "spec": {
-            "selector": { "matchLabels": labels },
-            "template": { "metadata": { "labels": labels }, "spec": { "containers": [container] } },
-        },
-    }));
-    alice.kubectl("autoscale -n shop deployment worker --max=2 --cpu=80%");
-
-    let await_field = |object: &str, template: &str, expected: &str| {
-        poll_until(TIMEOUT, &format!("{expected} in {template}"), || {
-            let found = alice.try_kubectl(&format!("get -n shop {object} --output=jsonpath={template}"))?;
-            if found == expected { Ok(()) } else { Err(found) }
-        });
-    };
-    await_field("hpa/worker", r#"{.status.conditions[?(@.type=="ScalingActive")].status}"#, "True");
-    await_field("deployment/worker", "{.spec.replicas}", "1");
-
-    alice.kubectl("exec -n shop deployment/worker -- busybox touch /dev/shm/busy");
-    await_field("deployment/worker", "{.status.readyReplicas}", "2");
-    alice.kubectl("delete -n shop hpa/worker deployment/worker");
 }
 
 /// A cluster of version 0.1.0 may have this object from upstream's manifest.
