@@ -43,14 +43,15 @@ pub fn configure(world: &TestCluster) {
 }
 
 /// A user with `image.tar`, and with crane and skopeo set up as the guide describes.
-struct Builder<'a> {
-    user: User<'a>,
-    registry: String,
+pub struct Builder<'a> {
+    pub user: User<'a>,
+    /// The address and the push port of a master.
+    pub registry: String,
     token: String,
 }
 
 impl<'a> Builder<'a> {
-    fn new(world: &'a TestCluster, name: &str) -> Self {
+    pub fn new(world: &'a TestCluster, name: &str) -> Self {
         let user = User::new(world, name);
         let home = user.home.path();
         shell(&format!("cd \"$1\"; mkdir certs; {}", include_str!("../kubernetes/image.sh")), &[home]);
@@ -65,7 +66,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Runs a shell script in which `$REGISTRY` is the push port, and `crane` has logged in.
-    fn run(&self, script: &str) -> RunOutput {
+    pub fn run(&self, script: &str) -> RunOutput {
         let home = self.user.home.path();
         let login = "crane() { \"$CRANE\" \"$@\"; }; crane auth login $REGISTRY --username token --password-stdin <token";
 
@@ -78,7 +79,7 @@ impl<'a> Builder<'a> {
     }
 
     #[track_caller]
-    fn run_ok(&self, script: &str) -> String {
+    pub fn run_ok(&self, script: &str) -> String {
         let ran = self.run(script);
         assert_eq!(ran.code, 0, "`{script}` failed\n{}", ran.tail());
         ran.stdout.trim().to_owned()
@@ -86,7 +87,7 @@ impl<'a> Builder<'a> {
 
     /// Pushes with `castrum`, and returns the reference.
     #[track_caller]
-    fn push(&self, archive: &str, image: &str) -> String {
+    pub fn push(&self, archive: &str, image: &str) -> String {
         let ran = self.user.castrum(&["image", "push", archive, image]);
         assert_eq!(ran.code, 0, "{}", ran.tail());
         ran.stdout.trim().to_owned()
@@ -101,7 +102,7 @@ impl<'a> Builder<'a> {
 
     /// Runs the image in the namespace of the user's context.
     #[track_caller]
-    fn assert_runs(&self, image: &str) {
+    pub fn assert_runs(&self, image: &str) {
         let mut job = job("pushed", image, "busybox cat /origin");
         job["spec"]["template"]["spec"]["containers"][0]["imagePullPolicy"] = json!("Always");
         self.user.kubectl("delete job/pushed --ignore-not-found --cascade=foreground");

@@ -21,7 +21,7 @@ pub fn configure(world: &TestCluster) {
 }
 
 /// Starts a pod on `agents-1` that runs `script` once, and returns its generated name.
-fn start_pod(world: &TestCluster, namespace: &str, script: &str) -> String {
+pub fn start_pod(world: &TestCluster, namespace: &str, script: &str) -> String {
     let name = format!("writer-{}", jiff::Timestamp::now().as_microsecond());
     world.apply_object(&json!({
         "apiVersion": "v1",
@@ -38,7 +38,7 @@ fn start_pod(world: &TestCluster, namespace: &str, script: &str) -> String {
 }
 
 #[track_caller]
-fn items(ran: &RunOutput) -> Vec<Value> {
+pub fn items(ran: &RunOutput) -> Vec<Value> {
     assert_eq!(ran.code, 0, "{}", ran.tail());
     let document: Value = serde_json::from_str(&ran.stdout).expect("JSON");
     document["items"].as_array().expect("a list").clone()
@@ -52,7 +52,7 @@ fn search(world: &TestCluster, filters: &str) -> Vec<Value> {
 }
 
 #[track_caller]
-fn await_match(world: &TestCluster, filters: &str) {
+pub fn await_match(world: &TestCluster, filters: &str) {
     poll_until(TIMEOUT, filters, || ok_if(!search(world, filters).is_empty()));
 }
 

@@ -11,6 +11,7 @@ mod ingress;
 mod logs;
 mod metrics;
 mod preview;
+mod three_masters;
 
 use std::fs;
 use std::time::Duration;
@@ -51,6 +52,7 @@ fn teams_work_without_the_keyring() {
         dashboard::SCENARIOS,
         first_app::SCENARIOS,
         preview::SCENARIOS,
+        three_masters::SCENARIOS,
         administrators::SCENARIOS,
         &[teardown("destroy", &TestCluster::destroy_ok)],
     ];

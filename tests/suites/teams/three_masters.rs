@@ -1,0 +1,119 @@
+//! The same work after the cluster has grown to three masters, and while one of them is cut off.
+
+use serde_json::json;
+
+use super::access::Builder;
+use super::logs::{await_match, items, start_pod};
+use super::{TIMEOUT, User};
+use crate::kubernetes::apply;
+use crate::world::{Partition, Scenario, TestCluster, ok_if, poll_until, scenario};
+
+const GROWTH: &[&str] = &["three masters"];
+
+pub const SCENARIOS: &[Scenario] = &[
+    scenario("three masters", &grow),
+    scenario("every master answers", &every_master_serves_a_team).needs(GROWTH),
+    scenario("lost master", &work_continues_without_a_master).needs(GROWTH),
+];
+
+const MASTERS: [&str; 3] = ["masters-1", "masters-2", "masters-3"];
+const LOST: &str = MASTERS[2];
+
+fn grow(world: &TestCluster) {
+    world.set("groups.masters.count", json!(3));
+    world.set("stack.settings.rbac.users.former.roles", json!([{ "role": "view", "namespace": "shop" }]));
+    apply(world);
+}
+
+fn push_port(world: &TestCluster, master: &str) -> String {
+    format!("{}:5443", world.address(master))
+}
+
+/// Starts a pod that writes one line, and waits until a search finds it.
+fn write_line(world: &TestCluster, text: &str) -> String {
+    let pod = start_pod(world, "shop", &format!("echo {text}"));
+    await_match(world, &format!("--pod={pod}"));
+    pod
+}
+
+fn every_master_serves_a_team(world: &TestCluster) {
+    let mut alice = Builder::new(world, "alice");
+    let pod = write_line(world, "written-once");
+
+    // Each push moves the tag.
+    for receiver in MASTERS {
+        alice.registry = push_port(world, receiver);
+        let pushed = alice.run_ok(&format!(
+            "echo {receiver} >via; tar -cf via.tar via
+             crane append --new_layer via.tar --new_tag $REGISTRY/shop/moved:1"
+        ));
+        for master in MASTERS {
+            alice.registry = push_port(world, master);
+            let digest = alice.run_ok("crane digest $REGISTRY/shop/moved:1");
+            assert!(pushed.ends_with(&digest), "{master} has {digest} after the push of {pushed}");
+        }
+    }
+
+    for master in MASTERS {
+        let server = format!("https://{}:6443", world.address(master));
+        alice.user.kubectl(&format!("config set-cluster {} --server={server}", cluster_name(&alice.user)));
+        poll_until(TIMEOUT, "the metrics API", || alice.user.try_kubectl("top pods"));
+        assert_eq!(
+            items(&alice.user.castrum(&["logs", "--pod", &pod, "--output=json"])).len(),
+            1,
+            "{master}"
+        );
+    }
+}
+
+fn cluster_name(user: &User<'_>) -> String {
+    user.kubectl("config view --minify --output=jsonpath={.clusters[0].name}")
+}
+
+fn work_continues_without_a_master(world: &TestCluster) {
+    let mut alice = Builder::new(world, "alice");
+    let former = User::new(world, "former");
+    former.kubectl("get pods");
+    world.partition(LOST, Partition::Full);
+
+    let reference = alice.push("image.tar", "shop/meanwhile:1");
+    alice.assert_runs(&reference);
+    poll_until(TIMEOUT, "the metrics API", || alice.user.try_kubectl("top pods"));
+    let pod = write_line(world, "written-meanwhile");
+    let searched = alice.user.castrum(&["logs", "--pod", &pod, "--output=json"]);
+    assert!(items(&searched).len() == 1 && searched.stderr.contains(LOST), "{}", searched.tail());
+
+    let newcomer = replace_user(world, &former);
+
+    // The master boots with the list of users from before.
+    world.cut_power(LOST);
+    world.power_on(LOST);
+    poll_until(TIMEOUT, "the first pass over the users", || {
+        ok_if(world.exec(LOST, "cat /run/castrum-rbac/status || true").trim() == "ok")
+    });
+    newcomer.kubectl("get pods");
+    let is_allowed = world.try_kubectl_line("auth can-i get pods --namespace=shop --as=former");
+    assert!(is_allowed.is_err(), "the removed user has a role again");
+
+    alice.registry = push_port(world, LOST);
+    poll_until(TIMEOUT, "the image to reach the master", || {
+        let digest = alice.run("crane digest $REGISTRY/shop/meanwhile:1");
+        ok_if(digest.code == 0 && reference.ends_with(digest.stdout.trim()))
+    });
+    apply(world);
+}
+
+/// Removes `former` and adds `newcomer`. The run cannot finish, so it is interrupted when the change has taken effect.
+fn replace_user<'a>(world: &'a TestCluster, former: &User<'_>) -> User<'a> {
+    world.remove("stack.settings.rbac.users.former");
+    world.set("stack.settings.rbac.users.newcomer.roles", json!([{ "role": "view", "namespace": "shop" }]));
+
+    let run = world.start(&["apply", "--yes"]);
+    poll_until(TIMEOUT, "the token to be refused", || {
+        former.try_kubectl("auth whoami").err().ok_or_else(|| run.output(0).tail())
+    });
+    run.interrupt();
+    run.wait(TIMEOUT);
+
+    User::new(world, "newcomer")
+}
