@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 /// The name under which nodes pull, and which the certificate of the push port has.
 pub const REGISTRY_NAME: &str = "registry.castrum.internal";
 pub const PUSH_PORT: u16 = 5443;
+/// Here the push port lists a user's images, as a JSON array of [`StoredImage`].
+pub const IMAGES_PATH: &str = "/castrum/images";
 /// How RBAC rules name repositories. The API serves no such resource.
 pub const RBAC_GROUP: &str = "registry.castrum.internal";
 pub const RBAC_RESOURCE: &str = "repositories";
@@ -19,6 +21,7 @@ const MAX_TAG_CHARS: usize = 100;
 pub enum Verb {
     Pull,
     Push,
+    Delete,
 }
 
 impl Verb {
@@ -27,6 +30,7 @@ impl Verb {
         match self {
             Self::Pull => "get",
             Self::Push => "update",
+            Self::Delete => "delete",
         }
     }
 }

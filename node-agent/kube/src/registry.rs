@@ -26,6 +26,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command as Process;
 use tokio_rustls::server::TlsStream;
 
+use self::client::Registry;
 use self::push::Masters;
 use self::writer::Storage;
 use crate::server::accept_tls;
@@ -164,13 +165,15 @@ async fn store(storage: &Storage, crane: &Path, image: &Path, push: &Push) -> Re
     registry.copy_from(registry, repository, tag, &[push.immutable_tag()]).await
 }
 
-async fn list(storage: &Storage) -> Result<Vec<StoredImage>> {
-    let writer = storage.open(&std::env::current_dir()?).await?;
-    let pushes = writer.registry.pushes().await?;
-
+/// Describes those of `pushes` that are images and are not deleted.
+async fn list(registry: &Registry, pushes: &BTreeSet<Push>) -> Result<Vec<StoredImage>> {
     let mut images = Vec::new();
-    for push in pushes.iter().filter(|push| !push.is_tombstone() && !push.is_deleted_by(&pushes)) {
-        let mut image = writer.registry.inspect(&push.repository, &push.immutable_tag()).await?;
+    for push in pushes {
+        if push.is_tombstone() || push.is_deleted_by(pushes) {
+            continue;
+        }
+
+        let mut image = registry.inspect(&push.repository, &push.immutable_tag()).await?;
         images.push(StoredImage {
             name: push.repository.clone(),
             tag: push.tag.clone(),
@@ -212,7 +215,9 @@ pub async fn run(args: Args) -> Result<()> {
         }
         Command::Receive { file, max_size_mib } => receive(&args.storage, &file, max_size_mib),
         Command::List => {
-            println!("{}", serde_json::to_string(&list(&args.storage).await?)?);
+            let writer = args.storage.open(&std::env::current_dir()?).await?;
+            let images = list(&writer.registry, &writer.registry.pushes().await?).await?;
+            println!("{}", serde_json::to_string(&images)?);
             Ok(())
         }
         Command::Delete(last) => {

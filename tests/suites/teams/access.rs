@@ -37,6 +37,10 @@ pub fn configure(world: &TestCluster) {
         json!([{ "role": "view", "namespace": "builds" }]),
     );
     world.set(
+        "stack.settings.rbac.users.pusher.roles",
+        json!([{ "role": "castrum:image-pusher", "custom": true, "namespace": "builds" }]),
+    );
+    world.set(
         "groups.masters.openPorts",
         json!([6443, 5443].map(|port| format!("{port}/tcp from {OFFICE}/32"))),
     );
@@ -93,6 +97,18 @@ impl<'a> Builder<'a> {
         ran.stdout.trim().to_owned()
     }
 
+    /// The `NAME:TAG` of each push that `castrum image list` shows.
+    #[track_caller]
+    fn images(&self) -> Vec<String> {
+        let ran = self.user.castrum(&["image", "list", "--output=json"]);
+        assert_eq!(ran.code, 0, "{}", ran.tail());
+
+        let listed: Value = serde_json::from_str(&ran.stdout).expect("JSON");
+        let name =
+            |image: &Value| ["name", "tag"].map(|key| image[key].as_str().expect("a string")).join(":");
+        listed["items"].as_array().expect("a list").iter().map(name).collect()
+    }
+
     fn request(&self, method: &str, path: &str, more: &[&str]) -> Response {
         let ca = self.user.home.path().join("certs/ca.crt").display().to_string();
         let url = format!("https://{}/v2/{path}", self.registry);
@@ -146,9 +162,34 @@ fn pushed_image_runs(world: &TestCluster) {
 
     let listed = world.run_ok(&["image", "list"]).stdout;
     assert!(listed.contains("builds/web:1") && listed.contains("superseded"), "{listed}");
-    for image in ["builds/web:1", "base:1"] {
-        world.run_ok(&["image", "delete", image, "--yes"]);
-    }
+    let own = ci.user.castrum(&["image", "list"]).stdout;
+    assert!(own.contains("superseded") && !own.contains("base:1"), "{own}");
+    assert_eq!(ci.user.castrum(&["image", "delete", "base:1", "--yes"]).code, NOT_PERMITTED);
+    world.run_ok(&["image", "delete", "base:1", "--yes", "--kubeconfig", &admin]);
+
+    assert_deletes_unless_used(&ci, &reference);
+}
+
+/// `builds/web:1` has two pushes, of which `earlier` is the reference of the first.
+fn assert_deletes_unless_used(ci: &Builder<'_>, earlier: &str) {
+    let delete = |flags: &[&str]| ci.user.castrum(&[&["image", "delete", "builds/web:1"], flags].concat());
+    let (_, digest) = earlier.split_once('@').expect("a digest");
+    let is_stored =
+        |version: &str| ci.run(&format!("crane manifest $REGISTRY/builds/web{version}")).code == 0;
+    let stored = || [is_stored(&format!("@{digest}")), is_stored(":1")];
+
+    assert_ne!(delete(&[]).code, 0, "the deletion needs no approval");
+    ci.user.kubectl("create deployment user --replicas=0 --image=registry.castrum.internal/builds/web:1");
+    let refused = delete(&["--yes"]);
+    assert!(refused.code != 0 && refused.stderr.contains("/user uses"), "{}", refused.tail());
+    assert_eq!(stored(), [true, true]);
+
+    assert_eq!(delete(&["--superseded", "--yes"]).code, 0);
+    assert_eq!(stored(), [false, true]);
+
+    ci.user.kubectl("delete deployment/user --cascade=foreground");
+    assert_eq!(delete(&["--yes"]).code, 0);
+    assert_eq!(stored(), [false, false]);
 }
 
 fn crane_and_skopeo_push(world: &TestCluster) {
@@ -218,6 +259,30 @@ fn registry_confines_tenants(world: &TestCluster) {
         [201, 400, 400]
     );
     assert_eq!(put("4", r#"{"schemaVersion": 2, "manifests": []}"#), 400);
+
+    // Only the owner sees and deletes the image. The role for pushes is not enough to delete.
+    let pusher = Builder::new(world, "pusher");
+    pusher.push("image.tar", "builds/pushed:1");
+    let owned = ci.images();
+    assert!(owned.contains(&"builds/private:1".to_owned()), "{owned:?}");
+    assert!(owned.iter().all(|image| image.starts_with("builds/")), "{owned:?}");
+    assert_eq!(mallory.images(), ["rival/own:1"]);
+    assert_eq!(viewer.images().len(), 0);
+
+    for (builder, image) in forbidden.into_iter().chain([(&pusher, "builds/private:1")]) {
+        let ran = builder.user.castrum(&["image", "delete", image, "--force", "--yes"]);
+        assert_eq!(ran.code, NOT_PERMITTED, "{image}\n{}", ran.tail());
+        let ran = builder.run(&format!("crane delete $REGISTRY/{image}"));
+        assert!(ran.code != 0 && ran.stderr.contains("DENIED"), "{image}\n{}", ran.tail());
+    }
+    assert_eq!(ci.images(), owned);
+
+    let status =
+        |method: &str, tag: &str| ci.request(method, &format!("builds/private/manifests/{tag}"), &[]).status;
+    ci.run_ok("crane delete $REGISTRY/builds/private:1");
+    assert_eq!([status("GET", "1"), status("DELETE", "1"), status("GET", "2")], [404, 404, 200]);
+    assert_eq!(put("1", &manifest), 201);
+    assert_eq!(ci.images(), owned);
 }
 
 fn status_explains_a_crash(world: &TestCluster) {

@@ -54,6 +54,14 @@ fn every_master_serves_a_team(world: &TestCluster) {
         }
     }
 
+    let deleted = alice.user.castrum(&["image", "delete", "shop/moved:1", "--yes"]);
+    assert_eq!(deleted.code, 0, "{}", deleted.tail());
+    for master in MASTERS {
+        alice.registry = push_port(world, master);
+        let ran = alice.run("crane manifest $REGISTRY/shop/moved:1");
+        assert!(ran.code != 0 && ran.stderr.contains("_UNKNOWN"), "{master}\n{}", ran.tail());
+    }
+
     for master in MASTERS {
         let server = format!("https://{}:6443", world.address(master));
         alice.user.kubectl(&format!("config set-cluster {} --server={server}", cluster_name(&alice.user)));

@@ -15,7 +15,7 @@ pub enum Image {
     /// Push a container image to the registry on the masters, and print its reference
     Push(ImagePush),
     /// List the container images in the registry
-    List,
+    List(KubeconfigFlags),
     /// Delete a container image from the registry, and free its space
     Delete(ImageDelete),
 }
@@ -32,6 +32,8 @@ pub struct ImageDelete {
     /// Delete the image even if a workload uses it
     #[arg(long)]
     pub force: bool,
+    #[command(flatten)]
+    pub kubeconfig: KubeconfigFlags,
     #[command(flatten)]
     pub approval: Approval,
 }

@@ -4,7 +4,7 @@ use castrum_engine::ops::{self, Error, ImageDeletion, ImageOptions, StoredImage}
 use castrum_image::Target;
 
 use super::load_quietly;
-use crate::args::{Global, ImageBuild, ImageDelete, ImagePush, ImageTarget};
+use crate::args::{Global, ImageBuild, ImageDelete, ImagePush, ImageTarget, KubeconfigFlags};
 use crate::exit;
 use crate::output::{note_summary, print_document};
 use crate::terminal::Terminal;
@@ -44,15 +44,28 @@ pub async fn push(args: &ImagePush, global: &Global) -> Result<u8, Error> {
     Ok(exit::SUCCESS)
 }
 
-pub async fn list(global: &Global) -> Result<u8, Error> {
-    show(&ops::list_images(&load_quietly(global)?, &Terminal::new(global)).await?, global);
+pub async fn list(kubeconfig: &KubeconfigFlags, global: &Global) -> Result<u8, Error> {
+    let images = match kubeconfig.choice(global) {
+        Some(choice) => {
+            let access = Box::pin(ops::UserAccess::open(&choice)).await?;
+            Box::pin(ops::list_images_as_user(&access)).await?
+        }
+        None => Box::pin(ops::list_images(&load_quietly(global)?, &Terminal::new(global))).await?,
+    };
+    show(&images, global);
     Ok(exit::SUCCESS)
 }
 
 pub async fn delete(args: &ImageDelete, global: &Global) -> Result<u8, Error> {
     let options = ImageDeletion { image: &args.image, only_superseded: args.superseded, force: args.force };
     let terminal = Terminal::approving(global, args.approval);
-    let deleted = ops::delete_image(&load_quietly(global)?, &terminal, options).await?;
+    let deleted = match args.kubeconfig.choice(global) {
+        Some(choice) => {
+            let access = Box::pin(ops::UserAccess::open(&choice)).await?;
+            Box::pin(ops::delete_image_as_user(&access, &terminal, options)).await?
+        }
+        None => Box::pin(ops::delete_image(&load_quietly(global)?, &terminal, options)).await?,
+    };
     note_summary("Deleted:\n", global);
     show(&deleted, global);
     Ok(exit::SUCCESS)

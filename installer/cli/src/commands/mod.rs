@@ -78,7 +78,7 @@ pub fn run(cli: &mut Cli) -> Result<u8, Error> {
         }
         Command::Image(Image::Build(args)) => image::build(args, global),
         Command::Image(Image::Push(args)) => block_on(global, image::push(args, global)),
-        Command::Image(Image::List) => block_on(global, image::list(global)),
+        Command::Image(Image::List(kubeconfig)) => block_on(global, image::list(kubeconfig, global)),
         Command::Image(Image::Delete(args)) => block_on(global, image::delete(args, global)),
         Command::Bundle(Bundle::Create(args)) => block_on(global, bundle::create(args, global)),
         Command::Bundle(Bundle::Inspect { bundle }) => bundle::inspect(bundle, global),

@@ -1,8 +1,8 @@
-//! Pushes an image to the masters' push port, with the credential of a kubeconfig.
+//! Pushes, lists and deletes images at the masters' push port, with the credential of a kubeconfig.
 
 use std::io::Read as _;
 
-use castrum_kube_api::images::{PUSH_PORT, REGISTRY_NAME};
+use castrum_kube_api::images::{IMAGES_PATH, PUSH_PORT, REGISTRY_NAME, StoredImage};
 use castrum_model::names::Digest;
 use castrum_state::text::clean;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
@@ -19,49 +19,57 @@ use crate::error::{Error, ErrorClass, WithClass as _};
 /// The client holds one chunk in memory, because `kube` cannot stream a request.
 const CHUNK_BYTES: u64 = 16 << 20;
 
-/// One repository at the push port.
-pub(crate) struct Repository<'a> {
+/// A client for the push port at the API's address.
+pub(crate) struct PushPort {
     client: Client,
     address: String,
-    name: &'a str,
 }
 
-impl<'a> Repository<'a> {
-    /// Fails unless the user may use the repository.
-    pub(crate) async fn open(access: &UserAccess, name: &'a str) -> Result<Self, Error> {
+impl PushPort {
+    pub(crate) fn new(access: &UserAccess) -> Result<Self, Error> {
         let address = format!("{}:{PUSH_PORT}", access.config.cluster_url.host().unwrap_or_default());
         let mut config = access.config.clone();
         config.cluster_url =
             format!("https://{address}").parse::<hyper::Uri>().with_class(ErrorClass::Usage)?;
         config.tls_server_name = Some(REGISTRY_NAME.to_owned());
         config.default_retry = false;
-        let repository =
-            Self { client: Client::try_from(config).with_class(ErrorClass::Other)?, address, name };
+        Ok(Self { client: Client::try_from(config).with_class(ErrorClass::Other)?, address })
+    }
 
-        let tags = repository.exchange(Request::get(format!("/v2/{name}/tags/list")), Vec::new()).await?;
-        if tags.status() != StatusCode::NOT_FOUND {
-            accepted(tags).await?;
-        }
-        Ok(repository)
+    /// Fails unless the user may use the repository `name`.
+    pub(crate) async fn check_access(&self, name: &str) -> Result<(), Error> {
+        self.send_allowing_absence(Request::get(format!("/v2/{name}/tags/list"))).await
+    }
+
+    /// The pushes in the user's repositories.
+    pub(crate) async fn list(&self) -> Result<Vec<StoredImage>, Error> {
+        let response = self.send(Request::get(IMAGES_PATH), Vec::new()).await?;
+        let body = response.into_body().collect_bytes().await.with_class(ErrorClass::Platform)?;
+        serde_json::from_slice(&body).with_class(ErrorClass::Platform)
+    }
+
+    /// Deletes any pushes of a tag up to the time `until`, in Unix milliseconds.
+    pub(crate) async fn delete(&self, name: &str, tag: &str, until: u64) -> Result<(), Error> {
+        self.send_allowing_absence(Request::delete(format!("/v2/{name}/manifests/{tag}?until={until}"))).await
     }
 
     /// Returns the digest of the image.
-    pub(crate) async fn push(&self, image: ImageParts, tag: &str) -> Result<Digest, Error> {
+    pub(crate) async fn push(&self, image: ImageParts, name: &str, tag: &str) -> Result<Digest, Error> {
         for blob in &image.blobs {
-            self.push_blob(blob).await?;
+            self.push_blob(name, blob).await?;
         }
         for entry in image.entries {
             let digest = format!("sha256:{}", Digest::of(&entry.bytes));
-            self.push_manifest(entry, &digest).await?;
+            self.push_manifest(entry, name, &digest).await?;
         }
 
         let digest = Digest::of(&image.root.bytes);
-        self.push_manifest(image.root, tag).await?;
+        self.push_manifest(image.root, name, tag).await?;
         Ok(digest)
     }
 
-    async fn push_blob(&self, Blob { digest, content }: &Blob) -> Result<(), Error> {
-        let blobs = format!("/v2/{}/blobs", self.name);
+    async fn push_blob(&self, name: &str, Blob { digest, content }: &Blob) -> Result<(), Error> {
+        let blobs = format!("/v2/{name}/blobs");
         let stored = self.exchange(Request::head(format!("{blobs}/sha256:{digest}")), Vec::new()).await?;
         if stored.status().is_success() {
             return Ok(());
@@ -85,13 +93,21 @@ impl<'a> Repository<'a> {
         }
     }
 
-    async fn push_manifest(&self, manifest: Manifest, version: &str) -> Result<(), Error> {
-        let request = Request::put(format!("/v2/{}/manifests/{version}", self.name));
+    async fn push_manifest(&self, manifest: Manifest, name: &str, version: &str) -> Result<(), Error> {
+        let request = Request::put(format!("/v2/{name}/manifests/{version}"));
         self.send(request.header(CONTENT_TYPE, manifest.media_type), manifest.bytes).await.map(drop)
     }
 
     async fn send(&self, request: Builder, body: Vec<u8>) -> Result<Response<Body>, Error> {
         accepted(self.exchange(request, body).await?).await
+    }
+
+    async fn send_allowing_absence(&self, request: Builder) -> Result<(), Error> {
+        let response = self.exchange(request, Vec::new()).await?;
+        if response.status() != StatusCode::NOT_FOUND {
+            accepted(response).await?;
+        }
+        Ok(())
     }
 
     async fn exchange(&self, request: Builder, body: Vec<u8>) -> Result<Response<Body>, Error> {

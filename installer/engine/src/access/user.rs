@@ -66,6 +66,13 @@ impl UserAccess {
         Ok(Self { client, user: clean(&user), context: context.name, server, config, namespaces })
     }
 
+    /// The same access, as if the kubeconfig also had a context for `namespace`.
+    pub(crate) fn including(&self, namespace: &str) -> Self {
+        let mut access = self.clone();
+        access.namespaces.insert(namespace.to_owned());
+        access
+    }
+
     /// Returns `namespace` if it is given. Otherwise returns all namespaces, or else those of the kubeconfig's contexts.
     /// Fails if the user may list pods in none of them.
     pub async fn scope(&self, namespace: Option<&str>) -> Result<Scope, Error> {

@@ -1,5 +1,6 @@
 //! Builds a node image or manages the container images in the cluster's registry.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use castrum_image::{ExportedImage, ImageCache, Recipe, Target};
@@ -7,17 +8,18 @@ use castrum_kube_api::images::REGISTRY_NAME;
 pub use castrum_kube_api::images::StoredImage;
 use castrum_model::os::Architecture;
 use castrum_software::kubernetes::inventory::image_users;
+use castrum_software::kubernetes::scope::Scope;
 use castrum_software::recipe::split_image;
 
 use crate::access::image_archive::read_image;
 use crate::access::kubernetes::kubernetes;
-use crate::access::push_port::Repository;
+use crate::access::push_port::PushPort;
 use crate::access::user::UserAccess;
 use crate::change::approve::approve;
 use crate::change::frontend::{Confirmation, Frontend};
 use crate::error::Error;
 use crate::project::context::Context;
-use crate::software::registry::{PushedImage, Registry};
+use crate::software::registry::{PushedImage, Registry, push_history};
 
 const ARCHIVE_HINT: &str = "create an archive with `docker save --output FILE IMAGE`";
 
@@ -78,14 +80,15 @@ pub async fn push_image_as_user(
     image: &str,
 ) -> Result<PushedImage, Error> {
     let (name, tag) = parse_push(archive, image)?;
-    let repository = Repository::open(access, name).await?;
+    let port = PushPort::new(access)?;
+    port.check_access(name).await?;
 
     let parts = read_image(archive).map_err(|error| {
         Error::usage(format!("cannot read the image in `{}`: {error}", archive.display())).hint(ARCHIVE_HINT)
     })?;
     approve_push(frontend, name, tag)?;
 
-    let digest = repository.push(parts, tag).await?;
+    let digest = port.push(parts, name, tag).await?;
     Ok(PushedImage {
         reference: format!("{REGISTRY_NAME}/{name}:{tag}@sha256:{digest}"),
         masters: Vec::new(),
@@ -123,6 +126,11 @@ pub async fn list_images(context: &Context, frontend: &dyn Frontend) -> Result<V
     Registry::connect(context, frontend).await?.list().await
 }
 
+/// The images in the user's repositories on one master, sorted.
+pub async fn list_images_as_user(access: &UserAccess) -> Result<Vec<StoredImage>, Error> {
+    Ok(push_history(PushPort::new(access)?.list().await?))
+}
+
 /// The arguments of `castrum image delete`.
 #[derive(Clone, Copy)]
 pub struct ImageDeletion<'a> {
@@ -140,9 +148,52 @@ pub async fn delete_image(
     frontend: &dyn Frontend,
     options: ImageDeletion<'_>,
 ) -> Result<Vec<StoredImage>, Error> {
-    let (name, tag) = parse_image(options.image)?;
+    parse_image(options.image)?;
     let registry = Registry::connect(context, frontend).await?;
-    let mut images = registry.list().await?;
+
+    let users = Box::pin(async {
+        Ok::<_, Error>(image_users(&Box::pin(kubernetes(context)).await?.client, &Scope::All).await?)
+    });
+    let deleted = approve_deletion(frontend, options, registry.list().await?, users).await?;
+
+    if let Some(last) = deleted.last() {
+        registry.delete(last).await?;
+    }
+    Ok(deleted)
+}
+
+/// Like [`delete_image`], with a user's credential. Only the workloads that the user can see protect an image.
+pub async fn delete_image_as_user(
+    access: &UserAccess,
+    frontend: &dyn Frontend,
+    options: ImageDeletion<'_>,
+) -> Result<Vec<StoredImage>, Error> {
+    let (name, tag) = parse_image(options.image)?;
+    let port = PushPort::new(access)?;
+    // No push has the time 0, so this only checks the permission.
+    port.delete(name, tag, 0).await?;
+
+    let users = Box::pin(async {
+        let namespace = name.split_once('/').map_or("default", |(namespace, _)| namespace);
+        let scope = access.including(namespace).scope(None).await?;
+        Ok::<_, Error>(image_users(&access.client, &scope).await?)
+    });
+    let deleted = approve_deletion(frontend, options, push_history(port.list().await?), users).await?;
+
+    if let Some(last) = deleted.last() {
+        port.delete(name, tag, last.pushed).await?;
+    }
+    Ok(deleted)
+}
+
+/// Returns those of `images` that are to be deleted. `users` is the result of [`image_users`], which `--force` skips.
+async fn approve_deletion(
+    frontend: &dyn Frontend,
+    options: ImageDeletion<'_>,
+    mut images: Vec<StoredImage>,
+    users: impl Future<Output = Result<BTreeMap<String, String>, Error>>,
+) -> Result<Vec<StoredImage>, Error> {
+    let (name, tag) = parse_image(options.image)?;
     images.retain(|image| image.name == name);
     if images.iter().all(|image| image.tag != tag) {
         return Err(Error::usage(format!("the registry has no image `{name}:{tag}`"))
@@ -152,11 +203,12 @@ pub async fn delete_image(
     let (deleted, kept): (Vec<_>, Vec<_>) = images
         .into_iter()
         .partition(|image| image.tag == tag && (image.superseded || !options.only_superseded));
-    let Some(last) = deleted.last() else { return Ok(deleted) };
+    if deleted.is_empty() {
+        return Ok(deleted);
+    }
+
     if !options.force {
         let skip = "pass `--force` to delete the image anyway";
-        let users =
-            async { Ok::<_, Error>(image_users(&Box::pin(kubernetes(context)).await?.client).await?) };
         for (reference, user) in users.await.map_err(|error| error.hint(skip))? {
             let is_among = |images: &[StoredImage]| images.iter().any(|image| resolves_to(&reference, image));
             if is_among(&deleted) && !is_among(&kept) {
@@ -167,7 +219,6 @@ pub async fn delete_image(
     }
 
     approve(frontend, Confirmation::DeleteImage { image: &format!("{name}:{tag}"), pushes: deleted.len() })?;
-    registry.delete(last).await?;
     Ok(deleted)
 }
 

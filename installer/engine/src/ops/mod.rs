@@ -29,8 +29,8 @@ pub use cluster::upgrade::{
 };
 pub use cluster::watch::{MaxUnhealthy, Watch, WatchAlert, WatchOptions, WatchPass};
 pub use image::{
-    ImageDeletion, ImageOptions, StoredImage, build_image, delete_image, list_images, push_image,
-    push_image_as_user,
+    ImageDeletion, ImageOptions, StoredImage, build_image, delete_image, delete_image_as_user, list_images,
+    list_images_as_user, push_image, push_image_as_user,
 };
 pub use init::{blueprint_for_hosts, check_new_blueprint};
 pub use inspect::explain::{explain_settings, explain_stack_setting};

@@ -122,15 +122,7 @@ impl<'a> Registry<'a> {
     /// The pushes that any master has, sorted.
     pub(crate) async fn list(&self) -> Result<Vec<StoredImage>, Error> {
         let lists = self.masters.call(|_| true, &ListImages).await?;
-        let distinct: BTreeSet<_> = lists.into_values().flatten().collect();
-
-        let mut images = Vec::from_iter(distinct);
-        // During an upgrade, masters can report different sizes for one push.
-        images.dedup_by(|a, b| a.name == b.name && a.tag == b.tag && a.pushed == b.pushed);
-        for pushes in images.chunk_by_mut(|a, b| a.name == b.name && a.tag == b.tag) {
-            pushes.iter_mut().rev().skip(1).for_each(|earlier| earlier.superseded = true);
-        }
-        Ok(images)
+        Ok(push_history(lists.into_values().flatten().collect()))
     }
 
     /// `is_chosen` must select at least one of the masters.
@@ -158,6 +150,18 @@ impl<'a> Registry<'a> {
     pub(crate) async fn delete(&self, last: &StoredImage) -> Result<(), Error> {
         self.masters.call(|_| true, &DeleteImage(last)).await.map(drop)
     }
+}
+
+/// Sorts the pushes that masters have listed, drops repeated ones, and marks the superseded ones.
+pub(crate) fn push_history(mut images: Vec<StoredImage>) -> Vec<StoredImage> {
+    images.sort();
+    // During an upgrade, masters can report different sizes for one push.
+    images.dedup_by(|a, b| a.name == b.name && a.tag == b.tag && a.pushed == b.pushed);
+
+    for pushes in images.chunk_by_mut(|a, b| a.name == b.name && a.tag == b.tag) {
+        pushes.iter_mut().rev().skip(1).for_each(|earlier| earlier.superseded = true);
+    }
+    images
 }
 
 #[derive(Debug, Serialize, JsonSchema)]

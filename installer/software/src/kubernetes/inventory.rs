@@ -14,26 +14,27 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::ext::{ApiExt as _, ClientExt as _, Meta, ObjectExt as _, decode, list_json, resource, send};
+use super::scope::Scope;
 use super::workloads;
 use crate::Error;
 use crate::security::{self, NeededException, needed_exceptions};
 
-/// For each container image, one pod or workload that needs it, as `KIND NAMESPACE/NAME`.
-pub async fn image_users(client: &Client) -> Result<BTreeMap<String, String>, Error> {
+/// For each container image, one pod or workload in `scope` that needs it, as `KIND NAMESPACE/NAME`.
+pub async fn image_users(client: &Client, scope: &Scope) -> Result<BTreeMap<String, String>, Error> {
     let mut users = BTreeMap::new();
     let mut add = |user: String, spec: &PodSpec| {
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
         users.extend(containers.filter_map(|container| Some((container.image.clone()?, user.clone()))));
     };
 
-    for pod in client.all::<Pod>().list_all().await?.iter().filter(|pod| pods::is_live(pod)) {
+    for pod in scope.list::<Pod>(client).await?.iter().filter(|pod| pods::is_live(pod)) {
         if let Some(spec) = &pod.spec {
             add(format!("Pod {}/{}", pod.namespace_name(), pod.name()), spec);
         }
     }
 
     for kind in workloads::KINDS {
-        for workload in workloads::list(client, kind, "").await? {
+        for workload in workloads::list_within(client, scope, kind, "").await? {
             if !workload.conditions.iter().any(|condition| condition.is_any_of(&["Complete", "Failed"])) {
                 add(format!("{kind} {}/{}", workload.namespace(), workload.counts.name), &workload.pod_spec);
             }

@@ -1,4 +1,4 @@
-//! The port on which users push images, with the protocol of the OCI distribution specification.
+//! The port on which users push and delete images, with the protocol of the OCI distribution specification.
 //!
 //! The Kubernetes API authenticates and authorizes each request. No write is passed on to the registry: uploads wait in
 //! a directory of their own until a tag is pushed, and only a verified, complete image then enters the registry. So a
@@ -7,6 +7,7 @@
 mod access;
 mod commit;
 mod connections;
+mod images;
 mod listener;
 mod manifest;
 mod protocol;
@@ -17,6 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
+use axum::Json;
 use axum::body::Body;
 use axum::extract::{Query, Request};
 use axum::response::{IntoResponse as _, Response};
@@ -33,6 +35,7 @@ use tokio::time::timeout;
 use self::connections::{Connection, Connections};
 use self::protocol::{DIGEST_HEADER, Failure, Resource, Route, parse_digest};
 use self::uploads::{IDLE_TIMEOUT, Uploads};
+use super::client::Registry;
 use super::writer::Storage;
 use crate::status::runtime_directory;
 use crate::tls::{TlsFiles, direct_client};
@@ -86,7 +89,11 @@ struct Server {
     /// Writes queue here, where a request ends with its connection. Each waiter for the registry's file lock takes a
     /// thread, so many waiters would leave none for the holder of that lock.
     write_turn: Arc<Mutex<()>>,
+    /// Listings and deletions are slow, so they queue here first. A push then waits for at most one deletion.
+    cleanup_turn: Arc<Mutex<()>>,
     reader: reqwest::Client,
+    /// The registry behind `reader`.
+    stored: Registry,
     masters: Arc<Masters>,
     /// A client for this port of the other masters.
     notifier: reqwest::Client,
@@ -94,13 +101,16 @@ struct Server {
 
 pub async fn run(args: Args, storage: &Storage, masters: Arc<Masters>) -> Result<()> {
     let tls = TlsFiles::new(args.api_ca, args.api_identity);
+    let reader = direct_client().unix_socket(runtime_directory()?.join("socket")).build()?;
     let server = Arc::new(Server {
         api: crate::api::client().await?,
         connections: Connections::default(),
         storage: storage.clone(),
         uploads: Uploads::open(storage.clone(), args.max_size_mib << 20)?,
         write_turn: Arc::default(),
-        reader: direct_client().unix_socket(runtime_directory()?.join("socket")).build()?,
+        cleanup_turn: Arc::default(),
+        stored: Registry::open(reader.clone(), READER_URL.to_owned()).await?,
+        reader,
         masters,
         notifier: tls.client()?,
     });
@@ -114,6 +124,12 @@ pub async fn run(args: Args, storage: &Storage, masters: Arc<Masters>) -> Result
 #[derive(Deserialize)]
 struct UploadQuery {
     digest: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct DeletionQuery {
+    /// Keeps the pushes after this time, in Unix milliseconds.
+    until: Option<u64>,
 }
 
 impl Server {
@@ -137,10 +153,15 @@ impl Server {
                 return self.copy_from_peer(&read_document(body).await?).await;
             }
             Route::Copy => return Err(Failure::Denied("only a master may ask for a copy".to_owned())),
+            Route::Images => return Ok(Json(self.list_images(&user).await?).into_response()),
             Route::Repository { name, resource } => (name, resource),
         };
         let is_read = matches!(head.method, Method::GET | Method::HEAD);
-        let verb = if is_read { Verb::Pull } else { Verb::Push };
+        let verb = match resource {
+            _ if is_read => Verb::Pull,
+            Resource::Tag(_) if head.method == Method::DELETE => Verb::Delete,
+            _ => Verb::Push,
+        };
         match access::authorize(&self.api, &user, repository, verb).await {
             // This answer has no body. The client goes on to upload, and then shows why it is refused.
             Err(Failure::Denied(_)) if head.method == Method::HEAD => {
@@ -188,6 +209,13 @@ impl Server {
                     user.username.unwrap_or_default()
                 );
                 Ok(created(repository, "manifests", &digest))
+            }
+            (&Method::DELETE, Resource::Tag(tag)) => {
+                let query =
+                    Query::<DeletionQuery>::try_from_uri(&head.uri).map_err(|_| Failure::Unsupported)?;
+                self.delete_tag(repository, tag, query.until.unwrap_or(u64::MAX)).await?;
+                tracing::info!("{:?} deleted {repository}:{tag}", user.username.unwrap_or_default());
+                Ok(StatusCode::ACCEPTED.into_response())
             }
             _ => Err(Failure::Unsupported),
         }

@@ -101,7 +101,7 @@ async fn copy_pushes(
         let tags = push.tags(&target.pushes_of(repository).await?);
         let copy = async {
             let image = source.inspect(repository, &push.immutable_tag()).await?;
-            ensure!(image.bytes() <= storage.spare_bytes()?, DISK_FULL);
+            ensure!(push.is_tombstone() || image.bytes() <= storage.spare_bytes()?, DISK_FULL);
             target.copy_from(source, repository, &push.immutable_tag(), &tags).await
         };
         outcome =
@@ -110,11 +110,15 @@ async fn copy_pushes(
     outcome
 }
 
-/// Copies a push that the master `source` has just accepted.
+/// Copies a push or a deletion that the master `source` has just accepted.
 pub async fn copy_one(storage: &Storage, masters: &Masters, source: IpAddr, push: Push) -> Result<()> {
     let peer = Registry::open(masters.http.clone(), url(source)).await?;
     let writer = storage.open(&runtime_directory()?).await?;
-    copy_pushes(&peer, storage, &writer.registry, &BTreeSet::from([push])).await
+    if push.is_tombstone() {
+        catch_up(&peer, storage, &writer, BTreeSet::from([push])).await
+    } else {
+        copy_pushes(&peer, storage, &writer.registry, &BTreeSet::from([push])).await
+    }
 }
 
 pub async fn run(storage: &Storage, masters: &Masters) -> Result<()> {

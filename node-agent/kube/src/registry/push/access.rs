@@ -90,5 +90,6 @@ pub async fn authorize(api: &Client, user: &UserInfo, repository: &str, verb: Ve
         _ => format!("the role `edit` in the namespace {namespace}"),
     };
     let user = user.username.as_deref().unwrap_or_default();
-    Err(Failure::Denied(format!("{user} may not use the repository {repository}, which needs {needed}")))
+    let action = if matches!(verb, Verb::Delete) { "delete from" } else { "use" };
+    Err(Failure::Denied(format!("{user} may not {action} the repository {repository}, which needs {needed}")))
 }

@@ -187,7 +187,7 @@ impl Server {
     }
 
     /// A node resolves a tag at any master, so a push should end only when all of them have it.
-    async fn announce(&self, push: Push) -> Result<()> {
+    pub(super) async fn announce(&self, push: Push) -> Result<()> {
         let request = &CopyRequest { source: self.masters.address, push };
         let copies = self.masters.peers()?.into_iter().map(|peer| async move {
             let url = format!("https://{}{COPY_PATH}", SocketAddr::new(peer, PUSH_PORT));

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use castrum_kube_api::images::{is_repository, is_tag};
+use castrum_kube_api::images::{IMAGES_PATH, is_repository, is_tag};
 use castrum_model::names::Digest;
 use http::header::WWW_AUTHENTICATE;
 use http::{HeaderName, HeaderValue, StatusCode};
@@ -18,6 +18,7 @@ pub const COPY_PATH: &str = "/castrum/copy";
 pub enum Route<'a> {
     Version,
     Copy,
+    Images,
     Repository { name: &'a str, resource: Resource<'a> },
 }
 
@@ -37,6 +38,7 @@ impl<'a> Route<'a> {
         let rest = match path {
             "/v2" | "/v2/" => return Ok(Self::Version),
             COPY_PATH => return Ok(Self::Copy),
+            IMAGES_PATH => return Ok(Self::Images),
             _ => path.strip_prefix("/v2/").ok_or(Failure::Unsupported)?,
         };
 
@@ -91,13 +93,15 @@ pub enum Failure {
     UnknownBlob(Digest),
     #[error("the upload has expired, or began on another master; push again")]
     UnknownUpload,
+    #[error("the repository has no such tag; `castrum image list` shows the images")]
+    UnknownTag,
     #[error(
-        "the registry is full: ask an administrator to run `castrum image delete`, to raise \
-         `stack.settings.registry.maxSizeMiB`, or to give the masters larger disks"
+        "the registry is full: find your old images with `castrum image list`, and remove them with `castrum image \
+         delete`; or ask an administrator to raise `stack.settings.registry.maxSizeMiB`, or for larger disks"
     )]
     Full,
     #[error(
-        "this port only pushes and pulls images; an administrator lists and deletes them with `castrum image`"
+        "this port only pushes and pulls images, and deletes them by tag; `castrum image list` lists them"
     )]
     Unsupported,
     #[error("{}", describe(.0))]
@@ -115,6 +119,7 @@ impl IntoResponse for Failure {
             Self::InvalidManifest(_) => (StatusCode::BAD_REQUEST, "MANIFEST_INVALID"),
             Self::UnknownBlob(_) => (StatusCode::BAD_REQUEST, "MANIFEST_BLOB_UNKNOWN"),
             Self::UnknownUpload => (StatusCode::NOT_FOUND, "BLOB_UPLOAD_UNKNOWN"),
+            Self::UnknownTag => (StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN"),
             Self::Full => (StatusCode::PAYLOAD_TOO_LARGE, "SIZE_INVALID"),
             Self::Unsupported => (StatusCode::NOT_FOUND, "UNSUPPORTED"),
             Self::Internal(_) => (StatusCode::INTERNAL_SERVER_ERROR, "UNKNOWN"),
