@@ -83,7 +83,7 @@ pub async fn status(args: &args::Status, global: &Global) -> Result<u8, Error> {
     // They come last, so that the first lines show the causes of an outage.
     let warnings = context.platform().version_notes(cluster.record, ops::ClusterAge::Existing)
         + &inspection.warnings()
-        + ops::receiver_warning(&context, &inspection.api).await;
+        + &ops::alert_warnings(&context, &inspection.api).await;
 
     let only: Option<NodeName> = args.node.as_deref().map(|node| context.node_named(node)).transpose()?;
     // During a run, nodes are expected to boot and restart.

@@ -37,7 +37,7 @@ pub use inspect::explain::{explain_settings, explain_stack_setting};
 pub use inspect::journal::{JournalWatch, find_run, journal_project, read_events};
 pub use inspect::logs::{LogLine, LogQuery, search_logs, search_logs_in_api};
 pub use inspect::monitoring::{
-    Alert, AlertStatus, ClusterUsage, NodeUsage, Usage, cluster_usage, list_alerts, receiver_warning,
+    Alert, AlertStatus, ClusterUsage, NodeUsage, Usage, alert_warnings, cluster_usage, list_alerts,
 };
 pub use inspect::objects::ApiAccess;
 pub use inspect::sbom::{Sbom, sbom};

@@ -44,6 +44,8 @@ use crate::tls::{TlsFiles, direct_client};
 const MAX_DOCUMENT_BYTES: usize = 1 << 20;
 /// The common name in the certificate of each master's push port.
 const PEER_USER: &str = "castrum:registry";
+/// Only this user may read the metrics, because each request reads the sizes of all files.
+const METRICS_USER: &str = "castrum:prometheus";
 /// The URL of the read-only registry, whose client uses a Unix socket.
 const READER_URL: &str = "http://registry";
 
@@ -154,6 +156,11 @@ impl Server {
             }
             Route::Copy => return Err(Failure::Denied("only a master may ask for a copy".to_owned())),
             Route::Images => return Ok(Json(self.list_images(&user).await?).into_response()),
+            Route::Metrics if user.username.as_deref() == Some(METRICS_USER) => {
+                connection.assign_to(METRICS_USER);
+                return Ok(self.uploads.metrics().await?.into_response());
+            }
+            Route::Metrics => return Err(Failure::Denied("only Prometheus may read the metrics".to_owned())),
             Route::Repository { name, resource } => (name, resource),
         };
         let is_read = matches!(head.method, Method::GET | Method::HEAD);

@@ -113,3 +113,19 @@ tests:
         eval_time: 9m
         exp_samples:
           - {labels: '{persistentvolumeclaim="full"}', value: 1}
+
+  # The registry fills after ten minutes. An agent's series raise no alert before that.
+  - interval: 1m
+    input_series:
+      - {series: 'castrum_registry_used_bytes{job="registry"}', values: 79+0x9 81+0x9}
+      - {series: 'castrum_registry_free_bytes{job="registry"}', values: 21+0x9 19+0x9}
+      - {series: 'castrum_registry_used_bytes{job="node",node="forger"}', values: 99+0x19}
+      - {series: 'castrum_registry_free_bytes{job="node",node="forger"}', values: 1+0x19}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="RegistryAlmostFull"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="RegistryAlmostFull",alertstate="firing"})
+        eval_time: 19m
+        exp_samples:
+          - {labels: '{}', value: 1}

@@ -31,7 +31,11 @@ const CERTIFICATE_TTL: u32 = 600;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const WARNING_TIMEOUT: Duration = Duration::from_secs(5);
-const DELIVERY_ALERT: &str = "NotificationsFailing";
+/// The alerts that `status` repeats, because no health check shows their cause.
+const STATUS_ALERTS: [(&str, &str); 2] = [
+    ("NotificationsFailing", "the masters have failed to deliver alerts"),
+    ("RegistryAlmostFull", "the image registry is almost full"),
+];
 const HISTORY_SECONDS: u64 = 30 * 60;
 const HISTORY_STEP_SECONDS: u64 = 30;
 
@@ -104,20 +108,24 @@ pub async fn cluster_usage(context: &Context) -> Result<ClusterUsage, Error> {
     Ok(ClusterUsage { cpu, memory, disk })
 }
 
-/// A line that warns if the cluster's alerts have no receiver, or are known not to reach one; otherwise empty.
-pub async fn receiver_warning(context: &Context, api: &ObservedApi) -> &'static str {
+/// Lines that warn if the cluster's alerts have no receiver or do not reach it, or if the registry is almost full.
+pub async fn alert_warnings(context: &Context, api: &ObservedApi) -> String {
+    let mut text = String::new();
     if context.environment().has_machines() && context.stack.lacks_alert_receiver(&context.blueprint.stack) {
-        return "warning: alerts have no receiver; add `alerts: { webhook: URL }` to the blueprint\n";
+        text.push_str("warning: alerts have no receiver; add `alerts: { webhook: URL }` to the blueprint\n");
     }
 
     // In an outage, the request would only delay the causes.
     if matches!(api, ObservedApi::Answered { .. })
         && let Ok(alerts) = within(WARNING_TIMEOUT, Box::pin(list_alerts(context))).await
-        && alerts.iter().filter_map(|alert| alert.labels.get("alertname")).any(|name| name == DELIVERY_ALERT)
     {
-        return "warning: the masters have failed to deliver alerts; see `castrum explain NotificationsFailing`\n";
+        for (name, problem) in STATUS_ALERTS {
+            if alerts.iter().filter_map(|alert| alert.labels.get("alertname")).any(|firing| firing == name) {
+                text.extend(["warning: ", problem, "; see `castrum explain ", name, "`\n"]);
+            }
+        }
     }
-    ""
+    text
 }
 
 /// The alerts that are firing, including silenced and inhibited ones, but not the heartbeat.

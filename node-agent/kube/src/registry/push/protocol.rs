@@ -19,6 +19,7 @@ pub enum Route<'a> {
     Version,
     Copy,
     Images,
+    Metrics,
     Repository { name: &'a str, resource: Resource<'a> },
 }
 
@@ -39,6 +40,7 @@ impl<'a> Route<'a> {
             "/v2" | "/v2/" => return Ok(Self::Version),
             COPY_PATH => return Ok(Self::Copy),
             IMAGES_PATH => return Ok(Self::Images),
+            "/metrics" => return Ok(Self::Metrics),
             _ => path.strip_prefix("/v2/").ok_or(Failure::Unsupported)?,
         };
 

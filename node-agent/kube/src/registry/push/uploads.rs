@@ -41,6 +41,13 @@ pub struct Uploads {
     allowance: Mutex<u64>,
 }
 
+/// In bytes.
+struct Usage {
+    stored: u64,
+    /// How much more users may upload.
+    room: u64,
+}
+
 impl Uploads {
     pub fn open(storage: Storage, max_bytes: u64) -> Result<Self> {
         let directory = storage.root.join("uploads");
@@ -116,14 +123,20 @@ impl Uploads {
         let mut allowance = self.allowance.lock().await;
         if *allowance < bytes {
             // Other writers share the space, so only a part of it is used between two measurements.
-            let room = self.measure_room().await?;
+            let room = self.measure().await?.room;
             *allowance = room.min(bytes.max(MAX_ALLOWANCE_BYTES.min(room / 8)));
         }
         *allowance = allowance.checked_sub(bytes).ok_or(Failure::Full)?;
         Ok(())
     }
 
-    async fn measure_room(&self) -> Result<u64> {
+    /// The use of the registry's space, in the text format of Prometheus.
+    pub async fn metrics(&self) -> Result<String> {
+        let Usage { stored, room } = self.measure().await?;
+        Ok(format!("castrum_registry_used_bytes {stored}\ncastrum_registry_free_bytes {room}\n"))
+    }
+
+    async fn measure(&self) -> Result<Usage> {
         let storage = self.storage.clone();
         let directory = self.directory.clone();
         let max_bytes = self.max_bytes;
@@ -132,10 +145,12 @@ impl Uploads {
         tokio::task::spawn_blocking(move || {
             let files = directory.read_dir()?.flatten().flat_map(|entry| entry.metadata());
             let uploaded: u64 = files.map(|file| file.len().max(MIN_FILE_BYTES)).sum();
-            let within_limit = max_bytes.saturating_sub(storage.used_bytes() + uploaded + headroom);
+            let stored = storage.used_bytes();
+
+            let within_limit = max_bytes.saturating_sub(stored + uploaded + headroom);
             // An upload and its copy in the registry exist at the same time.
             let on_disk = storage.spare_bytes()?.saturating_sub(uploaded + headroom) / 2;
-            Ok(within_limit.min(on_disk))
+            Ok(Usage { stored, room: within_limit.min(on_disk) })
         })
         .await?
     }
@@ -224,5 +239,15 @@ mod tests {
 
         assert!(matches!(uploads.reserve((9 << 20) + 1).await, Err(Failure::Full)));
         uploads.reserve(9 << 20).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn metrics_show_the_room_that_is_left_for_users() {
+        let root = tempfile::tempdir().unwrap();
+        std::fs::write(root.path().join("docker"), [0; 800]).unwrap();
+        let storage = Storage { program: PathBuf::new(), root: root.path().to_owned() };
+
+        let metrics = Uploads::open(storage, 1000).unwrap().metrics().await.unwrap();
+        assert_eq!(metrics, "castrum_registry_used_bytes 800\ncastrum_registry_free_bytes 100\n");
     }
 }
