@@ -7,7 +7,8 @@ use std::process::{Command, Stdio};
 use serde_json::json;
 
 use super::forgery::{
-    assert_no_harm, forged_secret, prepare_attack, try_as_tenant, undecodable, without_castrum_label,
+    ISSUE_KUBECONFIG, assert_no_harm, create_victim, forged_secret, try_as_tenant, undecodable,
+    without_castrum_label,
 };
 use super::{apply, assert_printed, printed};
 use crate::e2e::watch::await_output;
@@ -47,7 +48,8 @@ fn publish(world: &TestCluster, version: &str) {
 
 pub fn install(world: &TestCluster) {
     apply(world);
-    prepare_attack(world);
+    world.run_ok(ISSUE_KUBECONFIG);
+    create_victim(world);
     publish(world, "1.1.0");
 }
 

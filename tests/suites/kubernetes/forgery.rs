@@ -12,6 +12,8 @@ use serde_json::{Value, json};
 use crate::world::TestCluster;
 
 pub const DIGEST_LABEL: &str = "castrum.internal/digest";
+/// The arguments of `castrum` that write the tenant's kubeconfig.
+pub const ISSUE_KUBECONFIG: &[&str] = &["kubeconfig", "--user", "mallory", "--out", "mallory.yaml"];
 
 /// Adds the user and a release `site` in her namespace to the blueprint.
 pub fn declare_tenant(world: &TestCluster) {
@@ -20,9 +22,8 @@ pub fn declare_tenant(world: &TestCluster) {
     world.set("software.site", json!({ "manifests": "./site", "namespace": "tenant" }));
 }
 
-/// Creates the tenant's kubeconfig, and the object that the forged records try to delete.
-pub fn prepare_attack(world: &TestCluster) {
-    world.run_ok(&["kubeconfig", "--user", "mallory", "--out", "mallory.yaml"]);
+/// Creates the object that the forged records try to delete.
+pub fn create_victim(world: &TestCluster) {
     world.kubectl_line("create namespace victim");
     world.kubectl_line("create -n victim configmap precious");
 }

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use crate::e2e::backup::name_of;
 use crate::kubernetes::forgery::{
-    assert_no_harm, declare_tenant, forged_secret, prepare_attack, tampered_secret, try_as_tenant,
-    undecodable,
+    ISSUE_KUBECONFIG, assert_no_harm, create_victim, declare_tenant, forged_secret, tampered_secret,
+    try_as_tenant, undecodable,
 };
 use crate::kubernetes::http::{curl_from, through_ingress};
 use crate::kubernetes::workloads::await_page;
@@ -37,6 +37,7 @@ const SCENARIOS: &[Scenario] = &[
     setup("upgrade", &|world| assert_keeps_acknowledged_rows(world, || apply(world))),
     scenario("workloads", &workloads_answer),
     scenario("tokens", &old_token_stays_valid),
+    scenario("teams", &old_user_gets_the_new_apis),
     scenario("new Ingress", &ingress_follows_new_rules),
     scenario("closed ports", &only_the_api_stays_open),
     scenario("kube-proxy", &kube_proxy_stays_on_iptables),
@@ -122,7 +123,8 @@ fn sql(world: &TestCluster, statement: &str) -> String {
 }
 
 fn forge_releases(world: &TestCluster) {
-    prepare_attack(world);
+    run_old_version(world, ISSUE_KUBECONFIG);
+    create_victim(world);
     let attacks = [
         ("create", forged_secret("old-cache", 1)),
         ("create", undecodable(forged_secret("junk", 1))),
@@ -188,6 +190,19 @@ fn old_token_stays_valid(world: &TestCluster) {
 
     let user = world.kubectl_line("create --filename=review.json --output=jsonpath={.status.user.username}");
     assert_eq!(user, "system:serviceaccount:default:default");
+}
+
+/// The user's kubeconfig has a certificate from the old version.
+fn old_user_gets_the_new_apis(world: &TestCluster) {
+    let top = ["--kubeconfig=mallory.yaml", "top", "pods", "--namespace=tenant"];
+    world.await_kubectl(&top, |table| table.contains("web"));
+
+    let status =
+        world.start(&["status", "--kubeconfig=mallory.yaml", "--namespace=tenant"]).wait(APPLY_TIMEOUT);
+    assert_printed(&status, &["web"]);
+    world.run_ok(&["logs", "--kubeconfig=mallory.yaml", "--namespace=tenant"]);
+    world.run_ok(&["kubeconfig", "--user", "mallory", "--out", "token.yaml"]);
+    world.kubectl_line("--kubeconfig=token.yaml get pods");
 }
 
 fn workloads_answer(world: &TestCluster) {
