@@ -6,6 +6,7 @@ use super::access::Builder;
 use super::logs::{await_match, items, start_pod};
 use super::{TIMEOUT, User};
 use crate::kubernetes::apply;
+use crate::kubernetes::workloads::web_pod;
 use crate::world::{Partition, Scenario, TestCluster, ok_if, poll_until, scenario};
 
 const GROWTH: &[&str] = &["three masters"];
@@ -36,6 +37,13 @@ fn write_line(world: &TestCluster, text: &str) -> String {
     pod
 }
 
+fn await_metrics(user: &User<'_>) {
+    let mut pod = web_pod("shop", "running", "");
+    pod["spec"]["nodeSelector"] = json!({ "kubernetes.io/hostname": "agents-1" });
+    user.apply(&pod);
+    poll_until(TIMEOUT, "the pod's metrics", || user.try_kubectl("top pod running"));
+}
+
 fn every_master_serves_a_team(world: &TestCluster) {
     let mut alice = Builder::new(world, "alice");
     let pod = write_line(world, "written-once");
@@ -63,9 +71,8 @@ fn every_master_serves_a_team(world: &TestCluster) {
     }
 
     for master in MASTERS {
-        let server = format!("https://{}:6443", world.address(master));
-        alice.user.kubectl(&format!("config set-cluster {} --server={server}", cluster_name(&alice.user)));
-        poll_until(TIMEOUT, "the metrics API", || alice.user.try_kubectl("top pods"));
+        connect_to(&alice.user, master);
+        await_metrics(&alice.user);
         assert_eq!(
             items(&alice.user.castrum(&["logs", "--pod", &pod, "--output=json"])).len(),
             1,
@@ -74,19 +81,27 @@ fn every_master_serves_a_team(world: &TestCluster) {
     }
 }
 
-fn cluster_name(user: &User<'_>) -> String {
-    user.kubectl("config view --minify --output=jsonpath={.clusters[0].name}")
+/// The cluster has no virtual address, so a new kubeconfig names any of the masters.
+fn connect_to(user: &User<'_>, master: &str) {
+    let cluster = user.kubectl("config view --minify --output=jsonpath={.clusters[0].name}");
+    user.kubectl(&format!(
+        "config set-cluster {cluster} --server=https://{}:6443",
+        user.world.address(master)
+    ));
 }
 
 fn work_continues_without_a_master(world: &TestCluster) {
     let mut alice = Builder::new(world, "alice");
     let former = User::new(world, "former");
-    former.kubectl("get pods");
+    for user in [&alice.user, &former] {
+        connect_to(user, MASTERS[0]);
+        user.kubectl("get pods");
+    }
     world.partition(LOST, Partition::Full);
 
     let reference = alice.push("image.tar", "shop/meanwhile:1");
     alice.assert_runs(&reference);
-    poll_until(TIMEOUT, "the metrics API", || alice.user.try_kubectl("top pods"));
+    await_metrics(&alice.user);
     let pod = write_line(world, "written-meanwhile");
     let searched = alice.user.castrum(&["logs", "--pod", &pod, "--output=json"]);
     assert!(items(&searched).len() == 1 && searched.stderr.contains(LOST), "{}", searched.tail());
