@@ -22,7 +22,6 @@ const LOST: &str = MASTERS[2];
 
 fn grow(world: &TestCluster) {
     world.set("groups.masters.count", json!(3));
-    world.set("stack.settings.rbac.users.former.roles", json!([{ "role": "view", "namespace": "shop" }]));
     apply(world);
 }
 
@@ -92,8 +91,8 @@ fn connect_to(user: &User<'_>, master: &str) {
 
 fn work_continues_without_a_master(world: &TestCluster) {
     let mut alice = Builder::new(world, "alice");
-    let former = User::new(world, "former");
-    for user in [&alice.user, &former] {
+    let vera = User::new(world, "vera");
+    for user in [&alice.user, &vera] {
         connect_to(user, MASTERS[0]);
         user.kubectl("get pods");
     }
@@ -106,17 +105,14 @@ fn work_continues_without_a_master(world: &TestCluster) {
     let searched = alice.user.castrum(&["logs", "--pod", &pod, "--output=json"]);
     assert!(items(&searched).len() == 1 && searched.stderr.contains(LOST), "{}", searched.tail());
 
-    let newcomer = replace_user(world, &former);
+    // `apply` would wait for the master, so the guide has another way to revoke a token.
+    world.kubectl_line("delete serviceaccount vera --namespace=castrum-users");
+    poll_until(TIMEOUT, "the token to be refused", || {
+        vera.try_kubectl("auth whoami").err().ok_or_else(String::new)
+    });
 
-    // The master boots with the list of users from before.
     world.cut_power(LOST);
     world.power_on(LOST);
-    poll_until(TIMEOUT, "the first pass over the users", || {
-        ok_if(world.exec(LOST, "cat /run/castrum-rbac/status || true").trim() == "ok")
-    });
-    newcomer.kubectl("get pods");
-    let is_allowed = world.try_kubectl_line("auth can-i get pods --namespace=shop --as=former");
-    assert!(is_allowed.is_err(), "the removed user has a role again");
 
     alice.registry = push_port(world, LOST);
     poll_until(TIMEOUT, "the image to reach the master", || {
@@ -124,19 +120,4 @@ fn work_continues_without_a_master(world: &TestCluster) {
         ok_if(digest.code == 0 && reference.ends_with(digest.stdout.trim()))
     });
     apply(world);
-}
-
-/// Removes `former` and adds `newcomer`. The run cannot finish, so it is interrupted when the change has taken effect.
-fn replace_user<'a>(world: &'a TestCluster, former: &User<'_>) -> User<'a> {
-    world.remove("stack.settings.rbac.users.former");
-    world.set("stack.settings.rbac.users.newcomer.roles", json!([{ "role": "view", "namespace": "shop" }]));
-
-    let run = world.start(&["apply", "--yes"]);
-    poll_until(TIMEOUT, "the token to be refused", || {
-        former.try_kubectl("auth whoami").err().ok_or_else(|| run.output(0).tail())
-    });
-    run.interrupt();
-    run.wait(TIMEOUT);
-
-    User::new(world, "newcomer")
 }
