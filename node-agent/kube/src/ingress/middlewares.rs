@@ -3,6 +3,7 @@
 //! Traefik runs them on the host. So a Middleware may have only the fields of the [`schema`], and may refer only to the
 //! Services, Secrets and Middlewares of its own namespace.
 
+mod growth;
 pub mod schema;
 
 use std::cell::RefCell;
@@ -23,10 +24,11 @@ use super::backends::{Backends, local_service, qualified_service};
 use super::collections::{Item, Key, hash};
 use super::custom::{Custom, Spec};
 use super::{identity, traefik};
+use growth::Growth;
 use schema::{Definition, MAX_DISK_BYTES};
 
 /// For one route, including the chains and their members.
-pub const MAX_MIDDLEWARES: usize = 16;
+const MAX_MIDDLEWARES: usize = 16;
 const MAX_PASSWORD_BYTES: usize = 64 * 1024;
 /// Each further step doubles the CPU time that any client can make Traefik spend on a request.
 const MAX_BCRYPT_COST: u8 = 12;
@@ -113,14 +115,30 @@ pub struct Middleware {
     pub secret: Option<Item>,
     /// Whether it decides which clients have access.
     pub is_guard: bool,
+    growth: Growth,
 }
 
 impl Middleware {
     /// For a filter of an `HTTPRoute`.
     pub fn unnamed(namespace: &str, spec: &Value) -> Self {
         let name = format!("filter-{:016x}", hash(spec.to_string()));
-        Self { object: traefik::middleware(namespace, &name, spec), secret: None, is_guard: false }
+        Self {
+            object: traefik::middleware(namespace, &name, spec),
+            secret: None,
+            is_guard: false,
+            growth: Growth::of(spec),
+        }
     }
+}
+
+/// Checks the limits for all Middlewares of one route together. The error is a message for its owner.
+pub fn check_route(middlewares: &[Middleware]) -> Result<(), String> {
+    if middlewares.len() > MAX_MIDDLEWARES {
+        return Err(format!(
+            "a route may have at most {MAX_MIDDLEWARES} filters and Middlewares: remove some"
+        ));
+    }
+    Growth::check(middlewares.iter().map(|middleware| middleware.growth))
 }
 
 /// The Middlewares of all namespaces. An error is a message for the owner of a route.
@@ -157,7 +175,7 @@ impl<'a> Middlewares<'a> {
         let mut resolved = Vec::new();
 
         for _ in 0..=MAX_MIDDLEWARES {
-            let Some(reference) = pending.pop() else { return Ok(resolved) };
+            let Some(reference) = pending.pop() else { return check_route(&resolved).map(|()| resolved) };
             let Declared { key, definition } = self.find(namespace, reference)?;
             let name = &key.1;
             let refuse = |cause: &str| format!("the Middleware {name} is refused: {cause}");
@@ -232,8 +250,10 @@ impl<'a> Middlewares<'a> {
 
         // Traefik would take `a.b` and `a-b` for one name.
         let unique_name = format!("{name}-{:016x}", hash(name));
+        let spec = json!({ kind: fields });
         Ok(Middleware {
-            object: traefik::middleware(namespace, &unique_name, &json!({ kind: fields })),
+            object: traefik::middleware(namespace, &unique_name, &spec),
+            growth: Growth::of(&spec),
             secret,
             is_guard: matches!(kind.as_str(), "basicAuth" | "forwardAuth" | "ipAllowList" | "ipWhiteList"),
         })
@@ -345,6 +365,10 @@ pub mod tests {
             ("{plugin: {shell: {}}}", "spec.plugin is not allowed"),
             ("{basicAuth: {usersFile: /etc/shadow}}", "spec.basicAuth.usersFile is not allowed"),
             ("{basicAuth: {secret: missing}}", "its Secret missing"),
+            (
+                format!("{{replacePathRegex: {{regex: a, replacement: {}}}}}", "a".repeat(65)).as_str(),
+                "64 times as long",
+            ),
             ("{rateLimit: {average: 1, redis: {}}}", "spec.rateLimit.redis is not allowed"),
             ("{rateLimit: {average: many}}", "needs a whole number"),
             ("{rateLimit: {average: 1, period: 4294967296}}", "needs a duration"),

@@ -161,6 +161,10 @@ pub fn cannot_leave_their_namespace(world: &TestCluster) {
         ),
         (json!({ "chain": { "middlewares": [{ "name": "node-ready@file" }] } }), "does not exist"),
         (json!({ "rateLimit": { "average": "many" } }), "needs a whole number"),
+        (
+            json!({ "replacePathRegex": { "regex": "^(.*)", "replacement": "$1".repeat(100) } }),
+            "times as long",
+        ),
     ];
     for (index, (spec, _)) in attacks.iter().enumerate() {
         attacker.route_through(

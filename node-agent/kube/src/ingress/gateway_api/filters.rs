@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::types::{Filter, HeaderModifier, NewPath, NewUrl};
-use crate::ingress::middlewares::{MAX_MIDDLEWARES, Middleware, Middlewares};
+use crate::ingress::middlewares::{Middleware, Middlewares, check_route};
 use crate::ingress::review::{Problem, Reason};
 use crate::ingress::route::PathMatch;
 use crate::ingress::traefik;
@@ -45,10 +45,7 @@ pub fn translate(
         );
     }
 
-    if translated.len() > MAX_MIDDLEWARES {
-        let note = format!("a rule may have at most {MAX_MIDDLEWARES} filters and Middlewares: remove some");
-        return Err(Problem::new(Reason::MiddlewareRefused, &note));
-    }
+    check_route(&translated).map_err(|note| Problem::new(Reason::MiddlewareRefused, &note))?;
     Ok(translated)
 }
 
