@@ -13,6 +13,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use castrum_kube_api::ingress::MIDDLEWARE_SUFFIX;
+use itertools::Itertools as _;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::{ByteString, NamespaceResourceScope};
 use kube::ResourceExt as _;
@@ -34,6 +35,8 @@ const MAX_PASSWORD_BYTES: usize = 64 * 1024;
 const MAX_BCRYPT_COST: u8 = 12;
 /// The default limit for the bodies of `forwardAuth`. Traefik allocates a buffer of this size for every request.
 const AUTH_BODY_BYTES: u64 = 64 * 1024;
+/// Covers a header with five dashes.
+const MAX_SPELLINGS: usize = 32;
 
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct MiddlewareSpec(Value);
@@ -119,7 +122,7 @@ pub struct Middleware {
 }
 
 impl Middleware {
-    /// For a filter of an `HTTPRoute`.
+    /// For one that no object declares, such as a filter of an `HTTPRoute`.
     pub fn unnamed(namespace: &str, spec: &Value) -> Self {
         let name = format!("filter-{:016x}", hash(spec.to_string()));
         Self {
@@ -149,7 +152,7 @@ pub struct Middlewares<'a> {
     /// The addresses that the blueprint allows every namespace for `forwardAuth`.
     auth_addresses: &'a [String],
     /// Thousands of routes may name one Middleware, so they share its translation.
-    translated: RefCell<BTreeMap<Key, Result<Middleware, String>>>,
+    translated: RefCell<BTreeMap<Key, Result<Vec<Middleware>, String>>>,
 }
 
 impl<'a> Middlewares<'a> {
@@ -190,7 +193,7 @@ impl<'a> Middlewares<'a> {
                 let shared = translated
                     .entry(key.clone())
                     .or_insert_with(|| self.translate(namespace, name, definition));
-                resolved.push(shared.clone().map_err(|cause| refuse(&cause))?);
+                resolved.extend(shared.clone().map_err(|cause| refuse(&cause))?);
             }
         }
         Err(format!(
@@ -220,7 +223,12 @@ impl<'a> Middlewares<'a> {
             .ok_or_else(|| format!("the Middleware {name} does not exist: create it, or correct the name"))
     }
 
-    fn translate(&self, namespace: &str, name: &str, definition: &Definition) -> Result<Middleware, String> {
+    fn translate(
+        &self,
+        namespace: &str,
+        name: &str,
+        definition: &Definition,
+    ) -> Result<Vec<Middleware>, String> {
         let Definition { kind, fields: declared } = definition;
         let text = |field: &str| declared[field].as_str().unwrap_or_default();
         let mut fields = declared.clone();
@@ -251,12 +259,14 @@ impl<'a> Middlewares<'a> {
         // Traefik would take `a.b` and `a-b` for one name.
         let unique_name = format!("{name}-{:016x}", hash(name));
         let spec = json!({ kind: fields });
-        Ok(Middleware {
+        let translated = Middleware {
             object: traefik::middleware(namespace, &unique_name, &spec),
             growth: Growth::of(&spec),
             secret,
             is_guard: matches!(kind.as_str(), "basicAuth" | "forwardAuth" | "ipAllowList" | "ipWhiteList"),
-        })
+        };
+        let removal = lookalike_removal(declared).map(|spec| Middleware::unnamed(namespace, &spec));
+        Ok(removal.into_iter().chain([translated]).collect())
     }
 
     fn passwords(&self, namespace: &str, name: &str) -> Result<&Item, String> {
@@ -303,6 +313,23 @@ impl<'a> Middlewares<'a> {
     }
 }
 
+/// A Middleware that removes `X_User` before a login sets `X-User`. CGI, PHP and WSGI take both for one header
+/// (RFC 3875, section 4.1.18), so a client could choose its identity.
+fn lookalike_removal(login: &Value) -> Option<Value> {
+    let copied = login["authResponseHeaders"].as_array().into_iter().flatten();
+    let names = copied.chain([&login["headerField"]]).filter_map(Value::as_str);
+
+    let removed: BTreeMap<String, &str> =
+        names.flat_map(spellings_with_underscores).map(|name| (name, "")).collect();
+    (!removed.is_empty()).then(|| json!({ "headers": { "customRequestHeaders": removed } }))
+}
+
+fn spellings_with_underscores(header: &str) -> impl Iterator<Item = String> {
+    let choices = header.chars().map(|letter| if letter == '-' { vec!['_', '-'] } else { vec![letter] });
+    let spellings = choices.multi_cartesian_product().map(String::from_iter).take(MAX_SPELLINGS);
+    spellings.filter(move |spelling| spelling != header)
+}
+
 /// The name in a reference that may also have a namespace.
 fn local_name<'a>(reference: &'a Value, namespace: &str) -> Result<&'a str, String> {
     let name = reference["name"].as_str().unwrap_or_default();
@@ -344,6 +371,18 @@ pub mod tests {
         let listed = ["http://web.bank.svc/verify".to_owned()];
         let middlewares = Middlewares::new(declared, Vec::new(), &backends, &listed);
         middlewares.resolve("shop", &["shop-tested@kubernetescrd"]).map(|resolved| resolved.len())
+    }
+
+    #[test]
+    fn other_spellings_of_an_identity_header_are_removed() {
+        let login = json!({ "headerField": "X-User", "authResponseHeaders": ["A-B-C", "Authorization"] });
+        let removed = json!({ "X_User": "", "A_B_C": "", "A_B-C": "", "A-B_C": "" });
+
+        assert_eq!(
+            lookalike_removal(&login),
+            Some(json!({ "headers": { "customRequestHeaders": removed } }))
+        );
+        assert_eq!(lookalike_removal(&json!({ "secret": "users" })), None);
     }
 
     #[test]

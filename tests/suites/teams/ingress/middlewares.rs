@@ -95,6 +95,8 @@ fn login_service_decides(world: &TestCluster, site: &Site) {
     for url in ["login.test/cgi-bin/echo", "subscriber.test/cgi-bin/echo"] {
         await_response(world, url, &["-H", "X-User: root"], 401, "log in");
         await_response(world, url, &["-H", "Cookie: valid", "-H", "X-User: root"], 200, "HTTP_X_USER=carol");
+        let echo = request(world, url, &["-H", "Cookie: valid", "-H", "X_User: root"]).body;
+        assert!(echo.contains("HTTP_X_USER=carol") && !echo.contains("X_USER=root"), "{echo}");
     }
     rival.remove();
 }
