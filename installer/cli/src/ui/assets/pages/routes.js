@@ -73,8 +73,11 @@ function explainedRoutes({ ingresses, httproutes, routes: reports, events, endpo
     const down = services.filter((name) => isDown(slicesOf(`${route.metadata.namespace}/${name}`)));
     const [report] = reportsOf(uid(route));
 
-    const isCurrent = (event) => Date.now() - lastSeen(event) < CURRENT_EVENT_MS && !(report && REPORTED_REASONS.includes(event.reason));
-    const warnings = eventsOf(route).filter((event) => isWarning(event) && isCurrent(event) && event.message !== report?.problem);
+    const isReported = ({ reason }) => REPORTED_REASONS.includes(reason) || (reason === "RuleRefused" && route.kind === "HTTPRoute");
+    const isCurrent = (event) => Date.now() - lastSeen(event) < CURRENT_EVENT_MS && !(report && isReported(event));
+    const current = eventsOf(route).filter((event) => isWarning(event) && isCurrent(event) && event.message !== report?.problem);
+    // Each master sends its own event.
+    const warnings = [...new Map(current.map((event) => [event.message, event])).values()];
     const problems = [
       report?.problem && { message: report.problem },
       ...down.map((name) => ({ message: `the Service ${name} has no ready pod` })),
