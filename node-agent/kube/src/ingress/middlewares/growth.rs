@@ -7,29 +7,34 @@ use serde_json::Value;
 
 /// The ingress accepts a request head of 128 KiB, so a URL stays within about 8 MiB.
 const MAX_FACTOR: usize = 64;
+/// Traefik percent-encodes the URL for the query of an error page.
+const ESCAPED_BYTES: usize = 3;
 
 /// The highest factors by which one Middleware can lengthen a URL.
 #[derive(Clone, Copy)]
 pub struct Growth {
     rewrite: usize,
-    /// A redirect ends the chain, so its factor does not multiply with that of another.
-    redirect: usize,
+    /// For a redirect or an error page. No later Middleware sees that URL, so two of these do not multiply.
+    last_use: usize,
 }
 
 impl Growth {
     pub fn of(spec: &Value) -> Self {
-        Self { rewrite: factor(&spec["replacePathRegex"]), redirect: factor(&spec["redirectRegex"]) }
+        let error_page = spec["errors"]["query"].as_str().unwrap_or_default();
+        let last_use =
+            factor(&spec["redirectRegex"]).max(ESCAPED_BYTES * error_page.matches("{url}").count());
+        Self { rewrite: factor(&spec["replacePathRegex"]), last_use }
     }
 
     /// The error is a message for the owner of the route.
     pub fn check(chain: impl Iterator<Item = Self>) -> Result<(), String> {
         let mut rewrites: usize = 1;
-        for Self { rewrite, redirect } in chain {
+        for Self { rewrite, last_use } in chain {
             rewrites = rewrites.saturating_mul(rewrite);
-            if rewrites.saturating_mul(redirect) > MAX_FACTOR {
+            if rewrites.saturating_mul(last_use) > MAX_FACTOR {
                 return Err(format!(
-                    "the route's rewrites and redirects could make a URL over {MAX_FACTOR} times as long: \
-                     begin each regex with ^, and use fewer groups in the replacements"
+                    "the route's Middlewares could make a URL over {MAX_FACTOR} times as long: \
+                     begin each regex with ^, and insert the URL or its parts less often"
                 ));
             }
         }
@@ -54,6 +59,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn error_page_cannot_repeat_the_url_often() {
+        let is_admitted = |count: usize| {
+            let growth = Growth::of(&json!({ "errors": { "query": "{url}".repeat(count) } }));
+            Growth::check([growth].into_iter()).is_ok()
+        };
+        assert_eq!([2, 800].map(is_admitted), [true, false]);
+    }
 
     #[test]
     fn chain_that_multiplies_a_url_is_refused() {
