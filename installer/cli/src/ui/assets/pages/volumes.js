@@ -9,22 +9,30 @@ const PHASE_COLUMN = ["Status", ({ status }) => badge(status.phase === "Bound" ?
 
 export default function volumes({ account, polls }) {
   const kinds = ["persistentvolumeclaims", "volumes", "events"];
-  if (account()) return { render: () => withObjects(polls, { kinds }, claimsCard) };
+  if (account()) return { render: () => withObjects(polls, { kinds }, (objects) => claimsCard(objects)) };
 
-  const content = (objects) => [claimsCard(objects), card("Volumes without a claim", unboundList(objects.persistentvolumes))];
+  const content = (objects, stored) => [claimsCard(objects, stored), card("Volumes without a claim", unboundList(objects.persistentvolumes))];
   return {
-    topics: ["usage"],
-    render: ({ usage }) => [
-      withObjects(polls, { kinds: [...kinds, "persistentvolumes"] }, content),
+    topics: ["usage", "backups"],
+    render: ({ usage, backups }) => [
+      withObjects(polls, { kinds: [...kinds, "persistentvolumes"] }, (objects) => content(objects, backups?.data?.items)),
       card("Disk use", loaded(usage, diskList), "The fullest file system of each node"),
     ],
   };
 }
 
-function claimsCard({ persistentvolumeclaims, volumes: reports, events }) {
+/** The times of a claim's backups in the administrator's store. The cluster reports only those in a bucket. */
+function storedTimes(claim, stored) {
+  const own = stored.filter(({ content }) => content?.uid === uid(claim));
+  const restored = own.filter(({ verification }) => verification.result === "restored");
+  const latest = (times) => Math.max(0, ...times);
+  return { lastBackup: latest(own.map(({ taken_at }) => taken_at)), lastTestRestore: latest(restored.map(({ verification }) => verification.at)) };
+}
+
+function claimsCard({ persistentvolumeclaims, volumes: reports, events }, stored = []) {
   const eventsOf = eventIndex(events);
   const reportsByName = new Map(reports.map((report) => [fullName(report), report]));
-  const claims = persistentvolumeclaims.map((claim) => ({ ...claim, report: reportsByName.get(fullName(claim)) ?? {} }));
+  const claims = persistentvolumeclaims.map((claim) => ({ ...claim, report: { ...storedTimes(claim, stored), ...reportsByName.get(fullName(claim)) } }));
 
   const size = ({ spec, status }) => quantity(status.capacity?.storage ?? spec.resources.requests.storage);
   const use = (claim) => {
