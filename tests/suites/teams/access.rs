@@ -196,6 +196,7 @@ fn crane_and_skopeo_push(world: &TestCluster) {
     let ci = Builder::new(world, "CI@builds");
     ci.run_ok("crane push image.tar $REGISTRY/builds/crane:1");
     ci.assert_runs("registry.castrum.internal/builds/crane:1");
+    assert_eq!(ci.run_ok("crane ls $REGISTRY/builds/crane"), "1");
 
     ci.run_ok("crane index append --manifest $REGISTRY/builds/crane:1 --tag $REGISTRY/builds/index:1");
     ci.assert_runs("registry.castrum.internal/builds/index:1");

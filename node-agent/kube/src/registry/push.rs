@@ -186,9 +186,10 @@ impl Server {
                 }
                 None => self.read(&head).await,
             },
-            (_, Resource::Blob(_) | Resource::Manifest(_) | Resource::Tag(_) | Resource::Tags) if is_read => {
+            (_, Resource::Blob(_) | Resource::Manifest(_) | Resource::Tag(_)) if is_read => {
                 self.read(&head).await
             }
+            (_, Resource::Tags) if is_read => Ok(Json(self.list_tags(repository).await?).into_response()),
             // A request to mount another repository's blob starts an ordinary upload, as the specification allows.
             (&Method::POST, Resource::Uploads) => {
                 let id = self.uploads.begin(repository).await?;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use castrum_kube_api::images::{StoredImage, Verb};
 use k8s_openapi::api::authentication::v1::UserInfo;
+use serde_json::{Value, json};
 
 use super::protocol::Failure;
 use super::{Server, access};
@@ -27,6 +28,17 @@ impl Server {
             }
         }
         Ok(list(&self.stored, &pushes).await?)
+    }
+
+    /// The tags that users have pushed. The registry's own list also has the immutable tag of each push.
+    pub(super) async fn list_tags(&self, repository: &str) -> Result<Value, Failure> {
+        let pushes = self.stored.pushes_of(repository).await?;
+        if pushes.is_empty() {
+            return Err(Failure::UnknownRepository);
+        }
+
+        let tags: BTreeSet<_> = pushes.into_iter().map(|push| push.tag).collect();
+        Ok(json!({ "name": repository, "tags": tags }))
     }
 
     /// Deletes the pushes of a tag up to the time `until`, in Unix milliseconds.

@@ -95,6 +95,8 @@ pub enum Failure {
     UnknownBlob(Digest),
     #[error("the upload has expired, or began on another master; push again")]
     UnknownUpload,
+    #[error("the repository has no images; `castrum image list` shows the others")]
+    UnknownRepository,
     #[error("the repository has no such tag; `castrum image list` shows the images")]
     UnknownTag,
     #[error(
@@ -121,6 +123,7 @@ impl IntoResponse for Failure {
             Self::InvalidManifest(_) => (StatusCode::BAD_REQUEST, "MANIFEST_INVALID"),
             Self::UnknownBlob(_) => (StatusCode::BAD_REQUEST, "MANIFEST_BLOB_UNKNOWN"),
             Self::UnknownUpload => (StatusCode::NOT_FOUND, "BLOB_UPLOAD_UNKNOWN"),
+            Self::UnknownRepository => (StatusCode::NOT_FOUND, "NAME_UNKNOWN"),
             Self::UnknownTag => (StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN"),
             Self::Full => (StatusCode::PAYLOAD_TOO_LARGE, "SIZE_INVALID"),
             Self::Unsupported => (StatusCode::NOT_FOUND, "UNSUPPORTED"),
