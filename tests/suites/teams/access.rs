@@ -206,6 +206,8 @@ fn crane_and_skopeo_push(world: &TestCluster) {
          skopeo login --cert-dir certs --username token --password-stdin $REGISTRY <token
          skopeo copy --dest-cert-dir certs docker-archive:image.tar docker://$REGISTRY/builds/skopeo:1",
     );
+    let refused = ci.run("skopeo delete --cert-dir certs docker://$REGISTRY/builds/skopeo:1");
+    assert!(refused.code != 0 && refused.stderr.contains("castrum image delete"), "{}", refused.tail());
     ci.assert_runs("registry.castrum.internal/builds/skopeo:1");
 }
 

@@ -225,6 +225,7 @@ impl Server {
                 tracing::info!("{:?} deleted {repository}:{tag}", user.username.unwrap_or_default());
                 Ok(StatusCode::ACCEPTED.into_response())
             }
+            (&Method::DELETE, Resource::Manifest(_)) => Err(Failure::DeletionByDigest),
             _ => Err(Failure::Unsupported),
         }
     }

@@ -105,8 +105,11 @@ pub enum Failure {
     )]
     Full,
     #[error(
-        "this port only pushes and pulls images, and deletes them by tag; `castrum image list` lists them"
+        "an image cannot be deleted by its digest, which skopeo sends even for a tag; use `castrum image delete \
+         NAME:TAG` or `crane delete`"
     )]
+    DeletionByDigest,
+    #[error("this port only pushes, pulls and deletes images; `castrum image list` lists them")]
     Unsupported,
     #[error("{}", describe(.0))]
     Internal(#[from] anyhow::Error),
@@ -126,6 +129,7 @@ impl IntoResponse for Failure {
             Self::UnknownRepository => (StatusCode::NOT_FOUND, "NAME_UNKNOWN"),
             Self::UnknownTag => (StatusCode::NOT_FOUND, "MANIFEST_UNKNOWN"),
             Self::Full => (StatusCode::PAYLOAD_TOO_LARGE, "SIZE_INVALID"),
+            Self::DeletionByDigest => (StatusCode::METHOD_NOT_ALLOWED, "UNSUPPORTED"),
             Self::Unsupported => (StatusCode::NOT_FOUND, "UNSUPPORTED"),
             Self::Internal(_) => (StatusCode::INTERNAL_SERVER_ERROR, "UNKNOWN"),
         };
